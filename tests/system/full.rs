@@ -148,6 +148,8 @@ fn a_small_disk_that_has_everything_is_emptied_again() {
     }
     cluster.assert_clean();
     cluster.down();
+    // Else the directory under it would stay.
+    drop(disk);
 }
 
 /// Files on a mount, and which of them were promised to be there.
