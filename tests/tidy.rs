@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("fuse", &["types", "codec", "crypto", "wire", "env", "client"]),
     ("agent", &["types", "codec", "crypto", "wire", "env"]),
     ("rescue", &["types", "codec", "crypto", "wire", "env", "monitor", "server"]),
-    ("past", &[]),
+    ("past", &["types", "wire", "env"]),
     (
         "cli",
         &[

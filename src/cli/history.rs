@@ -1,12 +1,13 @@
 //! `okapifs history`: the versions of a file.
 
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use serde_json::json;
 
-use super::text::{print, when};
-use crate::past::{self, Version};
+use super::text::print;
+use crate::env::clock::{local, timestamp};
+use crate::env::system::beneath::Dir;
+use crate::past::{self, Place, Version};
 
 /// Show the versions of a file that can be had back, or what is gone from a directory.
 ///
@@ -24,51 +25,38 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let path = &arguments.path;
-    let versions = past::versions(path)?;
-    if versions.is_empty() {
-        return Err(past::Error::NoSnapshot(path.clone()).into());
-    }
+    let (_, versions) = Place::with_versions(&std::path::absolute(path)?, &Dir::open)?;
     let is_there = versions.last().is_some_and(|version| version.snapshot.is_none());
-    if is_there && versions.iter().all(|version| version.is_directory) {
+    if is_there && versions.last().is_some_and(|version| version.is_directory) {
         return removed(path, arguments.json);
     }
     if arguments.json {
-        let versions: Vec<_> = versions.iter().map(json_of).collect();
+        let versions: Vec<_> = versions.iter().map(Version::json).collect();
         print::line(serde_json::to_string_pretty(&versions)?);
         return Ok(());
     }
     let heading = ["CHANGED", "SIZE", "TO BE READ AT"].map(str::to_owned).to_vec();
     let row = |version: &Version| {
         let size = if version.is_directory { "-".to_owned() } else { print::bytes(version.size) };
-        vec![when::local(version.modified), size, version.path.display().to_string()]
+        vec![local(version.modified), size, version.path.display().to_string()]
     };
     print::table(&std::iter::once(heading).chain(versions.iter().map(row)).collect::<Vec<_>>());
+    if is_there && versions.len() == 1 {
+        return Ok(());
+    }
     let what = if is_there { "the one before the last" } else { "the last one" };
     print::note(format_args!("`okapifs restore {}` brings back {what}", path.display()));
     Ok(())
 }
 
-fn json_of(version: &Version) -> serde_json::Value {
-    json!({
-        "snapshot": version.snapshot.as_ref().map(|snapshot| &snapshot.name),
-        "path": version.path.to_string_lossy(),
-        "modified": seconds(version.modified),
-        "size": version.size,
-    })
-}
-
-fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
-
 fn removed(dir: &Path, json: bool) -> anyhow::Result<()> {
-    let removed = past::removed_from(dir)?;
+    let removed = past::removed_from(&Dir::open(dir)?)?;
     if json {
         let removed: Vec<_> = removed
             .iter()
             .map(|(name, snapshot)| {
-                let path = snapshot.dir.join(name);
-                json!({ "name": name.to_string_lossy(), "snapshot": snapshot.name, "path": path.to_string_lossy() })
+                let path = dir.join(snapshot.way_to(name));
+                json!({ "name": name.to_string_lossy(), "snapshot": snapshot.name, "seen": timestamp(snapshot.made).seconds, "path": path.to_string_lossy() })
             })
             .collect();
         print::line(serde_json::to_string_pretty(&removed)?);
@@ -79,9 +67,9 @@ fn removed(dir: &Path, json: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let heading = ["GONE", "LAST SEEN"].map(str::to_owned).to_vec();
-    let rows = removed.iter().map(|(name, snapshot)| {
-        vec![name.to_string_lossy().into_owned(), when::local(snapshot.made)]
-    });
+    let rows = removed
+        .iter()
+        .map(|(name, snapshot)| vec![name.to_string_lossy().into_owned(), local(snapshot.made)]);
     print::table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>());
     print::note(format_args!("`okapifs restore {}/NAME` brings one back", dir.display()));
     Ok(())

@@ -11,6 +11,7 @@ use super::cluster::agent_link::AgentLink;
 use super::cluster::{find, tables};
 use super::node::dir::NodeDir;
 use super::text::{print, when};
+use crate::env::clock::local;
 use crate::types::Health;
 use crate::wire::admin::{BalanceStatus, Outlook, RebuildStatus, Status};
 use crate::wire::agent::{UnitState, UnitStatus};
@@ -157,7 +158,7 @@ fn unit_state(state: UnitState) -> &'static str {
 fn history(outlook: &Outlook) -> Option<String> {
     let since = outlook.volumes.iter().filter_map(|volume| volume.history_since).min()?;
     let kept = outlook.volumes.iter().map(|volume| volume.kept_bytes).sum();
-    let since = when::local(when::after_epoch(since));
+    let since = local(when::after_epoch(since));
     Some(format!("history back to {since}, {} of old files", print::bytes(kept)))
 }
 

@@ -6,6 +6,17 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::types::Timestamp;
 
+/// How times are shown to people: `2026-12-20 18:00:00 +01:00`.
+pub(crate) const LOCAL_FORMAT: &str = "%Y-%m-%d %H:%M:%S %:z";
+
+/// A time for people, in the zone of this machine.
+pub(crate) fn local(time: SystemTime) -> String {
+    match jiff::Zoned::try_from(time) {
+        Ok(time) => time.strftime(LOCAL_FORMAT).to_string(),
+        Err(error) => error.to_string(),
+    }
+}
+
 /// A clock. Its twin for tests is [`ManualClock`](super::sim::ManualClock).
 pub(crate) trait Clock: Send + Sync + 'static {
     /// The time of day: what is written into inodes. It may jump when somebody sets it.

@@ -1,63 +1,69 @@
 //! What files were, and getting them back.
 //!
 //! Everything here is read through `.snapshot`, with the rights of whoever asks. Versions are followed by path, because programs save
-//! by renaming. If the directory of a file is gone too, the search begins in the nearest one above that is there.
+//! by renaming. If the directory of a file is gone too, or is a new one, the search goes on above it.
 
+mod copy;
 mod restore;
-mod side_by_side;
+mod snapshots;
 mod tree;
 mod versions;
 
-pub(crate) use restore::{Restored, restore};
-pub(crate) use versions::{Version, removed_from, versions};
+pub(crate) use restore::{When, restore};
+pub(crate) use snapshots::removed_from;
+pub(crate) use versions::{Place, Version};
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::fmt;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Why what was cannot be told.
+use crate::env::system::beneath::PathError;
+
+/// Why what was cannot be told, or had back.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// Something could not be read or written.
-    #[error("{}: {error}", path.display())]
-    Io {
-        /// What.
-        path: PathBuf,
-        /// Why.
-        #[source]
-        error: io::Error,
-    },
-    /// There are no snapshots of it.
+    #[error(transparent)]
+    Io(#[from] PathError),
     #[error(
-        "no snapshot shows {}: `okapifs volume set DIR --history 30d` has snapshots made from now on", .0.display()
+        "no snapshot that you may read shows {}: `okapifs history DIR` shows what is gone from a directory, `okapifs volume set DIR --history 30d` has snapshots made from now on", .0.display()
     )]
     NoSnapshot(PathBuf),
-    /// It is as it always was.
+    #[error("no snapshot {name} shows {}: `okapifs history` shows what there is", path.display())]
+    NotInSnapshot { path: PathBuf, name: String },
     #[error("{} has no other version: `okapifs history` shows what there is", .0.display())]
     Unchanged(PathBuf),
-    /// It is there, and its files may be newer than what would replace them.
     #[error(
         "{} is there: say from when its files are to be had back (--at \"2 hours ago\"); newer ones stay", .0.display()
     )]
     DirectoryExists(PathBuf),
-    /// Somebody has ended it.
+    #[error("{} is of another kind than it was, file or directory: rename it first", .0.display())]
+    OtherKind(PathBuf),
     #[error("it was interrupted: type it again to have everything back")]
     Interrupted,
-    /// `cp` failed.
-    #[error("{} could not be copied: {why}", path.display())]
-    Copy {
-        /// What.
-        path: PathBuf,
-        /// What `cp` said.
-        why: String,
-    },
+}
+
+/// What takes long.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Progress {
+    Waiting,
+    Copied { done: usize, all: usize },
+}
+
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Waiting => {
+                f.write_str("waiting some seconds for a snapshot, so that this can be undone")
+            }
+            Self::Copied { done, all } => write!(f, "{done} of {all} files are copied"),
+        }
+    }
 }
 
 /// Whoever waits for something that may take long.
 #[derive(Clone, Copy)]
 pub(crate) struct Watcher<'a> {
-    /// Is told how many files are copied, of how many.
-    pub(crate) progress: &'a (dyn Fn(usize, usize) + Sync),
+    pub(crate) progress: &'a (dyn Fn(Progress) + Sync),
     /// Turns true when it is to end.
     pub(crate) is_ended: &'a AtomicBool,
 }
@@ -68,11 +74,5 @@ impl Watcher<'_> {
             true => Err(Error::Interrupted),
             false => Ok(()),
         }
-    }
-}
-
-impl Error {
-    fn io(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
-        move |error| Self::Io { path: path.to_owned(), error }
     }
 }

@@ -4,18 +4,25 @@
 //! was removed comes back from the latest snapshot that shows it. `rm -r` may have been half done by then, so a directory is completed
 //! from the snapshots before, for as long as those show more.
 
-use std::fs::{self, DirBuilder, File};
-use std::hash::{BuildHasher, Hasher, RandomState};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+use std::ffi::OsStr;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
+use std::{fmt, io};
 
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{OFlags, RenameFlags};
 use rustix::io::Errno;
 
-use super::tree::{Tree, copy_file};
-use super::versions::{is_kept, latest_snapshot};
-use super::{Error, Version, Watcher, versions};
+use super::copy::{copy_attributes, copy_file};
+use super::snapshots::{Snapshot, if_shown, snapshots_of};
+use super::tree::Tree;
+use super::versions::{Content, Open, Place, Version};
+use super::{Error, Progress, Watcher};
+use crate::env::clock::{local, timestamp};
+use crate::env::system::attributes::{copy_rights, is_allowed};
+use crate::env::system::beneath::{Dir, PathError, hidden_name, if_there};
+use crate::wire::admin::counted;
 
 /// Removing a directory may have taken so long: snapshots are looked at that are older by so much than the latest one that shows more
 /// than those after it.
@@ -27,58 +34,152 @@ const SNAPSHOT_EVERY: Duration = Duration::from_secs(11);
 /// How often it is looked meanwhile whether somebody has given up.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Which version is wanted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum When<'a> {
+    /// The one before the last change, or before the removal.
+    Before,
+    At(SystemTime),
+    Snapshot(&'a str),
+}
+
 /// What came back.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Restored {
-    /// When the snapshots were made that it is from, the oldest and the latest.
-    pub(crate) from: (SystemTime, SystemTime),
-    /// How many files a directory has that came back.
-    pub(crate) files: Option<usize>,
-    /// Whether it replaces something.
-    pub(crate) replaced: bool,
-    /// Where that lies, if no snapshot shows it.
-    pub(crate) kept: Option<PathBuf>,
+    path: PathBuf,
+    /// When the oldest of the snapshots was made that it is from ...
+    oldest: SystemTime,
+    /// ... and the latest.
+    latest: SystemTime,
+    how: How,
 }
 
-/// Brings back what has or had that path: as it was `at` that time, or as it was before it was changed last or removed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum How {
+    /// It was gone; a directory has so many files.
+    Undeleted { files: Option<usize> },
+    /// It replaces a file, which is `kept` there if no snapshot shows it.
+    Replaced { kept: Option<PathBuf> },
+    /// A directory has got so many files back, and so many that were `changed` stay.
+    Completed { files: usize, changed: usize },
+}
+
+impl Restored {
+    /// As docs/snapshots.md describes it.
+    pub(crate) fn json(&self) -> serde_json::Value {
+        let (files, changed, kept) = match &self.how {
+            How::Undeleted { files } => (files.unwrap_or(1), 0, None),
+            How::Replaced { kept } => (1, 0, kept.as_deref()),
+            How::Completed { files, changed } => (*files, *changed, None),
+        };
+        serde_json::json!({
+            "path": self.path.to_string_lossy(),
+            "oldest": timestamp(self.oldest).seconds,
+            "latest": timestamp(self.latest).seconds,
+            "files": files,
+            "changed": changed,
+            "kept": kept.map(Path::to_string_lossy),
+        })
+    }
+}
+
+impl fmt::Display for Restored {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = match self.oldest == self.latest {
+            true => format!("at {}", local(self.latest)),
+            false => format!("between {} and {}", local(self.oldest), local(self.latest)),
+        };
+        let count = |files: &usize| counted(*files as u64, "file");
+        write!(f, "{} ", self.path.display())?;
+        match &self.how {
+            How::Undeleted { files: None } => write!(f, "is back, as it was {time}"),
+            How::Undeleted { files: Some(files) } => {
+                write!(f, "is back, as it was {time} ({})", count(files))
+            }
+            How::Replaced { kept: None } => write!(f, "is as it was {time}"),
+            How::Replaced { kept: Some(kept) } => write!(
+                f,
+                "is as it was {time}; what it replaces is {}: no snapshot has it",
+                kept.display()
+            ),
+            How::Completed { files, changed: 0 } => {
+                write!(f, "has back what it had {time} ({})", count(files))
+            }
+            How::Completed { files, changed } => write!(
+                f,
+                "has back what it had {time} ({}), but for {} changed since: restore those by their names",
+                count(files),
+                count(changed)
+            ),
+        }
+    }
+}
+
+/// Brings back what has or had that absolute path.
 pub(crate) fn restore(
     path: &Path,
-    at: Option<SystemTime>,
+    when: When<'_>,
+    open: Open<'_>,
     watcher: Watcher<'_>,
 ) -> Result<Restored, Error> {
-    let all = versions(path)?;
-    let present = all.last().filter(|version| version.snapshot.is_none());
-    let before = all.len() - usize::from(present.is_some());
-    let wanted = at.map_or(before, |at| up_to(&all, at));
-    if wanted > before || (before == 0 && present.is_some() && at.is_none()) {
-        return Err(Error::Unchanged(path.to_owned()));
-    }
-    let past = &all[..wanted];
-    let latest = past.last().ok_or_else(|| Error::NoSnapshot(path.to_owned()))?;
-    let restored = |oldest, files, kept| {
-        let from = (oldest, made(latest));
-        Ok(Restored { from, files, replaced: present.is_some(), kept })
-    };
-    match present {
-        Some(present) if present.is_directory => {
-            if at.is_none() {
+    let (place, snapshots) = choose(path, when, open)?;
+    let missing = || Error::NoSnapshot(path.to_owned());
+    let latest = snapshots.last().ok_or_else(missing)?;
+    let was = place.metadata(Some(latest))?.ok_or_else(missing)?;
+    let (old, mut oldest) = (latest.way_to(&place.below), latest.made);
+    let how = match place.metadata(None)? {
+        Some(is) if is.is_dir() != was.is_dir() => return Err(Error::OtherKind(path.to_owned())),
+        Some(is) if is.is_dir() => {
+            if matches!(when, When::Before) {
                 return Err(Error::DirectoryExists(path.to_owned()));
             }
-            wait_until_kept(path, watcher)?;
-            let tree = Tree::of(&latest.path)?;
-            tree.copy(path, watcher)?;
-            restored(made(latest), Some(tree.files()), None)
+            let (mut tree, present) =
+                (Tree::of(place.dir.dir(old)?)?, place.dir.dir(&place.below)?);
+            let changed = tree.subtract(&present)?;
+            tree.copy(&present, watcher)?;
+            How::Completed { files: tree.files(), changed }
         }
-        Some(_) => restored(made(latest), None, replace(&latest.path, path, watcher)?),
-        None if latest.is_directory => {
-            let (tree, oldest) = half_removed(past)?;
-            bring_back(latest, path, |beside| tree.copy(beside, watcher))?;
-            restored(oldest, Some(tree.files()), None)
+        Some(is) => {
+            // Its other names are to show the same.
+            let in_place = is.is_file() && was.is_file() && is.nlink() > 1;
+            How::Replaced { kept: replace(&place, &old, in_place, watcher)? }
+        }
+        None if was.is_dir() => {
+            let tree;
+            (tree, oldest) = half_removed(&place, &snapshots)?.ok_or_else(missing)?;
+            let (parent, name) = make_parent(&place, &place.below, latest)?;
+            let beside = hidden_name("restored");
+            parent.make_dir(&beside, 0o700)?;
+            or_discard(&parent, &beside, || {
+                tree.copy(&parent.dir(&beside)?, watcher)?;
+                Ok(parent.rename(&beside, name, RenameFlags::NOREPLACE)?)
+            })?;
+            How::Undeleted { files: Some(tree.files()) }
         }
         None => {
-            bring_back(latest, path, |beside| copy_file(&latest.path, beside))?;
-            restored(made(latest), None, None)
+            let (parent, name) = make_parent(&place, &place.below, latest)?;
+            copy_file(&place.dir, &old, &parent, name)?;
+            How::Undeleted { files: None }
         }
+    };
+    Ok(Restored { path: path.to_owned(), oldest, latest: latest.made, how })
+}
+
+/// The snapshot that has what is wanted, after those from which a directory may be completed.
+fn choose(path: &Path, when: When<'_>, open: Open<'_>) -> Result<(Place, Vec<Snapshot>), Error> {
+    if let When::Snapshot(name) = when {
+        let (place, snapshot) = Place::in_snapshot(path, name, open)?;
+        return Ok((place, vec![snapshot]));
+    }
+    let (place, mut versions) = Place::with_versions(path, open)?;
+    if let When::At(at) = when {
+        versions.truncate(up_to(&versions, at));
+        versions = vec![versions.pop().ok_or_else(|| Error::NoSnapshot(path.to_owned()))?];
+    }
+    let snapshots: Vec<_> = versions.into_iter().filter_map(|version| version.snapshot).collect();
+    match snapshots.is_empty() {
+        true => Err(Error::Unchanged(path.to_owned())),
+        false => Ok((place, snapshots)),
     }
 }
 
@@ -95,11 +196,71 @@ fn up_to(all: &[Version], at: SystemTime) -> usize {
     before + usize::from(all.get(before).is_some_and(stood))
 }
 
+/// The latest version of a directory, completed from those before it for as long as they show more; and when the oldest of them was
+/// made.
+fn half_removed(place: &Place, all: &[Snapshot]) -> Result<Option<(Tree, SystemTime)>, PathError> {
+    let (mut whole, mut most, mut oldest) = (Tree::default(), 0, None);
+    for snapshot in all.iter().rev() {
+        if oldest.is_some_and(|oldest| oldest > snapshot.made + REMOVED_WITHIN) {
+            break;
+        }
+        let Some(top) = if_there(place.dir.dir(snapshot.way_to(&place.below)))? else { continue };
+        let tree = Tree::of(top)?;
+        if tree.names() > most {
+            most = tree.names();
+            oldest = Some(snapshot.made);
+            whole.complete_from(tree);
+        }
+    }
+    Ok(oldest.map(|oldest| (whole, oldest)))
+}
+
+/// Puts a copy of `old` in the place of what is there. Says where that lies, unless the latest snapshot shows it.
+fn replace(
+    place: &Place,
+    old: &Path,
+    in_place: bool,
+    watcher: Watcher<'_>,
+) -> Result<Option<PathBuf>, Error> {
+    let (parent, name) = place.dir.parent_of(&place.below)?;
+    // Snapshots show what the cluster has.
+    sync(&parent, name)?;
+    wait_until_kept(place, &parent.metadata(name)?, watcher)?;
+    let beside = hidden_name("restored");
+    if in_place {
+        let mut from = place.dir.regular(old, OFlags::RDONLY)?;
+        let mut to = parent.regular(name, OFlags::WRONLY)?;
+        copy_file(&parent, name.as_ref(), &parent, &beside)?;
+        let kept = keep_or_remove(place, &parent, &beside)?;
+        let copied = to.set_len(0).and_then(|()| io::copy(&mut from, &mut to));
+        let copied = copied.and_then(|_| is_allowed(copy_attributes(&from, &to)));
+        copied.and_then(|_| to.sync_all()).map_err(parent.error(name))?;
+        return Ok(kept);
+    }
+    or_discard(&parent, &beside, || {
+        copy_file(&place.dir, old, &parent, &beside)?;
+        sync(&parent, &beside)?;
+        watcher.go_on()?;
+        Ok(parent.rename(&beside, name, RenameFlags::EXCHANGE)?)
+    })?;
+    Ok(keep_or_remove(place, &parent, &beside)?)
+}
+
+/// Makes the content of a file durable, if it has one and this user may read it.
+fn sync(dir: &Dir, name: &OsStr) -> Result<(), PathError> {
+    let file = if_shown(dir.regular(name, OFlags::RDONLY))?;
+    file.map_or(Ok(()), |file| file.sync_all().map_err(dir.error(name)))
+}
+
 /// So that this can be undone: before the next change a snapshot is made of what is there now.
-fn wait_until_kept(path: &Path, watcher: Watcher<'_>) -> Result<(), Error> {
-    if let Some(latest) = latest_snapshot(path)?.filter(|snapshot| snapshot.is_automatic()) {
-        let age = latest.made.elapsed().unwrap_or_default();
-        let until = Instant::now() + SNAPSHOT_EVERY.saturating_sub(age);
+fn wait_until_kept(place: &Place, present: &Metadata, watcher: Watcher<'_>) -> Result<(), Error> {
+    let latest = snapshots_of(&place.dir)?.pop().filter(Snapshot::is_automatic);
+    let age = latest.map(|latest| latest.made.elapsed().unwrap_or_default());
+    if let Some(rest) = age.and_then(|age| SNAPSHOT_EVERY.checked_sub(age))
+        && !is_kept(place, present)?
+    {
+        (watcher.progress)(Progress::Waiting);
+        let until = Instant::now() + rest;
         while Instant::now() < until {
             watcher.go_on()?;
             std::thread::sleep(LOOK_INTERVAL);
@@ -108,125 +269,69 @@ fn wait_until_kept(path: &Path, watcher: Watcher<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-fn made(version: &Version) -> SystemTime {
-    version.snapshot.as_ref().map_or(SystemTime::UNIX_EPOCH, |snapshot| snapshot.made)
+/// Whether the latest snapshot shows that content at that place.
+fn is_kept(place: &Place, file: &Metadata) -> Result<bool, PathError> {
+    let Some(latest) = snapshots_of(&place.dir)?.pop() else { return Ok(false) };
+    let shown = place.metadata(Some(&latest))?.as_ref().and_then(Content::of);
+    Ok(shown.is_some() && shown == Content::of(file))
 }
 
-/// The latest version of a directory, completed from those before it for as long as they show more; and when the oldest of them was
-/// made.
-fn half_removed(all: &[Version]) -> Result<(Tree, SystemTime), Error> {
-    let (mut whole, mut most, mut oldest) = (Tree::default(), 0, None);
-    for version in all.iter().rev() {
-        if oldest.is_some_and(|oldest| oldest > made(version) + REMOVED_WITHIN) {
-            break;
-        }
-        let tree = Tree::of(&version.path)?;
-        if tree.names() > most {
-            most = tree.names();
-            oldest = Some(made(version));
-            whole.complete_from(tree);
-        }
+/// Removes what was replaced if a snapshot has it, else gives it a name that people find.
+fn keep_or_remove(
+    place: &Place,
+    parent: &Dir,
+    replaced: &OsStr,
+) -> Result<Option<PathBuf>, PathError> {
+    if is_kept(place, &parent.metadata(replaced)?)? {
+        return parent.remove_all(replaced, &|| {}).map(|()| None);
     }
-    Ok((whole, oldest.unwrap_or(SystemTime::UNIX_EPOCH)))
-}
-
-/// Puts a copy in the place of what is there. Says where that lies, unless the latest snapshot shows it.
-fn replace(from: &Path, path: &Path, watcher: Watcher<'_>) -> Result<Option<PathBuf>, Error> {
-    let present = fs::symlink_metadata(path).map_err(Error::io(path))?;
-    if present.is_file() {
-        // Snapshots show what the cluster has. Who may not read it keeps it beside.
-        if let Ok(file) = File::open(path) {
-            file.sync_all().map_err(Error::io(path))?;
-        }
-    }
-    wait_until_kept(path, watcher)?;
-    let beside = beside(path);
-    let copied = copy_file(from, &beside).and_then(|()| watcher.go_on());
-    let exchanged = copied.and_then(|()| rename(&beside, path, RenameFlags::EXCHANGE));
-    if exchanged.is_err() {
-        discard(&beside);
-        return exchanged.map(|()| None);
-    }
-    let replaced = fs::symlink_metadata(&beside).map_err(Error::io(&beside))?;
-    if is_kept(path, &replaced)? {
-        fs::remove_file(&beside).map_err(Error::io(&beside))?;
-        return Ok(None);
-    }
-    keep(&beside, path).map(Some)
-}
-
-/// Gives what was replaced a name that people find.
-fn keep(replaced: &Path, path: &Path) -> Result<PathBuf, Error> {
-    let mut number = 1;
+    sync(parent, replaced)?;
+    // So much of the name that there is room for more behind it.
+    let name = place.below.file_name().unwrap_or_default().to_string_lossy();
+    let (short, mut number) = (name.chars().take(50).collect::<String>(), 1);
     loop {
-        let name = path.with_file_name(format!("{}.replaced-{number}", short_name(path)));
-        match renameat_with(CWD, replaced, CWD, &name, RenameFlags::NOREPLACE) {
-            Ok(()) => return Ok(name),
-            Err(Errno::EXIST) => number += 1,
-            Err(error) => return Err(Error::io(replaced)(error.into())),
+        let kept = format!("{short}.replaced-{number}");
+        match parent.rename(replaced, kept.as_ref(), RenameFlags::NOREPLACE) {
+            Err(error) if error.is(Errno::EXIST) => number += 1,
+            renamed => return renamed.map(|()| Some(parent.path_of(kept))),
         }
     }
 }
 
-/// Copies what was removed, by `copy`, and gives it its name when it is whole.
-fn bring_back(
-    version: &Version,
-    path: &Path,
-    copy: impl FnOnce(&Path) -> Result<(), Error>,
+/// Removes the half copy if `work` fails. The error that is told is the one that ended it.
+fn or_discard(
+    dir: &Dir,
+    copy: &OsStr,
+    work: impl FnOnce() -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let beside = beside(path);
-    make_parent(&version.path, path)?;
-    let done = copy(&beside).and_then(|()| rename(&beside, path, RenameFlags::NOREPLACE));
-    if done.is_err() {
-        discard(&beside);
+    work().inspect_err(|_| {
+        if let Err(error) = if_there(dir.remove_all(copy, &|| {})) {
+            log::warn!("half a copy is left, remove it: {error}");
+        }
+    })
+}
+
+/// The directory in which `below` is to have its name, and that name. Those that were removed on the way there are made again.
+fn make_parent<'a>(
+    place: &Place,
+    below: &'a Path,
+    snapshot: &Snapshot,
+) -> Result<(Dir, &'a OsStr), PathError> {
+    if let Some(above) = below.parent()
+        && if_there(place.dir.dir(above))?.is_none()
+    {
+        let (dir, name) = make_parent(place, above, snapshot)?;
+        dir.make_dir(name, 0o700)?;
+        let (old, new) = (place.dir.handle(snapshot.way_to(above))?, dir.dir(name)?.handle("")?);
+        copy_rights(&old, &new).map_err(dir.error(name))?;
     }
-    done
-}
-
-fn rename(from: &Path, to: &Path, how: RenameFlags) -> Result<(), Error> {
-    renameat_with(CWD, from, CWD, to, how).map_err(|error| Error::io(to)(error.into()))
-}
-
-/// Removes a half copy, if there is one. The error that is told is the one that ended it.
-fn discard(half: &Path) {
-    if fs::remove_file(half).is_err() {
-        Tree::of(half).and_then(|tree| tree.remove()).ok();
-    }
-}
-
-/// A name in the same directory that nobody else uses.
-fn beside(path: &Path) -> PathBuf {
-    // Another machine may do the same.
-    let random = RandomState::new().build_hasher().finish();
-    path.with_file_name(format!(".{}.restored-{random:016x}", short_name(path)))
-}
-
-/// So much of a name that there is room for more behind it.
-fn short_name(path: &Path) -> String {
-    path.file_name().unwrap_or_default().to_string_lossy().chars().take(50).collect()
-}
-
-/// Makes the directories again that were removed above a path, for those who could enter them.
-fn make_parent(from: &Path, path: &Path) -> Result<(), Error> {
-    let (Some(from), Some(parent)) = (from.parent(), path.parent()) else { return Ok(()) };
-    if parent.as_os_str().is_empty() || parent.is_dir() {
-        return Ok(());
-    }
-    make_parent(from, parent)?;
-    DirBuilder::new().mode(0o700).create(parent).map_err(Error::io(parent))?;
-    let was = fs::metadata(from).map_err(Error::io(from))?;
-    // Who may not give it back to its owner keeps it for himself.
-    if chown(parent, Some(was.uid()), Some(was.gid())).is_ok() {
-        fs::set_permissions(parent, was.permissions()).map_err(Error::io(parent))?;
-    }
-    Ok(())
+    place.dir.parent_of(below)
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::UNIX_EPOCH;
 
-    use super::super::versions::Snapshot;
     use super::*;
 
     fn second(second: u64) -> SystemTime {
@@ -234,11 +339,7 @@ mod tests {
     }
 
     fn version(made: Option<u64>, modified: u64, is_directory: bool) -> Version {
-        let snapshot = |made: u64| Snapshot {
-            name: format!("{made}"),
-            made: second(made),
-            dir: PathBuf::new(),
-        };
+        let snapshot = |made: u64| Snapshot { name: format!("{made}"), made: second(made) };
         let (snapshot, path) = (made.map(snapshot), PathBuf::new());
         Version { snapshot, path, modified: second(modified), size: 1, is_directory }
     }

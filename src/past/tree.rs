@@ -1,242 +1,153 @@
 //! Copying a tree out of snapshots.
 //!
-//! `cp` copies the files, several at a time: it knows about holes, ACLs and devices, and has the cluster share what lies there.
-//! Directories are made before, open to nobody else, and get their attributes afterwards: by then nothing is to be written there.
+//! Files are copied several at a time. Directories are made before, open to nobody else, and get their attributes afterwards: by
+//! then nothing is to be written there.
 
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
-use std::fs::{self, DirBuilder};
-use std::io::ErrorKind;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 
-use super::side_by_side::side_by_side;
-use super::{Error, Watcher};
+use super::copy::{copy_attributes, copy_file};
+use super::versions::Content;
+use super::{Error, Progress, Watcher};
+use crate::env::system::attributes::is_allowed;
+use crate::env::system::beneath::{Dir, PathError, if_there};
+use crate::env::system::side_by_side::{each_side_by_side, side_by_side};
 
-/// So many files `cp` gets at a time: starting it costs as much as copying one.
-const FILES_AT_A_TIME: usize = 32;
-
-/// A directory and those below, by their paths from the uppermost.
+/// A directory and all that is below, by the paths from it: each comes after its parent.
 #[derive(Default)]
-pub(super) struct Tree(BTreeMap<PathBuf, Directory>);
+pub(super) struct Tree(BTreeMap<PathBuf, Node>);
 
-#[derive(Default)]
-struct Directory {
-    /// Where it is.
-    path: PathBuf,
-    /// By name.
-    files: BTreeMap<OsString, Found>,
-}
-
-struct Found {
-    /// The directory where it is.
-    dir: PathBuf,
-    /// What tells its other names, if it has some.
-    links: Option<(u64, u64)>,
+struct Node {
+    /// The top of the tree in the snapshot that shows it.
+    top: Arc<Dir>,
+    /// `None` for a directory.
+    content: Option<Content>,
+    /// Its inode, if that has other names.
+    linked: Option<u64>,
 }
 
 impl Tree {
-    /// What lies there.
-    pub(super) fn of(root: &Path) -> Result<Self, Error> {
-        let all = Mutex::new(BTreeMap::new());
-        side_by_side([PathBuf::new()], |below: PathBuf| {
-            // Joined with nothing it would end with a slash.
-            let path = if below == Path::new("") { root.to_owned() } else { root.join(&below) };
-            let (mut files, mut directories) = (BTreeMap::new(), Vec::new());
-            for entry in fs::read_dir(&path).map_err(Error::io(&path))? {
-                let entry = entry.map_err(Error::io(&path))?;
-                let metadata = entry.metadata().map_err(Error::io(&path))?;
-                if metadata.is_dir() {
-                    directories.push(below.join(entry.file_name()));
-                } else {
-                    let links = (metadata.nlink() > 1).then(|| (metadata.dev(), metadata.ino()));
-                    files.insert(entry.file_name(), Found { dir: path.clone(), links });
-                }
+    pub(super) fn of(top: Dir) -> Result<Self, PathError> {
+        let top = Arc::new(top);
+        let node = |metadata: &Metadata| Node {
+            top: Arc::clone(&top),
+            content: Content::of(metadata),
+            linked: (metadata.nlink() > 1).then(|| metadata.ino()),
+        };
+        let all = Mutex::new(BTreeMap::from([(PathBuf::new(), node(&top.metadata("")?))]));
+        side_by_side([PathBuf::new()], |below| {
+            let (dir, mut deeper) = (top.dir(&below)?, Vec::new());
+            for (name, is_directory) in dir.names()? {
+                let found = node(&dir.metadata(&name)?);
+                all.lock().insert(below.join(&name), found);
+                deeper.extend(is_directory.then(|| below.join(name)));
             }
-            all.lock().insert(below, Directory { path, files });
-            Ok(directories)
+            Ok(deeper)
         })?;
         Ok(Self(all.into_inner()))
     }
 
     /// Adds what an older one has and this has not.
     pub(super) fn complete_from(&mut self, older: Self) {
-        for (below, old) in older.0 {
+        for (path, node) in older.0 {
             // A file may have taken the place of a directory.
-            let is_file = |path: &Path| {
-                let dir = path.parent().and_then(|parent| self.0.get(parent));
-                dir.is_some_and(|dir| {
-                    path.file_name().is_some_and(|name| dir.files.contains_key(name))
-                })
-            };
-            if below.ancestors().any(is_file) {
-                continue;
-            }
-            let files =
-                old.files.into_iter().filter(|(name, _)| !self.0.contains_key(&below.join(name)));
-            let files: Vec<_> = files.collect();
-            let new = || Directory { path: old.path, files: BTreeMap::new() };
-            let known = &mut self.0.entry(below).or_insert_with(new).files;
-            for (name, found) in files {
-                known.entry(name).or_insert(found);
+            if self.has_parent_of(&path) {
+                self.0.entry(path).or_insert(node);
             }
         }
+    }
+
+    /// Leaves out all whose name is taken in `present`, but for directories that are still such. Says how many of those are
+    /// different there.
+    pub(super) fn subtract(&mut self, present: &Dir) -> Result<usize, PathError> {
+        let mut different = 0;
+        for (path, node) in std::mem::take(&mut self.0) {
+            if !self.has_parent_of(&path) {
+                continue;
+            }
+            match if_there(present.metadata(&path))?.as_ref().map(Content::of) {
+                Some(content) if content != node.content => different += 1,
+                Some(Some(_)) => {}
+                Some(None) | None => drop(self.0.insert(path, node)),
+            }
+        }
+        Ok(different)
+    }
+
+    fn has_parent_of(&self, path: &Path) -> bool {
+        let is_directory = |path| self.0.get(path).is_some_and(|node| node.content.is_none());
+        path.parent().is_none_or(is_directory)
     }
 
     /// How many files, directories not counted.
     pub(super) fn files(&self) -> usize {
-        self.0.values().map(|directory| directory.files.len()).sum()
+        self.0.values().filter(|node| node.content.is_some()).count()
     }
 
-    /// How many names.
     pub(super) fn names(&self) -> usize {
-        self.files() + self.0.len()
+        self.0.len()
     }
 
-    /// Copies it to that place. Of files that are there the newer ones stay.
-    pub(super) fn copy(&self, to: &Path, watcher: Watcher<'_>) -> Result<(), Error> {
-        for level in self.levels().values() {
-            side_by_side(level, |(below, _)| make_directory(&to.join(below)).map(|()| Vec::new()))?;
-        }
-        let (mut jobs, mut others) = (Vec::new(), Vec::new());
-        let mut first_names = BTreeMap::new();
-        for (below, directory) in &self.0 {
-            let mut by_source: BTreeMap<&Path, Vec<&OsStr>> = BTreeMap::new();
-            for (name, found) in &directory.files {
-                let path = below.join(name);
-                let first =
-                    found.links.map(|links| first_names.entry(links).or_insert(path.clone()));
-                match first.filter(|first| **first != path) {
-                    Some(first) => others.push((to.join(first), to.join(path), found)),
-                    None => by_source.entry(&found.dir).or_default().push(name),
+    /// Copies what is in it into `to`, where only names of its directories may be taken.
+    pub(super) fn copy(&self, to: &Dir, watcher: Watcher<'_>) -> Result<(), Error> {
+        let levels = self.levels();
+        for level in levels.values().skip(1) {
+            each_side_by_side(level, |(path, _)| {
+                if if_there(to.dir(path))?.is_none() {
+                    let (parent, name) = to.parent_of(path)?;
+                    parent.make_dir(name, 0o700)?;
                 }
-            }
-            for (from, names) in by_source {
-                let parts = names.chunks(FILES_AT_A_TIME);
-                jobs.extend(parts.map(|part| (from, part.to_vec(), to.join(below))));
-            }
+                watcher.go_on()
+            })?;
         }
-        let (done, all) = (AtomicUsize::new(0), self.files());
-        side_by_side(jobs, |(from, names, to)| {
-            let copied = copy_files(from, &names, &to);
-            let done = done.fetch_add(names.len(), Ordering::Relaxed) + names.len();
-            (watcher.progress)(done, all);
-            // `cp` may have been interrupted, too.
-            watcher.go_on().and(copied).map(|()| Vec::new())
-        })?;
-        side_by_side(others, |(first, path, found)| match fs::hard_link(&first, &path) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                let (name, dir) = path.file_name().zip(path.parent()).expect("it has both");
-                copy_files(&found.dir, &[name], dir).map(|()| Vec::new())
-            }
-            linked => linked.map_err(Error::io(&path)).map(|()| Vec::new()),
-        })?;
-        for level in self.levels().values().rev() {
-            side_by_side(level, |(below, directory)| {
-                copy_attributes(&directory.path, &to.join(below)).map(|()| Vec::new())
+        self.copy_files(to, watcher)?;
+        for level in levels.values().rev() {
+            each_side_by_side(level, |(path, node)| {
+                // One that was there may be somebody else's.
+                let copied = copy_attributes(&node.top.handle(path)?, &to.dir(path)?.handle("")?);
+                is_allowed(copied).map(drop).map_err(to.error(path))
             })?;
         }
         Ok(())
     }
 
-    /// Removes it.
-    pub(super) fn remove(&self) -> Result<(), Error> {
-        let files = self
-            .0
-            .values()
-            .flat_map(|directory| directory.files.keys().map(|name| directory.path.join(name)));
-        side_by_side(files, |file| {
-            fs::remove_file(&file).map_err(Error::io(&file)).map(|()| Vec::new())
-        })?;
-        for level in self.levels().values().rev() {
-            side_by_side(level, |(_, Directory { path, .. })| {
-                fs::remove_dir(path).map_err(Error::io(path)).map(|()| Vec::new())
-            })?;
+    fn copy_files(&self, to: &Dir, watcher: Watcher<'_>) -> Result<(), Error> {
+        let (mut files, mut links, mut first_names) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for (path, node) in self.0.iter().filter(|(_, node)| node.content.is_some()) {
+            match node.linked.map(|ino| *first_names.entry(ino).or_insert(path)) {
+                Some(first) if first != path => links.push((first, path)),
+                _ => files.push((path, node)),
+            }
         }
-        Ok(())
+        // The kernel makes one name at a time in a directory, so neighbours are to be of different ones.
+        files.sort_by_key(|(path, _)| path.file_name());
+        let (done, all) = (AtomicUsize::new(0), files.len());
+        each_side_by_side(files, |(path, node)| {
+            let (parent, name) = to.parent_of(path)?;
+            copy_file(&node.top, path, &parent, name)?;
+            let done = done.fetch_add(1, Ordering::Relaxed) + 1;
+            (watcher.progress)(Progress::Copied { done, all });
+            watcher.go_on()
+        })?;
+        each_side_by_side(links, |(first, path)| {
+            let (parent, name) = to.parent_of(path)?;
+            parent.link(&to.handle(first)?, name)?;
+            watcher.go_on()
+        })
     }
 
     /// The directories by how deep they are.
-    fn levels(&self) -> BTreeMap<usize, Vec<(&PathBuf, &Directory)>> {
+    fn levels(&self) -> BTreeMap<usize, Vec<(&PathBuf, &Node)>> {
         let mut levels: BTreeMap<usize, Vec<_>> = BTreeMap::new();
-        for (below, directory) in &self.0 {
-            levels.entry(below.components().count()).or_default().push((below, directory));
+        for (path, node) in self.0.iter().filter(|(_, node)| node.content.is_none()) {
+            levels.entry(path.components().count()).or_default().push((path, node));
         }
         levels
     }
-}
-
-/// Makes a directory for us alone, unless it is there.
-fn make_directory(path: &Path) -> Result<(), Error> {
-    match DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
-        made => made.map_err(Error::io(path)),
-    }
-}
-
-/// Gives a directory the owner, the extended attributes, ACLs among them, the mode and the times of another.
-fn copy_attributes(from: &Path, to: &Path) -> Result<(), Error> {
-    let was = fs::symlink_metadata(from).map_err(Error::io(from))?;
-    // As `cp --archive` has it: who may not give something away keeps it, and what he may not set is left out.
-    if chown(to, Some(was.uid()), Some(was.gid())).is_err() {
-        chown(to, None, Some(was.gid())).ok();
-    }
-    for (name, value) in attributes(from).map_err(|error| Error::io(from)(error.into()))? {
-        rustix::fs::setxattr(to, &name, &value, XattrFlags::empty()).ok();
-    }
-    fs::set_permissions(to, was.permissions()).map_err(Error::io(to))?;
-    let time = |tv_sec, nanos| Timespec { tv_sec, tv_nsec: nanos as _ };
-    let times = Timestamps {
-        last_access: time(was.atime(), was.atime_nsec()),
-        last_modification: time(was.mtime(), was.mtime_nsec()),
-    };
-    rustix::fs::utimensat(CWD, to, &times, AtFlags::empty())
-        .map_err(|error| Error::io(to)(error.into()))
-}
-
-/// The extended attributes of a file, by name.
-fn attributes(path: &Path) -> rustix::io::Result<Vec<(OsString, Vec<u8>)>> {
-    // As much as Linux allows.
-    let mut room = vec![0; 64 << 10];
-    let length = rustix::fs::listxattr(path, &mut room)?;
-    let names = room[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
-    let names: Vec<OsString> = names.map(|name| OsStr::from_bytes(name).to_owned()).collect();
-    let value = |name: OsString| {
-        let length = rustix::fs::getxattr(path, &name, &mut room)?;
-        Ok((name, room[..length].to_vec()))
-    };
-    names.into_iter().map(value).collect()
-}
-
-/// Copies files of one directory into another.
-fn copy_files(from: &Path, names: &[&OsStr], to: &Path) -> Result<(), Error> {
-    let files = names.iter().map(|name| from.join(name));
-    cp(
-        Command::new("cp")
-            .args(["--archive", "--update", "--target-directory"])
-            .arg(to)
-            .arg("--")
-            .args(files),
-        from,
-    )
-}
-
-/// Copies everything that there is of a file: times, owners, ACLs and holes as well.
-pub(super) fn copy_file(from: &Path, to: &Path) -> Result<(), Error> {
-    cp(Command::new("cp").args(["--archive", "--no-target-directory", "--"]).args([from, to]), from)
-}
-
-fn cp(command: &mut Command, from: &Path) -> Result<(), Error> {
-    let copied = command.output().map_err(Error::io(Path::new("cp")))?;
-    if copied.status.success() {
-        return Ok(());
-    }
-    let why = String::from_utf8_lossy(&copied.stderr).trim().replace('\n', "; ");
-    Err(Error::Copy { path: from.to_owned(), why })
 }

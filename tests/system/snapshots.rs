@@ -2,11 +2,13 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Seek, SeekFrom, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::time::Duration;
+
+use rustix::fs::{XattrFlags, setxattr};
 
 use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::{Random, assert_same, copy, files_below, make_tree};
@@ -26,6 +28,11 @@ pub(crate) const TESTS: &[Test] = &[
     ("what_is_removed_slowly_is_had_back", what_is_removed_slowly_is_had_back),
     ("who_interrupts_a_restore_has_what_was_there", who_interrupts_a_restore),
     ("nobody_meets_snapshots_who_does_not_look_for_them", nobody_meets_snapshots),
+    ("a_restore_follows_no_link_that_took_a_names_place", a_restore_follows_no_link),
+    ("a_file_is_had_back_into_a_directory_that_was_made_anew", had_back_into_a_new_directory),
+    ("all_names_of_a_file_show_what_is_had_back", all_names_show_what_is_had_back),
+    ("snapshots_go_in_any_order_while_leaders_die_and_one_lags", snapshots_go_in_any_order),
+    ("a_real_tree_is_had_back", a_real_tree_is_had_back),
 ];
 
 fn snapshot(command: &str, name: &str, path: &Path) {
@@ -345,4 +352,159 @@ fn nobody_meets_snapshots() {
     refused(&["snapshot", "create", "one"], "there is a snapshot one already");
     refused(&["snapshot", "create", "1"], "begins with a letter");
     refused(&["snapshot", "delete", "two"], "no snapshot two");
+}
+
+/// What `okapifs restore --json` says of one path.
+fn restore(options: &[&str], path: &Path) -> serde_json::Value {
+    let said = success(Command::new(OKAPIFS).args(["restore", "--json"]).args(options).arg(path));
+    serde_json::from_str::<serde_json::Value>(&said).expect("JSON")[0].take()
+}
+
+/// Root restores for users, who decide where the links in their directories lead.
+fn a_restore_follows_no_link() {
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.without_history();
+    let (home, outside) = (cluster.mnt().join("home"), cluster.scratch().join("outside"));
+    fs::create_dir(&outside).expect("made");
+    fs::write(outside.join("file"), "not his").expect("written");
+    fs::create_dir_all(home.join("dir")).expect("made");
+    for name in ["dir/new", "file", "gone"] {
+        fs::write(home.join(name), "his").expect("written");
+    }
+    snapshot("create", "before", &cluster.mnt());
+    success(Command::new("rm").args(["-r", "dir", "file", "gone"]).current_dir(&home));
+    symlink(&outside, home.join("dir")).expect("linked");
+    symlink(outside.join("file"), home.join("file")).expect("linked");
+
+    success(Command::new(OKAPIFS).args(["restore", "--at", "0s ago"]).arg(&home));
+    assert_eq!(files_below(&outside), [outside.join("file")]);
+    assert_eq!(fs::read_to_string(outside.join("file")).expect("read"), "not his");
+    assert_eq!(fs::read_to_string(home.join("gone")).expect("read"), "his");
+    let again = restore(&["--snapshot", "before"], &home);
+    assert_eq!((&again["files"], &again["changed"]), (&0.into(), &2.into()), "{again}");
+}
+
+fn had_back_into_a_new_directory() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (dir, file) = (cluster.mnt().join("build"), cluster.mnt().join("build/deep/notes"));
+    fs::create_dir_all(dir.join("deep")).expect("made");
+    fs::write(&file, "mine").expect("written");
+    snapshot("create", "before", &cluster.mnt());
+    fs::remove_dir_all(&dir).expect("removed");
+    fs::create_dir(&dir).expect("made");
+    success(Command::new(OKAPIFS).arg("restore").arg(&file));
+    assert_eq!(fs::read_to_string(&file).expect("read"), "mine");
+}
+
+fn all_names_show_what_is_had_back() {
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.without_history();
+    let [one, other] = ["one", "other"].map(|name| cluster.mnt().join(name));
+    fs::write(&one, "old").expect("written");
+    fs::hard_link(&one, &other).expect("linked");
+    snapshot("create", "before", &cluster.mnt());
+    fs::write(&one, "newer").expect("written");
+    success(Command::new(OKAPIFS).arg("restore").arg(&one));
+    assert_eq!(fs::read_to_string(&other).expect("read"), "old");
+    assert_eq!(fs::read_to_string(one.with_extension("replaced-1")).expect("read"), "newer");
+}
+
+fn a_real_tree_is_had_back() {
+    let cluster = Cluster::new(3, 2, 1);
+    let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+    let original = if long() { Path::new("/usr/share") } else { &ours };
+    let (mnt, tree) = (cluster.mnt(), cluster.mnt().join("tree"));
+    copy(original, &tree);
+    fs::write(mnt.join("other"), "whole").expect("written");
+    cluster.sync();
+    shown(&mnt, "other", "whole");
+    let used = used_bytes(&cluster);
+    success(Command::new("rm").arg("-r").arg(&tree));
+    println!("had back: {}", restore(&[], &tree));
+    success(Command::new("diff").args(["-r", "--no-dereference"]).arg(original).arg(&tree));
+    // Servers also keep copies of the names.
+    assert!(used_bytes(&cluster) < used + used / 10 + (1 << 20), "what is had back is shared");
+}
+
+/// A monitor misses a part of it, with `--long` so much that it is sent the whole state, and answers for the past afterwards.
+fn snapshots_go_in_any_order() {
+    let cluster = Cluster::of_monitors(3);
+    cluster.without_history();
+    let mut model = Model { cluster: &cluster, random: Random::new(19), standing: Vec::new() };
+    let rounds = if long() { 40 } else { 5 };
+    fs::create_dir(cluster.scratch().join("tree")).expect("made");
+    fs::create_dir(cluster.mnt().join("tree")).expect("made");
+
+    let config = cluster.root().join("monitor-3/monitor.toml");
+    let lagging = cluster.unit_pid("monitor-3");
+    fs::rename(&config, config.with_extension("away")).expect("renamed");
+    send(lagging, libc::SIGKILL);
+    (0..rounds).for_each(|round| model.step(round));
+    for _ in 0..if long() { 3000 } else { 0 } {
+        setxattr(cluster.mnt(), "user.log", &[7; 60_000], XattrFlags::empty()).expect("set");
+    }
+    fs::rename(config.with_extension("away"), config).expect("renamed");
+    cluster.up();
+
+    for round in rounds.. {
+        cluster.wait_healthy();
+        let leader = cluster.leader();
+        model.compare();
+        if round > rounds * 3 / 2 && (leader == "monitor-3" || !long()) {
+            break;
+        }
+        model.step(round);
+        send(cluster.unit_pid(&leader), libc::SIGKILL);
+    }
+    let log = fs::read_to_string(cluster.root().join("logs/monitor-3.log")).expect("read");
+    assert!(!long() || log.contains("taking over a whole state"), "{log}");
+    model.standing.iter().for_each(|name| snapshot("delete", name, &cluster.mnt()));
+    wait_for("nothing is kept", SOON, || {
+        (cluster.status()["outlook"]["volumes"][0]["kept_bytes"] == 0).then_some(())
+    });
+    cluster.assert_clean();
+}
+
+/// A local directory to which the same is done as to one on the mount, and a copy of it for each snapshot.
+struct Model<'a> {
+    cluster: &'a Cluster,
+    random: Random,
+    standing: Vec<String>,
+}
+
+impl Model<'_> {
+    fn step(&mut self, round: usize) {
+        let (mnt, local) = (self.cluster.mnt(), self.cluster.scratch());
+        for _ in 0..20 {
+            let [what, one, other] = [4, 8, 8].map(|end| self.random.below(end));
+            let (offset, bytes) = (self.random.below(50_000), self.random.bytes(9000));
+            let [theirs, ours] = [local, &mnt].map(|root| {
+                let [one, other] = [one, other].map(|name| root.join(format!("tree/{name}")));
+                let open = || File::options().write(true).create(true).truncate(false).open(&one);
+                let done = match what {
+                    0 => fs::rename(&one, other),
+                    1 => open().and_then(|file| file.set_len(offset)),
+                    _ => open().and_then(|file| file.write_all_at(&bytes, offset)),
+                };
+                done.map_err(|error| error.kind())
+            });
+            assert_eq!(ours, theirs);
+        }
+        let name = format!("s{round}");
+        snapshot("create", &name, &mnt);
+        copy(&local.join("tree"), &local.join(&name));
+        self.standing.push(name);
+        if self.standing.len() > 3 {
+            snapshot("delete", &self.standing.remove(self.random.below(4) as usize), &mnt);
+        }
+    }
+
+    fn compare(&self) {
+        for name in &self.standing {
+            let shown = self.cluster.mnt().join("tree/.snapshot").join(name);
+            success(
+                Command::new("diff").arg("-r").arg(self.cluster.scratch().join(name)).arg(shown),
+            );
+        }
+    }
 }

@@ -2,10 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use jiff::civil::{Date, DateTime, Time};
-use jiff::{Span, Zoned};
+use jiff::civil::{Date, Time};
+use jiff::{Span, Timestamp, Zoned};
 
-/// Reads `14:05`, `yesterday`, `2 hours ago`, `2026-12-20`, `2026-12-20 18:00` or `2026-12-20T18:00:30`.
+use crate::env::clock::LOCAL_FORMAT;
+
+/// Reads `14:05`, `yesterday`, `2 hours ago`, a day with or without a time, and times as commands print them.
 pub(crate) fn parse(text: &str) -> Result<SystemTime, String> {
     let now = Zoned::now();
     let time = read(text.trim(), &now)?;
@@ -20,40 +22,53 @@ pub(crate) fn after_epoch(seconds: i64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or_default())
 }
 
-/// `2026-12-20 18:00:00 +01:00`.
-pub(crate) fn local(time: SystemTime) -> String {
-    match jiff::Timestamp::try_from(time) {
-        Ok(time) => shown(&time.to_zoned(jiff::tz::TimeZone::system())),
-        Err(error) => error.to_string(),
-    }
-}
-
 fn shown(time: &Zoned) -> String {
-    time.strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
+    time.strftime(LOCAL_FORMAT).to_string()
 }
 
 fn read(text: &str, now: &Zoned) -> Result<Zoned, String> {
-    let local = |civil: DateTime| {
-        civil.to_zoned(now.time_zone().clone()).map_err(|error| error.to_string())
-    };
-    if text == "yesterday" {
-        return now.checked_sub(Span::new().days(1)).map_err(|error| error.to_string());
-    }
+    let zone = now.time_zone();
+    let before = |span: Span| now.checked_sub(span).map_err(|_| unknown(text));
     if let Some(ago) = text.strip_suffix(" ago") {
-        let span: Span = ago.parse().map_err(|_| unknown(text))?;
-        return now.checked_sub(span).map_err(|error| error.to_string());
+        return before(ago.parse().map_err(|_| unknown(text))?);
     }
-    if let Ok(civil) = text.parse::<DateTime>()
-        && text.len() > "2026-12-20".len()
-    {
-        return local(civil);
+    if let Ok(exact) = Timestamp::strptime(LOCAL_FORMAT, text).or_else(|_| text.parse()) {
+        return Ok(exact.to_zoned(zone.clone()));
     }
-    if let Ok(date) = text.parse::<Date>() {
-        return local(date.at(0, 0, 0, 0));
+    let (day, time) = match text.split_once([' ', 'T']) {
+        Some(both) => both,
+        None if text == "yesterday" => return before(Span::new().days(1)),
+        None if text.contains(':') => ("today", text),
+        None => (text, "0:00"),
+    };
+    let time = ["%H:%M", "%H:%M:%S"].iter().find_map(|form| Time::strptime(form, time).ok());
+    let time = time.ok_or_else(|| unknown(text))?;
+    // When clocks are changed, an hour is there twice or not at all.
+    let both = |day: Date| {
+        let local = zone.to_ambiguous_zoned(day.to_datetime(time));
+        [local.clone().earlier(), local.later()]
+    };
+    let mut readings: Vec<Zoned> =
+        days(day, now.date()).into_iter().flat_map(both).flatten().collect();
+    readings.dedup();
+    match readings.as_slice() {
+        [] => Err(unknown(text)),
+        [only] => Ok(only.clone()),
+        [one, .., other] => {
+            Err(format!("{text:?} is ambiguous: write {:?} or {:?}", shown(one), shown(other)))
+        }
     }
-    match text.parse::<Time>() {
-        Ok(time) if text.contains(':') => local(now.date().to_datetime(time)),
-        _ => Err(unknown(text)),
+}
+
+/// The days that a word may mean.
+fn days(word: &str, today: Date) -> Vec<Date> {
+    let forms = ["%Y-%m-%d", "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y"];
+    let written = forms.iter().filter_map(|form| Date::strptime(form, word).ok());
+    match word {
+        "today" => vec![today],
+        "yesterday" => today.yesterday().into_iter().collect(),
+        // A year of two digits is not meant to be one of antiquity.
+        _ => written.filter(|day| day.year() >= 1970).collect(),
     }
 }
 
@@ -78,11 +93,30 @@ mod tests {
             ("2026-07-20", "2026-07-20 00:00:00 +02:00"),
             ("2026-12-20 18:00", "2026-12-20 18:00:00 +01:00"),
             ("2026-12-20T18:00:30", "2026-12-20 18:00:30 +01:00"),
+            ("9:05", "2026-12-21 09:05:00 +01:00"),
+            ("yesterday 18:00", "2026-12-20 18:00:00 +01:00"),
+            ("12/20/2026", "2026-12-20 00:00:00 +01:00"),
+            ("3.4.2026 8:00", "2026-04-03 08:00:00 +02:00"),
+            ("2026-12-20T18:00+05:00", "2026-12-20 14:00:00 +01:00"),
+            ("2026-10-25 02:30:00 +01:00", "2026-10-25 02:30:00 +01:00"),
         ] {
             assert_eq!(read(text, &now).map(|time| shown(&time)), Ok(time.to_owned()), "{text}");
         }
-        for text in ["", "soon", "12/20/2026", "1766246400", "14", "ago"] {
+        for text in ["", "soon", "12/20/26", "25:00", "1766246400", "14", "ago"] {
             read(text, &now).expect_err(text);
+        }
+    }
+
+    #[test]
+    fn what_is_ambiguous_is_refused_with_both_readings() {
+        let now: Zoned = "2026-12-21T15:30:00+01:00[Europe/Berlin]".parse().expect("a time");
+        for (text, one, other) in [
+            ("2026-10-25 02:30", "02:30:00 +02:00", "02:30:00 +01:00"),
+            ("2026-03-29 02:30", "01:30:00 +01:00", "03:30:00 +02:00"),
+            ("3/4/2026", "2026-04-03", "2026-03-04"),
+        ] {
+            let said = read(text, &now).expect_err(text);
+            assert!(said.contains(one) && said.contains(other), "{said}");
         }
     }
 

@@ -1,5 +1,7 @@
 //! The real world: tokio, files, the kernel.
 
+pub(crate) mod attributes;
+pub(crate) mod beneath;
 pub(crate) mod consumption;
 pub(crate) mod credentials;
 mod descriptors;
@@ -13,6 +15,7 @@ pub(crate) mod priority;
 pub(crate) mod renewal;
 pub mod rpc;
 pub(crate) mod run_socket;
+pub(crate) mod side_by_side;
 
 pub(crate) use credentials::LoadError;
 pub use credentials::load_credentials;

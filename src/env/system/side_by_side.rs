@@ -5,21 +5,19 @@ use std::thread;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::Error;
-
 const THREADS: usize = 32;
 
-struct Queue<J> {
+struct Queue<J, E> {
     waiting: Vec<J>,
     running: usize,
-    failure: Option<Error>,
+    failure: Option<E>,
 }
 
 /// Does all jobs, and those that they bring. After an error no other job is begun.
-pub(super) fn side_by_side<J: Send>(
+pub(crate) fn side_by_side<J: Send, E: Send>(
     jobs: impl IntoIterator<Item = J>,
-    work: impl Fn(J) -> Result<Vec<J>, Error> + Sync,
-) -> Result<(), Error> {
+    work: impl Fn(J) -> Result<Vec<J>, E> + Sync,
+) -> Result<(), E> {
     let waiting: Vec<J> = jobs.into_iter().collect();
     let queue = Mutex::new(Queue { waiting, running: 0, failure: None });
     let changed = Condvar::new();
@@ -48,9 +46,16 @@ pub(super) fn side_by_side<J: Send>(
     queue.into_inner().failure.map_or(Ok(()), Err)
 }
 
+/// The same for jobs that bring no others.
+pub(crate) fn each_side_by_side<J: Send, E: Send>(
+    jobs: impl IntoIterator<Item = J>,
+    work: impl Fn(J) -> Result<(), E> + Sync,
+) -> Result<(), E> {
+    side_by_side(jobs, |job| work(job).map(|()| Vec::new()))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
@@ -60,14 +65,14 @@ mod tests {
         let sum = AtomicU32::new(0);
         let count_down = |number: u32| {
             sum.fetch_add(number, Ordering::Relaxed);
-            Ok(if number > 1 { vec![number - 1] } else { Vec::new() })
+            Ok::<_, ()>(if number > 1 { vec![number - 1] } else { Vec::new() })
         };
         side_by_side([3, 100, 2], count_down).expect("all are done");
         side_by_side([], count_down).expect("there is nothing to do");
         assert_eq!(sum.into_inner(), 6 + 5050 + 3);
 
         let fail = |number| match number {
-            7 => Err(Error::Unchanged(Path::new("seven").to_owned())),
+            7 => Err("seven"),
             _ => Ok(vec![number + 1]),
         };
         side_by_side([0], fail).expect_err("it fails");

@@ -1,0 +1,262 @@
+//! Working in directories that others may change meanwhile.
+//!
+//! Root puts a file back into a user's directory. If that user has made `a` a link to `/etc`, the path `a/passwd` leads out of
+//! it. So a directory is opened once, and the kernel finds everything else beneath it, through no link and into no other
+//! filesystem (openat2(2)). What is changed is named by one component, in its open directory.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, ResolveFlags};
+use rustix::io::Errno;
+
+use super::side_by_side::side_by_side;
+use crate::env::random::{Random, SystemRandom};
+
+/// Opens a directory without the right to list it. O_DIRECTORY starts an automount, O_PATH alone would not.
+const ENTER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY);
+
+/// What the kernel said about a path.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {error}", path.display())]
+pub(crate) struct PathError {
+    pub(crate) path: PathBuf,
+    pub(crate) error: io::Error,
+}
+
+impl PathError {
+    pub(crate) fn is(&self, errno: Errno) -> bool {
+        self.error.raw_os_error() == Some(errno.raw_os_error())
+    }
+
+    /// Whether nothing has that path, or only by a way that leads out.
+    pub(crate) fn is_absence(&self) -> bool {
+        let absences = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::XDEV, Errno::STALE];
+        absences.into_iter().any(|errno| self.is(errno))
+    }
+}
+
+/// `None` in the place of an [absence](PathError::is_absence).
+pub(crate) fn if_there<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
+    match found {
+        Err(error) if error.is_absence() => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// An open directory.
+#[derive(Debug)]
+pub(crate) struct Dir {
+    fd: OwnedFd,
+    /// Where it was when it was opened: for people, never for the kernel.
+    path: PathBuf,
+}
+
+impl Dir {
+    /// Opens a path that is trusted, through links too.
+    pub(crate) fn open(path: &Path) -> Result<Self, PathError> {
+        match fs::open(path, ENTER | OFlags::CLOEXEC, Mode::empty()) {
+            Ok(fd) => Ok(Self { fd, path: path.to_owned() }),
+            Err(errno) => Err(PathError { path: path.to_owned(), error: errno.into() }),
+        }
+    }
+
+    /// The path of something below, for people.
+    pub(crate) fn path_of(&self, below: impl AsRef<Path>) -> PathBuf {
+        self.path.join(below).components().collect()
+    }
+
+    /// Makes an error one about something below.
+    pub(crate) fn error<E: Into<io::Error>>(
+        &self,
+        below: impl AsRef<Path>,
+    ) -> impl FnOnce(E) -> PathError {
+        move |error| PathError { path: self.path_of(below), error: error.into() }
+    }
+
+    /// Opens what lies below; with an empty path, the directory itself.
+    pub(crate) fn file(&self, below: impl AsRef<Path>, flags: OFlags) -> Result<File, PathError> {
+        self.resolve(below.as_ref(), flags, Mode::empty()).map(File::from)
+    }
+
+    pub(crate) fn dir(&self, below: impl AsRef<Path>) -> Result<Self, PathError> {
+        Ok(Self { fd: self.file(&below, ENTER)?.into(), path: self.path_of(below) })
+    }
+
+    /// A handle of whatever lies there, a link or a device too, which opens nothing.
+    pub(crate) fn handle(&self, below: impl AsRef<Path>) -> Result<File, PathError> {
+        self.file(below, OFlags::PATH | OFlags::NOFOLLOW)
+    }
+
+    pub(crate) fn metadata(&self, below: impl AsRef<Path>) -> Result<Metadata, PathError> {
+        self.handle(&below)?.metadata().map_err(self.error(below))
+    }
+
+    /// Opens a regular file, and nothing else: opening a pipe waits, opening a device does something.
+    pub(crate) fn regular(
+        &self,
+        below: impl AsRef<Path>,
+        flags: OFlags,
+    ) -> Result<File, PathError> {
+        let handle = self.handle(&below)?;
+        let opened = match handle.metadata().map_err(self.error(&below))?.is_file() {
+            true => fs::open(by_descriptor(&handle), flags | OFlags::CLOEXEC, Mode::empty()),
+            false => Err(Errno::NOENT),
+        };
+        opened.map(File::from).map_err(self.error(below))
+    }
+
+    pub(crate) fn read_link(&self, below: impl AsRef<Path>) -> Result<PathBuf, PathError> {
+        let target = fs::readlinkat(self.handle(&below)?, "", []).map_err(self.error(below))?;
+        Ok(OsString::from_vec(target.into_bytes()).into())
+    }
+
+    /// The names in it, each with whether it is a directory's.
+    pub(crate) fn names(&self) -> Result<Vec<(OsString, bool)>, PathError> {
+        let listing = fs::Dir::new(self.file("", OFlags::DIRECTORY)?).map_err(self.error(""))?;
+        let mut names = Vec::new();
+        for entry in listing {
+            let entry = entry.map_err(self.error(""))?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name != "." && name != ".." {
+                names.push((name.to_owned(), entry.file_type() == FileType::Directory));
+            }
+        }
+        Ok(names)
+    }
+
+    /// A new file without a name. Until it is [linked](Self::link) nobody sees it, and a crash leaves nothing of it.
+    pub(crate) fn nameless(&self, mode: u32) -> Result<File, PathError> {
+        self.resolve(Path::new(""), OFlags::TMPFILE | OFlags::WRONLY, mode.into()).map(File::from)
+    }
+
+    /// Gives an open file a name that is free.
+    pub(crate) fn link(&self, file: &File, name: &OsStr) -> Result<(), PathError> {
+        fs::linkat(CWD, by_descriptor(file), self, name, AtFlags::SYMLINK_FOLLOW)
+            .map_err(self.error(name))
+    }
+
+    pub(crate) fn make_dir(&self, name: &OsStr, mode: u32) -> Result<(), PathError> {
+        fs::mkdirat(self, name, mode.into()).map_err(self.error(name))
+    }
+
+    pub(crate) fn rename(
+        &self,
+        from: &OsStr,
+        to: &OsStr,
+        how: RenameFlags,
+    ) -> Result<(), PathError> {
+        fs::renameat_with(self, from, self, to, how).map_err(self.error(to))
+    }
+
+    /// Removes a name and all that is below it; `removed` hears of each file.
+    pub(crate) fn remove_all(
+        &self,
+        name: &OsStr,
+        removed: &(dyn Fn() + Sync),
+    ) -> Result<(), PathError> {
+        if !self.metadata(name)?.is_dir() {
+            return self.unlink(name, AtFlags::empty());
+        }
+        let emptied = Mutex::new(Vec::new());
+        side_by_side([PathBuf::from(name)], |below| {
+            let (dir, mut deeper) = (self.dir(&below)?, Vec::new());
+            for (name, is_directory) in dir.names()? {
+                match is_directory {
+                    true => deeper.push(below.join(name)),
+                    false => dir.unlink(&name, AtFlags::empty()).map(|()| removed())?,
+                }
+            }
+            emptied.lock().push(below);
+            Ok(deeper)
+        })?;
+        emptied.into_inner().iter().rev().try_for_each(|below| {
+            let (parent, name) = self.parent_of(below)?;
+            parent.unlink(name, AtFlags::REMOVEDIR)
+        })
+    }
+
+    /// The directory in which something below has its name, and that name.
+    pub(crate) fn parent_of<'a>(&self, below: &'a Path) -> Result<(Self, &'a OsStr), PathError> {
+        let parts = below.parent().zip(below.file_name());
+        let (parent, name) = parts.ok_or(Errno::NOENT).map_err(self.error(below))?;
+        Ok((self.dir(parent)?, name))
+    }
+
+    fn unlink(&self, name: &OsStr, flags: AtFlags) -> Result<(), PathError> {
+        fs::unlinkat(self, name, flags).map_err(self.error(name))
+    }
+
+    fn resolve(&self, below: &Path, flags: OFlags, mode: Mode) -> Result<OwnedFd, PathError> {
+        // Without a slash at the end, which would follow a link.
+        let path: PathBuf = Path::new(".").join(below).components().collect();
+        let how = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        loop {
+            match fs::openat2(self, &path, flags | OFlags::CLOEXEC, mode, how) {
+                // Something was renamed while the kernel followed a `..`.
+                Err(Errno::AGAIN) => {}
+                opened => return opened.map_err(self.error(below)),
+            }
+        }
+    }
+}
+
+impl AsFd for Dir {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
+/// A path that leads to the very inode that is open, for calls that take no [handle](Dir::handle).
+pub(super) fn by_descriptor(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// A hidden name that nobody else uses, on any machine.
+pub(crate) fn hidden_name(purpose: &str) -> OsString {
+    format!(".{purpose}-{:032x}", SystemRandom.u128()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn no_way_leads_out() {
+        let top = tempfile::tempdir().unwrap();
+        let path = |below: &str| top.path().join(below);
+        std::fs::create_dir_all(path("inside/a/b")).unwrap();
+        std::fs::write(path("secret"), "x").unwrap();
+        symlink(top.path(), path("inside/a/out")).unwrap();
+        symlink(path("secret"), path("inside/a/b/secret")).unwrap();
+        let dir = Dir::open(&path("inside")).unwrap();
+        let absolute = path("secret").display().to_string();
+        for way in ["../secret", "a/../../secret", "a/out/secret", "a/b/secret", &absolute] {
+            assert!(dir.regular(way, OFlags::RDONLY).unwrap_err().is_absence(), "{way}");
+        }
+        assert!(dir.dir("a/out/").unwrap_err().is_absence());
+        assert_eq!(dir.read_link("a/out").unwrap(), top.path());
+
+        dir.remove_all("a".as_ref(), &|| {}).unwrap();
+        assert!(dir.names().unwrap().is_empty() && path("secret").exists());
+    }
+
+    #[test]
+    fn a_directory_that_is_swapped_meanwhile_stays_the_one_that_was_opened() {
+        let top = tempfile::tempdir().unwrap();
+        let path = |below: &str| top.path().join(below);
+        std::fs::create_dir(path("a")).unwrap();
+        let dir = Dir::open(top.path()).unwrap().dir("a").unwrap();
+        std::fs::rename(path("a"), path("moved")).unwrap();
+        symlink(top.path(), path("a")).unwrap();
+        dir.make_dir("new".as_ref(), 0o700).unwrap();
+        assert!(path("moved/new").exists() && !path("new").exists());
+    }
+}
