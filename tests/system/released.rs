@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, success, text};
-use crate::common::files::{assert_same, make_tree};
+use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
 use crate::common::runner::{Test, long, skip};
 use crate::common::tools::need;
@@ -51,6 +51,16 @@ fn what_was_stored_opens_whole() {
     cluster.kill_everything();
     cluster.up();
     assert_whole("after a power cut");
+
+    // It has no history until somebody wants one.
+    assert!(!cluster.mnt().join(".snapshot").exists());
+    let volume = cluster.mnt().join("volume");
+    let (path, before) = (volume.to_str().expect("text"), cluster.scratch().join("before"));
+    copy(&volume, &before);
+    cluster.have_done(&["volume", "set", path, "--history", "30d"]);
+    success(Command::new("find").args([path, "-mindepth", "1", "-delete"]));
+    cluster.have_done(&["restore", path, "--at", "1 hour ago"]);
+    success(Command::new("diff").args(["-r", "--no-dereference", path]).arg(before));
     cluster.assert_clean();
 }
 

@@ -261,7 +261,7 @@ fn a_volume_takes_its_history_along_unless_files_could_be_had_back() {
     let file = world.create(0, dir, "f", FileKind::Regular);
     world.write(0, &[piece(file, 0, BLOCK, 0)]);
     world.op(0, Op::Release { ino: file }).unwrap();
-    pass_time(&mut world);
+    world.idle_s += 20;
     world.op(0, unlink(dir, "f")).unwrap();
     let rmdir = || Op::Rmdir { parent: Ino::ROOT, name: b"v".to_vec() };
     assert_eq!(world.op(0, rmdir()), Err(Errno::Busy));
@@ -273,7 +273,7 @@ fn a_volume_takes_its_history_along_unless_files_could_be_had_back() {
         world.delete_snapshot(volume.directory(), &name);
     }
     assert_eq!(world.act(Action::SetHistory { directory: dir, days: 1 }), Outcome::Done);
-    pass_time(&mut world);
+    world.idle_s += 20;
     world.create(0, dir, "short", FileKind::Regular);
     world.op(0, unlink(dir, "short")).unwrap();
     world.op(0, rmdir()).unwrap();
@@ -283,19 +283,13 @@ fn a_volume_takes_its_history_along_unless_files_could_be_had_back() {
     assert!(query::all_snapshots(&world.store).unwrap().is_empty());
 }
 
-/// Time passes, and nothing is done. (The time of a command is the length of the log.)
-fn pass_time(world: &mut World) {
-    let nothing = Command { term: 1, time: Timestamp::default(), actions: Vec::new() };
-    world.log.extend(std::iter::repeat_n(nothing, 20));
-}
-
 #[test]
 fn a_volume_with_a_history_gets_a_snapshot_before_a_change() {
     let mut world = World::new(1);
     let contents = Contents::default();
     assert_eq!(world.act(Action::SetHistory { directory: Ino::ROOT, days: 1 }), Outcome::Done);
     world.directory(Ino::ROOT, "dir");
-    pass_time(&mut world);
+    world.idle_s += 20;
     let before = world.tree(None, &contents);
     world.op(0, Op::Rmdir { parent: Ino::ROOT, name: b"dir".to_vec() }).unwrap();
     let snapshots = |world: &World| query::snapshots(&world.store, VolumeId::ROOT).unwrap();
@@ -305,12 +299,36 @@ fn a_volume_with_a_history_gets_a_snapshot_before_a_change() {
 
     // Somebody has asked for a snapshot of the state before the change: it stays his.
     let asked_for = world.snapshot(Ino::ROOT, "asked-for");
-    pass_time(&mut world);
+    world.idle_s += 20;
     let count = snapshots(&world).len();
     world.directory(Ino::ROOT, "new");
     assert_eq!(snapshots(&world).len(), count);
     assert_eq!(snapshots(&world).pop().unwrap().id, asked_for);
     world.verify();
+}
+
+#[test]
+fn what_nobody_touched_for_sixty_days_is_kept_for_thirty_after_its_removal() {
+    const DAY: i64 = 24 * 3600;
+    let (mut world, contents) = (World::new(1), Contents::default());
+    assert_eq!(world.act(Action::SetHistory { directory: Ino::ROOT, days: 30 }), Outcome::Done);
+    world.directory(Ino::ROOT, "dir");
+    let before = world.tree(None, &contents);
+    let is_shown_after = |world: &mut World, days: i64| {
+        world.idle_s += days * DAY;
+        for (_, name) in query::superfluous(&world.store, world.now(), |_| None).unwrap() {
+            world.delete_snapshot(Ino::ROOT, &name);
+        }
+        let snapshots = query::snapshots(&world.store, VolumeId::ROOT).unwrap();
+        snapshots.iter().any(|snapshot| world.tree(Some(snapshot.id), &contents) == before)
+    };
+    assert!(!is_shown_after(&mut world, 60), "an idle volume makes none");
+    world.op(0, Op::Rmdir { parent: Ino::ROOT, name: b"dir".to_vec() }).unwrap();
+    for day in 1..30 {
+        assert!(is_shown_after(&mut world, 1), "day {day}");
+        world.directory(Ino::ROOT, &format!("day {day}"));
+    }
+    assert!(!is_shown_after(&mut world, 2));
 }
 
 #[test]
@@ -320,7 +338,7 @@ fn histories_give_way_from_their_oldest_end_and_snapshots_that_were_asked_for_do
     let file = world.create(0, Ino::ROOT, "f", FileKind::Regular);
     world.write(0, &[piece(file, 0, 4 * BLOCK, 0)]);
     for size in (0..4).rev() {
-        pass_time(&mut world);
+        world.idle_s += 20;
         world.op(0, truncate(file, size * BLOCK)).unwrap();
     }
     let names = |world: &World| -> Vec<String> {
@@ -333,7 +351,7 @@ fn histories_give_way_from_their_oldest_end_and_snapshots_that_were_asked_for_do
         let gone = query::superfluous(&world.store, now, |_| shortage).unwrap();
         gone.into_iter().map(|(_, name)| name).collect()
     };
-    let now = world.log.len() as i64;
+    let now = world.now().seconds;
     assert_eq!(gone(&world, now, None), all[..0]);
     assert_eq!(gone(&world, now, Some(Shortage::Low)), all[..0], "nothing of today");
     assert_eq!(gone(&world, now, Some(Shortage::Severe)), all[..all.len().div_ceil(2)]);

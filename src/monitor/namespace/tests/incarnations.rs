@@ -9,6 +9,7 @@ fn restored(from: &World, commands: usize) -> World {
         store.write(&apply(&store, command).unwrap().batch).unwrap();
     }
     World {
+        idle_s: 0,
         program: from.program.clone(),
         store,
         log,

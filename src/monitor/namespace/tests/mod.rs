@@ -41,6 +41,8 @@ struct World {
     program: Program,
     store: MemoryStore,
     log: Vec<Command>,
+    /// Seconds in which nothing was done.
+    idle_s: i64,
     servers: Vec<ServerId>,
     clients: Vec<Client>,
 }
@@ -64,6 +66,7 @@ impl World {
             program,
             store: MemoryStore::new(),
             log: Vec::new(),
+            idle_s: 0,
             servers: Vec::new(),
             clients: Vec::new(),
         };
@@ -80,16 +83,17 @@ impl World {
     }
 
     fn act(&mut self, action: Action) -> Outcome {
-        let command = Command {
-            term: 1,
-            time: Timestamp { seconds: 1_000 + self.log.len() as i64, nanos: 0 },
-            actions: vec![action],
-        };
+        let command = Command { term: 1, time: self.now(), actions: vec![action] };
         let mut applied = apply(&self.store, &command).unwrap();
         assert!(applied.batch.len() <= limits::COMMAND_RECORDS_MAX);
         self.store.write(&applied.batch).unwrap();
         self.log.push(command);
         applied.outcomes.remove(0)
+    }
+
+    /// Each command takes a second.
+    fn now(&self) -> Timestamp {
+        Timestamp { seconds: 1_000 + self.idle_s + self.log.len() as i64, nanos: 0 }
     }
 
     /// A server that has seen all that there is.
