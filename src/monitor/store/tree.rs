@@ -56,6 +56,8 @@ const UNSYNCED_BYTES: u64 = 1 << 20;
 /// Threads that write tables and merge them. With more than one, fjall's first leaves merging to the others and
 /// until they have time hands it back to its queue, again and again: a whole core for as long as they merge.
 const WORKERS: usize = 1;
+/// Each time so many snapshots were closed, fjall looks which versions are still read.
+const SNAPSHOTS_PER_COLLECTION: usize = 10_000;
 /// Pairs written at a time when a whole state is written.
 const FILL_PAIRS: usize = 1024;
 
@@ -120,7 +122,7 @@ impl Tree {
         let (database, keyspace) = found.map_err(|error| explain(&dir, error))?;
         // What the journal had is all the versions of each key that came since the last table, and every scan would pass
         // over them: a monitor that is killed again and again would have ever more.
-        keyspace.rotate_memtable().map_err(failed)?;
+        begin_table(&database, &keyspace)?;
         let small = load(&database.snapshot(), &keyspace, small)?;
         let shared = Arc::new(Shared {
             dir,
@@ -408,7 +410,7 @@ impl Shared {
         // writing wait only when there are many full ones. So that there is a bound, we decide.
         if *in_memtable >= MEMTABLE_BYTES {
             *in_memtable = 0;
-            keyspace.rotate_memtable().map_err(failed)?;
+            begin_table(self.database(), keyspace)?;
         }
         Ok(bytes)
     }
@@ -427,6 +429,15 @@ impl Drop for Shared {
             log::warn!("{}: not removed: {error}", self.dir.display());
         }
     }
+}
+
+/// Has the memtable written to a table, without the versions that nobody reads any more.
+///
+/// fjall wakes its worker first, and finds out afterwards which those are: a worker that is quicker keeps them all. The only way to
+/// have it find out before is to close snapshots, which takes a millisecond.
+fn begin_table(database: &Database, keyspace: &Keyspace) -> Result<(), StoreError> {
+    (0..SNAPSHOTS_PER_COLLECTION).for_each(|_| drop(database.snapshot()));
+    keyspace.rotate_memtable().map(drop).map_err(failed)
 }
 
 /// What there is of some tables.
