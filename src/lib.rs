@@ -38,6 +38,7 @@
 //! | [`fuse`] | the translator between the kernel and [`client`] | [`fuse`] |
 //! | [`agent`] | which processes should run on this node, and running them | [`agent`] |
 //! | `past` | versions of files, by what `.snapshot` shows | `past` |
+//! | `gui` | the pages for a browser, and what they ask | `gui` |
 //! | [`rescue`] | files from the disks of servers alone, offline | [`rescue`] |
 //! | [`cli`] | one file a command | [`cli`] |
 
@@ -48,6 +49,7 @@ pub mod codec;
 pub mod crypto;
 pub mod env;
 pub mod fuse;
+mod gui;
 pub mod monitor;
 mod past;
 mod rescue;

@@ -22,11 +22,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("agent", &["types", "codec", "crypto", "wire", "env"]),
     ("rescue", &["types", "codec", "crypto", "wire", "env", "monitor", "server"]),
     ("past", &["types", "wire", "env"]),
+    ("gui", &["types", "crypto", "wire", "env", "past"]),
     (
         "cli",
         &[
             "types", "codec", "crypto", "wire", "env", "monitor", "server", "client", "fuse",
-            "agent", "past", "rescue",
+            "agent", "past", "gui", "rescue",
         ],
     ),
 ];
@@ -40,6 +41,8 @@ const AT_HOME: &[(&str, &[&str])] = &[
     ("clap", &["cli/"]),
     ("indicatif", &["cli/"]),
     ("reed_solomon_erasure", &["codec/"]),
+    ("axum", &["gui/"]),
+    ("tower_http", &["gui/"]),
     ("rcgen", &["crypto/"]),
 ];
 
@@ -237,6 +240,22 @@ fn files_can_be_read_in_one_sitting() {
         (lines > LINES_MAX).then(|| format!("src/{} has {lines} lines", source.path))
     });
     none(long.collect());
+}
+
+#[test]
+fn pages_for_browsers_are_small_and_make_no_markup_of_text() {
+    let assets = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/gui/assets");
+    let mut bytes = 0;
+    for entry in fs::read_dir(assets).expect("they can be read") {
+        let path = entry.expect("they can be read").path();
+        let text = fs::read_to_string(&path).expect("they are text");
+        assert!(text.lines().count() <= LINES_MAX, "{path:?} is too long");
+        for sink in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write"] {
+            assert!(!text.contains(sink), "{path:?} uses {sink}");
+        }
+        bytes += text.len();
+    }
+    assert!(bytes < 100_000, "{bytes} bytes");
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //!
 //! Monitors and servers have a port and a call for it, which goes the whole way: TLS, the runtime, the service. A
 //! mount has no port, and its filesystem must not be asked: one whose monitors are away lets everybody wait, and
-//! would be killed for it. So its daemon answers on a Unix socket, from the runtime that all its work runs on. So does
-//! a janitor.
+//! would be killed for it. So its daemon answers on a Unix socket, from the runtime that all its work runs on. So do
+//! the janitor and the pages.
 //!
 //! Any answer is a sign of life, a refusal too: that the two ends do not like one another's certificates is no
 //! reason to kill either.
@@ -57,7 +57,7 @@ impl Prober {
                 let ping = encode(&shards::Request::Ping);
                 self.answers_call(Role::Server, ping).await
             }
-            stages::Role::Mount | stages::Role::Janitor => {
+            stages::Role::Mount | stages::Role::Janitor | stages::Role::Gui => {
                 let asked = run_socket::ask(&self.run_dir, self.process.pid, Question::Alive);
                 let answer = tokio::time::timeout(ANSWER_TIMEOUT, asked).await;
                 matches!(answer, Ok(Ok(said)) if said == ALIVE)

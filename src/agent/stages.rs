@@ -3,7 +3,7 @@
 //! A server registers with a monitor, and a mount is of little use before there are servers: so monitors start
 //! first, then all servers at once, then all mounts. The other way round a mount still has buffered bytes to
 //! hand to servers and commits to hand to a monitor: so mounts stop first and monitors last. Nobody waits for the
-//! janitor: it comes after all others and goes before them. Within a stage
+//! janitor and the pages: they come after all others and go before them. Within a stage
 //! the order does not matter, and everything in it goes on at the same time.
 
 /// What a process does in its cluster, in the order in which they start.
@@ -17,6 +17,8 @@ pub(crate) enum Role {
     Mount,
     /// Tidies up.
     Janitor,
+    /// Serves the pages for a browser.
+    Gui,
 }
 
 /// One process that should run or does.

@@ -83,11 +83,11 @@ struct Process {
 }
 
 /// Asks a process that was started from an older program to give way to one of the newer: a mount has it take its
-/// place, a janitor ends and is started again. Monitors and servers are upgraded one by one, by hand.
+/// place, janitor and pages end and are started again. Monitors and servers are upgraded one by one, by hand.
 fn upgrade(unit: &Unit, running: &Running, program: &Path) {
     let signal = match unit.role {
         Role::Mount => libc::SIGUSR2,
-        Role::Janitor => libc::SIGTERM,
+        Role::Janitor | Role::Gui => libc::SIGTERM,
         Role::Monitor | Role::Server => return,
     };
     let (name, pid) = (&unit.name, running.pid);

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use super::cluster::admin::{self, Admin, unexpected};
+use super::cluster::admin::{self, Admin};
 use super::cluster::find;
 use super::text::print;
 use crate::types::Timestamp;
-use crate::wire::admin::{Request, Response};
 use crate::wire::events::Event;
 
 /// Show what has happened to the cluster: servers and monitors that came and went, full disks, damage, mounts
@@ -33,10 +32,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         let admin = Admin::connect(&cluster).await?;
         let mut after = 0;
         loop {
-            let Response::Events(events) = admin.ask(&Request::Events { after }).await? else {
-                return Err(unexpected());
-            };
-            for event in events {
+            for event in admin.events(after).await? {
                 after = event.number;
                 print::line(if arguments.json {
                     serde_json::to_string(&event)?

@@ -226,7 +226,7 @@ fn write_node(
     let domain = domain(dir, &joined.name);
     ServerFile::new(joined.cluster, address.server(1), domain, joined.monitors.clone())
         .save(&server)?;
-    AgentFile { listen: address.agent(), spare, metrics: None }.save(&dir.agent())?;
+    AgentFile { listen: address.agent(), spare, metrics: None, gui: true }.save(&dir.agent())?;
     if !has_monitor(joined) {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 //! One file a command, named as it is typed; the doc comment of its arguments is its help and its manual page. What several
 //! commands need is in folders: `cluster` finds a cluster and asks its monitors, `node` knows the directory of a node and changes
 //! its members, `config_files` reads and writes the files in it, `mounts` is for mounts and those who talk to them, `figures`
-//! for what processes count, `text` for what people read and write.
+//! for what processes count, `browser` for what the pages ask, `text` for what people read and write.
 //!
 //! Configuration files and the environment are read in this folder and nowhere else: everything below is told what it needs.
 //! Errors arrive here, become one sentence that says what to do, and end the process with a code that is not 0:
@@ -11,6 +11,7 @@
 
 mod agent;
 mod bench;
+mod browser;
 mod check;
 mod client;
 mod cluster;
@@ -19,6 +20,7 @@ mod config_files;
 mod down;
 mod events;
 mod figures;
+mod gui;
 mod history;
 mod init;
 mod janitor;
@@ -78,6 +80,7 @@ enum Command {
     Up(up::Arguments),
     Down(down::Arguments),
     Status(status::Arguments),
+    Gui(gui::Arguments),
     Restore(restore::Arguments),
     History(history::Arguments),
     Events(events::Arguments),
@@ -157,6 +160,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Up(arguments) => up::run(&arguments),
         Command::Down(arguments) => down::run(&arguments),
         Command::Status(arguments) => return status::run(&arguments, cluster),
+        Command::Gui(arguments) => gui::run(&arguments, cluster),
         Command::Events(arguments) => events::run(&arguments, cluster),
         Command::Top(arguments) => top::run(&arguments, cluster),
         Command::Metrics(arguments) => metrics::run(&arguments, cluster),

@@ -4,7 +4,6 @@ use std::process::ExitCode;
 
 use super::cluster::losses;
 use super::text::print;
-use crate::wire::admin::listed;
 
 /// Say whether servers can be stopped without anybody missing them.
 ///
@@ -20,13 +19,8 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<ExitCode> {
     let told = losses::ask(&arguments.servers, cluster)?;
-    let names = listed(&arguments.servers);
-    let reasons: Vec<String> =
-        [told.losses.objection(), told.machines_objection()].into_iter().flatten().collect();
-    print::line(match reasons.as_slice() {
-        [] => format!("yes: everything can be read and written without {names}"),
-        _ => format!("no: without {names}, {}", reasons.join("; and ")),
-    });
+    let (is_safe, sentence) = told.verdict(&arguments.servers);
+    print::line(sentence);
     told.explain();
-    Ok(ExitCode::from(u8::from(!reasons.is_empty())))
+    Ok(ExitCode::from(u8::from(!is_safe)))
 }

@@ -1,12 +1,12 @@
 //! `okapifs server`: the processes that store shards.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 use tokio::sync::watch;
 
 use super::cluster::admin::{self, Admin};
+use super::cluster::duties::{self, change};
 use super::cluster::{find, machines, tables};
 use super::config_files::{ConfigFile, ServerFile};
 use super::figures::told::{run_dir, tell, unit_of};
@@ -16,8 +16,8 @@ use super::node::new_server;
 use super::node::process::{RunOptions, announce, retract, serving_runtime, until_asked};
 use super::text::print;
 use crate::server::{self, Config, JoinError, RunError};
-use crate::types::{ServerChanges, ServerDuty, ServerState, StorageClass, Weight, Width};
-use crate::wire::admin::{Request, ServerStatus};
+use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
+use crate::wire::admin::Request;
 
 /// How much of its time a server gives to making lost shards anew while clients are served, unless server.toml says
 /// otherwise; in per cent. Clients are to keep nine tenths of their speed, and who waits for one small block after another
@@ -175,27 +175,13 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             });
             Ok(())
         }
-        Command::Drain(Drain { name, undo }) => on(name, cluster, async |admin, names| {
-            let duty = if *undo { ServerDuty::Serve } else { ServerDuty::Drain };
-            change(admin, name, names, to(duty)).await?;
-            each(names, |name| match undo {
-                true => format!("{name} takes data again"),
-                false => format!("{name} is being emptied: `okapifs status` shows how far that is"),
-            });
-            if *undo { Ok(()) } else { say_if_it_has_to_wait(admin, names).await }
-        }),
-        Command::Maintenance(Maintenance { name, end }) => {
-            on(name, cluster, async |admin, names| {
-                let duty = if *end { ServerDuty::Serve } else { ServerDuty::Maintenance };
-                change(admin, name, names, to(duty)).await?;
-                each(names, |name| match end {
-                    true => format!("{name} takes data again"),
-                    false => format!(
-                        "{name} may be stopped; afterwards: okapifs server maintenance {name} --end"
-                    ),
-                });
-                Ok(())
-            })
+        Command::Drain(Drain { name, undo: true })
+        | Command::Maintenance(Maintenance { name, end: true }) => {
+            assign(name, ServerDuty::Serve, cluster)
+        }
+        Command::Drain(Drain { name, .. }) => assign(name, ServerDuty::Drain, cluster),
+        Command::Maintenance(Maintenance { name, .. }) => {
+            assign(name, ServerDuty::Maintenance, cluster)
         }
         Command::Weight(Share { name, weight }) => on(name, cluster, async |admin, names| {
             let changes =
@@ -251,51 +237,17 @@ fn on(
     })
 }
 
-/// Changes servers, all of them or none. The monitors refuse by themselves to miss one that is needed, but hear of one at a time.
-async fn change(
-    admin: &Admin,
-    name: &str,
-    names: &[String],
-    changes: ServerChanges,
-) -> anyhow::Result<()> {
-    if changes.takes_less() {
-        let (now, without) = (admin.losses(&[]).await?, admin.losses(names).await?);
-        if let Some(why) = without.objection_to(name, changes, &now) {
-            bail!("{why}");
-        }
-    }
-    for name in names {
-        admin.have_done(&Request::SetServer { name: name.clone(), changes }).await?;
-    }
-    Ok(())
-}
-
-fn to(duty: ServerDuty) -> ServerChanges {
-    ServerChanges { duty: Some(duty), ..ServerChanges::default() }
+fn assign(name: &str, duty: ServerDuty, cluster: Option<&str>) -> anyhow::Result<()> {
+    on(name, cluster, async |admin, names| {
+        let told = duties::assign(admin, name, names, duty).await?;
+        told.sentences.iter().for_each(print::line);
+        told.warning.iter().for_each(print::note);
+        Ok(())
+    })
 }
 
 fn each(names: &[String], sentence: impl Fn(&str) -> String) {
     names.iter().for_each(|name| print::line(sentence(name)));
-}
-
-/// With as many failure domains as a stripe has shards, nobody may take what a drained server has.
-async fn say_if_it_has_to_wait(admin: &Admin, names: &[String]) -> anyhow::Result<()> {
-    let status = admin.status().await?;
-    let serves = |server: &&ServerStatus| {
-        let takes_data = server.duty == ServerDuty::Serve && server.state == ServerState::Up;
-        takes_data && !names.contains(&server.name)
-    };
-    let others = status.servers.iter().filter(serves).map(|server| server.domain.as_str());
-    let others = others.collect::<BTreeSet<_>>().len();
-    let width = Width { data: status.width.data, parity: status.width.parity };
-    if others < width.total() {
-        print::note(format_args!(
-            "a stripe of {width} is on {} machines, and without {} there are {others} that take data: some of it stays there until one is added (`okapifs join`)",
-            width.total(),
-            names.join(" and ")
-        ));
-    }
-    Ok(())
 }
 
 fn serve_dir(arguments: &Run) -> anyhow::Result<()> {

@@ -8,12 +8,11 @@ use anyhow::anyhow;
 
 use super::cluster::admin::{self, Admin};
 use super::cluster::agent_link::AgentLink;
-use super::cluster::{find, tables};
+use super::cluster::{find, summary, tables};
 use super::node::dir::NodeDir;
-use super::text::{print, when};
-use crate::env::clock::local;
+use super::text::print;
 use crate::types::Health;
-use crate::wire::admin::{BalanceStatus, Outlook, RebuildStatus, Status};
+use crate::wire::admin::{Outlook, Status};
 use crate::wire::agent::{UnitState, UnitStatus};
 
 /// How long the monitors may take to answer `--check`.
@@ -154,14 +153,6 @@ fn unit_state(state: UnitState) -> &'static str {
     }
 }
 
-/// How far back files can be had as they were, and what that takes.
-fn history(outlook: &Outlook) -> Option<String> {
-    let since = outlook.volumes.iter().filter_map(|volume| volume.history_since).min()?;
-    let kept = outlook.volumes.iter().map(|volume| volume.kept_bytes).sum();
-    let since = local(when::after_epoch(since));
-    Some(format!("history back to {since}, {} of old files", print::bytes(kept)))
-}
-
 fn show(status: &Status, outlook: Option<&Outlook>, long: bool) {
     let health = match status.health {
         Health::Ok => "ok",
@@ -175,9 +166,8 @@ fn show(status: &Status, outlook: Option<&Outlook>, long: bool) {
     for reason in &status.reasons {
         print::line(format_args!("  {reason}"));
     }
-    if let Some(rise) = &status.rise {
-        let waits_for = rise.waits_for.join(", ");
-        print::line(format_args!("  level {} waits for an upgrade of: {waits_for}", rise.to));
+    if let Some(rise) = summary::rise(status) {
+        print::line(format_args!("  {rise}"));
     }
     let stripes = &status.stripes;
     print::line(format_args!(
@@ -188,22 +178,17 @@ fn show(status: &Status, outlook: Option<&Outlook>, long: bool) {
         stripes.at_risk,
         stripes.missing_shards
     ));
-    print::line(tables::spare(status, outlook));
-    if let Some(history) = outlook.and_then(history) {
+    print::line(summary::spare(status, outlook));
+    if let Some(history) = outlook.and_then(summary::history) {
         print::line(history);
     }
-    if let Some(rebuild) = &status.rebuild {
-        print::line(rebuilding(rebuild));
-    }
-    if let Some(balance) = &status.balance {
-        print::line(balancing(balance));
-    }
+    summary::work(status).iter().for_each(print::line);
     print::line("");
     print::table(&chosen(tables::monitors(status), &MONITORS, long));
     print::line("");
     print::table(&chosen(tables::servers(status), &SERVERS, long));
-    if shares_a_host(status) {
-        print::line("(some of these failure domains are on one machine, and fail with it)");
+    if let Some(shared) = summary::shared_host(status) {
+        print::line(format_args!("({shared})"));
     }
     if !status.clients.is_empty() {
         print::line("");
@@ -220,38 +205,6 @@ fn chosen(rows: Vec<Vec<String>>, columns: &[&str], long: bool) -> Vec<Vec<Strin
     let mut chosen: Vec<Vec<String>> = rows.iter().map(choose).collect();
     chosen[0][0].clone_from(&heading[0]);
     chosen
-}
-
-/// How far rebuilding is, in a line.
-fn rebuilding(rebuild: &RebuildStatus) -> String {
-    let RebuildStatus { shards_left, shards_done, bytes_per_second, seconds_left, .. } = rebuild;
-    let pace = pace(*bytes_per_second, *seconds_left);
-    format!("rebuilding: {shards_left} shards to go, {shards_done} done, {pace}")
-}
-
-/// How far evening out is, in a line.
-fn balancing(balance: &BalanceStatus) -> String {
-    let (left, done) = (print::bytes(balance.bytes_left), print::bytes(balance.bytes_done));
-    let pace = pace(balance.bytes_per_second, balance.seconds_left);
-    format!("moving data to emptier servers: {left} to go, {done} done, {pace}")
-}
-
-fn pace(bytes_per_second: u64, seconds_left: Option<u64>) -> String {
-    let rest = seconds_left.map(|left| format!(", {} left", print::seconds(left)));
-    format!("{}/s{}", print::bytes(bytes_per_second), rest.unwrap_or_default())
-}
-
-/// Whether servers of different domains run on this very machine, so that one power cut takes both.
-fn shares_a_host(status: &Status) -> bool {
-    let mut local: Vec<&str> = status
-        .servers
-        .iter()
-        .filter(|server| server.pid.is_some())
-        .map(|server| server.domain.as_str())
-        .collect();
-    local.sort_unstable();
-    local.dedup();
-    local.len() > 1
 }
 
 #[cfg(test)]

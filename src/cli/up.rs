@@ -11,9 +11,10 @@ use anyhow::{anyhow, bail};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::browser::links;
 use super::cluster::admin::{self, Admin};
 use super::cluster::agent_link::AgentLink;
-use super::cluster::{find, tables, tokens};
+use super::cluster::{find, summary, tokens};
 use super::config_files::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
 use super::node::agent::{self, Restarts};
 use super::node::dir::{self, AGENT, NodeDir, make_dir, mount_unit};
@@ -350,8 +351,11 @@ async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     let agent = agent(dir, since).await?;
     loop {
         let mut units = agent.status().await?;
-        // Nobody needs the janitor to begin.
-        units.retain(|unit| unit.state != UnitState::Retired && role(unit) != Some(Role::Janitor));
+        // Nobody needs the janitor or the pages to begin.
+        units.retain(|unit| {
+            unit.state != UnitState::Retired
+                && !matches!(role(unit), Some(Role::Janitor | Role::Gui))
+        });
         let (failed, others): (Vec<_>, Vec<_>) = units.iter().partition(|unit| has_failed(unit));
         let broken: Vec<String> = failed
             .iter()
@@ -523,6 +527,7 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     let admin = Admin::connect(&cluster).await?;
     let outlook = known_outlook(&admin).await?;
     let status = admin.status().await?;
+    let link = link(dir).await;
     let root = dir.root().display();
     let width = Width { data: status.width.data, parity: status.width.parity };
     print::line(format_args!("OkapiFS cluster {} in {root}", status.cluster));
@@ -534,7 +539,10 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
         vec![format!("  {name}"), running.address, format!("pid {}", running.pid)]
     });
     print::table(&rows.collect::<Vec<Vec<String>>>());
-    print::line(format_args!("Stripes are {width}: {}.", tables::spare(&status, outlook.as_ref())));
+    print::line(format_args!(
+        "Stripes are {width}: {}.",
+        summary::spare(&status, outlook.as_ref())
+    ));
     if status.servers.iter().all(|one| one.pid.is_some()) {
         print::line("(All of them are on this machine, though, and are lost with it.)");
     }
@@ -561,5 +569,19 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
         Supervision::Here { .. } => print::line("Ctrl-C unmounts and stops everything."),
         _ => print::line(format_args!("     okapifs down {root}")),
     }
+    match link {
+        Ok(Some(link)) => print::line(format_args!("In a browser: {link}")),
+        Ok(None) => {}
+        Err(error) => print::note(format_args!("{error:#}")),
+    }
     Ok(())
+}
+
+/// A link to the pages, if the agent runs them: it may be told not to, or be of an older release.
+async fn link(dir: &NodeDir) -> anyhow::Result<Option<String>> {
+    let units = agent(dir, Instant::now()).await?.status().await?;
+    match units.iter().any(|unit| role(unit) == Some(Role::Gui)) {
+        true => links::get(dir).await.map(Some),
+        false => Ok(None),
+    }
 }

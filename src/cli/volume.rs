@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use super::cluster::admin::{Admin, block_on, unexpected};
+use super::cluster::admin::{Admin, block_on};
 use super::cluster::find;
+use super::cluster::volumes::Volume;
 use super::snapshot;
-use super::text::{print, size, when};
+use super::text::{print, size};
 use crate::types::{Ino, Limit, StorageClass, VolumeChanges};
-use crate::wire::admin::{Request, Response, VolumeOutlook, VolumeStatus};
+use crate::wire::admin::{Request, VolumeOutlook};
 
 /// Volumes: directories with a stripe width and quotas of their own.
 #[derive(clap::Subcommand, Debug)]
@@ -149,39 +150,17 @@ fn ask(path: &Path, cluster: Option<&str>, request: &Request) -> anyhow::Result<
 
 fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster_at(path, cluster)?;
-    let (volumes, outlook) = block_on(async {
-        let admin = Admin::connect(&cluster).await?;
-        match admin.ask(&Request::Volumes).await? {
-            Response::Volumes(volumes) => Ok((volumes, admin.outlook(&[]).await?)),
-            _ => Err(unexpected()),
-        }
-    })?;
-    let outlooks = outlook.map(|outlook| outlook.volumes).unwrap_or_default();
-    let outlook_of = |volume: &VolumeStatus| outlooks.iter().find(|one| one.id == volume.id);
+    let volumes = block_on(async { Volume::all(&Admin::connect(&cluster).await?).await })?;
     if json {
-        let volumes: Result<Vec<serde_json::Value>, serde_json::Error> = volumes
-            .iter()
-            .map(|volume| {
-                let mut json = serde_json::to_value(volume)?;
-                json["free_bytes"] = outlook_of(volume).map(|one| one.free_bytes).into();
-                json["takes_writes"] = outlook_of(volume).map(|one| one.takes_writes).into();
-                json["history_days"] = outlook_of(volume).map(|one| one.history_days).into();
-                json["kept_bytes"] = outlook_of(volume).map(|one| one.kept_bytes).into();
-                json["history_since"] = outlook_of(volume).and_then(|one| one.history_since).into();
-                Ok(json)
-            })
-            .collect();
-        print::line(serde_json::to_string_pretty(&volumes?)?);
+        let volumes: Vec<_> = volumes.iter().map(Volume::json).collect();
+        print::line(serde_json::to_string_pretty(&volumes)?);
     } else {
-        print::table(&rows(&volumes, outlook_of));
+        print::table(&rows(&volumes));
     }
     Ok(())
 }
 
-fn rows<'a>(
-    volumes: &[VolumeStatus],
-    outlook_of: impl Fn(&VolumeStatus) -> Option<&'a VolumeOutlook>,
-) -> Vec<Vec<String>> {
+fn rows(volumes: &[Volume]) -> Vec<Vec<String>> {
     let heading = [
         "VOLUME",
         "STRIPES",
@@ -195,8 +174,8 @@ fn rows<'a>(
         "HISTORY",
     ];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
-    rows.extend(volumes.iter().map(|volume| {
-        let free = match outlook_of(volume) {
+    rows.extend(volumes.iter().map(|listed @ Volume { status: volume, outlook }| {
+        let free = match outlook {
             None => "-".to_owned(),
             Some(VolumeOutlook { takes_writes: false, .. }) => "writes wait".to_owned(),
             Some(outlook) => print::bytes(outlook.free_bytes),
@@ -211,23 +190,10 @@ fn rows<'a>(
             volume.quota_bytes.map_or("none".to_owned(), print::bytes),
             volume.used_files.to_string(),
             volume.quota_files.map_or("none".to_owned(), |most| most.to_string()),
-            outlook_of(volume).map_or("-".to_owned(), history),
+            listed.history(),
         ]
     }));
     rows
-}
-
-/// How far back that reaches, of so many days, and what it takes.
-fn history(outlook: &VolumeOutlook) -> String {
-    match (outlook.history_days, outlook.kept_bytes) {
-        (0, 0) => "off".to_owned(),
-        (0, kept) => print::bytes(kept),
-        (days, kept) => {
-            let since = outlook.history_since.map(|since| when::after_epoch(since).elapsed());
-            let reach = since.and_then(Result::ok).unwrap_or_default().as_secs() / (24 * 3600);
-            format!("{reach} of {days} days, {}", print::bytes(kept))
-        }
-    }
 }
 
 fn bytes(text: &str) -> Result<Limit, String> {

@@ -32,6 +32,7 @@ use crate::types::{
     Attr, ClientPolicy, ClusterId, Errno, Incarnation, Ino, PlacementMap, RoomKind, ServerId,
     SessionId, StripeId, Timestamp, VolumeId,
 };
+use crate::wire::admin;
 use crate::wire::locks::{Awaited, LockWait};
 use crate::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
@@ -220,9 +221,13 @@ impl Session {
         &self.past
     }
 
+    pub(crate) fn knows_snapshots(&self) -> bool {
+        self.monitors.level() >= SNAPSHOTS_SINCE
+    }
+
     /// The snapshots of the volume that an inode lies in, the oldest first.
     pub(crate) async fn snapshots(&self, ino: Ino) -> Result<Vec<SnapshotEntry>, Errno> {
-        if self.monitors.level() < SNAPSHOTS_SINCE {
+        if !self.knows_snapshots() {
             return Ok(Vec::new());
         }
         match self.query(Query::Snapshots { ino }).await? {
@@ -234,7 +239,7 @@ impl Session {
     /// Whether it is worth waiting for room: something that was removed is still to be deleted. Not for ever: all who wait have
     /// one time together.
     pub(crate) async fn is_freeing(&self, volume: VolumeId) -> bool {
-        if self.monitors.level() < SNAPSHOTS_SINCE {
+        if !self.knows_snapshots() {
             return false;
         }
         let question = Query::Freeing { ino: volume.directory() };
@@ -364,6 +369,18 @@ impl Session {
             other => {
                 unexpected(&other);
             }
+        }
+    }
+
+    /// Asks what commands ask.
+    pub(crate) async fn ask_about_cluster(
+        &self,
+        question: admin::Request,
+    ) -> Result<admin::Response, Errno> {
+        match self.monitors.call(&Request::Admin(question)).await {
+            Response::Admin(answer) => Ok(answer),
+            Response::Refused(Refusal::Forbidden) => Err(Errno::AccessDenied),
+            other => Err(unexpected(&other)),
         }
     }
 

@@ -85,6 +85,7 @@ pub use capabilities::request_limit;
 pub use connection::Connection;
 pub use mount::{Mount, MountFlags, MountOptions, Unmounted, device_at, unmount};
 pub use mountpoint::{
-    MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, resolve, usable,
+    MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, mountpoints,
+    resolve, usable,
 };
 pub use translate::Numbers;

@@ -35,6 +35,24 @@ pub(super) fn is_mounted_there(mountpoint: &Path, fstype: &str) -> io::Result<bo
     Ok(parse(&table).any(|entry| entry.mountpoint == mountpoint && entry.fstype == fstype))
 }
 
+/// Where a filesystem of that type is on top, or autofs is and fstab names the type.
+pub(super) fn mountpoints(table: &[u8], fstab: &[u8], fstype: &str) -> Vec<PathBuf> {
+    let names = [fstype, fstype.trim_start_matches("fuse.")].map(str::as_bytes);
+    let wanted = fstab.split(|byte| *byte == b'\n').filter_map(|line| {
+        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+        let (source, at, kind) = (fields.next()?, fields.next()?, fields.next()?);
+        let is_ours = !source.starts_with(b"#") && names.contains(&kind);
+        is_ours.then(|| PathBuf::from(OsString::from_vec(unescape(at))))
+    });
+    let wanted: Vec<PathBuf> = wanted.collect();
+    let ours = parse(table).filter(|entry| {
+        entry.fstype == fstype || entry.fstype == "autofs" && wanted.contains(&entry.mountpoint)
+    });
+    let seen =
+        ours.filter(|entry| seen_at(&entry.mountpoint, parse(table)).as_ref() == Some(entry));
+    seen.map(|entry| entry.mountpoint).collect()
+}
+
 /// Of those that are mounted there, one on the other, the one that has none on it; it need not be the youngest.
 fn seen_at(mountpoint: &Path, table: impl Iterator<Item = MountEntry>) -> Option<MountEntry> {
     let stack: Vec<MountEntry> = table.filter(|entry| entry.mountpoint == mountpoint).collect();
@@ -113,6 +131,18 @@ mod tests {
             50 30 0:58 / /mnt rw - fuse.okapifs beneath rw\n";
         assert_eq!(seen_at(Path::new("/mnt"), parse(table)).expect("mounted").device, "0:57");
         assert_eq!(seen_at(Path::new("/else"), parse(table)), None);
+    }
+
+    #[test]
+    fn ours_are_those_on_top_and_those_that_autofs_would_mount() {
+        let table = b"30 1 0:5 / /a rw - autofs systemd rw\n\
+            31 30 0:6 / /a rw - fuse.okapifs host:/ rw\n\
+            32 1 0:7 / /b rw - autofs systemd rw\n\
+            33 1 0:8 / /nfs rw - autofs systemd rw\n\
+            34 1 0:9 / /covered rw - fuse.okapifs host:/ rw\n\
+            35 34 0:10 / /covered rw - tmpfs none rw\n";
+        let fstab = b"h:/ /a okapifs rw\nh:/\t/b/  fuse.okapifs rw\n#h:/ /nfs okapifs rw\nh:/ /c okapifs rw";
+        assert_eq!(mountpoints(table, fstab, "fuse.okapifs"), ["/a", "/b"].map(PathBuf::from));
     }
 
     #[test]

@@ -128,6 +128,14 @@ pub fn is_there(path: &Path) -> io::Result<bool> {
     mountinfo::is_mounted_there(path, FSTYPE)
 }
 
+/// Where an okapifs is seen, or would be mounted by autofs at the first look.
+pub fn mountpoints() -> io::Result<Vec<PathBuf>> {
+    let table = std::fs::read("/proc/self/mountinfo")?;
+    // A machine need not have one.
+    let fstab = std::fs::read("/etc/fstab").unwrap_or_default();
+    Ok(mountinfo::mountpoints(&table, &fstab, FSTYPE))
+}
+
 /// Whether autofs mounts at `path` when somebody looks there.
 pub fn is_automounted(path: &Path) -> bool {
     let found = resolve(path).map(|path| mountinfo::is_mounted_there(&path, "autofs"));

@@ -5,13 +5,15 @@
 
 mod copy;
 mod restore;
+mod retention;
 mod snapshots;
 mod tree;
 mod versions;
 
 pub(crate) use restore::{When, restore};
-pub(crate) use snapshots::removed_from;
-pub(crate) use versions::{Place, Version};
+pub(crate) use retention::{history_days, retention};
+pub(crate) use snapshots::{Snapshot, removed_from};
+pub(crate) use versions::{Content, Place, Version};
 
 use std::fmt;
 use std::path::PathBuf;

@@ -59,7 +59,7 @@ pub(super) fn if_shown<T>(found: Result<T, PathError>) -> Result<Option<T>, Path
 }
 
 /// The snapshots that show a directory, the oldest first.
-pub(crate) fn snapshots_of(dir: &Dir) -> Result<Vec<Snapshot>, PathError> {
+pub(super) fn snapshots_of(dir: &Dir) -> Result<Vec<Snapshot>, PathError> {
     let mut snapshots = Vec::new();
     for (name, _) in if_shown(dir.dir(LIST).and_then(|list| list.names()))?.unwrap_or_default() {
         snapshots.extend(Snapshot::named(dir, &name.to_string_lossy())?);

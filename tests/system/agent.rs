@@ -187,9 +187,10 @@ fn what_lies_beneath() {
 
 fn an_agent_adopts() {
     let cluster = Cluster::supervised(3, 2, 1);
-    let units = ["monitor-1", "server-1", "server-2", "server-3", "mount-", "janitor"];
-    // `up` does not wait for it.
+    let units = ["monitor-1", "server-1", "server-2", "server-3", "mount-", "janitor", "gui"];
+    // `up` does not wait for them.
     wait_start(&cluster, "janitor", 1, SOON);
+    wait_start(&cluster, "gui", 1, SOON);
     let before = units.map(|name| cluster.unit_pid(name));
     let agent = cluster.agent_pid();
     send(agent, libc::SIGKILL);

@@ -14,6 +14,7 @@ mod damage;
 mod figures;
 mod full;
 mod grow;
+mod gui;
 mod health;
 mod interrupts;
 mod janitor;
@@ -60,6 +61,8 @@ const TESTS: &[(&str, &[Test])] = &[
     ("snapshots", snapshots::TESTS),
     ("figures", figures::TESTS),
     ("cli", cli::TESTS),
+    // Browsers take the processors, which tests with deadlines need.
+    ("gui", gui::TESTS),
 ];
 
 fn main() -> ExitCode {

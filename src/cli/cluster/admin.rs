@@ -11,6 +11,7 @@ use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::Connection;
 use crate::types::{DiskRoom, Incarnation, PlacementMap, SignedTicket};
+use crate::wire::events::Event;
 use crate::wire::{self, admin, metadata, trust};
 
 /// How long it may take until the first monitor is connected: a few attempts.
@@ -141,6 +142,22 @@ impl Admin {
         let without = self.meant(names).await?;
         match self.ask(&admin::Request::Outlook { without }).await? {
             admin::Response::Outlook(outlook) => Ok(Some(outlook)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// All volumes, by path.
+    pub(crate) async fn volumes(&self) -> anyhow::Result<Vec<admin::VolumeStatus>> {
+        match self.ask(&admin::Request::Volumes).await? {
+            admin::Response::Volumes(volumes) => Ok(volumes),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// The events with higher numbers, the oldest first.
+    pub(crate) async fn events(&self, after: u64) -> anyhow::Result<Vec<Event>> {
+        match self.ask(&admin::Request::Events { after }).await? {
+            admin::Response::Events(events) => Ok(events),
             _ => Err(unexpected()),
         }
     }

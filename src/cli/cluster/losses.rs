@@ -30,8 +30,27 @@ async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
 }
 
 impl LossReport {
+    pub(crate) async fn of(admin: &Admin, servers: &[String]) -> anyhow::Result<Self> {
+        let losses = admin.losses(servers).await?;
+        let unreadable = paths(admin, &losses.files_unreadable).await?;
+        let at_risk = paths(admin, &losses.files_at_risk).await?;
+        let outlook = admin.outlook(servers).await?;
+        let monitors_beside = outlook.map(|outlook| outlook.monitors_beside).unwrap_or_default();
+        Ok(Self { losses, unreadable, at_risk, monitors_beside })
+    }
+
+    /// Whether the servers that were asked about may be stopped, and the sentence that says so.
+    pub(crate) fn verdict(&self, servers: &[String]) -> (bool, String) {
+        let names = listed(servers);
+        let reasons = [self.losses.objection(), self.machines_objection()];
+        match reasons.into_iter().flatten().collect::<Vec<_>>().as_slice() {
+            [] => (true, format!("yes: everything can be read and written without {names}")),
+            reasons => (false, format!("no: without {names}, {}", reasons.join("; and "))),
+        }
+    }
+
     /// Who asks this is about to restart a machine, and that stops more than the servers.
-    pub(crate) fn machines_objection(&self) -> Option<String> {
+    fn machines_objection(&self) -> Option<String> {
         (!self.monitors_beside.is_empty()).then(|| {
             format!(
                 "nothing would work while the machine is off, for {} would be away, too, and no majority of the monitors left: have three on different machines (okapifs monitor add), or stop the server alone",
@@ -68,11 +87,6 @@ pub(crate) fn ask(servers: &[String], cluster: Option<&str>) -> anyhow::Result<L
     let cluster = find::cluster(cluster)?;
     admin::block_on(async {
         let admin = Admin::connect(&cluster).await?;
-        let losses = admin.losses(servers).await?;
-        let unreadable = paths(&admin, &losses.files_unreadable).await?;
-        let at_risk = paths(&admin, &losses.files_at_risk).await?;
-        let outlook = admin.outlook(servers).await?;
-        let monitors_beside = outlook.map(|outlook| outlook.monitors_beside).unwrap_or_default();
-        Ok(LossReport { losses, unreadable, at_risk, monitors_beside })
+        LossReport::of(&admin, servers).await
     })
 }

@@ -1,32 +1,9 @@
 //! Monitors, servers and mounts as tables: what `okapifs status` and the lists show.
 
-use std::collections::BTreeSet;
-
 use crate::cli::text::print;
 use crate::types::{MonitorRole, Program, ServerDuty, ServerState, Timestamp, Weight};
-use crate::wire::admin::{Outlook, ServerStatus, Status, listed};
+use crate::wire::admin::{ServerStatus, Status};
 use crate::wire::servers::Scrubbed;
-
-/// What can be lost now, in a line. Without an outlook the counts of stripes have to do.
-pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>) -> String {
-    let domains: BTreeSet<&str> =
-        status.servers.iter().map(|server| server.domain.as_str()).collect();
-    let (all, what) = match domains.len() {
-        all if all == status.servers.len() => (all, "server"),
-        all => (all, "machine"),
-    };
-    let known = if status.stripes.at_risk == 0 { status.width.parity } else { 0 };
-    let spare = outlook.map_or(known, |outlook| outlook.domains_to_spare);
-    match (outlook.map_or(&[][..], |outlook| &outlook.unsure), spare) {
-        ([], 0) => format!("no {what} may be lost now, or data would be gone with it"),
-        ([], spare) => format!("any {spare} of {all} {what}s may be lost"),
-        (unsure, _) => format!("what may be lost is not known yet: {} to report", have(unsure)),
-    }
-}
-
-fn have(names: &[String]) -> String {
-    format!("{} {} yet", listed(names), if names.len() == 1 { "has" } else { "have" })
-}
 
 pub(crate) fn monitors(status: &Status) -> Vec<Vec<String>> {
     let mut rows =

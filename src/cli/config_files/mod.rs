@@ -282,6 +282,9 @@ pub(crate) struct AgentFile {
     /// The file that is kept for node_exporter, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) metrics: Option<PathBuf>,
+    /// Whether it runs the pages for a browser. Written only if not: older releases refuse keys that they do not know.
+    #[serde(skip_serializing_if = "Clone::clone", default = "yes")]
+    pub(crate) gui: bool,
 }
 
 fn yes() -> bool {
@@ -294,6 +297,7 @@ impl ConfigFile for AgentFile {
         It runs every monitor-* and server-* beside its own directory, and what mounts.toml names.\n\
         `spare = false`: this machine gets no monitor by itself when one is lost for good elsewhere.\n\
         `metrics = \"/var/lib/prometheus/node-exporter/okapifs.prom\"`: that file gets the figures for Prometheus.\n\
+        `gui = false`: no process waits for browsers; `okapifs gui` starts one when it is typed.\n\
         OKAPIFS_AGENT_LISTEN is stronger than `listen` here.";
     const ROLE: &'static str = "AGENT";
     const KEYS: &'static [Key] = &[Key { name: "listen", kind: Kind::Text, default: None }];

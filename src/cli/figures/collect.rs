@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::sample::samples;
-use crate::cli::cluster::admin::{Admin, unexpected};
+use crate::cli::cluster::admin::Admin;
 use crate::cli::cluster::find;
 use crate::cli::cluster::running;
 use crate::cli::mounts::options::default_run_dir;
@@ -17,7 +17,6 @@ use crate::env::meters::Page;
 use crate::env::system::run_socket::{self, Question};
 use crate::monitor::meters::LEADER;
 use crate::types::{Health, ServerState};
-use crate::wire::admin::{Request, Response};
 
 /// How long a process may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +44,7 @@ pub(crate) async fn pages(nodes: &BTreeSet<PathBuf>) -> Vec<String> {
             match tokio::time::timeout(ANSWER_TIMEOUT, asked).await {
                 Ok(Ok(page)) => pages.push(String::from_utf8_lossy(&page).into_owned()),
                 // It may have died, or belong to another user.
-                Ok(Err(error)) => log::info!("process {pid} does not tell its figures: {error}"),
+                Ok(Err(error)) => log::debug!("process {pid} does not tell its figures: {error}"),
                 Err(_) => log::warn!("process {pid} hangs: it does not tell its figures"),
             }
         }
@@ -81,9 +80,7 @@ pub(crate) async fn all(chosen: Option<&str>) -> anyhow::Result<String> {
 async fn of_cluster(node: &Path) -> anyhow::Result<String> {
     let admin = Admin::connect(&find::configured(&find::config_dir(node)?)?).await?;
     let status = admin.status().await?;
-    let Response::Volumes(volumes) = admin.ask(&Request::Volumes).await? else {
-        return Err(unexpected());
-    };
+    let volumes = admin.volumes().await?;
     let mut page = Page::default();
     let health = match status.health {
         Health::Ok => 0,

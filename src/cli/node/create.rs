@@ -124,7 +124,7 @@ pub(crate) fn add_agent(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
     }
     let home = dir.agent();
     issue(&load_authority(dir)?, &home, Role::Agent, AGENT)?;
-    AgentFile { listen: listen.to_owned(), spare: true, metrics: None }.save(&home)
+    AgentFile { listen: listen.to_owned(), spare: true, metrics: None, gui: true }.save(&home)
 }
 
 /// Makes servers' directories until there are `count`, under new names: that of one that is gone belonged to other

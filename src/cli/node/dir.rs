@@ -33,6 +33,8 @@ use crate::cli::config_files::{
 pub(crate) const AGENT: &str = "agent";
 /// The name of the janitor, among processes.
 const JANITOR: &str = "janitor";
+/// The name of the process that serves the pages for a browser.
+pub(crate) const GUI: &str = "gui";
 
 /// What lies where is drawn at the head of this module.
 #[derive(Clone, Debug)]
@@ -125,7 +127,7 @@ impl NodeDir {
         let mut names = match role {
             Role::Monitor => self.monitors()?,
             Role::Server => self.servers()?,
-            Role::Mount | Role::Janitor => Vec::new(),
+            Role::Mount | Role::Janitor | Role::Gui => Vec::new(),
         };
         names.extend(starts.units().map(str::to_owned));
         let units = names.iter().filter_map(|name| unit(name)).filter(|unit| unit.role == role);
@@ -169,6 +171,9 @@ impl NodeDir {
         let has_client = self.client().join(ClientFile::NAME).exists();
         if has_client && !self.live_monitors()?.is_empty() {
             units.extend(unit(JANITOR));
+        }
+        if has_client && AgentFile::load(&self.agent()).is_ok_and(|file| file.gui) {
+            units.extend(unit(GUI));
         }
         Ok(units)
     }
@@ -263,6 +268,7 @@ pub(crate) fn unit(name: &str) -> Option<Unit> {
         Some(("server", _)) => Role::Server,
         Some(("mount", _)) => Role::Mount,
         None if name == JANITOR => Role::Janitor,
+        None if name == GUI => Role::Gui,
         _ => return None,
     };
     Some(Unit { role, name: name.to_owned() })

@@ -40,7 +40,7 @@ impl Node for NodeDir {
         let is_removed = match unit.role {
             Role::Monitor => MonitorFile::load(&home).is_ok_and(|file| file.removed),
             Role::Server => ServerFile::load(&home).is_ok_and(|file| file.removed),
-            Role::Mount | Role::Janitor => false,
+            Role::Mount | Role::Janitor | Role::Gui => false,
         };
         is_removed.then(|| {
             format!(
@@ -159,6 +159,7 @@ fn launch(dir: &NodeDir, unit: &Unit) -> anyhow::Result<Launch> {
             mount_arguments(dir, mount)?
         }
         Role::Janitor => vec!["janitor".into(), dir.root().into()],
+        Role::Gui => vec!["gui".into(), "--node".into(), dir.root().into()],
     };
     process(dir, &unit.name, arguments)
 }

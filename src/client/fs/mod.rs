@@ -8,6 +8,7 @@
 mod accessed;
 pub(super) mod args;
 mod attrs;
+mod cluster;
 mod handles;
 mod kernel_cache;
 mod locks;
@@ -53,6 +54,8 @@ pub struct Fs {
     pub(super) accesses: Arc<Accesses>,
     removed: Removed,
     root_seen: RootSeen,
+    status: cluster::LastAnswer,
+    outlook: cluster::LastAnswer,
     started: OnceLock<Started>,
 }
 
@@ -115,6 +118,8 @@ impl Fs {
             accesses,
             removed: Removed::default(),
             root_seen: RootSeen::default(),
+            status: cluster::LastAnswer::default(),
+            outlook: cluster::LastAnswer::default(),
             started: OnceLock::new(),
         })
     }

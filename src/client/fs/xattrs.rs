@@ -99,6 +99,8 @@ impl Fs {
                 let made = self.session.past().made(ino).ok_or(Errno::NoAttribute)?;
                 Ok(made.seconds.to_string().into_bytes())
             }
+            b"health" => self.health().await,
+            b"history" => Ok(self.history_days(ino).await?.to_string().into_bytes()),
             b"stats" => Ok(self.stats().into_bytes()),
             b"config" => Ok(self.config.config_dir.as_os_str().as_bytes().to_vec()),
             _ => Err(Errno::NoAttribute),

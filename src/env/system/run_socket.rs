@@ -16,6 +16,8 @@ pub(crate) enum Question {
     Alive,
     /// What it has counted: a page for Prometheus.
     Figures,
+    /// A link for a browser.
+    Link,
 }
 
 /// Who does not fetch the answer in this time has given up.
@@ -38,6 +40,18 @@ impl Responder {
         run_dir: &Path,
         question: Question,
         answer: impl Fn() -> Vec<u8> + Send + 'static,
+    ) -> io::Result<Self> {
+        Self::converse(run_dir, question, move |mut asker| {
+            let answer = answer();
+            async move { asker.write_all(&answer).await }
+        })
+    }
+
+    /// The same where the answer depends on who asks, and for what.
+    pub(crate) fn converse<F: Future<Output = io::Result<()>> + Send + 'static>(
+        run_dir: &Path,
+        question: Question,
+        answer: impl Fn(UnixStream) -> F + Send + 'static,
     ) -> io::Result<Self> {
         let pid = std::process::id();
         let socket = run_dir.join(name(pid, question));
@@ -62,12 +76,14 @@ impl Drop for Responder {
     }
 }
 
-async fn answer_all(listener: UnixListener, answer: impl Fn() -> Vec<u8>) {
+async fn answer_all<F: Future<Output = io::Result<()>>>(
+    listener: UnixListener,
+    answer: impl Fn(UnixStream) -> F,
+) {
     loop {
         let answered = match listener.accept().await {
-            Ok((mut asker, _)) => {
-                let answer = answer();
-                let sent = tokio::time::timeout(FETCH_TIMEOUT, asker.write_all(&answer)).await;
+            Ok((asker, _)) => {
+                let sent = tokio::time::timeout(FETCH_TIMEOUT, answer(asker)).await;
                 sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             }
             Err(error) => Err(error),
@@ -82,11 +98,19 @@ async fn answer_all(listener: UnixListener, answer: impl Fn() -> Vec<u8>) {
 
 /// Asks a process; its whole answer.
 pub(crate) async fn ask(run_dir: &Path, pid: u32, question: Question) -> io::Result<Vec<u8>> {
-    let dir = File::open(run_dir)?;
-    let mut stream = UnixStream::connect(short(&dir, pid, question)).await?;
+    let mut stream = connect(run_dir, pid, question).await?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await?;
     Ok(answer)
+}
+
+pub(crate) async fn connect(
+    run_dir: &Path,
+    pid: u32,
+    question: Question,
+) -> io::Result<UnixStream> {
+    let dir = File::open(run_dir)?;
+    UnixStream::connect(short(&dir, pid, question)).await
 }
 
 /// The processes that answer a question in that directory, and those that died without an end.
@@ -104,7 +128,7 @@ pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
 
 /// Takes the sockets of a process away that died.
 pub(crate) fn forget(run_dir: &Path, pid: u32) {
-    for question in [Question::Alive, Question::Figures] {
+    for question in [Question::Alive, Question::Figures, Question::Link] {
         forget_path(&run_dir.join(name(pid, question)));
     }
 }
@@ -127,6 +151,7 @@ fn name(pid: u32, question: Question) -> String {
     match question {
         Question::Alive => format!("{pid}.sock"),
         Question::Figures => format!("{pid}.metrics"),
+        Question::Link => format!("{pid}.link"),
     }
 }
 

@@ -1,0 +1,45 @@
+//! Volumes as they are listed: what is set, and what is left.
+
+use serde_json::{Value, json};
+
+use super::admin::Admin;
+use crate::cli::text::{print, when};
+use crate::wire::admin::{VolumeOutlook, VolumeStatus};
+
+pub(crate) struct Volume {
+    pub(crate) status: VolumeStatus,
+    /// `None` below level 3.
+    pub(crate) outlook: Option<VolumeOutlook>,
+}
+
+impl Volume {
+    pub(crate) async fn all(admin: &Admin) -> anyhow::Result<Vec<Self>> {
+        let volumes = admin.volumes().await?;
+        let outlooks = admin.outlook(&[]).await?.unwrap_or_default().volumes;
+        let of = |id| outlooks.iter().find(|outlook| outlook.id == id).cloned();
+        Ok(volumes.into_iter().map(|status| Self { outlook: of(status.id), status }).collect())
+    }
+
+    /// As docs/access.md describes it.
+    pub(crate) fn json(&self) -> Value {
+        let (mut told, outlook) = (json!(self.status), json!(self.outlook));
+        for field in ["free_bytes", "takes_writes", "history_days", "kept_bytes", "history_since"] {
+            told[field] = outlook[field].clone();
+        }
+        told
+    }
+
+    /// How far back its history reaches, of so many days, and what it takes.
+    pub(crate) fn history(&self) -> String {
+        let Some(outlook) = &self.outlook else { return "-".to_owned() };
+        match (outlook.history_days, outlook.kept_bytes) {
+            (0, 0) => "off".to_owned(),
+            (0, kept) => print::bytes(kept),
+            (days, kept) => {
+                let since = outlook.history_since.map(|since| when::after_epoch(since).elapsed());
+                let reach = since.and_then(Result::ok).unwrap_or_default().as_secs() / (24 * 3600);
+                format!("{reach} of {days} days, {}", print::bytes(kept))
+            }
+        }
+    }
+}

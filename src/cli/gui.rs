@@ -1,0 +1,100 @@
+//! `okapifs gui`: a link for a browser, and the process behind it.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, bail};
+
+use super::browser::host::ThisMachine;
+use super::browser::links;
+use super::cluster::find;
+use super::figures::told::tell;
+use super::node::dir::{GUI, NodeDir};
+use super::node::process::{announce, asked_to_end, retract};
+use super::text::print;
+use crate::agent;
+use crate::gui::{Host, Server};
+
+/// Print a link for a browser: files, their past, and whether all is well.
+///
+/// The link is good once, for ten minutes, and only for you. Root gets it from the process that the agent runs. For other users
+/// this command serves the pages until Ctrl-C, with their own rights. From another machine: ssh -L 7080:127.0.0.1:7080 HOST, with
+/// the port of the link.
+#[derive(clap::Args, Debug)]
+pub(super) struct Arguments {
+    /// A path inside a mount: its cluster.
+    path: Option<PathBuf>,
+
+    /// Serve as the unit of the node in this directory.
+    #[arg(long, hide = true, value_name = "DIR")]
+    node: Option<PathBuf>,
+
+    /// Write {pid, started, address, start} to this file when it is ready.
+    #[arg(long, hide = true, value_name = "FILE")]
+    ready: Option<PathBuf>,
+
+    /// Which start this is, as its agent counts.
+    #[arg(long, hide = true, value_name = "N", default_value_t = 0)]
+    start: u64,
+}
+
+pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let ended = runtime.block_on(async {
+        match &arguments.node {
+            Some(dir) => serve_node(&NodeDir::new(dir)?, arguments).await,
+            None => print_link(this_machine(arguments, cluster)?).await,
+        }
+    });
+    // Some of its threads may wait for a mount that hangs.
+    runtime.shutdown_background();
+    ended
+}
+
+fn this_machine(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<ThisMachine> {
+    let path = arguments.path.as_deref();
+    let real = |path| std::fs::canonicalize(path).with_context(|| format!("{path:?} is not there"));
+    let chosen = path.map(real).transpose()?;
+    match find::cluster_at(path, cluster) {
+        Ok(cluster) => Ok(ThisMachine::new(Some(cluster.config_dir), chosen)),
+        Err(error) if rustix::process::geteuid().is_root() => Err(error),
+        Err(error) => {
+            let machine = ThisMachine::new(None, chosen);
+            if machine.mounts().is_empty() {
+                bail!("nothing is mounted here, and {error:#}");
+            }
+            Ok(machine)
+        }
+    }
+}
+
+async fn print_link(machine: ThisMachine) -> anyhow::Result<()> {
+    if let Some(node) = machine.node().filter(|node| node.process(GUI).is_some()) {
+        print::line(links::get(&node).await?);
+        return Ok(());
+    }
+    let server = bind(machine).await?;
+    print::line(server.links()(links::login_user()));
+    print::note("Open that in a browser. It is served until Ctrl-C.");
+    serve(server).await
+}
+
+async fn serve_node(dir: &NodeDir, arguments: &Arguments) -> anyhow::Result<()> {
+    let server = bind(ThisMachine::new(Some(dir.client()), None)).await?;
+    let _answering = agent::answer(&dir.run())?;
+    let _telling = tell(Some(&dir.run()), GUI.to_owned(), |_| {});
+    let _giving = links::give(dir, server.links())?;
+    announce(arguments.ready.clone(), arguments.start)(server.address());
+    serve(server).await?;
+    retract(arguments.ready.clone())
+}
+
+async fn bind(machine: ThisMachine) -> anyhow::Result<Server> {
+    Server::bind(machine).await.context("nothing can listen on 127.0.0.1: `ip link set lo up`")
+}
+
+async fn serve(server: Server) -> anyhow::Result<()> {
+    tokio::select! {
+        ended = server.run() => Ok(ended?),
+        asked = asked_to_end() => asked,
+    }
+}

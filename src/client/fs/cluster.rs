@@ -1,0 +1,59 @@
+//! What a mount tells any user about its cluster. They have no keys to ask the monitors themselves.
+
+use std::time::Duration;
+
+use super::Fs;
+use crate::types::{Errno, Ino};
+use crate::wire::admin::{Request, Response};
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an answer is given again: judging a cluster takes work, and anybody may ask in a loop.
+const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
+/// The worst so many fit into an extended attribute.
+const REASONS_MAX: usize = 50;
+
+/// The last answer to one question, and when it came.
+#[derive(Default)]
+pub(super) struct LastAnswer(tokio::sync::Mutex<Option<(Response, Duration)>>);
+
+impl Fs {
+    /// `health` and `reasons` of `okapifs status --json`.
+    pub(super) async fn health(&self) -> Result<Vec<u8>, Errno> {
+        let question = Request::Status { node: String::new() };
+        let Response::Status(mut status) = self.ask_seldom(&self.status, question).await? else {
+            return Err(Errno::Io);
+        };
+        status.reasons.truncate(REASONS_MAX);
+        let told = serde_json::json!({ "health": status.health, "reasons": status.reasons });
+        Ok(told.to_string().into_bytes())
+    }
+
+    /// Days of history of the volume that an inode lies in.
+    pub(super) async fn history_days(&self, ino: Ino) -> Result<u32, Errno> {
+        let volume = self.getattr(ino).await?.volume;
+        if !self.session.knows_snapshots() {
+            return Ok(0);
+        }
+        let question = Request::Outlook { without: Vec::new() };
+        let Response::Outlook(outlook) = self.ask_seldom(&self.outlook, question).await? else {
+            return Err(Errno::Io);
+        };
+        let found = outlook.volumes.iter().find(|one| one.id == volume);
+        found.map(|volume| volume.history_days).ok_or(Errno::NoAttribute)
+    }
+
+    async fn ask_seldom(&self, last: &LastAnswer, question: Request) -> Result<Response, Errno> {
+        let asking = async {
+            let mut last = last.0.lock().await;
+            if let Some((answer, at)) = &*last
+                && self.session.monotonic() < *at + ANSWER_LIFETIME
+            {
+                return Ok(answer.clone());
+            }
+            let answer = self.session.ask_about_cluster(question).await?;
+            *last = Some((answer.clone(), self.session.monotonic()));
+            Ok(answer)
+        };
+        tokio::time::timeout(ANSWER_TIMEOUT, asking).await.unwrap_or(Err(Errno::Unreachable))
+    }
+}

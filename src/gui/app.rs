@@ -1,0 +1,43 @@
+//! What all requests share.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::host::{Host, Question};
+use super::latest::Latest;
+use super::mounts::Mounts;
+use super::sessions::{Sessions, secret};
+use super::traffic::Traffic;
+
+pub(super) type Shared = axum::extract::State<Arc<App>>;
+
+pub(super) struct App {
+    pub(super) host: Arc<dyn Host>,
+    /// The name of the cookie. Cookies know no ports, so two processes with one name would sign each other out.
+    pub(super) cookie: String,
+    pub(super) sessions: Mutex<Sessions>,
+    pub(super) status: Arc<Latest>,
+    pub(super) volumes: Arc<Latest>,
+    pub(super) traffic: Mutex<Traffic>,
+    pub(super) mounts: Mounts,
+    /// How far the long changes are, by what they change.
+    pub(super) progress: Mutex<HashMap<PathBuf, String>>,
+}
+
+impl App {
+    pub(super) fn new(host: Arc<dyn Host>) -> Self {
+        Self {
+            cookie: format!("okapifs-{}", &secret()[..8]),
+            sessions: Mutex::default(),
+            status: Latest::new(Arc::clone(&host), Question::Status),
+            volumes: Latest::new(Arc::clone(&host), Question::Volumes),
+            traffic: Mutex::default(),
+            mounts: Mounts::new(Arc::clone(&host)),
+            progress: Mutex::default(),
+            host,
+        }
+    }
+}

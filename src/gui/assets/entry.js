@@ -1,0 +1,132 @@
+// One row of a folder, and what can be done with it. Questions open below the row: nothing pops up.
+
+import { get, post, query, url } from './api.js';
+import { button, el, notice, say, setText, svg } from './dom.js';
+import { bytes, child, exactTime, time } from './text.js';
+
+const PROGRESS_MS = 500;
+const ICONS = { dir: 'M2 4h6l2 2h8v10H2z', file: 'M5 2h7l4 4v12H5zM12 2v4h4', link: 'M4 16v-3q0-5 5-5h7m-4-4 4 4-4 4', other: 'M5 5h10v10H5z' };
+
+export const folderLink = (view) => `#/files?${query(view)}`;
+
+const openLink = (path, at, ...label) => el('a', { href: url('file', { path, at }), target: '_blank' }, ...label);
+const downloadLink = (path, at) => el('a.plain', { href: url('file', { path, at, download: true }), download: '' }, 'Download');
+
+const onEscape = (close) => ({ key }) => {
+  if (key === 'Escape') close();
+};
+
+/** Asks for a name in `place`, until `use(name)` has worked or it is given up. */
+export function nameForm(place, ariaLabel, value, verb, close, use) {
+  const [input, note] = [el('input', { ariaLabel, placeholder: ariaLabel, value, required: true, dir: 'auto' }), notice()];
+  async function onsubmit(event) {
+    event.preventDefault();
+    if (/\/|^\.\.?$/.test(input.value)) note.tell('choose a name without a slash, and more than dots', true);
+    else if (input.value === value) close();
+    else await note.during('waiting for the mount…', use(input.value).then(close));
+  }
+  const form = el('form.buttons', { onsubmit, onkeydown: onEscape(close) }, input, el('button.primary', verb), button('Cancel', close));
+  place.replaceChildren(form, note.element);
+  input.focus();
+  input.setSelectionRange(0, value.replace(/(?<=.)\.[^.]*$/, '').length);
+}
+
+/** A deletion or a restore. Says how far it is; gives its answer, or nothing. */
+async function longChange({ note, refresh }, name, meanwhile, body) {
+  let isDone = false;
+  async function watch() {
+    if (isDone) return;
+    // If this fails, so does the change, and says why.
+    const { sentence } = await get('progress', { path: body.path }).catch(() => ({}));
+    if (sentence && !isDone) note.tell(sentence);
+    setTimeout(watch, PROGRESS_MS);
+  }
+  setTimeout(watch, PROGRESS_MS);
+  const answer = await note.during(meanwhile, post(name, body));
+  isDone = true;
+  refresh();
+  return answer;
+}
+
+function putBack(folder, path, at, close) {
+  const element = button('Put back', async () => {
+    element.disabled = true;
+    const answer = await longChange(folder, 'restore', 'putting it back…', { path, at });
+    element.disabled = false;
+    if (!answer) return;
+    folder.note.tell(answer.sentence);
+    close?.();
+  }, '.plain');
+  return element;
+}
+
+async function versions({ path }, folder, panel, close) {
+  const note = notice();
+  panel.append(note.element);
+  const all = (await note.during('Looking…', get('versions', { path }, folder.signal))) ?? [];
+  if (all.length === 1) note.tell('it has no other version');
+  const row = ({ snapshot, modified, size }) => el(
+    'li.line',
+    el('span', openLink(path, snapshot, exactTime(modified)), el('span.quiet', ` · ${bytes(size)}`)),
+    snapshot ? el('span', downloadLink(path, snapshot), putBack(folder, path, snapshot, close)) : el('span.quiet', 'the present one'),
+  );
+  panel.append(el('ul', ...all.reverse().map(row)));
+}
+
+function rename({ path, name }, folder, panel, close) {
+  nameForm(panel, 'New name', name, 'Rename it', close, (to) => post('rename', { path, to: child(folder.path, to) }).then(folder.refresh));
+}
+
+async function remove({ path, name, kind }, folder, panel, close) {
+  const note = notice();
+  panel.append(note.element);
+  const retention = await note.during('Looking…', get('retention', { path }, folder.signal));
+  if (!retention) return;
+  async function confirm() {
+    close();
+    if (await longChange(folder, 'delete', 'deleting it…', { path })) folder.note.tell(`“${name}” is deleted`);
+  }
+  const [yes, no] = [button(kind === 'dir' ? 'Delete it and all in it' : 'Delete it', confirm, '.danger'), button('Cancel', close)];
+  panel.append(el('div.line', say(el('span'), retention.sentence), el('div.buttons', yes, no)));
+  no.focus();
+}
+
+function nameOf({ name, kind, path, at, target }) {
+  const text = el('bdi', name);
+  if (kind === 'dir') return el('a', { href: folderLink({ path, at }) }, text);
+  return kind === 'file' ? openLink(path, at, text) : el('span', text, target && el('span.quiet', ' → ', el('bdi', target)));
+}
+
+export function entryRow(entry, folder) {
+  let opened;
+  function action(label, open) {
+    const element = button(label, () => {
+      const wasOpen = element.ariaExpanded === 'true';
+      opened?.();
+      if (wasOpen) return;
+      const panel = el('div.panel', { onkeydown: onEscape(close) });
+      function close() {
+        if (panel.contains(document.activeElement)) element.focus();
+        panel.remove();
+        element.ariaExpanded = 'false';
+      }
+      [opened, element.ariaExpanded] = [close, 'true'];
+      row.append(panel);
+      open(entry, folder, panel, close);
+    }, '.plain');
+    return Object.assign(element, { ariaExpanded: 'false' });
+  }
+  const { path, at, kind, since } = entry;
+  // Without a snapshot's name a folder is completed from before its deletion began.
+  const actions = folder.isPast
+    ? [(since || kind === 'dir') && putBack(folder, path, folder.at)]
+    : [kind === 'file' && action('Versions', versions), action('Rename', rename), action('Delete', remove)];
+  const [size, date] = [el('span.quiet.figure'), el('span.quiet.figure')];
+  const icon = svg('svg', { class: `icon ${kind}`, viewBox: '0 0 20 20', 'aria-hidden': true }, svg('path', { d: ICONS[kind] }));
+  const name = el('span.name', icon, nameOf(entry), folder.at && since && el('span.tag', `${since} since`));
+  const row = el('li.entry', name, size, date, el('span.actions', kind === 'file' && downloadLink(path, at), ...actions));
+  return [row, (now) => {
+    setText(size, kind === 'file' ? bytes(now.size) : '');
+    setText(date, now.seen ? `last seen ${time(now.seen)}` : time(now.mtime));
+  }];
+}

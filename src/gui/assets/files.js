@@ -1,0 +1,90 @@
+// A folder as it is, as it was, or what is gone from it.
+
+import { get, poll, post, query } from './api.js';
+import { button, command, el, notice, rows, setText } from './dom.js';
+import { entryRow, folderLink, nameForm } from './entry.js';
+import { child, exactTime, readable } from './text.js';
+import { acceptUploads, uploads } from './uploads.js';
+
+const TYPING_MS = 200;
+
+export function filesPage({ about, params, signal }) {
+  const path = params.path ?? about.mounts[0];
+  if (!path) return [el('h1.head', 'Nothing is mounted on this machine'), el('p', command('okapifs mount HOST:/ /mnt/okapi'))];
+  const view = { path, at: params.at && readable(params.at), gone: params.gone };
+  const folder = { ...view, isPast: Boolean(view.at || view.gone), note: notice(), signal };
+  const { filter, list, refresh } = listing(view, folder);
+  folder.refresh = refresh;
+  const head = breadcrumbs(view, about.mounts);
+  if (folder.isPast) return [head, historyBar(folder), el('div.buttons', filter), folder.note.element, list];
+
+  const naming = el('div');
+  const newFolder = button('New folder', () => {
+    const close = () => (naming.replaceChildren(), newFolder.focus());
+    nameForm(naming, 'Name of the new folder', '', 'Make it', close, (name) => post('dir', { path: child(path, name) }).then(refresh));
+  });
+  const history = el('a.button', { href: folderLink({ path, gone: true }) }, 'History');
+  const tools = el('div.buttons', filter, ...acceptUploads(folder), newFolder, history);
+  return [head, tools, naming, uploads, folder.note.element, list];
+}
+
+function breadcrumbs(view, mounts) {
+  const mount = mounts.filter((one) => `${view.path}/`.startsWith(`${one}/`)).sort().at(-1) ?? view.path;
+  const parts = [mount, ...view.path.slice(mount.length).split('/').filter(Boolean)];
+  const crumbs = parts.flatMap((part, at) => {
+    const name = el('bdi', readable(part));
+    const href = folderLink({ ...view, path: parts.slice(0, at + 1).join('/') });
+    return at === parts.length - 1 ? [name] : [el('a', { href }, name), el('span.slash', ' / ')];
+  });
+  const onchange = ({ target }) => (location.hash = folderLink({ path: target.value }));
+  const options = mounts.map((value) => el('option', { value, selected: value === mount }, readable(value)));
+  return el('div.line.head', el('h1', ...crumbs), mounts.length > 1 && el('select', { id: 'mount', ariaLabel: 'Mount', onchange }, ...options));
+}
+
+function historyBar({ path, at, note, signal }) {
+  const onchange = () => (location.hash = folderLink({ path, at: choice.value, gone: !choice.value }));
+  const choice = el('select', { id: 'when', ariaLabel: 'Show', onchange }, el('option', { value: '' }, 'What was deleted here'));
+  get('snapshots', { path }, signal).then((snapshots) => {
+    for (const { name, time, automatic } of snapshots.reverse()) {
+      choice.append(el('option', { value: name, selected: name === at }, `As of ${exactTime(time)}${automatic ? '' : ` (${name})`}`));
+    }
+  }, note.fail);
+  const back = el('a.button', { href: folderLink({ path }) }, 'Back to now');
+  return el('div.line.past', el('div.buttons', el('strong', 'History'), choice, el('span', 'read only')), back);
+}
+
+function whyEmpty({ at, gone }, match) {
+  if (match) return 'no name here contains that';
+  if (gone) return 'nothing is missing here that a snapshot shows';
+  return at ? 'this folder was empty' : 'this folder is empty: drop files anywhere on the page';
+}
+
+function listing(view, folder) {
+  let [from, pageSize, typing] = [0, 0];
+  const [entries, state, count] = [el('ul.entries'), notice(), el('span.quiet')];
+  const show = rows(entries, ({ path, kind, at, since }) => query({ path, kind, at, since }), (entry) => entryRow(entry, folder));
+  function turnTo(first) {
+    from = first;
+    state.soon('Looking…');
+    return refresh();
+  }
+  const [previous, next] = [['Previous', -1], ['Next', 1]].map(([label, step]) =>
+    button(label, () => turnTo(from + step * pageSize).then(() => scrollTo(0, 0))));
+  previous.hidden = next.hidden = true;
+  const oninput = () => (clearTimeout(typing), (typing = setTimeout(turnTo, TYPING_MS, 0)));
+  const filter = el('input', { type: 'search', placeholder: 'Filter…', ariaLabel: 'Filter by name', oninput });
+
+  async function look(signal) {
+    const answer = await get('dir', { ...view, match: filter.value, from }, signal);
+    const [end, total] = [Math.min(from + answer.page, answer.total), answer.total];
+    pageSize = answer.page;
+    show(answer.entries);
+    state.tell(total ? '' : whyEmpty(view, filter.value));
+    [previous.hidden, next.hidden] = [!from, end === total];
+    const [first, last, all] = [from + 1, end, total].map((number) => number.toLocaleString());
+    setText(count, total > pageSize ? `${first} to ${last} of ${all}` : '');
+  }
+  state.soon('waiting for the mount…');
+  const refresh = poll(folder.signal, look, (error) => (show([]), state.fail(error)));
+  return { filter, refresh, list: el('div.card', state.element, entries, el('div.buttons.pager', count, previous, next)) };
+}

@@ -1,0 +1,117 @@
+// Which machine has what, and whether it may be switched off.
+
+import { get, post } from './api.js';
+import { button, command, el, gauge, notice, rows, section, setText } from './dom.js';
+
+const byName = (one, other) => one.name.localeCompare(other.name, undefined, { numeric: true });
+
+/** Members, each with its row of the table that `okapifs status --long` prints. */
+function members(status, kind) {
+  const [heading, ...table] = status.says[kind];
+  const cells = (row) => Object.fromEntries(heading.map((name, at) => [name.toLowerCase(), row[at]]));
+  return status[kind].map((member, at) => ({ ...member, says: cells(table[at]) })).sort(byName);
+}
+
+/** A machine is what shares the host of an address. */
+function machinesOf(status) {
+  const machines = new Map();
+  for (const kind of ['servers', 'monitors']) {
+    for (const member of members(status, kind)) {
+      const host = member.address.replace(/:\d+$/, '');
+      if (!machines.has(host)) machines.set(host, { host, servers: [], monitors: [] });
+      machines.get(host)[kind].push(member);
+    }
+  }
+  const all = [...machines.values()].map((machine) => {
+    const domains = new Set(machine.servers.map((server) => server.domain));
+    const other = machine.servers.some((server) => server.pid) ? 'This machine' : machine.host;
+    return { ...machine, name: domains.size === 1 ? [...domains][0] : other };
+  });
+  return all.sort(byName);
+}
+
+export function machinesPage({ health, signal }) {
+  const [cards, mounts, none] = [el('div'), el('ul'), el('p.quiet')];
+  const showMachines = rows(cards, (machine) => machine.host, (machine) => machineCard(machine, health));
+  const showMounts = rows(mounts, (client) => client.id, ({ host, mountpoint, says }) => [
+    el('li.line', el('span', el('bdi', host), ' ', el('code', mountpoint)), el('span.quiet', says.runs)),
+  ]);
+  health.listen(signal, (status) => {
+    if (!status.says) return;
+    showMachines(machinesOf(status));
+    showMounts(members(status, 'clients'));
+    setText(none, status.clients.length ? '' : 'No machine has it mounted.');
+  });
+  const adding = section('Add a machine', command('okapifs token new --role node'));
+  return [el('h1.head', 'Machines'), cards, section('Mounts', mounts, none), adding];
+}
+
+/** The question and the duties, for one server or for all of a machine. */
+function controls(name, question, health) {
+  let servers = [];
+  let asked;
+  const note = notice();
+  async function ask() {
+    const answer = await note.during('asking the monitors…', get('losses', { server: servers.map((server) => server.name) }));
+    if (answer) note.tell(answer.sentence, !answer.safe);
+    asked = health.situation();
+  }
+  async function assign(duty) {
+    asked = undefined;
+    const answer = await note.during('asking the monitors…', post('server', { name, duty }));
+    if (answer) note.tell([answer.warning, ...answer.sentences].filter(Boolean).join('; '));
+    health.refresh();
+  }
+  const hasDuty = (duty) => servers.every((server) => server.duty === duty);
+  const duties = [['maintenance', 'Maintenance', 'End maintenance'], ['drain', 'Drain', 'Stop draining']];
+  const toggles = duties.map(([duty]) => button('', () => assign(hasDuty(duty) ? 'serve' : duty)));
+  const element = el('div', el('div.buttons', button(question, ask), ...toggles), note.element);
+  return [element, (all) => {
+    servers = all;
+    element.hidden = !servers.length;
+    duties.forEach(([duty, begin, end], at) => setText(toggles[at], hasDuty(duty) ? end : begin));
+    // A "yes" from before another machine went away must not stay.
+    if (asked !== undefined && asked !== health.situation()) note.tell((asked = undefined));
+  }];
+}
+
+function machineCard({ host }, health) {
+  const [title, address, servers, monitors] = [el('h2'), el('span.quiet'), el('div'), el('div')];
+  const [buttons, showButtons] = controls(host, 'May I switch it off?', health);
+  const showServers = rows(servers, (server) => server.id, (server) => serverRow(server, health));
+  const showMonitors = rows(monitors, (monitor) => monitor.id, (monitor) => memberRow(monitor, [], []));
+  return [el('div.card', el('div.line', title, address), servers, monitors, buttons), (machine) => {
+    setText(title, machine.name);
+    setText(address, machine.name === host ? '' : host);
+    showServers(machine.servers);
+    showMonitors(machine.monitors);
+    showButtons(machine.servers);
+  }];
+}
+
+function serverRow(server, health) {
+  const [[bar, fill], used] = [gauge(`Used space of ${server.name}`), el('span.quiet.figure')];
+  const [buttons, showButtons] = controls(server.name, 'May I stop it?', health);
+  const [element, show] = memberRow(server, [bar, used], [buttons]);
+  return [element, (now) => {
+    show({ ...now, says: { ...now.says, directory: now.dir } });
+    fill(now.used_bytes, now.capacity_bytes);
+    setText(used, `${now.says.used} of ${now.says.capacity}`);
+    showButtons([now]);
+  }];
+}
+
+function memberRow({ name }, beside, below) {
+  const [state, details] = [el('span'), el('dl')];
+  const show = rows(details, ([term]) => term, ([term]) => {
+    const value = el('dd');
+    return [el('div', el('dt.quiet', term), value), ([, text]) => setText(value, text)];
+  });
+  const summary = el('summary', { title: 'Details' }, el('bdi', name), state, ...beside);
+  return [el('details.member', summary, details, ...below), (member) => {
+    const { name: _, state: said, role, duty, ...others } = member.says;
+    setText(state, `${said}, ${role ?? duty}`);
+    state.classList.toggle('wrong', member.state !== 'up');
+    show(Object.entries(others));
+  }];
+}

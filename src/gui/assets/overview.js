@@ -1,0 +1,126 @@
+// Whether something has to be done, in five seconds.
+
+import { get, poll, soon } from './api.js';
+import { command, el, gauge, rows, say, section, setText, svg } from './dom.js';
+import { eventRows, followEvents } from './events.js';
+import { ago, bytes, quoted, readable } from './text.js';
+
+const LATELY = 5;
+// The chart shows the shortest of these that has room for all that is known.
+const SPANS_S = [300, 900, 3600];
+
+export function overviewPage(page) {
+  const [space, showSpace] = spaceSection(page);
+  const [verdict, traffic] = [verdictCard(page), trafficSection(page)];
+  if (!page.about.has_keys) return [verdict, space, traffic];
+  const [first, volumes] = [firstStep(page.about), volumesSection()];
+  poll(page.signal, async (signal) => {
+    const answer = await get('volumes', {}, signal);
+    showSpace(answer.space);
+    volumes.show(answer.volumes ?? []);
+    first.hidden = !answer.volumes?.every((volume) => volume.used_files <= 1);
+    return soon(answer);
+  }, () => volumes.show([]));
+  return [verdict, first, space, traffic, volumes.element, latelySection(page)];
+}
+
+function sentences(kind) {
+  const list = el(`ul${kind}`);
+  const show = rows(list, ([at]) => at, () => {
+    const item = el('li');
+    return [item, ([, sentence]) => say(item, sentence)];
+  });
+  return [list, (all) => show([...all.filter(Boolean).entries()])];
+}
+
+function verdictCard({ health, signal }) {
+  const [icon, title, age] = [el('img', { alt: '' }), el('h1', { ariaLive: 'polite' }), el('span.quiet')];
+  const [[reasons, showReasons], [facts, showFacts]] = [sentences('.reasons'), sentences('.quiet')];
+  const card = el('div.verdict', { hidden: true }, el('div.line', icon, title, age), reasons, facts);
+  health.listen(signal, ({ says, age_s }, verdict) => {
+    card.hidden = false;
+    if (card.dataset.level !== verdict.level) icon.src = `/${(card.dataset.level = verdict.level)}.svg`;
+    setText(title, verdict.headline);
+    setText(age, Number.isInteger(age_s) ? `${verdict.isFresh ? 'as of' : 'last answer'} ${ago(age_s)}` : '');
+    showReasons(verdict.reasons);
+    showFacts(says && verdict.isFresh ? [says.spare, says.shared_host, ...says.work, says.rise] : []);
+  });
+  return card;
+}
+
+const hidden = (element) => Object.assign(element, { hidden: true });
+
+function firstStep({ mounts: [mount] }) {
+  if (!mount) return hidden(section('Mount it', command('okapifs mount HOST:/ /mnt/okapi')));
+  const copy = command(`cp -a /usr/share/doc ${quoted(readable(mount))}`);
+  return hidden(section('Try it', el('p', copy), el('p.quiet', 'Or drop something into ', el('a', { href: '#/files' }, 'Files'), '.')));
+}
+
+function spaceSection({ health, signal }) {
+  const [[bar, fill], used, free, past] = [gauge('Used space'), el('span'), el('span.quiet'), el('p.quiet')];
+  const element = hidden(section('Space', el('p.line', used, free), bar, past));
+  function show(space) {
+    if (!space) return;
+    const all = space.used_bytes + space.free_bytes;
+    element.hidden = false;
+    fill(space.used_bytes, all);
+    setText(used, `${bytes(space.used_bytes)} of ${bytes(all)}`);
+    setText(free, `${bytes(space.free_bytes)} free`);
+  }
+  health.listen(signal, (status) => {
+    show(status.space);
+    say(past, status.says?.history);
+  });
+  return [element, show];
+}
+
+function trafficSection({ signal }) {
+  const series = ['read', 'written'].map((name) => [name, el(`span.key.${name}`), svg('polyline', { class: name })]);
+  const picture = { class: 'chart', viewBox: '-1 -1.05 1 1.1', preserveAspectRatio: 'none', 'aria-hidden': true };
+  const [span, peak] = [el('span'), el('span')];
+  const element = hidden(section(
+    'Traffic',
+    el('p.line', el('span', ...series.map(([, key]) => key)), el('span.quiet', 'of this machine')),
+    svg('svg', picture, ...series.map(([, , line]) => line)),
+    el('p.line.quiet', span, peak),
+  ));
+  poll(signal, async (turn) => {
+    const { steps, step_s } = await get('traffic', {}, turn);
+    if ((element.hidden = !steps.length)) return;
+    const most = Math.max(...steps.flatMap(Object.values));
+    const span_s = SPANS_S.find((one) => one >= steps.length * step_s);
+    setText(span, `the last ${span_s / 60} minutes`);
+    setText(peak, `at most ${bytes(most / step_s)}/s`);
+    for (const [name, key, line] of series) {
+      setText(key, `${name} ${bytes(steps.at(-1)[name] / step_s)}/s`);
+      const point = (step, at) => `${((at + 1 - steps.length) * step_s) / span_s},${-step[name] / (most || 1)}`;
+      line.setAttribute('points', steps.map(point).join(' '));
+    }
+  }, () => hidden(element));
+  return element;
+}
+
+function volumesSection() {
+  const list = el('ul');
+  const element = hidden(section('Volumes', list));
+  const show = rows(list, (volume) => volume.id, () => {
+    const cells = [el('bdi'), el('span'), el('span.quiet'), el('span.quiet')];
+    return [el('li.volume', ...cells), (volume) => {
+      const quota = volume.quota_bytes === null ? '' : ` of ${bytes(volume.quota_bytes)}`;
+      const width = `${volume.data}+${volume.parity} ${volume.class ?? ''}`;
+      const texts = [volume.path, bytes(volume.used_bytes) + quota, width, `history ${volume.history}`];
+      cells.forEach((cell, at) => setText(cell, texts[at]));
+    }];
+  });
+  return { element, show: (volumes) => ((element.hidden = !volumes.length), show(volumes)) };
+}
+
+function latelySection({ signal }) {
+  const [list, show] = eventRows();
+  const element = hidden(section('Lately', list));
+  followEvents(signal, (events) => {
+    element.hidden = !events.length;
+    show(events.slice(0, LATELY));
+  }, () => hidden(element));
+  return element;
+}

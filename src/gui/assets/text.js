@@ -1,0 +1,32 @@
+// Figures, times and paths as people read them.
+
+const UNITS = ['bytes', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
+
+export function bytes(count) {
+  const unit = Math.min(Math.floor(Math.log2(Math.max(count, 1)) / 10), UNITS.length - 1);
+  return `${(count / 1024 ** unit).toFixed(unit ? 1 : 0)} ${UNITS[unit]}`;
+}
+
+const format = (timeStyle) => {
+  const made = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle, hourCycle: 'h23' });
+  // A file may have any time.
+  return (seconds) => (Math.abs(seconds) < 8e12 ? made.format(seconds * 1000) : '');
+};
+export const time = format('short');
+export const exactTime = format('medium');
+
+export function ago(seconds) {
+  if (seconds < 3) return 'just now';
+  if (seconds < 120) return `${seconds} s ago`;
+  return seconds < 7200 ? `${Math.round(seconds / 60)} minutes ago` : `${Math.round(seconds / 3600)} hours ago`;
+}
+
+/** A percent-encoded path, for reading only: its bytes need not be text. */
+export function readable(path) {
+  const decode = (run) => new TextDecoder().decode(Uint8Array.from(run.slice(1).split('%'), (hex) => parseInt(hex, 16)));
+  return path.replace(/(%[\da-f]{2})+/gi, decode).replace(/[\p{Cc}\p{Bidi_Control}]/gu, '\ufffd');
+}
+
+export const child = (dir, name) => `${dir}/${encodeURIComponent(name)}`;
+
+export const quoted = (word) => (/^[\w./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);

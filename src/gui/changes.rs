@@ -1,0 +1,111 @@
+//! Requests that change names: new folders, renaming, deleting, putting back.
+
+use std::fmt::Display;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use axum::Json;
+use rustix::fs::RenameFlags;
+use serde_json::{Value, json};
+
+use super::app::Shared;
+use super::failure::{Answer, Failure};
+use super::mounts::Target;
+use super::params::{Params, decode};
+use crate::env::clock::{Clock, SystemClock};
+use crate::past::{self, Watcher, When};
+use crate::wire::admin::counted;
+
+#[derive(serde::Deserialize)]
+pub(super) struct Change {
+    path: String,
+    /// Of a rename: the new path, in the same folder.
+    to: Option<String>,
+    /// Of a restore: the name of a snapshot.
+    at: Option<String>,
+}
+
+pub(super) async fn make_dir(app: Shared, Json(change): Json<Change>) -> Answer {
+    let make = |target: &Target| {
+        let (parent, name) = target.parent()?;
+        parent.make_dir(name, 0o777)?;
+        Ok(Json(json!({})))
+    };
+    app.mounts.at(decode(&change.path), make).await
+}
+
+pub(super) async fn rename(app: Shared, Json(change): Json<Change>) -> Answer {
+    let to = decode(&change.to.unwrap_or_default());
+    let rename = move |target: &Target| {
+        let new = to.file_name().filter(|_| to.parent() == target.path.parent());
+        let new = new.ok_or_else(|| Failure::malformed("choose a name without a slash"))?;
+        let (parent, name) = target.parent()?;
+        parent.rename(name, new, RenameFlags::NOREPLACE)?;
+        Ok(Json(json!({})))
+    };
+    app.mounts.at(decode(&change.path), rename).await
+}
+
+/// Whether, and for how long, something could be put back if it were deleted.
+pub(super) async fn retention(app: Shared, params: Params) -> Answer {
+    let tell = |target: &Target| {
+        let (parent, name) = target.parent()?;
+        let found = parent.metadata(name)?;
+        // A folder may be a volume, with a history of its own.
+        let days = past::history_days(&if found.is_dir() { parent.dir(name)? } else { parent });
+        let stood_s = SystemClock::new().now().seconds - found.ctime();
+        Ok(Json(json!({ "sentence": past::retention(days, found.is_dir(), stood_s) })))
+    };
+    app.mounts.at(params.path()?, tell).await
+}
+
+pub(super) async fn delete(app: Shared, Json(change): Json<Change>) -> Answer {
+    let delete = |target: &Target, tell: Tell<'_>| {
+        let ((parent, name), done) = (target.parent()?, AtomicU64::new(1));
+        parent.remove_all(name, &|| {
+            tell(&format_args!(
+                "{} deleted",
+                counted(done.fetch_add(1, Ordering::Relaxed), "file")
+            ));
+        })?;
+        Ok(json!({}))
+    };
+    with_progress(&app, &change.path, delete).await
+}
+
+pub(super) async fn restore(app: Shared, Json(Change { path, at, .. }): Json<Change>) -> Answer {
+    let restore = move |target: &Target, tell: Tell<'_>| {
+        let when = at.as_deref().map_or(When::Before, When::Snapshot);
+        // Who leaves the page still wants it back.
+        let watcher = Watcher { progress: &|step| tell(&step), is_ended: &AtomicBool::new(false) };
+        let restored = past::restore(&target.path, when, &|path| target.open(path), watcher)?;
+        let mut told = restored.json();
+        told["sentence"] = restored.to_string().into();
+        Ok(told)
+    };
+    with_progress(&app, &path, restore).await
+}
+
+/// How far a deletion or a restore of that path is.
+pub(super) async fn progress(app: Shared, params: Params) -> Answer {
+    Ok(Json(json!({ "sentence": app.progress.lock().get(&params.path()?) })))
+}
+
+type Tell<'a> = &'a (dyn Fn(&dyn Display) + Sync);
+
+async fn with_progress(
+    app: &Shared,
+    path: &str,
+    work: impl FnOnce(&Target, Tell<'_>) -> Result<Value, Failure> + Send + 'static,
+) -> Answer {
+    let shared = Arc::clone(app);
+    let watched = move |target: &Target| {
+        let done = work(target, &|step| {
+            shared.progress.lock().insert(target.path.clone(), step.to_string());
+        });
+        shared.progress.lock().remove(&target.path);
+        done.map(Json)
+    };
+    app.mounts.at(decode(path), watched).await
+}

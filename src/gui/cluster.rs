@@ -1,0 +1,49 @@
+//! Requests about the cluster.
+
+use axum::Json;
+use axum::http::StatusCode;
+use serde_json::{Value, json};
+
+use super::app::Shared;
+use super::failure::{Answer, Failure};
+use super::host::Question;
+use super::params::Params;
+use super::traffic::STEP;
+use crate::types::ServerDuty;
+
+pub(super) async fn status(app: Shared) -> Json<Value> {
+    Json(app.status.get().await)
+}
+
+pub(super) async fn volumes(app: Shared) -> Json<Value> {
+    Json(app.volumes.get().await)
+}
+
+pub(super) async fn traffic(app: Shared) -> Json<Value> {
+    Json(json!({ "step_s": STEP.as_secs(), "steps": app.traffic.lock().steps }))
+}
+
+pub(super) async fn events(app: Shared, params: Params) -> Answer {
+    let question = Question::Events { after: params.number("after")? };
+    app.host.ask(question).await.map(Json).map_err(Failure::unavailable)
+}
+
+pub(super) async fn losses(app: Shared, params: Params) -> Answer {
+    let servers: Vec<String> = params.texts("server").collect();
+    if servers.is_empty() {
+        return Err(Failure::malformed("add ?server=NAME"));
+    }
+    app.host.ask(Question::Losses { servers }).await.map(Json).map_err(Failure::unavailable)
+}
+
+#[derive(serde::Deserialize)]
+pub(super) struct Duty {
+    name: String,
+    duty: ServerDuty,
+}
+
+pub(super) async fn set_duty(app: Shared, Json(Duty { name, duty }): Json<Duty>) -> Answer {
+    let done = app.host.ask(Question::SetDuty { name, duty }).await;
+    app.status.expire();
+    done.map(Json).map_err(|why| Failure(StatusCode::CONFLICT, why))
+}

@@ -1,0 +1,119 @@
+//! The content of a file, for a browser.
+//!
+//! Anybody may have written it, and it comes from the origin that may delete everything. So only kinds that run nothing are shown;
+//! all else, HTML, SVG and PDF too, is saved.
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, StatusCode, header, response};
+use axum::response::Response;
+use http_range_header::parse_range_header;
+use rustix::fs::OFlags;
+use tokio::sync::{mpsc, oneshot};
+
+use super::app::Shared;
+use super::failure::Failure;
+use super::mounts::Target;
+use super::params::{Params, encode, readable};
+
+const CHUNK_BYTES: u64 = 256 << 10;
+const CHUNKS_AHEAD: usize = 4;
+
+pub(super) async fn file(
+    app: Shared,
+    params: Params,
+    asked: HeaderMap,
+) -> Result<Response, Failure> {
+    let (path, at, is_saved) = (params.path()?, params.text("at"), params.has("download"));
+    let (opened, is_open) = oneshot::channel();
+    let read = move |target: &Target| {
+        let (dir, way) = target.find(at.as_deref())?;
+        let file = dir.regular(&way, OFlags::RDONLY)?;
+        let (head, range) = part(&file.metadata().map_err(dir.error(&way))?, &asked);
+        let (chunks, mut sent) = mpsc::channel(CHUNKS_AHEAD);
+        let body = Body::from_stream(futures::stream::poll_fn(move |task| sent.poll_recv(task)));
+        let response = describe(head, &target.path, is_saved).body(body);
+        if opened.send(response.expect("all headers are ASCII")).is_ok() {
+            send(&file, range, &chunks);
+        }
+        Ok(())
+    };
+    // The thread goes on reading when the answer has begun.
+    tokio::select! {
+        Err(failure) = app.mounts.at(path, read) => Err(failure),
+        Ok(response) = is_open => Ok(response),
+    }
+}
+
+/// Until all is sent, or nobody takes it. An error breaks the connection, so that no browser takes a part for the whole.
+fn send(file: &File, range: Range<u64>, chunks: &mpsc::Sender<io::Result<Vec<u8>>>) {
+    for offset in range.clone().step_by(CHUNK_BYTES as usize) {
+        let mut chunk = vec![0; CHUNK_BYTES.min(range.end - offset) as usize];
+        let read = file.read_exact_at(&mut chunk, offset).map(|()| chunk);
+        let has_failed = read.is_err();
+        if chunks.blocking_send(read).is_err() || has_failed {
+            return;
+        }
+    }
+}
+
+/// Which bytes are sent: one range if that is asked of this very version, else all.
+fn part(file: &Metadata, asked: &HeaderMap) -> (response::Builder, Range<u64>) {
+    let size = file.len();
+    let tag = format!("\"{:x}-{size:x}-{:x}.{:x}\"", file.ino(), file.ctime(), file.ctime_nsec());
+    let is_same = asked.get(header::IF_RANGE).is_none_or(|known| *known == *tag);
+    let ranges = asked.get(header::RANGE).filter(|_| is_same);
+    let ranges = ranges.and_then(|ranges| parse_range_header(ranges.to_str().ok()?).ok());
+    let head = Response::builder().header(header::ETAG, tag).header(header::ACCEPT_RANGES, "bytes");
+    let (head, range) =
+        match ranges.map(|ranges| ranges.validate(size)).as_ref().map(Result::as_deref) {
+            Some(Ok([one])) => {
+                let range = format!("bytes {}-{}/{size}", one.start(), one.end());
+                let head = head.status(StatusCode::PARTIAL_CONTENT);
+                (head.header(header::CONTENT_RANGE, range), *one.start()..one.end() + 1)
+            }
+            Some(Err(_)) => {
+                let head = head.status(StatusCode::RANGE_NOT_SATISFIABLE);
+                (head.header(header::CONTENT_RANGE, format!("bytes */{size}")), 0..0)
+            }
+            _ => (head, 0..size),
+        };
+    (head.header(header::CONTENT_LENGTH, range.end - range.start), range)
+}
+
+fn describe(head: response::Builder, path: &Path, is_saved: bool) -> response::Builder {
+    let (how, kind) = match shown_as(path).filter(|_| !is_saved) {
+        Some(kind) => ("inline", kind),
+        None => ("attachment", "application/octet-stream"),
+    };
+    let name = encode(readable(path.file_name().unwrap_or_default()));
+    // A browser's player fetches the file a second time, and needs the cookie for that. Scripts stay forbidden.
+    let is_played = kind.starts_with("video/") || kind.starts_with("audio/");
+    let policy = if is_played { "sandbox allow-same-origin" } else { "sandbox" };
+    head.header(header::CONTENT_TYPE, kind)
+        .header(header::CONTENT_DISPOSITION, format!("{how}; filename*=UTF-8''{name}"))
+        .header(header::CONTENT_SECURITY_POLICY, format!("{policy}; frame-ancestors 'none'"))
+}
+
+fn shown_as(path: &Path) -> Option<&'static str> {
+    Some(match path.extension()?.to_ascii_lowercase().to_str()? {
+        "png" => "image/png",
+        "jpg" | "jpeg" => "image/jpeg",
+        "gif" => "image/gif",
+        "webp" => "image/webp",
+        "avif" => "image/avif",
+        "mp4" => "video/mp4",
+        "webm" => "video/webm",
+        "mp3" => "audio/mpeg",
+        "ogg" => "audio/ogg",
+        "flac" => "audio/flac",
+        "txt" | "md" | "log" | "csv" | "tsv" | "json" | "toml" | "yaml" | "yml" | "ini"
+        | "conf" | "tex" | "sh" | "py" | "rs" | "c" | "h" => "text/plain; charset=utf-8",
+        _ => return None,
+    })
+}

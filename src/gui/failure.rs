@@ -1,0 +1,74 @@
+//! Errors as the pages get them: a status, and a sentence that says what to do.
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use rustix::io::Errno;
+use serde_json::{Value, json};
+
+use crate::env::system::beneath::PathError;
+use crate::past;
+
+pub(super) type Answer = Result<Json<Value>, Failure>;
+
+#[derive(Debug, thiserror::Error)]
+#[error("{1}")]
+pub(super) struct Failure(pub(super) StatusCode, pub(super) String);
+
+impl Failure {
+    pub(super) fn malformed(why: impl Into<String>) -> Self {
+        Self(StatusCode::BAD_REQUEST, why.into())
+    }
+
+    pub(super) fn unavailable(why: impl Into<String>) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, why.into())
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        (self.0, Json(json!({ "error": self.1 }))).into_response()
+    }
+}
+
+impl From<PathError> for Failure {
+    fn from(error: PathError) -> Self {
+        let (status, why) = match Errno::from_io_error(&error.error) {
+            _ if error.is_absence() => {
+                (StatusCode::NOT_FOUND, "is not there: look in the history of the folder above")
+            }
+            Some(Errno::ACCESS | Errno::PERM) => {
+                (StatusCode::FORBIDDEN, "is not open to you for that: ask its owner")
+            }
+            Some(Errno::ROFS) => (StatusCode::FORBIDDEN, "can only be read: use another folder"),
+            Some(Errno::EXIST) => (StatusCode::CONFLICT, "is there already: choose another name"),
+            Some(Errno::ISDIR) => (StatusCode::CONFLICT, "is a folder: choose another name"),
+            Some(Errno::NOTEMPTY) => (StatusCode::CONFLICT, "has got new files: try again"),
+            Some(Errno::BUSY) => (
+                StatusCode::CONFLICT,
+                "is a volume with a history: give that up first (okapifs volume set DIR --history off)",
+            ),
+            Some(Errno::NAMETOOLONG | Errno::INVAL) => {
+                (StatusCode::BAD_REQUEST, "cannot be a name: choose one of at most 255 bytes")
+            }
+            Some(Errno::NOSPC | Errno::DQUOT) => (
+                StatusCode::INSUFFICIENT_STORAGE,
+                "does not fit: delete files, or ask for more room",
+            ),
+            _ => return Self::unavailable(format!("{error}: see the overview, and try again")),
+        };
+        Self(status, format!("{} {why}", error.path.display()))
+    }
+}
+
+impl From<past::Error> for Failure {
+    fn from(error: past::Error) -> Self {
+        match error {
+            past::Error::Io(error) => error.into(),
+            past::Error::NoSnapshot(_) | past::Error::NotInSnapshot { .. } => {
+                Self(StatusCode::NOT_FOUND, error.to_string())
+            }
+            _ => Self(StatusCode::CONFLICT, error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! What the pages need of the machine and the cluster. Whoever knows where the keys are tells it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use futures::future::BoxFuture;
+use serde_json::Value;
+
+use crate::types::ServerDuty;
+
+pub(crate) trait Host: Send + Sync + 'static {
+    /// Whose rights the process has, and where: `root@host1`.
+    fn title(&self) -> String;
+
+    /// Whether the monitors can be asked. Else only [`Question::Status`] is answered, by a mount.
+    fn has_keys(&self) -> bool;
+
+    /// Where files are shown, the most important place first. It waits for no mount.
+    fn mounts(&self) -> Vec<PathBuf>;
+
+    /// A JSON object, or a sentence that says why not.
+    fn ask(&self, question: Question) -> BoxFuture<'_, Result<Value, String>>;
+
+    /// What each mount has moved since it began.
+    fn moved(&self) -> BoxFuture<'_, BTreeMap<String, Moved>>;
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Question {
+    Status,
+    Volumes,
+    Events {
+        after: u64,
+    },
+    /// May these servers be stopped?
+    Losses {
+        servers: Vec<String>,
+    },
+    /// Gives a server, or all of a machine, another duty.
+    SetDuty {
+        name: String,
+        duty: ServerDuty,
+    },
+}
+
+/// Bytes that programs have read and written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
+pub(crate) struct Moved {
+    pub(crate) read: u64,
+    pub(crate) written: u64,
+}

@@ -1,0 +1,85 @@
+//! The latest answer to a question that pages ask again and again.
+//!
+//! A cluster of which much is missing takes long to judge, and one without a leader does not answer at all. So the monitors are
+//! asked once for all pages, with a rest in between, and a page gets what is known at once, with its age. While no page asks,
+//! nobody is asked.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::host::{Host, Question};
+
+/// How long a page waits for a new answer before it gets the old one.
+const FRESH_TIMEOUT: Duration = Duration::from_millis(150);
+/// The rest is so many times as long as the answer took ...
+const REST_FACTOR: u32 = 9;
+const REST_MIN: Duration = Duration::from_secs(1);
+/// ... but no longer than this: it may have waited for an election, which cost nothing.
+const REST_MAX: Duration = Duration::from_secs(10);
+
+pub(super) struct Latest {
+    host: Arc<dyn Host>,
+    question: Question,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    answer: Option<(Value, Instant)>,
+    /// Why the last question was not answered.
+    trouble: Option<String>,
+    asking_since: Option<Instant>,
+    rests_until: Option<Instant>,
+}
+
+impl Known {
+    /// Whether the caller is the one to ask.
+    fn begin_asking(&mut self, now: Instant) -> bool {
+        let is_due = self.asking_since.is_none() && self.rests_until <= Some(now);
+        if is_due {
+            self.asking_since = Some(now);
+        }
+        is_due
+    }
+}
+
+impl Latest {
+    pub(super) fn new(host: Arc<dyn Host>, question: Question) -> Arc<Self> {
+        Arc::new(Self { host, question, known: Mutex::default() })
+    }
+
+    /// The answer's fields, if there was one yet, with `age_s`, `waiting_s` and `trouble`.
+    pub(super) async fn get(self: &Arc<Self>) -> Value {
+        if self.known.lock().begin_asking(Instant::now()) {
+            let asking = tokio::spawn(Arc::clone(self).ask());
+            // It goes on when it is late.
+            drop(tokio::time::timeout(FRESH_TIMEOUT, asking).await);
+        }
+        let known = self.known.lock();
+        let mut told = known.answer.as_ref().map_or(json!({}), |(answer, _)| answer.clone());
+        told["age_s"] = known.answer.as_ref().map(|(_, at)| at.elapsed().as_secs()).into();
+        told["waiting_s"] = known.asking_since.map(|since| since.elapsed().as_secs()).into();
+        told["trouble"] = known.trouble.clone().into();
+        told
+    }
+
+    /// Something was changed: the next page is to see it.
+    pub(super) fn expire(&self) {
+        self.known.lock().rests_until = None;
+    }
+
+    async fn ask(self: Arc<Self>) {
+        let since = Instant::now();
+        let answer = self.host.ask(self.question.clone()).await;
+        let now = Instant::now();
+        let rest = if answer.is_ok() { (now - since) * REST_FACTOR } else { REST_MIN };
+        let mut known = self.known.lock();
+        known.asking_since = None;
+        known.rests_until = Some(now + rest.clamp(REST_MIN, REST_MAX));
+        known.trouble = answer.map(|answer| known.answer = Some((answer, now))).err();
+    }
+}

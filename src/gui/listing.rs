@@ -1,0 +1,152 @@
+//! What is in a folder, what was in it, and the versions of a file.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use axum::Json;
+use serde_json::{Value, json};
+
+use super::app::Shared;
+use super::failure::{Answer, Failure};
+use super::mounts::Target;
+use super::params::{Params, encode, readable};
+use crate::env::clock::timestamp;
+use crate::env::system::beneath::{Dir, PathError, if_there};
+use crate::past::{self, Content, Place, Snapshot, Version};
+
+/// All names are read and sorted, but only of so many are the attributes looked at: each may be a question to the monitors.
+const PAGE_ENTRIES: usize = 200;
+
+/// Which of the entries are wanted.
+struct Page {
+    /// What their names contain, in lower case.
+    part: String,
+    from: usize,
+}
+
+impl Page {
+    /// Folders come first. `describe` gives nothing for what is gone meanwhile.
+    fn of(
+        &self,
+        mut names: Vec<(OsString, bool)>,
+        describe: impl Fn(&OsStr) -> Result<Value, PathError>,
+    ) -> Result<Value, Failure> {
+        let folded = |name: &OsStr| name.to_string_lossy().to_lowercase();
+        names.retain(|(name, _)| self.part.is_empty() || folded(name).contains(&self.part));
+        names.sort_by_cached_key(|(name, is_directory)| (!is_directory, natural(&folded(name))));
+        let mut entries = Vec::new();
+        for (name, _) in names.iter().skip(self.from).take(PAGE_ENTRIES) {
+            entries.extend(if_there(describe(name))?);
+        }
+        Ok(json!({ "total": names.len(), "page": PAGE_ENTRIES, "entries": entries }))
+    }
+}
+
+/// What sorts `2` before `10`: each number has its length before it.
+fn natural(name: &str) -> Vec<u8> {
+    let mut key = Vec::with_capacity(name.len() + 4);
+    for run in name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
+        let significant = &run[run.iter().take_while(|byte| **byte == b'0').count()..];
+        if run[0].is_ascii_digit() {
+            key.extend([b'0', u8::try_from(significant.len()).unwrap_or(u8::MAX)]);
+        }
+        key.extend(significant);
+    }
+    key
+}
+
+pub(super) async fn dir(app: Shared, params: Params) -> Answer {
+    let part = params.text("match").unwrap_or_default().to_lowercase();
+    let page = Page { part, from: params.number("from")? };
+    let (at, is_gone) = (params.text("at"), params.has("gone"));
+    let list = move |target: &Target| match at {
+        Some(at) => as_it_was(target, &at, &page),
+        None if is_gone => gone(target, &page),
+        None => {
+            let dir = target.open(&target.path)?;
+            page.of(dir.names()?, |name| entry(target, name, &dir, name.as_ref()))
+        }
+    };
+    app.mounts.at(params.path()?, list).await.map(Json)
+}
+
+fn as_it_was(target: &Target, at: &str, page: &Page) -> Result<Value, Failure> {
+    let (above, way) = target.find(Some(at))?;
+    let (then, now) = (above.dir(way)?, if_there(target.open(&target.path))?);
+    page.of(then.names()?, |name| {
+        let present = now.as_ref().map(|now| if_there(now.metadata(name))).transpose()?.flatten();
+        let mut entry = entry(target, name, &then, name.as_ref())?;
+        entry["at"] = at.into();
+        entry["since"] = match present {
+            None => "deleted".into(),
+            Some(is) if Content::of(&is) != Content::of(&then.metadata(name)?) => "changed".into(),
+            Some(_) => Value::Null,
+        };
+        Ok(entry)
+    })
+}
+
+fn gone(target: &Target, page: &Page) -> Result<Value, Failure> {
+    let dir = target.open(&target.path)?;
+    let removed = past::removed_from(&dir)?;
+    page.of(removed.keys().map(|name| (name.clone(), false)).collect(), |name| {
+        let snapshot = &removed[name];
+        let mut entry = entry(target, name, &dir, &snapshot.way_to(name))?;
+        entry["at"] = snapshot.name.as_str().into();
+        entry["seen"] = timestamp(snapshot.made).seconds.into();
+        entry["since"] = "deleted".into();
+        Ok(entry)
+    })
+}
+
+/// Describes what has that name in the target, and is found by that way from `dir`.
+fn entry(target: &Target, name: &OsStr, dir: &Dir, way: &Path) -> Result<Value, PathError> {
+    let found = dir.metadata(way)?;
+    let (kind, leads_to) = match found.file_type() {
+        kind if kind.is_dir() => ("dir", None),
+        kind if kind.is_file() => ("file", None),
+        kind if kind.is_symlink() => ("link", Some(readable(dir.read_link(way)?.as_os_str()))),
+        _ => ("other", None),
+    };
+    Ok(json!({
+        "name": readable(name),
+        "path": encode(target.path.join(name)),
+        "kind": kind,
+        "target": leads_to,
+        "size": found.len(),
+        "mtime": found.mtime(),
+    }))
+}
+
+pub(super) async fn versions(app: Shared, params: Params) -> Answer {
+    let list = |target: &Target| {
+        let (_, versions) = Place::with_versions(&target.path, &|path| target.open(path))?;
+        Ok(Json(versions.iter().map(Version::json).collect()))
+    };
+    app.mounts.at(params.path()?, list).await
+}
+
+/// Those that show a folder, which may be gone.
+pub(super) async fn snapshots(app: Shared, params: Params) -> Answer {
+    let told = |snapshot: Snapshot| {
+        let (time, automatic) = (timestamp(snapshot.made).seconds, snapshot.is_automatic());
+        json!({ "name": snapshot.name, "time": time, "automatic": automatic })
+    };
+    let list = move |target: &Target| {
+        let (_, versions) = Place::with_versions(&target.path, &|path| target.open(path))?;
+        Ok(Json(versions.into_iter().filter_map(|version| version.snapshot).map(told).collect()))
+    };
+    app.mounts.at(params.path()?, list).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_sorted_by_their_value() {
+        let names = [".x", "0", "9", "a", "a2", "a2b", "a003", "a10", "ab"];
+        assert!(names.map(natural).is_sorted_by(|one, next| one < next));
+    }
+}

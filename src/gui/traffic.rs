@@ -1,0 +1,54 @@
+//! What the mounts of this machine have read and written in the last hour.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::host::Moved;
+
+pub(super) const STEP: Duration = Duration::from_secs(10);
+const STEPS_MAX: usize = 360;
+
+#[derive(Default)]
+pub(super) struct Traffic {
+    totals: BTreeMap<String, Moved>,
+    /// Bytes of each step, the oldest first.
+    pub(super) steps: VecDeque<Moved>,
+}
+
+impl Traffic {
+    /// Takes what each mount has moved in all, a step later.
+    pub(super) fn add(&mut self, totals: BTreeMap<String, Moved>) {
+        let mut step = Moved::default();
+        for (mount, now) in &totals {
+            // Of one that is new here it is not known when it did that; one that was started anew counts from zero.
+            let was = self.totals.get(mount).unwrap_or(now);
+            step.read += now.read.checked_sub(was.read).unwrap_or(now.read);
+            step.written += now.written.checked_sub(was.written).unwrap_or(now.written);
+        }
+        if self.steps.len() == STEPS_MAX {
+            self.steps.pop_front();
+        }
+        // Mounts tell nothing to other users: for them there is no traffic, rather than none.
+        if !totals.is_empty() || !self.steps.is_empty() {
+            self.steps.push_back(step);
+        }
+        self.totals = totals;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_that_comes_or_begins_anew_makes_no_peak() {
+        let mut traffic = Traffic::default();
+        traffic.add(BTreeMap::new());
+        for read in [5000, 5100, 30] {
+            traffic.add([("/mnt".to_owned(), Moved { read, written: 0 })].into());
+        }
+        assert!(traffic.steps.iter().map(|step| step.read).eq([0, 100, 30]));
+        (0..1000).for_each(|_| traffic.add(BTreeMap::new()));
+        assert_eq!(traffic.steps.len(), STEPS_MAX);
+    }
+}

@@ -1,0 +1,64 @@
+//! A file from a browser. It has no name until it is whole and durable, so what breaks off leaves nothing, and replaces nothing.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Write;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::{Body, BodyDataStream, Bytes};
+use futures::StreamExt;
+use rustix::fs::{OFlags, RenameFlags};
+use rustix::io::Errno;
+use serde_json::json;
+use tokio::runtime::Handle;
+
+use super::app::Shared;
+use super::failure::{Answer, Failure};
+use super::mounts::Target;
+use super::params::Params;
+use crate::env::system::attributes::copy_rights;
+use crate::env::system::beneath::{Dir, PathError, hidden_name, if_there};
+
+/// A browser that sends nothing for so long is gone, and its thread is needed.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) async fn file(app: Shared, params: Params, body: Body) -> Answer {
+    let (may_replace, mut body) = (params.has("replace"), body.into_data_stream());
+    let write = move |target: &Target| {
+        let (parent, name) = target.parent()?;
+        let old = match if_there(parent.metadata(name))? {
+            None => None,
+            // As with `cp`: only who may write to it.
+            Some(old) if may_replace && old.is_file() => {
+                Some(parent.regular(name, OFlags::WRONLY)?)
+            }
+            Some(_) => return Err(parent.error(name)(Errno::EXIST).into()),
+        };
+        let mut new = parent.nameless(0o666)?;
+        while let Some(chunk) = Handle::current().block_on(next(&mut body))? {
+            new.write_all(&chunk).map_err(parent.error(name))?;
+        }
+        new.sync_all().map_err(parent.error(name))?;
+        match old {
+            Some(old) => replace(&parent, name, &old, &new)?,
+            None => parent.link(&new, name)?,
+        }
+        Ok(Json(json!({})))
+    };
+    app.mounts.at(params.path()?, write).await
+}
+
+async fn next(body: &mut BodyDataStream) -> Result<Option<Bytes>, Failure> {
+    let chunk = tokio::time::timeout(SILENCE_TIMEOUT, body.next()).await;
+    let chunk = chunk.ok().and_then(|chunk| chunk.transpose().ok());
+    chunk.ok_or_else(|| Failure::malformed("the upload broke off: try again"))
+}
+
+fn replace(parent: &Dir, name: &OsStr, old: &File, new: &File) -> Result<(), PathError> {
+    copy_rights(old, new).map_err(parent.error(name))?;
+    let beside = hidden_name("uploaded");
+    parent.link(new, &beside)?;
+    let renamed = parent.rename(&beside, name, RenameFlags::empty());
+    renamed.or_else(|error| parent.remove_all(&beside, &|| {}).and(Err(error)))
+}

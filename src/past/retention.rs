@@ -1,0 +1,47 @@
+//! For how long something can be had back: said before it is deleted.
+
+use rustix::fs::OFlags;
+
+use crate::env::system::beneath::Dir;
+use crate::wire::admin::counted;
+
+/// Days of history of the volume that a directory lies in; `None` if the mount does not tell.
+pub(crate) fn history_days(dir: &Dir) -> Option<u64> {
+    let (dir, mut value) = (dir.file("", OFlags::DIRECTORY).ok()?, [0; 16]);
+    let length = rustix::fs::fgetxattr(dir, "user.okapifs.history", &mut value).ok()?;
+    str::from_utf8(&value[..length]).ok()?.parse().ok()
+}
+
+/// What the thinning of a history promises for something that has stood unchanged for so many seconds.
+pub(crate) fn retention(days: Option<u64>, is_directory: bool, stood_s: i64) -> String {
+    let days = match days {
+        None => return "it is not known whether it can be put back".to_owned(),
+        Some(0) => {
+            return "there is no history here: it cannot be put back, unless a snapshot has it"
+                .to_owned();
+        }
+        Some(days) => counted(days, "day"),
+    };
+    let time = match stood_s {
+        _ if is_directory => &format!("{days}, files of the last day in it for a shorter time"),
+        ..=10 => return "it was changed seconds ago: this version may be gone for good".to_owned(),
+        11..=60 => "10 minutes",
+        61..=3600 => "an hour",
+        3601..=86_400 => "a day",
+        _ => &days,
+    };
+    format!("unless room gets short, it can be put back for {time}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_has_stood_longer_is_promised_longer() {
+        for (stood_s, end) in [(3, "good"), (30, "minutes"), (600, "hour"), (90_000, "30 days")] {
+            assert!(retention(Some(30), false, stood_s).ends_with(end), "{stood_s}");
+        }
+        assert!(retention(Some(0), true, 90_000).contains("cannot be put back"));
+    }
+}

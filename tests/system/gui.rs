@@ -1,0 +1,47 @@
+//! The pages, in a real browser. Each test has a cluster, and one of the scenarios in `tests/gui/` does the rest.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::cluster::{Cluster, OKAPIFS, success};
+use crate::common::runner::{Test, long, skip};
+use crate::common::tools::need;
+
+pub(crate) const TESTS: &[Test] = &[
+    ("the_overview_follows_what_happens", || play("health.js")),
+    ("a_user_has_files_back_without_root", || play("files.js")),
+    ("no_other_user_gets_in_and_no_path_leads_out", || play("guards.js")),
+    ("a_mount_that_hangs_holds_up_nothing_else", || play("hanging.js")),
+    ("a_node_may_do_without", a_node_may_do_without),
+    ("names_contents_and_other_pages_run_nothing", || play("scripts.js")),
+    ("large_files_and_folders_pass_through", || play("sizes.js")),
+];
+
+fn play(scenario: &str) {
+    need(&["node", "chromium", "setpriv"]);
+    let scenarios = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gui");
+    if !scenarios.join("node_modules").exists() {
+        skip("playwright-core is not installed: npm ci --prefix tests/gui");
+    }
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.wait_healthy();
+    // Other users have to get to the mount.
+    fs::set_permissions(cluster.scratch(), Permissions::from_mode(0o755)).expect("changed");
+    let mut node = Command::new("node");
+    node.arg(scenarios.join(scenario)).env("OKAPIFS", OKAPIFS).env("LONG", long().to_string());
+    node.env("OKAPIFS_CLUSTER", cluster.root()).env("MNT", cluster.mnt());
+    print!("{}", success(node.env("SCRATCH", cluster.scratch())));
+}
+
+fn a_node_may_do_without() {
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.down();
+    let agent = cluster.root().join("agent/agent.toml");
+    let settings = fs::read_to_string(&agent).expect("read");
+    fs::write(&agent, format!("{settings}gui = false\n")).expect("written");
+    let said = success(Command::new(OKAPIFS).args(["up", "--detach"]).arg(cluster.root()));
+    assert!(!said.contains("http://"), "{said}");
+    assert!(!cluster.status()["units"].to_string().contains("\"gui\""));
+}
