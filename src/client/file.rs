@@ -21,6 +21,7 @@ use super::core::{BLOCK64, shared};
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
 use crate::types::{Attr, DataVersion, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
+use crate::wire::mutations::HeldAttrs;
 
 #[derive(Debug)]
 pub(crate) struct File {
@@ -294,6 +295,42 @@ impl FileState {
         }
     }
 
+    /// A program sets the mtime, which is later than every write before: those are committed without their own.
+    pub(crate) fn forget_write_times(&mut self) {
+        self.set_mtime(None);
+        self.frozen.iter_mut().for_each(|part| part.mtime = None);
+    }
+
+    /// Whether a commit of it was sent and not yet answered.
+    pub(crate) fn is_committing(&self) -> bool {
+        self.frozen.iter().any(|part| part.sent)
+    }
+
+    /// What the monitors are to be told of attributes that were set here.
+    pub(crate) fn dirty_attrs(&self) -> Option<HeldAttrs> {
+        let mut set = self.grant.holding()?.attrs.as_ref()?.set;
+        // A write has come after it, and its commit may be the quicker one.
+        set.changes.mtime = set.changes.mtime.filter(|_| self.mtime().is_none());
+        Some(set)
+    }
+
+    /// The monitors have taken them.
+    pub(crate) fn attrs_saved(&mut self, set: &HeldAttrs) {
+        let dirty = self.grant.holding_mut().and_then(|holding| holding.attrs.take());
+        if let (Some(_), Some(base)) = (dirty, &mut self.base) {
+            set.apply_to(base);
+        }
+    }
+
+    /// [`Self::base`], with what was set here.
+    pub(crate) fn base_as_set(&self) -> Option<Attr> {
+        let mut attr = self.base.clone()?;
+        if let Some(set) = self.dirty_attrs() {
+            set.apply_to(&mut attr);
+        }
+        Some(attr)
+    }
+
     pub(crate) fn privileges(&self) -> Privileges {
         self.grant.holding().map_or(Privileges::Unknown, |holding| holding.privileges)
     }
@@ -353,7 +390,7 @@ impl FileState {
 
     /// Under the grant: attributes with what we know better than the monitors.
     pub(crate) fn overlay(&self) -> Option<Attr> {
-        let mut attr = self.base.clone()?;
+        let mut attr = self.base_as_set()?;
         attr.size = self.size();
         let dirty = self.buffer.weight().bytes;
         let frozen: u64 =

@@ -224,6 +224,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         | Op::SetMd5 { ino, .. } => *ino,
         Op::Lock(lock) => lock.request.ino,
         Op::Commit(_)
+        | Op::SetHeld(_)
         | Op::Relocate(_)
         | Op::Reserve(_)
         | Op::LeaseInodes

@@ -221,6 +221,12 @@ impl Session {
         &self.past
     }
 
+    /// Whether the monitors will take attributes of held files as they are shown here: nothing is translated or may be refused.
+    pub(crate) fn may_hold_attrs(&self) -> bool {
+        let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
+        is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.lease_holds()
+    }
+
     pub(crate) fn knows_snapshots(&self) -> bool {
         self.monitors.level() >= SNAPSHOTS_SINCE
     }

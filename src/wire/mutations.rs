@@ -50,7 +50,7 @@ pub enum Op {
     },
     /// Rename, replacing what has the new name unless told otherwise. Answered by [`Reply::Renamed`].
     Rename(Rename),
-    /// Change attributes other than the size. Answered by [`Reply::Inode`].
+    /// Change attributes other than the size; the ctime becomes the command's time. Answered by [`Reply::Inode`].
     SetAttr { ino: Ino, changes: AttrChanges },
     /// The file was read: if that is to be written down ([`Attr::is_access_due`]), its atime becomes that time. The
     /// ctime stays. Answered by [`Reply::Inode`].
@@ -139,18 +139,21 @@ pub enum Op {
         snapshot: SnapshotId,
         range: CloneRange,
     },
+    /// Attributes that the holder of these files has shown to its programs already; at most `STRIPE_PIECES_MAX`. A file that the
+    /// caller does not hold is left out, as its pieces are by the commit that follows. Answered by [`Reply::Done`].
+    SetHeld(Vec<HeldAttrs>),
 }
 
 impl Op {
     /// From which level on there is such an operation.
     pub fn since(&self) -> u32 {
-        if matches!(self, Self::CloneAsOf { .. }) { 3 } else { 1 }
+        if matches!(self, Self::CloneAsOf { .. } | Self::SetHeld(_)) { 3 } else { 1 }
     }
 
     /// Whether it gives something back that others may wait for. It needs nobody's permission.
     pub fn gives_back(&self) -> bool {
         match self {
-            Self::Release { .. } | Self::Commit(_) => true,
+            Self::Release { .. } | Self::Commit(_) | Self::SetHeld(_) => true,
             Self::Lock(lock) => lock.request.mode.is_none(),
             _ => false,
         }
@@ -224,7 +227,7 @@ pub enum RenameMode {
     Exchange,
 }
 
-/// Attributes to change; `None` leaves one as it is. The ctime always becomes the command's time.
+/// Attributes to change; `None` leaves one as it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct AttrChanges {
     /// Permission bits.
@@ -237,6 +240,32 @@ pub struct AttrChanges {
     pub atime: Option<Timestamp>,
     /// Last change of content.
     pub mtime: Option<Timestamp>,
+}
+
+impl AttrChanges {
+    pub(crate) fn apply_to(&self, attr: &mut Attr) {
+        attr.mode = self.mode.map_or(attr.mode, |mode| mode & 0o7777);
+        attr.uid = self.uid.unwrap_or(attr.uid);
+        attr.gid = self.gid.unwrap_or(attr.gid);
+        attr.atime = self.atime.unwrap_or(attr.atime);
+        attr.mtime = self.mtime.unwrap_or(attr.mtime);
+    }
+}
+
+/// See [`Op::SetHeld`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct HeldAttrs {
+    pub ino: Ino,
+    pub changes: AttrChanges,
+    /// By the holder's clock, as with writes: git takes a file for changed whose ctime is not the one that it saw.
+    pub ctime: Timestamp,
+}
+
+impl HeldAttrs {
+    pub(crate) fn apply_to(&self, attr: &mut Attr) {
+        self.changes.apply_to(attr);
+        attr.ctime = attr.ctime.max(self.ctime);
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -25,6 +25,7 @@ const RECORD: usize = 8192;
 pub(crate) const TESTS: &[Test] = &[
     ("a_second_look_asks_nobody", a_second_look_asks_nobody),
     ("a_change_is_one_message", a_change_is_one_message),
+    ("attributes_of_new_files_go_with_their_content", attributes_go_with_the_content),
     ("a_long_read_fetches_each_byte_once", a_long_read_fetches_each_byte_once),
     ("what_one_changes_the_other_sees_at_once", what_one_changes_the_other_sees_at_once),
     ("a_mapping_shows_what_was_written_elsewhere", a_mapping_shows_what_was_written_elsewhere),
@@ -145,6 +146,28 @@ fn a_change_is_one_message() {
     // Numbers of inodes, grants and pins go and come many at a time, but not how many at a time is certain.
     assert!(sent <= changes + changes / 4, "{sent} messages for {changes} changes");
     assert_eq!(fs::read_dir(two.join("d")).expect("there").count(), 0);
+}
+
+fn attributes_go_with_the_content() {
+    let (cluster, one, two) = two_mounts();
+    let count = 100;
+    let make = format!("for n in $(seq {count}); do echo $n > $n; done");
+    let source = cluster.scratch().join("source");
+    fs::create_dir(&source).expect("made");
+    shell(&source, &format!("{make}; chown 7:8 *; chmod 751 *; touch -d 2001-02-03 *"));
+    for (name, line) in
+        [("tar", "tar -cC ../../source . | tar -x"), ("cp", "cp -a ../../source/* .")]
+    {
+        fs::create_dir(one.join(name)).expect("made");
+        let before = messages(&one);
+        shell(&one.join(name), line);
+        let sent = messages(&one) - before;
+        // One makes a file; owner, mode and times would be three more.
+        assert!(sent < 3 * count, "{name}: {sent} messages for {count} files");
+        let shown = shell(&one.join(name), "stat -c '%a %u %g %y %z' *");
+        assert!(shown.lines().all(|line| line.starts_with("751 7 8 2001-02-03 ")), "{shown}");
+        assert_eq!(shell(&two.join(name), "stat -c '%a %u %g %y %z' *"), shown);
+    }
 }
 
 fn what_one_changes_the_other_sees_at_once() {

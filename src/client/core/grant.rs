@@ -16,6 +16,7 @@
 //! release is sent until it is answered the client neither holds nor knows the file, nor does it while there is
 //! something to replay: whoever needs the file waits.
 
+use super::dirty_attrs::DirtyAttrs;
 use crate::client::write::core::replay::Replay;
 use crate::types::Timestamp;
 
@@ -38,6 +39,7 @@ pub(crate) struct Holding {
     pub(crate) size: u64,
     /// When a program last wrote, unless the mtime was set since.
     pub(crate) mtime: Option<Timestamp>,
+    pub(crate) attrs: Option<Box<DirtyAttrs>>,
     /// Bytes committed where there was a hole, since the monitors last told how much is stored.
     pub(crate) grown: u64,
     pub(crate) privileges: Privileges,
@@ -166,6 +168,11 @@ impl Grant {
 
     pub(crate) fn is_held(&self) -> bool {
         matches!(self, Self::Held(_))
+    }
+
+    pub(crate) fn has_dirty_attrs(&self) -> bool {
+        self.holding().is_some_and(|holding| holding.attrs.is_some())
+            || self.replay().is_some_and(|replay| replay.attrs.is_some())
     }
 
     pub(crate) fn is_recalled(&self) -> bool {

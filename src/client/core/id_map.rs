@@ -110,7 +110,7 @@ impl IdMap {
         }
     }
 
-    fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         self.policy.id_map.is_empty() && !self.policy.root_squash
     }
 }

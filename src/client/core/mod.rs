@@ -13,6 +13,7 @@
 //! * [`repack`]: how the janitor lays scattered extents side by side.
 
 pub(crate) mod credits;
+pub(crate) mod dirty_attrs;
 pub(crate) mod extent_map;
 pub(crate) mod full;
 pub(crate) mod grant;

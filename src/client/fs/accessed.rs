@@ -91,18 +91,22 @@ impl Accesses {
     fn due(&self, file: &File) -> Option<Timestamp> {
         let mut state = file.state.lock();
         let now = self.session.now();
-        let written = state.mtime();
-        let changed = written.or(state.base.as_ref().map(|base| base.mtime));
+        let (written, base) = (state.mtime(), state.base_as_set());
+        let changed = written.or(base.as_ref().map(|base| base.mtime));
         let has_changed_since =
             |read: Timestamp| changed.is_some_and(|changed| read < changed && changed <= now);
         if state.accessed.is_some_and(|read| !has_changed_since(read)) {
             return None;
         }
-        let due = state.base.as_ref().is_some_and(|base| {
+        let due = base.is_some_and(|base| {
             base.is_access_due(now) || written.is_some_and(|mtime| base.atime <= mtime)
         });
         if !due {
             return None;
+        }
+        // One that was set before may reach the monitors after this one.
+        if let Some(dirty) = state.grant.holding_mut().and_then(|holding| holding.attrs.as_mut()) {
+            dirty.set.changes.atime = Some(now);
         }
         state.accessed = Some(now);
         state.accessed

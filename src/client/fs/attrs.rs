@@ -170,7 +170,10 @@ impl Fs {
     }
 
     /// A change that is answered with the inode as it is afterwards.
-    pub(super) async fn change_inode(&self, op: Op) -> Result<Attr, Errno> {
+    pub(super) async fn change_inode(&self, ino: Ino, op: Op) -> Result<Attr, Errno> {
+        if let Some(file) = self.files.find(ino) {
+            self.save_held(&file).await?;
+        }
         let sets_mtime = matches!(&op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
         let changed = loop {
             let session = self.session.id();
@@ -192,9 +195,18 @@ impl Fs {
         matches!(outcome, Err(Errno::Stale)) && self.session.id() != under
     }
 
-    /// The monitors told, with the answer to a change of ours, what an inode is now.
+    /// The monitors told, with the answer to a change of its names, what an inode is now.
     pub(in crate::client) fn told(&self, attr: &Attr) {
-        self.told_after(attr, false);
+        let mut attr = attr.clone();
+        // Names change none of these, and what was set here may have been committed since that answer was made.
+        if let Some(file) = self.files.find(attr.ino)
+            && let state = file.state.lock()
+            && let Some(base) = state.base.as_ref().filter(|_| state.grant.holding().is_some())
+        {
+            (attr.mode, attr.uid, attr.gid) = (base.mode, base.uid, base.gid);
+            (attr.atime, attr.mtime) = (base.atime, base.mtime);
+        }
+        self.told_after(&attr, false);
     }
 
     fn told_after(&self, attr: &Attr, sets_mtime: bool) {
@@ -247,9 +259,12 @@ impl Fs {
     }
 
     async fn change_attrs(&self, ino: Ino, changes: AttrChanges) -> Result<Attr, Errno> {
+        if let Some(attr) = self.set_held(ino, changes) {
+            return Ok(attr);
+        }
         let op = Op::SetAttr { ino, changes };
         let Some(file) = self.files.find(ino) else {
-            return self.change_inode(op).await;
+            return self.change_inode(ino, op).await;
         };
         if changes.atime.is_some() {
             // Later than every read before it.
@@ -257,20 +272,15 @@ impl Fs {
             file.when(|state| state.accessed.is_none().then_some(())).await;
         }
         if changes.mtime.is_none() {
-            return self.change_inode(op).await;
+            return self.change_inode(ino, op).await;
         }
-        // The time that a program sets is later than every write before it: those are committed without their
-        // own time, and those whose commits are on their way are waited for.
+        // Commits that are on their way have the times of earlier writes.
         let _order = file.order.lock().await;
         file.when(|state| {
-            let on_the_way = state.frozen.iter().any(|part| part.sent);
             let releasing = matches!(state.grant, Grant::Releasing(_));
-            (!on_the_way && !releasing).then(|| {
-                state.set_mtime(None);
-                state.frozen.iter_mut().for_each(|part| part.mtime = None);
-            })
+            (!state.is_committing() && !releasing).then(|| state.forget_write_times())
         })
         .await;
-        self.change_inode(op).await
+        self.change_inode(ino, op).await
     }
 }

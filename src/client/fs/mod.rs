@@ -10,6 +10,7 @@ pub(super) mod args;
 mod attrs;
 mod cluster;
 mod handles;
+mod held;
 mod kernel_cache;
 mod locks;
 mod names;

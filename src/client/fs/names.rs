@@ -106,7 +106,7 @@ impl Fs {
             file.state.lock().gone = false;
         }
         let op = Op::Link { ino, parent, name: name.to_vec() };
-        self.change_inode(op).await
+        self.change_inode(ino, op).await
     }
 
     /// Remove a name of something that is not a directory.

@@ -31,6 +31,7 @@ impl Fs {
         let end = offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or(Errno::FileTooBig)?;
         let _order = file.order.lock().await;
+        self.save_held(&file).await?;
         loop {
             let session = self.session.id();
             let done = self.allocate(&file, range.clone(), what).await;
@@ -220,6 +221,7 @@ impl Fs {
         }
         let file = self.files.get(ino);
         let _order = file.order.lock().await;
+        self.save_held(&file).await?;
         let attr = loop {
             let session = self.session.id();
             let held = self.grants.hold(&file).await?;

@@ -36,11 +36,7 @@ impl Removed {
     pub(super) fn change(&self, ino: Ino, changes: &AttrChanges, now: Timestamp) -> Option<Attr> {
         let mut inodes = self.inodes.lock();
         let attr = inodes.get_mut(&ino)?;
-        attr.mode = changes.mode.unwrap_or(attr.mode);
-        attr.uid = changes.uid.unwrap_or(attr.uid);
-        attr.gid = changes.gid.unwrap_or(attr.gid);
-        attr.atime = changes.atime.unwrap_or(attr.atime);
-        attr.mtime = changes.mtime.unwrap_or(attr.mtime);
+        changes.apply_to(attr);
         attr.ctime = now;
         Some(attr.clone())
     }

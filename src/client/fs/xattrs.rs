@@ -7,9 +7,9 @@ use md5::{Digest, Md5};
 
 use super::Fs;
 use crate::client::file::File;
-use crate::types::acl::{ACCESS_ACL, DEFAULT_ACL};
+use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
 use crate::types::{DataVersion, Errno, FileKind, Ino};
-use crate::wire::mutations::{Op, XattrMode};
+use crate::wire::mutations::{AttrChanges, Op, XattrMode};
 use crate::wire::queries::{Answer, Query};
 
 /// Ours begin so.
@@ -67,14 +67,26 @@ impl Fs {
         takes_setgid: bool,
     ) -> Result<(), Errno> {
         self.may_change(name)?;
+        // `cp -a` sets a mode so.
+        if name == ACCESS_ACL
+            && mode == XattrMode::Set
+            && let Some(acl) = Acl::parse(value).filter(|acl| !acl.is_extended())
+            && self
+                .set_held(ino, AttrChanges { mode: Some(acl.mode()), ..AttrChanges::default() })
+                .is_some()
+        {
+            return Ok(());
+        }
         let (name, value) = (name.to_vec(), value.to_vec());
-        self.change_inode(Op::SetXattr { ino, name, value, mode, takes_setgid }).await.map(drop)
+        self.change_inode(ino, Op::SetXattr { ino, name, value, mode, takes_setgid })
+            .await
+            .map(drop)
     }
 
     /// Remove an extended attribute.
     pub async fn removexattr(&self, ino: Ino, name: &[u8]) -> Result<(), Errno> {
         self.may_change(name)?;
-        self.change_inode(Op::RemoveXattr { ino, name: name.to_vec() }).await.map(drop)
+        self.change_inode(ino, Op::RemoveXattr { ino, name: name.to_vec() }).await.map(drop)
     }
 
     fn may_change(&self, name: &[u8]) -> Result<(), Errno> {

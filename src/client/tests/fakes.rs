@@ -180,6 +180,10 @@ impl FakeMonitors {
         file.attr.dv = file.attr.dv.next();
     }
 
+    pub(super) fn chown_by_another(&self, ino: Ino, uid: u32) {
+        self.state.lock().files.get_mut(&ino).expect("it is there").attr.uid = uid;
+    }
+
     /// Another client removes that file.
     pub(super) fn remove_by_another(&self, ino: Ino) {
         self.state.lock().files.remove(&ino);
@@ -322,9 +326,16 @@ impl FakeMonitors {
             }
             Op::SetAttr { ino, changes } => {
                 let file = state.files.get_mut(ino).ok_or(Errno::Stale)?;
-                file.attr.mtime = changes.mtime.unwrap_or(file.attr.mtime);
-                file.attr.atime = changes.atime.unwrap_or(file.attr.atime);
+                changes.apply_to(&mut file.attr);
                 Ok(Reply::Inode(file.attr.clone()))
+            }
+            Op::SetHeld(files) => {
+                for set in files {
+                    if let Some(file) = state.files.get_mut(&set.ino).filter(|file| file.held) {
+                        set.apply_to(&mut file.attr);
+                    }
+                }
+                Ok(Reply::Done)
             }
             Op::Accessed { ino, time } => {
                 let file = state.files.get_mut(ino).ok_or(Errno::Stale)?;

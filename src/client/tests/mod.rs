@@ -1,5 +1,6 @@
 //! Tests of the client: a file's content against a model, and the whole of it against stand-ins of the cluster.
 
+mod attrs;
 mod commits;
 mod content;
 mod fakes;

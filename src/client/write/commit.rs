@@ -16,7 +16,7 @@ use super::placer::Placed;
 use crate::client::file::{File, FileState};
 use crate::client::session::Session;
 use crate::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
-use crate::wire::mutations::{Commit, CommitPiece, Op, PieceOutcome, Reply};
+use crate::wire::mutations::{Commit, CommitPiece, HeldAttrs, Op, PieceOutcome, Reply};
 
 /// A stripe whose commit is refused this often is lost.
 const REFUSALS_MAX: u32 = 8;
@@ -45,9 +45,17 @@ pub(crate) async fn send(
         return Vec::new();
     }
     let commits: Vec<Commit> = batch.iter().map(announce).collect();
-    let ops = commits.iter().cloned().map(Op::Commit).collect();
-    let replies = session.mutate_all(ops).await;
+    let attrs: Vec<_> = batch.iter().filter_map(dirty_attrs).collect();
+    let ops = attrs.iter().map(|(_, files)| Op::SetHeld(files.clone()));
+    let ops = ops.chain(commits.iter().cloned().map(Op::Commit)).collect();
+    let mut replies = session.mutate_all(ops).await;
     let session_lost = session.id() != asker;
+    for ((frozen, files), reply) in attrs.iter().zip(replies.drain(..attrs.len())) {
+        // Else they go again with the content, which is refused for the same reason.
+        if reply.is_ok() && !session_lost {
+            files.iter().for_each(|set| frozen.files[&set.ino].state.lock().attrs_saved(set));
+        }
+    }
     // First the refused ones: as long as newer data is frozen over them, nobody sees them change.
     let mut results: Vec<CommitOutcome> = Vec::with_capacity(batch.len());
     let mut newer: Vec<(Ino, Range<u64>)> = Vec::new();
@@ -165,6 +173,13 @@ fn announce(ready: &Ready) -> Commit {
         epochs: ready.placed.epochs.clone(),
         pieces: ready.pieces.iter().enumerate().map(piece).collect(),
     }
+}
+
+/// The attributes that go before a commit that was announced, if there are any. None are set until it is answered.
+fn dirty_attrs(ready: &Ready) -> Option<(&Frozen, Vec<HeldAttrs>)> {
+    let files = ready.frozen.files.values().map(|file| file.state.lock());
+    let files = files.filter(|state| state.is_committing()).filter_map(|state| state.dirty_attrs());
+    Some((&*ready.frozen, files.collect::<Vec<_>>())).filter(|(_, files)| !files.is_empty())
 }
 
 /// The commit was done; here is what became of each piece.

@@ -25,6 +25,9 @@ impl Flusher {
             replay.add(part.seq, part.pieces);
         }
         replay.add(DIRTY, state.buffer.take_all());
+        if let Some(holding) = state.grant.holding_mut() {
+            replay.attrs = holding.attrs.take();
+        }
         state.grant.lost(replay);
         self.replays.fetch_add(1, Ordering::Relaxed);
         self.note(file, state, before);
@@ -47,6 +50,8 @@ impl Flusher {
         if let Some(holding) = state.grant.holding_mut() {
             holding.size = holding.size.max(replay.size);
             holding.mtime = replay.mtime;
+            let attrs = replay.attrs.as_ref().zip(state.base.as_ref());
+            holding.attrs = attrs.map(|(attrs, base)| Box::new(attrs.replayed_over(base)));
         }
         // What was on its way when the file was truncated was not truncated with it.
         state.buffer.truncate(state.size());

@@ -276,6 +276,7 @@ fn operate(
         Op::Rmdir { parent, name } => tree::rmdir(txn, at, *parent, name, keepers)?,
         Op::Rename(rename) => rename::rename(txn, at, rename, keepers)?,
         Op::SetAttr { ino, changes } => attrs::set(txn, at, *ino, changes)?,
+        Op::SetHeld(files) => attrs::set_held(txn, at, session, files)?,
         Op::Truncate { ino, size, mtime } => {
             return content::truncate(txn, at, session, *ino, (*size, *mtime));
         }

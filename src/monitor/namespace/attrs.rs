@@ -9,10 +9,10 @@ use super::fail::Fail;
 use super::inodes::{At, live, touch};
 use super::keys;
 use super::records::{Inode, Xattr};
-use super::txn::{Txn, exists};
+use super::txn::{Txn, exists, get};
 use crate::monitor::store::StoreError;
-use crate::types::{Errno, Ino, Timestamp, limits};
-use crate::wire::mutations::{AttrChanges, Reply, XattrMode};
+use crate::types::{Errno, Ino, SessionId, Timestamp, limits};
+use crate::wire::mutations::{AttrChanges, HeldAttrs, Reply, XattrMode};
 
 /// Most bytes of the list of an inode's extended attributes, as `listxattr` hands it out.
 const XATTR_LIST_MAX: u32 = 64 << 10;
@@ -24,6 +24,34 @@ pub(super) fn set(
     ino: Ino,
     changes: &AttrChanges,
 ) -> Result<Reply, Fail> {
+    let inode = changed(txn, at, ino, changes)?;
+    Ok(write(txn, at, ino, inode))
+}
+
+/// Takes over what the holder of some files has set.
+pub(super) fn set_held(
+    txn: &mut Txn<'_>,
+    at: At,
+    session: SessionId,
+    files: &[HeldAttrs],
+) -> Result<Reply, Fail> {
+    if files.len() > limits::STRIPE_PIECES_MAX {
+        return Err(Errno::Invalid.into());
+    }
+    for HeldAttrs { ino, changes, ctime } in files {
+        let is_there = get(txn, &keys::inode(*ino))?.is_some_and(|inode| !inode.is_doomed());
+        if is_there && get(txn, &keys::grant(*ino))?.is_some_and(|grant| grant.session == session) {
+            let mut inode = changed(txn, at, *ino, changes)?;
+            inode.ctime = inode.ctime.max(*ctime);
+            inode.birth = at.op;
+            txn.put(&keys::inode(*ino), &inode);
+        }
+    }
+    Ok(Reply::Done)
+}
+
+/// An inode with these changes, which is the caller's to write.
+fn changed(txn: &mut Txn<'_>, at: At, ino: Ino, changes: &AttrChanges) -> Result<Inode, Fail> {
     let mut inode = live(txn, ino)?;
     inode.mode = changes.mode.map_or(inode.mode, |mode| mode & 0o7777);
     inode.uid = changes.uid.unwrap_or(inode.uid);
@@ -33,7 +61,7 @@ pub(super) fn set(
     if changes.mode.is_some() {
         acl::follow_mode(txn, at, (ino, &mut inode))?;
     }
-    Ok(write(txn, at, ino, inode))
+    Ok(inode)
 }
 
 /// A file was read: sets the atime and nothing else, if that is due. (Of many who read it at once, the first does.)

@@ -91,6 +91,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         Op::Clone(range) => vec![range.from, range.to],
         Op::CloneAsOf { range, .. } => vec![range.to],
         Op::Commit(commit) => commit.pieces.iter().map(|piece| piece.piece.ino).collect(),
+        Op::SetHeld(files) => files.iter().map(|file| file.ino).collect(),
         Op::Relocate(moves) => moves.pieces.iter().map(|moved| moved.piece.ino.present()).collect(),
         Op::Unlink { .. }
         | Op::Rmdir { .. }
@@ -138,6 +139,7 @@ pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::Clone(_)
         | Op::CloneAsOf { .. }
         | Op::Commit(_)
+        | Op::SetHeld(_)
         | Op::Relocate(_)
         | Op::Release { .. }
         | Op::SetMd5 { .. }
@@ -217,6 +219,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::Clone(_)
         | Op::CloneAsOf { .. }
         | Op::Commit(_)
+        | Op::SetHeld(_)
         | Op::Relocate(_)
         | Op::Release { .. }
         | Op::SetMd5 { .. }

@@ -136,6 +136,7 @@ fn changes_what_is_shown(op: &Op) -> bool {
             | Op::Rmdir { .. }
             | Op::Rename(_)
             | Op::SetAttr { .. }
+            | Op::SetHeld(_)
             | Op::SetXattr { .. }
             | Op::RemoveXattr { .. }
             | Op::Truncate { .. }

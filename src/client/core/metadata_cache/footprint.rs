@@ -84,6 +84,7 @@ pub(super) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
             | Op::SetMd5 { ino, .. },
             _,
         ) => vec![*ino],
+        (Op::SetHeld(files), _) => files.iter().map(|file| file.ino).collect(),
         (Op::Clone(range), _) => vec![range.from, range.to],
         (Op::CloneAsOf { range, .. }, _) => vec![range.to],
         _ => Vec::new(),

@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::commit_queue::FreezeSeq;
+use crate::client::core::dirty_attrs::DirtyAttrs;
 use crate::types::{DataVersion, Timestamp};
 
 /// Stands for what was not frozen yet: it is newer than whatever was.
@@ -31,6 +32,7 @@ pub(crate) struct Replay {
     pub(crate) size: u64,
     /// When a program last wrote, unless the mtime was set since.
     pub(crate) mtime: Option<Timestamp>,
+    pub(crate) attrs: Option<Box<DirtyAttrs>>,
     /// When the oldest of it was written, by the client's own clock.
     pub(crate) born: Duration,
     /// By offset in the file, each beginning on a block; later ones lie over earlier ones.
@@ -44,7 +46,7 @@ impl Replay {
         mtime: Option<Timestamp>,
         born: Duration,
     ) -> Self {
-        Self { based_on, size, mtime, born, layers: BTreeMap::new() }
+        Self { based_on, size, mtime, attrs: None, born, layers: BTreeMap::new() }
     }
 
     /// What was frozen as that number will not be committed.
@@ -70,7 +72,7 @@ impl Replay {
 
     pub(crate) fn take(&mut self) -> Self {
         let layers = std::mem::take(&mut self.layers);
-        Self { layers, ..*self }
+        Self { layers, attrs: self.attrs.take(), ..*self }
     }
 
     /// The pieces, those first over which others lie.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::types::acl::{ACCESS_ACL, DEFAULT_ACL};
+use crate::wire::mutations::HeldAttrs;
 
 const ROOT: Ino = Ino::ROOT;
 const NOBODY: u32 = u32::MAX;
@@ -137,5 +138,20 @@ fn a_rename_tells_of_all_it_touched() {
     assert_eq!(renamed("one", "three", RenameMode::NoReplace), (vec![one], None));
     assert_eq!(renamed("three", "two", RenameMode::Exchange), (vec![one, two], None));
     assert_eq!(renamed("two", "three", RenameMode::Replace), (vec![one], Some((two, 0))));
+    world.verify();
+}
+
+#[test]
+fn attributes_are_taken_from_the_holder_alone_and_with_its_time() {
+    let mut world = World::new(2);
+    let ours = world.create(0, ROOT, "ours", FileKind::Regular);
+    let theirs = world.create(1, ROOT, "theirs", FileKind::Regular);
+    let (before, ctime) = (world.stat(theirs), Timestamp { seconds: 1 << 20, nanos: 7 });
+    let changes = AttrChanges { mode: Some(0o400), ..AttrChanges::default() };
+    let files = [Ino(1 << 50), theirs, ours].map(|ino| HeldAttrs { ino, changes, ctime });
+    assert_eq!(world.op(0, Op::SetHeld(files.to_vec())), Ok(Reply::Done));
+    let after = world.stat(ours);
+    assert_eq!((after.mode, after.ctime), (0o400, ctime));
+    assert_eq!(world.stat(theirs), before);
     world.verify();
 }

@@ -47,6 +47,7 @@ pub(crate) fn grows(op: &Op) -> bool {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::SetHeld(_)
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }

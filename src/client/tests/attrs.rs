@@ -1,0 +1,97 @@
+//! Attributes that go with a file's first commit.
+
+use std::sync::atomic::Ordering;
+
+use super::whole::{Mounted, mounted};
+use crate::client::fs::{Handle, SetAttr};
+use crate::types::{Attr, Ino, Timestamp};
+
+const LONG_AGO: Timestamp = Timestamp { seconds: 1000, nanos: 7 };
+
+/// As tar leaves it.
+async fn unpacked(mounted: &Mounted) -> (Ino, Handle, Attr) {
+    let (ino, handle) = mounted.create("a").await;
+    mounted.write(handle, 0, b"secret").await;
+    let first = SetAttr { mtime: Some(LONG_AGO), uid: Some(7), ..SetAttr::default() };
+    mounted.fs.setattr(ino, first).await.unwrap();
+    let shown = mounted.fs.setattr(ino, chmod(0o400)).await.unwrap();
+    assert_eq!(set(&shown), (0o400, 7, LONG_AGO));
+    (ino, handle, shown)
+}
+
+fn chmod(mode: u16) -> SetAttr {
+    SetAttr { mode: Some(mode), ..SetAttr::default() }
+}
+
+fn set(attr: &Attr) -> (u16, u32, Timestamp) {
+    (attr.mode, attr.uid, attr.mtime)
+}
+
+#[tokio::test]
+async fn they_arrive_with_the_content_whatever_becomes_of_its_first_commit() {
+    for (is_evicted, refusals, evictions) in
+        [(false, 0, 0), (true, 0, 0), (false, 1, 0), (false, 0, 1), (false, 1, 1)]
+    {
+        let mounted = mounted().await;
+        let (ino, handle, shown) = unpacked(&mounted).await;
+        assert_ne!(mounted.monitors.attr(ino).mode, 0o400, "nobody has waited for them");
+        mounted.monitors.refuse_commits.store(refusals, Ordering::Relaxed);
+        mounted.monitors.evict_committers.store(evictions, Ordering::Relaxed);
+        if is_evicted {
+            mounted.monitors.evict();
+        }
+        mounted.fs.fsync(handle).await.unwrap();
+        assert_eq!(set(&mounted.monitors.attr(ino)), set(&shown));
+        assert_eq!(set(&mounted.fs.getattr(ino).await.unwrap()), set(&shown));
+    }
+}
+
+#[tokio::test]
+async fn what_another_has_set_while_the_session_was_lost_stays() {
+    let mounted = mounted().await;
+    let (ino, handle, _) = unpacked(&mounted).await;
+    mounted.monitors.evict();
+    mounted.monitors.chown_by_another(ino, 8);
+    mounted.fs.fsync(handle).await.unwrap();
+    assert_eq!(set(&mounted.monitors.attr(ino)), (0o400, 8, LONG_AGO));
+}
+
+#[tokio::test]
+async fn they_outlive_the_data_that_was_to_carry_them() {
+    let mounted = mounted().await;
+    let (ino, ..) = unpacked(&mounted).await;
+    mounted.fs.setattr(ino, SetAttr { size: Some(0), ..SetAttr::default() }).await.unwrap();
+    let there = mounted.monitors.attr(ino);
+    assert!(there.mode == 0o400 && there.mtime > LONG_AGO, "{there:?}");
+}
+
+#[tokio::test]
+async fn they_overtake_nothing_that_came_later() {
+    let mounted = mounted().await;
+    let (ino, handle, _) = unpacked(&mounted).await;
+    mounted.write(handle, 0, b"later").await;
+    mounted.fs.setattr(ino, chmod(0o4755)).await.unwrap();
+    mounted.fs.fsync(handle).await.unwrap();
+    let there = mounted.monitors.attr(ino);
+    assert!((there.mode, there.uid) == (0o4755, 7) && there.mtime > LONG_AGO, "{there:?}");
+}
+
+#[tokio::test]
+async fn a_late_answer_to_a_rename_does_not_bring_the_old_ones_back() {
+    let mounted = mounted().await;
+    let (ino, handle, shown) = unpacked(&mounted).await;
+    let answer = mounted.monitors.attr(ino);
+    mounted.fs.fsync(handle).await.unwrap();
+    mounted.fs.told(&answer);
+    assert_eq!(set(&mounted.fs.getattr(ino).await.unwrap()), set(&shown));
+}
+
+#[tokio::test]
+async fn those_of_content_that_is_there_do_not_wait() {
+    let mounted = mounted().await;
+    let (ino, handle, _) = unpacked(&mounted).await;
+    mounted.fs.fsync(handle).await.unwrap();
+    mounted.write(handle, 6, b"more").await;
+    mounted.fs.setattr(ino, chmod(0o200)).await.unwrap();
+    assert_eq!(mounted.monitors.attr(ino).mode, 0o200);
+}
