@@ -35,10 +35,16 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         print::line(serde_json::to_string_pretty(&versions)?);
         return Ok(());
     }
-    let heading = ["CHANGED", "SIZE", "TO BE READ AT"].map(str::to_owned).to_vec();
+    let heading = ["AS OF", "SIZE", "TO BE READ AT"].map(str::to_owned).to_vec();
     let row = |version: &Version| {
         let size = if version.is_directory { "-".to_owned() } else { print::bytes(version.size) };
-        vec![local(version.modified), size, version.path.display().to_string()]
+        // The time of a directory says nothing of what is in its files.
+        let snapshot = version.snapshot.as_ref().filter(|_| version.is_directory);
+        vec![
+            local(snapshot.map_or(version.modified, |snapshot| snapshot.made)),
+            size,
+            version.path.display().to_string(),
+        ]
     };
     print::table(&std::iter::once(heading).chain(versions.iter().map(row)).collect::<Vec<_>>());
     if is_there && versions.len() == 1 {

@@ -1,11 +1,14 @@
 //! Requests that change names: new folders, renaming, deleting, putting back.
 
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use axum::Json;
+use axum::http::StatusCode;
 use rustix::fs::RenameFlags;
 use serde_json::{Value, json};
 
@@ -14,6 +17,7 @@ use super::failure::{Answer, Failure};
 use super::mounts::Target;
 use super::params::{Params, decode};
 use crate::env::clock::{Clock, SystemClock};
+use crate::env::system::beneath::{Dir, if_there};
 use crate::past::{self, Watcher, When};
 use crate::wire::admin::counted;
 
@@ -22,7 +26,7 @@ pub(super) struct Change {
     path: String,
     /// Of a rename: the new path, in the same folder.
     to: Option<String>,
-    /// Of a restore: the name of a snapshot.
+    /// Of a restore: the name of a snapshot; none for what was deleted.
     at: Option<String>,
 }
 
@@ -52,8 +56,8 @@ pub(super) async fn retention(app: Shared, params: Params) -> Answer {
     let tell = |target: &Target| {
         let (parent, name) = target.parent()?;
         let found = parent.metadata(name)?;
-        // A folder may be a volume, with a history of its own.
-        let days = past::history_days(&if found.is_dir() { parent.dir(name)? } else { parent });
+        // A mount that is kept to a directory is not told.
+        let days = parent.number("", "user.okapifs.history").ok().flatten();
         let stood_s = SystemClock::new().now().seconds - found.ctime();
         Ok(Json(json!({ "sentence": past::retention(days, found.is_dir(), stood_s) })))
     };
@@ -63,6 +67,7 @@ pub(super) async fn retention(app: Shared, params: Params) -> Answer {
 pub(super) async fn delete(app: Shared, Json(change): Json<Change>) -> Answer {
     let delete = |target: &Target, tell: Tell<'_>| {
         let ((parent, name), done) = (target.parent()?, AtomicU64::new(1));
+        refuse_volumes(&parent, name)?;
         parent.remove_all(name, &|| {
             tell(&format_args!(
                 "{} deleted",
@@ -74,8 +79,35 @@ pub(super) async fn delete(app: Shared, Json(change): Json<Change>) -> Answer {
     with_progress(&app, &change.path, delete).await
 }
 
+/// A volume has a history of its own, or none: what was promised for its parent does not hold there. And it would be emptied
+/// before it refuses to go.
+fn refuse_volumes(parent: &Dir, name: &OsStr) -> Result<(), Failure> {
+    let volume = |below: &Path| parent.number(below, "user.okapifs.volume");
+    let own = volume(Path::new(""))?;
+    let mut left = Vec::from_iter(parent.metadata(name)?.is_dir().then(|| PathBuf::from(name)));
+    while let Some(below) = left.pop() {
+        if volume(&below)? != own {
+            let path = parent.path_of(below);
+            let why = format!(
+                "{} is a volume, so nothing was deleted: open it, and delete what is in it",
+                path.display()
+            );
+            return Err(Failure(StatusCode::CONFLICT, why));
+        }
+        let folders = parent.dir(&below)?.names()?.into_iter().filter(|(_, is_folder)| *is_folder);
+        left.extend(folders.map(|(name, _)| below.join(name)));
+    }
+    Ok(())
+}
+
 pub(super) async fn restore(app: Shared, Json(Change { path, at, .. }): Json<Change>) -> Answer {
     let restore = move |target: &Target, tell: Tell<'_>| {
+        // A second click must not put back the version before.
+        let (root, way) = target.find(None)?;
+        if at.is_none() && if_there(root.metadata(way))?.is_some() {
+            let why = format!("{} is there again: see its versions", target.path.display());
+            return Err(Failure(StatusCode::CONFLICT, why));
+        }
         let when = at.as_deref().map_or(When::Before, When::Snapshot);
         // Who leaves the page still wants it back.
         let watcher = Watcher { progress: &|step| tell(&step), is_ended: &AtomicBool::new(false) };

@@ -14,11 +14,12 @@ use axum::http::{HeaderMap, StatusCode, header, response};
 use axum::response::Response;
 use http_range_header::parse_range_header;
 use rustix::fs::OFlags;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::app::Shared;
 use super::failure::Failure;
-use super::mounts::Target;
+use super::mounts::{SILENCE_TIMEOUT, Target};
 use super::params::{Params, encode, readable};
 
 const CHUNK_BYTES: u64 = 256 << 10;
@@ -56,7 +57,8 @@ fn send(file: &File, range: Range<u64>, chunks: &mpsc::Sender<io::Result<Vec<u8>
         let mut chunk = vec![0; CHUNK_BYTES.min(range.end - offset) as usize];
         let read = file.read_exact_at(&mut chunk, offset).map(|()| chunk);
         let has_failed = read.is_err();
-        if chunks.blocking_send(read).is_err() || has_failed {
+        let sent = Handle::current().block_on(chunks.send_timeout(read, SILENCE_TIMEOUT));
+        if sent.is_err() || has_failed {
             return;
         }
     }

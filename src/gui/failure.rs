@@ -44,10 +44,6 @@ impl From<PathError> for Failure {
             Some(Errno::EXIST) => (StatusCode::CONFLICT, "is there already: choose another name"),
             Some(Errno::ISDIR) => (StatusCode::CONFLICT, "is a folder: choose another name"),
             Some(Errno::NOTEMPTY) => (StatusCode::CONFLICT, "has got new files: try again"),
-            Some(Errno::BUSY) => (
-                StatusCode::CONFLICT,
-                "is a volume with a history: give that up first (okapifs volume set DIR --history off)",
-            ),
             Some(Errno::NAMETOOLONG | Errno::INVAL) => {
                 (StatusCode::BAD_REQUEST, "cannot be a name: choose one of at most 255 bytes")
             }

@@ -19,6 +19,8 @@ use crate::past::Place;
 const THREADS_MAX: usize = 16;
 /// How long a request waits for one of them.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// A browser that sends or takes nothing for so long is gone, and its thread is needed.
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct Mounts {
     host: Arc<dyn Host>,

@@ -2,8 +2,8 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::Write;
-use std::time::Duration;
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 
 use axum::Json;
 use axum::body::{Body, BodyDataStream, Bytes};
@@ -15,13 +15,10 @@ use tokio::runtime::Handle;
 
 use super::app::Shared;
 use super::failure::{Answer, Failure};
-use super::mounts::Target;
+use super::mounts::{SILENCE_TIMEOUT, Target};
 use super::params::Params;
-use crate::env::system::attributes::copy_rights;
 use crate::env::system::beneath::{Dir, PathError, hidden_name, if_there};
-
-/// A browser that sends nothing for so long is gone, and its thread is needed.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+use crate::env::system::copy::{copy_rights, overwrite};
 
 pub(super) async fn file(app: Shared, params: Params, body: Body) -> Answer {
     let (may_replace, mut body) = (params.has("replace"), body.into_data_stream());
@@ -56,9 +53,18 @@ async fn next(body: &mut BodyDataStream) -> Result<Option<Bytes>, Failure> {
 }
 
 fn replace(parent: &Dir, name: &OsStr, old: &File, new: &File) -> Result<(), PathError> {
-    copy_rights(old, new).map_err(parent.error(name))?;
+    if !can_stand_in(old, new).map_err(parent.error(name))? {
+        return overwrite(new, old).map_err(parent.error(name));
+    }
     let beside = hidden_name("uploaded");
     parent.link(new, &beside)?;
     let renamed = parent.rename(&beside, name, RenameFlags::empty());
     renamed.or_else(|error| parent.remove_all(&beside, &|| {}).and(Err(error)))
+}
+
+/// Gives the new file the rights of the old one. Says whether a rename would leave nobody out: its owner, or its other names.
+fn can_stand_in(old: &File, new: &File) -> io::Result<bool> {
+    copy_rights(old, new)?;
+    let (was, is) = (old.metadata()?, new.metadata()?);
+    Ok(was.nlink() <= 1 && (was.uid(), was.gid()) == (is.uid(), is.gid()))
 }

@@ -9,8 +9,8 @@ use std::path::Path;
 
 use rustix::fs::{FileType, Mode, OFlags, mknodat, symlinkat};
 
-use crate::env::system::attributes::{copy_rights, copy_times};
 use crate::env::system::beneath::{Dir, PathError};
+use crate::env::system::copy::{copy_rights, copy_times};
 
 /// Copies anything but a directory to a name that is free. A regular file gets the name when it is whole.
 pub(super) fn copy_file(from: &Dir, below: &Path, to: &Dir, name: &OsStr) -> Result<(), PathError> {

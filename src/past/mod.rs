@@ -11,7 +11,7 @@ mod tree;
 mod versions;
 
 pub(crate) use restore::{When, restore};
-pub(crate) use retention::{history_days, retention};
+pub(crate) use retention::retention;
 pub(crate) use snapshots::{Snapshot, removed_from};
 pub(crate) use versions::{Content, Place, Version};
 

@@ -5,11 +5,11 @@
 //! from the snapshots before, for as long as those show more.
 
 use std::ffi::OsStr;
+use std::fmt;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
-use std::{fmt, io};
 
 use rustix::fs::{OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -20,8 +20,8 @@ use super::tree::Tree;
 use super::versions::{Content, Open, Place, Version};
 use super::{Error, Progress, Watcher};
 use crate::env::clock::{local, timestamp};
-use crate::env::system::attributes::{copy_rights, is_allowed};
 use crate::env::system::beneath::{Dir, PathError, hidden_name, if_there};
+use crate::env::system::copy::{copy_rights, is_allowed, overwrite};
 use crate::wire::admin::counted;
 
 /// Removing a directory may have taken so long: snapshots are looked at that are older by so much than the latest one that shows more
@@ -140,8 +140,9 @@ pub(crate) fn restore(
             How::Completed { files: tree.files(), changed }
         }
         Some(is) => {
-            // Its other names are to show the same.
-            let in_place = is.is_file() && was.is_file() && is.nlink() > 1;
+            // Its other names are to show the same, if it is still that file.
+            let is_same = was.nlink() > 1 && was.created().ok() == is.created().ok();
+            let in_place = is.is_file() && was.is_file() && is.nlink() > 1 && is_same;
             How::Replaced { kept: replace(&place, &old, in_place, watcher)? }
         }
         None if was.is_dir() => {
@@ -149,9 +150,9 @@ pub(crate) fn restore(
             (tree, oldest) = half_removed(&place, &snapshots)?.ok_or_else(missing)?;
             let (parent, name) = make_parent(&place, &place.below, latest)?;
             let beside = hidden_name("restored");
-            parent.make_dir(&beside, 0o700)?;
+            let new = parent.make_private(&beside)?;
             or_discard(&parent, &beside, || {
-                tree.copy(&parent.dir(&beside)?, watcher)?;
+                tree.copy(&new, watcher)?;
                 Ok(parent.rename(&beside, name, RenameFlags::NOREPLACE)?)
             })?;
             How::Undeleted { files: Some(tree.files()) }
@@ -226,15 +227,15 @@ fn replace(
     // Snapshots show what the cluster has.
     sync(&parent, name)?;
     wait_until_kept(place, &parent.metadata(name)?, watcher)?;
+    let present = parent.metadata(name)?;
     let beside = hidden_name("restored");
     if in_place {
-        let mut from = place.dir.regular(old, OFlags::RDONLY)?;
-        let mut to = parent.regular(name, OFlags::WRONLY)?;
+        let from = place.dir.regular(old, OFlags::RDONLY)?;
+        let to = parent.regular(name, OFlags::WRONLY)?;
         copy_file(&parent, name.as_ref(), &parent, &beside)?;
-        let kept = keep_or_remove(place, &parent, &beside)?;
-        let copied = to.set_len(0).and_then(|()| io::copy(&mut from, &mut to));
-        let copied = copied.and_then(|_| is_allowed(copy_attributes(&from, &to)));
-        copied.and_then(|_| to.sync_all()).map_err(parent.error(name))?;
+        let kept = keep_or_remove(place, &present, &parent, &beside)?;
+        let copied = overwrite(&from, &to).and_then(|()| is_allowed(copy_attributes(&from, &to)));
+        copied.map_err(parent.error(name))?;
         return Ok(kept);
     }
     or_discard(&parent, &beside, || {
@@ -243,7 +244,7 @@ fn replace(
         watcher.go_on()?;
         Ok(parent.rename(&beside, name, RenameFlags::EXCHANGE)?)
     })?;
-    Ok(keep_or_remove(place, &parent, &beside)?)
+    Ok(keep_or_remove(place, &present, &parent, &beside)?)
 }
 
 /// Makes the content of a file durable, if it has one and this user may read it.
@@ -272,17 +273,20 @@ fn wait_until_kept(place: &Place, present: &Metadata, watcher: Watcher<'_>) -> R
 /// Whether the latest snapshot shows that content at that place.
 fn is_kept(place: &Place, file: &Metadata) -> Result<bool, PathError> {
     let Some(latest) = snapshots_of(&place.dir)?.pop() else { return Ok(false) };
-    let shown = place.metadata(Some(&latest))?.as_ref().and_then(Content::of);
-    Ok(shown.is_some() && shown == Content::of(file))
+    // Some programs change a file and leave its size and mtime.
+    let seen = |file: &Metadata| (Content::of(file), file.ctime(), file.ctime_nsec());
+    Ok(place.metadata(Some(&latest))?.is_some_and(|shown| seen(&shown) == seen(file)))
 }
 
 /// Removes what was replaced if a snapshot has it, else gives it a name that people find.
 fn keep_or_remove(
     place: &Place,
+    before: &Metadata,
     parent: &Dir,
     replaced: &OsStr,
 ) -> Result<Option<PathBuf>, PathError> {
-    if is_kept(place, &parent.metadata(replaced)?)? {
+    // Moving it has changed its ctime.
+    if is_kept(place, before)? && Content::of(&parent.metadata(replaced)?) == Content::of(before) {
         return parent.remove_all(replaced, &|| {}).map(|()| None);
     }
     sync(parent, replaced)?;
@@ -321,8 +325,8 @@ fn make_parent<'a>(
         && if_there(place.dir.dir(above))?.is_none()
     {
         let (dir, name) = make_parent(place, above, snapshot)?;
-        dir.make_dir(name, 0o700)?;
-        let (old, new) = (place.dir.handle(snapshot.way_to(above))?, dir.dir(name)?.handle("")?);
+        let (old, new) =
+            (place.dir.handle(snapshot.way_to(above))?, dir.make_private(name)?.handle("")?);
         copy_rights(&old, &new).map_err(dir.error(name))?;
     }
     place.dir.parent_of(below)

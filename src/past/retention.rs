@@ -1,18 +1,8 @@
 //! For how long something can be had back: said before it is deleted.
 
-use rustix::fs::OFlags;
-
-use crate::env::system::beneath::Dir;
 use crate::wire::admin::counted;
 
-/// Days of history of the volume that a directory lies in; `None` if the mount does not tell.
-pub(crate) fn history_days(dir: &Dir) -> Option<u64> {
-    let (dir, mut value) = (dir.file("", OFlags::DIRECTORY).ok()?, [0; 16]);
-    let length = rustix::fs::fgetxattr(dir, "user.okapifs.history", &mut value).ok()?;
-    str::from_utf8(&value[..length]).ok()?.parse().ok()
-}
-
-/// What the thinning of a history promises for something that has stood unchanged for so many seconds.
+/// What a history of so many days, if they are known, promises for something that has stood unchanged for so many seconds.
 pub(crate) fn retention(days: Option<u64>, is_directory: bool, stood_s: i64) -> String {
     let days = match days {
         None => return "it is not known whether it can be put back".to_owned(),

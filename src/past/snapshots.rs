@@ -6,7 +6,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::env::system::beneath::{Dir, PathError, if_there};
@@ -26,17 +25,10 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// The one of that name, if it shows `dir` to this user.
     pub(super) fn named(dir: &Dir, name: &str) -> Result<Option<Self>, PathError> {
-        let below = Path::new(LIST).join(name);
-        let Some(shown) = if_shown(dir.file(&below, OFlags::DIRECTORY))? else { return Ok(None) };
-        let mut value = [0; 32];
-        let length = match rustix::fs::fgetxattr(shown, MADE, &mut value) {
-            // Somebody has made a directory of that name, or this is another filesystem.
-            Err(Errno::NODATA | Errno::NOTSUP) => return Ok(None),
-            length => length.map_err(dir.error(below))?,
-        };
-        let seconds = str::from_utf8(&value[..length]).ok().and_then(|text| text.parse().ok());
-        let made = UNIX_EPOCH + Duration::from_secs(seconds.unwrap_or_default());
-        Ok(Some(Self { name: name.to_owned(), made }))
+        // A directory that somebody has given that name has no such attribute.
+        let seconds = if_shown(dir.number(Path::new(LIST).join(name), MADE))?.flatten();
+        let made = seconds.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
+        Ok(made.map(|made| Self { name: name.to_owned(), made }))
     }
 
     /// The way from a directory to what lay at `below` in it.

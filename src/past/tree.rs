@@ -4,18 +4,19 @@
 //! then nothing is to be written there.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use rustix::io::Errno;
 
 use super::copy::{copy_attributes, copy_file};
 use super::versions::Content;
 use super::{Error, Progress, Watcher};
-use crate::env::system::attributes::is_allowed;
 use crate::env::system::beneath::{Dir, PathError, if_there};
 use crate::env::system::side_by_side::{each_side_by_side, side_by_side};
 
@@ -30,6 +31,16 @@ struct Node {
     content: Option<Content>,
     /// Its inode, if that has other names.
     linked: Option<u64>,
+    owner: u32,
+    /// Of a directory: the one that gets its files.
+    target: OnceLock<Target>,
+}
+
+/// Others may rename directories meanwhile, so it is known by its inode.
+struct Target {
+    ino: u64,
+    /// One that was there before keeps its rights: somebody may have closed it since.
+    is_new: bool,
 }
 
 impl Tree {
@@ -39,6 +50,8 @@ impl Tree {
             top: Arc::clone(&top),
             content: Content::of(metadata),
             linked: (metadata.nlink() > 1).then(|| metadata.ino()),
+            owner: metadata.uid(),
+            target: OnceLock::new(),
         };
         let all = Mutex::new(BTreeMap::from([(PathBuf::new(), node(&top.metadata("")?))]));
         side_by_side([PathBuf::new()], |below| {
@@ -63,19 +76,25 @@ impl Tree {
         }
     }
 
-    /// Leaves out all whose name is taken in `present`, but for directories that are still such. Says how many of those are
-    /// different there.
+    /// Leaves out all whose name is taken in `present`, but for directories that are still such, and their owner's. Says
+    /// how many of those are different there.
     pub(super) fn subtract(&mut self, present: &Dir) -> Result<usize, PathError> {
         let mut different = 0;
         for (path, node) in std::mem::take(&mut self.0) {
             if !self.has_parent_of(&path) {
                 continue;
             }
-            match if_there(present.metadata(&path))?.as_ref().map(Content::of) {
-                Some(content) if content != node.content => different += 1,
-                Some(Some(_)) => {}
-                Some(None) | None => drop(self.0.insert(path, node)),
+            if let Some(is) = if_there(present.metadata(&path))? {
+                let is_given_away =
+                    is.is_dir() && is.uid() != node.owner && path.parent().is_some();
+                let differs = Content::of(&is) != node.content || is_given_away;
+                different += usize::from(differs);
+                if differs || !is.is_dir() {
+                    continue;
+                }
+                node.target.get_or_init(|| Target { ino: is.ino(), is_new: false });
             }
+            self.0.insert(path, node);
         }
         Ok(different)
     }
@@ -94,27 +113,46 @@ impl Tree {
         self.0.len()
     }
 
-    /// Copies what is in it into `to`, where only names of its directories may be taken.
+    /// Copies it into `to`, which is new or was [subtracted](Self::subtract).
     pub(super) fn copy(&self, to: &Dir, watcher: Watcher<'_>) -> Result<(), Error> {
         let levels = self.levels();
-        for level in levels.values().skip(1) {
-            each_side_by_side(level, |(path, _)| {
-                if if_there(to.dir(path))?.is_none() {
-                    let (parent, name) = to.parent_of(path)?;
-                    parent.make_dir(name, 0o700)?;
-                }
-                watcher.go_on()
-            })?;
-        }
-        self.copy_files(to, watcher)?;
-        for level in levels.values().rev() {
-            each_side_by_side(level, |(path, node)| {
-                // One that was there may be somebody else's.
-                let copied = copy_attributes(&node.top.handle(path)?, &to.dir(path)?.handle("")?);
-                is_allowed(copied).map(drop).map_err(to.error(path))
-            })?;
-        }
-        Ok(())
+        let make = |(path, node): &(&PathBuf, &Node)| {
+            if node.target.get().is_none() {
+                let made = match path.parent() {
+                    Some(_) => {
+                        self.parent_of(to, path).and_then(|(dir, name)| dir.make_private(name))?
+                    }
+                    None => to.dir("")?,
+                };
+                let ino = made.metadata("")?.ino();
+                node.target.get_or_init(|| Target { ino, is_new: true });
+            }
+            watcher.go_on()
+        };
+        let made = levels.values().try_for_each(|level| each_side_by_side(level, make));
+        let copied = made.and_then(|()| self.copy_files(to, watcher));
+        // After a failure too: the next try would take them for somebody's own.
+        let finished = levels.values().rev().try_for_each(|level| {
+            let new =
+                level.iter().filter(|(_, node)| node.target.get().is_some_and(|it| it.is_new));
+            each_side_by_side(new, |(path, node)| {
+                let (old, new) = (node.top.handle(path)?, self.enter(to, path)?.handle("")?);
+                copy_attributes(&old, &new).map_err(to.error(path))
+            })
+        });
+        copied.and(finished.map_err(Error::from))
+    }
+
+    /// The target of one of its directories.
+    fn enter(&self, to: &Dir, path: &Path) -> Result<Dir, PathError> {
+        let (dir, wanted) = (to.dir(path)?, self.0[path].target.get().map(|target| target.ino));
+        let is_same = Some(dir.metadata("")?.ino()) == wanted;
+        is_same.then_some(dir).ok_or(Errno::STALE).map_err(to.error(path))
+    }
+
+    fn parent_of<'a>(&self, to: &Dir, path: &'a Path) -> Result<(Dir, &'a OsStr), PathError> {
+        let (parent, name) = path.parent().zip(path.file_name()).expect("it is below the top");
+        Ok((self.enter(to, parent)?, name))
     }
 
     fn copy_files(&self, to: &Dir, watcher: Watcher<'_>) -> Result<(), Error> {
@@ -129,15 +167,16 @@ impl Tree {
         files.sort_by_key(|(path, _)| path.file_name());
         let (done, all) = (AtomicUsize::new(0), files.len());
         each_side_by_side(files, |(path, node)| {
-            let (parent, name) = to.parent_of(path)?;
+            let (parent, name) = self.parent_of(to, path)?;
             copy_file(&node.top, path, &parent, name)?;
             let done = done.fetch_add(1, Ordering::Relaxed) + 1;
             (watcher.progress)(Progress::Copied { done, all });
             watcher.go_on()
         })?;
         each_side_by_side(links, |(first, path)| {
-            let (parent, name) = to.parent_of(path)?;
-            parent.link(&to.handle(first)?, name)?;
+            let (parent, name) = self.parent_of(to, path)?;
+            let (beside, first) = self.parent_of(to, first)?;
+            parent.link(&beside.handle(first)?, name)?;
             watcher.go_on()
         })
     }

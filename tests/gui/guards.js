@@ -84,3 +84,16 @@ await once(socket, 'data');
 await once(socket.end(), 'close');
 assert.equal(await (await ask(file)).text(), '0123456789');
 assert.deepEqual(fs.readdirSync(MNT), [name], 'and nobody but Anna has made anything');
+
+// All names of a file get what is uploaded, and what is there is not undeleted.
+fs.linkSync(`${MNT}/${name}`, `${MNT}/other`);
+okapifs('snapshot', 'create', 'linked', MNT);
+await ask(`${file}&replace`, { method: 'PUT', body: 'new' });
+assert.equal((await post('restore', { path: `${MNT}/other` })).status, 409);
+assert.equal(fs.readFileSync(`${MNT}/other`, 'utf8'), 'new');
+
+// What is promised before a deletion would not hold for a volume below.
+fs.mkdirSync(`${MNT}/projects`);
+okapifs('volume', 'create', `${MNT}/projects/scratch`, '--history', 'off');
+fs.writeFileSync(`${MNT}/projects/scratch/file`, '');
+assert.deepEqual([(await post('delete', { path: `${MNT}/projects` })).status, fs.readdirSync(`${MNT}/projects/scratch`)], [409, ['file']]);

@@ -32,6 +32,8 @@ pub(crate) const TESTS: &[Test] = &[
     ("a_file_is_had_back_into_a_directory_that_was_made_anew", had_back_into_a_new_directory),
     ("all_names_of_a_file_show_what_is_had_back", all_names_show_what_is_had_back),
     ("snapshots_go_in_any_order_while_leaders_die_and_one_lags", snapshots_go_in_any_order),
+    ("a_restore_opens_nothing_that_was_closed_since", a_restore_opens_nothing),
+    ("a_change_that_kept_size_and_mtime_is_not_lost", a_hidden_change_is_not_lost),
     ("a_real_tree_is_had_back", a_real_tree_is_had_back),
 ];
 
@@ -407,6 +409,27 @@ fn all_names_show_what_is_had_back() {
     success(Command::new(OKAPIFS).arg("restore").arg(&one));
     assert_eq!(fs::read_to_string(&other).expect("read"), "old");
     assert_eq!(fs::read_to_string(one.with_extension("replaced-1")).expect("read"), "newer");
+}
+
+fn a_restore_opens_nothing() {
+    let cluster = Cluster::new(3, 2, 1);
+    let shell = |line| success(Command::new("sh").args(["-ec", line]).current_dir(cluster.mnt()));
+    shell("mkdir -m 755 closed given; touch closed/file given/file");
+    snapshot("create", "before", &cluster.mnt());
+    shell("rm */file; chmod 700 closed; chown 7 given");
+    restore(&["--snapshot", "before"], &cluster.mnt());
+    assert_eq!(shell("stat -c '%a %u' closed given; ls */file"), "700 0\n755 7\nclosed/file\n");
+}
+
+fn a_hidden_change_is_not_lost() {
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.without_history();
+    let shell = |line| success(Command::new("sh").args(["-ec", line]).current_dir(cluster.mnt()));
+    shell("echo old > file; touch -d 2001-02-03 file");
+    snapshot("create", "before", &cluster.mnt());
+    shell("echo new > file; touch -d 2001-02-03 file");
+    restore(&["--snapshot", "before"], &cluster.mnt().join("file"));
+    assert_eq!(shell("cat file file.replaced-1"), "old\nnew\n");
 }
 
 fn a_real_tree_is_had_back() {

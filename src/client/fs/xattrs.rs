@@ -111,6 +111,7 @@ impl Fs {
                 let made = self.session.past().made(ino).ok_or(Errno::NoAttribute)?;
                 Ok(made.seconds.to_string().into_bytes())
             }
+            b"volume" => Ok(self.getattr(ino).await?.volume.directory().to_string().into_bytes()),
             b"health" => self.health().await,
             b"history" => Ok(self.history_days(ino).await?.to_string().into_bytes()),
             b"stats" => Ok(self.stats().into_bytes()),

@@ -132,7 +132,7 @@ impl Dir {
 
     /// A new file without a name. Until it is [linked](Self::link) nobody sees it, and a crash leaves nothing of it.
     pub(crate) fn nameless(&self, mode: u32) -> Result<File, PathError> {
-        self.resolve(Path::new(""), OFlags::TMPFILE | OFlags::WRONLY, mode.into()).map(File::from)
+        self.resolve(Path::new(""), OFlags::TMPFILE | OFlags::RDWR, mode.into()).map(File::from)
     }
 
     /// Gives an open file a name that is free.
@@ -143,6 +143,29 @@ impl Dir {
 
     pub(crate) fn make_dir(&self, name: &OsStr, mode: u32) -> Result<(), PathError> {
         fs::mkdirat(self, name, mode.into()).map_err(self.error(name))
+    }
+
+    /// Makes a directory that nobody else may enter, and opens it.
+    pub(crate) fn make_private(&self, name: &OsStr) -> Result<Self, PathError> {
+        self.make_dir(name, 0o700)?;
+        let made = self.dir(name)?;
+        // Else somebody has renamed another one there meanwhile, to be given that.
+        made.names()?.is_empty().then_some(made).ok_or(Errno::EXIST).map_err(self.error(name))
+    }
+
+    /// An extended attribute of a directory below that is a number; `None` where there is no such.
+    pub(crate) fn number(
+        &self,
+        below: impl AsRef<Path>,
+        attribute: &str,
+    ) -> Result<Option<u64>, PathError> {
+        let mut value = [0; 32];
+        let length =
+            match fs::getxattr(by_descriptor(&self.file(&below, ENTER)?), attribute, &mut value) {
+                Err(Errno::NODATA | Errno::NOTSUP) => return Ok(None),
+                length => length.map_err(self.error(below))?,
+            };
+        Ok(str::from_utf8(&value[..length]).ok().and_then(|text| text.parse().ok()))
     }
 
     pub(crate) fn rename(

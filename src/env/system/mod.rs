@@ -1,8 +1,8 @@
 //! The real world: tokio, files, the kernel.
 
-pub(crate) mod attributes;
 pub(crate) mod beneath;
 pub(crate) mod consumption;
+pub(crate) mod copy;
 pub(crate) mod credentials;
 mod descriptors;
 pub(crate) mod disk;

@@ -59,4 +59,4 @@ export function poll(ended, step, fail, hiddenMs) {
 }
 
 /** For an answer that came with its age: when a newer one is about to come, it is soon asked for. */
-export const soon = (answer) => (answer.waiting_s === 0 ? 200 : undefined);
+export const soon = ({ waiting_s }) => (waiting_s === null ? undefined : Math.min(200 + waiting_s * 1000, POLL_MS));

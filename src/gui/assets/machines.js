@@ -52,9 +52,11 @@ function controls(name, question, health) {
   let asked;
   const note = notice();
   async function ask() {
+    const before = health.situation();
     const answer = await note.during('asking the monitors…', get('losses', { server: servers.map((server) => server.name) }));
+    if (answer && before !== health.situation()) return ask();
     if (answer) note.tell(answer.sentence, !answer.safe);
-    asked = health.situation();
+    asked = before;
   }
   async function assign(duty) {
     asked = undefined;

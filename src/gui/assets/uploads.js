@@ -2,7 +2,7 @@
 
 import { GONE, failure, post, url } from './api.js';
 import { button, el, gauge, say, setText } from './dom.js';
-import { bytes, child } from './text.js';
+import { bytes, child, readable } from './text.js';
 
 const CONFLICT = 409;
 const [[bar, fill], name, figures, problems] = [gauge('Upload'), el('bdi'), el('span.quiet'), el('ul', { ariaLive: 'polite' })];
@@ -11,12 +11,14 @@ export const uploads = el('div', running, problems);
 
 const queue = [];
 let request;
+let current;
 let changed;
 
 addEventListener('beforeunload', (event) => running.hidden || event.preventDefault());
 
 function cancel() {
   queue.length = 0;
+  current.isCancelled = true;
   request?.abort();
 }
 
@@ -39,18 +41,20 @@ async function sendFolder({ path, entry }) {
   await post('dir', { path }).catch((error) => error.status === CONFLICT || Promise.reject(error));
   const reader = entry.createReader();
   for (let found; (found = await new Promise((...both) => reader.readEntries(...both))).length; ) {
+    if (current.isCancelled) return;
     queue.push(...found.map((inner) => ({ path: child(path, inner.name), entry: inner })));
   }
 }
 
 async function upload(job) {
+  current = job;
   setText(name, (job.file ?? job.entry).name);
   if (job.entry?.isDirectory) return sendFolder(job);
   job.file ??= await new Promise((...both) => job.entry.file(...both));
   // Asked before: a browser may not hear a refusal while it is still sending.
   if (!job.replace && (await fetch(url('file', { path: job.path }), { method: 'HEAD' })).ok) {
-    report(`“${job.file.name}” is there already`, () => enqueue([{ ...job, replace: true }]));
-  } else await send(job);
+    report(`${readable(job.path)} is there already`, () => enqueue([{ path: job.path, file: job.file, replace: true }]));
+  } else if (!job.isCancelled) await send(job);
 }
 
 function report(sentence, replace) {

@@ -1,9 +1,9 @@
-//! Giving a file the attributes of another, as `cp --archive` does. Both are open, if only by a handle: a name could lead to
+//! Giving a file the attributes or the content of another, as `cp --archive` does. Both are open, if only by a handle: a name could lead to
 //! something else by now.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Seek};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
@@ -42,6 +42,14 @@ pub(crate) fn copy_times(was: &Metadata, to: &File) -> io::Result<()> {
         last_modification: time(was.mtime(), was.mtime_nsec()),
     };
     Ok(rustix::fs::utimensat(CWD, by_descriptor(to), &times, AtFlags::empty())?)
+}
+
+/// Gives a file that was just opened the content of another, durably. It stays the file that it is.
+pub(crate) fn overwrite(mut from: &File, mut to: &File) -> io::Result<()> {
+    from.rewind()?;
+    to.set_len(0)?;
+    io::copy(&mut from, &mut to)?;
+    to.sync_all()
 }
 
 /// Whether it was done: `false` in the place of a refusal for want of rights.
