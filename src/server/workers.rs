@@ -4,16 +4,14 @@
 //! general-purpose pool does, and bound how many calls a disk is asked at a time.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, mpsc};
 
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A pool of threads; they end when it is dropped and the queue is empty.
 pub(super) struct Workers {
-    queue: mpsc::Sender<Job>,
+    queue: flume::Sender<Job>,
 }
 
 /// The job panicked.
@@ -23,15 +21,12 @@ pub(super) struct Panicked;
 impl Workers {
     /// A pool of that many threads, named so.
     pub(super) fn new(name: &str, threads: usize) -> std::io::Result<Self> {
-        let (queue, jobs) = mpsc::channel::<Job>();
-        let jobs = Arc::new(Mutex::new(jobs));
+        let (queue, jobs) = flume::unbounded::<Job>();
         for _ in 0..threads {
-            let jobs = Arc::clone(&jobs);
+            let jobs = jobs.clone();
             let thread = std::thread::Builder::new().name(name.to_owned());
             thread.spawn(move || {
-                loop {
-                    let job = jobs.lock().recv();
-                    let Ok(job) = job else { return };
+                for job in jobs {
                     if catch_unwind(AssertUnwindSafe(job)).is_err() {
                         log::error!("a job of the server's store panicked");
                     }
