@@ -26,6 +26,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("a_second_look_asks_nobody", a_second_look_asks_nobody),
     ("a_change_is_one_message", a_change_is_one_message),
     ("attributes_of_new_files_go_with_their_content", attributes_go_with_the_content),
+    ("small_files_are_fetched_together", small_files_are_fetched_together),
     ("a_long_read_fetches_each_byte_once", a_long_read_fetches_each_byte_once),
     ("what_one_changes_the_other_sees_at_once", what_one_changes_the_other_sees_at_once),
     ("a_mapping_shows_what_was_written_elsewhere", a_mapping_shows_what_was_written_elsewhere),
@@ -119,6 +120,23 @@ fn a_long_read_fetches_each_byte_once() {
     // Of 1 MiB each; it begins with shorter ones, and what was written slowly lies in shorter shards.
     let calls = count(&two, "server_calls ") - before;
     assert!(calls <= size * 130 / 100, "{calls} calls for {size} MiB");
+}
+
+fn small_files_are_fetched_together() {
+    let (cluster, one, two) = two_mounts();
+    // All are made first, so that their contents are written at one time also on a busy machine.
+    let files: Vec<_> =
+        (0..200).map(|name| File::create(one.join(name.to_string())).expect("made")).collect();
+    for (name, mut file) in files.into_iter().enumerate() {
+        file.write_all(&[name as u8; 5000]).expect("written");
+    }
+    cluster.sync();
+    let before = count(&two, "server_calls ");
+    for name in (0..200).map(|turn| turn * 77 % 200) {
+        assert_eq!(fs::read(two.join(name.to_string())).expect("read"), [name as u8; 5000]);
+    }
+    let calls = count(&two, "server_calls ") - before;
+    assert!(calls < 100, "{calls} calls for 200 files");
 }
 
 /// A program that makes, looks at, renames and removes files costs a message a change, and little else.

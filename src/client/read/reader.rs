@@ -17,6 +17,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use super::blocks::Blocks;
+use super::core::neighbours::{Neighbours, SMALL_FILE_MAX};
 use super::core::readahead::ReadAhead;
 use super::fetcher::Unreadable;
 use crate::client::core::layers::{Segment, Source};
@@ -38,6 +39,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub(crate) struct Reader {
     session: Arc<Session>,
     blocks: Arc<Blocks>,
+    neighbours: Mutex<Neighbours>,
 }
 
 /// A range of a file at one moment.
@@ -59,7 +61,7 @@ enum Local {
 
 impl Reader {
     pub(crate) fn new(session: Arc<Session>, blocks: Arc<Blocks>) -> Self {
-        Self { session, blocks }
+        Self { session, blocks, neighbours: Mutex::default() }
     }
 
     pub(crate) async fn read(
@@ -74,6 +76,7 @@ impl Reader {
         loop {
             let view = self.view(file, range.clone()).await?;
             self.read_ahead(file, &range, view.size, ahead);
+            self.fetch_neighbours(&view);
             let stripes = stripes_of(&view.segments);
             match self.fetch(view.segments).await {
                 Ok(parts) => {
@@ -271,6 +274,16 @@ impl Reader {
         let parts: Result<Vec<Vec<Bytes>>, Unreadable> =
             join_all(fetches).await.into_iter().collect();
         Ok(parts?.into_iter().flatten().collect())
+    }
+
+    fn fetch_neighbours(&self, view: &View) {
+        if let [Segment { range, source: Source::Stripe(stripe, offset) }] = &view.segments[..]
+            && view.size <= SMALL_FILE_MAX
+            && range.start == 0
+            && self.neighbours.lock().are_wanted(stripe.id)
+        {
+            self.blocks.prefetch(stripe, *offset, length(range));
+        }
     }
 
     fn read_ahead(
