@@ -308,7 +308,7 @@ impl FileState {
 
     /// What the monitors are to be told of attributes that were set here.
     pub(crate) fn dirty_attrs(&self) -> Option<HeldAttrs> {
-        let mut set = self.grant.holding()?.attrs.as_ref()?.set;
+        let mut set = *self.grant.holding()?.attrs.as_deref()?;
         // A write has come after it, and its commit may be the quicker one.
         set.changes.mtime = set.changes.mtime.filter(|_| self.mtime().is_none());
         Some(set)

@@ -167,8 +167,15 @@ impl Grants {
         if releasing.is_empty() {
             return;
         }
-        let ops = releasing.iter().map(|file| Op::Release { ino: file.ino }).collect();
-        let replies = self.session.mutate_all(ops).await;
+        // The data that was to carry them is lost.
+        let attrs = releasing.iter().filter_map(|file| file.state.lock().dirty_attrs());
+        let mut ops: Vec<Op> = attrs.map(|set| Op::SetHeld(vec![set])).collect();
+        let sets = ops.len();
+        ops.extend(releasing.iter().map(|file| Op::Release { ino: file.ino }));
+        let mut replies = self.session.mutate_all(ops).await;
+        for errno in replies.drain(..sets).filter_map(Result::err) {
+            log::error!("attributes of a file are lost together with its data: {errno}");
+        }
         for (file, reply) in releasing.iter().zip(replies) {
             if let Err(errno) = reply {
                 log::debug!("inode {}: release: {errno}", file.ino);

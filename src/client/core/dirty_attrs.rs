@@ -4,58 +4,53 @@
 //! can look at a file whose exclusive grant is held, so its holder answers at once. That is kept to files of which something is
 //! written and nothing committed:
 //!
-//! * a commit is certain to follow, so fsync, recalls and snapshots need nothing of their own;
-//! * they go before it in the same request, so no crash leaves a secret without its `chmod`.
+//! * a commit follows within a second, and whoever waits for that waits for them;
+//! * they go directly before it, so no crash leaves a secret without its `chmod`.
 //!
-//! Whatever else changes attributes, or could take the written data away, sends them first (`fs::held`).
+//! Whatever else changes attributes, or could take the written data away, sends them first (`fs::held`). If the data is
+//! lost, they go with the next fsync or with the release of the grant.
 
-use crate::types::{Attr, Timestamp};
+use crate::types::Attr;
 use crate::wire::mutations::{AttrChanges, HeldAttrs};
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct DirtyAttrs {
-    pub(crate) set: HeldAttrs,
-    /// What the monitors have instead.
-    over: AttrChanges,
+/// setuid, setgid and sticky. They never wait: they mean something else when a replay finds another owner.
+pub(crate) const SPECIAL_BITS: u16 = 0o7000;
+
+/// `newer`, and of `older` what it leaves.
+pub(crate) fn merged(older: Option<&HeldAttrs>, newer: HeldAttrs) -> HeldAttrs {
+    let Some(older) = older else { return newer };
+    let changes = AttrChanges {
+        mode: newer.changes.mode.or(older.changes.mode),
+        uid: newer.changes.uid.or(older.changes.uid),
+        gid: newer.changes.gid.or(older.changes.gid),
+        atime: newer.changes.atime.or(older.changes.atime),
+        mtime: newer.changes.mtime.or(older.changes.mtime),
+    };
+    HeldAttrs { changes, ctime: newer.ctime.max(older.ctime), ..newer }
 }
 
-impl DirtyAttrs {
-    pub(crate) fn over(base: &Attr) -> Self {
-        let set = HeldAttrs { ino: base.ino, changes: AttrChanges::default(), ctime: base.ctime };
-        let over = AttrChanges {
-            mode: Some(base.mode),
-            uid: Some(base.uid),
-            gid: Some(base.gid),
-            atime: Some(base.atime),
-            mtime: Some(base.mtime),
-        };
-        Self { set, over }
-    }
+/// What was set when the session was lost.
+#[derive(Debug)]
+pub(crate) struct LostAttrs {
+    pub(crate) set: HeldAttrs,
+    /// What the monitors had then.
+    pub(crate) base: Attr,
+}
 
-    pub(crate) fn change(&mut self, newer: AttrChanges, now: Timestamp) {
-        let older = self.set.changes;
-        self.set.ctime = self.set.ctime.max(now);
-        self.set.changes = AttrChanges {
-            mode: newer.mode.or(older.mode),
-            uid: newer.uid.or(older.uid),
-            gid: newer.gid.or(older.gid),
-            atime: newer.atime.or(older.atime),
-            mtime: newer.mtime.or(older.mtime),
-        };
-    }
-
-    /// The session was lost, and the file is held again. What others have set meanwhile came later, and stays.
-    pub(crate) fn replayed_over(&self, base: &Attr) -> Self {
-        let mut again = Self::over(base);
-        let (ours, was, is) = (self.set.changes, self.over, again.over);
-        let left = AttrChanges {
-            mode: ours.mode.filter(|_| was.mode == is.mode),
-            uid: ours.uid.filter(|_| was.uid == is.uid),
-            gid: ours.gid.filter(|_| was.gid == is.gid),
+impl LostAttrs {
+    /// What is left to set when the file is held again. What others have set meanwhile came later, and stays.
+    pub(crate) fn replayed_over(&self, is: &Attr) -> HeldAttrs {
+        let (ours, was) = (self.set.changes, &self.base);
+        // Who has touched it may have set the mode that it had, so ours opens nothing.
+        let open = if is.ctime == was.ctime { !0 } else { is.mode };
+        let is_plain = is.mode & SPECIAL_BITS == 0;
+        let changes = AttrChanges {
+            mode: ours.mode.filter(|_| was.mode == is.mode).map(|mode| mode & open),
+            uid: ours.uid.filter(|_| was.uid == is.uid && is_plain),
+            gid: ours.gid.filter(|_| was.gid == is.gid && is_plain),
             atime: ours.atime.filter(|_| was.atime == is.atime),
             mtime: ours.mtime.filter(|_| was.mtime == is.mtime),
         };
-        again.change(left, self.set.ctime);
-        again
+        HeldAttrs { changes, ..self.set }
     }
 }

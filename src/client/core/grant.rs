@@ -16,9 +16,9 @@
 //! release is sent until it is answered the client neither holds nor knows the file, nor does it while there is
 //! something to replay: whoever needs the file waits.
 
-use super::dirty_attrs::DirtyAttrs;
 use crate::client::write::core::replay::Replay;
 use crate::types::Timestamp;
+use crate::wire::mutations::HeldAttrs;
 
 #[derive(Debug, Default)]
 pub(crate) enum Grant {
@@ -39,7 +39,8 @@ pub(crate) struct Holding {
     pub(crate) size: u64,
     /// When a program last wrote, unless the mtime was set since.
     pub(crate) mtime: Option<Timestamp>,
-    pub(crate) attrs: Option<Box<DirtyAttrs>>,
+    /// See [`dirty_attrs`](super::dirty_attrs).
+    pub(crate) attrs: Option<Box<HeldAttrs>>,
     /// Bytes committed where there was a hole, since the monitors last told how much is stored.
     pub(crate) grown: u64,
     pub(crate) privileges: Privileges,

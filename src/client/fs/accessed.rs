@@ -106,7 +106,7 @@ impl Accesses {
         }
         // One that was set before may reach the monitors after this one.
         if let Some(dirty) = state.grant.holding_mut().and_then(|holding| holding.attrs.as_mut()) {
-            dirty.set.changes.atime = Some(now);
+            dirty.changes.atime = Some(now);
         }
         state.accessed = Some(now);
         state.accessed

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{Fs, SetAttr};
-use crate::client::core::grant::{Grant, Privileges};
+use crate::client::core::grant::Privileges;
 use crate::client::file::File;
 use crate::client::grants::Use;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
@@ -17,6 +17,15 @@ use crate::wire::queries::{Answer, Query, Space};
 #[derive(Debug)]
 pub struct Held {
     _use: Use,
+}
+
+/// What of an inode a change was about.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::client) enum Changed {
+    Names,
+    /// Attributes, and the mtime is among them.
+    Mtime,
+    Others,
 }
 
 /// How long who looks at the mountpoint waits for a cluster that is out of reach.
@@ -185,7 +194,7 @@ impl Fs {
         let Reply::Inode(attr) = changed else {
             return Err(Errno::Io);
         };
-        self.told_after(&attr, sets_mtime);
+        self.told(&attr, if sets_mtime { Changed::Mtime } else { Changed::Others });
         self.freshen(attr).await
     }
 
@@ -195,26 +204,21 @@ impl Fs {
         matches!(outcome, Err(Errno::Stale)) && self.session.id() != under
     }
 
-    /// The monitors told, with the answer to a change of its names, what an inode is now.
-    pub(in crate::client) fn told(&self, attr: &Attr) {
-        let mut attr = attr.clone();
-        // Names change none of these, and what was set here may have been committed since that answer was made.
-        if let Some(file) = self.files.find(attr.ino)
-            && let state = file.state.lock()
-            && let Some(base) = state.base.as_ref().filter(|_| state.grant.holding().is_some())
-        {
-            (attr.mode, attr.uid, attr.gid) = (base.mode, base.uid, base.gid);
-            (attr.atime, attr.mtime) = (base.atime, base.mtime);
-        }
-        self.told_after(&attr, false);
-    }
-
-    fn told_after(&self, attr: &Attr, sets_mtime: bool) {
+    /// The monitors told, with the answer to a change of ours, what an inode is now.
+    pub(in crate::client) fn told(&self, attr: &Attr, changed: Changed) {
         if let Some(file) = self.files.find(attr.ino) {
-            let mut state = file.state.lock();
+            let (mut state, mut attr) = (file.state.lock(), attr.clone());
+            if changed == Changed::Names
+                && state.grant.holding().is_some()
+                && let Some(base) = &state.base
+            {
+                // What was set here may have been committed since that answer was made.
+                (attr.mode, attr.uid, attr.gid) = (base.mode, base.uid, base.gid);
+                (attr.atime, attr.mtime) = (base.atime, base.mtime);
+            }
             state.set_privileges(Privileges::Unknown);
             if state.grant.is_held() && attr.dv >= state.map.dv() {
-                state.rebase(attr.clone());
+                state.rebase(attr);
             } else if let Some(base) = &mut state.base {
                 // A commit of ours was answered in between: it knows the content better, and nothing else.
                 *base = Attr {
@@ -222,9 +226,9 @@ impl Fs {
                     stored: base.stored,
                     dv: base.dv,
                     md5: base.md5,
-                    mtime: if sets_mtime { attr.mtime } else { base.mtime },
+                    mtime: if changed == Changed::Mtime { attr.mtime } else { base.mtime },
                     ctime: base.ctime.max(attr.ctime),
-                    ..attr.clone()
+                    ..attr
                 };
             }
         }
@@ -274,11 +278,10 @@ impl Fs {
         if changes.mtime.is_none() {
             return self.change_inode(ino, op).await;
         }
-        // Commits that are on their way have the times of earlier writes.
+        // Commits that are on their way, and replays, have the times of earlier writes.
         let _order = file.order.lock().await;
         file.when(|state| {
-            let releasing = matches!(state.grant, Grant::Releasing(_));
-            (!state.is_committing() && !releasing).then(|| state.forget_write_times())
+            (!state.is_committing() && state.grant.is_settled()).then(|| state.forget_write_times())
         })
         .await;
         self.change_inode(ino, op).await

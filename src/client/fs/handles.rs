@@ -102,7 +102,7 @@ impl Fs {
         let open = self.files.handle(handle)?;
         self.accesses.hurry();
         self.flusher.flush(&open.file).await;
-        let mut asked = Ok(());
+        let mut asked = self.save_held(&open.file).await;
         if matches!(open.file.state.lock().grant, Grant::None) {
             // Whoever holds the file commits before the monitors answer this; nobody does if it is known.
             asked = self.session.query_cached(Query::Attr { ino: open.file.ino }).await.map(drop);

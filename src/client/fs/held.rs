@@ -2,13 +2,10 @@
 //! and when.
 
 use super::Fs;
-use crate::client::core::dirty_attrs::DirtyAttrs;
+use crate::client::core::dirty_attrs::{SPECIAL_BITS, merged};
 use crate::client::file::{File, FileState};
 use crate::types::{Attr, Errno, Ino};
-use crate::wire::mutations::{AttrChanges, Op};
-
-/// setuid, setgid and sticky. They mean something else when a replay finds another owner.
-const SPECIAL_BITS: u16 = 0o7000;
+use crate::wire::mutations::{AttrChanges, HeldAttrs, Op};
 
 impl Fs {
     /// Makes the change here, if it can go with the file's first commit; the file as it is then.
@@ -25,9 +22,9 @@ impl Fs {
         if !(is_due && is_plain && is_latest) {
             return None;
         }
-        let clean = DirtyAttrs::over(base);
-        let dirty = state.grant.holding_mut()?.attrs.get_or_insert_with(|| Box::new(clean));
-        dirty.change(changes, self.session.now());
+        let newer = HeldAttrs { ino, changes, ctime: self.session.now() };
+        let dirty = &mut state.grant.holding_mut()?.attrs;
+        *dirty = Some(Box::new(merged(dirty.as_deref(), newer)));
         if changes.mtime.is_some() {
             state.forget_write_times();
         }

@@ -40,6 +40,7 @@ use crate::types::{Attr, Errno, Ino};
 use crate::wire::queries::Space;
 
 pub use args::{Allocate, Caller, Handle, Listing, NewInode, OpenMode, Place, Seek, SetAttr};
+pub(super) use attrs::Changed;
 pub use locks::Lock;
 
 /// A mounted filesystem.

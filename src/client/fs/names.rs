@@ -1,6 +1,6 @@
 //! Names: finding, making, removing, renaming, listing.
 
-use super::{Caller, Fs, Handle, Listing, NewInode, OpenMode};
+use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::files::{CREATION, Unlinking};
 use crate::client::past;
 use crate::types::limits::NAME_MAX;
@@ -159,7 +159,7 @@ impl Fs {
         else {
             return Err(Errno::Io);
         };
-        moved.iter().for_each(|attr| self.told(attr));
+        moved.iter().for_each(|attr| self.told(attr, Changed::Names));
         if let Some(removed) = replaced {
             self.unlinked(removed);
         }
@@ -236,7 +236,7 @@ impl Fs {
     /// A name of a file is gone. With the last one, dirty data of a file that is open nowhere is gone too.
     fn unlinked(&self, removed: Removed) {
         let Removed { attr, open_elsewhere } = removed;
-        self.told(&attr);
+        self.told(&attr, Changed::Names);
         let (ino, has_no_name) = (attr.ino, attr.nlink == 0);
         if has_no_name {
             self.removed.remember(attr);

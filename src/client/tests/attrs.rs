@@ -1,9 +1,10 @@
 //! Attributes that go with a file's first commit.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::whole::{Mounted, mounted};
-use crate::client::fs::{Handle, SetAttr};
+use crate::client::fs::{Changed, Handle, SetAttr};
 use crate::types::{Attr, Ino, Timestamp};
 
 const LONG_AGO: Timestamp = Timestamp { seconds: 1000, nanos: 7 };
@@ -51,9 +52,54 @@ async fn what_another_has_set_while_the_session_was_lost_stays() {
     let mounted = mounted().await;
     let (ino, handle, _) = unpacked(&mounted).await;
     mounted.monitors.evict();
-    mounted.monitors.chown_by_another(ino, 8);
+    mounted.monitors.set_by_another(ino, |attr| attr.uid = 8);
     mounted.fs.fsync(handle).await.unwrap();
     assert_eq!(set(&mounted.monitors.attr(ino)), (0o400, 8, LONG_AGO));
+}
+
+#[tokio::test]
+async fn a_replay_opens_nothing_and_gives_no_setuid_file_away() {
+    for mode in [0o644, 0o4755] {
+        let mounted = mounted().await;
+        let (ino, handle, _) = unpacked(&mounted).await;
+        mounted.fs.setattr(ino, chmod(0o666)).await.unwrap();
+        mounted.monitors.evict();
+        mounted.monitors.set_by_another(ino, |attr| attr.mode = mode);
+        mounted.fs.fsync(handle).await.unwrap();
+        let there = mounted.monitors.attr(ino);
+        assert_eq!((there.mode, there.uid == 7), (mode, mode == 0o644));
+    }
+}
+
+#[tokio::test]
+async fn when_the_data_is_lost_they_go_with_fsync_or_the_release() {
+    for is_synced in [false, true] {
+        let mounted = mounted().await;
+        let (ino, handle, shown) = unpacked(&mounted).await;
+        let file = mounted.fs.files.get(ino);
+        mounted.fs.flusher.discard(&file, &mut file.state.lock());
+        if is_synced {
+            mounted.fs.fsync(handle).await.unwrap();
+        } else {
+            file.state.lock().handles = 0;
+            mounted.fs.grants.release(vec![file]).await;
+        }
+        assert_eq!(set(&mounted.monitors.attr(ino)), set(&shown));
+    }
+}
+
+#[tokio::test]
+async fn a_time_that_is_set_during_a_replay_stays() {
+    let mounted = mounted().await;
+    let (ino, handle) = mounted.create("a").await;
+    mounted.write(handle, 0, b"content").await;
+    let file = mounted.fs.files.get(ino);
+    mounted.monitors.revoke(ino);
+    mounted.fs.flusher.set_aside(&file, &mut file.state.lock());
+    let setting = mounted.fs.setattr(ino, SetAttr { mtime: Some(LONG_AGO), ..SetAttr::default() });
+    tokio::join!(setting, Arc::clone(&mounted.fs.grants).reacquire(file)).0.unwrap();
+    mounted.fs.fsync(handle).await.unwrap();
+    assert_eq!(mounted.monitors.attr(ino).mtime, LONG_AGO);
 }
 
 #[tokio::test]
@@ -82,7 +128,7 @@ async fn a_late_answer_to_a_rename_does_not_bring_the_old_ones_back() {
     let (ino, handle, shown) = unpacked(&mounted).await;
     let answer = mounted.monitors.attr(ino);
     mounted.fs.fsync(handle).await.unwrap();
-    mounted.fs.told(&answer);
+    mounted.fs.told(&answer, Changed::Names);
     assert_eq!(set(&mounted.fs.getattr(ino).await.unwrap()), set(&shown));
 }
 

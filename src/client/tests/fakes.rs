@@ -180,8 +180,11 @@ impl FakeMonitors {
         file.attr.dv = file.attr.dv.next();
     }
 
-    pub(super) fn chown_by_another(&self, ino: Ino, uid: u32) {
-        self.state.lock().files.get_mut(&ino).expect("it is there").attr.uid = uid;
+    pub(super) fn set_by_another(&self, ino: Ino, set: impl FnOnce(&mut Attr)) {
+        let mut state = self.state.lock();
+        let attr = &mut state.files.get_mut(&ino).expect("it is there").attr;
+        attr.ctime.seconds += 1;
+        set(attr);
     }
 
     /// Another client removes that file.

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::fakes::{FakeMonitors, FakeShards, Mood, credit};
-use crate::client::fs::{Allocate, Caller, Fs, Handle, OpenMode, Place, SetAttr};
+use crate::client::fs::{Allocate, Caller, Changed, Fs, Handle, OpenMode, Place, SetAttr};
 use crate::client::net::avoided::Avoided;
 use crate::client::net::link::{Monitors, Shards};
 use crate::client::session::Session;
@@ -429,7 +429,7 @@ async fn a_change_of_the_mode_that_crosses_a_commit_is_seen() {
     let before = mounted.monitors.attr(ino);
     mounted.fs.fsync(handle).await.expect("committed");
     // The answer is from before that commit, and comes after it.
-    mounted.fs.told(&Attr { mode: 0o600, xattrs: 1, ..before });
+    mounted.fs.told(&Attr { mode: 0o600, xattrs: 1, ..before }, Changed::Others);
     let attr = mounted.fs.getattr(ino).await.expect("there");
     assert_eq!((attr.mode, attr.xattrs, attr.size), (0o600, 1, 7));
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use super::core::replay::{DIRTY, Replay};
 use super::flusher::Flusher;
 use super::freeze::Frozen;
+use crate::client::core::dirty_attrs::LostAttrs;
 use crate::client::file::{File, FileState};
 use crate::types::Errno;
 
@@ -25,8 +26,8 @@ impl Flusher {
             replay.add(part.seq, part.pieces);
         }
         replay.add(DIRTY, state.buffer.take_all());
-        if let Some(holding) = state.grant.holding_mut() {
-            replay.attrs = holding.attrs.take();
+        if let Some((set, base)) = state.dirty_attrs().zip(state.base.clone()) {
+            replay.attrs = Some(Box::new(LostAttrs { set, base }));
         }
         state.grant.lost(replay);
         self.replays.fetch_add(1, Ordering::Relaxed);

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::commit_queue::FreezeSeq;
-use crate::client::core::dirty_attrs::DirtyAttrs;
+use crate::client::core::dirty_attrs::LostAttrs;
 use crate::types::{DataVersion, Timestamp};
 
 /// Stands for what was not frozen yet: it is newer than whatever was.
@@ -32,7 +32,7 @@ pub(crate) struct Replay {
     pub(crate) size: u64,
     /// When a program last wrote, unless the mtime was set since.
     pub(crate) mtime: Option<Timestamp>,
-    pub(crate) attrs: Option<Box<DirtyAttrs>>,
+    pub(crate) attrs: Option<Box<LostAttrs>>,
     /// When the oldest of it was written, by the client's own clock.
     pub(crate) born: Duration,
     /// By offset in the file, each beginning on a block; later ones lie over earlier ones.
