@@ -193,8 +193,16 @@ impl Stopped {
         assert!(pids.len() >= roles.len(), "{roles:?} run: {pids:?}");
         // The agent first: it would take a process that does not answer for one that hangs.
         pids.iter().for_each(|pid| send(*pid, libc::SIGSTOP));
-        Self(pids)
+        let stopped = Self(pids);
+        // Until one thread has run and taken the signal, the others go on answering.
+        wait_for("they stand still", SOON, || stopped.0.iter().all(is_stopped).then_some(()));
+        stopped
     }
+}
+
+fn is_stopped(pid: &u32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"));
+    status.expect("it is there").contains("State:\tT")
 }
 
 impl Drop for Stopped {
@@ -383,6 +391,8 @@ fn what_the_killed_did_is_seen() {
         success(
             Command::new("sh").arg("-c").arg("echo content > old; mkdir dir").current_dir(&mnt),
         );
+        // Until its content is committed, `chmod` waits for nobody.
+        cluster.sync();
         let command = || {
             let mut command = Command::new("sh");
             command.arg("-c").arg(format!("exec {change}")).current_dir(&mnt);
