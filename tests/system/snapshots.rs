@@ -34,6 +34,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("snapshots_go_in_any_order_while_leaders_die_and_one_lags", snapshots_go_in_any_order),
     ("a_restore_opens_nothing_that_was_closed_since", a_restore_opens_nothing),
     ("a_change_that_kept_size_and_mtime_is_not_lost", a_hidden_change_is_not_lost),
+    ("a_look_at_the_past_leaves_the_present_as_it_is", a_look_leaves_the_present),
     ("a_real_tree_is_had_back", a_real_tree_is_had_back),
 ];
 
@@ -430,6 +431,19 @@ fn a_hidden_change_is_not_lost() {
     shell("echo new > file; touch -d 2001-02-03 file");
     restore(&["--snapshot", "before"], &cluster.mnt().join("file"));
     assert_eq!(shell("cat file file.replaced-1"), "old\nnew\n");
+}
+
+fn a_look_leaves_the_present() {
+    let cluster = Cluster::new(3, 2, 1);
+    let shell = |line| success(Command::new("sh").args(["-ec", line]).current_dir(cluster.mnt()));
+    shell("mkdir -m 755 dir; echo text > file");
+    snapshot("create", "before", &cluster.mnt());
+    shell("chmod 700 . dir file; touch dir/new");
+    for look in ["stat .snapshot/before/dir", "ls -lR .snapshot", "cat .snapshot/before/file"] {
+        shell(look);
+        let seen = shell("stat --cached=never -c %a . dir file; ls dir");
+        assert_eq!(seen, "700\n700\n700\nnew\n", "after {look}");
+    }
 }
 
 fn a_real_tree_is_had_back() {

@@ -450,6 +450,10 @@ impl MetadataCache {
         answer: &Result<Answer, Errno>,
         leased: &Leased,
     ) {
+        if matches!(query, Query::AsOf { .. }) {
+            // It tells of the same inode numbers, but not how they are, and brings no lease.
+            return;
+        }
         let is_leased = |invalidations: &InvalidationLog, ino: Ino| {
             !leased.except.contains(&ino) && !invalidations.is_invalidated(ino, token)
         };
