@@ -58,7 +58,9 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let bar = print::progress(0, "copying");
         let progress = |progress| match progress {
             Progress::Waiting => print::note(progress),
+            Progress::Reading(_) => bar.set_message(progress.to_string()),
             Progress::Copied { done, all } => {
+                bar.set_message("copying");
                 bar.set_length(all as u64);
                 bar.set_position(done as u64);
             }

@@ -18,7 +18,9 @@ pub(crate) use versions::{Content, Place, Version};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
 
+use crate::env::clock::local;
 use crate::env::system::beneath::PathError;
 
 /// Why what was cannot be told, or had back.
@@ -48,7 +50,12 @@ pub(crate) enum Error {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Progress {
     Waiting,
-    Copied { done: usize, all: usize },
+    /// The snapshot that was made then is looked through.
+    Reading(SystemTime),
+    Copied {
+        done: usize,
+        all: usize,
+    },
 }
 
 impl fmt::Display for Progress {
@@ -57,6 +64,7 @@ impl fmt::Display for Progress {
             Self::Waiting => {
                 f.write_str("waiting some seconds for a snapshot, so that this can be undone")
             }
+            Self::Reading(made) => write!(f, "looking at what there was at {}", local(*made)),
             Self::Copied { done, all } => write!(f, "{done} of {all} files are copied"),
         }
     }

@@ -147,7 +147,7 @@ pub(crate) fn restore(
         }
         None if was.is_dir() => {
             let tree;
-            (tree, oldest) = half_removed(&place, &snapshots)?.ok_or_else(missing)?;
+            (tree, oldest) = half_removed(&place, &snapshots, watcher)?.ok_or_else(missing)?;
             let (parent, name) = make_parent(&place, &place.below, latest)?;
             let beside = hidden_name("restored");
             let new = parent.make_private(&beside)?;
@@ -199,13 +199,19 @@ fn up_to(all: &[Version], at: SystemTime) -> usize {
 
 /// The latest version of a directory, completed from those before it for as long as they show more; and when the oldest of them was
 /// made.
-fn half_removed(place: &Place, all: &[Snapshot]) -> Result<Option<(Tree, SystemTime)>, PathError> {
+fn half_removed(
+    place: &Place,
+    all: &[Snapshot],
+    watcher: Watcher<'_>,
+) -> Result<Option<(Tree, SystemTime)>, Error> {
     let (mut whole, mut most, mut oldest) = (Tree::default(), 0, None);
     for snapshot in all.iter().rev() {
         if oldest.is_some_and(|oldest| oldest > snapshot.made + REMOVED_WITHIN) {
             break;
         }
         let Some(top) = if_there(place.dir.dir(snapshot.way_to(&place.below)))? else { continue };
+        (watcher.progress)(Progress::Reading(snapshot.made));
+        watcher.go_on()?;
         let tree = Tree::of(top)?;
         if tree.names() > most {
             most = tree.names();
