@@ -135,7 +135,7 @@ pub(crate) fn forget_cached(dir: &Path) -> anyhow::Result<()> {
         let path = entry?.path();
         if path.is_dir() {
             forget_cached(&path)?;
-        } else {
+        } else if path.is_file() {
             let file = fs::File::open(&path)?;
             file.sync_all()?;
             let advice = libc::POSIX_FADV_DONTNEED;
