@@ -42,9 +42,10 @@ fn snapshot(command: &str, name: &str, path: &Path) {
     success(Command::new(OKAPIFS).args(["snapshot", command, name]).arg(path));
 }
 
-/// What lies in the directories of all servers. (`status` knows what they had at their last heartbeat.)
+/// Content on all servers, without their copies of the names. (`status` knows what they had at their last heartbeat.)
 fn used_bytes(cluster: &Cluster) -> u64 {
     let homes = (1..=3).map(|server| cluster.root().join(format!("server-{server}")));
+    let homes = homes.flat_map(|home| ["shards", "packs"].map(|dir| home.join(dir)));
     // A server may have just deleted one.
     let files = homes.flat_map(|home| files_below(&home)).filter_map(|file| file.metadata().ok());
     files.map(|file| file.blocks() * 512).sum()
@@ -459,8 +460,8 @@ fn a_real_tree_is_had_back() {
     success(Command::new("rm").arg("-r").arg(&tree));
     println!("had back: {}", restore(&[], &tree));
     success(Command::new("diff").args(["-r", "--no-dereference"]).arg(original).arg(&tree));
-    // Servers also keep copies of the names.
-    assert!(used_bytes(&cluster) < used + used / 10 + (1 << 20), "what is had back is shared");
+    let after = used_bytes(&cluster);
+    assert!(after < used + used / 10 + (1 << 20), "not shared: {used} bytes became {after}");
 }
 
 /// A monitor misses a part of it, with `--long` so much that it is sent the whole state, and answers for the past afterwards.
