@@ -230,8 +230,11 @@ fn what_a_snapshot_alone_has_kept_is_freed() {
     snapshot("delete", "full", &mnt);
     fs::remove_file(mnt.join("back")).expect("removed");
     wait_for("it is freed", SOON, || (used_bytes(&cluster) < 8 << 20).then_some(()));
-    let gone = fs::read(mnt.join(".snapshot/full/file")).expect_err("deleted");
-    assert_eq!(gone.kind(), ErrorKind::NotFound);
+    // The kernel keeps its names for a second, and freeing may take less.
+    wait_for("it is not shown", SOON, || {
+        let gone = fs::metadata(mnt.join(".snapshot/full/file")).err();
+        gone.filter(|error| error.kind() == ErrorKind::NotFound)
+    });
     cluster.assert_clean();
 }
 
