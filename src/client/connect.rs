@@ -152,6 +152,7 @@ impl Fs {
         vital::spawn(Arc::clone(&flusher).return_reservations());
         vital::spawn(Arc::clone(&grants).release_clean(clean));
         vital::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
+        vital::spawn(Arc::clone(&files).keep_snapshots(Arc::clone(&session)));
         vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
         let leases = session.leases();
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));

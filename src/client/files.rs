@@ -16,6 +16,7 @@ use super::read::core::readahead::ReadAhead;
 use super::session::Session;
 use crate::types::{Errno, Ino, SessionId};
 use crate::wire::metadata::{Attach, MUTATIONS_MAX, PINS_MAX, Request};
+use crate::wire::queries::{OPEN_SNAPSHOT_INTERVAL, Query};
 
 /// A file that is not open, and of which nothing is held, is forgotten after this time, unless there is a lease under
 /// which its map stays true. Until then an answer that is older than what we know of it can be told from a new one.
@@ -246,6 +247,20 @@ impl Files {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
             self.forget_idle(session.monotonic(), |ino| session.leases().knows(ino));
+        }
+    }
+
+    /// Keeps the snapshots in which files are open, for ever: the map of a large file is asked for long before its end is read.
+    pub(crate) async fn keep_snapshots(self: Arc<Self>, session: Arc<Session>) {
+        loop {
+            tokio::time::sleep(OPEN_SNAPSHOT_INTERVAL).await;
+            let open: Vec<Ino> = self.handles.read().values().map(|open| open.file.ino).collect();
+            let by_snapshot = |ino| Some((session.past().origin(ino)?.0, ino));
+            let one_each: HashMap<_, _> = open.into_iter().filter_map(by_snapshot).collect();
+            for ino in one_each.into_values() {
+                // One that is gone says so when it is read.
+                drop(session.query(Query::Map { ino, offset: 0, length: 1, known: None }).await);
+            }
         }
     }
 

@@ -3,12 +3,17 @@
 //! Questions change nothing but what is pinned, and travel many at a time in
 //! [`Request::Query`](super::metadata::Request::Query).
 
+use std::time::Duration;
+
 use bincode::{Decode, Encode};
 
 use crate::types::{
     Attr, Conflict, DataVersion, Extent, FileKind, Ino, LockRequest, OpSeq, SessionId,
     StripeRecord, Timestamp, VolumeId,
 };
+
+/// So often a mount asks for a map of each snapshot in which it has a file open. That keeps the snapshot.
+pub const OPEN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A question.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

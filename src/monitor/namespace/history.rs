@@ -42,9 +42,9 @@ const SNAPSHOTS_MAX: usize = 1_000;
 const MARK_EVERY_S: u64 = 10;
 
 /// Most records that one step of a sweep looks at.
-const LOOK: usize = 1_024;
+const LOOK: usize = 512;
 /// So many it may change. What clients want waits for it, and each of its records is far from the others.
-const SWEPT_PER_STEP: usize = 512;
+const SWEPT_PER_STEP: usize = 256;
 
 /// Makes a snapshot of the volume with that directory.
 pub(super) fn create(
@@ -429,23 +429,23 @@ pub(crate) enum Shortage {
 }
 
 /// Of each volume the names of those snapshots, made by themselves, that are not to be kept at that time. Where room is short a part of
-/// the oldest goes besides.
+/// the oldest goes besides, even if it is read.
 pub(crate) fn superfluous(
     read: &dyn Read,
     now: Timestamp,
     shortage: impl Fn(VolumeId) -> Option<Shortage>,
+    is_read: impl Fn(SnapshotId) -> bool,
 ) -> Result<Vec<(VolumeId, String)>, StoreError> {
-    let mut automatic: BTreeMap<VolumeId, Vec<(String, i64)>> = BTreeMap::new();
+    let mut automatic: BTreeMap<VolumeId, Vec<(OpSeq, Snapshot)>> = BTreeMap::new();
     for found in scan(read, &keys::all::<Snapshot>()) {
-        let ((volume, _), snapshot) = found?;
+        let ((volume, op), snapshot) = found?;
         if !snapshot.deleted && is_automatic(&snapshot.name) {
-            let made = snapshot.time.seconds;
-            automatic.entry(volume).or_default().push((snapshot.name, made));
+            automatic.entry(volume).or_default().push((op, snapshot));
         }
     }
     let mut all = Vec::new();
     for (volume, snapshots) in automatic {
-        let made: Vec<i64> = snapshots.iter().map(|(_, made)| *made).collect();
+        let made: Vec<i64> = snapshots.iter().map(|(_, one)| one.time.seconds).collect();
         let oldest = match (days(read, volume)?, shortage(volume)) {
             (0, _) => made.len(),
             (_, None) => 0,
@@ -454,9 +454,10 @@ pub(crate) fn superfluous(
             }
             (_, Some(Shortage::Severe)) => made.len().div_ceil(2),
         };
-        let thin = thinning::superfluous(&made, now.seconds, days(read, volume)?);
+        let mut thin = thinning::superfluous(&made, now.seconds, days(read, volume)?);
+        thin.retain(|index| !is_read(SnapshotId { volume, op: snapshots[*index].0 }));
         let gone = (0..oldest).chain(thin.into_iter().filter(|index| *index >= oldest));
-        all.extend(gone.map(|index| (volume, snapshots[index].0.clone())));
+        all.extend(gone.map(|index| (volume, snapshots[index].1.name.clone())));
     }
     Ok(all)
 }

@@ -269,7 +269,7 @@ fn a_volume_takes_its_history_along_unless_files_could_be_had_back() {
 
     assert_eq!(world.act(Action::SetHistory { directory: dir, days: 0 }), Outcome::Done);
     let now = Timestamp::default();
-    for (volume, name) in query::superfluous(&world.store, now, |_| None).unwrap() {
+    for (volume, name) in query::superfluous(&world.store, now, |_| None, |_| false).unwrap() {
         world.delete_snapshot(volume.directory(), &name);
     }
     assert_eq!(world.act(Action::SetHistory { directory: dir, days: 1 }), Outcome::Done);
@@ -316,7 +316,8 @@ fn what_nobody_touched_for_sixty_days_is_kept_for_thirty_after_its_removal() {
     let before = world.tree(None, &contents);
     let is_shown_after = |world: &mut World, days: i64| {
         world.idle_s += days * DAY;
-        for (_, name) in query::superfluous(&world.store, world.now(), |_| None).unwrap() {
+        for (_, name) in query::superfluous(&world.store, world.now(), |_| None, |_| false).unwrap()
+        {
             world.delete_snapshot(Ino::ROOT, &name);
         }
         let snapshots = query::snapshots(&world.store, VolumeId::ROOT).unwrap();
@@ -348,7 +349,7 @@ fn histories_give_way_from_their_oldest_end_and_snapshots_that_were_asked_for_do
     let all = names(&world);
     let gone = |world: &World, seconds, shortage| -> Vec<String> {
         let now = Timestamp { seconds, nanos: 0 };
-        let gone = query::superfluous(&world.store, now, |_| shortage).unwrap();
+        let gone = query::superfluous(&world.store, now, |_| shortage, |_| false).unwrap();
         gone.into_iter().map(|(_, name)| name).collect()
     };
     let now = world.now().seconds;
@@ -358,6 +359,11 @@ fn histories_give_way_from_their_oldest_end_and_snapshots_that_were_asked_for_do
     let later = now + 2 * 24 * 3600;
     assert_eq!(gone(&world, later, None), all[1..], "one of that day is kept");
     assert_eq!(gone(&world, later, Some(Shortage::Low)), all);
+    let though_read = |shortage| {
+        let now = Timestamp { seconds: later, nanos: 0 };
+        query::superfluous(&world.store, now, |_| shortage, |_| true).unwrap().len()
+    };
+    assert_eq!([None, Some(Shortage::Low)].map(though_read), [0, 1]);
 
     let held = |world: &World| query::bytes_of_histories(&world.store).unwrap();
     assert_eq!(held(&world), BTreeMap::from([(VolumeId::ROOT, 4 * BLOCK)]));

@@ -83,6 +83,9 @@ impl Leadership {
         let since = self.state.lock().leases.now();
         let state = self.store.snapshot();
         let answer = query::answer_within(&*state, query, budget)?;
+        if answer.is_ok() {
+            self.state.lock().snapshot_reads.note(query, self.clock.monotonic());
+        }
         let told = told_of(query, &answer);
         let unleased = self.lease(session, &*state, told, since)?;
         let common = self.common(session, names_told_by(query, &answer))?;

@@ -12,6 +12,7 @@ pub(crate) mod policy;
 pub(crate) mod rebuild;
 pub(crate) mod servers;
 pub(crate) mod sessions;
+pub(crate) mod snapshot_reads;
 pub(crate) mod standby;
 
 use std::collections::{BTreeMap, HashMap};
@@ -30,6 +31,7 @@ use self::policy::Restriction;
 use self::rebuild::Plan;
 use self::servers::Servers;
 use self::sessions::Sessions;
+use self::snapshot_reads::SnapshotReads;
 use self::standby::Replacements;
 use crate::monitor::leases::Leases;
 use crate::monitor::namespace::query;
@@ -50,6 +52,7 @@ pub(crate) struct State {
     pub(crate) agents: Agents,
     pub(crate) backups: Backups,
     pub(crate) compaction: Compaction,
+    pub(crate) snapshot_reads: SnapshotReads,
     pub(crate) event_log: EventLog,
     /// Where each attached session is.
     pub(crate) callers: HashMap<SessionId, Origin>,
@@ -88,6 +91,7 @@ impl State {
             agents: Agents::new(now),
             backups: Backups::new(now),
             compaction: Compaction::default(),
+            snapshot_reads: SnapshotReads::new(now),
             event_log: EventLog::recover(&query::events(store, 0)?),
             callers: HashMap::new(),
             restricted: HashMap::new(),

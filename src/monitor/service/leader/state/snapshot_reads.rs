@@ -1,0 +1,56 @@
+//! Which snapshots are being read. Thinning leaves them, so that a long copy comes to its end.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use crate::wire::queries::{OPEN_SNAPSHOT_INTERVAL, Query, SnapshotId};
+
+/// A snapshot stays for so long after it was read: a restore looks through others before it comes back to one.
+const KEPT: Duration = Duration::from_secs(600);
+
+pub(crate) struct SnapshotReads {
+    /// By then every mount has told this leader what it has open.
+    known_at: Duration,
+    latest: HashMap<SnapshotId, Duration>,
+}
+
+impl SnapshotReads {
+    pub(crate) fn new(now: Duration) -> Self {
+        Self { known_at: now + 2 * OPEN_SNAPSHOT_INTERVAL, latest: HashMap::new() }
+    }
+
+    /// A question was answered. Those for attributes do not count: `ls .snapshot` would keep all.
+    pub(crate) fn note(&mut self, query: &Query, now: Duration) {
+        if let Query::AsOf { snapshot, query } = query
+            && matches!(**query, Query::Map { .. } | Query::ReadDir { .. })
+        {
+            self.latest.insert(*snapshot, now);
+        }
+    }
+
+    /// Tells of any snapshot whether it may be in use.
+    pub(crate) fn at(&mut self, now: Duration) -> impl Fn(SnapshotId) -> bool + use<> {
+        self.latest.retain(|_, read| now < *read + KEPT);
+        let (is_unknown, read) = (now < self.known_at, self.latest.clone());
+        move |snapshot| is_unknown || read.contains_key(&snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Ino, OpSeq, VolumeId};
+
+    #[test]
+    fn what_is_read_stays_and_what_is_only_listed_does_not() {
+        let at = Duration::from_secs;
+        let both = [1, 2].map(|op| SnapshotId { volume: VolumeId::ROOT, op: OpSeq(op) });
+        let as_of = |snapshot, query| Query::AsOf { snapshot, query: Box::new(query) };
+        let (mut reads, ino) = (SnapshotReads::new(at(0)), Ino(7));
+        reads.note(&as_of(both[0], Query::Map { ino, offset: 0, length: 1, known: None }), at(9));
+        reads.note(&as_of(both[1], Query::Attr { ino }), at(9));
+        assert_eq!(both.map(reads.at(at(119))), [true, true], "a new leader cannot know");
+        assert_eq!(both.map(reads.at(at(608))), [true, false]);
+        assert_eq!(both.map(reads.at(at(609))), [false, false]);
+    }
+}
