@@ -25,6 +25,7 @@ use super::write::flusher::Flusher;
 use super::write::lost_found::LostFound;
 use super::write::pipeline;
 use super::write::placer::Placer;
+use super::write_back::{self, WriteBack};
 use crate::env::clock::{Clock, SleeplessClock};
 use crate::env::system::lock::RunLock;
 use crate::env::system::node;
@@ -83,6 +84,10 @@ impl Fs {
         let synced = tokio::select! {
             synced = self.sync_all() => synced,
             () = self.is_stalled() => {
+                let unsaved = self.session.steps().lock().stop();
+                for create in unsaved.iter().filter_map(|unsaved| unsaved.step.made()) {
+                    log::error!("{} may not be in the cluster", write_back::described(create));
+                }
                 let trouble = self.grants.keep_all(self.files.all()).await;
                 log::error!("{trouble}");
                 return Some(trouble);
@@ -154,6 +159,13 @@ impl Fs {
         vital::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
         vital::spawn(Arc::clone(&files).keep_snapshots(Arc::clone(&session)));
         vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
+        let sender = WriteBack {
+            session: Arc::clone(&session),
+            files: Arc::clone(&files),
+            flusher: Arc::clone(&flusher),
+        };
+        vital::spawn(sender.run());
+        vital::spawn(write_back::release_idle(Arc::clone(&session)));
         let leases = session.leases();
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
         vital::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
@@ -290,8 +302,12 @@ async fn handle_notices(
 ) {
     while let Some(notice) = notices.recv().await {
         match notice {
-            Notice::Recall(inos) => {
-                grants.recall(inos.into_iter().map(|ino| (ino, files.find(ino))).collect());
+            Notice::Recall(mut inos) => {
+                let directories = inos.extract_if(.., |ino| session.steps().lock().recall(*ino));
+                write_back::release(&session, directories.collect());
+                if !inos.is_empty() {
+                    grants.recall(inos.into_iter().map(|ino| (ino, files.find(ino))).collect());
+                }
             }
             Notice::Invalidate { stamp, inos } => {
                 session.leases().recalled(inos, stamp, &files, session.monotonic());

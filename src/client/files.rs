@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use super::core::grant::Grant;
+use super::core::steps::Steps;
 use super::file::File;
 use super::fs::args::{Handle, OpenMode};
 use super::read::core::readahead::ReadAhead;
@@ -287,12 +288,14 @@ impl Files {
         while let Some(first) = unpinned.recv().await {
             tokio::time::sleep(UNPIN_BATCH_DELAY).await;
             let mut pins = vec![first];
-            while pins.len() < MUTATIONS_MAX
-                && let Ok(pin) = unpinned.try_recv()
-            {
+            while let Ok(pin) = unpinned.try_recv() {
                 pins.push(pin);
             }
-            session.tell(&Request::Unpin { session: session.id(), pins }).await;
+            // A pin that came after this would stay.
+            session.steps().save(Steps::last).await;
+            for pins in pins.chunks(MUTATIONS_MAX) {
+                session.tell(&Request::Unpin { session: session.id(), pins: pins.to_vec() }).await;
+            }
         }
     }
 }

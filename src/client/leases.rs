@@ -116,6 +116,10 @@ impl Leases {
         *self.space.lock()
     }
 
+    pub(crate) fn forget_space(&self) {
+        *self.space.lock() = None;
+    }
+
     pub(crate) fn set_space(&self, space: Space) {
         *self.space.lock() = Some(space);
     }
@@ -237,7 +241,7 @@ impl Asking<'_> {
         self.is_answered = true;
         let leases = self.leases;
         if mutations.iter().any(|one| !matches!(one.op, Op::Accessed { .. })) {
-            *leases.space.lock() = None;
+            leases.forget_space();
         }
         let changes = mutations.iter().map(|one| &one.op).zip(replies);
         let ChangeEffects { invalid, unused_leases } =

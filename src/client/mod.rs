@@ -10,6 +10,7 @@
 //! | what is held of a file, and when that changes | `core::grant`, drawn; `file`, and `files`, the table of them |
 //! | how the exclusive grant is taken and given back | `grants` |
 //! | what is answered without asking the monitors | `core::metadata_cache`, drawn; `leases`, and `recalls` |
+//! | what is changed without waiting for them | `core::steps`; `steps`, and `write_back`, which sends them |
 //! | what happens when the session is lost | `session`, `connect::on_session_lost`, `write::core::replay` |
 //! | how locks of programs work | `locks` |
 //! | who is connected to whom | `net` |
@@ -33,10 +34,13 @@ mod past;
 mod read;
 mod recalls;
 mod session;
+mod steps;
 mod vital;
 mod write;
+mod write_back;
 
 pub use self::core::metadata_cache::{FillToken, Invalidation, MetadataCache};
+pub use self::core::steps::Steps;
 pub use config::{Config, ConnectError, Remember};
 pub use fs::Fs;
 pub use leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};

@@ -20,10 +20,11 @@ use super::core::full::Full;
 use super::core::id_map::IdMap;
 use super::core::ids::{LeasedIds, OpenStripes};
 use super::core::slots::{self, Slots, Taken};
-use super::leases::Leases;
+use super::leases::{Asking, Leases};
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
 use super::past::{self, Past};
+use super::steps::StepList;
 use super::vital;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
@@ -42,6 +43,9 @@ use crate::wire::queries::{Answer, Query, SnapshotEntry};
 
 /// Monitors of a lower level know no snapshots.
 const SNAPSHOTS_SINCE: u32 = 3;
+
+/// So many ranges of inode numbers are leased at a time while files are made without waiting.
+const RANGES_AHEAD: usize = 8;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Renewals for the sake of tickets keep this distance.
@@ -64,6 +68,7 @@ pub(crate) struct Session {
     tickets: Arc<Tickets>,
     credits: Mutex<Credits>,
     past: Past,
+    steps: StepList,
     full: Mutex<Full>,
     /// One reopening at a time.
     reopening: tokio::sync::Mutex<()>,
@@ -127,6 +132,7 @@ impl Session {
             tickets: Arc::default(),
             credits: Mutex::default(),
             past: Past::default(),
+            steps: StepList::default(),
             full: Mutex::default(),
             reopening: tokio::sync::Mutex::default(),
             is_cleaning_up: AtomicBool::new(false),
@@ -221,8 +227,12 @@ impl Session {
         &self.past
     }
 
-    /// Whether the monitors will take attributes of held files as they are shown here: nothing is translated or may be refused.
-    pub(crate) fn may_hold_attrs(&self) -> bool {
+    pub(crate) fn steps(&self) -> &StepList {
+        &self.steps
+    }
+
+    /// Whether the monitors will take changes as they are shown here: nothing is translated or may be refused.
+    pub(crate) fn may_write_back(&self) -> bool {
         let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
         is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.lease_holds()
     }
@@ -300,7 +310,12 @@ impl Session {
     /// Asks several questions at once; an answer each, in order.
     pub(crate) async fn query_all(&self, mut queries: Vec<Query>) -> Vec<Result<Answer, Errno>> {
         let shown: Vec<_> = queries.iter_mut().map(|query| self.past.ask(query)).collect();
-        let mut answers = self.ask_all(queries).await;
+        // In this order: a step is either saved before, or keeps the answer from being cached.
+        let asking = self.leases.ask();
+        self.steps
+            .save(|steps| queries.iter().map(|query| steps.last_before(query)).fold(0, Ord::max))
+            .await;
+        let mut answers = self.ask_all(queries, Some(asking)).await;
         for (answer, shown) in answers.iter_mut().zip(shown) {
             if let (Ok(answer), Some(shown)) = (answer, shown) {
                 self.past.answer(shown, answer);
@@ -309,16 +324,20 @@ impl Session {
         answers
     }
 
-    async fn ask_all(&self, queries: Vec<Query>) -> Vec<Result<Answer, Errno>> {
+    /// Asks at once, whatever steps are unsaved. The answers are cached by `asking`.
+    pub(crate) async fn ask_all(
+        &self,
+        queries: Vec<Query>,
+        asking: Option<Asking<'_>>,
+    ) -> Vec<Result<Answer, Errno>> {
         let count = queries.len();
-        let asking = self.leases.ask();
         let mut session = self.id();
         let mut request = Request::Query { session, queries };
         loop {
             match self.monitors.call(&request).await.in_full() {
                 Response::CommonAnswers(answers, leased, common) if answers.len() == count => {
                     let answers = self.id_map.answers(answers);
-                    if let Request::Query { queries, .. } = &request {
+                    if let (Request::Query { queries, .. }, Some(asking)) = (&request, asking) {
                         asking.answered(queries, &answers, (&leased, &common));
                     }
                     return answers;
@@ -551,6 +570,22 @@ impl Session {
     }
 
     async fn mutate_portion(&self, ops: Vec<Op>) -> Vec<Result<Reply, Errno>> {
+        let (session, now) = (self.id(), self.monotonic());
+        let last = ops.iter().map(|op| self.steps.lock().begin(op, session, now)).fold(0, Ord::max);
+        self.steps.save(|_| last).await;
+        let (sent, replies) = self.send(ops, Some(self.leases.ask())).await;
+        let (mut steps, now) = (self.steps.lock(), self.monotonic());
+        sent.iter().zip(&replies).for_each(|(mutation, reply)| steps.end(&mutation.op, reply, now));
+        replies
+    }
+
+    /// Sends changes at once, whatever steps are unsaved, and gives them back with their replies. What they leave is cached by
+    /// `asking`. To be awaited to its end.
+    pub(crate) async fn send(
+        &self,
+        ops: Vec<Op>,
+        asking: Option<Asking<'_>>,
+    ) -> (Vec<Mutation>, Vec<Result<Reply, Errno>>) {
         let count = ops.len();
         // (Without numbers for stripes there is no commit.)
         let gives_back = |op: &Op| op.gives_back() || matches!(op, Op::LeaseStripes { .. });
@@ -560,13 +595,14 @@ impl Session {
             |(op, taken): (Op, &Taken)| Mutation { slot: taken.slot, seq: taken.seq, op };
         let mutations = ops.into_iter().zip(&taken).map(mutation).collect();
         let request = Request::Mutate { session, mutations };
-        let asking = self.leases.ask();
-        match self.monitors.call(&request).await.in_full() {
+        let response = self.monitors.call(&request).await.in_full();
+        let Request::Mutate { mutations, .. } = request else { unreachable!("made above") };
+        let replies = match response {
             Response::CommonMutated(replies, mut after, common) if replies.len() == count => {
                 after.attrs = self.id_map.attrs(after.attrs);
-                if let Request::Mutate { mutations, .. } = &request {
+                if let Some(asking) = asking {
                     let now = self.clock.monotonic();
-                    asking.changed(mutations, &replies, (&after, &common), now);
+                    asking.changed(&mutations, &replies, (&after, &common), now);
                 }
                 self.state.lock().slots.give_back(&taken);
                 self.slots_freed.notify_waiters();
@@ -581,7 +617,8 @@ impl Session {
                 // left alone. They come back with the next session.
                 vec![Err(unexpected(&other)); count]
             }
-        }
+        };
+        (mutations, replies)
     }
 
     /// What became of changes that were under way when their session was lost. Those that were not done by then
@@ -647,23 +684,29 @@ impl Session {
             };
             (state.slots.session(), op)
         };
-        let range = match self.mutate(op).await {
-            Ok(Reply::Range { first, count }) => Some(first..first.saturating_add(count)),
-            Ok(_) => None,
-            Err(errno) => {
-                log::warn!("no new numbers could be leased from the monitors: {errno}");
-                tokio::time::sleep(Duration::from_millis(200)).await;
-                None
+        let is_quick = matches!(kind, Kind::Inodes) && self.steps.lock().unsaved() > 0;
+        let mut ranges = Vec::new();
+        for reply in self.mutate_all(vec![op; if is_quick { RANGES_AHEAD } else { 1 }]).await {
+            match reply {
+                Ok(Reply::Range { first, count }) => {
+                    ranges.push(first..first.saturating_add(count))
+                }
+                Ok(_) => {}
+                Err(errno) => {
+                    log::warn!("no new numbers could be leased from the monitors: {errno}");
+                    tokio::time::sleep(Duration::from_millis(200)).await;
+                    break;
+                }
             }
-        };
-        if let (Kind::Stripes, Some(_)) = (kind, &range) {
+        }
+        if matches!(kind, Kind::Stripes) && !ranges.is_empty() {
             // No server takes a stripe of them before it has seen a ticket for it.
             self.renew_with(true).await;
         }
         {
             let mut state = self.state.lock();
             if state.slots.session() == session {
-                state.ids(kind).refilled(range);
+                state.ids(kind).refilled(ranges);
             }
         }
         self.ids_leased.notify_waiters();

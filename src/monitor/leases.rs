@@ -80,6 +80,12 @@ impl Leases {
         true
     }
 
+    /// `session` makes an inode, and believes in it already.
+    pub fn grant_to_maker(&mut self, session: SessionId, ino: Ino) {
+        self.clock.0 += 1;
+        self.sessions.entry(session).or_default().insert(ino, self.clock);
+    }
+
     /// These are about to be changed: nobody gets a lease of them until [`Self::unfence`].
     pub fn fence(&mut self, inos: &[Ino]) {
         for ino in inos {

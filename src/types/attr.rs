@@ -14,6 +14,16 @@ pub struct Timestamp {
     pub nanos: u32,
 }
 
+impl Timestamp {
+    /// A nanosecond later.
+    pub(crate) fn next(self) -> Self {
+        match self.nanos {
+            999_999_999.. => Self { seconds: self.seconds.saturating_add(1), nanos: 0 },
+            nanos => Self { nanos: nanos + 1, ..self },
+        }
+    }
+}
+
 /// Type of an inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode)]
 pub enum FileKind {

@@ -62,7 +62,9 @@ pub struct Aftermath {
 /// names, and what it has made, moved or changed.
 pub fn left_by(op: &Op, reply: &Result<Reply, Errno>) -> Vec<Ino> {
     match (op, reply) {
-        (Op::Create(create), Ok(Reply::Inode(attr))) => vec![create.parent, attr.ino],
+        (Op::Create(create), Ok(Reply::Inode(attr) | Reply::HeldDirectory(attr))) => {
+            vec![create.parent, attr.ino]
+        }
         (Op::Link { parent, .. }, Ok(Reply::Inode(attr))) => vec![*parent, attr.ino],
         (Op::SetAttr { .. }, Ok(Reply::Inode(attr))) => vec![attr.ino],
         (Op::Unlink { parent, .. } | Op::Rmdir { parent, .. }, Ok(Reply::Removed(_))) => {

@@ -9,8 +9,8 @@ use super::compaction::Relocate;
 use super::locks::SetLock;
 use super::queries::SnapshotId;
 use crate::types::{
-    Attr, DataVersion, Epoch, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
-    StripeRecord, Timestamp, VolumeId,
+    Attr, DataVersion, Epoch, Errno, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
+    StripeRecord, Timestamp, VolumeId, limits,
 };
 
 /// One change, in a slot.
@@ -27,7 +27,7 @@ pub struct Mutation {
 /// A change to the namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Op {
-    /// A new inode and its entry. Answered by [`Reply::Inode`].
+    /// A new inode and its entry. Answered by [`Reply::Inode`], or by [`Reply::HeldDirectory`].
     Create(Create),
     /// A regular file without a name (`O_TMPFILE`). It goes with its creator's pin. Answered by [`Reply::Inode`].
     TmpFile(TmpFile),
@@ -142,18 +142,28 @@ pub enum Op {
     /// Attributes that the holder of these files has shown to its programs already; at most `STRIPE_PIECES_MAX`. A file that the
     /// caller does not hold is left out, as its pieces are by the commit that follows. Answered by [`Reply::Done`].
     SetHeld(Vec<HeldAttrs>),
+    /// Changes in directories that the caller holds, which it has shown to its programs already; at most [`STEPS_MAX`]. All are
+    /// done or none. The caller gets leases of what they make. Answered by [`Reply::Done`].
+    Steps(Vec<Step>),
+    /// A [`Step::Make`] that was not done, as a [`Create`](Self::Create) that keeps its time and its number. That may be one of
+    /// an evicted session of the same client. Answered by [`Reply::Done`].
+    Remake { create: Create, time: Timestamp },
 }
 
 impl Op {
     /// From which level on there is such an operation.
     pub fn since(&self) -> u32 {
-        if matches!(self, Self::CloneAsOf { .. } | Self::SetHeld(_)) { 3 } else { 1 }
+        match self {
+            Self::CloneAsOf { .. } | Self::SetHeld(_) | Self::Steps(_) | Self::Remake { .. } => 3,
+            Self::Create(create) if create.holds_directory() => 3,
+            _ => 1,
+        }
     }
 
     /// Whether it gives something back that others may wait for. It needs nobody's permission.
     pub fn gives_back(&self) -> bool {
         match self {
-            Self::Release { .. } | Self::Commit(_) | Self::SetHeld(_) => true,
+            Self::Release { .. } | Self::Commit(_) | Self::SetHeld(_) | Self::Steps(_) => true,
             Self::Lock(lock) => lock.request.mode.is_none(),
             _ => false,
         }
@@ -181,8 +191,97 @@ pub struct Create {
     /// Target of a symbolic link, else empty.
     pub target: Vec<u8>,
     /// Whether the creator gets the exclusive grant and a pin (generation 1) with it: for regular files that
-    /// are opened by the same call.
+    /// are opened by the same call. Of a directory: whether its maker would like to hold it.
     pub open: bool,
+}
+
+impl Create {
+    pub(crate) fn holds_directory(&self) -> bool {
+        self.open && self.kind == FileKind::Directory
+    }
+
+    /// The new inode, but for umask and ACLs. Clients show it before the monitors have made it, so both ask here. Under a
+    /// directory with the setgid bit the group comes from the directory, and directories hand the bit on.
+    pub(crate) fn attr(&self, parent: &Attr, time: Timestamp) -> Attr {
+        const SETGID: u16 = 0o2000;
+        let inherits = parent.mode & SETGID != 0;
+        let is_directory = self.kind == FileKind::Directory;
+        let is_device = matches!(self.kind, FileKind::CharDevice | FileKind::BlockDevice);
+        Attr {
+            ino: self.ino,
+            kind: self.kind,
+            mode: self.mode & 0o7777 | if inherits && is_directory { SETGID } else { 0 },
+            uid: self.uid,
+            gid: if inherits { parent.gid } else { self.gid },
+            size: self.target.len() as u64,
+            stored: 0,
+            nlink: if is_directory { 2 } else { 1 },
+            rdev: if is_device { self.rdev } else { 0 },
+            atime: time,
+            mtime: time,
+            ctime: time,
+            crtime: time,
+            dv: DataVersion(0),
+            birth: parent.birth,
+            volume: parent.volume,
+            md5: None,
+            xattrs: 0,
+        }
+    }
+
+    /// Refuses what no directory could take.
+    pub(crate) fn check(&self) -> Result<(), Errno> {
+        check_name(&self.name)?;
+        let target_fits = match self.kind {
+            FileKind::Symlink => {
+                (1..=limits::SYMLINK_MAX).contains(&self.target.len()) && !self.target.contains(&0)
+            }
+            _ => self.target.is_empty(),
+        };
+        let can_be_held = matches!(self.kind, FileKind::Regular | FileKind::Directory);
+        if target_fits && (can_be_held || !self.open) { Ok(()) } else { Err(Errno::Invalid) }
+    }
+}
+
+/// Refuses what cannot be a name of a directory entry.
+pub(crate) fn check_name(name: &[u8]) -> Result<(), Errno> {
+    if name.len() > limits::NAME_MAX {
+        return Err(Errno::NameTooLong);
+    }
+    let special = name.is_empty() || name == b"." || name == b"..";
+    if special || name.contains(&b'/') || name.contains(&0) {
+        return Err(Errno::Invalid);
+    }
+    Ok(())
+}
+
+/// Most [`Step`]s in one operation.
+pub const STEPS_MAX: usize = 256;
+
+/// See [`Op::Steps`].
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub enum Step {
+    /// A new inode in a held directory, at that time by the holder's clock.
+    Make { create: Create, time: Timestamp },
+    /// Attributes of a held directory, or of something else that was made in one.
+    Set(HeldAttrs),
+}
+
+impl Step {
+    /// What it makes or changes.
+    pub(crate) fn ino(&self) -> Ino {
+        match self {
+            Self::Make { create, .. } => create.ino,
+            Self::Set(set) => set.ino,
+        }
+    }
+
+    pub(crate) fn made(&self) -> Option<&Create> {
+        match self {
+            Self::Make { create, .. } => Some(create),
+            Self::Set(_) => None,
+        }
+    }
 }
 
 /// See [`Op::TmpFile`]. The creator gets the exclusive grant and a pin (generation 1) with it.
@@ -377,6 +476,8 @@ pub enum Reply {
         first: u64,
         count: u64,
     },
+    /// A directory is made, and its maker holds it until [`Op::Release`].
+    HeldDirectory(Attr),
 }
 
 /// An inode has lost a name.

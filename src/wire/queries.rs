@@ -166,7 +166,7 @@ pub struct DirEntry {
     pub kind: FileKind,
     /// Where to go on reading after this entry; always above 2.
     pub next: u64,
-    /// Its attributes, if they were asked for.
+    /// Its attributes, if they were asked for and nobody else holds it.
     pub attr: Option<Attr>,
 }
 

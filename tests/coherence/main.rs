@@ -49,7 +49,15 @@ fn tasks(seed: u64) -> Vec<Task> {
         let client = usize::try_from(draw.below(3)).expect("few");
         Task { client, job: job(&draw, number) }
     };
-    (0..JOBS).map(task).collect()
+    // The holder is at work while the others come.
+    let work =
+        |number| Task { client: 0, job: Job::Change(create(draw.dir(), draw.name(), number)) };
+    (0..if holds(seed) { 5 } else { 0 }).map(work).chain((0..JOBS).map(task)).collect()
+}
+
+/// Whether every directory is held from its beginning.
+fn holds(seed: u64) -> bool {
+    seed >= SEEDS
 }
 
 fn job(draw: &Draw, number: u64) -> Job {
@@ -116,9 +124,9 @@ fn create(parent: Ino, name: Vec<u8>, number: u64) -> Op {
 }
 
 /// Runs tasks in an order drawn from `seed`; what was cached wrongly, if anything.
-fn run(seed: u64, tasks: &[Task]) -> Result<u64, String> {
+fn run(seed: u64, tasks: &[Task]) -> Result<[u64; 2], String> {
     let draw = Draw(SeededRandom::new(!seed));
-    let mut world = World::new(tasks);
+    let mut world = World::new(tasks, holds(seed));
     while let Some(choices) = world.choices() {
         world.step(usize::try_from(draw.below(choices as u64)).expect("few"));
         world.check()?;
@@ -143,13 +151,13 @@ fn shrink(seed: u64, mut tasks: Vec<Task>) -> (Vec<Task>, String) {
     (tasks, wrong)
 }
 
-#[test]
-fn nobody_caches_what_is_not_so() {
-    let mut answered_at_home = 0;
-    for seed in 0..SEEDS {
+/// How many questions were answered at home, and how many steps were taken.
+fn run_all(seeds: std::ops::Range<u64>) -> [u64; 2] {
+    let mut sums = [0; 2];
+    for seed in seeds {
         let tasks = tasks(seed);
         match run(seed, &tasks) {
-            Ok(count) => answered_at_home += count,
+            Ok([at_home, steps]) => sums = [sums[0] + at_home, sums[1] + steps],
             Err(_) => {
                 let (tasks, wrong) = shrink(seed, tasks);
                 let list: Vec<String> = tasks.iter().map(|task| format!("  {task:?}")).collect();
@@ -157,5 +165,17 @@ fn nobody_caches_what_is_not_so() {
             }
         }
     }
+    sums
+}
+
+#[test]
+fn held_directories_are_saved_as_they_were_shown() {
+    let [_, steps] = run_all(SEEDS..2 * SEEDS);
+    assert!(steps > SEEDS, "only {steps} steps were taken");
+}
+
+#[test]
+fn nobody_caches_what_is_not_so() {
+    let [answered_at_home, _] = run_all(0..SEEDS);
     assert!(answered_at_home > SEEDS, "only {answered_at_home} questions were answered at home");
 }

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use okapifs::client::{FillToken, MetadataCache};
+use okapifs::client::{FillToken, MetadataCache, Steps};
 use okapifs::monitor::leases::Leases;
 use okapifs::monitor::namespace::command::{Action, Command, Outcome, Removal};
 use okapifs::monitor::namespace::{apply, caps, query};
@@ -15,7 +15,7 @@ use okapifs::types::{
 };
 use okapifs::wire::leases::{Aftermath, Leased, left_by, names_told_by, told_of};
 use okapifs::wire::metadata::ClientInfo;
-use okapifs::wire::mutations::{Create, Mutation, Op, Reply};
+use okapifs::wire::mutations::{Create, HeldAttrs, Mutation, Op, Reply, Step};
 use okapifs::wire::queries::{Answer, Query};
 
 /// Where the numbers of inodes begin that clients give to what they make.
@@ -63,6 +63,50 @@ struct Client {
     calls: Vec<Call>,
     seq: u64,
     at_home: u64,
+    steps: Steps,
+    /// The last step that is saved, and whether the next ones are on their way.
+    saved: u64,
+    is_sending: bool,
+    /// Calls that go when that step is saved.
+    behind: Vec<(u64, Call)>,
+}
+
+impl Client {
+    fn call(&mut self, after: u64, call: Call) {
+        self.behind.push((after, call));
+        self.let_calls_go();
+    }
+
+    fn let_calls_go(&mut self) {
+        let free = self.behind.extract_if(.., |(after, _)| *after <= self.saved);
+        self.calls.extend(free.map(|(_, call)| call));
+    }
+
+    fn change(&mut self, op: Op) {
+        let after = self.steps.begin(&op, self.session, NOW);
+        let token = self.cache.begin_fill();
+        self.call(after, Call::Sent { token, op });
+    }
+
+    /// Makes the change here, if it may be a step.
+    fn step(&mut self, op: &Op) -> Option<()> {
+        let may_change = |ino| self.steps.may_change(ino, self.session, NOW);
+        let step = match op {
+            Op::Create(create) if may_change(create.parent) => {
+                let time = self.cache.make(create, Timestamp::default(), NOW)?.crtime;
+                Step::Make { create: create.clone(), time }
+            }
+            Op::SetAttr { ino, changes } if may_change(*ino) => {
+                let set =
+                    HeldAttrs { ino: *ino, changes: *changes, ctime: self.cache.attr(*ino)?.ctime };
+                self.cache.set(&set);
+                Step::Set(set)
+            }
+            _ => return None,
+        };
+        self.steps.push(step, None, self.session, NOW);
+        Some(())
+    }
 }
 
 /// A call, and how far it is.
@@ -146,6 +190,10 @@ pub(crate) struct World {
     messages: Vec<Message>,
     commands: i64,
     next_ino: u64,
+    /// Whether directories are held by their makers. Then a client names only inodes that it can have heard of.
+    holds: bool,
+    /// Directories whose holder was told to give them back.
+    recalled: Vec<Ino>,
 }
 
 /// Something that may happen next.
@@ -154,11 +202,13 @@ enum Choice {
     Attach(usize),
     Move(usize, usize),
     Deliver(usize),
+    SendSteps(usize),
+    RecallDirectory(Ino),
 }
 
 impl World {
     /// Before anything has happened.
-    pub(crate) fn new(tasks: &[Task]) -> Self {
+    pub(crate) fn new(tasks: &[Task], holds: bool) -> Self {
         let mut world = Self {
             store: MemoryStore::new(),
             leases: Leases::new(1),
@@ -167,6 +217,8 @@ impl World {
             messages: Vec::new(),
             commands: 0,
             next_ino: FIRST.0,
+            holds,
+            recalled: Vec::new(),
         };
         let (cluster, incarnation) = (ClusterId(1), Incarnation(1));
         let width = Width { data: 1, parity: 1 };
@@ -186,10 +238,13 @@ impl World {
                 umask: 0,
                 rdev: 0,
                 target: Vec::new(),
-                open: false,
+                open: holds,
             };
             world.next_ino += 1;
-            world.mutate(0, &Op::Create(made), Vec::new()).expect("applied").expect("made");
+            world.clients[0].change(Op::Create(made));
+            while !world.clients[0].calls.is_empty() {
+                world.move_call(0, 0);
+            }
         }
         world
     }
@@ -221,6 +276,10 @@ impl World {
             calls: Vec::new(),
             seq: 0,
             at_home: 0,
+            steps: Steps::default(),
+            saved: 0,
+            is_sending: false,
+            behind: Vec::new(),
         });
         if number == 0 {
             self.mutate(0, &Op::LeaseInodes, Vec::new()).expect("applied").expect("leased");
@@ -259,9 +318,16 @@ impl World {
                 enabled.push(Choice::Attach(number));
                 continue;
             }
-            if !client.jobs.is_empty() && client.calls.len() < AT_ONCE {
+            if !client.jobs.is_empty() && client.calls.len() + client.behind.len() < AT_ONCE {
                 enabled.push(Choice::Begin(number));
             }
+            if client.steps.unsaved() > 0 && !client.is_sending {
+                enabled.push(Choice::SendSteps(number));
+            }
+            let wanted = client.calls.iter().flat_map(|call| self.in_the_way(client, call));
+            let wanted =
+                wanted.filter(|ino| self.is_directory(*ino) && !self.recalled.contains(ino));
+            enabled.extend(wanted.map(Choice::RecallDirectory));
             let can_move = |(at, call)| self.can_move(client, call).then_some(at);
             let calls = client.calls.iter().enumerate().filter_map(can_move);
             enabled.extend(calls.map(|at| Choice::Move(number, at)));
@@ -270,19 +336,30 @@ impl World {
         enabled
     }
 
-    fn can_move(&self, client: &Client, call: &Call) -> bool {
-        let free = |inos: Vec<Ino>| {
-            caps::held_by_others(&self.store, client.session, &inos).expect("read").is_empty()
+    /// What others hold of what a call waits to touch.
+    fn in_the_way(&self, client: &Client, call: &Call) -> Vec<Ino> {
+        let touched = match call {
+            Call::Asked { query, .. } => caps::touched_by_query(&self.store, query),
+            Call::Sent { op, .. } | Call::Fenced { op, .. } => caps::touched_by_op(&self.store, op),
+            _ => Ok(Vec::new()),
         };
+        let held = caps::held_by_others(&self.store, client.session, &touched.expect("read"));
+        held.expect("read").into_iter().map(|(ino, _)| ino).collect()
+    }
+
+    fn is_directory(&self, ino: Ino) -> bool {
+        let answer = query::answer(&self.store, &Query::Attr { ino }).expect("read");
+        matches!(answer, Ok(Answer::Attr(Attr { kind: FileKind::Directory, .. })))
+    }
+
+    fn can_move(&self, client: &Client, call: &Call) -> bool {
+        let is_free = || self.in_the_way(client, call).is_empty();
         match call {
-            Call::Asked { query, .. } => {
-                free(caps::touched_by_query(&self.store, query).expect("read"))
-            }
+            Call::Asked { .. } => is_free(),
             Call::Sent { .. } => self.clients.iter().all(|client| client.is_attached),
             Call::Fenced { told: false, .. } => true,
-            Call::Fenced { op, changed, .. } => {
-                free(caps::touched_by_op(&self.store, op).expect("read"))
-                    && self.leases.held_by_others(client.session, changed).is_empty()
+            Call::Fenced { changed, .. } => {
+                is_free() && self.leases.held_by_others(client.session, changed).is_empty()
             }
             _ => true,
         }
@@ -304,36 +381,62 @@ impl World {
                 self.clients[number].kernel.clear();
                 self.clients[number].is_attached = true;
             }
-            Choice::Move(client, call) => {
-                let moved = self.clients[client].calls.swap_remove(call);
-                if let Some(call) = self.advance(client, moved) {
-                    self.clients[client].calls.push(call);
+            Choice::Move(client, call) => self.move_call(client, call),
+            Choice::Deliver(message) => self.deliver(message),
+            Choice::SendSteps(number) => {
+                let client = &mut self.clients[number];
+                let op = Op::Steps(client.steps.batch().into_iter().map(|one| one.step).collect());
+                client.calls.push(Call::Sent { token: client.cache.begin_fill(), op });
+                client.is_sending = true;
+            }
+            Choice::RecallDirectory(ino) => {
+                self.recalled.push(ino);
+                for client in &mut self.clients {
+                    if client.steps.recall(ino) {
+                        client.change(Op::Release { ino });
+                    }
                 }
             }
-            Choice::Deliver(message) => self.deliver(message),
+        }
+    }
+
+    fn move_call(&mut self, client: usize, call: usize) {
+        let moved = self.clients[client].calls.swap_remove(call);
+        if let Some(call) = self.advance(client, moved) {
+            self.clients[client].calls.push(call);
         }
     }
 
     fn begin(&mut self, number: usize) {
         let client = &mut self.clients[number];
         match client.jobs.pop_front().expect("there is one") {
+            Job::Ask(
+                Query::Attr { ino } | Query::GetXattr { ino, .. } | Query::ListXattr { ino },
+            )
+            | Job::Change(
+                Op::SetAttr { ino, .. }
+                | Op::Link { ino, .. }
+                | Op::SetXattr { ino, .. }
+                | Op::Accessed { ino, .. },
+            )
+            | Job::Write(ino)
+                if self.holds && !DIRS.contains(&ino) && !client.cache.contains(ino) => {}
             Job::Ask(query) if client.cache.get(&query).is_some() => client.at_home += 1,
             Job::Ask(query) => {
                 let token = client.cache.begin_fill();
-                client.calls.push(Call::Asked { token, query });
+                client.call(client.steps.last_before(&query), Call::Asked { token, query });
             }
             Job::Change(mut op) => {
                 if let Op::Create(create) = &mut op {
                     create.ino = Ino(self.next_ino);
+                    create.open = self.holds && create.kind == FileKind::Directory;
                     self.next_ino += 1;
                 }
-                let token = client.cache.begin_fill();
-                client.calls.push(Call::Sent { token, op });
+                if client.step(&op).is_none() {
+                    client.change(op);
+                }
             }
-            Job::Write(ino) => {
-                let token = client.cache.begin_fill();
-                client.calls.push(Call::Sent { token, op: Op::Acquire { ino } });
-            }
+            Job::Write(ino) => client.change(Op::Acquire { ino }),
             Job::Failover => self.fail_over(),
         }
     }
@@ -386,6 +489,11 @@ impl World {
                 return None;
             }
             Call::Sent { token, op } => {
+                if let Op::Steps(_) = op {
+                    caps::subjects(&op)
+                        .into_iter()
+                        .for_each(|ino| self.leases.grant_to_maker(session, ino));
+                }
                 let changed = caps::changed_by_op(&self.store, &op).expect("read");
                 let moves = caps::moved_by_op(&self.store, &op).expect("read");
                 self.leases.fence(&changed);
@@ -445,7 +553,16 @@ impl World {
                 for (ino, heard) in follows.unused_leases {
                     self.messages.push(Message::GiveBack { client: number, ino, heard });
                 }
+                let client = &mut self.clients[number];
+                client.steps.end(&op, &reply, NOW);
                 return match (op, reply) {
+                    (Op::Steps(steps), reply) => {
+                        assert_eq!(reply, Ok(Reply::Done), "{steps:?}");
+                        (client.saved, client.is_sending) =
+                            (client.steps.settle(steps.len()), false);
+                        client.let_calls_go();
+                        None
+                    }
                     (Op::Acquire { ino }, Ok(_)) => {
                         let token = self.clients[number].cache.begin_fill();
                         Some(Call::Sent { token, op: Op::Release { ino } })
@@ -508,7 +625,7 @@ impl World {
                         | Call::Replied { .. }
                 )
             };
-            if client.calls.iter().any(on_its_way) {
+            if client.calls.iter().any(on_its_way) || client.steps.unsaved() > 0 {
                 continue;
             }
             for cached in &client.kernel {
@@ -566,12 +683,14 @@ impl World {
         Ok(())
     }
 
-    /// Nothing is under way any more: how many questions nobody had to be asked.
-    pub(crate) fn end(&self) -> Result<u64, String> {
+    /// Nothing is under way any more: how many questions nobody had to be asked, and how many steps were taken.
+    pub(crate) fn end(&self) -> Result<[u64; 2], String> {
         let is_stuck = |client: &Client| !client.calls.is_empty() || !client.jobs.is_empty();
         match self.clients.iter().position(is_stuck) {
             Some(number) => Err(format!("client {number} waits for ever")),
-            None => Ok(self.clients.iter().map(|client| client.at_home).sum()),
+            None => {
+                Ok([self.clients.iter().map(|client| client.at_home).sum(), self.clients[0].saved])
+            }
         }
     }
 }

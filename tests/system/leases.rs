@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, send, success};
 use crate::common::files::{Random, copy, make_tree};
+use crate::common::mounts::{count, messages, shell, two_mounts, xattr};
 use crate::common::runner::{Test, long};
 use crate::common::wait_for;
 
@@ -41,34 +42,6 @@ pub(crate) const TESTS: &[Test] = &[
     ("leases_outlive_no_leader", leases_outlive_no_leader),
     ("a_mount_that_was_stopped_overwrites_nothing", a_mount_that_was_stopped_overwrites_nothing),
 ];
-
-/// A cluster and its two mounts.
-fn two_mounts() -> (Cluster, PathBuf, PathBuf) {
-    let mut cluster = Cluster::new(3, 2, 1);
-    let (one, two) = (cluster.mnt(), cluster.add_mount());
-    (cluster, one, two)
-}
-
-/// Messages that a mount has sent to anybody, but for those by which its session lives.
-fn messages(mount: &Path) -> u64 {
-    count(mount, "monitor_calls ") + count(mount, "server_calls ")
-}
-
-fn count(mount: &Path, name: &str) -> u64 {
-    let stats = xattr(mount, "user.okapifs.stats");
-    let line = stats.lines().find_map(|line| line.strip_prefix(name));
-    line.expect("it is counted").trim().parse().expect("a number")
-}
-
-fn xattr(path: &Path, name: &str) -> String {
-    success(
-        Command::new("getfattr").args(["--only-values", "--absolute-names", "-n", name]).arg(path),
-    )
-}
-
-fn shell(dir: &Path, line: &str) -> String {
-    success(Command::new("sh").arg("-c").arg(line).current_dir(dir).stderr(Stdio::null()))
-}
 
 fn a_second_look_asks_nobody() {
     let (cluster, one, two) = two_mounts();

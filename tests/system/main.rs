@@ -16,6 +16,7 @@ mod full;
 mod grow;
 mod gui;
 mod health;
+mod held;
 mod interrupts;
 mod janitor;
 mod leases;
@@ -42,6 +43,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("mount", mount::TESTS),
     ("rebuild", rebuild::TESTS),
     ("leases", leases::TESTS),
+    ("held", held::TESTS),
     ("programs", programs::TESTS),
     ("cluster", cluster::TESTS),
     ("network", network::TESTS),

@@ -57,7 +57,7 @@ impl IdMap {
     ) -> Vec<Result<Reply, Errno>> {
         for reply in replies.iter_mut().flatten() {
             match reply {
-                Reply::Inode(attr) => self.incoming(attr),
+                Reply::Inode(attr) | Reply::HeldDirectory(attr) => self.incoming(attr),
                 Reply::Removed(removed) => self.incoming(&mut removed.attr),
                 Reply::Renamed { moved, replaced } => {
                     let replaced = replaced.iter_mut().map(|removed| &mut removed.attr);

@@ -37,10 +37,13 @@ impl LeasedIds {
         wants
     }
 
-    /// A range came, or could not be had.
-    pub(crate) fn refilled(&mut self, range: Option<Range<u64>>) {
+    /// Ranges came, or none could be had. Who needs many at a time needs them earlier.
+    pub(crate) fn refilled(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
         self.refilling = false;
-        self.ranges.extend(range.filter(|range| !range.is_empty()));
+        let ranges: Vec<_> = ranges.into_iter().filter(|range| !range.is_empty()).collect();
+        self.low =
+            self.low.max(ranges.iter().map(|range| range.end - range.start).sum::<u64>() / 2);
+        self.ranges.extend(ranges);
     }
 
     /// The session is another one: nothing of the old one may be used.

@@ -26,6 +26,7 @@ pub(crate) mod metadata_cache;
 pub(crate) mod pace;
 pub(crate) mod repack;
 pub(crate) mod slots;
+pub(crate) mod steps;
 
 use std::ops::Range;
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
 use crate::client::core::grant::Grant;
+use crate::client::core::steps::Steps;
 use crate::client::file::File;
 use crate::client::files::Reading;
 use crate::types::{Attr, Errno, Ino};
@@ -89,6 +90,7 @@ impl Fs {
         // Nobody can ever read again what has no name.
         if durable && !open.file.state.lock().gone {
             self.flusher.flush(&open.file).await;
+            self.save_steps_of(open.file.ino).await;
         } else if open.file.state.lock().is_rewritten() {
             // Many programs save a file like that. A crash is not to find it empty: the old content is gone already.
             self.flusher.start_flush(&open.file);
@@ -102,6 +104,7 @@ impl Fs {
         let open = self.files.handle(handle)?;
         self.accesses.hurry();
         self.flusher.flush(&open.file).await;
+        self.save_steps_of(open.file.ino).await;
         let mut asked = self.save_held(&open.file).await;
         if matches!(open.file.state.lock().grant, Grant::None) {
             // Whoever holds the file commits before the monitors answer this; nobody does if it is known.
@@ -110,6 +113,11 @@ impl Fs {
         // What was lost here is the worse news.
         open.file.state.lock().take_failure(&open.seen)?;
         asked
+    }
+
+    /// Returns when the monitors know of an inode, and of all that steps have done to it.
+    pub(super) async fn save_steps_of(&self, ino: Ino) {
+        self.session.steps().save(|steps| steps.last_of(ino)).await;
     }
 
     /// The handle is closed.
@@ -172,8 +180,9 @@ impl Fs {
         let files = self.files.all();
         let before: Vec<u64> = files.iter().map(failures).collect();
         self.flusher.flush_all(&files).await;
+        self.session.steps().save(Steps::last).await;
         let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
-        if failed { Err(Errno::Io) } else { Ok(()) }
+        if self.session.steps().take_losses() || failed { Err(Errno::Io) } else { Ok(()) }
     }
 
     /// Whether nothing was lost before that was reported to nobody; it counts as told then.

@@ -1,28 +1,70 @@
-//! Changes of attributes that the holder of a file answers itself: [`dirty_attrs`](crate::client::core::dirty_attrs) says why
-//! and when.
+//! Changes that the holder of a file or of a directory answers itself. [`dirty_attrs`](crate::client::core::dirty_attrs) and
+//! [`steps`](crate::client::core::steps) say why and when.
 
 use super::Fs;
 use crate::client::core::dirty_attrs::{SPECIAL_BITS, merged};
+use crate::client::core::grant::Grant;
 use crate::client::file::{File, FileState};
-use crate::types::{Attr, Errno, Ino};
-use crate::wire::mutations::{AttrChanges, HeldAttrs, Op};
+use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
+use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Op, Step};
 
 impl Fs {
-    /// Makes the change here, if it can go with the file's first commit; the file as it is then.
+    /// Makes an inode here, if its directory is held. `session` has leased its number.
+    pub(super) fn make_held(&self, create: &Create, session: SessionId) -> Option<Attr> {
+        let (list, now) = (self.session.steps(), self.session.monotonic());
+        let is_held = create.open || create.kind != FileKind::Directory;
+        if !is_held || !self.session.may_write_back() || self.session.id() != session {
+            return None;
+        }
+        let mut steps =
+            Some(list.lock()).filter(|steps| steps.may_change(create.parent, session, now))?;
+        let attr = self.session.leases().cache.lock().make(create, self.session.now(), now)?;
+        steps.push(Step::Make { create: create.clone(), time: attr.crtime }, None, session, now);
+        list.grown(&steps);
+        self.session.leases().forget_space();
+        Some(attr)
+    }
+
+    /// Makes the change here, if the monitors can be told later; the inode as it is then.
     pub(super) fn set_held(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
-        let file = self.files.find(ino).filter(|_| self.session.may_hold_attrs())?;
+        if !self.session.may_write_back() {
+            return None;
+        }
+        let Some(file) = self.files.find(ino) else {
+            return self.set_by_step(ino, changes).map(|(_, attr)| attr);
+        };
+        if !is_at_rest(&file.state.lock()) {
+            return self.set_with_commit(&file, changes);
+        }
+        // (The kernel lets nobody write to a file while its attributes are set.)
+        let (set, attr) = self.set_by_step(ino, changes)?;
+        file.state.lock().base.iter_mut().for_each(|base| set.apply_to(base));
+        Some(attr)
+    }
+
+    fn set_by_step(&self, ino: Ino, changes: AttrChanges) -> Option<(HeldAttrs, Attr)> {
+        let (list, session, now) =
+            (self.session.steps(), self.session.id(), self.session.monotonic());
+        let mut steps = Some(list.lock()).filter(|steps| steps.may_change(ino, session, now))?;
+        let mut cache = self.session.leases().cache.lock();
+        let before = cache.attr(ino).filter(|attr| is_plain(attr, changes))?.clone();
+        let set = HeldAttrs { ino, changes, ctime: self.session.now().max(before.ctime.next()) };
+        cache.set(&set);
+        steps.push(Step::Set(set), Some(before), session, now);
+        list.grown(&steps);
+        Some((set, cache.attr(ino)?.clone()))
+    }
+
+    fn set_with_commit(&self, file: &File, changes: AttrChanges) -> Option<Attr> {
         let mut state = file.state.lock();
         let base = state.base.as_ref()?;
         let is_due = state.may_use() && base.size == 0 && !state.is_clean() && is_quiet(&state);
-        // An ACL follows the mode, and others read it without asking the holder.
-        let is_plain =
-            base.xattrs == 0 && (base.mode | changes.mode.unwrap_or(0)) & SPECIAL_BITS == 0;
         // A read that the monitors hear of later would come over it.
         let is_latest = changes.atime.is_none() || state.accessed.is_none();
-        if !(is_due && is_plain && is_latest) {
+        if !(is_due && is_plain(base, changes) && is_latest) {
             return None;
         }
-        let newer = HeldAttrs { ino, changes, ctime: self.session.now() };
+        let newer = HeldAttrs { ino: file.ino, changes, ctime: self.session.now() };
         let dirty = &mut state.grant.holding_mut()?.attrs;
         *dirty = Some(Box::new(merged(dirty.as_deref(), newer)));
         if changes.mtime.is_some() {
@@ -53,6 +95,21 @@ impl Fs {
             }
         }
     }
+}
+
+/// An ACL follows the mode, and others read it without asking the holder.
+fn is_plain(attr: &Attr, changes: AttrChanges) -> bool {
+    attr.xattrs == 0 && (attr.mode | changes.mode.unwrap_or(0)) & SPECIAL_BITS == 0
+}
+
+/// Whether nothing is known of the file that the cache does not know, too.
+fn is_at_rest(state: &FileState) -> bool {
+    (state.may_use() || matches!(state.grant, Grant::None))
+        && state.users == 0
+        && state.is_clean()
+        && is_quiet(state)
+        && !state.grant.has_dirty_attrs()
+        && state.mtime().or(state.accessed).is_none()
 }
 
 /// Whether no command about the file is under way.

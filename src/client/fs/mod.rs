@@ -1,6 +1,6 @@
 //! The filesystem as a client sees it: everything that the FUSE adapter may call.
 //!
-//! A change of names is one call to the monitors. What was asked before is answered here, under shared leases. A
+//! A change of names is one call to the monitors, unless its directory is held. What was asked before is answered here, under shared leases. A
 //! change of a file's content goes by the exclusive grant: under it, size, mtime and content are what they are here;
 //! without either nothing is answered that was not checked in the same operation. Each kind of operation has a file of
 //! its own.

@@ -4,7 +4,7 @@ use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::files::{CREATION, Unlinking};
 use crate::client::past;
 use crate::types::limits::NAME_MAX;
-use crate::types::{Attr, Errno, FileKind, Ino};
+use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::metadata::MUTATIONS_MAX;
 use crate::wire::mutations::{Create, Op, Removed, Rename, RenameMode, Reply, TmpFile};
 use crate::wire::queries::{Answer, DirEntry, Query};
@@ -34,8 +34,10 @@ impl Fs {
         new: NewInode,
     ) -> Result<Attr, Errno> {
         self.must_be_writable()?;
+        let creator = self.session.id();
         let ino = self.session.next_inode().await;
-        let made = self.change_to(creation(caller, parent, name, (ino, new), false)).await;
+        let hold = new.kind == FileKind::Directory && self.session.may_write_back();
+        let made = self.new_inode(creation(caller, parent, name, (ino, new), hold), creator).await;
         self.found_in(parent, made).await
     }
 
@@ -83,7 +85,7 @@ impl Fs {
         let ino = self.session.next_inode().await;
         let file = self.files.get(ino);
         file.state.lock().pinning = Some(CREATION);
-        let created = self.change_to(op(ino)).await;
+        let created = self.new_inode(op(ino), creator).await;
         file.state.lock().pinning = None;
         let attr = created?;
         let handle = self.files.open(&file, open, Some(CREATION));
@@ -226,9 +228,19 @@ impl Fs {
         found
     }
 
-    async fn change_to(&self, op: Op) -> Result<Attr, Errno> {
-        match self.session.mutate(op).await? {
-            Reply::Inode(attr) => Ok(attr),
+    async fn new_inode(&self, op: Op, creator: SessionId) -> Result<Attr, Errno> {
+        if let Op::Create(create) = &op
+            && let Some(attr) = self.make_held(create, creator)
+        {
+            return Ok(attr);
+        }
+        let made = match self.session.mutate(op).await {
+            // The session was lost meanwhile, of which its number is. The kernel asks again.
+            Err(Errno::Invalid) if self.session.id() != creator => Err(Errno::Stale),
+            made => made,
+        };
+        match made? {
+            Reply::Inode(attr) | Reply::HeldDirectory(attr) => Ok(attr),
             _ => Err(Errno::Io),
         }
     }

@@ -105,7 +105,11 @@ impl Fs {
         match name {
             b"md5" => Ok(hex(&self.md5(ino).await?)),
             b"dirty" => Ok(vec![if self.is_dirty(ino) { b'1' } else { b'0' }]),
-            b"ino" => Ok(ino.to_string().into_bytes()),
+            b"ino" => {
+                // Commands take it to the monitors.
+                self.save_steps_of(ino).await;
+                Ok(ino.to_string().into_bytes())
+            }
             b"cluster" => Ok(self.session.cluster().to_string().into_bytes()),
             b"made" => {
                 let made = self.session.past().made(ino).ok_or(Errno::NoAttribute)?;

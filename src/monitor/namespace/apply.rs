@@ -9,7 +9,7 @@ use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Remembered, Txn, exists, get};
 use super::{
     attrs, caps, commit, events, history, incarnations, level, locks, monitors, moves, orphans,
-    quota, relocate, rename, servers, sessions, stripes, tree, trust, usage, volumes,
+    quota, relocate, rename, servers, sessions, steps, stripes, tree, trust, usage, volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{
@@ -270,6 +270,8 @@ fn operate(
     let keepers = tree::Keepers { pinned_by, author: session };
     let reply = match op {
         Op::Create(create) => tree::create(txn, at, session, create)?,
+        Op::Steps(list) => steps::apply(txn, at, session, list)?,
+        Op::Remake { create, time } => steps::remake(txn, at, session, (create, *time))?,
         Op::TmpFile(file) => tree::create_nameless(txn, at, session, file)?,
         Op::Link { ino, parent, name } => tree::link(txn, at, session, *ino, (*parent, name))?,
         Op::Unlink { parent, name } => tree::unlink(txn, at, *parent, name, keepers)?,

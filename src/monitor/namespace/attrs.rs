@@ -38,16 +38,22 @@ pub(super) fn set_held(
     if files.len() > limits::STRIPE_PIECES_MAX {
         return Err(Errno::Invalid.into());
     }
-    for HeldAttrs { ino, changes, ctime } in files {
+    for set @ HeldAttrs { ino, .. } in files {
         let is_there = get(txn, &keys::inode(*ino))?.is_some_and(|inode| !inode.is_doomed());
         if is_there && get(txn, &keys::grant(*ino))?.is_some_and(|grant| grant.session == session) {
-            let mut inode = changed(txn, at, *ino, changes)?;
-            inode.ctime = inode.ctime.max(*ctime);
-            inode.birth = at.op;
-            txn.put(&keys::inode(*ino), &inode);
+            take_over(txn, at, set)?;
         }
     }
     Ok(Reply::Done)
+}
+
+/// Writes attributes as a client has shown them.
+pub(super) fn take_over(txn: &mut Txn<'_>, at: At, set: &HeldAttrs) -> Result<(), Fail> {
+    let mut inode = changed(txn, at, set.ino, &set.changes)?;
+    inode.ctime = inode.ctime.max(set.ctime);
+    inode.birth = at.op;
+    txn.put(&keys::inode(set.ino), &inode);
+    Ok(())
 }
 
 /// An inode with these changes, which is the caller's to write.

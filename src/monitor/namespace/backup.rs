@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 
 use super::extents::overlapping;
-use super::inodes::check_name;
 use super::keys::{self, Keyed};
 use super::records::{Counter, Entry, Inode, Piece, Record, Xattr};
 use super::txn::{get, scan};
 use crate::monitor::store::{Batch, Pair, Pairs, Read, StoreError, prefix_end};
 use crate::types::{Extent, Ino, OpSeq, StripeId};
+use crate::wire::mutations::check_name;
 
 /// The families of keys that are backed up, in the order of their keys.
 const BACKED_UP: [&str; 4] = [Entry::TAG, Inode::TAG, Piece::TAG, Xattr::TAG];

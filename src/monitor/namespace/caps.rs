@@ -6,6 +6,9 @@
 //! back. The service asks here what an operation or a question touches and recalls what others hold; apply asks
 //! again, because a grant may have been taken in between, and answers [`Outcome::Held`] then.
 //!
+//! A directory can be held, too, by its maker and only from its beginning ([`steps`](super::steps)). That covers its names. It covers
+//! the attributes of what they lead to as well, without a rule for it: nobody gets there but through the directory.
+//!
 //! Others may believe what they were told of an inode without asking, under shared leases (see
 //! [`leases`](crate::monitor::leases)); which inodes an operation changes in their eyes is said here, too.
 //!
@@ -13,12 +16,11 @@
 
 use super::inodes;
 use super::keys;
-use super::query;
 use super::records::Grant;
 use super::txn::{get, scan};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
-use crate::wire::mutations::{Op, Rename, RenameMode};
+use crate::wire::mutations::{Op, Rename, RenameMode, Step};
 use crate::wire::queries::Query;
 
 /// The session that holds a file exclusively.
@@ -41,16 +43,28 @@ pub fn held_by_others(
     Ok(held)
 }
 
-/// The exclusive grants of files in a volume, each with when it was given.
+/// The exclusive grants of these inodes, each with when it was given.
+pub fn grants_of(read: &dyn Read, inos: &[Ino]) -> Result<Vec<(Ino, OpSeq)>, StoreError> {
+    let grant = |ino: &Ino| Ok(get(read, &keys::grant(*ino))?.map(|grant| (*ino, grant.birth)));
+    inos.iter().map(grant).filter_map(Result::transpose).collect()
+}
+
+/// The exclusive grants of files or of directories in a volume, each with when it was given.
 ///
 /// # Errors
 ///
 /// When the store fails.
-pub fn grants_in(read: &dyn Read, volume: VolumeId) -> Result<Vec<(Ino, OpSeq)>, StoreError> {
+pub fn grants_in(
+    read: &dyn Read,
+    volume: VolumeId,
+    kind: FileKind,
+) -> Result<Vec<(Ino, OpSeq)>, StoreError> {
     let mut grants = Vec::new();
     for found in scan(read, &keys::all::<Grant>()) {
         let (ino, grant) = found?;
-        if get(read, &keys::inode(ino))?.is_some_and(|inode| inode.volume == volume) {
+        if get(read, &keys::inode(ino))?
+            .is_some_and(|inode| (inode.volume, inode.kind) == (volume, kind))
+        {
             grants.push((ino, grant.birth));
         }
     }
@@ -75,7 +89,8 @@ pub fn still_held(read: &dyn Read, grants: &[(Ino, OpSeq)]) -> Result<Vec<Ino>, 
 /// The inodes whose own content, attributes, grant or locks an operation is about.
 pub fn subjects(op: &Op) -> Vec<Ino> {
     match op {
-        Op::Create(create) => vec![create.ino],
+        Op::Create(create) | Op::Remake { create, .. } => vec![create.ino],
+        Op::Steps(steps) => steps.iter().map(Step::ino).collect(),
         Op::TmpFile(file) => vec![file.ino],
         Op::Link { ino, .. }
         | Op::SetAttr { ino, .. }
@@ -106,7 +121,13 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
 /// The directories in which an operation names something.
 pub fn directories(op: &Op) -> Vec<Ino> {
     match op {
-        Op::Create(create) => vec![create.parent],
+        Op::Create(create) | Op::Remake { create, .. } => vec![create.parent],
+        Op::Steps(steps) => {
+            let made = steps.iter().filter_map(Step::made);
+            let mut parents: Vec<Ino> = made.map(|create| create.parent).collect();
+            parents.dedup();
+            parents
+        }
         Op::Link { parent, .. } | Op::Unlink { parent, .. } | Op::Rmdir { parent, .. } => {
             vec![*parent]
         }
@@ -121,19 +142,19 @@ pub fn directories(op: &Op) -> Vec<Ino> {
 /// are refused rather than waited for. A relocation changes nothing that a holder knows better.
 pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     match op {
-        Op::Link { ino, .. }
-        | Op::SetAttr { ino, .. }
+        Op::Create(create) | Op::Remake { create, .. } => Ok(vec![create.parent]),
+        Op::Link { ino, parent, .. } => Ok(vec![*ino, *parent]),
+        Op::SetAttr { ino, .. }
         | Op::SetXattr { ino, .. }
         | Op::RemoveXattr { ino, .. }
         | Op::Acquire { ino } => Ok(vec![*ino]),
-        Op::Unlink { parent, name } => named(read, &[(*parent, name)]),
+        Op::Unlink { parent, name } | Op::Rmdir { parent, name } => named(read, &[(*parent, name)]),
         Op::Rename(rename) => {
             named(read, &[(rename.parent, &rename.name), (rename.new_parent, &rename.new_name)])
         }
-        Op::Create(_)
+        Op::Steps(_)
         | Op::TmpFile(_)
         | Op::Accessed { .. }
-        | Op::Rmdir { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }
         | Op::Clone(_)
@@ -156,11 +177,9 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
     match query {
         Query::Lookup { parent, name } => named(read, &[(*parent, name)]),
         Query::Attr { ino } | Query::Open { ino, .. } | Query::Map { ino, .. } => Ok(vec![*ino]),
-        Query::ReadDir { dir, after, limit, attrs: true } => {
-            query::files_listed(read, *dir, *after, *limit)
-        }
-        Query::ReadDir { attrs: false, .. }
-        | Query::ReadLink { .. }
+        // Entries that are held are told without attributes.
+        Query::ReadDir { dir, .. } => Ok(vec![*dir]),
+        Query::ReadLink { .. }
         | Query::GetXattr { .. }
         | Query::ListXattr { .. }
         | Query::Lock { .. }
@@ -174,10 +193,13 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
 /// The inodes that an operation changes in the eyes of those who do not hold them exclusively: before it is applied
 /// nobody else may have a shared lease of them.
 ///
-/// Who commits, truncates, punches or clones holds the file exclusively, so nobody else has a lease of it; what an
+/// Who commits, truncates, punches, clones or sends steps holds the inode exclusively, so nobody else has a lease of it; what an
 /// operation creates nobody knows yet. A lock changes nothing of its file. And a file that many read would be wanted
 /// back from all of them whenever one reads it: when others have read it is not believed to be known.
 pub fn changed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
+    if let Op::Steps(_) = op {
+        return Ok(Vec::new());
+    }
     let mut changed = directories(op);
     changed.extend(touched_by_op(read, op)?);
     changed.extend(moved_by_op(read, op)?);
@@ -204,6 +226,7 @@ pub fn moved_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
 pub fn waits_for_grace(op: &Op) -> bool {
     match op {
         Op::Create(_)
+        | Op::Remake { .. }
         | Op::Link { .. }
         | Op::Unlink { .. }
         | Op::Rmdir { .. }
@@ -213,6 +236,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::RemoveXattr { .. }
         | Op::Acquire { .. } => true,
         Op::TmpFile(_)
+        | Op::Steps(_)
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }
@@ -267,12 +291,13 @@ pub(super) fn held_from(
     Ok(held.into_iter().map(|(ino, _)| ino).collect())
 }
 
-/// The regular files that have these names: nothing else can be held.
+/// These directories, and what has these names in them.
 fn named(read: &dyn Read, names: &[(Ino, &Vec<u8>)]) -> Result<Vec<Ino>, StoreError> {
     let mut found = Vec::new();
     for (parent, name) in names {
         let entry = inodes::entry(read, *parent, name)?;
-        found.extend(entry.filter(|entry| entry.kind == FileKind::Regular).map(|entry| entry.ino));
+        found.push(*parent);
+        found.extend(entry.map(|entry| entry.ino));
     }
     Ok(found)
 }

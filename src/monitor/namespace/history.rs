@@ -131,6 +131,8 @@ fn changes_what_is_shown(op: &Op) -> bool {
     matches!(
         op,
         Op::Create(_)
+            | Op::Steps(_)
+            | Op::Remake { .. }
             | Op::Link { .. }
             | Op::Unlink { .. }
             | Op::Rmdir { .. }

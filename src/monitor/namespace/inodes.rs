@@ -67,18 +67,6 @@ pub(super) fn entry(
     get(read, &keys::entry(parent, name))
 }
 
-/// Refuses what cannot be a name of a directory entry.
-pub(super) fn check_name(name: &[u8]) -> Result<(), Errno> {
-    if name.len() > limits::NAME_MAX {
-        return Err(Errno::NameTooLong);
-    }
-    let special = name.is_empty() || name == b"." || name == b"..";
-    if special || name.contains(&b'/') || name.contains(&0) {
-        return Err(Errno::Invalid);
-    }
-    Ok(())
-}
-
 /// Changes what a directory says of its entries, and its times with it.
 pub(super) fn change_directory(
     txn: &mut Txn<'_>,

@@ -73,6 +73,7 @@ mod relocate;
 mod rename;
 mod servers;
 mod sessions;
+mod steps;
 mod stripes;
 #[cfg(test)]
 mod tests;

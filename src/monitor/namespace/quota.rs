@@ -33,10 +33,14 @@ const AHEAD_PART: u64 = 16;
 /// for so many seconds, that nobody loses what was written before there was a quota.
 const GRACE_S: i64 = 30;
 
+/// How many inodes a volume may have.
+pub(super) fn files_max(read: &dyn Read, volume: VolumeId) -> Result<Option<u64>, StoreError> {
+    Ok(get(read, &keys::volume(volume))?.and_then(|volume| volume.policy.files_max))
+}
+
 /// Refuses with [`Errno::OverQuota`] when the volume may not have one inode more.
 pub(super) fn check_inode(read: &dyn Read, volume: VolumeId) -> Result<(), Fail> {
-    let policy = get(read, &keys::volume(volume))?.map(|volume| volume.policy);
-    if let Some(most) = policy.and_then(|policy| policy.files_max)
+    if let Some(most) = files_max(read, volume)?
         && usage::of(read, volume)?.inodes >= most
     {
         return Err(Errno::OverQuota.into());

@@ -5,14 +5,14 @@
 //! what the walk saw is still so when the move is made.
 
 use super::fail::Fail;
-use super::inodes::{At, change_directory, check_name, directory, entry, named};
+use super::inodes::{At, change_directory, directory, entry, named};
 use super::keys;
 use super::records::Entry;
 use super::tree::{Keepers, check_empty, enter, leave, remove, rename_link};
 use super::txn::Txn;
 use crate::monitor::store::Read;
 use crate::types::{Attr, Errno, FileKind, Ino, limits};
-use crate::wire::mutations::{Rename, RenameMode, Reply};
+use crate::wire::mutations::{Rename, RenameMode, Reply, check_name};
 
 /// Renames. If that takes the last name of something, its keepers keep it until they have closed it.
 pub(super) fn rename(

@@ -8,7 +8,8 @@
 //!
 //! A session may be evicted by mistake, its process alive behind a cut cable. That process opens another, and asks
 //! what became of what it had sent: so the slots of an evicted session are kept for [`REPLIES_KEPT`] (`J` says
-//! since when). What was answered then is not done twice, and what was not can never be done any more.
+//! since when). What was answered then is not done twice, and what was not can never be done any more. Its inode numbers are kept
+//! as long: the process may have shown some to its programs, and makes those files again.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::crypto::Role;
 use crate::monitor::store::StoreError;
 use crate::types::{Errno, Ino, SessionId, StripeId, limits};
 use crate::wire::metadata::ClientInfo;
-use crate::wire::mutations::Reply;
+use crate::wire::mutations::{Op, Reply};
 
 /// How long the replies of an evicted session are kept.
 pub const REPLIES_KEPT: Duration = Duration::from_secs(600);
@@ -94,7 +95,7 @@ pub(super) fn close(
     txn.put(&keys::session(id), &session);
     let gone = closing.grants == NO_MORE
         && closing.locks == NO_MORE
-        && close_ranges(txn, at, id)?
+        && close_ranges(txn, at, id, evicted)?
         && drop_orphans(txn, at, id)?
         && quota::release(txn, at, id, RECORDS_PER_STEP)?;
     if !gone {
@@ -116,6 +117,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: SessionId) -> Result<Outcome, StoreE
         return Ok(Outcome::NoSession);
     }
     drop_replies(txn, id)?;
+    drop_inode_numbers(txn, id)?;
     txn.delete(&keys::evicted(id));
     Ok(Outcome::Done)
 }
@@ -144,9 +146,21 @@ fn drop_grants(txn: &mut Txn<'_>, id: SessionId, from: Ino) -> Result<Ino, Store
     Ok(found.last().filter(|_| !is_last).map_or(NO_MORE, |(ino, _)| Ino(ino.0 + 1)))
 }
 
-fn close_ranges(txn: &mut Txn<'_>, at: At, id: SessionId) -> Result<bool, StoreError> {
+fn drop_inode_numbers(txn: &mut Txn<'_>, id: SessionId) -> Result<(), StoreError> {
     for (start, _) in stripes::ranges_of(txn, id, IdKind::Inodes)? {
         txn.delete(&keys::range(IdKind::Inodes, start));
+    }
+    Ok(())
+}
+
+fn close_ranges(
+    txn: &mut Txn<'_>,
+    at: At,
+    id: SessionId,
+    evicted: bool,
+) -> Result<bool, StoreError> {
+    if !evicted || level::level(txn)? < Op::Steps(Vec::new()).since() {
+        drop_inode_numbers(txn, id)?;
     }
     for (start, range) in stripes::ranges_of(txn, id, IdKind::Stripes)? {
         if is_breathless(txn) {
@@ -195,6 +209,21 @@ pub(super) fn lease_stripes(
 ) -> Result<Reply, Fail> {
     stripes::close_ranges(txn, at, session, done_below)?;
     lease(txn, at, session, IdKind::Stripes)
+}
+
+/// The session that has leased an inode number, if that is an earlier one of the same process.
+pub(super) fn former_lessee(
+    txn: &Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+) -> Result<Option<SessionId>, StoreError> {
+    let process = |id| -> Result<_, StoreError> {
+        let open = get(txn, &keys::session(id))?.map(|one| (one.owner, one.client));
+        Ok(open.or(get(txn, &keys::evicted(id))?.map(|one| (one.owner, one.client))))
+    };
+    let key = keys::range(IdKind::Inodes, ino.0 - ino.0 % IdKind::Inodes.range());
+    let Some(range) = get(txn, &key)? else { return Ok(None) };
+    Ok((process(range.session)? == process(session)?).then_some(range.session))
 }
 
 /// Uses up an inode number; a range without unused ones goes.

@@ -7,7 +7,7 @@
 use super::acl;
 use super::fail::Fail;
 use super::history;
-use super::inodes::{At, change_directory, check_name, directory, entry, live, named, touch};
+use super::inodes::{At, change_directory, directory, entry, live, named, touch};
 use super::keys;
 use super::orphans;
 use super::quota;
@@ -15,10 +15,8 @@ use super::records::{Entry, Grant, Inode, LinkName};
 use super::sessions;
 use super::txn::{Txn, take};
 use super::usage;
-use crate::types::{Attr, DataVersion, Errno, FileKind, Ino, SessionId, VolumeId, limits};
-use crate::wire::mutations::{Create, Removed, Reply, TmpFile};
-
-const SETGID: u16 = 0o2000;
+use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp, VolumeId, limits};
+use crate::wire::mutations::{Create, Removed, Reply, TmpFile, check_name};
 
 /// A new inode and its entry.
 pub(super) fn create(
@@ -27,25 +25,53 @@ pub(super) fn create(
     session: SessionId,
     create: &Create,
 ) -> Result<Reply, Fail> {
-    check_name(&create.name)?;
-    check_kind(create)?;
-    let parent = directory(txn, create.parent)?;
-    if entry(txn, create.parent, &create.name)?.is_some() {
-        return Err(Errno::Exists.into());
-    }
+    let parent = directory_for(txn, create)?;
     quota::check_inode(txn, parent.volume)?;
     sessions::use_inode_number(txn, at, session, create.ino)?;
+    let attr = make(txn, at, &parent, create, at.time)?;
+    if !create.holds_directory() {
+        hold(txn, at, session, create);
+        return Ok(Reply::Inode(attr));
+    }
+    // Its holder could not tell what a default ACL makes of a mode, nor whether a file is one too many.
+    if attr.xattrs > 0 || quota::files_max(txn, attr.volume)?.is_some() {
+        return Ok(Reply::Inode(attr));
+    }
+    hold(txn, at, session, create);
+    Ok(Reply::HeldDirectory(attr))
+}
 
-    let mut inode = new_inode(at, &parent, create);
-    acl::inherit(txn, at, (create.parent, &parent), (create.ino, &mut inode), create.umask)?;
+/// The directory in which that can be made.
+pub(super) fn directory_for(txn: &Txn<'_>, create: &Create) -> Result<Inode, Fail> {
+    create.check()?;
+    let parent = directory(txn, create.parent)?;
+    match entry(txn, create.parent, &create.name)? {
+        Some(_) => Err(Errno::Exists.into()),
+        None => Ok(parent),
+    }
+}
+
+/// Writes an inode with these times, and its entry.
+pub(super) fn make(
+    txn: &mut Txn<'_>,
+    at: At,
+    parent: &Inode,
+    create: &Create,
+    time: Timestamp,
+) -> Result<Attr, Fail> {
+    let mut inode = new_inode(At { time, ..at }, parent, create);
+    acl::inherit(txn, at, (create.parent, parent), (create.ino, &mut inode), create.umask)?;
     txn.put(&keys::inode(create.ino), &inode);
     enter(txn, at, create.parent, &create.name, create.ino, create.kind)?;
-    if create.open {
-        let birth = at.op;
-        txn.put(&keys::grant(create.ino), &Grant { session, birth });
-    }
     usage::change(txn, inode.volume, |usage| usage.inodes += 1)?;
-    Ok(Reply::Inode(inode.attr(create.ino)))
+    Ok(inode.attr(create.ino))
+}
+
+/// Gives the maker of an inode its grant, if that is wanted.
+pub(super) fn hold(txn: &mut Txn<'_>, at: At, session: SessionId, create: &Create) {
+    if create.open {
+        txn.put(&keys::grant(create.ino), &Grant { session, birth: at.op });
+    }
 }
 
 /// A new regular file without a name, which its creator has open.
@@ -86,41 +112,25 @@ pub(super) fn create_nameless(
     Ok(Reply::Inode(inode.attr(ino)))
 }
 
-fn check_kind(create: &Create) -> Result<(), Errno> {
-    let target_fits = match create.kind {
-        FileKind::Symlink => {
-            (1..=limits::SYMLINK_MAX).contains(&create.target.len()) && !create.target.contains(&0)
-        }
-        _ => create.target.is_empty(),
-    };
-    if !target_fits || create.open && create.kind != FileKind::Regular {
-        return Err(Errno::Invalid);
-    }
-    Ok(())
-}
-
-/// Under a directory with the setgid bit the group comes from the directory, and directories hand the bit on.
 fn new_inode(at: At, parent: &Inode, create: &Create) -> Inode {
-    let inherits = parent.mode & SETGID != 0;
-    let is_directory = create.kind == FileKind::Directory;
-    let device = matches!(create.kind, FileKind::CharDevice | FileKind::BlockDevice);
+    let attr = create.attr(&parent.attr(create.parent), at.time);
     Inode {
-        kind: create.kind,
-        mode: create.mode & 0o7777 | if inherits && is_directory { SETGID } else { 0 },
-        uid: create.uid,
-        gid: if inherits { parent.gid } else { create.gid },
-        size: create.target.len() as u64,
-        stored: 0,
-        nlink: if is_directory { 2 } else { 1 },
-        rdev: if device { create.rdev } else { 0 },
-        atime: at.time,
-        mtime: at.time,
-        ctime: at.time,
-        crtime: at.time,
-        dv: DataVersion(0),
+        kind: attr.kind,
+        mode: attr.mode,
+        uid: attr.uid,
+        gid: attr.gid,
+        size: attr.size,
+        stored: attr.stored,
+        nlink: attr.nlink,
+        rdev: attr.rdev,
+        atime: attr.atime,
+        mtime: attr.mtime,
+        ctime: attr.ctime,
+        crtime: attr.crtime,
+        dv: attr.dv,
+        volume: attr.volume,
+        md5: attr.md5,
         birth: at.op,
-        volume: parent.volume,
-        md5: None,
         parent: create.parent,
         name: create.name.clone(),
         target: create.target.clone(),

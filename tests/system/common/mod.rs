@@ -13,6 +13,7 @@ pub(crate) mod files;
 pub(crate) mod hosts;
 pub(crate) mod ledger;
 pub(crate) mod load;
+pub(crate) mod mounts;
 pub(crate) mod net;
 pub(crate) mod programs;
 pub(crate) mod runner;

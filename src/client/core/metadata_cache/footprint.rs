@@ -23,7 +23,7 @@ pub(super) fn subject_of(query: &Query) -> Option<Ino> {
     }
 }
 
-pub(super) fn names_of(op: &Op) -> Vec<(Ino, &[u8])> {
+pub(crate) fn names_of(op: &Op) -> Vec<(Ino, &[u8])> {
     match op {
         Op::Create(create) => vec![(create.parent, &create.name)],
         Op::Link { parent, name, .. }
@@ -42,7 +42,7 @@ pub(super) fn names_left<'a>(
     reply: &Result<Reply, Errno>,
 ) -> Vec<(Ino, &'a [u8], Option<Ino>)> {
     match (op, reply) {
-        (Op::Create(create), Ok(Reply::Inode(attr))) => {
+        (Op::Create(create), Ok(Reply::Inode(attr) | Reply::HeldDirectory(attr))) => {
             vec![(create.parent, &create.name, Some(attr.ino))]
         }
         (Op::Link { parent, name, .. }, Ok(Reply::Inode(attr))) => {
@@ -66,7 +66,7 @@ pub(super) fn names_left<'a>(
 }
 
 /// The inodes that an operation has changed, beside the directories of [`names_of`].
-pub(super) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
+pub(crate) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
     match (op, reply) {
         (_, Reply::Removed(removed)) => vec![removed.attr.ino],
         (_, Reply::Renamed { moved, replaced }) => {

@@ -10,7 +10,7 @@ const LATER: Duration = Duration::from_secs(200);
 const DIR: Ino = Ino(2);
 const FILE: Ino = Ino(7);
 
-fn attr(ino: Ino, birth: u64) -> Attr {
+pub(crate) fn attr(ino: Ino, birth: u64) -> Attr {
     let never = Timestamp::default();
     Attr {
         ino,

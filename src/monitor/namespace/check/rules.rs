@@ -81,7 +81,8 @@ impl Look<'_> {
     }
 
     fn range(&mut self, ((kind, start), range): ((IdKind, u64), Range)) -> Checked {
-        let has_session = self.has_session(range.session)?;
+        let has_session = self.has_session(range.session)?
+            || kind == IdKind::Inodes && exists(self.read, &keys::evicted(range.session))?;
         self.demand(has_session, || format!("range {start} of {kind:?} belongs to no session"));
         Ok(())
     }
@@ -109,9 +110,10 @@ impl Look<'_> {
     fn grant(&mut self, (ino, grant): (Ino, Grant)) -> Checked {
         let has_session = self.has_session(grant.session)?;
         let inode = get(self.read, &keys::inode(ino))?;
-        let is_open_file =
-            inode.is_some_and(|inode| inode.kind == FileKind::Regular && !inode.is_doomed());
-        self.demand(has_session && is_open_file, || {
+        let can_be_held = inode.is_some_and(|inode| {
+            matches!(inode.kind, FileKind::Regular | FileKind::Directory) && !inode.is_doomed()
+        });
+        self.demand(has_session && can_be_held, || {
             format!("session {} holds inode {ino}: one of them is not", grant.session)
         });
         Ok(())

@@ -10,7 +10,7 @@ use super::super::keys::{self, Keyed, RANK_BITS};
 use super::super::records::Entry;
 use super::super::txn::{get, scan};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, FileKind, Ino};
+use crate::types::{Errno, Ino};
 use crate::wire::queries::{Answer, DirEntry};
 
 /// Most entries in one answer.
@@ -84,22 +84,4 @@ pub(super) fn read_directory(
         });
     }
     Ok(Answer::Entries { parent: directory.parent, entries, end })
-}
-
-/// The regular files that [`read_directory`] may tell of.
-pub(in super::super) fn files_listed(
-    read: &dyn Read,
-    dir: Ino,
-    after: u64,
-    limit: u32,
-) -> Result<Vec<Ino>, StoreError> {
-    let most = limit.clamp(1, ENTRIES_MAX) as usize;
-    let mut files = Vec::new();
-    for listed in entries_after(read, dir, after).take(most) {
-        let entry = listed?.entry;
-        if entry.kind == FileKind::Regular {
-            files.push(entry.ino);
-        }
-    }
-    Ok(files)
 }

@@ -40,7 +40,6 @@ pub(crate) use cluster::{
 };
 pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub use lacking::{Lost, still_lost};
-pub(super) use listing::files_listed;
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
 pub use shards::{

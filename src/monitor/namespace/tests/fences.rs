@@ -275,7 +275,7 @@ fn what_another_session_holds_is_not_touched() {
         caps::held_by_others(&world.store, world.session(1), &inos).unwrap()
     };
     let holder = world.session(0);
-    assert_eq!(touched(list(true)), [(file, holder)]);
+    assert_eq!(touched(list(true)), [], "a listing leaves out the attributes of what is held");
     assert_eq!(touched(list(false)), []);
     assert_eq!(touched(Query::Attr { ino: file }), [(file, holder)]);
     assert_eq!(touched(Query::Attr { ino: other }), []);

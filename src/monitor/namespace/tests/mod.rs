@@ -14,6 +14,7 @@ mod monitors;
 mod moves;
 mod released;
 mod shadow;
+mod steps;
 mod tree;
 mod trust;
 mod volumes;

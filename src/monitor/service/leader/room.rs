@@ -32,10 +32,11 @@ pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
 }
 
 /// Whether an operation adds names, attributes or extents. (A rename takes as much as it gives; what punches
-/// or truncates may cut an extent in two, and frees; locks are few and go.)
+/// or truncates may cut an extent in two, and frees; locks are few and go. Steps were promised: their directories are recalled.)
 pub(crate) fn grows(op: &Op) -> bool {
     match op {
         Op::Create(_)
+        | Op::Remake { .. }
         | Op::TmpFile(_)
         | Op::Link { .. }
         | Op::Clone(_)
@@ -48,6 +49,7 @@ pub(crate) fn grows(op: &Op) -> bool {
         | Op::Rename(_)
         | Op::SetAttr { .. }
         | Op::SetHeld(_)
+        | Op::Steps(_)
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }

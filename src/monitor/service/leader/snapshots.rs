@@ -7,15 +7,12 @@ use std::collections::BTreeMap;
 
 use super::Leadership;
 use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::{caps, query};
-use crate::types::{Ino, SessionId, VolumeId};
+use crate::monitor::namespace::query;
+use crate::types::{FileKind, Ino, VolumeId};
 use crate::wire::metadata::Refusal;
 
 /// After each step of freeing, others have so many times as long.
 const REST: u32 = 4;
-
-/// The session of nobody: whoever holds a file is another one.
-const NOBODY: SessionId = SessionId(0);
 
 impl Leadership {
     /// Makes a snapshot of the volume with that directory.
@@ -24,8 +21,10 @@ impl Leadership {
         directory: Ino,
         name: String,
     ) -> Result<(), Refusal> {
-        let grants = caps::grants_in(&*self.store, VolumeId::of(directory))?;
-        self.wait_for_holders(NOBODY, || caps::still_held(&*self.store, &grants)).await?;
+        // Directories first: with them come files that nobody here knew of.
+        for kind in [FileKind::Directory, FileKind::Regular] {
+            self.recall_in(VolumeId::of(directory), kind).await?;
+        }
         self.submit_about(Action::CreateSnapshot { directory, name }).await
     }
 

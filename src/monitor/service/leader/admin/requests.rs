@@ -8,7 +8,7 @@ use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::store::{Store, StoreError};
-use crate::types::{ServerId, VolumeId};
+use crate::types::{FileKind, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
 
@@ -96,7 +96,13 @@ impl Leadership {
                 self.volume_changed(created.await.unwrap_or(Err(Refusal::NoLeader))?)
             }
             Request::SetVolume { directory, changes } => {
-                self.volume_changed(self.submit(Action::SetVolume { directory, changes }).await?)
+                let set = self.submit(Action::SetVolume { directory, changes }).await?;
+                let answer = self.volume_changed(set)?;
+                if let Some(Limit::AtMost(_)) = changes.files_max {
+                    // Their holders count no files, and hold the directories that they make in them.
+                    while self.recall_in(VolumeId::of(directory), FileKind::Directory).await? {}
+                }
+                Ok(answer)
             }
             Request::CreateSnapshot { directory, name } => {
                 self.create_snapshot(directory, name).await.map(|()| Response::Done)

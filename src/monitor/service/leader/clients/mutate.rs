@@ -16,13 +16,15 @@ use futures::future::maybe_done;
 
 use super::order;
 use super::recall::Fence;
+use crate::monitor::namespace::caps;
 use crate::monitor::namespace::command::{Action, Outcome, Removal};
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, room};
-use crate::types::{Errno, Ino, SessionId};
+use crate::types::{Errno, FileKind, Ino, SessionId};
+use crate::wire::encode;
 use crate::wire::leases::left_by;
-use crate::wire::metadata::{Refusal, Response};
-use crate::wire::mutations::{Mutation, Op, Reply};
+use crate::wire::metadata::{Notice, Refusal, Response};
+use crate::wire::mutations::{Create, Mutation, Op, Reply, Step};
 
 /// Generation of the pin that comes with the creation of a file.
 const CREATION: u64 = 1;
@@ -43,10 +45,10 @@ impl Leadership {
             // In line before the next one is looked at: tasks run in any order. Only the wait is spawned, so
             // that it goes on, and a fence falls, even if the client goes away.
             let proposed = self.propose(session, &mutation, fence)?;
-            let in_steps = goes_in_steps(&mutation.op);
+            let in_parts = goes_in_parts(&mutation.op);
             let settling = tokio::spawn(Arc::clone(self).settle(session, mutation, proposed));
             let mut settled = Box::pin(maybe_done(settling));
-            if in_steps {
+            if in_parts {
                 settled.as_mut().await;
             }
             answers.push((place, settled));
@@ -84,15 +86,18 @@ impl Leadership {
         };
         // Before anybody can see the file, and remove it.
         let created = opened_by(&mutation.op);
-        created.into_iter().for_each(|ino| self.state.lock().pins.restore(session, ino, CREATION));
+        created.iter().for_each(|ino| self.state.lock().pins.restore(session, *ino, CREATION));
+        if let Op::Steps(steps) = &mutation.op {
+            self.lease_to_maker(session, steps);
+        }
         let submitted = self.submit(action);
         let leader = Arc::clone(self);
         Ok(async move {
             let outcome = submitted.await;
-            if let Some(ino) = created
-                && !matches!(outcome, Ok(Outcome::Mutated(Ok(_))))
-            {
-                leader.state.lock().pins.unpin(session, ino, CREATION);
+            if !matches!(outcome, Ok(Outcome::Mutated(Ok(_)))) {
+                for ino in created {
+                    leader.state.lock().pins.unpin(session, ino, CREATION);
+                }
             }
             if let (Some(Removal { ino, pinned_by }), Ok(Outcome::Mutated(Ok(_)))) =
                 (fence.removes(), &outcome)
@@ -103,6 +108,15 @@ impl Leadership {
             drop(fence);
             outcome
         })
+    }
+
+    fn lease_to_maker(&self, session: SessionId, steps: &[Step]) {
+        let mut state = self.state.lock();
+        // One that is not attached forgets all that it believes before it can give a directory back.
+        if state.callers.contains_key(&session) {
+            let made = steps.iter().filter_map(Step::made);
+            made.for_each(|create| state.leases.grant_to_maker(session, create.ino));
+        }
     }
 
     /// Waits for a change that was proposed, and proposes it again and again until it is done or refused. Gives also
@@ -138,6 +152,12 @@ impl Leadership {
         match op {
             Op::Lock(lock) => self.lock_tried(session, lock, is_done),
             Op::Release { ino } => self.released(session, std::iter::once(*ino)),
+            // What follows there is to be refused to its program.
+            Op::Steps(_) if self.member.short_of_room.load(Ordering::Relaxed) => {
+                if let Some(caller) = self.state.lock().callers.get(&session) {
+                    caller.notify(encode(&Notice::Recall(caps::directories(op))));
+                }
+            }
             Op::Commit(commit) => {
                 let released = commit.pieces.iter().filter(|piece| piece.release);
                 self.released(session, released.map(|piece| piece.piece.ino));
@@ -160,15 +180,17 @@ impl Leadership {
 }
 
 /// Whether a change may take several commands, which none behind it may overtake.
-fn goes_in_steps(op: &Op) -> bool {
+fn goes_in_parts(op: &Op) -> bool {
     matches!(op, Op::Truncate { .. } | Op::Punch { .. })
 }
 
-/// The file that a change creates and opens at once.
-fn opened_by(op: &Op) -> Option<Ino> {
+/// The files that a change creates and opens at once.
+fn opened_by(op: &Op) -> Vec<Ino> {
+    let opened = |new: &Create| (new.open && new.kind == FileKind::Regular).then_some(new.ino);
     match op {
-        Op::Create(create) if create.open => Some(create.ino),
-        Op::TmpFile(file) => Some(file.ino),
-        _ => None,
+        Op::Create(create) | Op::Remake { create, .. } => Vec::from_iter(opened(create)),
+        Op::Steps(steps) => steps.iter().filter_map(Step::made).filter_map(opened).collect(),
+        Op::TmpFile(file) => vec![file.ino],
+        _ => Vec::new(),
     }
 }

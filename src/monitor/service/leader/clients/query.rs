@@ -33,6 +33,9 @@ impl Leadership {
         let mut answers = Vec::with_capacity(queries.len());
         let (mut except, mut common) = (Vec::new(), Vec::new());
         let budget = ANSWERS_BYTES / queries.len().max(1);
+        if queries.len() > 1 {
+            self.recall_together(session, queries).await?;
+        }
         for query in queries {
             if let Some(errno) = self.hidden(session, query)? {
                 answers.push(Err(errno));
@@ -46,6 +49,18 @@ impl Leadership {
         }
         let stamp = self.state.lock().leases.now();
         Ok(Response::answers(answers, Leased { stamp, except }, common))
+    }
+
+    /// Has all given back at once that is held now of what the questions touch, so that they do not wait one after another.
+    async fn recall_together(&self, session: SessionId, queries: &[Query]) -> Result<(), Refusal> {
+        let mut touched = Vec::new();
+        for query in queries {
+            if self.hidden(session, query)?.is_none() {
+                touched.extend(caps::touched_by_query(&*self.store, query)?);
+            }
+        }
+        let grants = caps::grants_of(&*self.store, &touched)?;
+        self.wait_for_holders(session, || caps::still_held(&*self.store, &grants)).await
     }
 
     /// `budget`: bytes that a map or a listing may take.
@@ -82,7 +97,17 @@ impl Leadership {
     fn read(&self, session: SessionId, query: &Query, budget: usize) -> Result<Told, Refusal> {
         let since = self.state.lock().leases.now();
         let state = self.store.snapshot();
-        let answer = query::answer_within(&*state, query, budget)?;
+        let mut answer = query::answer_within(&*state, query, budget)?;
+        if let (Query::ReadDir { attrs: true, .. }, Ok(Answer::Entries { entries, .. })) =
+            (query, &mut answer)
+        {
+            // Beside a program that makes files there may never be a moment in which none is held.
+            for entry in entries {
+                if caps::holder(&*state, entry.ino)?.is_some_and(|holder| holder != session) {
+                    entry.attr = None;
+                }
+            }
+        }
         if answer.is_ok() {
             self.state.lock().snapshot_reads.note(query, self.clock.monotonic());
         }

@@ -33,11 +33,14 @@ use crate::monitor::namespace::command::Removal;
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::StoreError;
-use crate::types::{Ino, SessionId};
+use crate::types::{FileKind, Ino, SessionId, VolumeId};
 use crate::wire::encode;
 use crate::wire::locks::SetLock;
 use crate::wire::metadata::{Notice, Refusal};
 use crate::wire::mutations::Op;
+
+/// The session of nobody: whoever holds something is another one.
+const NOBODY: SessionId = SessionId(0);
 
 pub(crate) struct Fence {
     leader: Arc<Leadership>,
@@ -138,10 +141,22 @@ impl Leadership {
         directory: Ino,
     ) -> Result<Fence, Refusal> {
         self.wait_for_grace().await?;
+        self.wait_for_holders(NOBODY, || Ok(vec![directory])).await?;
         let fence = Fence::around(self, vec![directory]);
-        // No client is the author, and nobody holds a directory exclusively.
-        self.wait_for_leases(SessionId::default(), &fence.changed, || Ok(Vec::new())).await?;
+        // A directory is never held again.
+        self.wait_for_leases(NOBODY, &fence.changed, || Ok(Vec::new())).await?;
         Ok(fence)
+    }
+
+    /// Has the files or the directories of a volume given back once that are held now. Says whether there were any.
+    pub(crate) async fn recall_in(
+        &self,
+        volume: VolumeId,
+        kind: FileKind,
+    ) -> Result<bool, Refusal> {
+        let grants = caps::grants_in(&*self.store, volume, kind)?;
+        self.wait_for_holders(NOBODY, || caps::still_held(&*self.store, &grants)).await?;
+        Ok(!grants.is_empty())
     }
 
     /// Returns when every session is attached or evicted.

@@ -125,7 +125,7 @@ fn changes(op: &Op) -> bool {
 fn named_by_op(op: &Op) -> Vec<Ino> {
     let mut named = caps::directories(op);
     match op {
-        Op::Create(_) => {}
+        Op::Create(_) | Op::Remake { .. } => {}
         Op::TmpFile(file) => named.push(file.parent),
         _ => named.extend(caps::subjects(op)),
     }

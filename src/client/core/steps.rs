@@ -1,0 +1,346 @@
+//! Which directories this mount holds, and what it has done in them that the monitors do not know yet.
+//!
+//! `tar`, `cp -r`, `git clone` and builds work in directories that they have just made, and would wait for the monitors' disks with each
+//! file. But nobody else knows what is in a new directory. So its maker holds it until somebody else looks, makes names and sets
+//! attributes there at once, and sends these **steps** right behind.
+//!
+//! * Every other change of this mount waits until all steps before it are saved, and a question until those are that it is about.
+//!   So the cache stays a cache: whatever it forgets can be asked for.
+//! * No step is taken where a change is on its way, even if its program was killed and the kernel has let go.
+//! * Steps only add. A removal or a rename could not be done again after a lost session, when others may have been there.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use super::metadata_cache::footprint::{inodes_of, names_of};
+use crate::types::{Attr, Errno, Ino, SessionId};
+use crate::wire::mutations::{Op, Reply, STEPS_MAX, Step};
+use crate::wire::queries::Query;
+
+/// After so long without a change the next one waits for the monitors: everybody knows of a lone lock file before its program
+/// goes on.
+const PAUSE: Duration = Duration::from_millis(100);
+/// A directory is given back so long after its last change. Until then the death of its holder keeps others waiting.
+pub(crate) const IDLE: Duration = Duration::from_secs(1);
+/// With so many steps unsaved, or one so old, changes wait for the monitors.
+const UNSAVED_MAX: usize = 1024;
+const AGE_MAX: Duration = Duration::from_secs(2);
+/// Names and targets in one request.
+const BATCH_BYTES_MAX: usize = 128 << 10;
+
+/// Counts the steps of a mount, from 1.
+pub(crate) type StepSeq = u64;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct Steps {
+    held: HashMap<Ino, Held>,
+    /// What was made in a held directory, is none itself, and has had no other name; and where.
+    made: HashMap<Ino, Ino>,
+    busy: Vec<Busy>,
+    unsaved: VecDeque<Unsaved>,
+    saved: StepSeq,
+    last_change: Duration,
+}
+
+#[derive(Debug)]
+struct Held {
+    parent: Ino,
+    /// Under which session steps may be taken there. `None`: it is only to be given back.
+    session: Option<SessionId>,
+    changed: Duration,
+}
+
+/// What a change that is on its way keeps steps from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Busy {
+    Inode(Ino),
+    /// Any of them may be moved or removed.
+    SubdirectoriesOf(Ino),
+}
+
+/// A step, and what it takes to replay it.
+#[derive(Clone, Debug)]
+pub struct Unsaved {
+    /// What is sent.
+    pub step: Step,
+    /// Of a [`Step::Set`]: the inode before.
+    pub(crate) before: Option<Box<Attr>>,
+    pub(crate) session: SessionId,
+    /// Whoever asks about one of these may be told of it.
+    shown_by: [Ino; 3],
+    taken: Duration,
+}
+
+impl Steps {
+    /// Whether a step may change that inode, or make a name in it.
+    pub fn may_change(&self, ino: Ino, session: SessionId, now: Duration) -> bool {
+        let dir = self.directory_of(ino);
+        let Some(held) = self.held.get(&dir) else { return false };
+        let in_the_way = [Busy::Inode(ino), Busy::Inode(dir), Busy::SubdirectoriesOf(held.parent)];
+        held.session == Some(session)
+            && now < self.last_change + PAUSE
+            && self.unsaved.len() < UNSAVED_MAX
+            && self.unsaved.front().is_none_or(|oldest| now < oldest.taken + AGE_MAX)
+            && !self.busy.iter().any(|busy| in_the_way.contains(busy))
+    }
+
+    /// The directory under whose grant an inode may be changed.
+    fn directory_of(&self, ino: Ino) -> Ino {
+        self.made.get(&ino).copied().unwrap_or(ino)
+    }
+
+    /// A step was taken, which [`Self::may_change`] has allowed.
+    pub fn push(&mut self, step: Step, before: Option<Attr>, session: SessionId, now: Duration) {
+        let dir = step.made().map_or_else(|| self.directory_of(step.ino()), |new| new.parent);
+        let held = self.held.get_mut(&dir).expect("it was allowed");
+        (held.changed, self.last_change) = (now, now);
+        let shown_by = [step.ino(), dir, held.parent];
+        match step.made() {
+            Some(new) if new.holds_directory() => {
+                self.held
+                    .insert(new.ino, Held { parent: dir, session: Some(session), changed: now });
+            }
+            Some(new) => drop(self.made.insert(new.ino, dir)),
+            None => {}
+        }
+        let before = before.map(Box::new);
+        self.unsaved.push_back(Unsaved { step, before, session, shown_by, taken: now });
+    }
+
+    /// A change goes to the monitors; [`Self::end`] must follow. The last step that has to be saved before it.
+    pub fn begin(&mut self, op: &Op, session: SessionId, now: Duration) -> StepSeq {
+        self.busy.extend(busy_by(op));
+        match op {
+            Op::LeaseInodes | Op::LeaseStripes { .. } => return 0,
+            // Already, for its recall may overtake the answer.
+            Op::Create(new) if new.holds_directory() => {
+                let held = Held { parent: new.parent, session: Some(session), changed: now };
+                self.held.insert(new.ino, held);
+            }
+            _ => {}
+        }
+        self.last()
+    }
+
+    /// The change was answered.
+    pub fn end(&mut self, op: &Op, reply: &Result<Reply, Errno>, now: Duration) {
+        for busy in busy_by(op) {
+            let at = self.busy.iter().position(|other| *other == busy).expect("it has begun");
+            self.busy.swap_remove(at);
+            self.last_change = now;
+            if let Busy::Inode(ino) = busy {
+                self.held.entry(ino).and_modify(|held| held.changed = now);
+            }
+        }
+        match (op, reply) {
+            (Op::Create(_), Ok(Reply::HeldDirectory(_))) => {}
+            (Op::Create(new), _) => drop(self.held.remove(&new.ino)),
+            (Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_), Ok(reply)) => {
+                for ino in inodes_of(op, reply) {
+                    self.made.remove(&ino);
+                    self.held.entry(ino).and_modify(|held| held.session = None);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Somebody else wants an inode. Whether it is a held directory, which the caller is to release then.
+    pub fn recall(&mut self, ino: Ino) -> bool {
+        self.held.remove(&ino).is_some()
+    }
+
+    /// The directories that the caller is to release, because nothing happens there.
+    pub(crate) fn take_idle(&mut self, now: Duration) -> Vec<Ino> {
+        let Self { held, made, busy, .. } = self;
+        let idle = held.extract_if(|ino, held| {
+            held.changed + IDLE <= now && !busy.contains(&Busy::Inode(*ino))
+        });
+        let idle = idle.map(|(ino, _)| ino).collect();
+        made.retain(|_, dir| held.contains_key(dir));
+        made.shrink_to(2 * made.len());
+        idle
+    }
+
+    pub(crate) fn last(&self) -> StepSeq {
+        self.saved + self.unsaved.len() as u64
+    }
+
+    /// The last step that an inode or a listing of it shows.
+    pub(crate) fn last_of(&self, ino: Ino) -> StepSeq {
+        let at = self.unsaved.iter().rposition(|unsaved| unsaved.shown_by.contains(&ino));
+        at.map_or(0, |at| self.saved + at as u64 + 1)
+    }
+
+    /// The last step that has to be saved before that is asked.
+    pub fn last_before(&self, query: &Query) -> StepSeq {
+        match query {
+            Query::Lookup { parent: ino, .. }
+            | Query::ReadDir { dir: ino, .. }
+            | Query::Attr { ino }
+            | Query::Open { ino, .. }
+            | Query::Map { ino, .. }
+            | Query::ReadLink { ino }
+            | Query::GetXattr { ino, .. }
+            | Query::ListXattr { ino } => self.last_of(*ino),
+            Query::AsOf { .. } => 0,
+            _ => self.last(),
+        }
+    }
+
+    /// How many steps are not saved yet.
+    pub fn unsaved(&self) -> usize {
+        self.unsaved.len()
+    }
+
+    /// The oldest steps, as many as one request takes.
+    pub fn batch(&self) -> Vec<Unsaved> {
+        let mut bytes = 0;
+        let fits = |unsaved: &&Unsaved| {
+            bytes += unsaved.step.made().map_or(0, |new| new.name.len() + new.target.len());
+            bytes <= BATCH_BYTES_MAX
+        };
+        self.unsaved.iter().take(STEPS_MAX).take_while(fits).cloned().collect()
+    }
+
+    /// No step is taken any more in what is held now. All that are unsaved.
+    pub(crate) fn stop(&mut self) -> Vec<Unsaved> {
+        self.held.values_mut().for_each(|held| held.session = None);
+        self.unsaved.iter().cloned().collect()
+    }
+
+    /// So many of the oldest are saved, or never will be. The last of them.
+    pub fn settle(&mut self, count: usize) -> StepSeq {
+        self.unsaved.drain(..count);
+        self.saved += count as u64;
+        self.saved
+    }
+}
+
+fn busy_by(op: &Op) -> Vec<Busy> {
+    let dirs = names_of(op).into_iter().map(|(dir, _)| dir);
+    let mut busy: Vec<Busy> = dirs.clone().map(Busy::Inode).collect();
+    match op {
+        Op::Rmdir { .. } | Op::Rename(_) => busy.extend(dirs.map(Busy::SubdirectoriesOf)),
+        Op::Create(new) => busy.push(Busy::Inode(new.ino)),
+        Op::Link { ino, .. }
+        | Op::SetAttr { ino, .. }
+        | Op::SetXattr { ino, .. }
+        | Op::RemoveXattr { ino, .. } => busy.push(Busy::Inode(*ino)),
+        _ => {}
+    }
+    busy
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::core::metadata_cache::tests::attr;
+    use crate::types::{FileKind, Timestamp};
+    use crate::wire::mutations::{Create, Rename, RenameMode};
+
+    const US: SessionId = SessionId(5);
+    const NOW: Duration = Duration::from_secs(60);
+    const DIR: Ino = Ino(10);
+    const FILE: Ino = Ino(11);
+
+    fn new(parent: Ino, ino: Ino, kind: FileKind) -> Create {
+        let (name, target) = (b"x".to_vec(), Vec::new());
+        Create {
+            parent,
+            name,
+            ino,
+            kind,
+            mode: 0,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            target,
+            open: true,
+        }
+    }
+
+    fn make(steps: &mut Steps, ino: Ino, now: Duration) {
+        let create = new(DIR, ino, FileKind::Regular);
+        steps.push(Step::Make { create, time: Timestamp::default() }, None, US, now);
+    }
+
+    /// `DIR` is held, and `FILE` was made in it.
+    fn holding() -> Steps {
+        let mut steps = Steps::default();
+        let mkdir = Op::Create(new(Ino::ROOT, DIR, FileKind::Directory));
+        steps.begin(&mkdir, US, NOW);
+        steps.end(&mkdir, &Ok(Reply::HeldDirectory(attr(DIR, 1))), NOW);
+        make(&mut steps, FILE, NOW);
+        steps
+    }
+
+    fn allowed(steps: &Steps) -> [bool; 2] {
+        [DIR, FILE].map(|ino| steps.may_change(ino, US, NOW))
+    }
+
+    #[test]
+    fn no_step_follows_a_pause_a_recall_or_the_end_of_the_session() {
+        let mut steps = holding();
+        assert_eq!(allowed(&steps), [true, true]);
+        assert!(!steps.may_change(Ino::ROOT, US, NOW));
+        assert!(!steps.may_change(DIR, US, NOW + PAUSE));
+        assert!(!steps.may_change(DIR, SessionId(6), NOW));
+        assert!(steps.recall(DIR) && !steps.recall(FILE));
+        assert_eq!(allowed(&steps), [false, false]);
+    }
+
+    #[test]
+    fn a_recall_may_overtake_the_answer_to_mkdir() {
+        let mut steps = Steps::default();
+        let mkdir = Op::Create(new(Ino::ROOT, DIR, FileKind::Directory));
+        steps.begin(&mkdir, US, NOW);
+        assert_eq!(steps.take_idle(NOW + IDLE), [], "its release would come before it");
+        assert!(steps.recall(DIR));
+        steps.end(&mkdir, &Ok(Reply::HeldDirectory(attr(DIR, 1))), NOW);
+        assert!(!steps.may_change(DIR, US, NOW));
+    }
+
+    #[test]
+    fn no_step_meets_a_change_that_is_on_its_way() {
+        let mut steps = holding();
+        let (name, new_name) = (b"x".to_vec(), b"y".to_vec());
+        let rmdir = Op::Rmdir { parent: Ino::ROOT, name: name.clone() };
+        assert_eq!(steps.begin(&rmdir, US, NOW), 1);
+        assert_eq!(allowed(&steps), [false, false]);
+        steps.end(&rmdir, &Err(Errno::NotEmpty), NOW);
+        assert_eq!(allowed(&steps), [true, true]);
+
+        let mode = RenameMode::Replace;
+        let out = Op::Rename(Rename { parent: DIR, name, new_parent: Ino(2), new_name, mode });
+        steps.begin(&out, US, NOW);
+        assert_eq!(allowed(&steps), [false, false]);
+        steps.end(&out, &Ok(Reply::Renamed { moved: vec![attr(FILE, 1)], replaced: None }), NOW);
+        assert_eq!(allowed(&steps), [true, false], "others may know it there");
+    }
+
+    #[test]
+    fn a_question_waits_for_the_steps_that_it_is_about() {
+        let mut steps = holding();
+        make(&mut steps, Ino(12), NOW);
+        let asked = [FILE, DIR, Ino::ROOT, Ino(99)];
+        assert_eq!(asked.map(|ino| steps.last_of(ino)), [1, 2, 2, 0]);
+        assert_eq!(steps.settle(1), 1);
+        assert_eq!(asked.map(|ino| steps.last_of(ino)), [0, 2, 2, 0]);
+    }
+
+    #[test]
+    fn little_stays_unsaved_and_not_for_long() {
+        let mut steps = holding();
+        make(&mut steps, Ino(12), NOW + AGE_MAX);
+        assert!(!steps.may_change(DIR, US, NOW + AGE_MAX));
+        let mut steps = holding();
+        (1..UNSAVED_MAX as u64).for_each(|number| make(&mut steps, Ino(100 + number), NOW));
+        assert_eq!(allowed(&steps), [false, false]);
+        steps.settle(steps.batch().len());
+        assert_eq!(allowed(&steps), [true, true]);
+        assert_eq!(steps.take_idle(NOW + IDLE), [DIR]);
+    }
+}

@@ -1,0 +1,150 @@
+//! Sending [steps](super::core::steps), and giving directories back.
+//!
+//! Steps are refused when their session is lost: the machine was cut off or slept, and others may have been in its directories since.
+//! Then each is replayed as an ordinary change, under its old number and with its old time. What others have done meanwhile stays.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::core::dirty_attrs::{LostAttrs, merged};
+use super::core::slots::BATCH_MAX;
+use super::core::steps::{IDLE, Unsaved};
+use super::files::Files;
+use super::session::Session;
+use super::vital;
+use super::write::flusher::Flusher;
+use crate::types::{Errno, Ino};
+use crate::wire::mutations::{Create, Op, Step};
+use crate::wire::queries::{Answer, Query};
+
+pub(crate) struct WriteBack {
+    pub(crate) session: Arc<Session>,
+    pub(crate) files: Arc<Files>,
+    pub(crate) flusher: Arc<Flusher>,
+}
+
+impl WriteBack {
+    /// Sends steps in their order, one request at a time, for ever.
+    pub(crate) async fn run(self) {
+        let (session, list) = (&self.session, self.session.steps());
+        loop {
+            list.due().await;
+            let mut batch = list.lock().batch();
+            batch.iter_mut().for_each(|unsaved| self.release_if_closed(&mut unsaved.step));
+            let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
+            if let [Err(errno)] = session.send(vec![op], Some(session.leases().ask())).await.1[..] {
+                let sent = batch.len();
+                batch.extend(list.lock().stop().into_iter().skip(sent));
+                log::warn!(
+                    "{} changes of names were refused ({errno}): they are made again",
+                    batch.len()
+                );
+                self.replay(&batch).await;
+            }
+            list.settle(batch.len());
+        }
+    }
+
+    /// A file that is closed and empty by now needs neither grant nor pin.
+    fn release_if_closed(&self, step: &mut Step) {
+        let Step::Make { create, .. } = step else { return };
+        let Some(file) = self.files.find(create.ino) else { return };
+        let mut state = file.state.lock();
+        if !state.is_used() && state.may_release() && !state.grant.has_dirty_attrs() {
+            state.grant.revoked();
+            create.open = false;
+        }
+    }
+
+    /// Nothing of it is cached meanwhile: whoever asks waits until all is as it was shown.
+    async fn replay(&self, steps: &[Unsaved]) {
+        self.session.leases().clear(&self.files, self.session.monotonic()).await;
+        let (mut made, mut attrs) = (Vec::new(), BTreeMap::<Ino, LostAttrs>::new());
+        for unsaved in steps {
+            match (&unsaved.step, &unsaved.before) {
+                (Step::Make { create, time }, _) => {
+                    let open = create.open && unsaved.session == self.session.id();
+                    made.push(Op::Remake {
+                        create: Create { open, ..create.clone() },
+                        time: *time,
+                    });
+                }
+                (Step::Set(set), Some(before)) => {
+                    let first = || LostAttrs { set: *set, base: (**before).clone() };
+                    let lost = attrs.entry(set.ino).or_insert_with(first);
+                    lost.set = merged(Some(&lost.set), *set);
+                }
+                (Step::Set(_), None) => unreachable!("attributes are set of what is known"),
+            }
+        }
+        for portion in made.chunks(BATCH_MAX) {
+            self.redo(portion.to_vec()).await;
+        }
+        for portion in Vec::from_iter(attrs.values()).chunks(BATCH_MAX) {
+            let queries = portion.iter().map(|lost| Query::Attr { ino: lost.set.ino }).collect();
+            let answers = self.session.ask_all(queries, None).await;
+            // What is gone needs none.
+            let op = |(lost, answer): (&&LostAttrs, _)| {
+                let Ok(Answer::Attr(is)) = answer else { return None };
+                Some(Op::SetAttr { ino: is.ino, changes: lost.replayed_over(&is).changes })
+            };
+            let ops = portion.iter().zip(answers).filter_map(op).collect();
+            self.redo(ops).await;
+        }
+    }
+
+    async fn redo(&self, mut ops: Vec<Op>) {
+        while !ops.is_empty() {
+            let under = self.session.id();
+            let (sent, replies) = self.session.send(std::mem::take(&mut ops), None).await;
+            for (mutation, reply) in sent.into_iter().zip(replies) {
+                match reply {
+                    Err(Errno::Stale) if self.session.id() != under => ops.push(mutation.op),
+                    Err(errno) => self.lose(&mutation.op, errno),
+                    Ok(_) => {}
+                }
+            }
+        }
+    }
+
+    fn lose(&self, op: &Op, errno: Errno) {
+        self.session.steps().note_loss();
+        let Op::Remake { create, .. } = op else {
+            return log::error!("a change is lost ({errno}), make it again: {op:?}");
+        };
+        log::error!("{} could not be made ({errno}): make it again", described(create));
+        if let Some(file) = self.files.find(create.ino) {
+            self.flusher.fail(&mut file.state.lock(), Errno::Io);
+        }
+    }
+}
+
+/// Which file that is, for whoever finds its content kept under its number.
+pub(crate) fn described(create: &Create) -> String {
+    let name = String::from_utf8_lossy(&create.name);
+    format!("inode {}, {name:?} in directory {},", create.ino, create.parent)
+}
+
+/// Gives back directories in which nothing happens, for ever.
+pub(crate) async fn release_idle(session: Arc<Session>) {
+    loop {
+        tokio::time::sleep(IDLE / 2).await;
+        let idle = session.steps().lock().take_idle(session.monotonic());
+        release(&session, idle);
+    }
+}
+
+/// Gives directories back, behind their steps.
+pub(crate) fn release(session: &Arc<Session>, directories: Vec<Ino>) {
+    if directories.is_empty() {
+        return;
+    }
+    let session = Arc::clone(session);
+    let ops = directories.into_iter().map(|ino| Op::Release { ino }).collect();
+    vital::spawn(async move {
+        let replies = session.mutate_all(ops).await;
+        for errno in replies.into_iter().filter_map(Result::err) {
+            log::debug!("a directory was given back together with its session: {errno}");
+        }
+    });
+}

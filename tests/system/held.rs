@@ -1,0 +1,284 @@
+//! New directories, in which their maker waits for nobody: others see the same as ever, whatever fails.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
+
+use crate::common::cluster::{Cluster, send};
+use crate::common::files::{Random, assert_same, make_tree};
+use crate::common::mounts::{count, shell, two_mounts};
+use crate::common::runner::{Test, long};
+use crate::common::wait_for;
+
+pub(crate) const TESTS: &[Test] = &[
+    ("a_mount_that_slept_completes_its_tree", a_mount_that_slept_completes_its_tree),
+    ("random_names_are_as_on_a_local_disk", random_names_are_as_on_a_local_disk),
+    ("a_tree_is_saved_as_it_was_shown", a_tree_is_saved_as_it_was_shown),
+    ("others_see_each_name_at_once", others_see_each_name_at_once),
+    ("a_killed_mount_loses_only_its_last_names", a_killed_mount_loses_only_its_last_names),
+    ("synced_names_and_lone_lock_files_are_safe", synced_names_and_lone_lock_files_are_safe),
+    ("what_is_moved_in_stays_open_elsewhere", what_is_moved_in_stays_open_elsewhere),
+    ("commands_know_what_was_just_made", commands_know_what_was_just_made),
+    ("a_listing_ends_beside_who_makes_files", a_listing_ends_beside_who_makes_files),
+];
+
+const HANGS: Duration = Duration::from_secs(60);
+/// Longer than the pause after which a change waits for the monitors.
+const PAUSE: Duration = Duration::from_millis(200);
+/// What a mount logs when the monitors do not take its steps.
+const REFUSED: &str = "changes of names were refused";
+
+fn a_tree_is_saved_as_it_was_shown() {
+    let (cluster, one, two) = two_mounts();
+    let source = cluster.scratch().join("tree");
+    make_tree(&source, 300, 1, 3);
+    shell(&one, "tar -c --format=posix --xattrs -C .. tree | tar -x --xattrs");
+    let look = "find tree -printf '%p %i %M %n %U %G %s %T@ %C@ %l\n' | sort";
+    assert_eq!(shell(&one, look), shell(&two, look));
+    assert_same(&source, &two.join("tree"));
+
+    let (files, before) = (1000, count(&one, "monitor_calls "));
+    let shown = |path: PathBuf| {
+        let is = fs::symlink_metadata(path).expect("there");
+        (is.mode(), is.nlink(), is.size(), is.mtime_nsec(), is.ctime_nsec())
+    };
+    fs::create_dir(one.join("d")).expect("made");
+    let make = |number: u64| {
+        let name = format!("d/{number}");
+        File::create_new(one.join(&name)).expect("made");
+        (shown(one.join(&name)), name)
+    };
+    let mut all: Vec<_> = (0..files).map(make).collect();
+    all.push((shown(one.join("d")), "d".to_owned()));
+    let sent = count(&one, "monitor_calls ") - before;
+    println!("{sent} messages for {files} files");
+    assert!(sent < files * 3 / 4, "{sent} messages for {files} files");
+    all.iter().for_each(|(was, name)| assert_eq!(shown(two.join(name)), *was, "{name}"));
+    assert!(!cluster.mount_log().contains(REFUSED));
+    cluster.assert_clean();
+}
+
+fn others_see_each_name_at_once() {
+    let (cluster, one, two) = two_mounts();
+    // Each in a directory of its own: one that was looked at is not held again.
+    for number in 0..if long() { 10_000 } else { 60 } {
+        let [here, there] = [&one, &two].map(|mount| mount.join(number.to_string()));
+        fs::create_dir(&here).and_then(|()| File::create_new(here.join("a"))).expect("made");
+        if number % 3 > 0 {
+            fs::rename(here.join("a"), here.join("b")).expect("renamed");
+        }
+        if number % 3 > 1 {
+            fs::remove_file(here.join("b")).expect("removed");
+        }
+        let seen = ["a", "b"].map(|name| fs::exists(there.join(name)).expect("asked"));
+        assert_eq!(seen, [number % 3 == 0, number % 3 == 1], "{number}");
+    }
+    assert!(!cluster.mount_log().contains(REFUSED));
+}
+
+/// Writes numbered files as tar does, until `last` or an error. `done` counts them.
+fn write_numbered(dir: &Path, done: &AtomicU64, last: &AtomicU64) -> io::Result<()> {
+    fs::create_dir(dir)?;
+    while done.load(Ordering::SeqCst) < last.load(Ordering::SeqCst) {
+        let number = done.load(Ordering::SeqCst).to_string();
+        let mut file = File::create_new(dir.join(&number))?;
+        io::Write::write_all(&mut file, number.as_bytes())?;
+        file.set_modified(SystemTime::UNIX_EPOCH)?;
+        file.set_permissions(Permissions::from_mode(0o775))?;
+        done.fetch_add(1, Ordering::SeqCst);
+    }
+    Ok(())
+}
+
+/// Does something while [`write_numbered`] is in full swing. How many files were written in the end, and how it ended.
+fn while_writing(dir: &Path, meanwhile: impl FnOnce()) -> (u64, io::Result<()>) {
+    let (done, last) = (AtomicU64::new(0), AtomicU64::new(100_000));
+    let written = || done.load(Ordering::SeqCst);
+    let ended = thread::scope(|scope| {
+        let writer = scope.spawn(|| write_numbered(dir, &done, &last));
+        wait_for("files are written", HANGS, || (written() > 100).then_some(()));
+        meanwhile();
+        last.store(written() + 20, Ordering::SeqCst);
+        writer.join().expect("no panic")
+    });
+    (written(), ended)
+}
+
+fn a_mount_that_slept_completes_its_tree() {
+    let (cluster, one, two) = two_mounts();
+    let mount = cluster.mount_pid(0);
+    let (written, ended) = while_writing(&one.join("d"), || {
+        send(mount, libc::SIGSTOP);
+        let made = fs::write(two.join("d/other"), "other");
+        send(mount, libc::SIGCONT);
+        made.expect("it is made when the session of the sleeper has ended");
+    });
+    ended.expect("the program notices nothing");
+    cluster.sync();
+    println!("steps were replayed: {}", cluster.mount_log().contains(REFUSED));
+    for number in (0..written).map(|number| number.to_string()) {
+        let path = two.join("d").join(&number);
+        let is = fs::metadata(&path).expect("there");
+        assert_eq!((is.mode() & 0o777, is.mtime()), (0o775, 0), "{number} of {written}");
+        assert_eq!(fs::read_to_string(path).expect("read"), number);
+    }
+    assert_eq!(fs::read_dir(one.join("d")).expect("listed").count() as u64, written + 1);
+    cluster.assert_clean();
+}
+
+fn a_killed_mount_loses_only_its_last_names() {
+    let cluster = Cluster::supervised(3, 2, 1);
+    let (dir, mount) = (cluster.mnt().join("d"), cluster.mount_pid(0));
+    let mut killed = SystemTime::now();
+    let (written, _) = while_writing(&dir, || {
+        killed = SystemTime::now();
+        send(mount, libc::SIGKILL);
+    });
+    let there = wait_for("it is mounted again", HANGS, || fs::read_dir(&dir).ok()).count() as u64;
+    let saved = fs::metadata(&dir).and_then(|dir| dir.modified()).expect("there");
+    println!("{there} of {written} are there, up to {:?} before", killed.duration_since(saved));
+    assert!((0..there).all(|number| dir.join(number.to_string()).exists()), "there is a gap");
+    assert!(written <= there + 1024, "{there} of {written}");
+    cluster.assert_clean();
+}
+
+fn synced_names_and_lone_lock_files_are_safe() {
+    let cluster = Cluster::new(3, 2, 1);
+    for name in ["file", "directory", "lock"] {
+        let (dir, all) = (cluster.mnt().join(name), cluster.pids());
+        fs::create_dir_all(dir.join("below")).expect("made");
+        let make = || File::create_new(dir.join("below/f"));
+        match name {
+            "file" => make().and_then(|file| file.sync_all()),
+            "directory" => make().and_then(|_| File::open(&dir)?.sync_all()),
+            _ => {
+                thread::sleep(PAUSE);
+                make().map(drop)
+            }
+        }
+        .expect("made");
+        // At once: to look for them takes longer than steps gather.
+        all.iter().for_each(|pid| send(*pid, libc::SIGSTOP));
+        cluster.kill_everything();
+        cluster.up();
+        assert_eq!(make().expect_err(name).kind(), ErrorKind::AlreadyExists, "{name}");
+    }
+}
+
+fn what_is_moved_in_stays_open_elsewhere() {
+    let (_cluster, one, two) = two_mounts();
+    fs::write(one.join("f"), "to its end").expect("written");
+    let (open, moved) = (File::open(two.join("f")).expect("opened"), one.join("d/f"));
+    fs::create_dir(one.join("d")).and_then(|()| fs::rename(one.join("f"), &moved)).expect("moved");
+    for mode in [0o600, 0o640] {
+        fs::set_permissions(&moved, Permissions::from_mode(mode)).expect("changed");
+        assert_eq!(open.metadata().expect("open").mode() & 0o777, mode);
+    }
+    fs::remove_file(moved).expect("removed");
+    assert_eq!(io::read_to_string(open).expect("read"), "to its end");
+}
+
+fn commands_know_what_was_just_made() {
+    let cluster = Cluster::new(3, 2, 1);
+    let volume = cluster.mnt().join("a/b");
+    let path = volume.to_str().expect("UTF-8");
+    fs::create_dir_all(&volume).expect("made");
+    cluster.have_done(&["volume", "create", path]);
+    let (_, ended) = while_writing(&volume.join("d"), || {
+        cluster.have_done(&["snapshot", "create", "s", path]);
+    });
+    ended.expect("written");
+    assert_eq!(fs::read_to_string(volume.join(".snapshot/s/d/100")).expect("shown"), "100");
+    let (_, ended) = while_writing(&volume.join("e"), || {
+        cluster.have_done(&["volume", "set", path, "--files", "10"]);
+    });
+    assert_eq!(ended.expect_err("there are too many").kind(), ErrorKind::QuotaExceeded);
+    assert!(!cluster.mount_log().contains(REFUSED));
+}
+
+fn a_listing_ends_beside_who_makes_files() {
+    let (_cluster, one, two) = two_mounts();
+    let (written, ended) = while_writing(&one.join("d"), || {
+        for _ in 0..3 {
+            let since = Instant::now();
+            let listed = shell(&two, "ls -l d").lines().count();
+            println!("{listed} files were listed in {:?}", since.elapsed());
+        }
+    });
+    ended.expect("written");
+    assert!(written < 100_000, "it has waited until all were written");
+}
+
+/// One change or look below `root`, and what the program sees of it.
+fn random_call(root: &Path, seed: u64) -> Result<String, ErrorKind> {
+    let mut random = Random::new(seed);
+    let [path, other] = [(); 2].map(|()| {
+        let depth = 1 + random.below(2);
+        (0..depth).fold(root.to_owned(), |path, _| path.join(random.below(3).to_string()))
+    });
+    let mode = Permissions::from_mode(0o700 | random.below(0o100) as u32);
+    let done = match random.below(14) {
+        0..=2 => fs::create_dir(&path),
+        3 | 4 => File::create_new(&path).map(drop),
+        5 => fs::write(&path, seed.to_string()),
+        6 => symlink("no/where", &path),
+        7 | 8 => fs::set_permissions(&path, mode),
+        9 => fs::rename(&other, &path),
+        10 => fs::hard_link(&other, &path),
+        11 => fs::remove_file(&other),
+        12 => fs::remove_dir(&other),
+        _ => Ok(()),
+    };
+    done.and_then(|()| described(&path, 0)).map_err(|error| error.kind())
+}
+
+fn described(path: &Path, depth: u32) -> io::Result<String> {
+    let is = fs::symlink_metadata(path)?;
+    let mut lines = vec![format!("{:o}", is.mode())];
+    if !is.is_dir() {
+        lines.push(format!("{} bytes, {} names", is.len(), is.nlink()));
+    } else if depth > 0 {
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            lines.push(format!(
+                "{:?}: {}",
+                entry.file_name(),
+                described(&entry.path(), depth - 1)?
+            ));
+        }
+    }
+    lines.sort();
+    Ok(format!("({})", lines.join(" ")))
+}
+
+fn random_names_are_as_on_a_local_disk() {
+    let mut cluster = Cluster::of_monitors(3);
+    let mounts = [cluster.mnt(), cluster.add_mount(), cluster.add_mount()];
+    cluster.kill_leaders(Duration::from_secs(2), 1);
+    for seed in 1..=if long() { 1000 } else { 40 } {
+        let (mut random, name) = (Random::new(seed), format!("seed-{seed}"));
+        let (model, mut mount) = (cluster.scratch().join(&name), &mounts[0]);
+        fs::create_dir(&model).and_then(|()| fs::create_dir(mount.join(&name))).expect("made");
+        for call in 0..60 {
+            // Seldom, so that directories are held in between.
+            if random.below(20) == 0 {
+                mount = &mounts[random.below(3) as usize];
+            }
+            let drawn = random.next();
+            let seen = random_call(&mount.join(&name), drawn);
+            assert_eq!(seen, random_call(&model, drawn), "seed {seed}, call {call}");
+        }
+        let all = |root: &Path| described(root, u32::MAX).expect("read");
+        mounts
+            .iter()
+            .rev()
+            .for_each(|mount| assert_eq!(all(&mount.join(&name)), all(&model), "{name}"));
+    }
+    println!("{} leaders were killed", cluster.relieve());
+    assert!(!cluster.mount_log().contains(REFUSED));
+    cluster.assert_clean();
+}
