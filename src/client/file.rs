@@ -22,6 +22,7 @@ use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
 use crate::types::{Attr, DataVersion, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
 use crate::wire::mutations::HeldAttrs;
+use crate::wire::queries::MapSlice;
 
 #[derive(Debug)]
 pub(crate) struct File {
@@ -371,6 +372,17 @@ impl FileState {
         // Behind the end there is nothing, whether anybody has told so or not.
         self.map.punch(&(attr.size.next_multiple_of(BLOCK64)..u64::MAX));
         self.rebase(attr);
+    }
+
+    /// A map that nobody has waited for. It is not used without another check: it only saves being told again.
+    pub(crate) fn learn_map(&mut self, told: MapSlice) {
+        if matches!(self.grant, Grant::None) && told.attr.dv >= self.map.dv() {
+            self.map.at_version(told.attr.dv);
+            self.rebase(told.attr);
+            if told.extents.is_some_and(|extents| !self.map.install(extents)) {
+                self.map.forget();
+            }
+        }
     }
 
     /// Nothing is known of it any more, not even how old what was known is.

@@ -237,6 +237,11 @@ impl Session {
         is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.lease_holds()
     }
 
+    /// Whether a listing leaves files with the mounts that hold them.
+    pub(crate) fn lists_without_recalls(&self) -> bool {
+        self.monitors.level() >= Op::Steps(Vec::new()).since()
+    }
+
     pub(crate) fn knows_snapshots(&self) -> bool {
         self.monitors.level() >= SNAPSHOTS_SINCE
     }

@@ -28,6 +28,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("a_change_is_one_message", a_change_is_one_message),
     ("attributes_of_new_files_go_with_their_content", attributes_go_with_the_content),
     ("small_files_are_fetched_together", small_files_are_fetched_together),
+    ("attributes_and_maps_are_fetched_ahead", attributes_and_maps_are_fetched_ahead),
     ("a_long_read_fetches_each_byte_once", a_long_read_fetches_each_byte_once),
     ("what_one_changes_the_other_sees_at_once", what_one_changes_the_other_sees_at_once),
     ("a_mapping_shows_what_was_written_elsewhere", a_mapping_shows_what_was_written_elsewhere),
@@ -137,6 +138,21 @@ fn a_change_is_one_message() {
     // Numbers of inodes, grants and pins go and come many at a time, but not how many at a time is certain.
     assert!(sent <= changes + changes / 4, "{sent} messages for {changes} changes");
     assert_eq!(fs::read_dir(two.join("d")).expect("there").count(), 0);
+}
+
+fn attributes_and_maps_are_fetched_ahead() {
+    let (cluster, one, two) = two_mounts();
+    let files = 500;
+    shell(&one, &format!("mkdir d; for n in $(seq {files}); do echo $n > d/$n; done"));
+    cluster.sync();
+    let before = count(&two, "monitor_calls ");
+    assert_eq!(
+        shell(&two, &format!("cd d; cat $(seq {files})")),
+        shell(&two, &format!("seq {files}"))
+    );
+    let sent = count(&two, "monitor_calls ") - before;
+    // A lookup and a map for each would be two.
+    assert!(sent < files / 4, "{sent} messages for {files} files");
 }
 
 fn attributes_go_with_the_content() {

@@ -23,6 +23,7 @@ pub(crate) mod latency;
 pub(crate) mod layers;
 pub(crate) mod locks;
 pub(crate) mod metadata_cache;
+pub(crate) mod misses;
 pub(crate) mod pace;
 pub(crate) mod repack;
 pub(crate) mod slots;

@@ -59,6 +59,7 @@ impl Fs {
     pub async fn read(&self, handle: Handle, offset: u64, size: u32) -> Result<Vec<Bytes>, Errno> {
         let open = self.files.handle(handle)?;
         let range = offset..offset.saturating_add(u64::from(size));
+        self.map_ahead(open.file.ino).await;
         let read = self.reader.read(&open.file, range, Some(&open.ahead)).await;
         if read.is_ok() {
             self.accesses.note(&open);
@@ -221,16 +222,7 @@ impl Fs {
             state.pin = state.pin.max(Some(generation));
             state.is_pinned = true;
         }
-        if matches!(state.grant, Grant::None) && told.attr.dv >= state.map.dv() {
-            // Not to be used without another check: it only saves being told again.
-            state.map.at_version(told.attr.dv);
-            state.rebase(told.attr);
-            if let Some(extents) = told.extents
-                && !state.map.install(extents)
-            {
-                state.map.forget();
-            }
-        }
+        state.learn_map(told);
         Ok(())
     }
 }

@@ -6,6 +6,7 @@
 //! its own.
 
 mod accessed;
+mod ahead;
 pub(super) mod args;
 mod attrs;
 mod cluster;
@@ -54,6 +55,7 @@ pub struct Fs {
     pub(super) counts: Arc<Counts>,
     pub(super) locks: Arc<Locks>,
     pub(super) accesses: Arc<Accesses>,
+    ahead: ahead::Ahead,
     removed: Removed,
     root_seen: RootSeen,
     status: cluster::LastAnswer,
@@ -118,6 +120,7 @@ impl Fs {
             counts: parts.counts,
             locks: parts.locks,
             accesses,
+            ahead: ahead::Ahead::default(),
             removed: Removed::default(),
             root_seen: RootSeen::default(),
             status: cluster::LastAnswer::default(),

@@ -18,7 +18,11 @@ impl Fs {
         if let Some(dir) = self.session.past().listed(parent) {
             return self.shown(dir, name).await;
         }
-        let found = self.learn_attr(Query::Lookup { parent, name: name.to_vec() }).await;
+        let lookup = Query::Lookup { parent, name: name.to_vec() };
+        if self.session.cached(&lookup).is_none() {
+            self.list_ahead(parent).await;
+        }
+        let found = self.learn_attr(lookup).await;
         match self.found_in(parent, found).await {
             Err(Errno::NotFound) if name == past::NAME => self.snapshots_of(parent).await,
             found => self.freshen(found?).await,

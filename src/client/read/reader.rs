@@ -39,7 +39,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub(crate) struct Reader {
     session: Arc<Session>,
     blocks: Arc<Blocks>,
-    neighbours: Mutex<Neighbours>,
+    neighbours: Mutex<Neighbours<StripeId, 8>>,
 }
 
 /// A range of a file at one moment.

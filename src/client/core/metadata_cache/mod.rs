@@ -361,7 +361,7 @@ impl MetadataCache {
         now: Duration,
         lease_end: Duration,
     ) -> Duration {
-        if self.contended.get(&dir).is_some_and(|until| now < *until) {
+        if self.is_contended(dir, now) {
             return Duration::ZERO;
         }
         let (until, is_by_name) = match self.inodes.get_mut(&dir) {
@@ -387,6 +387,11 @@ impl MetadataCache {
         let names = until(dir, |inode| inode.names_until);
         let attr = until(ino, |inode| inode.attr_until);
         names.min(attr).is_some_and(|until| until > now + KERNEL_TIMEOUT / 2)
+    }
+
+    /// Whether other clients have changed a directory lately.
+    pub fn is_contended(&self, dir: Ino, now: Duration) -> bool {
+        self.contended.get(&dir).is_some_and(|until| now < *until)
     }
 
     /// Whether anything is cached of an inode.
