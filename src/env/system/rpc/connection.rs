@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,14 +11,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, TlsStream};
 
 use super::errors::{CallError, ConnectError, Target};
-use super::link::{Link, ReceiveError, Stream, buffered};
-use super::{hello, socket};
+use super::link::{Duplex, Link, ReceiveError, Stream, buffered, encrypted};
+use super::{hello, local, socket};
 use crate::crypto::{Credentials, Invited, Role};
 use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 use crate::wire::frame::{FrameError, Kind};
@@ -185,21 +187,37 @@ impl Drop for Inner {
     }
 }
 
-/// TCP, TLS, hello and welcome, as a member.
+/// A socket, TLS, hello and welcome, as a member.
 async fn greet(
     target: Target<'_>,
     credentials: &Credentials,
     incarnation: Incarnation,
 ) -> Result<(Stream, Agreed), ConnectError> {
-    let connector = TlsConnector::from(credentials.client_config());
-    greet_first(target, |tcp| async {
+    let connector = &TlsConnector::from(credentials.client_config());
+    greet_first(target, |address| async move {
+        let failed = |error| target.failed(&error);
         let name = target.expect.server_name(target.cluster);
-        let tls = connector.connect(name, buffered(tcp)).await;
-        let stream = TlsStream::Client(tls.map_err(|error| target.failed(&error))?);
-        let hello = hello(target.cluster, incarnation, credentials.now());
-        say_hello(target, stream, hello).await
+        let hello = || hello(target.cluster, incarnation, credentials.now());
+        if let Some(unix) = local::connect(address).await {
+            let mut tls = connector.connect(name, unix).await.map_err(failed)?;
+            let agreed = say_hello(target, &mut tls, hello()).await?;
+            return Ok((local::leave_tls(tls.into_inner().0).await.map_err(failed)?, agreed));
+        }
+        let mut tls =
+            connector.connect(name, dial(target, address).await?).await.map_err(failed)?;
+        let agreed = say_hello(target, &mut tls, hello()).await?;
+        Ok((encrypted(tls.into()), agreed))
     })
     .await
+}
+
+async fn dial(
+    target: Target<'_>,
+    address: SocketAddr,
+) -> Result<BufReader<TcpStream>, ConnectError> {
+    let connected = TcpStream::connect(address).await;
+    let tcp = connected.and_then(|tcp| socket::configure(&tcp).map(|()| tcp));
+    tcp.map(buffered).map_err(|error| target.failed(&error))
 }
 
 /// The same, as somebody with nothing but an invitation.
@@ -207,15 +225,17 @@ async fn greet_invited(
     target: Target<'_>,
     invited: &Invited,
 ) -> Result<(Stream, Agreed), ConnectError> {
-    let connector = TlsConnector::from(invited.client_config());
-    greet_first(target, |tcp| async {
-        let tls = connector.connect(invited.server_name(), buffered(tcp)).await;
-        let stream = TlsStream::Client(tls.map_err(|error| target.failed(&error))?);
+    let connector = &TlsConnector::from(invited.client_config());
+    greet_first(target, |address| async move {
+        let tls = connector.connect(invited.server_name(), dial(target, address).await?).await;
+        let mut stream = TlsStream::Client(tls.map_err(|error| target.failed(&error))?);
         let (_, session) = stream.get_ref();
         let cluster = invited
             .cluster(session.peer_certificates())
             .map_err(|_| ConnectError::OtherCluster { address: target.address.to_owned() })?;
-        say_hello(target, stream, hello(cluster, Incarnation(0), invited.now())).await
+        let agreed =
+            say_hello(target, &mut stream, hello(cluster, Incarnation(0), invited.now())).await?;
+        Ok((encrypted(stream), agreed))
     })
     .await
 }
@@ -226,13 +246,13 @@ fn hello(cluster: ClusterId, incarnation: Incarnation, time: Timestamp) -> Hello
 
 async fn say_hello(
     target: Target<'_>,
-    mut stream: Stream,
+    stream: &mut impl Duplex,
     hello: Hello,
-) -> Result<(Stream, Agreed), ConnectError> {
+) -> Result<Agreed, ConnectError> {
     // When the other end refuses our certificate it has closed already, and sending may fail: what it said
     // before closing is the better reason.
-    let sent = hello::send(&mut stream, Kind::Request, &hello).await;
-    let welcome = match (hello::receive(&mut stream, Kind::Response).await, sent) {
+    let sent = hello::send(stream, Kind::Request, &hello).await;
+    let welcome = match (hello::receive(stream, Kind::Response).await, sent) {
         (Ok(welcome), _) => welcome,
         (Err(error), Ok(())) => return Err(target.failed(&error)),
         (Err(received), Err(sent)) => {
@@ -240,27 +260,21 @@ async fn say_hello(
             return Err(target.failed(if said_why { &received } else { &sent }));
         }
     };
-    accepted(target, &hello, welcome).map(|agreed| (stream, agreed))
+    accepted(target, &hello, welcome)
 }
 
 /// Greets whoever answers first of those at the target's addresses: one name may stand for several machines, or one of its
 /// addresses lead nowhere.
 async fn greet_first<T, Greeted: Future<Output = Result<T, ConnectError>>>(
     target: Target<'_>,
-    greet: impl Fn(TcpStream) -> Greeted,
+    greet: impl Fn(SocketAddr) -> Greeted,
 ) -> Result<T, ConnectError> {
     let unresolvable =
         |reason: String| ConnectError::Unresolvable { address: target.address.to_owned(), reason };
     let addresses = tokio::net::lookup_host(target.address)
         .await
         .map_err(|error| unresolvable(error.to_string()))?;
-    let greet = &greet;
-    let attempts = addresses.map(|address| async move {
-        let connected = TcpStream::connect(address).await;
-        let tcp = connected.and_then(|tcp| socket::configure(&tcp).map(|()| tcp));
-        greet(tcp.map_err(|error| target.failed(&error))?).await
-    });
-    let greeted = first_success(attempts, NEXT_ADDRESS_AFTER).await;
+    let greeted = first_success(addresses.map(greet), NEXT_ADDRESS_AFTER).await;
     greeted.unwrap_or_else(|| Err(unresolvable("the host has no address".to_owned())))
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use bincode::{Decode, Encode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::link::{Stream, frame_head};
+use super::link::{Duplex, frame_head};
 use crate::wire::frame::{Kind, PREFIX_BYTES, Prefix};
 use crate::wire::{decode, encode};
 
@@ -14,7 +14,7 @@ const HELLO_BYTES_MAX: u32 = 4096;
 
 /// Sends one hello or welcome.
 pub(super) async fn send<T: Encode>(
-    stream: &mut Stream,
+    stream: &mut impl Duplex,
     kind: Kind,
     message: &T,
 ) -> io::Result<()> {
@@ -24,7 +24,7 @@ pub(super) async fn send<T: Encode>(
 }
 
 /// Receives one. What is no such message is an error of kind `InvalidData`.
-pub(super) async fn receive<T: Decode<()>>(stream: &mut Stream, kind: Kind) -> io::Result<T> {
+pub(super) async fn receive<T: Decode<()>>(stream: &mut impl Duplex, kind: Kind) -> io::Result<T> {
     let mut bytes = [0; PREFIX_BYTES];
     stream.read_exact(&mut bytes).await?;
     let prefix = Prefix::from_bytes(&bytes).map_err(invalid)?;

@@ -1,4 +1,4 @@
-//! One TLS connection as both ends use it: a queue of frames out, frames in.
+//! One connection as both ends use it: a queue of frames out, frames in.
 //!
 //! The TLS session encrypts and decrypts, so both directions need it and it is behind a mutex that is held for
 //! one step at a time, never across an await. Frames to be sent wait in a queue with a mutex of its own, so
@@ -21,14 +21,19 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_rustls::TlsStream;
 
+use super::socket::DEAD_AFTER;
 use crate::codec::buffers::Buffer;
 use crate::types::limits::{FRAME_HEADER_MAX, FRAME_PAYLOAD_MAX};
 use crate::wire::frame::{FrameError, Kind, PREFIX_BYTES, Prefix};
 
-/// TLS over TCP. The TLS library reads 4 KiB at a time; the buffer below it makes large reads of them.
-pub(super) type Stream = TlsStream<BufReader<TcpStream>>;
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+/// TLS over TCP, or a Unix socket.
+pub(super) type Stream = Box<dyn Duplex>;
 
 /// Size of one read from a socket, in bytes.
 const READ_BYTES: usize = 128 << 10;
@@ -42,7 +47,16 @@ const SEND_INLINE_MAX: usize = 32 << 10;
 /// Parts of frames that one write takes.
 const SLICES_MAX: usize = 32;
 
-/// Prepares a socket for TLS.
+/// TLS for all that follows.
+pub(super) fn encrypted(mut stream: TlsStream<BufReader<TcpStream>>) -> Stream {
+    match &mut stream {
+        TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(Some(ENCRYPTED_BYTES_MAX)),
+        TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(Some(ENCRYPTED_BYTES_MAX)),
+    }
+    Box::new(stream)
+}
+
+/// Prepares a socket for TLS, whose library reads 4 KiB at a time.
 pub(super) fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(READ_BYTES, stream)
 }
@@ -73,6 +87,8 @@ struct Io {
     sending: VecDeque<Bytes>,
     /// How long they are, in bytes.
     sending_bytes: usize,
+    /// Since when the socket takes none of them.
+    full_since: Option<Instant>,
 }
 
 struct Queued {
@@ -95,14 +111,15 @@ impl Wake for Pump {
 
 impl Link {
     /// Takes over a connection on which both ends have said hello, and starts its pump.
-    pub(super) fn start(mut stream: Stream) -> Arc<Self> {
-        match &mut stream {
-            TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(Some(ENCRYPTED_BYTES_MAX)),
-            TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(Some(ENCRYPTED_BYTES_MAX)),
-        }
+    pub(super) fn start(stream: Stream) -> Arc<Self> {
         let pump = Arc::new(Pump(Notify::new()));
         let link = Arc::new(Self {
-            io: Mutex::new(Some(Io { stream, sending: VecDeque::new(), sending_bytes: 0 })),
+            io: Mutex::new(Some(Io {
+                stream,
+                sending: VecDeque::new(),
+                sending_bytes: 0,
+                full_since: None,
+            })),
             queue: Mutex::new(VecDeque::new()),
             pump_waker: Waker::from(Arc::clone(&pump)),
             pump,
@@ -193,7 +210,23 @@ impl Link {
             tokio::select! {
                 () = self.pump.0.notified() => self.drive(),
                 () = self.closed() => return,
+                () = self.stalled() => self.close(),
             }
+        }
+    }
+
+    /// Resolves when the other end has taken nothing for long. TCP would give up by itself; a Unix socket never does.
+    async fn stalled(&self) {
+        loop {
+            let Some(since) = self.io.lock().as_ref().and_then(|io| io.full_since) else {
+                return std::future::pending().await;
+            };
+            if since.elapsed() >= DEAD_AFTER {
+                return;
+            }
+            tokio::time::sleep_until(since + DEAD_AFTER).await;
+            // It may have been this process that stood still.
+            self.drive();
         }
     }
 
@@ -289,7 +322,11 @@ impl Io {
             *slice = IoSlice::new(part);
         }
         let stream = Pin::new(&mut self.stream);
-        let sent = ready!(stream.poll_write_vectored(context, &slices[..count]))?;
+        let Poll::Ready(sent) = stream.poll_write_vectored(context, &slices[..count])? else {
+            self.full_since.get_or_insert_with(Instant::now);
+            return Poll::Pending;
+        };
+        self.full_since = None;
         if sent == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }

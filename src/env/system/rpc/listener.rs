@@ -7,23 +7,25 @@
 
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::net::{TcpListener, TcpStream};
+use futures::future::OptionFuture;
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio_rustls::{TlsAcceptor, TlsStream};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::errors::BindError;
 use super::limited_log::LimitedLog;
-use super::link::{Link, ReceiveError, Stream, buffered};
+use super::link::{Duplex, Link, ReceiveError, Stream, buffered, encrypted};
 use super::{
     CONNECTIONS_MAX, GUEST_CALL_BYTES_MAX, GUEST_TIME, GUESTS_MAX, HELLO_TIMEOUT, IN_FLIGHT_BYTES,
-    call_cost, hello, socket,
+    call_cost, hello, local, socket,
 };
 use crate::crypto::{Credentials, Identity, Peer, Role};
 use crate::types::{Incarnation, Levels};
@@ -161,6 +163,9 @@ impl Listener {
         mut shutdown: watch::Receiver<bool>,
     ) -> io::Result<()> {
         let socket = TcpListener::from_std(self.socket)?;
+        let twin = local::listen(self.address)
+            .inspect_err(|error| log::info!("processes of this host will use TCP, too: {error}"))
+            .ok();
         let port = Arc::new(Port {
             credentials,
             incarnation,
@@ -175,7 +180,7 @@ impl Listener {
                 biased;
                 () = requested(&mut shutdown) => break,
                 Some(_) = connections.join_next() => {}
-                accepted = socket.accept() => match accepted {
+                accepted = accept(&socket, twin.as_ref()) => match accepted {
                     Ok(_) if connections.len() >= CONNECTIONS_MAX => {
                         port.limited_log.warn("a connection was refused: there are too many already");
                     }
@@ -195,6 +200,24 @@ impl Listener {
     }
 }
 
+enum Socket {
+    Tcp(TcpStream),
+    Unix(UnixStream),
+}
+
+/// The next connection, and where it comes from.
+async fn accept(
+    port: &TcpListener,
+    twin: Option<&UnixListener>,
+) -> io::Result<(Socket, SocketAddr)> {
+    tokio::select! {
+        accepted = port.accept() => accepted.map(|(tcp, address)| (Socket::Tcp(tcp), address)),
+        Some(accepted) = OptionFuture::from(twin.map(UnixListener::accept)) => {
+            Ok((Socket::Unix(accepted?.0), (Ipv4Addr::LOCALHOST, 0).into()))
+        }
+    }
+}
+
 /// What all connections of a listener share.
 struct Port<S> {
     credentials: Credentials,
@@ -209,12 +232,12 @@ impl<S: Service> Port<S> {
     /// One connection, from its first byte to its last.
     async fn connection(
         self: Arc<Self>,
-        tcp: TcpStream,
+        socket: Socket,
         address: SocketAddr,
         mut shutdown: watch::Receiver<bool>,
     ) {
         let greeted = tokio::select! {
-            greeted = tokio::time::timeout(HELLO_TIMEOUT, self.greet(tcp)) => greeted,
+            greeted = tokio::time::timeout(HELLO_TIMEOUT, self.greet(socket)) => greeted,
             () = requested(&mut shutdown) => return,
         };
         let greeted = greeted.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
@@ -255,12 +278,31 @@ impl<S: Service> Port<S> {
         }
     }
 
-    /// TLS, hello and welcome. `None` when the other end was told why it cannot be served.
-    async fn greet(&self, tcp: TcpStream) -> io::Result<Option<(Stream, Peer, u32)>> {
-        socket::configure(&tcp)?;
-        let acceptor = TlsAcceptor::from(self.credentials.server_config());
-        let tls = acceptor.accept(buffered(tcp)).await?;
-        let mut stream = TlsStream::Server(tls);
+    /// `None` when the other end cannot be served, and knows why.
+    async fn greet(&self, socket: Socket) -> io::Result<Option<(Stream, Peer, u32)>> {
+        match socket {
+            Socket::Tcp(tcp) => {
+                socket::configure(&tcp)?;
+                let greeted = self.shake_hands(buffered(tcp)).await?;
+                Ok(greeted.map(|(tls, peer, level)| (encrypted(tls.into()), peer, level)))
+            }
+            // It comes again by TCP.
+            Socket::Unix(unix) if local::admit(&unix).is_err() => Ok(None),
+            Socket::Unix(unix) => {
+                let Some((tls, peer, level)) = self.shake_hands(unix).await? else {
+                    return Ok(None);
+                };
+                Ok(Some((local::follow_out_of_tls(tls.into_inner().0).await?, peer, level)))
+            }
+        }
+    }
+
+    /// TLS, hello and welcome.
+    async fn shake_hands<T: Duplex>(
+        &self,
+        socket: T,
+    ) -> io::Result<Option<(TlsStream<T>, Peer, u32)>> {
+        let mut stream = TlsAcceptor::from(self.credentials.server_config()).accept(socket).await?;
         let peer = self.peer(&stream)?;
         let hello: Hello = hello::receive(&mut stream, Kind::Request).await?;
         let welcome = self.welcome(&hello, &peer);
@@ -272,7 +314,7 @@ impl<S: Service> Port<S> {
         Ok(None)
     }
 
-    fn peer(&self, stream: &Stream) -> io::Result<Peer> {
+    fn peer(&self, stream: &TlsStream<impl Duplex>) -> io::Result<Peer> {
         let (_, session) = stream.get_ref();
         Peer::of_certificates(session.peer_certificates(), self.credentials.now())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))

@@ -25,7 +25,7 @@
 //!
 //! Every connection is TLS 1.3 with certificates on both ends (but for the guests of a monitor), then one [`Hello`](crate::wire::hello::Hello)
 //! and one [`Welcome`](crate::wire::hello::Welcome), then calls from the end that connected, and answers and
-//! notices from the end that accepted.
+//! notices from the end that accepted. Between processes of one user on one host, TLS ends after the welcome (`local`).
 
 mod connection;
 mod errors;
@@ -33,6 +33,7 @@ mod hello;
 mod limited_log;
 mod link;
 mod listener;
+mod local;
 mod silence;
 mod socket;
 #[cfg(test)]

@@ -2,12 +2,13 @@
 
 use std::io;
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
 use tokio::net::TcpStream;
 
 /// How long sent bytes may stay unacknowledged, and an idle peer's kernel silent, before the connection is
 /// given up.
-const DEAD_AFTER_MS: libc::c_int = 10_000;
+pub(super) const DEAD_AFTER: Duration = Duration::from_secs(10);
 const PROBE_AFTER_SECONDS: libc::c_int = 4;
 const PROBE_EVERY_SECONDS: libc::c_int = 2;
 
@@ -18,7 +19,7 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
     set(stream, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, PROBE_AFTER_SECONDS)?;
     set(stream, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, PROBE_EVERY_SECONDS)?;
-    set(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, DEAD_AFTER_MS)
+    set(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, DEAD_AFTER.as_millis() as libc::c_int)
 }
 
 fn set(

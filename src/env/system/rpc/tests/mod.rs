@@ -14,9 +14,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::link::{Stream, buffered};
+use super::link::{Stream, buffered, encrypted};
 use super::*;
 use crate::crypto::{Authority, Credentials, Identity, Role};
 use crate::env::clock::{Clock, SystemClock};
@@ -73,6 +73,9 @@ impl Service for TestService {
                 let payload = vec![Bytes::from_owner(Payload(Arc::clone(&self.late)))];
                 self.hold().await;
                 return Answer { header, payload };
+            }
+            b"whence" => {
+                return Answer { header: caller.address.to_string().into(), payload: Vec::new() };
             }
             b"panic" => panic!("on purpose"),
             b"hang" => std::future::pending().await,
@@ -184,7 +187,20 @@ async fn many_calls_at_once_get_their_own_answers() {
     let ca = authority(1);
     let served = Served::start(member(&ca, Role::Monitor), 1);
     let client = member(&ca, Role::Client);
-    let connections = [served.connect(&client).await, served.connect(&client).await];
+    // Another port that leads there has no twin, as one of another host.
+    let relay = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let (far, near) = (relay.local_addr().expect("bound"), served.address);
+    tokio::spawn(async move {
+        let (mut from, _) = relay.accept().await?;
+        tokio::io::copy_bidirectional(&mut from, &mut TcpStream::connect(near).await?).await
+    });
+    let far = open(far, &client, Role::Monitor).await.expect("a connection");
+    let connections = [served.connect(&client).await, far];
+    for (connection, is_local) in connections.iter().zip([true, false]) {
+        let (whence, _) =
+            connection.call(b"whence".to_vec(), Vec::new(), LONG).await.expect("answered");
+        assert_eq!(whence == b"127.0.0.1:0", is_local);
+    }
     let mut calls = JoinSet::new();
     for number in 0..200 {
         let connection = connections[number % 2].clone();
@@ -387,7 +403,7 @@ async fn tls_connect(credentials: &Credentials, address: SocketAddr) -> Stream {
     let connector = TlsConnector::from(credentials.client_config());
     let name = Role::Monitor.server_name(credentials.identity().cluster);
     let tls = connector.connect(name, buffered(tcp)).await.expect("TLS");
-    TlsStream::Client(tls)
+    encrypted(tls.into())
 }
 
 /// An accepting end that welcomes one connection as told, and then does not read from it.
@@ -398,7 +414,7 @@ async fn fake(credentials: Credentials, welcome: Welcome) -> (SocketAddr, JoinHa
         let (tcp, _) = listener.accept().await.expect("accepted");
         let acceptor = TlsAcceptor::from(credentials.server_config());
         let tls = acceptor.accept(buffered(tcp)).await.expect("TLS");
-        let mut stream = TlsStream::Server(tls);
+        let mut stream = encrypted(tls.into());
         let _hello: Hello = hello::receive(&mut stream, Kind::Request).await.expect("hello");
         hello::send(&mut stream, Kind::Response, &welcome).await.expect("sent");
         stream
