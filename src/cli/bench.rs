@@ -1,21 +1,24 @@
 //! `okapifs bench`: how fast a directory is, in the three ways that matter: one big file, many small files,
 //! names alone. It works on any filesystem, so that two can be compared. Each figure is the median of three
-//! rounds.
+//! rounds. Each step begins when the machine has done what the one before has left.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail};
 use indicatif::ProgressBar;
 
 use super::text::print;
+use crate::codec::buffers::Buffer;
 
 /// Measure how fast a directory is: big file, small files, metadata; medians of three.
 ///
-/// Works in a directory of its own below DIR, which it removes.
+/// Works in a directory of its own below DIR, which it removes. What it reads it has just written: a mount has some of it cached.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// Where.
@@ -34,6 +37,13 @@ const ROUNDS: usize = 3;
 const MIB: usize = 1 << 20;
 /// Bytes of a small file.
 const SMALL: usize = 16 << 10;
+
+const BLOCK: usize = 4 << 10;
+/// Programs that read at the same time.
+const DEPTH: u32 = 16;
+const FILES_PER_DIRECTORY: u32 = 20;
+/// A machine that has other work never comes to rest.
+const REST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What one step of a round does.
 struct Step {
@@ -66,6 +76,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     fs::remove_dir_all(&bench.dir)
         .with_context(|| format!("{} cannot be removed", bench.dir.display()))?;
     print::table(&measured?);
+    print::line(format!("\non {}", processors()));
     Ok(())
 }
 
@@ -76,10 +87,23 @@ impl Bench {
         vec![
             step("big file: write + fsync", "MiB/s", mib, Self::write_big),
             step("big file: read", "MiB/s", mib, Self::read_big),
+            step("4 KiB: direct read", "reads/s", files, |bench| bench.read_blocks(0)),
+            step(
+                "4 KiB: direct read, 16 deep",
+                "reads/s",
+                files * f64::from(DEPTH),
+                Self::read_deep,
+            ),
+            step("4 KiB: write + fsync", "writes/s", files, Self::write_blocks),
             step("small files: write 16 KiB", "files/s", files, Self::write_small),
             step("small files: read", "files/s", files, Self::read_small),
+            step("tree: unpack, as tar does", "files/s", files, Self::unpack),
+            step("tree: remove", "files/s", files, |bench| {
+                Ok(fs::remove_dir_all(bench.dir.join("tree"))?)
+            }),
             step("names: create", "files/s", files, Self::create),
             step("names: stat", "files/s", files, Self::stat),
+            step("names: rename", "files/s", files, Self::rename),
             step("names: remove", "files/s", files, Self::remove),
         ]
     }
@@ -93,6 +117,9 @@ impl Bench {
             for (step, took) in steps.iter().zip(&mut took) {
                 took.push(self.time(step, &bar)?);
             }
+            ["small", "names"]
+                .iter()
+                .try_for_each(|name| fs::remove_dir_all(self.dir.join(name)))?;
         }
         bar.finish_and_clear();
         let mut rows = vec![["WHAT", "MEDIAN", "UNIT"].map(str::to_owned).to_vec()];
@@ -107,8 +134,12 @@ impl Bench {
     fn time(&self, step: &Step, bar: &ProgressBar) -> anyhow::Result<Duration> {
         let since = Instant::now();
         (step.work)(self).with_context(|| format!("{} failed", step.what))?;
+        let took = since.elapsed();
+        File::open(&self.dir)?.sync_all()?;
+        // Little work leaves little to do.
+        wait_for_rest(REST_TIMEOUT.min(5 * took));
         bar.inc(1);
-        Ok(since.elapsed())
+        Ok(took)
     }
 
     fn big(&self) -> PathBuf {
@@ -142,11 +173,61 @@ impl Bench {
         Ok(())
     }
 
+    /// As many blocks as there are files, scattered over the big one; others for each `turn`.
+    fn offsets(&self, turn: u32) -> impl Iterator<Item = u64> {
+        const PRIME: u64 = 2_654_435_761;
+        let blocks = u64::from(self.size_mib) * (MIB / BLOCK) as u64;
+        (turn * self.files..(turn + 1) * self.files)
+            .map(move |at| u64::from(at) * PRIME % blocks * BLOCK as u64)
+    }
+
+    fn read_blocks(&self, turn: u32) -> anyhow::Result<()> {
+        let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(self.big());
+        // Not every filesystem has it.
+        let file = direct.or_else(|_| File::open(self.big()).inspect(forget_cached))?;
+        let mut block = Buffer::new(BLOCK);
+        Ok(self.offsets(turn).try_for_each(|offset| file.read_exact_at(&mut block, offset))?)
+    }
+
+    fn read_deep(&self) -> anyhow::Result<()> {
+        thread::scope(|scope| {
+            let readers: Vec<_> =
+                (1..=DEPTH).map(|turn| scope.spawn(move || self.read_blocks(turn))).collect();
+            readers.into_iter().try_for_each(|reader| reader.join().expect("no panic"))
+        })
+    }
+
+    fn write_blocks(&self) -> anyhow::Result<()> {
+        let (file, mut noise) = (File::options().write(true).open(self.big())?, Noise::new());
+        for offset in self.offsets(0) {
+            file.write_all_at(&noise.next_mib()[..BLOCK], offset)?;
+            file.sync_all()?;
+        }
+        Ok(())
+    }
+
+    fn unpack(&self) -> anyhow::Result<()> {
+        let (owner, mut noise) = (fs::metadata(&self.dir)?, Noise::new());
+        for number in 0..self.files {
+            let dir = self.dir.join(format!("tree/{}", number / FILES_PER_DIRECTORY));
+            if number % FILES_PER_DIRECTORY == 0 {
+                fs::create_dir_all(&dir)?;
+            }
+            let mut file = File::create_new(dir.join(number.to_string()))?;
+            file.write_all(&noise.next_mib()[..SMALL])?;
+            file.set_modified(SystemTime::UNIX_EPOCH)?;
+            fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
+            file.set_permissions(fs::Permissions::from_mode(0o644))?;
+        }
+        Ok(File::open(&self.dir)?.sync_all()?)
+    }
+
     fn small(&self, number: u32) -> PathBuf {
-        self.dir.join(format!("small-{number}"))
+        self.dir.join(format!("small/{number}"))
     }
 
     fn write_small(&self) -> anyhow::Result<()> {
+        fs::create_dir(self.dir.join("small"))?;
         let mut noise = Noise::new();
         for number in 0..self.files {
             fs::write(self.small(number), &noise.next_mib()[..SMALL])?;
@@ -166,10 +247,11 @@ impl Bench {
     }
 
     fn name(&self, number: u32) -> PathBuf {
-        self.dir.join(format!("name-{number}"))
+        self.dir.join(format!("names/{number}"))
     }
 
     fn create(&self) -> anyhow::Result<()> {
+        fs::create_dir(self.dir.join("names"))?;
         (0..self.files).try_for_each(|number| Ok(File::create(self.name(number)).map(drop)?))
     }
 
@@ -177,9 +259,43 @@ impl Bench {
         (0..self.files).try_for_each(|number| Ok(fs::metadata(self.name(number)).map(drop)?))
     }
 
-    fn remove(&self) -> anyhow::Result<()> {
-        (0..self.files).try_for_each(|number| Ok(fs::remove_file(self.name(number))?))
+    fn rename(&self) -> anyhow::Result<()> {
+        let rename = |number| fs::rename(self.name(number), self.name(self.files + number));
+        Ok((0..self.files).try_for_each(rename)?)
     }
+
+    fn remove(&self) -> anyhow::Result<()> {
+        (0..self.files).try_for_each(|number| Ok(fs::remove_file(self.name(self.files + number))?))
+    }
+}
+
+/// Returns when the processors of this machine are nearly idle, or after `timeout`.
+fn wait_for_rest(timeout: Duration) {
+    const LOOK: Duration = Duration::from_millis(200);
+    // In hundredths of a second: user, nice, system.
+    let busy = || {
+        let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+        stat.split_whitespace()
+            .skip(1)
+            .take(3)
+            .filter_map(|ticks| ticks.parse::<u64>().ok())
+            .sum::<u64>()
+    };
+    let since = Instant::now();
+    while since.elapsed() + LOOK < timeout {
+        let before = busy();
+        thread::sleep(LOOK);
+        if busy() <= before + 2 {
+            return;
+        }
+    }
+}
+
+fn processors() -> String {
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let count = thread::available_parallelism().map_or(1, usize::from);
+    format!("{count} × {}", model.map_or(std::env::consts::ARCH, |(_, model)| model))
 }
 
 /// Bytes that cannot be compressed or deduplicated: every MiB differs from the one before.

@@ -1,0 +1,99 @@
+//! What fixed pieces of work cost: messages, switches between threads, and processor time, of all processes of a cluster.
+//!
+//! ```text
+//! okapifs up DIR --mount A --mount B --detach
+//! cargo bench --bench costs -- DIR A B
+//! ```
+//!
+//! A busy machine changes these far less than it changes rates, so they show a regression where a stopwatch cannot. What is written
+//! on A is read on B, which has not seen it.
+
+#![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use clap::Parser;
+use serde_json::Value;
+
+#[derive(Parser, Debug)]
+struct Arguments {
+    /// The directory of `okapifs up`.
+    cluster: PathBuf,
+
+    /// One directory, on each of two of its mounts.
+    #[arg(num_args = 2, required = true)]
+    mounts: Vec<PathBuf>,
+
+    /// What `cargo bench` says.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+/// What is done 1,024 times, on which mount, and how.
+const WORK: &[(&str, usize, &str)] = &[
+    ("write 1 MiB", 0, "mkdir costs; dd if=/dev/zero of=costs/big bs=1M count=1024"),
+    ("read 1 MiB", 1, "dd if=costs/big of=/dev/null bs=1M"),
+    ("write 4 KiB + fsync", 0, "dd if=/dev/zero of=costs/log bs=4k count=1024 oflag=sync"),
+    ("small file: write", 0, "mkdir costs/d; for n in $(seq 1024); do echo $n > costs/d/$n; done"),
+    ("small file: read", 1, "cd costs/d; cat $(seq 1024)"),
+    ("create in an old directory", 0, "cd costs; for n in $(seq 1024); do : > $n; done"),
+    ("unlink", 0, "cd costs; rm $(seq 1024)"),
+];
+
+fn main() -> anyhow::Result<()> {
+    let arguments = Arguments::parse();
+    let pids = pids(&arguments.cluster)?;
+    println!("{:<28} {:>9} {:>9} {:>9}", "EACH", "MESSAGES", "SWITCHES", "CPU-us");
+    for (what, mount, line) in WORK {
+        let mount = &arguments.mounts[*mount];
+        let before = counts(mount, &pids)?;
+        output(Command::new("sh").arg("-ec").arg(line).current_dir(mount))?;
+        fs::File::open(mount)?.sync_all()?;
+        let after = counts(mount, &pids)?;
+        let [messages, switches, cpu] =
+            [0, 1, 2].map(|at| after[at].saturating_sub(before[at]) as f64 / 1024.0);
+        println!("{what:<28} {messages:>9.2} {switches:>9.1} {:>9.0}", cpu / 1e3);
+    }
+    Ok(fs::remove_dir_all(arguments.mounts[0].join("costs"))?)
+}
+
+fn output(command: &mut Command) -> anyhow::Result<Vec<u8>> {
+    let output = command.output()?;
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(output.stdout)
+}
+
+fn pids(cluster: &Path) -> anyhow::Result<Vec<u64>> {
+    let mut status = Command::new(env!("CARGO_BIN_EXE_okapifs"));
+    let status: Value = serde_json::from_slice(&output(
+        status.args(["status", "--json", "--cluster"]).arg(cluster),
+    )?)?;
+    let units = status["units"].as_array().context("it is no directory of `okapifs up`")?;
+    Ok(units.iter().filter_map(|unit| unit["pid"].as_u64()).collect())
+}
+
+/// Messages of the mount, switches, and nanoseconds on a processor, so far.
+fn counts(mount: &Path, pids: &[u64]) -> anyhow::Result<[u64; 3]> {
+    let mut stats = [0; 1024];
+    let length = rustix::fs::getxattr(mount, "user.okapifs.stats", &mut stats)?;
+    let mut counts = [0; 3];
+    for (_, calls) in
+        str::from_utf8(&stats[..length])?.lines().filter_map(|line| line.split_once("_calls "))
+    {
+        counts[0] += calls.parse::<u64>()?;
+    }
+    for pid in pids {
+        for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+            // It may just have ended.
+            let told = fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
+            if let [running, _, turns] = told.split_whitespace().collect::<Vec<_>>()[..] {
+                counts[1] += turns.parse::<u64>()?;
+                counts[2] += running.parse::<u64>()?;
+            }
+        }
+    }
+    Ok(counts)
+}
