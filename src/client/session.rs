@@ -575,12 +575,18 @@ impl Session {
     }
 
     async fn mutate_portion(&self, ops: Vec<Op>) -> Vec<Result<Reply, Errno>> {
-        let (session, now) = (self.id(), self.monotonic());
+        let (session, now, losses) = (self.id(), self.monotonic(), self.steps.losses());
         let last = ops.iter().map(|op| self.steps.lock().begin(op, session, now)).fold(0, Ord::max);
         self.steps.save(|_| last).await;
-        let (sent, replies) = self.send(ops, Some(self.leases.ask())).await;
+        let (ops, replies) = if self.steps.losses() > losses && ops.iter().any(takes_name) {
+            // It may be meant for a file that was lost, whose name is another host's by now.
+            let replies = vec![Err(Errno::Io); ops.len()];
+            (ops, replies)
+        } else {
+            self.send(ops, Some(self.leases.ask())).await
+        };
         let (mut steps, now) = (self.steps.lock(), self.monotonic());
-        sent.iter().zip(&replies).for_each(|(mutation, reply)| steps.end(&mutation.op, reply, now));
+        ops.iter().zip(&replies).for_each(|(op, reply)| steps.end(op, reply, now));
         replies
     }
 
@@ -590,7 +596,7 @@ impl Session {
         &self,
         ops: Vec<Op>,
         asking: Option<Asking<'_>>,
-    ) -> (Vec<Mutation>, Vec<Result<Reply, Errno>>) {
+    ) -> (Vec<Op>, Vec<Result<Reply, Errno>>) {
         let count = ops.len();
         // (Without numbers for stripes there is no commit.)
         let gives_back = |op: &Op| op.gives_back() || matches!(op, Op::LeaseStripes { .. });
@@ -623,7 +629,7 @@ impl Session {
                 vec![Err(unexpected(&other)); count]
             }
         };
-        (mutations, replies)
+        (mutations.into_iter().map(|mutation| mutation.op).collect(), replies)
     }
 
     /// What became of changes that were under way when their session was lost. Those that were not done by then
@@ -694,7 +700,7 @@ impl Session {
         for reply in self.mutate_all(vec![op; if is_quick { RANGES_AHEAD } else { 1 }]).await {
             match reply {
                 Ok(Reply::Range { first, count }) => {
-                    ranges.push(first..first.saturating_add(count))
+                    ranges.push(first..first.saturating_add(count));
                 }
                 Ok(_) => {}
                 Err(errno) => {
@@ -734,6 +740,10 @@ async fn call_open(monitors: &dyn Monitors, client: &ClientInfo) -> Result<Sessi
         Response::Refused(refusal) => Err(refusal),
         other => Err(Refusal::Malformed(format!("unexpected answer {other:?}"))),
     }
+}
+
+fn takes_name(op: &Op) -> bool {
+    matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_))
 }
 
 fn unexpected(response: &Response) -> Errno {

@@ -1,6 +1,6 @@
 //! The list of [steps](super::core::steps), where those who take them, those who wait for them and the task that sends them meet.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -20,8 +20,9 @@ pub(crate) struct StepList {
     /// The last step that somebody waits for.
     awaited: AtomicU64,
     kick: Notify,
-    /// Steps were lost, and no sync has said so yet.
-    has_losses: AtomicBool,
+    /// How many steps were lost, and of how many `okapifs sync` has told.
+    losses: AtomicU64,
+    losses_told: AtomicU64,
 }
 
 impl StepList {
@@ -69,11 +70,16 @@ impl StepList {
     }
 
     pub(crate) fn note_loss(&self) {
-        self.has_losses.store(true, Ordering::SeqCst);
+        self.losses.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn losses(&self) -> u64 {
+        self.losses.load(Ordering::SeqCst)
     }
 
     /// Whether steps were lost. Says so once.
     pub(crate) fn take_losses(&self) -> bool {
-        self.has_losses.swap(false, Ordering::SeqCst)
+        let losses = self.losses();
+        self.losses_told.fetch_max(losses, Ordering::SeqCst) < losses
     }
 }

@@ -13,8 +13,8 @@ use super::files::Files;
 use super::session::Session;
 use super::vital;
 use super::write::flusher::Flusher;
-use crate::types::{Errno, Ino};
-use crate::wire::mutations::{Create, Op, Step};
+use crate::types::{Attr, Errno, Ino};
+use crate::wire::mutations::{Create, Op, Reply, Step};
 use crate::wire::queries::{Answer, Query};
 
 pub(crate) struct WriteBack {
@@ -63,6 +63,10 @@ impl WriteBack {
         for unsaved in steps {
             match (&unsaved.step, &unsaved.before) {
                 (Step::Make { create, time }, _) => {
+                    // Our own doing, which is not to be taken for that of others.
+                    if let Some(LostAttrs { set, base }) = attrs.get_mut(&create.parent) {
+                        (base.mtime, base.ctime, set.changes.mtime) = (*time, *time, None);
+                    }
                     let open = create.open && unsaved.session == self.session.id();
                     made.push(Op::Remake {
                         create: Create { open, ..create.clone() },
@@ -81,30 +85,47 @@ impl WriteBack {
             self.redo(portion.to_vec()).await;
         }
         for portion in Vec::from_iter(attrs.values()).chunks(BATCH_MAX) {
-            let queries = portion.iter().map(|lost| Query::Attr { ino: lost.set.ino }).collect();
-            let answers = self.session.ask_all(queries, None).await;
-            // What is gone needs none.
-            let op = |(lost, answer): (&&LostAttrs, _)| {
-                let Ok(Answer::Attr(is)) = answer else { return None };
-                Some(Op::SetAttr { ino: is.ino, changes: lost.replayed_over(&is).changes })
-            };
-            let ops = portion.iter().zip(answers).filter_map(op).collect();
-            self.redo(ops).await;
+            self.replay_attrs(portion).await;
         }
     }
 
-    async fn redo(&self, mut ops: Vec<Op>) {
+    async fn replay_attrs(&self, all: &[&LostAttrs]) {
+        let queries = all.iter().map(|lost| Query::Attr { ino: lost.set.ino }).collect();
+        let (mut ops, mut untouched) = (Vec::new(), Vec::new());
+        for (lost, answer) in all.iter().zip(self.session.ask_all(queries, None).await) {
+            // What is gone needs none.
+            if let Ok(Answer::Attr(is)) = answer {
+                ops.push(Op::SetAttr { ino: is.ino, changes: lost.replayed_over(&is).changes });
+                untouched.extend((is.ctime == lost.base.ctime).then_some(is.ino));
+            }
+        }
+        // More may be replayed with their content, which is not to take this ctime for that of others.
+        for attr in self.redo(ops).await.iter().filter(|attr| untouched.contains(&attr.ino)) {
+            if let Some(file) = self.files.find(attr.ino)
+                && let Some(replay) = file.state.lock().grant.replay_mut()
+                && let Some(lost) = &mut replay.attrs
+            {
+                lost.base.ctime = attr.ctime;
+            }
+        }
+    }
+
+    /// Gives the inodes of which it has set attributes.
+    async fn redo(&self, mut ops: Vec<Op>) -> Vec<Attr> {
+        let mut changed = Vec::new();
         while !ops.is_empty() {
             let under = self.session.id();
             let (sent, replies) = self.session.send(std::mem::take(&mut ops), None).await;
-            for (mutation, reply) in sent.into_iter().zip(replies) {
+            for (op, reply) in sent.into_iter().zip(replies) {
                 match reply {
-                    Err(Errno::Stale) if self.session.id() != under => ops.push(mutation.op),
-                    Err(errno) => self.lose(&mutation.op, errno),
+                    Err(Errno::Stale) if self.session.id() != under => ops.push(op),
+                    Err(errno) => self.lose(&op, errno),
+                    Ok(Reply::Inode(attr)) => changed.push(attr),
                     Ok(_) => {}
                 }
             }
         }
+        changed
     }
 
     fn lose(&self, op: &Op, errno: Errno) {

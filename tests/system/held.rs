@@ -86,6 +86,7 @@ fn write_numbered(dir: &Path, done: &AtomicU64, last: &AtomicU64) -> io::Result<
     while done.load(Ordering::SeqCst) < last.load(Ordering::SeqCst) {
         let number = done.load(Ordering::SeqCst).to_string();
         let mut file = File::create_new(dir.join(&number))?;
+        file.set_permissions(Permissions::from_mode(0o600))?;
         io::Write::write_all(&mut file, number.as_bytes())?;
         file.set_modified(SystemTime::UNIX_EPOCH)?;
         file.set_permissions(Permissions::from_mode(0o775))?;
@@ -133,9 +134,10 @@ fn a_mount_that_slept_completes_its_tree() {
 fn a_killed_mount_loses_only_its_last_names() {
     let cluster = Cluster::supervised(3, 2, 1);
     let (dir, mount) = (cluster.mnt().join("d"), cluster.mount_pid(0));
-    let mut killed = SystemTime::now();
+    let now = || SystemTime::UNIX_EPOCH + SystemTime::UNIX_EPOCH.elapsed().expect("after 1970");
+    let mut killed = now();
     let (written, _) = while_writing(&dir, || {
-        killed = SystemTime::now();
+        killed = now();
         send(mount, libc::SIGKILL);
     });
     let there = wait_for("it is mounted again", HANGS, || fs::read_dir(&dir).ok()).count() as u64;
@@ -194,7 +196,7 @@ fn commands_know_what_was_just_made() {
     ended.expect("written");
     assert_eq!(fs::read_to_string(volume.join(".snapshot/s/d/100")).expect("shown"), "100");
     let (_, ended) = while_writing(&volume.join("e"), || {
-        cluster.have_done(&["volume", "set", path, "--files", "10"]);
+        cluster.have_done(&["volume", "set", path, "--quota-files", "10"]);
     });
     assert_eq!(ended.expect_err("there are too many").kind(), ErrorKind::QuotaExceeded);
     assert!(!cluster.mount_log().contains(REFUSED));

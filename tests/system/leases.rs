@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::ptr;
 use std::sync::Barrier;
@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::{Cluster, send, success};
+use crate::common::cluster::{Cluster, send};
 use crate::common::files::{Random, copy, make_tree};
-use crate::common::mounts::{count, messages, shell, two_mounts, xattr};
+use crate::common::mounts::{count, messages, shell, two_mounts};
 use crate::common::runner::{Test, long};
 use crate::common::wait_for;
 

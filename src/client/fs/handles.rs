@@ -180,17 +180,18 @@ impl Fs {
         let failures = |file: &Arc<File>| file.state.lock().failures;
         let files = self.files.all();
         let before: Vec<u64> = files.iter().map(failures).collect();
+        let losses = self.session.steps().losses();
         self.flusher.flush_all(&files).await;
         self.session.steps().save(Steps::last).await;
         let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
-        if self.session.steps().take_losses() || failed { Err(Errno::Io) } else { Ok(()) }
+        if failed || self.session.steps().losses() > losses { Err(Errno::Io) } else { Ok(()) }
     }
 
     /// Whether nothing was lost before that was reported to nobody; it counts as told then.
     pub fn tell_losses(&self) -> Result<(), Errno> {
         let files = self.files.all();
         let lost = files.iter().filter(|file| file.state.lock().has_untold_failure()).count();
-        if lost == 0 { Ok(()) } else { Err(Errno::Io) }
+        if self.session.steps().take_losses() || lost > 0 { Err(Errno::Io) } else { Ok(()) }
     }
 
     /// Commits what is dirty of a file; its failure is reported here, and again by its handles.

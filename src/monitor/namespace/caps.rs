@@ -16,6 +16,7 @@
 
 use super::inodes;
 use super::keys;
+use super::level::level;
 use super::records::Grant;
 use super::txn::{get, scan};
 use crate::monitor::store::{Read, StoreError};
@@ -287,7 +288,11 @@ pub(super) fn held_from(
     op: &Op,
 ) -> Result<Vec<Ino>, StoreError> {
     let touched = touched_by_op(read, op)?;
-    let held = held_by_others(read, session, &touched)?;
+    let mut held = held_by_others(read, session, &touched)?;
+    if !held.is_empty() && level(read)? < Op::Steps(Vec::new()).since() {
+        // It is a file where a directory was meant. Older monitors refuse that without a look at its grant, and all must do the same.
+        held.retain(|(ino, _)| !matches!(op, Op::Rmdir { .. }) && !directories(op).contains(ino));
+    }
     Ok(held.into_iter().map(|(ino, _)| ino).collect())
 }
 

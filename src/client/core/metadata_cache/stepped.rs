@@ -45,7 +45,7 @@ impl MetadataCache {
     /// Sets attributes of an inode.
     pub fn set(&mut self, set: &HeldAttrs) {
         self.changed_here(set.ino, |inode| {
-            inode.attr.iter_mut().for_each(|attr| set.apply_to(attr))
+            inode.attr.iter_mut().for_each(|attr| set.apply_to(attr));
         });
     }
 

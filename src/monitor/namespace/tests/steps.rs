@@ -76,3 +76,13 @@ fn numbers_of_an_evicted_session_stay_as_long_as_its_replies() {
     assert_eq!(world.stat(dir).size, 1);
     world.verify();
 }
+
+#[test]
+fn below_their_level_a_held_file_is_refused_for_a_directory_as_ever() {
+    let mut world = World::new(2);
+    let file = world.file(0, "f");
+    let rmdir = Op::Rmdir { parent: Ino::ROOT, name: b"f".to_vec() };
+    for op in [rmdir, unlink(file, "below")] {
+        assert_eq!(world.op(1, op), Err(Errno::NotDirectory));
+    }
+}
