@@ -18,6 +18,7 @@
 //!
 //! That the monitors are away is logged once, and once when they are back.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -52,6 +53,8 @@ pub(crate) struct MonitorLink {
     served: watch::Sender<Option<Served>>,
     attach: OnceLock<AttachWith>,
     attached: OnceLock<Attached>,
+    /// Of the connection on which a leader last answered. One to a monitor that is only starting may speak a higher one.
+    level: AtomicU32,
 }
 
 /// A target at which the session is attached.
@@ -77,6 +80,7 @@ impl MonitorLink {
             served: watch::Sender::new(None),
             attach: OnceLock::new(),
             attached: OnceLock::new(),
+            level: AtomicU32::new(0),
         });
         vital::spawn(Arc::clone(&link).keep());
         Ok((link, told))
@@ -242,6 +246,7 @@ impl MonitorLink {
                     pause.rest().await;
                 }
                 Ok(response) => {
+                    self.level.store(target.connection.level(), Ordering::Relaxed);
                     self.learn_addresses(&response);
                     return response;
                 }
@@ -264,7 +269,7 @@ impl Monitors for MonitorLink {
     }
 
     fn level(&self) -> u32 {
-        self.links.target().borrow().as_ref().map_or(0, |target| target.connection.level())
+        self.level.load(Ordering::Relaxed)
     }
 
     fn incarnation(&self) -> Incarnation {
