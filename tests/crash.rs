@@ -280,7 +280,7 @@ impl World {
         let piece = StripePiece { ino, file_offset: 0, stripe_offset: 0, length };
         let ident =
             StripeIdent { cluster: CLUSTER, incarnation: INCARNATION, stripe: id, width: WIDTH };
-        let images = build(ident, &Bytes::from(payload), &[piece]);
+        let images = build(ident, Codec::ReedSolomon, &Bytes::from(payload), &[piece]);
         let epochs: Vec<Epoch> = self.servers.iter().map(|server| server.epoch).collect();
         for (number, (image, server)) in (0..).zip(images.iter().zip(&self.servers)) {
             let shard = ShardId { stripe: id, index: ShardIndex(number) };

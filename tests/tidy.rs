@@ -43,6 +43,7 @@ const AT_HOME: &[(&str, &[&str])] = &[
     ("reed_solomon_erasure", &["codec/"]),
     ("axum", &["gui/"]),
     ("tower_http", &["gui/"]),
+    ("aes_siv", &["crypto/"]),
     ("rcgen", &["crypto/"]),
 ];
 
@@ -179,6 +180,19 @@ fn a_layer_imports_only_what_is_below_it() {
                 }
             }
         }
+    }
+    none(problems);
+}
+
+#[test]
+fn servers_know_nothing_of_the_keys_of_volumes() {
+    let mut problems = Vec::new();
+    for source in sources().into_iter().filter(|source| source.layer() == Some("server")) {
+        let names_one = |line: &str| {
+            ["crypto::volume", "volume::", "Secret"].iter().any(|name| line.contains(name))
+        };
+        let found = source.code().filter(|(_, line)| names_one(line));
+        problems.extend(found.map(|(number, _)| format!("src/{}:{number}", source.path)));
     }
     none(problems);
 }

@@ -1,8 +1,13 @@
 //! `okapifs client`: what the clients of the cluster may do.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
 use anyhow::bail;
 
 use super::cluster::admin::{Admin, block_on, unexpected};
+use super::cluster::volumes::Volume;
 use super::cluster::{find, machines};
 use super::text::{policy, print};
 use crate::wire::trust::{ClientEntry, Request, Response};
@@ -40,13 +45,37 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         match command {
             Command::List => list(&admin).await,
             Command::Set(arguments) => set(arguments, &admin).await,
-            Command::Revoke { name } => {
-                let name = meant(&admin, &clients(&admin).await?, name).await?;
-                admin.ask_trust(Request::RevokeClient { name }).await?;
-                Ok(())
-            }
+            Command::Revoke { name } => revoke(&admin, name).await,
         }
     })
+}
+
+async fn revoke(admin: &Admin, name: &str) -> anyhow::Result<()> {
+    let known = clients(admin).await?;
+    let name = meant(admin, &known, name).await?;
+    let policy = known
+        .into_iter()
+        .find(|client| client.name == name)
+        .map(|client| client.policy)
+        .unwrap_or_default();
+    // Before: it may be the one that asks.
+    let volumes = Volume::all(admin).await?;
+    admin.ask_trust(Request::RevokeClient { name: name.clone() }).await?;
+    if policy.admin && volumes.iter().any(|volume| volume.sealing().is_some()) {
+        print::line(format_args!(
+            "{name} could ask for the master key: `okapifs events` shows whether it has, and then no new key helps"
+        ));
+    }
+    let seen = Path::new("/").join(OsStr::from_bytes(&policy.subtree));
+    for volume in volumes.iter().filter(|volume| volume.sealing().is_some()) {
+        let path = &volume.status.path;
+        if Path::new(path).starts_with(&seen) || seen.starts_with(path) {
+            print::line(format_args!(
+                "{name} may have kept the key of {path}: `okapifs volume set MOUNT{path} --new-key`"
+            ));
+        }
+    }
+    Ok(())
 }
 
 async fn list(admin: &Admin) -> anyhow::Result<()> {

@@ -25,6 +25,7 @@ mod history;
 mod init;
 mod janitor;
 mod join;
+mod key;
 mod man;
 mod md5sum;
 mod metrics;
@@ -104,6 +105,8 @@ enum Command {
     Volume(volume::Command),
     #[command(subcommand)]
     Snapshot(snapshot::Command),
+    #[command(subcommand)]
+    Key(key::Command),
     Config(config::Arguments),
     Agent(agent::Arguments),
     #[command(subcommand)]
@@ -179,6 +182,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Volume(command) => volume::run(&command, cluster),
         Command::History(arguments) => history::run(&arguments),
         Command::Restore(arguments) => restore::run(&arguments),
+        Command::Key(command) => key::run(&command, cluster),
         Command::Snapshot(command) => snapshot::run(&command, cluster),
         Command::Config(arguments) => config::run(&arguments),
         Command::Agent(arguments) => agent::run(&arguments),

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use indicatif::ProgressBar;
 
+use super::key;
 use super::text::print;
 use crate::env::system::raise_descriptor_limit;
 use crate::rescue::{Metadata, Request, Summary, Watch, rescue};
@@ -25,6 +26,10 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "BACKUP|none")]
     metadata: Option<PathBuf>,
 
+    /// The file of `okapifs key save`. Without it, encrypted volumes are left out.
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+
     /// Where the files go: an empty directory, or one that is not there yet.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
@@ -42,6 +47,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             Some(path) => Metadata::File(path.clone()),
         },
         out: arguments.out.clone(),
+        key: arguments.key.as_deref().map(key::read).transpose()?,
     };
     let progress = Progress(RefCell::new(ProgressBar::hidden()));
     let summary = rescue(&request, &progress);

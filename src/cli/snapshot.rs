@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 
 use super::cluster::admin::{Admin, block_on, unexpected};
 use super::cluster::find;
@@ -64,7 +64,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 fn change(path: &Path, cluster: Option<&str>, request: &Request, name: &str) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
     block_on(async {
-        let admin = connected(&cluster).await?;
+        let admin = Admin::connect_at(&cluster, SNAPSHOTS).await?;
         let count = async || {
             let snapshots = all(&admin).await?;
             anyhow::Ok(snapshots.iter().filter(|snapshot| snapshot.name == name).count())
@@ -87,19 +87,9 @@ async fn all(admin: &Admin) -> anyhow::Result<Vec<SnapshotStatus>> {
 pub(super) fn ask(path: &Path, cluster: Option<&str>, request: &Request) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
     block_on(async {
-        let admin = connected(&cluster).await?;
+        let admin = Admin::connect_at(&cluster, SNAPSHOTS).await?;
         admin.have_done(request).await.with_context(|| path.display().to_string())
     })
-}
-
-async fn connected(cluster: &find::Cluster) -> anyhow::Result<Admin> {
-    let admin = Admin::connect(cluster).await?;
-    if admin.level() < SNAPSHOTS {
-        bail!(
-            "not everybody can do that yet: `okapifs status` says whose okapifs is to be upgraded"
-        );
-    }
-    Ok(admin)
 }
 
 /// From this level on there are snapshots.
@@ -110,7 +100,7 @@ fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Resul
         Some(path) => find::cluster_of(path, cluster)?,
         None => find::cluster(cluster)?,
     };
-    let snapshots = block_on(async { all(&connected(&cluster).await?).await })?;
+    let snapshots = block_on(async { all(&Admin::connect_at(&cluster, SNAPSHOTS).await?).await })?;
     if json {
         print::line(serde_json::to_string_pretty(&snapshots)?);
     } else {

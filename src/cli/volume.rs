@@ -9,9 +9,9 @@ use anyhow::{Context, bail};
 use super::cluster::admin::{Admin, block_on};
 use super::cluster::find;
 use super::cluster::volumes::Volume;
-use super::snapshot;
 use super::text::{print, size};
-use crate::types::{Ino, Limit, StorageClass, VolumeChanges};
+use super::{key, snapshot};
+use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, sealed};
 use crate::wire::admin::{Request, VolumeOutlook};
 
 /// Volumes: directories with a stripe width and quotas of their own.
@@ -22,12 +22,26 @@ pub(super) enum Command {
     /// What is not said is as in the volume that the directory lies in, but for quotas: those are not inherited.
     /// Files are not renamed or linked from one volume to another (mv copies them). Removing the empty directory
     /// removes the volume.
-    Create(Change),
+    Create {
+        #[command(flatten)]
+        change: Change,
+
+        /// As --encrypt, and names, targets of links and values of extended attributes, too.
+        #[arg(long)]
+        encrypt_names: bool,
+    },
     /// Change a volume; what is not said stays as it is.
     ///
     /// Mounts hear of a change within a few seconds. A new width or class is that of all that is written then; what is
     /// there already is written anew in the background.
-    Set(Change),
+    Set {
+        #[command(flatten)]
+        change: Change,
+
+        /// Encrypt with another key, because somebody has the old one. What is there follows in the background.
+        #[arg(long)]
+        new_key: bool,
+    },
     /// Show all volumes, what they ask of their data, and how full they are.
     List {
         /// A path inside a mount: its cluster.
@@ -72,6 +86,10 @@ pub(super) struct Change {
     /// Have what was changed or removed back for so long (30d), or not at all: `off`. See `okapifs history`.
     #[arg(long, value_name = "DAYS", value_parser = days)]
     history: Option<u32>,
+
+    /// Encrypt what files contain; only while there are none. `okapifs key save` comes first.
+    #[arg(long)]
+    encrypt: bool,
 }
 
 impl Change {
@@ -89,14 +107,35 @@ impl Change {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
-        Command::Create(change) => create(change, cluster),
-        Command::Set(change) => {
+        Command::Create { change, encrypt_names: true } => {
+            create(change, Some(Sealing::ContentsAndNames), cluster)
+        }
+        Command::Create { change, .. } => {
+            create(change, change.encrypt.then_some(Sealing::Contents), cluster)
+        }
+        Command::Set { change, new_key } => {
             let directory = find::directory_of(&change.path)?;
             let changes = change.changes();
-            if changes == VolumeChanges::default() && change.history.is_none() {
+            if changes == VolumeChanges::default()
+                && change.history.is_none()
+                && !change.encrypt
+                && !new_key
+            {
                 bail!(
-                    "nothing was said to change: name --history, --quota, --quota-files, --data, --parity, --min-copies or --class"
+                    "nothing was said to change: name --history, --quota, --quota-files, --data, --parity, --min-copies, --class, --encrypt or --new-key"
                 );
+            }
+            if change.encrypt {
+                encrypt(
+                    &change.path,
+                    cluster,
+                    &Request::Encrypt { directory },
+                    readable(Sealing::Contents),
+                )?;
+            }
+            if *new_key {
+                let news = "what is there is encrypted anew in the background: `okapifs volume list` shows how much is left";
+                encrypt(&change.path, cluster, &Request::NewKey { directory }, news)?;
             }
             if changes != VolumeChanges::default() {
                 ask(&change.path, cluster, &Request::SetVolume { directory, changes })?;
@@ -108,7 +147,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 }
 
 /// A directory that was made for it goes again when it cannot be a volume.
-fn create(change: &Change, cluster: Option<&str>) -> anyhow::Result<()> {
+fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> anyhow::Result<()> {
     let path = &change.path;
     let is_new = match fs::create_dir(path) {
         Ok(()) => true,
@@ -119,7 +158,13 @@ fn create(change: &Change, cluster: Option<&str>) -> anyhow::Result<()> {
     };
     let created = find::directory_of(path).and_then(|directory| {
         let changes = change.changes();
-        ask(path, cluster, &Request::CreateVolume { directory, changes })?;
+        match sealing {
+            None => ask(path, cluster, &Request::CreateVolume { directory, changes })?,
+            Some(sealing) => {
+                let request = Request::CreateEncrypted { directory, changes, sealing };
+                encrypt(path, cluster, &request, readable(sealing))?;
+            }
+        }
         set_history(change, directory, cluster)
     });
     if created.is_err()
@@ -129,6 +174,34 @@ fn create(change: &Change, cluster: Option<&str>) -> anyhow::Result<()> {
         print::note(format_args!("{} was made and is no volume: {error}", path.display()));
     }
     created
+}
+
+fn readable(sealing: Sealing) -> &'static str {
+    match sealing {
+        Sealing::Contents => {
+            "contents are encrypted; names, links, extended attributes, sizes, owners and times are not"
+        }
+        Sealing::ContentsAndNames => {
+            "contents and names are encrypted; sizes, owners, times and the shape of the tree are not"
+        }
+    }
+}
+
+/// Has something done about a volume's keys, and tells `news`.
+fn encrypt(
+    path: &Path,
+    cluster: Option<&str>,
+    request: &Request,
+    news: &str,
+) -> anyhow::Result<()> {
+    let cluster = find::cluster_of(path, cluster)?;
+    block_on(async {
+        let admin = Admin::connect_at(&cluster, sealed::LEVEL).await?;
+        key::warn_of_whole_key(&admin).await?;
+        admin.have_done(request).await.with_context(|| path.display().to_string())?;
+        print::line(format_args!("{}: {news}", path.display()));
+        Ok(())
+    })
 }
 
 fn set_history(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
@@ -172,6 +245,7 @@ fn rows(volumes: &[Volume]) -> Vec<Vec<String>> {
         "FILES",
         "QUOTA",
         "HISTORY",
+        "ENCRYPTED",
     ];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     rows.extend(volumes.iter().map(|listed @ Volume { status: volume, outlook }| {
@@ -191,6 +265,7 @@ fn rows(volumes: &[Volume]) -> Vec<Vec<String>> {
             volume.used_files.to_string(),
             volume.quota_files.map_or("none".to_owned(), |most| most.to_string()),
             listed.history(),
+            listed.encryption(),
         ]
     }));
     rows

@@ -68,6 +68,7 @@ impl Fs {
         link.when_attached(Box::new(move |opened| told.set_policy(&opened.policy)));
         link.attach_with(Box::new(move || {
             locks.attached();
+            session.doubt_keys();
             let (session, files) = (Arc::clone(&session), Arc::clone(&files));
             async move {
                 session.leases().clear(&files, session.monotonic()).await;

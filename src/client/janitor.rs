@@ -234,8 +234,9 @@ impl Rewriter {
 
     /// Rewrites all of a portion, as far as nobody writes to it meanwhile, and as far as it can be read.
     pub(super) async fn rewrite(&self, portion: Portion) -> Result<(), RewriteError> {
-        // How wide it is to be may have changed a moment ago: that may be why it is to be done.
+        // How wide it is to be, or its key, may have changed a moment ago: that may be why it is to be done.
         self.session.renew().await;
+        self.session.doubt_keys();
         if !portion.is_urgent && !self.avoided.all(&self.session.placement()).is_empty() {
             return Err(RewriteError::Stalled);
         }

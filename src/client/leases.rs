@@ -24,7 +24,7 @@ use super::core::metadata_cache::{
 use super::vital;
 use crate::types::{Attr, Errno, Ino, LeaseStamp};
 use crate::wire::leases::{Aftermath, Leased};
-use crate::wire::mutations::{Mutation, Op, Reply};
+use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::{Answer, Query, Space};
 
 /// How long the kernel is waited for that drops pages: a read that has one locked may wait for servers.
@@ -233,17 +233,17 @@ impl Asking<'_> {
 
     pub(crate) fn changed(
         mut self,
-        mutations: &[Mutation],
+        ops: &[Op],
         replies: &[Result<Reply, Errno>],
         after: (&Aftermath, &[Ino]),
         now: Duration,
     ) {
         self.is_answered = true;
         let leases = self.leases;
-        if mutations.iter().any(|one| !matches!(one.op, Op::Accessed { .. })) {
+        if ops.iter().any(|op| !matches!(op, Op::Accessed { .. })) {
             leases.forget_space();
         }
-        let changes = mutations.iter().map(|one| &one.op).zip(replies);
+        let changes = ops.iter().zip(replies);
         let ChangeEffects { invalid, unused_leases } =
             leases.cache.lock().apply_changes(&self.token, changes, after, now);
         leases.give_back(unused_leases, Vec::new());

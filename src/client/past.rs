@@ -156,7 +156,11 @@ impl Past {
             | Query::ListXattr { ino }
             | Query::Space { ino }
             | Query::Snapshots { ino } => ino,
-            Query::Lock { .. } | Query::Freeing { .. } | Query::AsOf { .. } => return None,
+            Query::Lock { .. }
+            | Query::Freeing { .. }
+            | Query::Encrypted
+            | Query::Key { .. }
+            | Query::AsOf { .. } => return None,
         };
         let shown = self.shown(*about)?;
         *about = shown.ino;
@@ -191,7 +195,9 @@ impl Past {
             | Answer::Lock(_)
             | Answer::Space(_)
             | Answer::Snapshots(_)
-            | Answer::Freeing(_) => {}
+            | Answer::Freeing(_)
+            | Answer::Encrypted(_)
+            | Answer::Key(_) => {}
         }
     }
 

@@ -9,6 +9,7 @@ pub(crate) mod checksum;
 pub(crate) mod erasure;
 pub mod restore;
 pub mod shard;
+pub(crate) mod threshold;
 
 #[cfg(test)]
 pub(crate) mod tests {

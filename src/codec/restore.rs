@@ -57,7 +57,7 @@ pub fn restore(
     let data: Vec<&[u8]> = shards.iter().take(needed).flatten().map(Vec::as_slice).collect();
     let mut payload = data.concat();
     payload.truncate(stripe.length as usize);
-    let mut all = build(head.header.ident, &payload.into(), &head.pieces);
+    let mut all = build(head.header.ident, head.codec, &payload.into(), &head.pieces);
     let at = usize::from(index.0);
     let expected = stripe.shards.get(at).map(|place| place.hash);
     if all.get(at).map(|image| image.hash) == expected && expected.is_some() {
@@ -139,7 +139,7 @@ mod tests {
         let ident =
             StripeIdent { cluster: ClusterId(1), incarnation: Incarnation(2), stripe: id, width };
         let piece = StripePiece { ino: Ino(5), file_offset: 4096, stripe_offset: 0, length };
-        let images = build(ident, &payload.into(), &[piece]);
+        let images = build(ident, Codec::ReedSolomon, &payload.into(), &[piece]);
         let place = |image: &ShardImage| ShardPlace { server: ServerId(1), hash: image.hash };
         let shards = images.iter().map(place).collect();
         let record = StripeRecord { id, width, codec: Codec::ReedSolomon, length, shards };

@@ -8,17 +8,18 @@
 //!   0   8  magic "OKAPISHD" ("OKAPIDED" once the shard was deleted from a pack segment)
 //!   8   2  version, 1
 //!  10   1  index of the shard: data shards 0..k, parity k..k+m
-//!  11   1  k      12  1  m      13  1  codec, 1      14  2  zero
+//!  11   1  k      12  1  m      13  1  codec, 1; 2 if sealed      14  2  zero
 //!  16  16  cluster
 //!  32   8  stripe
 //!  40   4  incarnation of the cluster
 //!  44   4  bytes of the stripe's payload
 //!  48   4  bytes of this shard's data
 //!  52   4  how many pieces
-//!  56  16  hash: the first 128 bits of SHA-256 over bytes 0..56, the pieces and the checksums
+//!  56  16  hash: the first 128 bits of SHA-256 over bytes 0..56, the seal, the pieces and the checksums
 //!  72   4  zero
 //!  76   4  CRC32C of bytes 8..76
-//!  80      pieces, 24 bytes each: inode u64, file offset u64, stripe offset u32, length u32. The inode's top bit
+//!  80  32  only if sealed (level 3): volume u64, birth of its key u64, salt
+//!   .      pieces, 24 bytes each: inode u64, file offset u64, stripe offset u32, length u32. The inode's top bit
 //!          is set where only snapshots showed the piece when it was written
 //!   .      checksums, 4 bytes a block of the data (see `checksum`)
 //!   .      zeros up to a whole block
@@ -38,22 +39,28 @@ use ring::digest;
 
 use super::{checksum, erasure};
 use crate::types::limits::{BLOCK, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX};
+use crate::types::sealed::{self, PAYLOAD_BYTES_MAX};
 use crate::types::{
-    ClusterId, Codec, Incarnation, Ino, ShardHash, ShardIndex, StripeId, StripePiece, Width,
+    ClusterId, Codec, Incarnation, Ino, KeyId, OpSeq, Seal, ShardHash, ShardIndex, StripeId,
+    StripePiece, VolumeId, Width,
 };
 
 /// Bytes of the fixed part of a head.
 pub const HEADER_BYTES: usize = 80;
 /// Most bytes of a head: every piece and every checksum that there can be.
-pub const HEAD_BYTES_MAX: usize =
-    (HEADER_BYTES + STRIPE_PIECES_MAX * PIECE_BYTES + (STRIPE_BYTES_MAX / BLOCK) as usize * 4)
-        .next_multiple_of(BLOCK as usize);
+pub const HEAD_BYTES_MAX: usize = (HEADER_BYTES
+    + SEAL_BYTES
+    + STRIPE_PIECES_MAX * PIECE_BYTES
+    + (PAYLOAD_BYTES_MAX / BLOCK) as usize * 4)
+    .next_multiple_of(BLOCK as usize);
 /// What is written over the first bytes of an image that is deleted where it lies.
 pub const DEAD_MARK: [u8; 8] = *b"OKAPIDED";
 
 const MAGIC: [u8; 8] = *b"OKAPISHD";
 const VERSION: u16 = 1;
 const REED_SOLOMON: u8 = 1;
+const SEALED: u8 = 2;
+const SEAL_BYTES: usize = 32;
 const PIECE_BYTES: usize = 24;
 const HASHED: usize = 56;
 const CRC_AT: usize = 76;
@@ -102,8 +109,8 @@ pub struct Header {
     pub ident: StripeIdent,
     /// Which of its shards.
     pub index: ShardIndex,
-    /// How parity was computed.
-    pub codec: Codec,
+    /// Whether a seal follows.
+    pub is_sealed: bool,
     /// Bytes of the stripe's payload.
     pub stripe_length: u32,
     /// Bytes of this shard's data.
@@ -121,6 +128,8 @@ pub struct Header {
 pub struct Head {
     /// The fixed part.
     pub header: Header,
+    /// What was done to the payload.
+    pub codec: Codec,
     /// What the stripe holds: all its pieces, in every shard.
     pub pieces: Vec<StripePiece>,
     /// One a block of this shard's data.
@@ -158,15 +167,20 @@ pub enum BadShard {
     Unreadable,
 }
 
-/// All shards of a stripe. `payload` is what the stripe holds, 1..=[`STRIPE_BYTES_MAX`] bytes; it is not copied,
+/// All shards of a stripe. `payload` is what the stripe holds, 1..=[`PAYLOAD_BYTES_MAX`] bytes; it is not copied,
 /// except for the last, partly filled block.
 ///
 /// # Panics
 ///
 /// When payload, width or the number of pieces are out of their limits: the caller packs within them.
-pub fn build(ident: StripeIdent, payload: &Bytes, pieces: &[StripePiece]) -> Vec<ShardImage> {
+pub fn build(
+    ident: StripeIdent,
+    codec: Codec,
+    payload: &Bytes,
+    pieces: &[StripePiece],
+) -> Vec<ShardImage> {
     let length = u32::try_from(payload.len()).expect("a payload within the limit");
-    assert!((1..=STRIPE_BYTES_MAX).contains(&length) && ident.width.is_valid());
+    assert!((1..=PAYLOAD_BYTES_MAX).contains(&length) && ident.width.is_valid());
     assert!(pieces.len() <= STRIPE_PIECES_MAX);
     let mut sums = Vec::new();
     contents(ident.width, payload)
@@ -178,7 +192,7 @@ pub fn build(ident: StripeIdent, payload: &Bytes, pieces: &[StripePiece]) -> Vec
                 sums = data.iter().flat_map(|part| checksum::unbound(part)).collect();
             }
             let index = ShardIndex(u8::try_from(index).expect("at most 40 shards"));
-            let (head, hash) = draw_head(ident, index, length, pieces, &sums);
+            let (head, hash) = draw_head(ident, codec, index, length, pieces, &sums);
             ShardImage { hash, head, data }
         })
         .collect()
@@ -225,16 +239,18 @@ fn data_shard(payload: &Bytes, from: usize, length: usize) -> Vec<Bytes> {
 
 fn draw_head(
     ident: StripeIdent,
+    codec: Codec,
     index: ShardIndex,
     length: u32,
     pieces: &[StripePiece],
     sums: &[u32],
 ) -> (Bytes, ShardHash) {
-    let used = HEADER_BYTES + pieces.len() * PIECE_BYTES + sums.len() * 4;
+    let (code, seal_bytes) = codec.seal().map_or((REED_SOLOMON, 0), |_| (SEALED, SEAL_BYTES));
+    let used = HEADER_BYTES + seal_bytes + pieces.len() * PIECE_BYTES + sums.len() * 4;
     let mut head = Vec::with_capacity(used.next_multiple_of(BLOCK as usize));
     head.extend(MAGIC);
     head.extend(VERSION.to_le_bytes());
-    head.extend([index.0, ident.width.data, ident.width.parity, REED_SOLOMON, 0, 0]);
+    head.extend([index.0, ident.width.data, ident.width.parity, code, 0, 0]);
     head.extend(ident.cluster.0.to_le_bytes());
     head.extend(ident.stripe.0.to_le_bytes());
     head.extend(ident.incarnation.0.to_le_bytes());
@@ -242,6 +258,11 @@ fn draw_head(
     head.extend(ident.width.shard_bytes(length).to_le_bytes());
     head.extend((pieces.len() as u32).to_le_bytes());
     head.resize(HEADER_BYTES, 0);
+    if let Codec::Sealed(Seal { key, salt }) = codec {
+        head.extend(key.volume.0.to_le_bytes());
+        head.extend(key.birth.0.to_le_bytes());
+        head.extend(salt);
+    }
     for piece in pieces {
         head.extend(piece.ino.0.to_le_bytes());
         head.extend(piece.file_offset.to_le_bytes());
@@ -285,7 +306,7 @@ impl Header {
         if version != VERSION {
             return Err(BadShard::Version(version));
         }
-        if bytes[13] != REED_SOLOMON {
+        if !matches!(bytes[13], REED_SOLOMON | SEALED) {
             return Err(BadShard::Nonsense("its code is unknown"));
         }
         let header = Self {
@@ -298,7 +319,7 @@ impl Header {
                 width: Width { data: bytes[11], parity: bytes[12] },
             },
             index: ShardIndex(bytes[10]),
-            codec: Codec::ReedSolomon,
+            is_sealed: bytes[13] == SEALED,
             stripe_length: u32_at(bytes, 44),
             shard_bytes: u32_at(bytes, 48),
             pieces: u32_at(bytes, 52),
@@ -312,7 +333,7 @@ impl Header {
     /// Invariants of a header, as a list.
     fn check(&self) -> Result<(), &'static str> {
         let width = self.ident.width;
-        let is_bounded = width.is_valid() && (1..=STRIPE_BYTES_MAX).contains(&self.stripe_length);
+        let is_bounded = width.is_valid() && (1..=STRIPE_BYTES_MAX).contains(&self.content_bytes());
         let claims = [
             (is_bounded, "its width or its stripe's length is beyond the limits"),
             (usize::from(self.index.0) < width.total(), "its index is beyond its width"),
@@ -326,6 +347,16 @@ impl Header {
         broken.map_or(Ok(()), |(_, claim)| Err(claim))
     }
 
+    /// Bytes of the stripe's payload in which pieces may lie.
+    pub fn content_bytes(&self) -> u32 {
+        if self.is_sealed { sealed::content_bytes(self.stripe_length) } else { self.stripe_length }
+    }
+
+    /// Where the pieces begin.
+    fn pieces_at(&self) -> usize {
+        HEADER_BYTES + if self.is_sealed { SEAL_BYTES } else { 0 }
+    }
+
     /// Blocks of data.
     pub fn blocks(&self) -> u32 {
         self.shard_bytes / BLOCK
@@ -333,7 +364,7 @@ impl Header {
 
     /// Bytes before the data: whole blocks.
     pub fn head_bytes(&self) -> u32 {
-        let used = HEADER_BYTES as u32 + self.pieces * PIECE_BYTES as u32 + self.blocks() * 4;
+        let used = self.pieces_at() as u32 + self.pieces * PIECE_BYTES as u32 + self.blocks() * 4;
         used.next_multiple_of(BLOCK)
     }
 
@@ -353,7 +384,7 @@ impl Head {
             return Err(BadShard::CutOff { have, need });
         }
         let (pieces, rest) =
-            bytes[HEADER_BYTES..need].split_at(header.pieces as usize * PIECE_BYTES);
+            bytes[header.pieces_at()..need].split_at(header.pieces as usize * PIECE_BYTES);
         let (sums, padding) = rest.split_at(header.blocks() as usize * 4);
         let tables = &bytes[HEADER_BYTES..need - padding.len()];
         let whole = hash(&bytes[..HASHED], tables) == header.hash;
@@ -361,11 +392,12 @@ impl Head {
             return Err(BadShard::Table);
         }
         let pieces: Vec<StripePiece> = pieces.chunks_exact(PIECE_BYTES).map(piece).collect();
-        if !pieces.iter().all(|piece| is_inside(piece, header.stripe_length)) {
+        if !pieces.iter().all(|piece| is_inside(piece, header.content_bytes())) {
             return Err(BadShard::Nonsense("a piece lies outside its stripe"));
         }
         Ok(Self {
             header,
+            codec: if header.is_sealed { Codec::Sealed(seal(tables)) } else { Codec::ReedSolomon },
             pieces,
             checksums: sums.chunks_exact(4).map(|sum| u32_at(sum, 0)).collect(),
         })
@@ -376,6 +408,11 @@ impl Head {
         let expected = self.checksums.get(first as usize..).unwrap_or_default();
         checksum::damaged_blocks(self.header.ident.stripe, self.header.index, first, data, expected)
     }
+}
+
+fn seal(bytes: &[u8]) -> Seal {
+    let key = KeyId { volume: VolumeId(u64_at(bytes, 0)), birth: OpSeq(u64_at(bytes, 8)) };
+    Seal { key, salt: bytes[16..SEAL_BYTES].try_into().expect("sixteen bytes") }
 }
 
 fn piece(bytes: &[u8]) -> StripePiece {

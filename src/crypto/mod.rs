@@ -18,7 +18,8 @@
 //! [`Authority`] makes certificates; [`Credentials`] is what one process holds of them and the TLS
 //! configurations that follow; [`seal`] keeps the authority's own key closed. All of it works on text in PEM:
 //! where the files lie is decided elsewhere, and the time comes as an argument. What somebody may ask a storage
-//! server for changes too often to be written into certificates: `ticket` signs that.
+//! server for changes too often to be written into certificates: `ticket` signs that. What is stored in encrypted volumes
+//! is sealed by [`volume`].
 
 mod authority;
 mod credentials;
@@ -33,6 +34,7 @@ mod ticket;
 mod token;
 mod validity;
 mod verifier;
+pub(crate) mod volume;
 
 pub(crate) use authority::{Authority, AuthorityError, Issued};
 pub(crate) use credentials::{Credentials, CredentialsError};

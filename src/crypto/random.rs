@@ -2,6 +2,14 @@
 
 use ring::rand::{SecureRandom, SystemRandom};
 
+use crate::types::Secret;
+
+pub(crate) fn secret() -> Secret {
+    let mut secret = Secret::default();
+    fill(&mut secret.0);
+    secret
+}
+
 /// Fills `bytes` with random ones.
 ///
 /// # Panics

@@ -19,7 +19,7 @@ use std::path::Path;
 
 use super::output::Output;
 use super::stripes::Stripes;
-use super::{BLOCK, RescueError, Run};
+use super::{BLOCK, LOCKED, RescueError, Run};
 use crate::types::{Ino, StripeId, StripePiece};
 
 /// What stripes with these pieces hold of each inode, the newest where they overlap: disjoint, ascending.
@@ -46,6 +46,10 @@ pub(super) fn restore(
     output.begins(files.values().flatten().map(|run| u64::from(run.length)).sum());
     for (ino, newest) in files {
         let name = format!("inode-{ino}");
+        if newest.iter().any(|run| stripes.is_locked(run.stripe)) {
+            output.lacks_once(format!("some files are {LOCKED}"), &name);
+            continue;
+        }
         let size = newest.last().map_or(0, Run::end);
         output.file(&out.join(&name), size, newest, &[], None)?;
     }
@@ -136,7 +140,7 @@ mod tests {
         let servers = super::super::tests::Servers::new();
         servers.put(super::super::tests::CLUSTER, 7, &[(11, &[1; 8192])]);
         let told = super::super::tests::Told::default();
-        let stripes = Stripes::survey(&servers.dirs(), &told).unwrap();
+        let stripes = Stripes::survey(&servers.dirs(), None, &told).unwrap();
         let known = &whole_files(&stripes, &BTreeSet::new())[&Ino(11)];
         let (there, gone) = (run(0, 4096, 7, 0), run(4096, 8192, 3, 0));
         let (found, uncertain) = found_again(vec![there, gone], &stripes, known);
@@ -154,7 +158,7 @@ mod tests {
         servers.remove(7, 0);
         servers.remove(7, 2);
         let told = super::super::tests::Told::default();
-        let stripes = Stripes::survey(&servers.dirs(), &told).unwrap();
+        let stripes = Stripes::survey(&servers.dirs(), None, &told).unwrap();
         let known = &whole_files(&stripes, &BTreeSet::new())[&Ino(11)];
         let (found, _) = found_again(vec![run(0, 3 << 20, 7, 0)], &stripes, known);
         assert_eq!(found, [run(0, 3 << 20, 5, 0)]);

@@ -27,10 +27,14 @@ use std::path::{Path, PathBuf};
 use self::metadata::Backup;
 use self::output::Output;
 use self::stripes::Stripes;
+use crate::crypto::volume::MasterKey;
 use crate::monitor::store::StoreError;
 use crate::server::store::survey::is_server_dir;
 use crate::types::limits::BLOCK;
 use crate::types::{ClusterId, Extent, StripeId, Timestamp};
+
+/// What is said of that for which there is no key.
+const LOCKED: &str = "encrypted, and left out: give the file of `okapifs key save` with --key";
 
 /// What is to be brought back, and where to.
 #[derive(Clone, Debug)]
@@ -41,6 +45,8 @@ pub(crate) struct Request {
     pub metadata: Metadata,
     /// Where the files go: a directory that is empty or not there yet.
     pub out: PathBuf,
+    /// What opens encrypted volumes, and of which cluster.
+    pub key: Option<(ClusterId, MasterKey)>,
 }
 
 /// Where the names of files are from.
@@ -109,6 +115,10 @@ pub(crate) enum RescueError {
         /// That of the others.
         ours: ClusterId,
     },
+    #[error(
+        "the key is that of cluster {theirs}, and these servers belong to {ours}: give its key"
+    )]
+    OtherKey { theirs: ClusterId, ours: ClusterId },
     /// There is something in it.
     #[error("{} is not empty: give a directory that is, or is not there yet", .0.display())]
     OutNotEmpty(PathBuf),
@@ -179,13 +189,19 @@ impl From<Extent> for Run {
 pub(crate) fn rescue(request: &Request, watch: &dyn Watch) -> Result<Summary, RescueError> {
     watch.begins("looking for shards", None);
     let dirs = server_dirs(&request.shards)?;
-    let stripes = Stripes::survey(&dirs, watch)?;
+    let stripes = Stripes::survey(&dirs, request.key.clone().map(|(_, key)| key), watch)?;
     let backup = match &request.metadata {
         Metadata::Newest => Some(metadata::newest(&dirs).ok_or(RescueError::NoBackup)?),
         Metadata::File(path) => Some(metadata::whole(path)?),
         Metadata::None => None,
     };
     check_cluster(backup.as_ref(), &stripes)?;
+    let cluster = stripes.cluster().or(backup.as_ref().map(|backup| backup.cluster));
+    if let (&Some((theirs, _)), Some(ours)) = (&request.key, cluster)
+        && theirs != ours
+    {
+        return Err(RescueError::OtherKey { theirs, ours });
+    }
     prepare(&request.out)?;
     let mut output = Output::new(&stripes, watch);
     match backup {

@@ -2,7 +2,7 @@
 //!
 //! Beside a file of which something is missing lies another one, called like it and `.incomplete`: a line `OFFSET LENGTH` for
 //! each range that could not be had and reads as zeros, the same with ` uncertain` behind it for what may be of another time
-//! than the rest, or `md5 HEX` when everything is there and is not what it should be. These lists are written when all names of their directory are taken, so that none takes the place of a file.
+//! than the rest or was opened without its tags, or `md5 HEX` when everything is there and is not what it should be. These lists are written when all names of their directory are taken, so that none takes the place of a file.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -101,10 +101,10 @@ impl<'a> Output<'a> {
         let mut options = OpenOptions::new();
         let opened = options.read(true).write(true).create_new(true).mode(0o600).open(path);
         let Some(file) = self.made(path, opened)? else { return Ok(false) };
-        let mut lost = Vec::new();
+        let (mut lost, mut uncertain) = (Vec::new(), uncertain.to_vec());
         for run in runs {
             let written = match run.within(0, size) {
-                Some(run) => self.run(&file, &run, &mut lost),
+                Some(run) => self.run(&file, &run, &mut lost, &mut uncertain),
                 None => Ok(()),
             };
             if self.made(path, written)?.is_none() {
@@ -117,7 +117,7 @@ impl<'a> Output<'a> {
         let sum = |ranges: &[Range<u64>]| -> u64 {
             ranges.iter().map(|range| range.end - range.start).sum()
         };
-        let (missing, of_another_time) = (sum(&lost), sum(uncertain));
+        let (missing, of_another_time) = (sum(&lost), sum(&uncertain));
         self.summary.lost_bytes += missing;
         match md5 {
             Some(md5) if lost.is_empty() => {
@@ -128,13 +128,12 @@ impl<'a> Output<'a> {
             _ if missing + of_another_time == 0 => {}
             _ => {
                 let what = format!(
-                    "of {size} bytes {missing} are missing, {of_another_time} may be older than the \
-                     rest"
+                    "of {size} bytes {missing} are missing, {of_another_time} are uncertain"
                 );
                 self.incomplete(
                     path,
                     &what,
-                    lost_text(&lost, "") + &lost_text(uncertain, " uncertain"),
+                    lost_text(&lost, "") + &lost_text(&uncertain, " uncertain"),
                 );
             }
         }
@@ -142,9 +141,19 @@ impl<'a> Output<'a> {
     }
 
     /// Writes the blocks of a run that can be had; the others are added to `lost`.
-    fn run(&mut self, file: &File, run: &Run, lost: &mut Vec<Range<u64>>) -> io::Result<()> {
+    fn run(
+        &mut self,
+        file: &File,
+        run: &Run,
+        lost: &mut Vec<Range<u64>>,
+        uncertain: &mut Vec<Range<u64>>,
+    ) -> io::Result<()> {
+        let (blocks, unchecked) = self.stripes.read(run);
+        let offset = |block: u32| (run.offset + u64::from(block * BLOCK)).min(run.end());
+        let rows = unchecked.chunk_by(|one, next| one + 1 == *next);
+        uncertain.extend(rows.map(|row| offset(row[0])..offset(row[row.len() - 1] + 1)));
         let mut at = run.offset;
-        for blocks in self.stripes.read(run).chunk_by(|one, next| one.is_some() == next.is_some()) {
+        for blocks in blocks.chunk_by(|one, next| one.is_some() == next.is_some()) {
             let end = (at + blocks.len() as u64 * u64::from(BLOCK)).min(run.end());
             let whole: Vec<&[u8]> = blocks.iter().flatten().map(Vec::as_slice).collect();
             match lost.last_mut() {

@@ -12,9 +12,12 @@ use quick_cache::sync::Cache;
 
 use super::{BLOCK, RescueError, Run, Watch};
 use crate::codec::erasure;
+use crate::crypto::volume::MasterKey;
+use crate::crypto::volume::stripe::StripeKey;
 use crate::server::store::opened::keep_open;
 use crate::server::store::survey::{FoundShard, OpenShard, survey};
-use crate::types::{ClusterId, ShardIndex, StripeId, StripePiece, Width};
+use crate::types::sealed::TAG_BYTES;
+use crate::types::{ClusterId, Seal, ShardIndex, StripeId, StripePiece, Width};
 
 /// Stripes kept open: files that were written together lie in the same.
 const OPEN_MAX: usize = 64;
@@ -25,6 +28,7 @@ pub(super) struct Stripes {
     /// Ascending: the shards of a stripe side by side, each with the number of its directory.
     seen: Vec<(FoundShard, u16)>,
     cluster: Option<ClusterId>,
+    pub(super) key: Option<MasterKey>,
     open: Cache<StripeId, Arc<Stripe>>,
 }
 
@@ -40,7 +44,11 @@ type Block = Option<Vec<u8>>;
 
 impl Stripes {
     /// Looks at all directories of servers, and tells of what cannot be read.
-    pub(super) fn survey(dirs: &[PathBuf], watch: &dyn Watch) -> Result<Self, RescueError> {
+    pub(super) fn survey(
+        dirs: &[PathBuf],
+        key: Option<MasterKey>,
+        watch: &dyn Watch,
+    ) -> Result<Self, RescueError> {
         let (mut seen, mut cluster) = (Vec::new(), None);
         for (number, dir) in (0..).zip(dirs) {
             let found = survey(dir);
@@ -54,7 +62,7 @@ impl Stripes {
             seen.extend(found.sightings.into_iter().map(|sighting| (sighting, number)));
         }
         seen.sort_unstable();
-        Ok(Self { dirs: dirs.to_vec(), seen, cluster, open: keep_open(OPEN_MAX) })
+        Ok(Self { dirs: dirs.to_vec(), seen, cluster, key, open: keep_open(OPEN_MAX) })
     }
 
     /// Whose stripes they are; `None` when there are none.
@@ -77,10 +85,37 @@ impl Stripes {
         })
     }
 
-    /// The bytes of a run, block by block; the last one may be longer than the run.
-    pub(super) fn read(&self, run: &Run) -> Vec<Block> {
+    /// Whether a stripe is sealed, and there is no key.
+    pub(super) fn is_locked(&self, id: StripeId) -> bool {
+        self.key.is_none() && self.stripe(id).seal().is_some()
+    }
+
+    /// The bytes of a run, block by block; the last one may be longer than the run. Also, which of them were opened without their
+    /// tags.
+    pub(super) fn read(&self, run: &Run) -> (Vec<Block>, Vec<u32>) {
+        const TAGS: u32 = BLOCK / TAG_BYTES as u32;
         let (first, count) = (run.stripe_offset / BLOCK, run.length.div_ceil(BLOCK));
-        self.stripe(run.stripe).blocks(first, count)
+        let stripe = self.stripe(run.stripe);
+        let (mut blocks, mut unchecked) = (stripe.blocks(first, count), Vec::new());
+        let Some((seal, tags_at)) = stripe.seal() else { return (blocks, unchecked) };
+        let Some(master) = &self.key else { return (vec![None; blocks.len()], unchecked) };
+        let key = StripeKey::new(&master.of_contents(seal.key), &seal);
+        let tags =
+            stripe.blocks(tags_at + first / TAGS, (first + count).div_ceil(TAGS) - first / TAGS);
+        for (number, block) in (first..).zip(&mut blocks) {
+            let Some(bytes) = block else { continue };
+            match &tags[(number / TAGS - first / TAGS) as usize] {
+                Some(tags) => {
+                    let tag = &tags[(number % TAGS) as usize * TAG_BYTES..][..TAG_BYTES];
+                    block.take_if(|bytes| !key.open(number, bytes, tag));
+                }
+                None => {
+                    key.open_unchecked(number, bytes);
+                    unchecked.push(number - first);
+                }
+            }
+        }
+        (blocks, unchecked)
     }
 
     fn stripe(&self, id: StripeId) -> Arc<Stripe> {
@@ -129,6 +164,13 @@ impl Stripe {
         let shape = shards.first().map(shape_of);
         shards.retain(|shard| Some(shape_of(shard)) == shape);
         Self { shape, shards }
+    }
+
+    /// How it was sealed, and the block at which its tags begin.
+    fn seal(&self) -> Option<(Seal, u32)> {
+        // One server's word that it is plain does not count.
+        let mut heads = self.shards.iter().map(|shard| &shard.head);
+        heads.find_map(|head| Some((head.codec.seal()?, head.header.content_bytes() / BLOCK)))
     }
 
     fn is_there(&self) -> bool {

@@ -12,7 +12,7 @@ use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::env::system::disk::SystemDisk;
 use crate::server::store::Store;
-use crate::types::{Incarnation, Ino, ShardIndex, StripePiece, Width};
+use crate::types::{Codec, Incarnation, Ino, ShardIndex, StripePiece, Width};
 use crate::wire::shards::ShardId;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(9);
@@ -63,7 +63,9 @@ impl Servers {
         }
         let (stripe, incarnation) = (StripeId(stripe), Incarnation(0));
         let ident = StripeIdent { cluster, incarnation, stripe, width: WIDTH };
-        for (index, image) in (0..).zip(build(ident, &Bytes::from(payload), &pieces)) {
+        for (index, image) in
+            (0..).zip(build(ident, Codec::ReedSolomon, &Bytes::from(payload), &pieces))
+        {
             let disk = Arc::new(SystemDisk::new(&self.dirs()[usize::from(index)]));
             let parts: Vec<Bytes> = std::iter::once(image.head).chain(image.data).collect();
             let store = Store::open(disk, cluster, None).unwrap();
@@ -92,8 +94,12 @@ impl Servers {
     }
 
     fn rescue(&self, dirs: &[PathBuf], out: &Path) -> Result<(Summary, Vec<String>), RescueError> {
-        let request =
-            Request { shards: dirs.to_vec(), metadata: Metadata::None, out: out.to_owned() };
+        let request = Request {
+            shards: dirs.to_vec(),
+            metadata: Metadata::None,
+            out: out.to_owned(),
+            key: None,
+        };
         let told = Told::default();
         let summary = rescue(&request, &told)?;
         Ok((summary, told.0.into_inner()))
@@ -183,7 +189,7 @@ fn what_cannot_be_meant_is_refused() {
     let not_empty = refused(&servers.dirs(), servers.dir.path());
     assert!(not_empty.contains("is not empty"), "{not_empty}");
     assert!(!out.exists(), "nothing was begun");
-    let request = Request { shards: servers.dirs(), metadata: Metadata::Newest, out };
+    let request = Request { shards: servers.dirs(), metadata: Metadata::Newest, out, key: None };
     let no_backup = rescue(&request, &Told::default()).unwrap_err().to_string();
     assert!(no_backup.contains("--metadata none"), "{no_backup}");
 }

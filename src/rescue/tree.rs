@@ -19,11 +19,13 @@ use rustix::fs::{
 
 use super::metadata::Backup;
 use super::output::Output;
-use super::{RescueError, Run, hints};
+use super::{LOCKED, RescueError, Run, hints};
+use crate::crypto::volume::names::NameKey;
 use crate::monitor::namespace::backup::{self, Xattrs};
+use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::Inode;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{FileKind, Ino, Timestamp};
+use crate::types::{FileKind, Ino, Sealing, Timestamp, sealed};
 
 /// Writes the whole tree into `out`.
 pub(super) fn restore(
@@ -99,9 +101,50 @@ impl Tree<'_, '_> {
     fn enter(&mut self, ino: Ino, inode: Inode, path: PathBuf) -> Result<Filling, RescueError> {
         self.output.summary.directories += 1;
         let mut rest = backup::names(self.read, ino)?;
+        if self.output.stripes.key.is_none()
+            && query::encryption(self.read, inode.volume)?.is_some()
+        {
+            self.output.lacks(format_args!("{} is {LOCKED}", path.display()));
+            rest.clear();
+        } else if let Some(key) = self.name_key(&inode)? {
+            for (_, name) in &mut rest {
+                self.open(name, &path, |name| key.open_name(ino, name));
+            }
+        }
         rest.sort_unstable_by(|one, other| other.cmp(one));
-        let xattrs = backup::xattrs(self.read, ino)?;
+        let xattrs = self.xattrs(ino, &inode, &path)?;
         Ok(Filling { path, inode, xattrs, rest })
+    }
+
+    /// `None` where names are plain.
+    fn name_key(&self, inode: &Inode) -> Result<Option<NameKey>, StoreError> {
+        let sealing = query::encryption(self.read, inode.volume)?.map(|is| is.sealing);
+        let master =
+            self.output.stripes.key.as_ref().filter(|_| sealing == Some(Sealing::ContentsAndNames));
+        Ok(master.map(|master| NameKey::new(&master.of_names(inode.volume))))
+    }
+
+    /// What does not open stays as it is: a file under a strange name is better than none.
+    fn open(&mut self, sealed: &mut Vec<u8>, at: &Path, open: impl Fn(&[u8]) -> Option<Vec<u8>>) {
+        match open(sealed) {
+            Some(plain) => *sealed = plain,
+            None => {
+                self.output
+                    .lacks(format_args!("{}: a name or value stays encrypted", at.display()));
+            }
+        }
+    }
+
+    fn xattrs(&mut self, ino: Ino, inode: &Inode, path: &Path) -> Result<Xattrs, StoreError> {
+        let mut xattrs = backup::xattrs(self.read, ino)?;
+        for (name, value) in &mut xattrs {
+            if sealed::covers_xattr(inode.volume, ino, name)
+                && let Some(key) = self.name_key(inode)?
+            {
+                self.open(value, path, |value| key.open_value(ino, name, value));
+            }
+        }
+        Ok(xattrs)
     }
 
     /// What a file consists of, and which of its bytes are from stripes that the backup does not know.
@@ -132,14 +175,19 @@ impl Tree<'_, '_> {
                 self.output.file(&path, inode.size, runs, &uncertain, inode.md5)?
             }
             _ => {
-                let made = make_special(&path, inode);
+                let mut inode = inode.clone();
+                if let Some(key) = self.name_key(&inode)?.filter(|_| !inode.target.is_empty()) {
+                    self.open(&mut inode.target, &path, |target| key.open_target(ino, target));
+                }
+                let made = make_special(&path, &inode);
                 let is_made = self.output.made(&path, made)?.is_some();
                 self.output.summary.others += u64::from(is_made);
                 is_made
             }
         };
         if is_made {
-            dress(&path, inode, &backup::xattrs(self.read, ino)?, self.output);
+            let xattrs = self.xattrs(ino, inode, &path)?;
+            dress(&path, inode, &xattrs, self.output);
             if inode.nlink > 1 {
                 self.links.insert(ino, path);
             }

@@ -13,7 +13,7 @@ use crate::types::limits::BLOCK;
 /// What a file holds.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Report {
-    Shard(ShardReport),
+    Shard(Box<ShardReport>),
     /// A pack segment.
     Segment {
         /// Its shards, in order.
@@ -58,7 +58,7 @@ pub(crate) fn inspect(path: &Path) -> Result<Report, InspectError> {
     if start.starts_with(&segment::MAGIC) {
         inspect_segment(&*file)
     } else {
-        inspect_shard(&*file, length).map(Report::Shard)
+        inspect_shard(&*file, length).map(|shard| Report::Shard(Box::new(shard)))
     }
 }
 
@@ -179,6 +179,13 @@ impl fmt::Display for ShardReport {
         writeln!(f, "  data         {shard_bytes} bytes in {} blocks", self.header.blocks())?;
         writeln!(f, "  hash         {hash}")?;
         if let Ok(head) = &self.head {
+            if let Some(seal) = head.codec.seal() {
+                writeln!(
+                    f,
+                    "  encrypted    with key {} of volume {}",
+                    seal.key.birth, seal.key.volume
+                )?;
+            }
             writeln!(f, "  pieces       {}", head.pieces.len())?;
             for piece in &head.pieces {
                 let past = if piece.ino.is_past() { " of a snapshot" } else { "" };
@@ -208,7 +215,9 @@ mod tests {
     use super::*;
     use crate::codec::shard::{StripeIdent, build};
     use crate::server::store::Store;
-    use crate::types::{ClusterId, Incarnation, Ino, ShardIndex, StripeId, StripePiece, Width};
+    use crate::types::{
+        ClusterId, Codec, Incarnation, Ino, ShardIndex, StripeId, StripePiece, Width,
+    };
     use crate::wire::shards::ShardId;
 
     const CLUSTER: ClusterId = ClusterId(9);
@@ -224,7 +233,7 @@ mod tests {
         let piece = StripePiece { ino: Ino(42), file_offset: 8192, stripe_offset: 0, length };
         let past = StripePiece { ino: Ino(43).past(), ..piece };
         let payload = Bytes::from(vec![1; length as usize]);
-        let image = build(ident, &payload, &[piece, past]).remove(1);
+        let image = build(ident, Codec::ReedSolomon, &payload, &[piece, past]).remove(1);
         let parts: Vec<Bytes> = std::iter::once(image.head).chain(image.data).collect();
         let index = ShardIndex(1);
         let stripe = StripeId(stripe);

@@ -230,8 +230,8 @@ mod tests {
     use crate::server::store::Store;
     use crate::server::throttle::Throttle;
     use crate::types::{
-        ClusterId, Epoch, Incarnation, ServerId, SessionId, ShardIndex, SignedTicket, Ticket,
-        TicketKey, Timestamp, Width,
+        ClusterId, Codec, Epoch, Incarnation, ServerId, SessionId, ShardIndex, SignedTicket,
+        Ticket, TicketKey, Timestamp, Width,
     };
 
     const CLUSTER: ClusterId = ClusterId(1);
@@ -306,7 +306,7 @@ mod tests {
             stripe: StripeId(5),
             width: Width { data: 1, parity: 0 },
         };
-        let image = build(ident, &Bytes::from(vec![9; 8192]), &[]).remove(0);
+        let image = build(ident, Codec::ReedSolomon, &Bytes::from(vec![9; 8192]), &[]).remove(0);
         (ShardId { stripe: StripeId(5), index: ShardIndex(0) }, image.bytes())
     }
 

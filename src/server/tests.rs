@@ -21,8 +21,8 @@ use crate::env::clock::{Clock, SystemClock};
 use crate::env::system::disk::SystemDisk;
 use crate::env::system::rpc::{Answer, Caller, Connection, Listener, Service};
 use crate::types::{
-    ClusterId, Epoch, Incarnation, OpSeq, Operation, ServerId, SessionId, ShardIndex, StripeId,
-    Ticket, TicketKey, Timestamp, Width,
+    ClusterId, Codec, Epoch, Incarnation, OpSeq, Operation, ServerId, SessionId, ShardIndex,
+    StripeId, Ticket, TicketKey, Timestamp, Width,
 };
 use crate::wire::backup::{Mark, Part, Progress, Turn};
 use crate::wire::servers::{Compared, HeartbeatReply, Listing, Registered, Restores};
@@ -215,7 +215,7 @@ async fn a_server_joins_stores_lists_and_reaps() {
         stripe: ID.stripe,
         width: Width { data: 2, parity: 1 },
     };
-    let image = build(ident, &Bytes::from(vec![3; 2 << 20]), &[]).remove(0);
+    let image = build(ident, Codec::ReedSolomon, &Bytes::from(vec![3; 2 << 20]), &[]).remove(0);
     let mut payload = vec![image.head.clone()];
     payload.extend(image.data.clone());
     let stored = Response::Stored { hash: image.hash, epoch: Epoch(2) };
@@ -267,7 +267,7 @@ fn image(id: ShardId, length: usize) -> Bytes {
         width: Width { data: 1, parity: 0 },
     };
     let payload = Bytes::from(vec![u8::try_from(id.stripe.0).unwrap(); length]);
-    let image = build(ident, &payload, &[]).remove(0);
+    let image = build(ident, Codec::ReedSolomon, &payload, &[]).remove(0);
     Bytes::from([vec![image.head], image.data].concat().concat())
 }
 

@@ -16,6 +16,7 @@ mod ids;
 mod level;
 pub mod limits;
 mod lock;
+pub mod sealed;
 mod stripe;
 mod ticket;
 mod trust;
@@ -34,6 +35,7 @@ pub use ids::{
 };
 pub use level::{Levels, Program};
 pub use lock::{Conflict, HeldRanges, LockKind, LockMode, LockRange, LockRequest};
+pub use sealed::{KeyId, Seal, Sealing, Secret};
 pub use stripe::{Codec, Extent, ShardHash, ShardPlace, StripePiece, StripeRecord, Width};
 pub use ticket::{Operation, SignedTicket, TICKET_LIFE, TICKETS_MAX, Ticket, TicketKey};
 pub use trust::{

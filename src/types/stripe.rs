@@ -8,7 +8,7 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
-use super::{Ino, OpSeq, ServerId, StripeId, limits};
+use super::{Ino, OpSeq, Seal, ServerId, StripeId, limits, sealed};
 
 /// How many data and parity shards a stripe has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode)]
@@ -25,6 +25,18 @@ pub enum Codec {
     /// k' = 1: every parity shard is a copy. m = 1: XOR. Else systematic Reed-Solomon over GF(2^8)
     /// (Vandermonde, as the crate `reed-solomon-erasure` 6 builds it).
     ReedSolomon,
+    /// The same, of a payload that is [`sealed`]. Level 3.
+    Sealed(Seal),
+}
+
+impl Codec {
+    /// How the payload was sealed, if it was.
+    pub fn seal(self) -> Option<Seal> {
+        match self {
+            Self::ReedSolomon => None,
+            Self::Sealed(seal) => Some(seal),
+        }
+    }
 }
 
 /// Identity of a shard's content: the first 128 bits of SHA-256 over its header and checksum table, which
@@ -49,7 +61,7 @@ pub struct StripeRecord {
     pub width: Width,
     /// How parity was computed.
     pub codec: Codec,
-    /// Bytes of payload, 1..=[`limits::STRIPE_BYTES_MAX`], padding to whole shards not counted.
+    /// Bytes of payload, 1..=[`limits::STRIPE_BYTES_MAX`] and their tags, padding to whole shards not counted.
     pub length: u32,
     /// By shard index.
     pub shards: Vec<ShardPlace>,
@@ -100,6 +112,13 @@ impl Width {
     /// of [`limits::BLOCK`]. Data shard i holds the payload's bytes [i·s, (i+1)·s), zeros after its end.
     pub fn shard_bytes(self, length: u32) -> u32 {
         length.div_ceil(u32::from(self.data)).next_multiple_of(limits::BLOCK)
+    }
+}
+
+impl StripeRecord {
+    /// Bytes of the payload in which pieces may lie.
+    pub fn content_bytes(&self) -> u32 {
+        self.codec.seal().map_or(self.length, |_| sealed::content_bytes(self.length))
     }
 }
 

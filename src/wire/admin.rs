@@ -11,9 +11,9 @@ use super::servers::Scrubbed;
 use super::shards::ShardId;
 use super::trust;
 use crate::types::{
-    ClusterId, DiskRoom, Health, Ino, MonitorId, MonitorRole, PlacementMap, Program, ServerChanges,
-    ServerDuty, ServerId, ServerState, SessionId, SignedTicket, StripeId, StripeRecord,
-    VolumeChanges, VolumeId, Weight, Width,
+    ClusterId, DiskRoom, Health, Ino, MonitorId, MonitorRole, PlacementMap, Program, Sealing,
+    Secret, ServerChanges, ServerDuty, ServerId, ServerState, SessionId, SignedTicket, StripeId,
+    StripeRecord, VolumeChanges, VolumeId, Weight, Width,
 };
 
 /// A question of an administrator.
@@ -110,6 +110,17 @@ pub enum Request {
     },
     /// All snapshots. Answered by [`Response::Snapshots`]. Level 3.
     Snapshots,
+    /// The master key, which is drawn when it is first asked for. Answered by [`Response::MasterKey`]. Level 3, as those below.
+    MasterKey,
+    /// The asker has this master key in a safe place. Monitors that have lost too many of its parts take it. Answered by
+    /// [`Response::Done`].
+    KeyIsSaved(Secret),
+    /// [`CreateVolume`](Self::CreateVolume), encrypted. Answered by [`Response::Done`].
+    CreateEncrypted { directory: Ino, changes: VolumeChanges, sealing: Sealing },
+    /// Encrypt the contents of a volume that has none yet. Answered by [`Response::Done`].
+    Encrypt { directory: Ino },
+    /// Seal the contents of a volume with another key. Answered by [`Response::Done`].
+    NewKey { directory: Ino },
 }
 
 /// A snapshot.
@@ -161,6 +172,7 @@ pub enum Response {
     Outlook(Outlook),
     /// See [`Request::Snapshots`]: volume by volume, the oldest first.
     Snapshots(Vec<SnapshotStatus>),
+    MasterKey(Secret),
 }
 
 /// What can be spared, everything taken together that is away or may be at any moment.
@@ -194,6 +206,10 @@ pub struct VolumeOutlook {
     pub kept_bytes: u64,
     /// When the oldest of the snapshots was made that were made by themselves, in seconds since 1970.
     pub history_since: Option<i64>,
+    /// What of it is encrypted.
+    pub encrypted: Option<Sealing>,
+    /// Stripes that are sealed with another than its newest key.
+    pub old_key_stripes: u64,
 }
 
 /// What would be lost without some servers.

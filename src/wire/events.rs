@@ -36,6 +36,8 @@ pub enum EventKind {
     Rebalancing,
     /// Nothing moves any more.
     Rebalanced,
+    /// An administrator was given the master key. Level 3.
+    KeyGiven,
 }
 
 /// One thing that has happened.

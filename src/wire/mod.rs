@@ -27,6 +27,7 @@ pub(crate) mod events;
 pub(crate) mod formats;
 pub(crate) mod frame;
 pub(crate) mod hello;
+pub mod keys;
 pub mod leases;
 pub(crate) mod locks;
 pub mod metadata;

@@ -10,7 +10,7 @@ use super::locks::SetLock;
 use super::queries::SnapshotId;
 use crate::types::{
     Attr, DataVersion, Epoch, Errno, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
-    StripeRecord, Timestamp, VolumeId, limits,
+    StripeRecord, Timestamp, VolumeId, limits, sealed,
 };
 
 /// One change, in a slot.
@@ -230,11 +230,13 @@ impl Create {
     }
 
     /// Refuses what no directory could take.
-    pub(crate) fn check(&self) -> Result<(), Errno> {
+    pub(crate) fn check(&self, is_sealed: bool) -> Result<(), Errno> {
         check_name(&self.name)?;
         let target_fits = match self.kind {
             FileKind::Symlink => {
-                (1..=limits::SYMLINK_MAX).contains(&self.target.len()) && !self.target.contains(&0)
+                let length =
+                    if is_sealed { sealed::text_bytes(&self.target) } else { self.target.len() };
+                (1..=limits::SYMLINK_MAX).contains(&length) && !self.target.contains(&0)
             }
             _ => self.target.is_empty(),
         };
@@ -243,9 +245,14 @@ impl Create {
     }
 }
 
+/// Whether no directory has a name as long, even where names are sealed.
+pub(crate) fn is_too_long(name: &[u8]) -> bool {
+    name.len() > limits::NAME_MAX && !sealed::is_name(name)
+}
+
 /// Refuses what cannot be a name of a directory entry.
 pub(crate) fn check_name(name: &[u8]) -> Result<(), Errno> {
-    if name.len() > limits::NAME_MAX {
+    if is_too_long(name) {
         return Err(Errno::NameTooLong);
     }
     let special = name.is_empty() || name == b"." || name == b"..";

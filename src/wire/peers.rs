@@ -15,6 +15,7 @@
 
 use bincode::{Decode, Encode};
 
+use super::keys::{Part, PartsOrder};
 use crate::types::{DiskRoom, MonitorId, OpSeq, Position, Program};
 
 /// What one monitor asks another.
@@ -54,6 +55,8 @@ pub(crate) enum Request {
     },
     /// The connection of that origin is gone; the number is not used again. Answered by [`Response::Done`].
     ForwardClosed { origin: u64 },
+    /// About the parts of the master key that `to` has; only the leader is obeyed. Answered by [`Response::Parts`]. Level 3.
+    Parts { to: MonitorId, order: PartsOrder },
 }
 
 /// Whose call is passed on.
@@ -109,6 +112,7 @@ pub(crate) enum Response {
     Refused(String),
     /// That cannot be answered here, or not now, or not by this version; a sentence.
     Unable(String),
+    Parts(Vec<Part>),
 }
 
 /// What a monitor says of itself.

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
+use super::keys::Lent;
 use crate::types::{
-    Attr, Conflict, DataVersion, Extent, FileKind, Ino, LockRequest, OpSeq, SessionId,
+    Attr, Conflict, DataVersion, Extent, FileKind, Ino, LockRequest, OpSeq, Sealing, SessionId,
     StripeRecord, Timestamp, VolumeId,
 };
 
@@ -84,6 +85,10 @@ pub enum Query {
         /// The question.
         query: Box<Self>,
     },
+    /// Which volumes are encrypted. That stays true until the session has to attach itself again. Answered by [`Answer::Encrypted`].
+    Encrypted,
+    /// A key of an encrypted volume: that one, or the newest. Answered by [`Answer::Key`].
+    Key { volume: VolumeId, birth: Option<OpSeq> },
 }
 
 /// Which snapshot.
@@ -132,6 +137,8 @@ pub enum Answer {
     Snapshots(Vec<SnapshotEntry>),
     /// Whether that is so.
     Freeing(bool),
+    Encrypted(Vec<(VolumeId, Sealing)>),
+    Key(Lent),
 }
 
 /// A part of a file's map.

@@ -11,6 +11,7 @@ mod cli;
 mod cluster;
 mod common;
 mod damage;
+mod encryption;
 mod figures;
 mod full;
 mod grow;
@@ -48,6 +49,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("cluster", cluster::TESTS),
     ("network", network::TESTS),
     ("janitor", janitor::TESTS),
+    ("encryption", encryption::TESTS),
     ("nodes", nodes::TESTS),
     ("grow", grow::TESTS),
     ("upgrade", upgrade::TESTS),

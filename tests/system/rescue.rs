@@ -84,7 +84,7 @@ fn inodes_of_files(source: &Path, tree: &Path) -> Vec<(u64, PathBuf)> {
 }
 
 /// Waits until the servers know all that was done, then kills everything and removes what a fire would have taken.
-fn lose_all_but_two_servers(cluster: &Cluster) {
+pub(crate) fn lose_all_but_two_servers(cluster: &Cluster) {
     let last = "the last thing that was done";
     fs::create_dir(cluster.mnt().join(last)).expect("made");
     let since = Instant::now();
@@ -106,7 +106,7 @@ fn lose_all_but_two_servers(cluster: &Cluster) {
 }
 
 /// Runs `okapifs rescue`; its exit code, and what it said.
-fn rescue(servers: &[PathBuf], options: &[&str], out: &Path) -> (Option<i32>, String) {
+pub(crate) fn rescue(servers: &[PathBuf], options: &[&str], out: &Path) -> (Option<i32>, String) {
     let since = Instant::now();
     let mut command = Command::new(OKAPIFS);
     command.args(["rescue", "--shards"]).args(servers).args(options).arg(out);

@@ -64,6 +64,18 @@ impl Admin {
         self.monitors.target().borrow().as_ref().map_or(0, |target| target.connection.level())
     }
 
+    /// Connects to a cluster that has reached that level, or says who is to be upgraded.
+    pub(crate) async fn connect_at(cluster: &Cluster, level: u32) -> anyhow::Result<Self> {
+        let admin = Self::connect(cluster).await?;
+        if admin.level() < level {
+            let behind = admin.status().await?.rise.map(|rise| rise.waits_for.join(", "));
+            let behind =
+                behind.filter(|who| !who.is_empty()).unwrap_or_else(|| "all machines".to_owned());
+            anyhow::bail!("not everybody can do that yet; okapifs is to be upgraded for: {behind}");
+        }
+        Ok(admin)
+    }
+
     /// Asks whichever monitor leads, waiting a little where there is none at the moment.
     pub(crate) async fn ask(&self, question: &admin::Request) -> anyhow::Result<admin::Response> {
         let request = metadata::Request::Admin(question.clone());

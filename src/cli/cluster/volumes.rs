@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::admin::Admin;
 use crate::cli::text::{print, when};
+use crate::types::Sealing;
 use crate::wire::admin::{VolumeOutlook, VolumeStatus};
 
 pub(crate) struct Volume {
@@ -23,10 +24,35 @@ impl Volume {
     /// As docs/access.md describes it.
     pub(crate) fn json(&self) -> Value {
         let (mut told, outlook) = (json!(self.status), json!(self.outlook));
-        for field in ["free_bytes", "takes_writes", "history_days", "kept_bytes", "history_since"] {
+        for field in [
+            "free_bytes",
+            "takes_writes",
+            "history_days",
+            "kept_bytes",
+            "history_since",
+            "encrypted",
+            "old_key_stripes",
+        ] {
             told[field] = outlook[field].clone();
         }
         told
+    }
+
+    pub(crate) fn sealing(&self) -> Option<Sealing> {
+        self.outlook.as_ref()?.encrypted
+    }
+
+    /// What of it is encrypted, and how much of that waits for the newest key.
+    pub(crate) fn encryption(&self) -> String {
+        let what = match self.sealing() {
+            None => "no",
+            Some(Sealing::Contents) => "contents",
+            Some(Sealing::ContentsAndNames) => "contents, names",
+        };
+        match self.outlook.as_ref().map_or(0, |outlook| outlook.old_key_stripes) {
+            0 => what.to_owned(),
+            left => format!("{what}; stripes under old keys: {left}"),
+        }
     }
 
     /// How far back its history reaches, of so many days, and what it takes.

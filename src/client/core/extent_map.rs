@@ -93,7 +93,7 @@ impl FileMap {
             let fits = extent
                 .stripe_offset
                 .checked_add(extent.length)
-                .is_some_and(|end| end <= stripe.length);
+                .is_some_and(|end| end <= stripe.content_bytes());
             let shaped = stripe.width.is_valid() && stripe.shards.len() == stripe.width.total();
             if !fits || !shaped || extent.offset.checked_add(u64::from(extent.length)).is_none() {
                 return false;

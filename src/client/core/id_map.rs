@@ -91,7 +91,9 @@ impl IdMap {
                 | Answer::Lock(_)
                 | Answer::Space(_)
                 | Answer::Snapshots(_)
-                | Answer::Freeing(_) => {}
+                | Answer::Freeing(_)
+                | Answer::Encrypted(_)
+                | Answer::Key(_) => {}
             }
         }
         answers

@@ -145,7 +145,10 @@ impl Fs {
             let md5 = self.compute_md5(&self.files.get(ino), attr.size).await?;
             let after = self.getattr(ino).await?;
             if (after.dv, after.size) == (attr.dv, attr.size) {
-                self.store_md5(ino, attr.dv, md5).await;
+                // It would tell known files.
+                if !self.session.encrypted().await?.contains_key(&attr.volume.present()) {
+                    self.store_md5(ino, attr.dv, md5).await;
+                }
                 return Ok(md5);
             }
         }

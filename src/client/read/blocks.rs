@@ -15,6 +15,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::core::cache::{Cache, Capacity, Part, Shard};
 use super::core::plan::{ShardRange, shard_ranges};
 use super::fetcher::{Fetcher, Unreadable};
+use super::opener::Opener;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::link::Shards;
 use crate::client::session::Session;
@@ -25,6 +26,8 @@ use crate::types::{StripeId, StripeRecord};
 pub(crate) const CACHE_BYTES: u64 = 96 << 20;
 /// What is fetched ahead begins and ends on a multiple of so many blocks: 256 KiB.
 const CHUNK: u32 = 64;
+/// Tags may take this part of that, besides: those of 4 GiB.
+const TAGS_PART: u64 = 6;
 const CONCURRENT_PREFETCHES: usize = 16;
 /// When nobody has read anything for so long, what streams have left is given back. A player that fills its buffer now and then comes
 /// sooner.
@@ -32,6 +35,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Blocks {
     fetcher: Fetcher,
+    opener: Opener,
     cache: Mutex<Cache>,
     /// Something that was fetched ahead is there, or cannot be had.
     prefetched: Notify,
@@ -47,6 +51,7 @@ impl Blocks {
         cache_bytes: u64,
     ) -> Arc<Self> {
         Arc::new(Self {
+            opener: Opener::new(Arc::clone(&session), cache_bytes / TAGS_PART),
             fetcher: Fetcher::new(session, shards, avoided),
             cache: Mutex::new(Cache::new(cache_bytes)),
             prefetched: Notify::new(),
@@ -184,7 +189,14 @@ impl Blocks {
         blocks: &Range<u32>,
     ) -> Result<Bytes, Unreadable> {
         let count = blocks.end - blocks.start;
-        let fetched = self.fetcher.fetch(stripe, shard.1, blocks.start, count).await?;
+        let fetched = match stripe.codec.seal() {
+            None => self.fetcher.fetch(stripe, shard.1, blocks.start, count).await?,
+            Some(seal) => {
+                self.opener
+                    .fetch(&self.fetcher, (stripe, seal), shard.1, blocks.start, count)
+                    .await?
+            }
+        };
         self.cache.lock().arrived(shard, blocks.start, fetched.clone());
         Ok(fetched)
     }

@@ -109,7 +109,7 @@ impl Fetcher {
     ) -> Result<Bytes, Unreadable> {
         let unreadable = Unreadable(stripe.id);
         let direct = async { self.get(stripe, index, first, count).await.map_err(|_| unreadable) };
-        let decoded = self.decode(stripe, index, first, count);
+        let decoded = self.decode(stripe, index, first, count, None);
         if !self.is_well(stripe, index) {
             let late = tokio::time::sleep(self.latency.lock().hedge_after());
             return either(decoded, direct, late).await.map(|(blocks, _)| blocks);
@@ -122,6 +122,26 @@ impl Fetcher {
             self.late.lock().insert(server, self.session.monotonic() + LATE_SERVER_TIMEOUT);
         }
         Ok(blocks)
+    }
+
+    /// Blocks of a data shard, of which nothing comes from the shard `suspect`.
+    pub(crate) async fn fetch_without(
+        &self,
+        stripe: &StripeRecord,
+        index: ShardIndex,
+        first: u32,
+        count: u32,
+        suspect: ShardIndex,
+    ) -> Result<Bytes, Unreadable> {
+        let decoded = self.decode(stripe, index, first, count, Some(suspect));
+        if index == suspect {
+            return decoded.await;
+        }
+        let direct = async {
+            self.get(stripe, index, first, count).await.map_err(|_| Unreadable(stripe.id))
+        };
+        let late = self.is_straggler(stripe, index, self.session.monotonic());
+        either(direct, decoded, late).await.map(|(blocks, _)| blocks)
     }
 
     /// Resolves when a shard is to be had sooner without its server, which was asked then.
@@ -143,11 +163,12 @@ impl Fetcher {
         wanted: ShardIndex,
         first: u32,
         count: u32,
+        suspect: Option<ShardIndex>,
     ) -> Result<Bytes, Unreadable> {
         let needed = usize::from(stripe.width.data);
         let mut others: Vec<ShardIndex> = (0..stripe.shards.len())
             .map(|index| ShardIndex(u8::try_from(index).expect("at most 40 shards")))
-            .filter(|index| *index != wanted)
+            .filter(|index| *index != wanted && Some(*index) != suspect)
             .collect();
         // Asked from the end: servers that are well come first.
         others.sort_by_key(|index| self.is_well(stripe, *index));
@@ -229,6 +250,16 @@ impl Fetcher {
             log::error!(
                 "stripe {stripe}: blocks {blocks:?} of shard {index} on server {server} are damaged; what \
                  was in them is decoded from the other shards"
+            );
+        }
+    }
+
+    /// A shard has blocks whose checksums are right, and whose tags are not.
+    pub(crate) fn accuse(&self, stripe: &StripeRecord, index: ShardIndex) {
+        if self.damaged.lock().insert(ShardId { stripe: stripe.id, index }) {
+            let (id, server) = (stripe.id, server_of(stripe, index));
+            log::error!(
+                "stripe {id}: server {server} has changed shard {index}, which is decoded from the others: drain that server"
             );
         }
     }

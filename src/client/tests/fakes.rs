@@ -12,15 +12,17 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::client::net::link::{Monitors, ShardError, Shards};
+use crate::codec::checksum;
 use crate::codec::shard::Head;
 use crate::types::limits::BLOCK;
 use crate::types::{
     Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, Incarnation, Ino,
-    Levels, OpSeq, PlacementMap, RoomKind, ServerDuty, ServerEntry, ServerId, ServerState,
+    Levels, OpSeq, PlacementMap, RoomKind, Sealing, ServerDuty, ServerEntry, ServerId, ServerState,
     SessionId, ShardHash, Slot, StorageClass, StripeId, StripePiece, StripeRecord, Timestamp,
     VolumeEntry, VolumeId, VolumePolicy, Weight, Width,
 };
 use crate::wire::compaction::{Moved, Portion, Relocate};
+use crate::wire::keys::Lent;
 use crate::wire::leases::{Aftermath, Leased};
 use crate::wire::metadata::{self, Credit, Renew, Renewed, Request, Response, SessionOpened};
 use crate::wire::mutations::{CloneRange, Commit, CommitPiece, Mutation, Op, PieceOutcome, Reply};
@@ -64,6 +66,8 @@ pub(super) struct FakeMonitors {
     pub(super) evict_openers: AtomicU32,
     /// The session is evicted when it commits, so many times, after that was done and before it is answered.
     pub(super) evict_committers: AtomicU32,
+    /// The root volume is encrypted with it.
+    pub(super) key: Mutex<Option<Lent>>,
     /// Sessions that were evicted.
     evicted: AtomicU64,
     /// Requests that were answered.
@@ -413,6 +417,11 @@ impl FakeMonitors {
             Query::Map { ino, offset, known, .. } => {
                 Ok(Answer::Map(told(&state, file(ino)?, *offset, *known)))
             }
+            Query::Encrypted => {
+                let volume = |lent: &Lent| (lent.id.volume, Sealing::Contents);
+                Ok(Answer::Encrypted(self.key.lock().iter().map(volume).collect()))
+            }
+            Query::Key { .. } => self.key.lock().clone().map(Answer::Key).ok_or(Errno::NotFound),
             Query::Space { .. } => Ok(Answer::Space(space())),
             _ => Err(Errno::NotSupported),
         }
@@ -542,6 +551,8 @@ pub(super) enum Mood {
     Slow(Duration),
     /// It flips a bit in the first of the blocks that it gives.
     Lying,
+    /// It gives its blocks in another order, or changes one, with checksums that fit.
+    Forging,
     /// It has lost that block of every shard.
     Rotten(u32),
     /// It has no room, and is well otherwise.
@@ -632,7 +643,12 @@ impl Shards for FakeShards {
             {
                 blocks[((block - first) * BLOCK) as usize] ^= 4;
             }
-            let checksums = head.checksums[first as usize..(first + count) as usize].to_vec();
+            let mut checksums = head.checksums[first as usize..(first + count) as usize].to_vec();
+            if mood == Some(Mood::Forging) {
+                blocks.rotate_left(if count > 1 { BLOCK as usize } else { 1 });
+                let mended = |(at, block)| checksum::block(shard.stripe, shard.index, at, block);
+                checksums = (first..).zip(blocks.chunks(BLOCK as usize)).map(mended).collect();
+            }
             Ok((checksums, blocks.into()))
         }
         .boxed()

@@ -8,5 +8,6 @@ mod janitor;
 mod links;
 mod locks;
 mod reading;
+mod sealed;
 mod tickets;
 mod whole;

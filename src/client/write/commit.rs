@@ -106,7 +106,8 @@ pub(crate) async fn send(
         }
     }
     if !refused.is_empty() {
-        // The placement map may be what was out of date.
+        // The placement map may be what was out of date, or what is known of keys.
+        session.doubt_keys();
         session.renew().await;
     }
     refused
@@ -165,7 +166,9 @@ fn announce(ready: &Ready) -> Commit {
     let piece = |(at, piece): (usize, &StripePiece)| {
         let (mtime, release) = files.get(&piece.ino).copied().unwrap_or_default();
         let is_last = last.get(&piece.ino) == Some(&at);
-        let md5 = ready.md5s.get(&piece.ino).copied().filter(|_| is_last);
+        // It would tell known files.
+        let is_plain = ready.placed.record.codec.seal().is_none();
+        let md5 = ready.md5s.get(&piece.ino).copied().filter(|_| is_last && is_plain);
         CommitPiece { piece: *piece, mtime, md5, release: release && is_last }
     };
     Commit {

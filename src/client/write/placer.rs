@@ -16,10 +16,12 @@ use crate::client::net::avoided::Avoided;
 use crate::client::net::in_flight::InFlight;
 use crate::client::net::link::{ShardError, Shards};
 use crate::client::session::Session;
+use crate::codec::buffers::Buffer;
 use crate::codec::shard::{self, ShardImage, StripeIdent};
+use crate::crypto::volume::stripe;
 use crate::types::{
     Codec, Epoch, Errno, PlacementMap, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
-    StripePiece, StripeRecord, VolumeId, Width,
+    StripePiece, StripeRecord, VolumeId, Width, sealed,
 };
 use crate::wire::shards::{Refusal, ShardId};
 
@@ -54,6 +56,7 @@ pub(crate) struct Placed {
 #[derive(Clone, Copy)]
 struct Wanted {
     volume: VolumeId,
+    /// Of its content. Tags do not count for the width: a small file would need two servers.
     length: u32,
     /// Servers that have said since then that they are full are not asked again.
     asked: Duration,
@@ -82,6 +85,7 @@ impl Placer {
         pieces: &[StripePiece],
     ) -> Result<Placed, Errno> {
         let length = u32::try_from(payload.len()).expect("a stripe's length fits");
+        let payload = &self.sealed(volume, payload).await?;
         let began = self.session.monotonic();
         let mut wanted = Wanted { volume, length, asked: began };
         let (mut complained, mut was_freeing) = (false, true);
@@ -141,6 +145,16 @@ impl Placer {
         }
     }
 
+    /// What is to be stored of that content.
+    async fn sealed(&self, volume: VolumeId, content: &Bytes) -> Result<(Codec, Bytes), Errno> {
+        let Some((id, key)) = self.session.sealing_key(volume).await? else {
+            return Ok((Codec::ReedSolomon, content.clone()));
+        };
+        let mut payload = Buffer::new(sealed::payload_bytes(content.len() as u32) as usize);
+        let seal = stripe::seal((id, &key), content, &mut payload);
+        Ok((Codec::Sealed(seal), payload.freeze()))
+    }
+
     /// How wide a stripe of so many bytes of that volume would be now; `None` while there is no place for it.
     pub(crate) fn width(&self, volume: VolumeId, length: u32) -> Option<Width> {
         let wanted = Wanted { volume, length, asked: self.session.monotonic() };
@@ -191,7 +205,7 @@ impl Placer {
         id: StripeId,
         width: Width,
         servers: &[ServerId],
-        payload: &Bytes,
+        (codec, payload): &(Codec, Bytes),
         pieces: &[StripePiece],
     ) -> Option<Placed> {
         let ident = StripeIdent {
@@ -200,7 +214,7 @@ impl Placer {
             stripe: id,
             width,
         };
-        let images = shard::build(ident, payload, pieces);
+        let images = shard::build(ident, *codec, payload, pieces);
         let cluster = ClusterView { placer: self, wanted, stripe: id };
         let mut write =
             StripeWrite::new(usize::from(width.data), servers, self.session.monotonic());
@@ -233,7 +247,14 @@ impl Placer {
                     }
                     Step::Narrow => return None,
                     Step::Placed(places) => {
-                        return Some(placed(id, width, wanted.length, &images, &places));
+                        return Some(placed(
+                            id,
+                            width,
+                            *codec,
+                            payload.len() as u32,
+                            &images,
+                            &places,
+                        ));
                     }
                 }
             }
@@ -345,6 +366,7 @@ fn gone(map: &PlacementMap, write: &StripeWrite) -> Option<(usize, ServerId)> {
 fn placed(
     id: StripeId,
     width: Width,
+    codec: Codec,
     length: u32,
     images: &[ShardImage],
     places: &[(ServerId, Epoch)],
@@ -352,8 +374,7 @@ fn placed(
     let shards = images.iter().zip(places);
     let shards =
         shards.map(|(image, (server, _))| ShardPlace { server: *server, hash: image.hash });
-    let record =
-        StripeRecord { id, width, codec: Codec::ReedSolomon, length, shards: shards.collect() };
+    let record = StripeRecord { id, width, codec, length, shards: shards.collect() };
     Placed { record: Arc::new(record), epochs: places.iter().map(|(_, epoch)| *epoch).collect() }
 }
 

@@ -35,7 +35,7 @@ fn what_is_built_reads_back() {
         for length in [1, 4096, 4097, 70_000, 1 << 20] {
             let ident = ident(data, parity);
             let payload = Bytes::from(random.bytes(length as usize));
-            let images = build(ident, &payload, &pieces(length));
+            let images = build(ident, Codec::ReedSolomon, &payload, &pieces(length));
             assert_eq!(images.len(), ident.width.total());
             let mut whole = Vec::new();
             for (index, image) in images.iter().enumerate() {
@@ -64,10 +64,10 @@ fn what_is_built_reads_back() {
 #[test]
 fn the_payload_is_not_copied() {
     let payload = Bytes::from(vec![5; 3 << 20]);
-    let images = build(ident(2, 1), &payload, &[]);
+    let images = build(ident(2, 1), Codec::ReedSolomon, &payload, &[]);
     assert_eq!(images[0].data[0].as_ptr(), payload.as_ptr());
     assert_eq!(images[1].data[0].as_ptr(), payload[3 << 19..].as_ptr());
-    let copies = build(ident(1, 1), &payload, &[]);
+    let copies = build(ident(1, 1), Codec::ReedSolomon, &payload, &[]);
     assert_eq!(copies[1].data[0].as_ptr(), payload.as_ptr());
     assert_ne!(copies[0].hash, copies[1].hash);
 }
@@ -75,7 +75,7 @@ fn the_payload_is_not_copied() {
 #[test]
 fn every_flipped_bit_of_the_head_is_noticed() {
     let payload = Bytes::from(Random(5).bytes(20_000));
-    let image = build(ident(2, 1), &payload, &pieces(20_000)).remove(1);
+    let image = build(ident(2, 1), Codec::ReedSolomon, &payload, &pieces(20_000)).remove(1);
     let mut head = image.head.to_vec();
     for bit in 0..head.len() * 8 {
         head[bit / 8] ^= 1 << (bit % 8);
@@ -91,7 +91,7 @@ fn every_flipped_bit_of_the_head_is_noticed() {
 #[test]
 fn a_flipped_or_misplaced_block_is_noticed() {
     let payload = Bytes::from(Random(6).bytes(40_000));
-    let images = build(ident(2, 1), &payload, &[]);
+    let images = build(ident(2, 1), Codec::ReedSolomon, &payload, &[]);
     let head = Head::parse(&images[0].head).unwrap();
     let mut data = bytes_of(&images[0]).split_off(images[0].head.len());
     data[3 * 4096 + 17] ^= 1;
@@ -104,7 +104,7 @@ fn a_flipped_or_misplaced_block_is_noticed() {
 #[test]
 fn sizes_from_outside_are_bounded() {
     let payload = Bytes::from(vec![1; 4096]);
-    let image = build(ident(1, 0), &payload, &[]).remove(0);
+    let image = build(ident(1, 0), Codec::ReedSolomon, &payload, &[]).remove(0);
     for (at, value) in [(44, u32::MAX), (48, u32::MAX), (52, u32::MAX), (44, 0)] {
         let mut head = image.head.to_vec();
         head[at..at + 4].copy_from_slice(&value.to_le_bytes());
@@ -118,7 +118,7 @@ fn sizes_from_outside_are_bounded() {
 #[test]
 fn a_dead_mark_leaves_the_header_readable() {
     let payload = Bytes::from(vec![1; 4096]);
-    let image = build(ident(1, 0), &payload, &[]).remove(0);
+    let image = build(ident(1, 0), Codec::ReedSolomon, &payload, &[]).remove(0);
     let mut head = image.head.to_vec();
     head[..8].copy_from_slice(&DEAD_MARK);
     let header = Header::parse(&head).unwrap();

@@ -8,8 +8,9 @@ use super::keys::{self, IdKind};
 use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Remembered, Txn, exists, get};
 use super::{
-    attrs, caps, commit, events, history, incarnations, level, locks, monitors, moves, orphans,
-    quota, relocate, rename, servers, sessions, steps, stripes, tree, trust, usage, volumes,
+    attrs, caps, commit, encryption, events, history, incarnations, level, locks, monitors, moves,
+    orphans, quota, relocate, rename, servers, sessions, steps, stripes, tree, trust, usage,
+    volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{
@@ -88,8 +89,16 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
             return refuse(txn, at, *session, (*slot, *seq), *errno);
         }
         Action::CreateVolume { directory, changes } => {
-            return volumes::create(txn, at, *directory, changes);
+            return volumes::create(txn, at, *directory, changes, None);
         }
+        Action::CreateEncrypted { directory, changes, sealing } => {
+            return volumes::create(txn, at, *directory, changes, Some(*sealing));
+        }
+        Action::SetMasterKey { fingerprint, is_saved } => {
+            return encryption::set_master(txn, *fingerprint, *is_saved);
+        }
+        Action::Encrypt(volume) => return encryption::encrypt(txn, at, *volume),
+        Action::NewKey(volume) => return encryption::new_key(txn, at, *volume),
         Action::CreateSnapshot { directory, name } => {
             return history::create(txn, at, *directory, name);
         }

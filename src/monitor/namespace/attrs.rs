@@ -5,13 +5,14 @@
 //! attributes: which of them a program may set is the client's business. Only ACLs mean something here ([`acl`]).
 
 use super::acl;
+use super::encryption;
 use super::fail::Fail;
 use super::inodes::{At, live, touch};
 use super::keys;
 use super::records::{Inode, Xattr};
 use super::txn::{Txn, exists, get};
 use crate::monitor::store::StoreError;
-use crate::types::{Errno, Ino, SessionId, Timestamp, limits};
+use crate::types::{Errno, Ino, SessionId, Timestamp, limits, sealed};
 use crate::wire::mutations::{AttrChanges, HeldAttrs, Reply, XattrMode};
 
 /// Most bytes of the list of an inode's extended attributes, as `listxattr` hands it out.
@@ -97,7 +98,9 @@ pub(super) fn set_xattr(
     (mode, takes_setgid): (XattrMode, bool),
 ) -> Result<Reply, Fail> {
     let mut inode = live(txn, ino)?;
-    check_xattr(name, value)?;
+    let is_sealed = sealed::covers_xattr(inode.volume, ino, name)
+        && encryption::seals_names(txn, inode.volume)?;
+    check_xattr(name, value.len().saturating_sub(if is_sealed { sealed::TAG_BYTES } else { 0 }))?;
     let key = keys::xattr(ino, name);
     let is_there = exists(txn, &key)?;
     match mode {
@@ -150,14 +153,14 @@ fn drop_xattr(
 }
 
 /// Linux's own answers: `ERANGE` for the name, `E2BIG` for the value.
-fn check_xattr(name: &[u8], value: &[u8]) -> Result<(), Errno> {
+fn check_xattr(name: &[u8], value_bytes: usize) -> Result<(), Errno> {
     if name.is_empty() || name.contains(&0) {
         return Err(Errno::Invalid);
     }
     if name.len() > limits::XATTR_NAME_MAX {
         return Err(Errno::TooSmallBuffer);
     }
-    if value.len() > limits::XATTR_VALUE_MAX {
+    if value_bytes > limits::XATTR_VALUE_MAX {
         return Err(Errno::TooBig);
     }
     Ok(())

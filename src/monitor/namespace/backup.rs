@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 
 use super::extents::overlapping;
 use super::keys::{self, Keyed};
-use super::records::{Counter, Entry, Inode, Piece, Record, Xattr};
+use super::records::{Counter, Encryption, Entry, Inode, Piece, Record, Xattr};
 use super::txn::{get, scan};
 use crate::monitor::store::{Batch, Pair, Pairs, Read, StoreError, prefix_end};
 use crate::types::{Extent, Ino, OpSeq, StripeId};
 use crate::wire::mutations::check_name;
 
 /// The families of keys that are backed up, in the order of their keys.
-const BACKED_UP: [&str; 4] = [Entry::TAG, Inode::TAG, Piece::TAG, Xattr::TAG];
+const BACKED_UP: [&str; 5] = [Entry::TAG, Inode::TAG, Piece::TAG, Encryption::TAG, Xattr::TAG];
 
 /// Names and values of extended attributes.
 pub(crate) type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
@@ -109,6 +109,7 @@ mod tests {
         ("C/", "sessions end with the monitors"),
         ("E/ca", "SECRET: the authority's key"),
         ("E/client/", "who may do what in a cluster that is gone"),
+        ("E/master", "the file of a key says itself of which cluster it is"),
         ("E/member/", "who was a member of it"),
         ("E/token/", "SECRET: lets machines join"),
         ("F/", "a recount of the extents"),

@@ -187,6 +187,8 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
         | Query::Space { .. }
         | Query::Snapshots { .. }
         | Query::Freeing { .. }
+        | Query::Encrypted
+        | Query::Key { .. }
         | Query::AsOf { .. } => Ok(Vec::new()),
     }
 }

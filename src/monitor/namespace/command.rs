@@ -8,8 +8,8 @@ use bincode::{Decode, Encode};
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
 use crate::types::{
-    ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, ServerChanges, ServerId, SessionId, Slot,
-    SlotSeq, TicketKey, Timestamp, VolumeChanges, VolumeId, Width,
+    ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, Sealing, ServerChanges, ServerId,
+    SessionId, Slot, SlotSeq, TicketKey, Timestamp, VolumeChanges, VolumeId, Width,
 };
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
@@ -243,6 +243,27 @@ pub enum Action {
         /// The volume.
         volume: VolumeId,
     },
+    /// The monitors have the parts of that master key, and perhaps an administrator has all of it. It and those below are answered
+    /// by [`Outcome::Done`] or [`Outcome::Refused`].
+    SetMasterKey {
+        /// Which.
+        fingerprint: u128,
+        /// That.
+        is_saved: bool,
+    },
+    /// [`CreateVolume`](Self::CreateVolume), encrypted.
+    CreateEncrypted {
+        /// The volume's directory.
+        directory: Ino,
+        /// How it differs from the one around.
+        changes: VolumeChanges,
+        /// What of it is.
+        sealing: Sealing,
+    },
+    /// Encrypt the contents of a volume that has none yet.
+    Encrypt(VolumeId),
+    /// Have the contents of a volume sealed with another key.
+    NewKey(VolumeId),
 }
 
 impl Action {
@@ -279,7 +300,11 @@ impl Action {
             Self::CreateSnapshot { .. }
             | Self::DeleteSnapshot { .. }
             | Self::SetHistory { .. }
-            | Self::Sweep { .. } => 3,
+            | Self::Sweep { .. }
+            | Self::SetMasterKey { .. }
+            | Self::CreateEncrypted { .. }
+            | Self::Encrypt(_)
+            | Self::NewKey(_) => 3,
         }
     }
 }

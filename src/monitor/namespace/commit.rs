@@ -9,6 +9,7 @@
 //! it. A stripe of which no piece is accepted dies at once.
 
 use super::content::changed;
+use super::encryption;
 use super::extents::{Surgery, clip, overlapping};
 use super::fail::Fail;
 use super::inodes::At;
@@ -36,7 +37,7 @@ pub(super) fn commit(
     check_length(commit)?;
     let pieces = commit.pieces.iter().map(|piece| &piece.piece);
     prove(txn, session, &commit.stripe, &commit.epochs, pieces.clone())?;
-    let volume = one_volume(pieces.map(|piece| volume_of(txn, piece.ino)))?;
+    let volume = one_volume(txn, &commit.stripe, pieces.map(|piece| volume_of(txn, piece.ino)))?;
     let writer = Writer { session, volume, limit: quota::limit(txn, at, volume)? };
 
     let mut surgery = Surgery::new(txn, at);
@@ -81,7 +82,7 @@ fn check_shape<'p>(
 ) -> Result<(), Errno> {
     let total = stripe.width.total();
     let count = (1..=limits::STRIPE_PIECES_MAX).contains(&pieces.len());
-    let length = (1..=limits::STRIPE_BYTES_MAX).contains(&stripe.length);
+    let length = (1..=limits::STRIPE_BYTES_MAX).contains(&stripe.content_bytes());
     let shards = stripe.shards.len() == total && epochs.len() == total;
     if !count || !length || !shards || !stripe.width.is_valid() {
         return Err(Errno::Invalid);
@@ -89,7 +90,7 @@ fn check_shape<'p>(
     for piece in pieces {
         let aligned = piece.file_offset % u64::from(BLOCK) == 0 && piece.stripe_offset % BLOCK == 0;
         let end = piece.stripe_offset.checked_add(piece.length);
-        let inside = piece.length > 0 && end.is_some_and(|end| end <= stripe.length);
+        let inside = piece.length > 0 && end.is_some_and(|end| end <= stripe.content_bytes());
         if !aligned || !inside {
             return Err(Errno::Invalid);
         }
@@ -131,8 +132,10 @@ pub(super) fn volume_of(read: &dyn Read, ino: Ino) -> Result<Option<VolumeId>, S
     Ok(get(read, &keys::inode(ino))?.map(|inode| inode.volume.present()))
 }
 
-/// The volume of a stripe's pieces, which lie in one. Those that are gone lie in none.
+/// The volume of a stripe's pieces, which lie in one, and are sealed as it demands. Those that are gone lie in none.
 pub(super) fn one_volume(
+    read: &dyn Read,
+    stripe: &StripeRecord,
     volumes: impl Iterator<Item = Result<Option<VolumeId>, StoreError>>,
 ) -> Result<VolumeId, Fail> {
     let mut volume = None;
@@ -143,6 +146,7 @@ pub(super) fn one_volume(
             return Err(Errno::Invalid.into());
         }
     }
+    volume.map_or(Ok(()), |volume| encryption::check_stripe(read, volume, stripe.codec))?;
     Ok(volume.unwrap_or(VolumeId::ROOT))
 }
 

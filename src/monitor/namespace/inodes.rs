@@ -5,7 +5,8 @@ use super::keys;
 use super::records::{Entry, Inode};
 use super::txn::{Txn, get};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{Errno, FileKind, Ino, OpSeq, Timestamp, limits};
+use crate::types::{Errno, FileKind, Ino, OpSeq, Timestamp};
+use crate::wire::mutations::is_too_long;
 
 /// When an action happens.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +61,7 @@ pub(super) fn entry(
     parent: Ino,
     name: &[u8],
 ) -> Result<Option<Entry>, StoreError> {
-    if name.len() > limits::NAME_MAX {
+    if is_too_long(name) {
         // Nor may it become a key: a store takes no long ones.
         return Ok(None);
     }

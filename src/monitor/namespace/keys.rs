@@ -10,6 +10,7 @@
 //! D/ parent:8 hash:8 name     Entry      the hash is the position that readdir goes by, see `name_hash`
 //! E/ca                        Authority  the cluster's certificate authority, its key sealed
 //! E/client/ name              Client     what a client may do
+//! E/master                    Master     which master key the cluster has; not the key
 //! E/member/ role:1 name       Member     a public key; the role's letter is the first of its name
 //! E/token/ hash:32            Token      by the SHA-256 of its secret
 //! F/ stripe:8 ino:8 window:8  Reference  window = file offset / 16 MiB
@@ -30,6 +31,7 @@
 //! S/ stripe:8                 Stripe
 //! U/ volume:8                 Usage
 //! UR/ session:8 volume:8      Reservation
+//! V/ volume:8                 Encryption of a volume that is encrypted
 //! W/ ino:8                    Grant
 //! X/ ino:8 name               Xattr
 //! Y/ server:8                 Server
@@ -52,10 +54,10 @@ use md5::{Digest, Md5};
 use smallvec::SmallVec;
 
 use super::records::{
-    Authority, Client, Cluster, Counter, Dead, DeadShard, Entry, EventRecord, Evicted, Grant,
-    History, Inode, LinkName, Locks, Member, Monitor, Move, Old, Orphan, Piece, Range, Record,
-    Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage,
-    Volume, Xattr,
+    Authority, Client, Cluster, Counter, Dead, DeadShard, Encryption, Entry, EventRecord, Evicted,
+    Grant, History, Inode, LinkName, Locks, Master, Member, Monitor, Move, Old, Orphan, Piece,
+    Range, Record, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe,
+    Token, Usage, Volume, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -242,6 +244,7 @@ keyed! {
     Entry "D/" -> (Ino, u64, Vec<u8>) = |f| Some((Ino(f.u64()?), f.u64()?, f.rest()));
     Authority "E/ca" -> () = |_| Some(());
     Client "E/client/" -> String = |f| f.text();
+    Master "E/master" -> () = |_| Some(());
     Member "E/member/" -> (Role, String) = |f| Some((role_of(f.u8()?)?, f.text()?));
     Token "E/token/" -> TokenHash = |f| f.array().map(TokenHash);
     Reference "F/" -> (StripeId, Ino, u64) = |f| {
@@ -273,6 +276,7 @@ keyed! {
     SlotReply "Q/" -> (SessionId, Slot) = |f| Some((SessionId(f.u64()?), Slot(f.u16()?)));
     Shard "R/" -> (ServerId, StripeId) = |f| Some((ServerId(f.u64()?), StripeId(f.u64()?)));
     Stripe "S/" -> StripeId = |f| f.u64().map(StripeId);
+    Encryption "V/" -> VolumeId = |f| f.u64().map(VolumeId);
     Usage "U/" -> VolumeId = |f| f.u64().map(VolumeId);
     Reservation "UR/" -> (SessionId, VolumeId) = |f| {
         Some((SessionId(f.u64()?), VolumeId(f.u64()?)))
@@ -297,6 +301,7 @@ pub const SMALL: &[&str] = &[
     Orphan::TAG,
     Usage::TAG,
     Reservation::TAG,
+    Encryption::TAG,
     Grant::TAG,
     Server::TAG,
     Move::TAG,
@@ -423,6 +428,14 @@ pub(super) fn dead(volume: VolumeId, died: OpSeq, of: &[u8], birth: OpSeq) -> Ke
 pub(super) fn deads(volume: VolumeId, after: OpSeq, up_to: OpSeq) -> Span<Dead> {
     let at = |op: u64| key(&[&be(volume.0), &be(op)]);
     all().starting_at(at(after.0.saturating_add(1))).until(at(up_to.0.saturating_add(1)))
+}
+
+pub(super) fn master() -> Key<Master> {
+    key(&[])
+}
+
+pub(super) fn encryption(volume: VolumeId) -> Key<Encryption> {
+    key(&[&be(volume.0)])
 }
 
 pub(super) fn history(volume: VolumeId) -> Key<History> {

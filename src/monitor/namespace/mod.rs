@@ -52,6 +52,7 @@ pub mod check;
 pub mod command;
 mod commit;
 mod content;
+mod encryption;
 mod events;
 mod extents;
 mod fail;

@@ -10,9 +10,9 @@ use smallvec::SmallVec;
 use crate::monitor::store::{Slice, StoreError};
 use crate::types::{
     Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, HeldRanges,
-    Incarnation, Ino, KeyHash, LockKind, LockOwner, OpSeq, ServerDuty, ServerId, SessionId,
-    ShardIndex, SlotSeq, StorageClass, StripeId, StripeRecord, TicketKey, Timestamp, TokenGrant,
-    TokenUse, VolumeId, VolumePolicy, Weight,
+    Incarnation, Ino, KeyHash, LockKind, LockOwner, OpSeq, Sealing, ServerDuty, ServerId,
+    SessionId, ShardIndex, SlotSeq, StorageClass, StripeId, StripeRecord, TicketKey, Timestamp,
+    TokenGrant, TokenUse, VolumeId, VolumePolicy, Weight,
 };
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
@@ -243,6 +243,24 @@ records! {
         days: u32,
         /// When it was written.
         birth: OpSeq,
+    }
+
+    /// `E/master`: the cluster has a master key, whose parts lie beside the state.
+    Master {
+        /// Which.
+        fingerprint: u128,
+        /// Whether an administrator has it, too.
+        is_saved: bool,
+    }
+
+    /// `V`: an encrypted volume.
+    Encryption {
+        /// What of it is.
+        sealing: Sealing,
+        /// The birth of the key that seals what is written.
+        newest: OpSeq,
+        /// Live stripes that older ones have sealed.
+        old_stripes: u64,
     }
 
     /// `Z`: a shard is to be on another server, which makes it at the moment.

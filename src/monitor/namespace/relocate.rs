@@ -41,7 +41,7 @@ pub(super) fn relocate(
 ) -> Result<Reply, Fail> {
     let Relocate { stripe, epochs, pieces } = relocate;
     prove(txn, session, stripe, epochs, pieces.iter().map(|moved| &moved.piece))?;
-    let volume = one_volume(pieces.iter().map(|moved| volume_of(txn, moved)))?;
+    let volume = one_volume(txn, stripe, pieces.iter().map(|moved| volume_of(txn, moved)))?;
     stripes::create(txn, at, stripe, volume)?;
     let ages = history::ages(txn, volume)?;
     let mut references = References::default();

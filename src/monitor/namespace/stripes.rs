@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use super::encryption;
 use super::inodes::At;
 use super::keys::{self, IdKind, WINDOW_BYTES};
 use super::moves;
@@ -174,6 +175,7 @@ pub(super) fn create(
         birth,
     };
     txn.put(&keys::stripe(record.id), &stripe);
+    encryption::count_stripe(txn, volume, record.codec, 1)?;
     usage::change(txn, volume, |usage| {
         usage.stripes += 1;
         usage.thin += u64::from(thin);
@@ -194,6 +196,7 @@ fn delete(txn: &mut Txn<'_>, at: At, mut stripe: Stripe) -> Result<(), StoreErro
     stripe.state = StripeState::Dead { left };
     stripe.birth = birth;
     txn.put(&keys::stripe(id), &stripe);
+    encryption::count_stripe(txn, stripe.volume, stripe.record.codec, -1)?;
     usage::change(txn, stripe.volume, |usage| {
         usage.stripes = usage.stripes.saturating_sub(1);
         usage.thin = usage.thin.saturating_sub(u64::from(stripe.thin));

@@ -5,6 +5,7 @@
 //! for every inode and the tree can be checked from both sides.
 
 use super::acl;
+use super::encryption;
 use super::fail::Fail;
 use super::history;
 use super::inodes::{At, change_directory, directory, entry, live, named, touch};
@@ -15,7 +16,7 @@ use super::records::{Entry, Grant, Inode, LinkName};
 use super::sessions;
 use super::txn::{Txn, take};
 use super::usage;
-use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp, VolumeId, limits};
+use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp, VolumeId, limits, sealed};
 use crate::wire::mutations::{Create, Removed, Reply, TmpFile, check_name};
 
 /// A new inode and its entry.
@@ -43,7 +44,7 @@ pub(super) fn create(
 
 /// The directory in which that can be made.
 pub(super) fn directory_for(txn: &Txn<'_>, create: &Create) -> Result<Inode, Fail> {
-    create.check()?;
+    create.check(encryption::seals_names_in(txn, create.parent)?)?;
     let parent = directory(txn, create.parent)?;
     match entry(txn, create.parent, &create.name)? {
         Some(_) => Err(Errno::Exists.into()),
@@ -60,6 +61,9 @@ pub(super) fn make(
     time: Timestamp,
 ) -> Result<Attr, Fail> {
     let mut inode = new_inode(At { time, ..at }, parent, create);
+    if !create.target.is_empty() && encryption::seals_names(txn, parent.volume)? {
+        inode.size = sealed::text_bytes(&create.target) as u64;
+    }
     acl::inherit(txn, at, (create.parent, parent), (create.ino, &mut inode), create.umask)?;
     txn.put(&keys::inode(create.ino), &inode);
     enter(txn, at, create.parent, &create.name, create.ino, create.kind)?;
@@ -290,6 +294,7 @@ pub(super) fn enter(
     ino: Ino,
     kind: FileKind,
 ) -> Result<(), Fail> {
+    encryption::check_name(txn, parent, name)?;
     let birth = at.op;
     txn.put(&keys::entry(parent, name), &Entry { ino, kind, birth });
     change_directory(txn, at, parent, |directory| {

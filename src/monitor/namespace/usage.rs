@@ -27,6 +27,9 @@ pub(super) fn change(
         if exists(txn, &keys::history(volume))? {
             txn.delete(&keys::history(volume));
         }
+        if exists(txn, &keys::encryption(volume))? {
+            txn.delete(&keys::encryption(volume));
+        }
     } else {
         txn.put(&key, &usage);
     }

@@ -7,6 +7,7 @@
 //! files that is still open somewhere is closed, too (see [`usage`]).
 
 use super::command::Outcome;
+use super::encryption;
 use super::history;
 use super::inodes::{At, touch};
 use super::keys;
@@ -14,14 +15,15 @@ use super::records::{History, Server, Volume};
 use super::txn::{Txn, get, scan};
 use super::usage;
 use crate::monitor::store::StoreError;
-use crate::types::{Ino, StorageClass, Timestamp, VolumeChanges, VolumeId, VolumePolicy};
+use crate::types::{Ino, Sealing, StorageClass, Timestamp, VolumeChanges, VolumeId, VolumePolicy};
 
-/// Makes an empty directory a volume, with the policy and history of the one it lies in but for its quota and the changes.
+/// Makes an empty directory a volume, with the policy, history and encryption of the one it lies in but for its quota and the changes.
 pub(super) fn create(
     txn: &mut Txn<'_>,
     at: At,
     directory: Ino,
     changes: &VolumeChanges,
+    sealing: Option<Sealing>,
 ) -> Result<Outcome, StoreError> {
     let refused = |why: &str| Ok(Outcome::Refused(why.to_owned()));
     let found = get(txn, &keys::inode(directory))?;
@@ -47,6 +49,17 @@ pub(super) fn create(
         Ok(policy) => policy,
         Err(why) => return Ok(Outcome::Refused(why)),
     };
+    // Nobody could say its path.
+    if encryption::seals_names(txn, around)? {
+        return refused(
+            "there are no volumes within one whose names are encrypted: make it beside",
+        );
+    }
+    if let Some(sealing) = sealing.or(encryption::encryption(txn, around)?.map(|is| is.sealing))
+        && let refused @ Outcome::Refused(_) = encryption::begin(txn, at, id, sealing)?
+    {
+        return Ok(refused);
+    }
     // Nobody has written to it before.
     let limited = Timestamp::default();
     txn.put(&keys::volume(id), &Volume { policy, limited, birth: at.op });

@@ -1,9 +1,11 @@
 //! What a monitor is told of itself when it starts.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::issuer::Issuer;
+use super::vault::Vault;
 use crate::types::{ClusterId, MonitorId};
 
 /// Which monitor this is.
@@ -11,6 +13,7 @@ pub(crate) struct Member {
     pub(crate) id: MonitorId,
     pub(crate) cluster: ClusterId,
     pub(crate) issuer: Issuer,
+    pub(crate) vault: Arc<Vault>,
     /// For how long a monitor is missed before another takes its place.
     pub(crate) replace_after: Option<Duration>,
     /// For how long a server is missed before what it had is made anew elsewhere.

@@ -36,6 +36,7 @@ mod origin;
 mod run;
 #[cfg(test)]
 mod tests;
+mod vault;
 
 pub(crate) use self::config::{Bootstrap, Config, Milestone, RunError};
 pub(crate) use self::run::run;

@@ -68,6 +68,7 @@ pub(crate) async fn run(
         profile: peers::profile(address, config.agent.clone(), config.start, program)?,
         instance: SystemRandom.u128(),
         member: OnceLock::new(),
+        vault: Arc::default(),
     });
     let begun = tokio::select! {
         begun = begin(&config, listener, &peers, gauge, shutdown.clone()) => begun?,
@@ -86,6 +87,7 @@ pub(crate) async fn run(
         id,
         cluster: identity.id,
         issuer,
+        vault: Arc::clone(&peers.vault),
         short_of_room: AtomicBool::new(false),
         replace_after: config.replace_after,
         rebuild_after: config.rebuild_after,

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
     use crate::codec::shard::{StripeIdent, build};
     use crate::server::store::Store;
-    use crate::types::{ClusterId, Incarnation, ShardIndex, StripeId, Width};
+    use crate::types::{ClusterId, Codec, Incarnation, ShardIndex, StripeId, Width};
 
     const CLUSTER: ClusterId = ClusterId(9);
 
@@ -177,7 +177,7 @@ mod tests {
             stripe: StripeId(stripe),
             width: Width { data: 2, parity: 1 },
         };
-        let image = build(ident, &Bytes::from(vec![1; length]), &[]).remove(1);
+        let image = build(ident, Codec::ReedSolomon, &Bytes::from(vec![1; length]), &[]).remove(1);
         let parts: Vec<Bytes> = std::iter::once(image.head).chain(image.data).collect();
         let shard = ShardId { stripe: ident.stripe, index: ShardIndex(1) };
         store.put(shard, &parts.concat().into()).unwrap();

@@ -10,7 +10,7 @@ use crate::codec::tests::Random;
 use crate::env::disk::Access;
 use crate::env::sim::disk::SimDisk;
 use crate::env::system::disk::SystemDisk;
-use crate::types::{Incarnation, ServerId, ShardIndex, StripeId, Width};
+use crate::types::{Codec, Incarnation, ServerId, ShardIndex, StripeId, Width};
 use crate::wire::formats::{check, of_bytes};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
@@ -30,7 +30,7 @@ fn image_of(stripe: u64, length: usize, seed: u64) -> Bytes {
         width: Width { data: 1, parity: 1 },
     };
     let payload = Bytes::from(Random(seed).bytes(length));
-    let image = build(ident, &payload, &[]).remove(1);
+    let image = build(ident, Codec::ReedSolomon, &payload, &[]).remove(1);
     let parts: Vec<Bytes> = std::iter::once(image.head).chain(image.data).collect();
     Bytes::from(parts.concat())
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::faults::Killer;
-use super::runner::{leaders_killed, long, runs_in, server_dead, skip};
+use super::runner::{encrypted, leaders_killed, long, runs_in, server_dead, skip};
 use super::{wait_for, wait_until};
 
 /// The program under test.
@@ -157,6 +157,10 @@ impl Cluster {
             killer: Mutex::default(),
         };
         cluster.up();
+        if encrypted() && origin.installed.or(origin.archive).is_none() && origin.held_at.is_none()
+        {
+            cluster.encrypt();
+        }
         if server_dead() {
             cluster.lose_server("server-3");
         }
@@ -169,12 +173,34 @@ impl Cluster {
         cluster
     }
 
+    /// Saves the master key; where.
+    pub(crate) fn save_key(&self) -> String {
+        let file = self.scratch().join("master.key").display().to_string();
+        self.have_done(&["key", "save", &file]);
+        file
+    }
+
+    /// Encrypts the root volume, which is empty.
+    pub(crate) fn encrypt(&self) {
+        self.save_key();
+        self.have_done(&["volume", "set", &self.mnt().to_string_lossy(), "--encrypt"]);
+    }
+
+    /// From here on [`Self::up`] starts the monitors that have a directory, however many they are.
+    pub(crate) fn let_monitors_change(&mut self) {
+        self.leave_open("--monitors");
+    }
+
+    fn leave_open(&mut self, flag: &str) {
+        if let Some(at) = self.shape.iter().position(|word| word == flag) {
+            self.shape.drain(at..at + 2);
+        }
+    }
+
     /// Kills a server for good: nobody starts it until [`Self::relieve`].
     pub(crate) fn lose_server(&mut self, name: &str) {
         // The number of servers is that of their configurations from now on.
-        if let Some(at) = self.shape.iter().position(|word| word == "--servers") {
-            self.shape.drain(at..at + 2);
-        }
+        self.leave_open("--servers");
         let pid = self.server_pid(name);
         let config = self.root().join(name).join("server.toml");
         fs::rename(&config, config.with_extension("lost")).expect("renamed");

@@ -1,10 +1,10 @@
-//! A test runner: `cargo test --test system -- [--long] [--server-dead] [--leaders-killed] [--list] [--test-threads N]
+//! A test runner: `cargo test --test system -- [--long] [--server-dead] [--leaders-killed] [--encrypted] [--list] [--test-threads N]
 //! [PART OF A NAME…]`. The name of a test begins with that of its file: `rebuild::one_of_three_is_lost`.
 //!
 //! The standard one knows neither tests that find out that they cannot run here nor a flag of ours.
 //!
 //! A test that cannot run on this machine says so by [`skip`] and is counted as skipped, loudly, not as passed.
-//! With `--long` the tests work on the full sizes that the project promises to handle; the two others are
+//! With `--long` the tests work on the full sizes that the project promises to handle; the next two are
 //! [`super::faults`].
 //!
 //! A test that hangs fails: after [`TEST_TIMEOUT`] its clusters are ended, and with them whatever call it waits in.
@@ -28,11 +28,12 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const LONG_TEST_TIMEOUT: Duration = Duration::from_secs(90 * 60);
 
 const USAGE: &str = "\
-cargo test --test system -- [--long] [--server-dead] [--leaders-killed] [--list] [--test-threads N] [PART OF A NAME…]
+cargo test --test system -- [--long] [--server-dead] [--leaders-killed] [--encrypted] [--list] [--test-threads N] [PART OF A NAME…]
 
 --long            the full sizes that the project promises to handle
 --server-dead     one of the servers of each cluster is dead
 --leaders-killed  the leaders of each cluster are killed, again and again
+--encrypted       the root volume of each new cluster is encrypted
 --list            only names";
 
 /// A test: its name in its file, and what it does.
@@ -52,6 +53,7 @@ struct Wishes {
     long: bool,
     server_dead: bool,
     leaders_killed: bool,
+    encrypted: bool,
 }
 
 /// A test that is under way.
@@ -83,6 +85,11 @@ pub(crate) fn server_dead() -> bool {
 /// Whether the leaders of each cluster are to be killed.
 pub(crate) fn leaders_killed() -> bool {
     wishes().leaders_killed
+}
+
+/// Whether all that tests write is to be encrypted.
+pub(crate) fn encrypted() -> bool {
+    wishes().encrypted
 }
 
 /// Ends the running test: it cannot run here.
@@ -144,6 +151,7 @@ fn arguments() -> Arguments {
         match word.as_str() {
             "--long" => wishes.long = true,
             "--server-dead" => wishes.server_dead = true,
+            "--encrypted" => wishes.encrypted = true,
             "--leaders-killed" => wishes.leaders_killed = true,
             "--list" => list = true,
             "--help" | "-h" => {

@@ -19,6 +19,8 @@ pub(super) fn subject_of(query: &Query) -> Option<Ino> {
         | Query::Space { .. }
         | Query::Snapshots { .. }
         | Query::Freeing { .. }
+        | Query::Encrypted
+        | Query::Key { .. }
         | Query::AsOf { .. } => None,
     }
 }

@@ -26,7 +26,7 @@
 //!
 //! Beyond [`WEIGHT_MAX`] the least recently used inodes are evicted.
 
-pub(super) mod footprint;
+pub(crate) mod footprint;
 mod inode;
 mod stepped;
 #[cfg(test)]
@@ -179,6 +179,8 @@ impl MetadataCache {
             | Query::Space { .. }
             | Query::Snapshots { .. }
             | Query::Freeing { .. }
+            | Query::Encrypted
+            | Query::Key { .. }
             | Query::AsOf { .. } => None,
         }
     }

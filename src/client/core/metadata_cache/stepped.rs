@@ -15,7 +15,7 @@ impl MetadataCache {
         let is_free = self.used(create.parent)?.name(&create.name) == Some(None);
         let mut parent = self.attr(create.parent)?.clone();
         // One of them may be a default ACL.
-        if !is_free || parent.xattrs > 0 || create.check().is_err() {
+        if !is_free || parent.xattrs > 0 || create.check(false).is_err() {
             return None;
         }
         // Programs see by its time that a directory has changed, even if our clock is behind that of the monitors.

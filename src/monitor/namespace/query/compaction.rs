@@ -6,6 +6,7 @@
 //! * be worn: less than half of it is still part of files, or was when a snapshot was made;
 //! * be of another shape than it would be written in now, or on other servers, because one was away or the volume's policy is
 //!   another;
+//! * be sealed with a key that has been replaced;
 //! * be small: bits that were synced one by one;
 //! * hold the parts of files that were changed in many places: each window of such a file lies in many stripes.
 //!
@@ -20,6 +21,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::super::encryption;
 use super::super::extents::overlapping;
 use super::super::history;
 use super::super::keys::{self, WINDOW_BYTES};
@@ -104,6 +106,7 @@ enum Why {
     AtRisk,
     Worn,
     Misshapen,
+    OldKey,
     Small,
     Scattered,
 }
@@ -139,6 +142,7 @@ pub fn find_compaction(read: &dyn Read, outlook: &mut Outlook) -> Result<Looked,
 /// The next stripes that lie badly, and where those begin that were not looked at.
 fn survey(read: &dyn Read, outlook: &Outlook) -> Result<(Vec<Bad>, Option<StripeId>), StoreError> {
     let most = if outlook.only_at_risk { LOOK_FOR_RISK } else { LOOK };
+    let encrypted = BTreeMap::from_iter(encryption::all(read)?);
     let mut bad: Vec<Bad> = Vec::new();
     let mut bytes = 0;
     for (count, found) in scan(read, &keys::stripes_from(outlook.from)).enumerate() {
@@ -150,7 +154,9 @@ fn survey(read: &dyn Read, outlook: &Outlook) -> Result<(Vec<Bad>, Option<Stripe
         if outlook.handed.contains(&Item::Stripe(id)) {
             continue;
         }
-        if let Some(one) = examine(id, &stripe, outlook) {
+        if let Some(one) =
+            examine(id, &stripe, outlook, encrypted.get(&stripe.volume).map(|is| is.newest))
+        {
             let is_in_portion = bad.first().is_none_or(|first| first.volume == one.volume);
             bytes += if is_in_portion { one.bytes } else { 0 };
             bad.push(one);
@@ -159,10 +165,10 @@ fn survey(read: &dyn Read, outlook: &Outlook) -> Result<(Vec<Bad>, Option<Stripe
     Ok((bad, None))
 }
 
-fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook) -> Option<Bad> {
+fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook, key: Option<OpSeq>) -> Option<Bad> {
     let StripeState::Live { parts, bytes, .. } = stripe.state else { return None };
     let found = outlook.volumes.binary_search_by_key(&stripe.volume, |volume| volume.id).ok()?;
-    let (volume, length) = (&outlook.volumes[found], stripe.record.length);
+    let (volume, length) = (&outlook.volumes[found], stripe.record.content_bytes());
     let domains = outlook.domains.get(&volume.class).copied().unwrap_or(0);
     let (is, now) = (stripe.record.width, volume.stripe_width(domains, length)?);
     let at_best = volume.stripe_width(usize::MAX, length)?;
@@ -180,6 +186,10 @@ fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook) -> Option<Bad> {
         Why::Worn
     } else if is_misplaced || (now != is && is_better) {
         Why::Misshapen
+    } else if now.parity == is.parity
+        && stripe.record.codec.seal().map(|seal| seal.key.birth) != key
+    {
+        Why::OldKey
     } else if length < SMALL && stripe.birth <= outlook.quiet {
         Why::Small
     } else if is_scattered {

@@ -28,8 +28,10 @@ use super::txn::{get, scan};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{Errno, FileKind, Ino, OpSeq, StripeId, StripeRecord, VolumeId, limits};
 use crate::wire::admin::SnapshotStatus;
+use crate::wire::mutations::is_too_long;
 use crate::wire::queries::{Answer, MapSlice, Query, SnapshotEntry, SnapshotId};
 
+pub(crate) use super::encryption::{bares_name, encryption, master};
 pub(crate) use super::history::{
     Shortage, bytes_of_histories, days, history_since, superfluous, to_sweep,
 };
@@ -95,6 +97,12 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
         Query::Snapshots { ino } => Answer::Snapshots(snapshots(read, live(read, *ino)?.volume)?),
         // Who gives way, and whether servers delete, the leader alone knows.
         Query::Freeing { .. } => Answer::Freeing(false),
+        Query::Encrypted => {
+            let all = super::encryption::all(read)?.into_iter();
+            Answer::Encrypted(all.map(|(volume, is)| (volume, is.sealing)).collect())
+        }
+        // The state has none.
+        Query::Key { .. } => return Err(Errno::Invalid.into()),
         Query::AsOf { snapshot, query } => {
             if matches!(**query, Query::AsOf { .. }) || !history::stands(read, *snapshot)? {
                 return Err(Errno::Stale.into());
@@ -136,7 +144,7 @@ pub fn all_snapshots(read: &dyn Read) -> Result<Vec<SnapshotStatus>, StoreError>
 }
 
 fn lookup(read: &dyn Read, parent: Ino, name: &[u8]) -> Result<Answer, Fail> {
-    if name.len() > limits::NAME_MAX {
+    if is_too_long(name) {
         return Err(Errno::NameTooLong.into());
     }
     directory(read, parent)?;

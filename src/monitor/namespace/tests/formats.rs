@@ -3,9 +3,9 @@
 use crate::monitor::founding::Founding;
 use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
-    Authority, Client, Cluster, Counter, Dead, DeadShard, Entry, EventRecord, Evicted, Grant,
-    Inode, LinkName, Member, Monitor, Old, Orphan, Piece, Range, Reference, Reservation, Server,
-    Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage, Volume, Xattr,
+    Authority, Client, Cluster, Counter, Dead, DeadShard, Encryption, Entry, EventRecord, Evicted,
+    Grant, Inode, LinkName, Master, Member, Monitor, Old, Orphan, Piece, Range, Reference,
+    Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage, Volume, Xattr,
 };
 use crate::wire::formats::{check, fingerprints};
 
@@ -20,12 +20,14 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Counter,
         Dead,
         DeadShard,
+        Encryption,
         Entry,
         Evicted,
         Grant,
         EventRecord,
         Inode,
         LinkName,
+        Master,
         Member,
         Monitor,
         Old,

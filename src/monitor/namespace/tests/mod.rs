@@ -3,6 +3,7 @@
 mod attrs;
 mod compaction;
 mod content;
+mod encryption;
 mod fences;
 mod formats;
 mod history;

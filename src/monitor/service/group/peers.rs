@@ -11,12 +11,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::links::Links;
+use super::part_files;
 use crate::env::clock::Clock;
 use crate::env::system::{credentials, node};
 use crate::monitor::namespace::command::{Action, Command, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::{self, MonitorState};
 use crate::monitor::raft::{ProposeError, Raft};
+use crate::monitor::service::vault::Vault;
 use crate::monitor::store::Store;
 use crate::types::{MonitorId, Program};
 use crate::wire::peers::{self, Profile, Request, Response};
@@ -39,6 +41,7 @@ pub(crate) struct Peers {
     pub(crate) instance: u128,
     /// Its id and its Raft, once it is a member.
     pub(crate) member: OnceLock<(MonitorId, Raft)>,
+    pub(crate) vault: Arc<Vault>,
 }
 
 impl Peers {
@@ -75,6 +78,18 @@ impl Peers {
                 }
                 let action = Action::IntroduceMonitor { id, name: name.to_owned(), profile };
                 self.lead(name, action).await
+            }
+            Request::Parts { to, order } => {
+                let leader = self.leader().and_then(|(id, _)| self.links.record(id));
+                if leader.is_none_or(|leader| leader.name != name)
+                    || self.member.get().is_none_or(|(id, _)| *id != to)
+                {
+                    return Response::Unable(format!("monitor {to} does not follow {name} here"));
+                }
+                match part_files::obey(self.dir.join("tls"), order).await {
+                    Ok(parts) => Response::Parts(parts),
+                    Err(error) => Response::Unable(error.to_string()),
+                }
             }
             // Only somebody who has a state can lead, and only a member speaks for others (`Dispatcher`).
             Request::Forward(_) | Request::ForwardClosed { .. } | Request::ForwardGuest { .. } => {

@@ -56,6 +56,8 @@ pub(crate) struct Leadership {
     pub(crate) refusals: LimitedLog,
     /// Held while the duty of a server changes, so that each change is judged with the one before.
     pub(crate) duties: tokio::sync::Mutex<()>,
+    /// Written while a volume begins, read while a file is made: see [`Self::tell_encryption`].
+    pub(crate) new_volume: tokio::sync::RwLock<()>,
     consensus: Arc<dyn Consensus>,
     over: watch::Sender<bool>,
 }
@@ -85,6 +87,7 @@ impl Leadership {
             closing: Notify::new(),
             refusals: LimitedLog::default(),
             duties: tokio::sync::Mutex::default(),
+            new_volume: tokio::sync::RwLock::default(),
             consensus,
             over: watch::Sender::new(false),
         })

@@ -29,6 +29,7 @@ fn closed_door(
         profile: profile(address.to_string()),
         instance: 1,
         member: OnceLock::new(),
+        vault: Arc::default(),
     });
     let dispatcher = Arc::new(Dispatcher::new(Arc::clone(&peers)));
     let (shutdown, stop) = watch::channel(false);

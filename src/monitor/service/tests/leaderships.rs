@@ -248,6 +248,7 @@ pub(super) fn monitor(
         id: id_of(index),
         cluster: CLUSTER,
         issuer: Issuer::new(cluster.dir.path(), credentials.clone()),
+        vault: Arc::default(),
         short_of_room: AtomicBool::new(false),
         replace_after: None,
         rebuild_after: None,

@@ -4,6 +4,7 @@ use super::leaderships::{Monitors, NO_LEADER};
 use super::locks::exclusive;
 use super::*;
 use crate::crypto::seal::SealKey;
+use crate::crypto::volume::MasterKey;
 use crate::crypto::{Invited, NewKey, Token};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::credentials;
@@ -11,7 +12,8 @@ use crate::env::system::renewal::Renewal;
 use crate::monitor::founding;
 use crate::monitor::founding::{Founding, MemberKey};
 use crate::types::{
-    ClientPolicy, LockMode, LockRequest, MonitorGrant, Operation, TokenGrant, TokenRole,
+    ClientPolicy, LockMode, LockRequest, MonitorGrant, OpSeq, Operation, TokenGrant, TokenRole,
+    VolumeId,
 };
 use crate::wire::trust::{self, Join, Joined, TokenRefusal};
 
@@ -205,6 +207,34 @@ async fn a_cluster_that_was_off_for_months_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_are_lent_after_months_but_none_that_is_still_to_come() {
+    let cluster = Cluster::founded();
+    let monitor = cluster.start().await;
+    let peer = Peer::connect(&cluster, &monitor, Role::Client, "admin").await;
+    let ask = async |request| peer.call(&Request::Admin(request)).await;
+    let Response::Admin(admin::Response::MasterKey(key)) = ask(admin::Request::MasterKey).await
+    else {
+        panic!("no key")
+    };
+    for request in
+        [admin::Request::KeyIsSaved(key.clone()), admin::Request::Encrypt { directory: Ino::ROOT }]
+    {
+        assert_eq!(ask(request).await, Response::Admin(admin::Response::Done));
+    }
+    monitor.stop().await;
+
+    let monitor = cluster.start_as(cluster.expired(Role::Monitor, "one")).await;
+    let (client, volume) = (Client::open(&cluster, &monitor).await, VolumeId::ROOT);
+    let Ok(Answer::Key(lent)) = client.ask(Query::Key { volume, birth: None }).await else {
+        panic!("not lent")
+    };
+    assert_eq!(lent.contents, MasterKey(key).of_contents(lent.id));
+    let birth = Some(OpSeq(lent.id.birth.0 + 1));
+    assert_eq!(client.ask(Query::Key { volume, birth }).await, Err(Errno::NotFound));
+    monitor.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_renews_its_file_and_others_take_it_over() {
     let cluster = Cluster::founded();
     let monitor = cluster.start().await;
@@ -295,7 +325,11 @@ async fn clients_are_kept_to_what_they_may_do() {
     let lookup = |name: &[u8]| Query::Lookup { parent: Ino::ROOT, name: name.to_vec() };
     guest.ask(lookup(b"mine")).await.expect("the way there");
     guest.ask(Query::Attr { ino: mine }).await.expect("what is there");
-    for hidden in [lookup(b"outside"), Query::Attr { ino: outside }] {
+    for hidden in [
+        lookup(b"outside"),
+        Query::Attr { ino: outside },
+        Query::Key { volume: VolumeId::of(outside), birth: None },
+    ] {
         assert_eq!(guest.ask(hidden.clone()).await, Err(Errno::AccessDenied), "{hidden:?}");
     }
     let refused = guest.mutate(create(ino, Ino::ROOT, b"more")).await;

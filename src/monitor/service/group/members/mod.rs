@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use self::plan::Step;
+use super::parts::Dealer;
 use super::peers::Peers;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
@@ -31,21 +32,31 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn run(peers: Arc<Peers>, id: MonitorId, raft: Raft) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut dealer: Option<Dealer<'_>> = None;
     loop {
         ticks.tick().await;
         peers.refresh();
-        let leads = raft.status().borrow().is_leader();
-        if leads
-            && raft.confirm_leadership().await.is_ok()
-            && let Err(why) = reconcile(&peers, id, &raft).await
-        {
+        if !raft.status().borrow().is_leader() {
+            dealer.iter_mut().for_each(Dealer::forget_key);
+            continue;
+        }
+        let Ok(term) = raft.confirm_leadership().await else { continue };
+        dealer.take_if(|dealer| dealer.term() != term);
+        let dealer = dealer.get_or_insert_with(|| Dealer::new(&peers, term));
+        let tended = dealer.tend(&raft.group()).await;
+        if let Err(why) = reconcile(&peers, id, &raft, dealer).await.and(tended) {
             log::info!("the group of monitors is not yet as it should be: {why}");
         }
     }
 }
 
 /// Takes one step, if there is one to take.
-async fn reconcile(peers: &Peers, id: MonitorId, raft: &Raft) -> Result<(), String> {
+async fn reconcile(
+    peers: &Peers,
+    id: MonitorId,
+    raft: &Raft,
+    dealer: &mut Dealer<'_>,
+) -> Result<(), String> {
     let records = query::monitors(&*peers.store).map_err(|error| error.to_string())?;
     let me = records.iter().find(|(other, _)| *other == id);
     if me.is_none_or(|(_, record)| record.profile != peers.profile) {
@@ -71,7 +82,14 @@ async fn reconcile(peers: &Peers, id: MonitorId, raft: &Raft) -> Result<(), Stri
     };
     let taken = match step {
         Step::AddLearner(id) => raft.add_learner(id, address(id)).await,
-        Step::SetVoters(voters) => raft.set_voters(&voters).await,
+        Step::SetVoters(voters) => {
+            dealer.prepare(&raft.group(), &voters).await?;
+            // A leader in between may have dropped those parts.
+            if raft.confirm_leadership().await.ok() != Some(dealer.term()) {
+                return Ok(());
+            }
+            raft.set_voters(&voters).await
+        }
         Step::RemoveLearner(id) => raft.remove_learner(id).await,
         Step::Forget(id) => {
             let left = peers.propose(Action::MonitorLeft { id }).await;

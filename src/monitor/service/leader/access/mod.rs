@@ -1,5 +1,6 @@
 //! Who may do what: certificates, policies and tickets.
 
+mod keys;
 mod owners;
 mod policy;
 mod tickets;

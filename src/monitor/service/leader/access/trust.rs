@@ -189,6 +189,11 @@ impl Leadership {
             | admin::Request::CreateSnapshot { .. }
             | admin::Request::DeleteSnapshot { .. }
             | admin::Request::SetHistory { .. }
+            | admin::Request::MasterKey
+            | admin::Request::KeyIsSaved(_)
+            | admin::Request::CreateEncrypted { .. }
+            | admin::Request::Encrypt { .. }
+            | admin::Request::NewKey { .. }
             | admin::Request::Trust(_) => policy.admin,
             admin::Request::Status { .. } | admin::Request::Placement => true,
             _ => policy.admin || policy.subtree.is_empty(),

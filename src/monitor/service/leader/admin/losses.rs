@@ -79,6 +79,7 @@ impl Leadership {
             let history_days = query::days(&*self.store, id)?;
             let history_since = query::history_since(&*self.store, id)?;
             let kept_bytes = query::usage(&*self.store, id.past())?.bytes;
+            let encryption = query::encryption(&*self.store, id)?;
             Ok(space.ok().map(|space| VolumeOutlook {
                 id,
                 free_bytes: space.free_bytes,
@@ -86,6 +87,8 @@ impl Leadership {
                 history_days,
                 kept_bytes,
                 history_since,
+                encrypted: encryption.as_ref().map(|is| is.sealing),
+                old_key_stripes: encryption.map_or(0, |is| is.old_stripes),
             }))
         };
         let volumes: Result<Vec<Option<VolumeOutlook>>, Refusal> =

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use crate::crypto::Identity;
+use crate::crypto::volume::MasterKey;
 use crate::monitor::namespace::check::{self, Checked};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::store::{Store, StoreError};
-use crate::types::{FileKind, Limit, ServerId, VolumeId};
+use crate::types::{FileKind, Ino, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
 
@@ -85,15 +86,25 @@ impl Leadership {
             Request::Outlook { without } => self.outlook(&without).await.map(Response::Outlook),
             Request::Losses { servers } => self.losses(&servers).await.map(Response::Losses),
             Request::CreateVolume { directory, changes } => {
-                let fence = self.fence_directory(directory).await?;
-                let created = self.submit(Action::CreateVolume { directory, changes });
-                // The fence falls when it is applied, even if nobody waits for the answer any more.
-                let created = tokio::spawn(async move {
-                    let outcome = created.await;
-                    drop(fence);
-                    outcome
-                });
-                self.volume_changed(created.await.unwrap_or(Err(Refusal::NoLeader))?)
+                self.begin_volume(directory, Action::CreateVolume { directory, changes }).await
+            }
+            Request::CreateEncrypted { directory, changes, sealing } => {
+                self.begin_volume(
+                    directory,
+                    Action::CreateEncrypted { directory, changes, sealing },
+                )
+                .await
+            }
+            Request::Encrypt { directory } => {
+                self.begin_volume(directory, Action::Encrypt(VolumeId::of(directory))).await
+            }
+            Request::NewKey { directory } => self
+                .submit_about(Action::NewKey(VolumeId::of(directory)))
+                .await
+                .map(|()| Response::Done),
+            Request::MasterKey => self.give_master_key(by).await.map(Response::MasterKey),
+            Request::KeyIsSaved(key) => {
+                self.key_is_saved(MasterKey(key)).await.map(|()| Response::Done)
             }
             Request::SetVolume { directory, changes } => {
                 let set = self.submit(Action::SetVolume { directory, changes }).await?;
@@ -137,6 +148,24 @@ impl Leadership {
                 .await
             }
         }
+    }
+
+    /// Has an action done by which an empty directory becomes a volume, or another kind of one.
+    async fn begin_volume(
+        self: &Arc<Self>,
+        directory: Ino,
+        action: Action,
+    ) -> Result<Response, Refusal> {
+        let (leader, fence) = (Arc::clone(self), self.fence_directory(directory).await?);
+        // The fence falls when it is applied, even if nobody waits for the answer any more.
+        let begun = tokio::spawn(async move {
+            let _alone = leader.new_volume.write().await;
+            let outcome = leader.submit(action).await?;
+            leader.tell_encryption(VolumeId::of(directory))?;
+            drop(fence);
+            Ok(outcome)
+        });
+        self.volume_changed(begun.await.unwrap_or(Err(Refusal::NoLeader))?)
     }
 
     /// Has an action done that may take several steps, or be refused with a sentence.

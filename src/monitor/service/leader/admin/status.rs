@@ -68,6 +68,7 @@ impl Leadership {
             stripes,
             unreadable_in_maintenance,
             rebuild: self.rebuild_status().await?,
+            monitors_lack_key: self.lacks_master_key(),
             monitors_lack_room: self.member.short_of_room.load(Ordering::Relaxed),
             backups,
         })

@@ -16,8 +16,8 @@ use futures::future::maybe_done;
 
 use super::order;
 use super::recall::Fence;
-use crate::monitor::namespace::caps;
 use crate::monitor::namespace::command::{Action, Outcome, Removal};
+use crate::monitor::namespace::{caps, query};
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, room};
 use crate::types::{Errno, FileKind, Ino, SessionId};
@@ -42,9 +42,14 @@ impl Leadership {
         let mut left = Vec::new();
         for (place, mutation) in order::of_work(mutations) {
             let fence = self.fence(session, &mutation.op).await?;
+            let volumes_stay = self.new_volume.read().await;
+            if !self.state.lock().callers.contains_key(&session) {
+                return Err(Refusal::NotAttached);
+            }
             // In line before the next one is looked at: tasks run in any order. Only the wait is spawned, so
             // that it goes on, and a fence falls, even if the client goes away.
             let proposed = self.propose(session, &mutation, fence)?;
+            drop(volumes_stay);
             let in_parts = goes_in_parts(&mutation.op);
             let settling = tokio::spawn(Arc::clone(self).settle(session, mutation, proposed));
             let mut settled = Box::pin(maybe_done(settling));
@@ -79,6 +84,9 @@ impl Leadership {
             room::grows(&mutation.op) && self.member.short_of_room.load(Ordering::Relaxed);
         let refused = is_full.then_some(Errno::NoSpace);
         let refused = refused.or_else(|| self.must_wait(session, &mutation.op));
+        // Apply would refuse it, too, but from the log. The kernel asks again.
+        let refused =
+            refused.or(query::bares_name(&*self.store, &mutation.op)?.then_some(Errno::Stale));
         let Mutation { slot, seq, .. } = *mutation;
         let action = match self.forbidden(session, &mutation.op)?.or(refused) {
             Some(errno) => Action::Refuse { session, slot, seq, errno },

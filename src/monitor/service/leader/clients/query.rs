@@ -72,6 +72,9 @@ impl Leadership {
             Query::Freeing { ino } => {
                 Ok((Ok(Answer::Freeing(self.is_freeing(*ino)?)), Vec::new(), Vec::new()))
             }
+            Query::Key { volume, birth } => {
+                Ok((self.lend_key(*volume, *birth).await?.map(Answer::Key), Vec::new(), Vec::new()))
+            }
             Query::Open { ino, generation } => {
                 // Pinned first and looked at after, so that it cannot go in between.
                 self.wait_past(|in_the_way| {

@@ -50,6 +50,7 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
         | EventKind::ServerGivenUp
         | EventKind::ShardsDamaged
         | EventKind::MonitorLeads
+        | EventKind::KeyGiven
         | EventKind::ClientEvicted => None,
     }
 }

@@ -11,7 +11,7 @@
 use crate::monitor::namespace::past::Past;
 use crate::monitor::namespace::{caps, query};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{ClientPolicy, Errno, Ino, LockMode};
+use crate::types::{ClientPolicy, Errno, Ino, LockMode, VolumeId};
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
 
@@ -61,8 +61,11 @@ impl Restriction {
         query: &Query,
         state: &dyn Read,
     ) -> Result<Option<Errno>, StoreError> {
-        if let Query::Freeing { .. } = query {
+        if let Query::Freeing { .. } | Query::Encrypted = query {
             return Ok(None);
+        }
+        if let (Query::Key { volume, .. }, Some(subtree)) = (query, &self.subtree) {
+            return Ok((!subtree.meets(*volume, state)?).then_some(Errno::AccessDenied));
         }
         if let Query::AsOf { snapshot, query } = query {
             return self.hides(query, &Past::new(state, *snapshot));
@@ -89,6 +92,13 @@ impl Restriction {
 }
 
 impl Subtree {
+    /// Whether it lies in that volume, or the volume in it. (One that has lost its name lies nowhere.)
+    fn meets(&self, volume: VolumeId, state: &dyn Read) -> Result<bool, StoreError> {
+        let (Some(root), dir) = (self.root, volume.directory()) else { return Ok(false) };
+        Ok(query::volume_of(state, root)? == Some(volume)
+            || query::path(state, dir)?.is_some() && query::lies_in(state, dir, self.root)?)
+    }
+
     fn find(path: &[u8], state: &dyn Read) -> Result<Self, StoreError> {
         let mut subtree = Self { way: Vec::new(), root: Some(Ino::ROOT) };
         for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
@@ -146,6 +156,8 @@ fn named_by_query(query: &Query) -> Ino {
         | Query::Space { ino }
         | Query::Snapshots { ino }
         | Query::Freeing { ino } => *ino,
+        Query::Encrypted => Ino::ROOT,
+        Query::Key { volume, .. } => volume.directory(),
         Query::AsOf { query, .. } => named_by_query(query),
         Query::Lock { request, .. } => request.ino,
     }

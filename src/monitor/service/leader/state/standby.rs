@@ -115,12 +115,16 @@ impl Replacements {
         if all.iter().any(is_awaited) {
             return None;
         }
-        let mut lost =
-            all.iter().filter(is_late).filter(|seen| seen.state != MonitorState::Joining);
-        let lost = lost.next()?;
-        if all.iter().any(copies) {
-            return (lost.state == MonitorState::Member).then_some(lost.id);
+        let lost = all.iter().filter(is_late).filter(|seen| seen.state != MonitorState::Joining);
+        let mut lost: Vec<&Seen> = lost.collect();
+        lost.sort_by_key(|seen| seen.state != MonitorState::Replaced);
+        // Each gets a successor without waiting for the others: where there is a master key, votes move only when all have one.
+        let (provided, rest) =
+            lost.split_at(all.iter().filter(|seen| copies(seen)).count().min(lost.len()));
+        if let Some(lost) = provided.iter().find(|seen| seen.state == MonitorState::Member) {
+            return Some(lost.id);
         }
+        let lost = rest.first()?;
         let (agent, _) = self.agents.iter().find(|(_, agent)| agent.is_standby)?;
         self.order = Some(Order { agent: agent.clone(), lost: lost.id, taken: None });
         None
@@ -207,6 +211,14 @@ mod tests {
         let all = voters(&[Member, Member, Gone, Gone, Member], &[]);
         let (orders, goes) = pass(&mut replacements, &all, &["c"], 3000);
         assert!(orders.is_empty() && goes.is_empty(), "all is well");
+    }
+
+    #[test]
+    fn the_second_of_two_that_are_lost_does_not_wait_for_the_first() {
+        let mut all = voters(&[Member, Member, Member, Replaced, Member, Member], &[4, 5]);
+        all[5].votes = false;
+        let (orders, goes) = pass(&mut Replacements::default(), &all, &["b"], 600);
+        assert_eq!((orders, goes), (vec![(600, "b".to_owned(), MonitorId(5))], vec![]));
     }
 
     #[test]

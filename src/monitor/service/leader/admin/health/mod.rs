@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use monitors::{needed_beside, to_spare};
 
+use crate::monitor::service::vault;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{Health, ServerDuty, ServerState, StorageClass, VolumeEntry, Weight};
 use crate::wire::admin::{
@@ -41,6 +42,8 @@ pub(crate) struct Snapshot {
     pub(crate) rebuild: Option<RebuildStatus>,
     /// Whether no majority of the monitors has room on its disk.
     pub(crate) monitors_lack_room: bool,
+    /// Whether they have too few parts of the master key.
+    pub(crate) monitors_lack_key: bool,
     /// What is wrong with the copies of the names that servers keep.
     pub(crate) backups: Option<String>,
     /// Nodes (machine ids) whose agent is silent, although it should run.
@@ -91,6 +94,9 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>) {
 /// Why something new is refused, waits, or is less safe than it should be.
 fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     let mut reasons = Vec::new();
+    if snapshot.monitors_lack_key {
+        reasons.push(vault::LOCKED.to_owned());
+    }
     if snapshot.monitors_lack_room {
         reasons.push("no majority of the monitors has room on its disk: new names and data are refused, deleting works".to_owned());
     }

@@ -8,6 +8,9 @@
 //! Changes go through numbered slots, so that one whose answer was lost can be sent again and is done once. Numbers for
 //! new inodes and stripes are leased ahead; the tickets that the servers want to see come with renewals.
 
+mod keys;
+mod sealed_names;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -34,6 +37,7 @@ use crate::types::{
     SessionId, StripeId, Timestamp, VolumeId,
 };
 use crate::wire::admin;
+use crate::wire::leases::Leased;
 use crate::wire::locks::{Awaited, LockWait};
 use crate::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
@@ -67,6 +71,7 @@ pub(crate) struct Session {
     stalled: Mutex<Vec<ServerId>>,
     tickets: Arc<Tickets>,
     credits: Mutex<Credits>,
+    keys: Mutex<keys::Keys>,
     past: Past,
     steps: StepList,
     full: Mutex<Full>,
@@ -131,6 +136,7 @@ impl Session {
             stalled: Mutex::default(),
             tickets: Arc::default(),
             credits: Mutex::default(),
+            keys: Mutex::default(),
             past: Past::default(),
             steps: StepList::default(),
             full: Mutex::default(),
@@ -335,30 +341,50 @@ impl Session {
         queries: Vec<Query>,
         asking: Option<Asking<'_>>,
     ) -> Vec<Result<Answer, Errno>> {
+        let asked = async {
+            let keys = self.name_keys_of_queries(&queries).await?;
+            let (mut answers, leased, common) =
+                self.ask_as_stored(keys.seal_queries(&queries)).await?;
+            keys.open_answers(&queries, &mut answers);
+            let answers = self.id_map.answers(answers);
+            if let Some(asking) = asking {
+                asking.answered(&queries, &answers, (&leased, &common));
+            }
+            Ok(answers)
+        };
+        asked.await.unwrap_or_else(|errno| vec![Err(errno); queries.len()])
+    }
+
+    /// One question that has no names, and whose answer is not cached.
+    async fn ask_aside(&self, query: Query) -> Result<Answer, Errno> {
+        self.ask_as_stored(vec![query]).await?.0.pop().unwrap_or(Err(Errno::Io))
+    }
+
+    /// The answers, their leases, and the directories that are common.
+    async fn ask_as_stored(
+        &self,
+        queries: Vec<Query>,
+    ) -> Result<(Vec<Result<Answer, Errno>>, Leased, Vec<Ino>), Errno> {
         let count = queries.len();
         let mut session = self.id();
         let mut request = Request::Query { session, queries };
         loop {
             match self.monitors.call(&request).await.in_full() {
                 Response::CommonAnswers(answers, leased, common) if answers.len() == count => {
-                    let answers = self.id_map.answers(answers);
-                    if let (Request::Query { queries, .. }, Some(asking)) = (&request, asking) {
-                        asking.answered(queries, &answers, (&leased, &common));
-                    }
-                    return answers;
+                    return Ok((answers, leased, common));
                 }
                 Response::Refused(Refusal::SessionClosed) => {
                     self.reopen(session).await;
                     if self.id() == session {
                         // No new one is to be had: this client was revoked, say.
-                        return vec![Err(Errno::Stale); count];
+                        return Err(Errno::Stale);
                     }
                     session = self.id();
                     if let Request::Query { session: asker, .. } = &mut request {
                         *asker = session;
                     }
                 }
-                other => return vec![Err(unexpected(&other)); count],
+                other => return Err(unexpected(&other)),
             }
         }
     }
@@ -553,6 +579,7 @@ impl Session {
                 return;
             }
         };
+        self.doubt_keys();
         self.is_cleaning_up.store(true, Ordering::SeqCst);
         self.lease_end_ms.send_replace(0);
         {
@@ -598,6 +625,14 @@ impl Session {
         asking: Option<Asking<'_>>,
     ) -> (Vec<Op>, Vec<Result<Reply, Errno>>) {
         let count = ops.len();
+        let sealed = match self.seal_names(&ops).await {
+            Ok(sealed) => sealed,
+            Err(errno) => return (ops, vec![Err(errno); count]),
+        };
+        let (ops, plain) = match sealed {
+            Some(sealed) => (sealed, Some(ops)),
+            None => (ops, None),
+        };
         // (Without numbers for stripes there is no commit.)
         let gives_back = |op: &Op| op.gives_back() || matches!(op, Op::LeaseStripes { .. });
         let taken = self.take_slots(count, ops.iter().any(gives_back)).await;
@@ -608,12 +643,14 @@ impl Session {
         let request = Request::Mutate { session, mutations };
         let response = self.monitors.call(&request).await.in_full();
         let Request::Mutate { mutations, .. } = request else { unreachable!("made above") };
+        let ops =
+            plain.unwrap_or_else(|| mutations.into_iter().map(|mutation| mutation.op).collect());
         let replies = match response {
             Response::CommonMutated(replies, mut after, common) if replies.len() == count => {
                 after.attrs = self.id_map.attrs(after.attrs);
                 if let Some(asking) = asking {
                     let now = self.clock.monotonic();
-                    asking.changed(&mutations, &replies, (&after, &common), now);
+                    asking.changed(&ops, &replies, (&after, &common), now);
                 }
                 self.state.lock().slots.give_back(&taken);
                 self.slots_freed.notify_waiters();
@@ -629,7 +666,7 @@ impl Session {
                 vec![Err(unexpected(&other)); count]
             }
         };
-        (mutations.into_iter().map(|mutation| mutation.op).collect(), replies)
+        (ops, replies)
     }
 
     /// What became of changes that were under way when their session was lost. Those that were not done by then

@@ -1,0 +1,99 @@
+//! `okapifs key`: the master key of encrypted volumes.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use zeroize::Zeroizing;
+
+use super::cluster::admin::{Admin, block_on, unexpected};
+use super::cluster::find;
+use super::text::print;
+use crate::crypto::volume::MasterKey;
+use crate::env::system::files::write_atomic;
+use crate::types::{ClusterId, MonitorRole, sealed};
+use crate::wire::admin::{Request, Response};
+
+/// The master key, from which the keys of all encrypted volumes follow.
+#[derive(clap::Subcommand, Debug)]
+pub(super) enum Command {
+    /// Write the master key to a file, for the day when the monitors are lost. It is the same key each time.
+    Save {
+        /// A new file that is not in the cluster: on a USB stick, say.
+        file: PathBuf,
+    },
+    /// Give the monitors the key back, when `okapifs status` asks for it. At other times this checks the file.
+    Load {
+        /// What `save` has written.
+        file: PathBuf,
+    },
+}
+
+/// A file that is longer is none of a key.
+const FILE_BYTES_MAX: usize = 1024;
+
+pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
+    let cluster = find::cluster(cluster)?;
+    block_on(async {
+        let admin = Admin::connect_at(&cluster, sealed::LEVEL).await?;
+        match command {
+            Command::Save { file } => {
+                save(&admin, cluster.credentials.identity().cluster, file).await
+            }
+            Command::Load { file } => {
+                admin.have_done(&Request::KeyIsSaved(read(file)?.1.0)).await?;
+                print::line("that is the key of this cluster, and the monitors have it");
+                Ok(())
+            }
+        }
+    })
+}
+
+async fn save(admin: &Admin, cluster: ClusterId, file: &Path) -> anyhow::Result<()> {
+    let (whole, shown) = (std::path::absolute(file)?, file.display());
+    ensure!(
+        whole.parent().is_none_or(|dir| find::inode_of(dir).is_err()),
+        "{shown} is on OkapiFS, and could be lost together with the monitors: save the key elsewhere"
+    );
+    let Response::MasterKey(key) = admin.ask(&Request::MasterKey).await? else {
+        return Err(unexpected());
+    };
+    let key = MasterKey(key);
+    if file.symlink_metadata().is_err() {
+        write_atomic(file, key.to_file(cluster).as_bytes(), 0o600)?;
+    }
+    let is_there = file.is_file() && read(file).is_ok_and(|(_, saved)| saved == key);
+    ensure!(is_there, "{shown} is there already, and is not this key: name another file");
+    admin.have_done(&Request::KeyIsSaved(key.0)).await?;
+    print::line(format_args!(
+        "{shown} has the master key. Take it off this machine, and keep it in two safe places.\n\
+         With it and the servers' disks anybody reads every encrypted volume.\n\
+         Without it and most monitors nobody does: the files are gone."
+    ));
+    warn_of_whole_key(admin).await
+}
+
+pub(super) fn read(file: &Path) -> anyhow::Result<(ClusterId, MasterKey)> {
+    let mut text = Zeroizing::new(Vec::with_capacity(2 * FILE_BYTES_MAX));
+    File::open(file)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64).read_to_end(&mut text))
+        .with_context(|| format!("{} cannot be read", file.display()))?;
+    MasterKey::from_file(str::from_utf8(&text).unwrap_or_default())
+        .with_context(|| file.display().to_string())
+}
+
+/// Says so if one machine has enough parts of the key.
+pub(super) async fn warn_of_whole_key(admin: &Admin) -> anyhow::Result<()> {
+    let mut voters = admin.status().await?.monitors;
+    voters.retain(|monitor| monitor.role != MonitorRole::Learner);
+    let hosts = voters.iter().filter_map(|monitor| Some(monitor.address.rsplit_once(':')?.0));
+    let has_most =
+        |host: &&str| 2 * hosts.clone().filter(|other| other == host).count() > voters.len();
+    if let Some(host) = hosts.clone().find(has_most) {
+        print::note(format_args!(
+            "the disk of the machine at {host} has the whole key: with monitors on three machines, none has"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,113 @@
+//! Blocks of sealed stripes, opened.
+//!
+//! The tags of a stripe are fetched beside its first blocks that are wanted, all at once, and kept. A tag that does not fit says that
+//! a server has changed a block or a tag and mended its checksum, but not which server. So each is left out in turn.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+
+use super::core::plan::shard_ranges;
+use super::fetcher::{Fetcher, Unreadable};
+use crate::client::session::Session;
+use crate::codec::buffers::Buffer;
+use crate::crypto::volume::stripe::StripeKey;
+use crate::types::limits::BLOCK;
+use crate::types::sealed::TAG_BYTES;
+use crate::types::{Seal, ShardIndex, StripeId, StripeRecord};
+
+pub(super) struct Opener {
+    session: Arc<Session>,
+    known: Cache<StripeId, Arc<Tags>, BySize>,
+}
+
+/// All that it takes to open blocks of one stripe.
+struct Tags {
+    key: StripeKey,
+    tags: Box<[u8]>,
+}
+
+#[derive(Clone)]
+struct BySize;
+
+impl Weighter<StripeId, Arc<Tags>> for BySize {
+    fn weight(&self, _: &StripeId, known: &Arc<Tags>) -> u64 {
+        (size_of::<Tags>() + known.tags.len()) as u64
+    }
+}
+
+impl Opener {
+    pub(super) fn new(session: Arc<Session>, cache_bytes: u64) -> Self {
+        Self {
+            session,
+            known: Cache::with_weighter((cache_bytes >> 15) as usize, cache_bytes, BySize),
+        }
+    }
+
+    /// Blocks of a data shard.
+    pub(super) async fn fetch(
+        &self,
+        fetcher: &Fetcher,
+        (stripe, seal): (&StripeRecord, Seal),
+        index: ShardIndex,
+        first: u32,
+        count: u32,
+    ) -> Result<Bytes, Unreadable> {
+        let number = u32::from(index.0) * (stripe.width.shard_bytes(stripe.length) / BLOCK) + first;
+        let fetch = |index, first, count| fetcher.fetch(stripe, index, first, count);
+        let tags = self.known.get_or_insert_async(&stripe.id, self.tags(stripe, seal, fetch));
+        let (tags, sealed) = tokio::try_join!(tags, fetch(index, first, count))?;
+        if let Some(plain) = tags.open(number, &sealed) {
+            return Ok(plain);
+        }
+        self.known.remove(&stripe.id);
+        for suspect in (0..).map(ShardIndex).take(stripe.shards.len()) {
+            let fetch =
+                |index, first, count| fetcher.fetch_without(stripe, index, first, count, suspect);
+            if let Ok((tags, sealed)) =
+                tokio::try_join!(self.tags(stripe, seal, fetch), fetch(index, first, count))
+                && let Some(plain) = tags.open(number, &sealed)
+            {
+                fetcher.accuse(stripe, suspect);
+                self.known.insert(stripe.id, tags);
+                return Ok(plain);
+            }
+        }
+        Err(Unreadable(stripe.id))
+    }
+
+    async fn tags<F: Future<Output = Result<Bytes, Unreadable>>>(
+        &self,
+        stripe: &StripeRecord,
+        seal: Seal,
+        fetch: impl Fn(ShardIndex, u32, u32) -> F,
+    ) -> Result<Arc<Tags>, Unreadable> {
+        let key = self.session.key(seal.key).await.map_err(|_| Unreadable(stripe.id))?;
+        let length = stripe.content_bytes() / BLOCK * TAG_BYTES as u32;
+        let ranges = shard_ranges(stripe, stripe.content_bytes(), length).into_iter();
+        let fetches: Vec<F> =
+            ranges.map(|range| fetch(range.index, range.first, range.count)).collect();
+        let tags = try_join_all(fetches).await?.concat();
+        let tags = tags.get(..length as usize).ok_or(Unreadable(stripe.id))?.into();
+        Ok(Arc::new(Tags { key: StripeKey::new(&key, &seal), tags }))
+    }
+}
+
+impl Tags {
+    /// Blocks of the payload from that one on. What lies behind the content stays as it is: no extent leads there.
+    fn open(&self, first: u32, sealed: &[u8]) -> Option<Bytes> {
+        let mut plain = Buffer::new(sealed.len());
+        let mut tags = self.tags.chunks(TAG_BYTES).skip(first as usize);
+        let blocks = plain.chunks_mut(BLOCK as usize).zip(sealed.chunks(BLOCK as usize));
+        for (number, (block, sealed)) in (first..).zip(blocks) {
+            block.copy_from_slice(sealed);
+            if tags.next().is_some_and(|tag| !self.key.open(number, block, tag)) {
+                return None;
+            }
+        }
+        Some(plain.freeze())
+    }
+}

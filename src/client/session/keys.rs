@@ -1,0 +1,109 @@
+//! Which volumes are encrypted, and the keys that this client was lent. It asks for those that it needs, and for no others.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Session;
+use crate::crypto::volume::names::NameKey;
+use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId, sealed};
+use crate::wire::queries::{Answer, Query};
+
+/// For so long a key is taken for the newest.
+const NEWEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Encrypted = Arc<HashMap<VolumeId, Sealing>>;
+
+#[derive(Default)]
+pub(super) struct Keys {
+    /// Those that are gone stay in it: their last data are not to be taken for plain.
+    encrypted: Encrypted,
+    is_current: bool,
+    /// How often that was doubted: an answer from before does not count.
+    doubts: u64,
+    /// And when it was asked for.
+    newest: HashMap<VolumeId, (KeyId, Duration)>,
+    contents: HashMap<KeyId, Box<Secret>>,
+    names: HashMap<VolumeId, Arc<NameKey>>,
+}
+
+impl Session {
+    /// Other volumes may be encrypted by now, or with newer keys.
+    pub(crate) fn doubt_keys(&self) {
+        let mut keys = self.keys.lock();
+        keys.is_current = false;
+        keys.doubts += 1;
+        keys.newest.clear();
+    }
+
+    pub(crate) async fn encrypted(&self) -> Result<Encrypted, Errno> {
+        loop {
+            let doubts = match &*self.keys.lock() {
+                Keys { encrypted, is_current: true, .. } => return Ok(Arc::clone(encrypted)),
+                Keys { doubts, .. } => *doubts,
+            };
+            // A mount that has not heard that the level has risen cannot have a file in an encrypted volume.
+            if self.monitors.level() < sealed::LEVEL {
+                return Ok(Arc::clone(&self.keys.lock().encrypted));
+            }
+            let Answer::Encrypted(all) = self.ask_aside(Query::Encrypted).await? else {
+                return Err(Errno::Io);
+            };
+            let mut keys = self.keys.lock();
+            Arc::make_mut(&mut keys.encrypted).extend(all);
+            keys.is_current |= keys.doubts == doubts;
+        }
+    }
+
+    /// The key for what is written to a volume; `None` if that is plain. While the monitors cannot open theirs this waits, as for
+    /// servers: the data were accepted already.
+    pub(crate) async fn sealing_key(
+        &self,
+        volume: VolumeId,
+    ) -> Result<Option<(KeyId, Secret)>, Errno> {
+        if !self.encrypted().await?.contains_key(&volume) {
+            return Ok(None);
+        }
+        let now = self.monotonic();
+        let known = self.keys.lock().newest.get(&volume).copied();
+        let id = match known.filter(|(_, asked)| now < *asked + NEWEST_TIMEOUT) {
+            Some((id, _)) => id,
+            None => loop {
+                match self.borrow(volume, None).await {
+                    Err(Errno::Unreachable) => {}
+                    borrowed => break borrowed?,
+                }
+            },
+        };
+        Ok(Some((id, self.key(id).await?)))
+    }
+
+    pub(crate) async fn key(&self, id: KeyId) -> Result<Secret, Errno> {
+        let known = || self.keys.lock().contents.get(&id).map(|key| Secret::clone(key));
+        if known().is_none() {
+            self.borrow(id.volume, Some(id.birth)).await?;
+        }
+        known().ok_or(Errno::Io)
+    }
+
+    pub(super) async fn name_key(&self, volume: VolumeId) -> Result<Arc<NameKey>, Errno> {
+        let known = || self.keys.lock().names.get(&volume).cloned();
+        if known().is_none() {
+            self.borrow(volume, None).await?;
+        }
+        known().ok_or(Errno::Io)
+    }
+
+    async fn borrow(&self, volume: VolumeId, birth: Option<OpSeq>) -> Result<KeyId, Errno> {
+        let asked = self.monotonic();
+        let answer = self.ask_aside(Query::Key { volume, birth }).await.inspect_err(|errno| {
+            log::warn!("no key of volume {volume} is to be had ({errno}): see `okapifs status`");
+        });
+        let Answer::Key(lent) = answer? else { return Err(Errno::Io) };
+        let mut keys = self.keys.lock();
+        keys.newest.extend(birth.is_none().then_some((volume, (lent.id, asked))));
+        keys.names.extend(lent.names.as_ref().map(|key| (volume, Arc::new(NameKey::new(key)))));
+        keys.contents.insert(lent.id, Box::new(lent.contents));
+        Ok(lent.id)
+    }
+}

@@ -1,0 +1,213 @@
+//! Names, targets of links and values of extended attributes, in volumes where they are encrypted.
+//!
+//! They are sealed as the last thing before a request leaves, and opened first when its answer comes. So caches, steps and the
+//! kernel know nothing of it. In a cluster without such a volume nothing is looked up or copied for it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::Session;
+use crate::client::core::metadata_cache::footprint::names_of;
+use crate::crypto::random;
+use crate::crypto::volume::names::NameKey;
+use crate::types::limits::NAME_MAX;
+use crate::types::{Errno, Ino, Sealing, VolumeId, sealed};
+use crate::wire::mutations::{Create, Op, Step};
+use crate::wire::queries::{Answer, Query};
+
+/// The inodes that a request names: of each its volume and the key, or `None` where names are plain.
+#[derive(Default)]
+pub(super) struct NameKeys(HashMap<Ino, Option<(VolumeId, Arc<NameKey>)>>);
+
+impl Session {
+    /// The changes as the monitors are to get them, unless that is as they are.
+    pub(super) async fn seal_names(&self, ops: &[Op]) -> Result<Option<Vec<Op>>, Errno> {
+        let mut keys = NameKeys::default();
+        for op in ops {
+            for create in creations(op) {
+                self.find_name_key(&mut keys, create.parent, None).await?;
+                // The monitors do not know it yet.
+                let inherited = keys.0[&create.parent].clone();
+                keys.0.insert(create.ino, inherited);
+            }
+            for (dir, name) in names_of(op) {
+                if name.len() > NAME_MAX {
+                    return Err(Errno::NameTooLong);
+                }
+                self.find_name_key(&mut keys, dir, None).await?;
+            }
+            if let Op::SetXattr { ino, .. } = op {
+                self.find_name_key(&mut keys, *ino, None).await?;
+            }
+        }
+        let is_any = keys.0.values().any(Option::is_some);
+        Ok(is_any.then(|| ops.iter().map(|op| keys.seal_op(op.clone())).collect()))
+    }
+
+    pub(super) async fn name_keys_of_queries(&self, queries: &[Query]) -> Result<NameKeys, Errno> {
+        let mut keys = NameKeys::default();
+        for query in queries {
+            let (query, volume) = match query {
+                Query::AsOf { snapshot, query } => (&**query, Some(snapshot.volume)),
+                query => (query, None),
+            };
+            if let Query::Lookup { parent: ino, .. }
+            | Query::ReadDir { dir: ino, .. }
+            | Query::ReadLink { ino }
+            | Query::GetXattr { ino, .. } = query
+            {
+                self.find_name_key(&mut keys, *ino, volume).await?;
+            }
+        }
+        Ok(keys)
+    }
+
+    async fn find_name_key(
+        &self,
+        keys: &mut NameKeys,
+        ino: Ino,
+        volume: Option<VolumeId>,
+    ) -> Result<(), Errno> {
+        if keys.0.contains_key(&ino) {
+            return Ok(());
+        }
+        let (encrypted, mut key) = (self.encrypted().await?, None);
+        if encrypted.values().any(|sealing| *sealing == Sealing::ContentsAndNames) {
+            let volume = match volume.or_else(|| Some(self.cached_attr(ino)?.volume)) {
+                Some(volume) => volume,
+                None => match self.volume_of(ino).await? {
+                    Some(volume) => volume,
+                    None => {
+                        // The monitors refuse that by itself, and log it: under a key that nobody has.
+                        let key = Arc::new(NameKey::new(&random::secret()));
+                        keys.0.insert(ino, Some((VolumeId::ROOT, key)));
+                        return Ok(());
+                    }
+                },
+            };
+            if encrypted.get(&volume) == Some(&Sealing::ContentsAndNames) {
+                key = Some((volume, self.name_key(volume).await?));
+            }
+        }
+        keys.0.insert(ino, key);
+        Ok(())
+    }
+
+    /// `None` of an inode that is gone.
+    async fn volume_of(&self, ino: Ino) -> Result<Option<VolumeId>, Errno> {
+        match self.ask_as_stored(vec![Query::Attr { ino }]).await?.0.pop() {
+            Some(Ok(Answer::Attr(attr))) => Ok(Some(attr.volume)),
+            Some(Err(Errno::Stale)) => Ok(None),
+            other => Err(other.and_then(Result::err).unwrap_or(Errno::Io)),
+        }
+    }
+}
+
+fn creations(op: &Op) -> Vec<&Create> {
+    match op {
+        Op::Create(create) | Op::Remake { create, .. } => vec![create],
+        Op::Steps(steps) => steps.iter().filter_map(Step::made).collect(),
+        _ => Vec::new(),
+    }
+}
+
+impl NameKeys {
+    fn of(&self, ino: Ino) -> Option<&NameKey> {
+        self.0.get(&ino)?.as_ref().map(|(_, key)| &**key)
+    }
+
+    fn of_xattr(&self, ino: Ino, name: &[u8]) -> Option<&NameKey> {
+        let (volume, key) = self.0.get(&ino)?.as_ref()?;
+        sealed::covers_xattr(*volume, ino, name).then_some(key)
+    }
+
+    fn seal_name(&self, dir: Ino, name: &mut Vec<u8>) {
+        if let Some(key) = self.of(dir) {
+            *name = key.seal_name(dir, name);
+        }
+    }
+
+    fn seal_creation(&self, create: &mut Create) {
+        self.seal_name(create.parent, &mut create.name);
+        if let Some(key) = self.of(create.parent).filter(|_| !create.target.is_empty()) {
+            create.target = key.seal_target(create.ino, &create.target);
+        }
+    }
+
+    fn seal_op(&self, mut op: Op) -> Op {
+        match &mut op {
+            Op::Create(create) | Op::Remake { create, .. } => self.seal_creation(create),
+            Op::Steps(steps) => {
+                for step in steps {
+                    if let Step::Make { create, .. } = step {
+                        self.seal_creation(create);
+                    }
+                }
+            }
+            Op::Link { parent, name, .. }
+            | Op::Unlink { parent, name }
+            | Op::Rmdir { parent, name } => self.seal_name(*parent, name),
+            Op::Rename(rename) => {
+                self.seal_name(rename.parent, &mut rename.name);
+                self.seal_name(rename.new_parent, &mut rename.new_name);
+            }
+            Op::SetXattr { ino, name, value, .. } => {
+                if let Some(key) = self.of_xattr(*ino, name) {
+                    *value = key.seal_value(*ino, name, value);
+                }
+            }
+            _ => {}
+        }
+        op
+    }
+
+    pub(super) fn seal_queries(&self, queries: &[Query]) -> Vec<Query> {
+        let mut sealed = queries.to_vec();
+        sealed.iter_mut().for_each(|query| self.seal_query(query));
+        sealed
+    }
+
+    fn seal_query(&self, query: &mut Query) {
+        match query {
+            Query::AsOf { query, .. } => self.seal_query(query),
+            Query::Lookup { parent, name } => self.seal_name(*parent, name),
+            _ => {}
+        }
+    }
+
+    pub(super) fn open_answers(&self, queries: &[Query], answers: &mut [Result<Answer, Errno>]) {
+        for (query, answer) in queries.iter().zip(answers) {
+            if answer.as_mut().is_ok_and(|answer| self.open(query, answer).is_none()) {
+                log::error!(
+                    "what the monitors have does not open, so it was changed there: {query:?}"
+                );
+                *answer = Err(Errno::Io);
+            }
+        }
+    }
+
+    fn open(&self, query: &Query, answer: &mut Answer) -> Option<()> {
+        match (query, answer) {
+            (Query::AsOf { query, .. }, answer) => self.open(query, answer)?,
+            (Query::ReadDir { dir, .. }, Answer::Entries { entries, .. }) => {
+                if let Some(key) = self.of(*dir) {
+                    for entry in entries {
+                        entry.name = key.open_name(*dir, &entry.name)?;
+                    }
+                }
+            }
+            (Query::ReadLink { ino }, Answer::Bytes(target)) => {
+                if let Some(key) = self.of(*ino) {
+                    *target = key.open_target(*ino, target)?;
+                }
+            }
+            (Query::GetXattr { ino, name }, Answer::Bytes(value)) => {
+                if let Some(key) = self.of_xattr(*ino, name) {
+                    *value = key.open_value(*ino, name, value)?;
+                }
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,152 @@
+//! Which volumes are encrypted. The state has no key, and monitors open nothing: they see to it that nothing plain gets into such
+//! a volume, and nothing sealed into another.
+//!
+//! A volume is encrypted from its first file on, or never: plain copies would stay on the disks.
+
+use super::command::Outcome;
+use super::fail::Fail;
+use super::inodes::At;
+use super::records::{Encryption, Master};
+use super::txn::{Txn, exists, get, scan};
+use super::{keys, usage};
+use crate::monitor::store::{Read, StoreError};
+use crate::types::{Codec, Errno, Ino, Sealing, VolumeId, limits, sealed};
+use crate::wire::mutations::Op;
+
+fn refused(why: &str) -> Outcome {
+    Outcome::Refused(why.to_owned())
+}
+
+/// Which master key the cluster has.
+pub(crate) fn master(read: &dyn Read) -> Result<Option<Master>, StoreError> {
+    get(read, &keys::master())
+}
+
+/// `None` of a plain volume.
+pub(crate) fn encryption(
+    read: &dyn Read,
+    volume: VolumeId,
+) -> Result<Option<Encryption>, StoreError> {
+    get(read, &keys::encryption(volume.present()))
+}
+
+pub(super) fn all(read: &dyn Read) -> Result<Vec<(VolumeId, Encryption)>, StoreError> {
+    scan(read, &keys::all::<Encryption>()).collect()
+}
+
+pub(super) fn seals_names(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
+    Ok(encryption(read, volume)?.is_some_and(|is| is.sealing == Sealing::ContentsAndNames))
+}
+
+/// The same of the volume of an inode, if it is there.
+pub(super) fn seals_names_in(read: &dyn Read, dir: Ino) -> Result<bool, StoreError> {
+    get(read, &keys::inode(dir))?.map_or(Ok(false), |dir| seals_names(read, dir.volume))
+}
+
+pub(super) fn set_master(
+    txn: &mut Txn<'_>,
+    fingerprint: u128,
+    is_saved: bool,
+) -> Result<Outcome, StoreError> {
+    let is_saved = match master(txn)? {
+        Some(master) if master.fingerprint == fingerprint => is_saved || master.is_saved,
+        None if !is_saved => false,
+        _ => {
+            return Ok(refused(
+                "that is not the key of this cluster: give the file that `okapifs key save` has written here",
+            ));
+        }
+    };
+    txn.put(&keys::master(), &Master { fingerprint, is_saved });
+    Ok(Outcome::Done)
+}
+
+/// A volume in which nothing is gets its first key, or is refused without any change.
+pub(super) fn begin(
+    txn: &mut Txn<'_>,
+    at: At,
+    volume: VolumeId,
+    sealing: Sealing,
+) -> Result<Outcome, StoreError> {
+    if !master(txn)?.is_some_and(|master| master.is_saved) {
+        return Ok(refused(
+            "the master key is not saved yet, and would be lost with the monitors: `okapifs key save FILE`",
+        ));
+    }
+    txn.put(&keys::encryption(volume), &Encryption { sealing, newest: at.op, old_stripes: 0 });
+    Ok(Outcome::Done)
+}
+
+pub(super) fn encrypt(txn: &mut Txn<'_>, at: At, volume: VolumeId) -> Result<Outcome, StoreError> {
+    if !exists(txn, &keys::volume(volume))? {
+        return Ok(refused(
+            "that directory is no volume: `okapifs volume create --encrypt` makes one",
+        ));
+    }
+    if encryption(txn, volume)?.is_some() {
+        return Ok(Outcome::Done);
+    }
+    let used = usage::of(txn, volume)?;
+    // Its entries may be other volumes.
+    let is_empty = get(txn, &keys::inode(volume.directory()))?.is_some_and(|dir| dir.size == 0);
+    if !is_empty || used.inodes > 1 || used.stripes > 0 {
+        return Ok(refused(
+            "the volume or its history has files: make a new one with `okapifs volume create --encrypt`, and move them there",
+        ));
+    }
+    begin(txn, at, volume, Sealing::Contents)
+}
+
+pub(super) fn new_key(txn: &mut Txn<'_>, at: At, volume: VolumeId) -> Result<Outcome, StoreError> {
+    let Some(was) = encryption(txn, volume)? else {
+        return Ok(refused(
+            "that directory is no encrypted volume: `okapifs volume list` shows them",
+        ));
+    };
+    let old_stripes = usage::of(txn, volume)?.stripes;
+    txn.put(&keys::encryption(volume), &Encryption { newest: at.op, old_stripes, ..was });
+    Ok(Outcome::Done)
+}
+
+/// Refuses a stripe that is not sealed as its volume is; its writer asks again, and writes again. Old keys are good: data would be
+/// lost if new keys came faster than commits.
+pub(super) fn check_stripe(read: &dyn Read, volume: VolumeId, codec: Codec) -> Result<(), Fail> {
+    match (encryption(read, volume)?, codec.seal()) {
+        (None, None) => Ok(()),
+        (Some(is), Some(seal)) if seal.key.volume == volume && seal.key.birth <= is.newest => {
+            Ok(())
+        }
+        _ => Err(Errno::Stale.into()),
+    }
+}
+
+/// A stripe of that volume is born (1) or dies (-1).
+pub(super) fn count_stripe(
+    txn: &mut Txn<'_>,
+    volume: VolumeId,
+    codec: Codec,
+    by: i64,
+) -> Result<(), StoreError> {
+    if let Some(seal) = codec.seal()
+        && let Some(was) = encryption(txn, volume)?.filter(|is| is.newest != seal.key.birth)
+    {
+        let old_stripes = was.old_stripes.saturating_add_signed(by);
+        txn.put(&keys::encryption(volume), &Encryption { old_stripes, ..was });
+    }
+    Ok(())
+}
+
+/// Refuses a new name that is not of the kind that its directory has.
+pub(super) fn check_name(read: &dyn Read, dir: Ino, name: &[u8]) -> Result<(), Fail> {
+    match seals_names_in(read, dir)? {
+        true if !sealed::is_name(name) => Err(Errno::Stale.into()),
+        false if name.len() > limits::NAME_MAX => Err(Errno::NameTooLong.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Whether a change makes a plain name in a volume that has just begun to seal them.
+pub(crate) fn bares_name(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
+    let Op::Create(create) = op else { return Ok(false) };
+    Ok(!sealed::is_name(&create.name) && seals_names(read, VolumeId::of(create.parent))?)
+}

@@ -1,0 +1,271 @@
+//! The master key in parts, one on each monitor that votes: whichever monitors can elect a leader can open it, and fewer cannot.
+//!
+//! * A new leader asks all for their parts, and keeps the key in memory.
+//! * Before the voters change, it deals anew to those who will be. Only when each has its part on its disk do they change.
+//! * Parts are dropped only when all voters have one of a later dealing. So an order that comes late takes nothing that is needed.
+//!
+//! All of it runs in the task that changes the voters ([`members`](super::members)), one thing at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::time::Instant;
+
+use super::peers::Peers;
+use crate::codec::threshold;
+use crate::crypto::random;
+use crate::crypto::volume::MasterKey;
+use crate::monitor::namespace::command::Action;
+use crate::monitor::namespace::query;
+use crate::monitor::raft::{Group, Transport};
+use crate::monitor::service::vault::LOCKED;
+use crate::types::MonitorId;
+use crate::wire::keys::{Dealing, Part, PartsOrder};
+use crate::wire::peers::{Request, Response};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often it is looked whether all parts are there, and no others.
+const TIDY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The parts of the monitors that have answered.
+type Hands = BTreeMap<MonitorId, Vec<Part>>;
+type Hand = (MonitorId, Vec<Part>);
+type Voters = BTreeSet<MonitorId>;
+
+/// The leader of one term, as far as the master key goes.
+pub(super) struct Dealer<'a> {
+    peers: &'a Peers,
+    last: Dealing,
+    /// Its parts, until all have theirs. They are sent again: beside a full disk, new ones would pile up on the others.
+    undelivered: Vec<Part>,
+    tidies_at: Instant,
+}
+
+impl<'a> Dealer<'a> {
+    pub(super) fn new(peers: &'a Peers, term: u64) -> Self {
+        peers.vault.is_locked.store(false, Ordering::Relaxed);
+        Self {
+            peers,
+            last: Dealing { term, number: 0 },
+            undelivered: Vec::new(),
+            tidies_at: Instant::now(),
+        }
+    }
+
+    /// This monitor does not lead at the moment.
+    pub(super) fn forget_key(&mut self) {
+        self.peers.vault.key.send_replace(None);
+        self.undelivered.clear();
+    }
+
+    pub(super) fn term(&self) -> u64 {
+        self.last.term
+    }
+
+    /// Draws the key if it is wanted, opens it, and keeps its parts as they should be.
+    pub(super) async fn tend(&mut self, group: &Group) -> Result<(), String> {
+        if let [voters] = &group.voters[..]
+            && self.peers.vault.is_wanted.load(Ordering::Relaxed)
+            && self.fingerprint()?.is_none()
+        {
+            let key = MasterKey(random::secret());
+            self.deal(&key, voters).await?;
+            // It is opened from its parts, as after any start: that proves them.
+            self.name_in_state(&key).await?;
+        }
+        let Some(key) = self.open(group).await? else { return Ok(()) };
+        if let [voters] = &group.voters[..]
+            && Instant::now() >= self.tidies_at
+        {
+            self.tidies_at = Instant::now() + TIDY_INTERVAL;
+            self.tidy(&key, voters, &members(group)).await?;
+        }
+        Ok(())
+    }
+
+    /// These may become the voters when this succeeds.
+    pub(super) async fn prepare(&mut self, group: &Group, voters: &Voters) -> Result<(), String> {
+        // A change that is under way was prepared by whoever began it.
+        if group.voters.len() == 1
+            && let Some(key) = self.open(group).await?
+        {
+            self.deal(&key, voters).await?;
+        }
+        self.tidies_at = Instant::now();
+        Ok(())
+    }
+
+    fn fingerprint(&self) -> Result<Option<u128>, String> {
+        let master = query::master(&*self.peers.store).map_err(|error| error.to_string())?;
+        Ok(master.map(|master| master.fingerprint))
+    }
+
+    /// `None`: the cluster has no key.
+    async fn open(&self, group: &Group) -> Result<Option<MasterKey>, String> {
+        if let Some(key) = &*self.peers.vault.key.borrow() {
+            return Ok(Some(key.clone()));
+        }
+        let Some(fingerprint) = self.fingerprint()? else { return Ok(None) };
+        let mut answers = self.order(members(group).into_iter().map(|id| (id, PartsOrder::Tell)));
+        let mut hands = Hands::new();
+        // Nobody is waited for who is not needed.
+        while let Some(answer) = answers.next().await {
+            hands.extend(answer);
+            if let Some(key) = join(&hands, fingerprint) {
+                self.peers.vault.key.send_replace(Some(key.clone()));
+                return Ok(Some(key));
+            }
+        }
+        self.peers.vault.is_locked.store(true, Ordering::Relaxed);
+        Err(LOCKED.to_owned())
+    }
+
+    async fn tidy(
+        &mut self,
+        key: &MasterKey,
+        voters: &Voters,
+        members: &Voters,
+    ) -> Result<(), String> {
+        let hands = self.order_all(members.iter().map(|id| (*id, PartsOrder::Tell))).await;
+        if !voters.iter().all(|id| hands.contains_key(id)) {
+            return Ok(());
+        }
+        let kept = match complete(&hands, voters, key.fingerprint()) {
+            Some(dealing) => dealing,
+            None => self.deal(key, voters).await?,
+        };
+        if hands.values().flatten().any(|part| part.dealing < kept)
+            && self.are_still(voters, key).await?
+        {
+            self.order_all(hands.keys().map(|id| (*id, PartsOrder::DropBefore(kept)))).await;
+        }
+        Ok(())
+    }
+
+    /// Whether these vote, and no change is on its way that took too long to be waited for: a command goes through the log behind it.
+    async fn are_still(&self, voters: &Voters, key: &MasterKey) -> Result<bool, String> {
+        self.name_in_state(key).await?;
+        Ok(self.peers.member.get().is_some_and(|(_, raft)| {
+            raft.status().borrow().term == self.term() && raft.group().voters == [voters.clone()]
+        }))
+    }
+
+    /// The second time this changes nothing.
+    async fn name_in_state(&self, key: &MasterKey) -> Result<(), String> {
+        let action = Action::SetMasterKey { fingerprint: key.fingerprint(), is_saved: false };
+        self.peers.propose(action).await.map(drop).map_err(|error| error.to_string())
+    }
+
+    async fn deal(&mut self, key: &MasterKey, voters: &Voters) -> Result<Dealing, String> {
+        let all_answered = |hands: Hands| match voters.iter().find(|id| !hands.contains_key(id)) {
+            Some(id) => Err(format!(
+                "monitor {id} takes no part of the master key: start it, or replace it, too"
+            )),
+            None => Ok(()),
+        };
+        // Else the others would get a part in vain at every attempt.
+        all_answered(self.order_all(voters.iter().map(|id| (*id, PartsOrder::Tell))).await)?;
+        let is_for =
+            |part: &Part| part.fingerprint == key.fingerprint() && part.holders.iter().eq(voters);
+        if !self.undelivered.first().is_some_and(is_for) {
+            self.last.number += 1;
+            self.undelivered = split(key, self.last, voters);
+        }
+        let parts = self.undelivered.iter().cloned().map(PartsOrder::Keep);
+        all_answered(self.order_all(voters.iter().copied().zip(parts)).await)?;
+        self.undelivered.clear();
+        Ok(self.last)
+    }
+
+    fn order_all(
+        &self,
+        orders: impl Iterator<Item = (MonitorId, PartsOrder)>,
+    ) -> BoxFuture<'a, Hands> {
+        Box::pin(self.order(orders).filter_map(std::future::ready).collect())
+    }
+
+    fn order(
+        &self,
+        orders: impl Iterator<Item = (MonitorId, PartsOrder)>,
+    ) -> FuturesUnordered<BoxFuture<'a, Option<Hand>>> {
+        orders.map(|(to, order)| ask(self.peers, to, order).boxed()).collect()
+    }
+}
+
+async fn ask(peers: &Peers, to: MonitorId, order: PartsOrder) -> Option<Hand> {
+    let request = Request::Parts { to, order };
+    let answer = match peers.member.get() {
+        Some((me, _)) if *me == to => Ok(peers.answer(&peers.name, request).await),
+        _ => peers.links.call(&peers.links.address(to)?, &request, CALL_TIMEOUT).await,
+    };
+    match answer {
+        Ok(Response::Parts(parts)) => Some((to, parts)),
+        other => {
+            log::debug!("monitor {to} says nothing of its parts: {other:?}");
+            None
+        }
+    }
+}
+
+fn members(group: &Group) -> Voters {
+    group.voters.iter().flatten().chain(&group.learners).copied().collect()
+}
+
+fn split(key: &MasterKey, dealing: Dealing, voters: &Voters) -> Vec<Part> {
+    let holders = || voters.iter().copied().collect();
+    let part =
+        |secret| Part { dealing, holders: holders(), fingerprint: key.fingerprint(), secret };
+    threshold::split(&key.0, voters.len(), random::secret).into_iter().map(part).collect()
+}
+
+fn part_of(hands: &Hands, id: MonitorId, dealing: Dealing) -> Option<&Part> {
+    hands.get(&id)?.iter().find(|part| part.dealing == dealing)
+}
+
+/// The key, if there are enough parts of any one dealing of it.
+fn join(hands: &Hands, fingerprint: u128) -> Option<MasterKey> {
+    hands.values().flatten().find_map(|one| {
+        let secret = |id: &MonitorId| Some(part_of(hands, *id, one.dealing)?.secret.clone());
+        let key = threshold::join(&one.holders.iter().map(secret).collect::<Vec<_>>());
+        key.map(MasterKey).filter(|key| key.fingerprint() == fingerprint)
+    })
+}
+
+/// The latest dealing, if it is of that key, and exactly the voters have it.
+fn complete(hands: &Hands, voters: &Voters, fingerprint: u128) -> Option<Dealing> {
+    let latest = hands.values().flatten().max_by_key(|part| part.dealing)?;
+    let is_everywhere = voters.iter().all(|id| part_of(hands, *id, latest.dealing).is_some());
+    let is_ours = latest.fingerprint == fingerprint && latest.holders.iter().eq(voters);
+    (is_ours && is_everywhere).then_some(latest.dealing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_parts_of_one_dealing_belong_together() {
+        let key = MasterKey(random::secret());
+        let [old, new]: [Voters; 2] = [[1, 2, 3], [1, 2, 4]].map(|ids| ids.map(MonitorId).into());
+        let [first, second] = [1, 2].map(|term| Dealing { term, number: 1 });
+        let mut hands = Hands::new();
+        for (dealing, voters) in [(first, &old), (second, &new)] {
+            for (id, part) in voters.iter().zip(split(&key, dealing, voters)) {
+                hands.entry(*id).or_default().push(part);
+            }
+        }
+        let of =
+            |ids: &[u64]| hands.clone().into_iter().filter(|(id, _)| ids.contains(&id.0)).collect();
+        let opens = |ids: &[u64]| join(&of(ids), key.fingerprint()) == Some(key.clone());
+        assert!(opens(&[1, 3]) && opens(&[2, 4]));
+        assert!(!opens(&[1]) && !opens(&[3, 4]), "neither one machine, nor one and its successor");
+        assert_eq!(complete(&hands, &new, key.fingerprint()), Some(second));
+        assert_eq!(complete(&hands, &old, key.fingerprint()), None, "a change that was given up");
+        assert_eq!(complete(&of(&[1, 2, 3]), &new, key.fingerprint()), None);
+        assert_eq!(complete(&hands, &new, 7), None, "a key that never became the cluster's");
+    }
+}
