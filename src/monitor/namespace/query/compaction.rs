@@ -3,7 +3,7 @@
 //! A stripe never changes, but what is around it does. It may
 //!
 //! * have less parity than its volume asks for now, or than the servers had room for then;
-//! * be worn: less than half of it is still part of files, or was when a snapshot was made;
+//! * be worn: less than half of its blocks are still part of files, or were when a snapshot was made;
 //! * be of another shape than it would be written in now, or on other servers, because one was away or the volume's policy is
 //!   another;
 //! * be sealed with a key that has been replaced;
@@ -119,6 +119,7 @@ struct Bad {
     volume: VolumeId,
     length: u32,
     bytes: u64,
+    references: u32,
     is_scattered: bool,
 }
 
@@ -129,6 +130,9 @@ pub fn find_compaction(read: &dyn Read, outlook: &mut Outlook) -> Result<Looked,
         return Ok(Looked { portion: None, next });
     };
     let next = bad.first().map(|first| first.id);
+    if extents.is_empty() {
+        return Ok(Looked { portion: None, next });
+    }
     let ids: BTreeSet<StripeId> = extents.iter().map(|(_, extent)| extent.stripe).collect();
     let mut stripes = Vec::with_capacity(ids.len());
     for id in ids {
@@ -166,7 +170,7 @@ fn survey(read: &dyn Read, outlook: &Outlook) -> Result<(Vec<Bad>, Option<Stripe
 }
 
 fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook, key: Option<OpSeq>) -> Option<Bad> {
-    let StripeState::Live { parts, bytes, .. } = stripe.state else { return None };
+    let StripeState::Live { parts, bytes, references } = stripe.state else { return None };
     let found = outlook.volumes.binary_search_by_key(&stripe.volume, |volume| volume.id).ok()?;
     let (volume, length) = (&outlook.volumes[found], stripe.record.content_bytes());
     let domains = outlook.domains.get(&volume.class).copied().unwrap_or(0);
@@ -182,14 +186,16 @@ fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook, key: Option<OpSeq>)
         Why::AtRisk
     } else if outlook.only_at_risk {
         return None;
-    } else if length >= SMALL && 2 * bytes < u64::from(length) {
-        Why::Worn
     } else if is_misplaced || (now != is && is_better) {
         Why::Misshapen
     } else if now.parity == is.parity
         && stripe.record.codec.seal().map(|seal| seal.key.birth) != key
     {
         Why::OldKey
+    } else if length >= SMALL
+        && 2 * bytes.max(u64::from(references) * u64::from(BLOCK)) < u64::from(length)
+    {
+        Why::Worn
     } else if length < SMALL && stripe.birth <= outlook.quiet {
         Why::Small
     } else if is_scattered {
@@ -197,7 +203,7 @@ fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook, key: Option<OpSeq>)
     } else {
         return None;
     };
-    Some(Bad { id, why, volume: stripe.volume, length, bytes, is_scattered })
+    Some(Bad { id, why, volume: stripe.volume, length, bytes, references, is_scattered })
 }
 
 /// What to do first, and in which volume.
@@ -254,9 +260,11 @@ fn empty(
     volume: VolumeId,
     batch: &[&Bad],
 ) -> Result<Extents, StoreError> {
-    let (mut stripes, mut bytes) = (BTreeSet::new(), 0);
+    let (mut stripes, mut bytes, mut references) = (BTreeSet::new(), 0, 0);
     for one in batch.iter().filter(|one| one.volume == volume).take(PORTION_STRIPES) {
-        if bytes > 0 && bytes + one.bytes > PORTION_BYTES {
+        // Files that share bytes have to move together, or each gets a copy.
+        references += one.references as usize;
+        if bytes > 0 && (bytes + one.bytes > PORTION_BYTES || references > PORTION_EXTENTS) {
             break;
         }
         bytes += one.bytes;
@@ -290,6 +298,14 @@ fn empty(
         }
         if extents.len() >= PORTION_EXTENTS {
             break;
+        }
+    }
+    // The last block of a file counts whole, and only its extents tell how many of those a stripe has.
+    for one in batch.iter().filter(|one| one.why == Why::Worn && stripes.contains(&one.id)) {
+        let own = extents.iter().filter(|(_, extent)| extent.stripe == one.id);
+        let blocks: u32 = own.map(|(_, extent)| extent.length.div_ceil(BLOCK)).sum();
+        if 2 * blocks >= one.length.div_ceil(BLOCK) {
+            extents.retain(|(_, extent)| extent.stripe != one.id);
         }
     }
     Ok(extents)

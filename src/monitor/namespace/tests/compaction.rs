@@ -276,3 +276,20 @@ fn a_scattered_file_is_gathered_when_nobody_writes_to_it() {
     assert!(extents_of(&world, file).len() <= 8);
     assert_eq!(world.stat(file).stored, 40 * MIB);
 }
+
+#[test]
+fn the_rest_of_a_last_block_is_no_wear() {
+    let mut world = World::new(2);
+    let files: Vec<Ino> = (0..100).map(|name| world.file(0, &name.to_string())).collect();
+    world.write(
+        0,
+        &Vec::from_iter((0..).zip(&files).map(|(at, ino)| piece(*ino, 0, 10, at * BLOCK))),
+    );
+    let sparse = world.file(0, "sparse");
+    world.write(0, &Vec::from_iter((0..100).map(|at| piece(sparse, at * BLOCK, 10, at * BLOCK))));
+    assert_eq!(tidy_up(&mut world), 0, "they would be as long again, and be moved for ever");
+    for ino in &files[..60] {
+        world.op(0, truncate(*ino, 0)).unwrap();
+    }
+    assert_eq!(tidy_up(&mut world), 1);
+}
