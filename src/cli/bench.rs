@@ -15,6 +15,7 @@ use indicatif::ProgressBar;
 
 use super::text::print;
 use crate::codec::buffers::Buffer;
+use crate::codec::galois::has_vectors;
 
 /// Measure how fast a directory is: big file, small files, metadata; medians of three.
 ///
@@ -76,7 +77,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     fs::remove_dir_all(&bench.dir)
         .with_context(|| format!("{} cannot be removed", bench.dir.display()))?;
     print::table(&measured?);
-    print::line(format!("\non {}", processors()));
+    let parity = if has_vectors() { "with vector instructions" } else { "byte by byte (no AVX2)" };
+    print::line(format!("\non {}; Reed-Solomon parity {parity}", processors()));
     Ok(())
 }
 

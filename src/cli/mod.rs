@@ -57,7 +57,6 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use self::text::print;
-use crate::codec::erasure::check_cpu;
 
 /// A shared filesystem for a few machines: striped with parity, mounted as a directory.
 #[derive(Parser, Debug)]
@@ -140,10 +139,6 @@ impl Command {
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     start_log(&arguments);
-    if let Err(error) = check_cpu() {
-        print::error(&error.into());
-        return ExitCode::FAILURE;
-    }
     let failure = match arguments.command {
         Command::Mount(_) | Command::Umount(_) => mount::EXIT_FAILURE,
         _ => 1,

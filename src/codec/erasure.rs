@@ -16,10 +16,12 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use reed_solomon_erasure::galois_8::ReedSolomon;
 
 use super::buffers::Buffer;
+use super::galois::Galois;
 use crate::types::Width;
+
+type ReedSolomon = reed_solomon_erasure::ReedSolomon<Galois>;
 
 /// Bytes of parity computed at a time: small enough that it stays in the processor's first cache while all
 /// data shards are added to it.
@@ -33,31 +35,6 @@ pub struct TooFew {
     pub present: usize,
     /// Shards that are needed: k.
     pub needed: usize,
-}
-
-/// The processor lacks what the compiled Reed-Solomon code uses.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error(
-    "this processor has no AVX2, which this build of okapifs needs: build it on this machine, after `cargo clean`, with \
-     RUST_REED_SOLOMON_ERASURE_ARCH=native in the environment"
-)]
-pub(crate) struct NoAvx2;
-
-/// Whether this processor can run the codec: to be asked first thing, for the alternative is to die of an
-/// illegal instruction in the middle of a write.
-///
-/// # Errors
-///
-/// [`NoAvx2`] on an x86-64 processor that has none (many small ones, and those from before 2013), or whose hypervisor
-/// hides it, unless this was built for another kind of processor.
-pub(crate) fn check_cpu() -> Result<(), NoAvx2> {
-    #[cfg(target_arch = "x86_64")]
-    if option_env!("RUST_REED_SOLOMON_ERASURE_ARCH").is_none()
-        && !std::arch::is_x86_feature_detected!("avx2")
-    {
-        return Err(NoAvx2);
-    }
-    Ok(())
 }
 
 /// The parity shards of a payload: `width.parity` of them, [`Width::shard_bytes`] long. The payload is only

@@ -7,6 +7,7 @@
 pub(crate) mod buffers;
 pub(crate) mod checksum;
 pub(crate) mod erasure;
+pub(crate) mod galois;
 pub mod restore;
 pub mod shard;
 pub(crate) mod threshold;
