@@ -36,9 +36,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long programs that still use a mount may go on with it when it is to end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no monitor at {0} can serve it for {seconds} s: check that one runs there, and that most of the others do",
+    seconds = CONNECT_TIMEOUT.as_secs()
+)]
+struct NoService(String);
+
 /// Mount a cluster at a directory; goes to the background when it works.
 ///
 /// Options (-o): config=DIR (client configuration, else --cluster, OKAPIFS_CLUSTER or /etc/okapifs), ro,
+/// bg (if the cluster is out of reach, keep trying in the background),
 /// nosuid, nodev, noexec, noatime, nonempty, sync_on_close (closing a file waits until it is durable), inode32 (for
 /// programs built for 32 bits), log=FILE, run_dir=DIR; what fstab says to others (_netdev, nofail, x-…) is accepted. `umount DIRECTORY` ends it. SIGUSR2
 /// has the program as it is now take its place: files that are open stay with the older process until they are closed.
@@ -203,7 +212,15 @@ fn serve(
         arguments.ready.clone(),
         arguments.start.is_some(),
     )?;
-    let fs = runtime.block_on(connect(arguments, options, &source, cluster, &at))?;
+    let fs = match runtime.block_on(connect(arguments, options, &source, cluster, &at)) {
+        Err(error) if is_out_of_reach(&error) && may_be_put_off(arguments, &at) => {
+            if !options.bg {
+                bail!("{error:#} (in /etc/fstab, the options _netdev,nofail,bg wait for it)");
+            }
+            return put_off(&error, &mount_options(arguments, options, source, &at), &this);
+        }
+        connected => connected?,
+    };
     if let Some(only) = fs.kept_to() {
         let monitors = source.monitors.join(",");
         let note = format!("this client may see only {only}: mount {monitors}:{only}");
@@ -234,6 +251,55 @@ fn serve(
     }
     served?;
     this.leave()
+}
+
+fn is_out_of_reach(error: &anyhow::Error) -> bool {
+    error.is::<NoService>() || error.downcast_ref().is_some_and(may_pass)
+}
+
+fn may_pass(error: &ConnectError) -> bool {
+    match error {
+        ConnectError::Unreachable(error) => error.may_pass(),
+        other => matches!(other, ConnectError::Refused(Refusal::NoLeader)),
+    }
+}
+
+/// Not in the foreground, and not where somebody else tries again: a guard, a predecessor or autofs.
+fn may_be_put_off(arguments: &Arguments, at: &Path) -> bool {
+    arguments.announce && !arguments.revive && !arguments.replace && !fuse::is_automounted(at)
+}
+
+/// Leaves things as a mount that was killed does: a place that refuses everybody, and a guard that mounts anew.
+fn put_off(
+    why: &anyhow::Error,
+    wanted: &fuse::MountOptions,
+    this: &Predecessor,
+) -> anyhow::Result<()> {
+    let at = &wanted.mountpoint;
+    mount_guard::start(fuse::reserve(wanted)?, Some((at, this)))?;
+    print::line(format_args!(
+        "{}{why:#}. Trying on in the background; `umount {}` gives up",
+        background::NOTE,
+        at.display()
+    ));
+    print::line(background::READY);
+    Ok(())
+}
+
+fn mount_options(
+    arguments: &Arguments,
+    options: &Options,
+    source: Source,
+    at: &Path,
+) -> fuse::MountOptions {
+    fuse::MountOptions {
+        source: source.text,
+        mountpoint: at.to_owned(),
+        wanted: wanted(arguments, options),
+        flags: options.flags,
+        numbers: if options.inode32 { fuse::Numbers::Narrow } else { fuse::Numbers::Whole },
+        contexts: options.contexts.clone(),
+    }
 }
 
 fn answer_agent(options: &Options, runtime: &tokio::runtime::Handle) -> anyhow::Result<Responder> {
@@ -278,10 +344,7 @@ async fn connect(
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.with_context(cannot),
-        Err(_) => bail!(
-            "no monitor at {monitors} can serve it for {} s: check that one runs there, and that most of the others do",
-            CONNECT_TIMEOUT.as_secs()
-        ),
+        Err(_) => Err(NoService(monitors).into()),
     }
 }
 
@@ -301,8 +364,7 @@ async fn connect_when_possible(config: &client::Config) -> Result<Arc<Fs>, Conne
     let mut is_complaining = false;
     loop {
         let error = match Fs::connect(config.clone()).await {
-            Err(ConnectError::Unreachable(error)) if error.may_pass() => error.to_string(),
-            Err(ConnectError::Refused(refusal @ Refusal::NoLeader)) => refusal.to_string(),
+            Err(error) if may_pass(&error) => error,
             connected => return connected,
         };
         if !std::mem::replace(&mut is_complaining, true) {
@@ -321,14 +383,7 @@ fn mount(
     fs: &Arc<Fs>,
     (this, reporter): (&successor::Predecessor, &mut Option<FlushReporter>),
 ) -> anyhow::Result<()> {
-    let wanted = fuse::MountOptions {
-        source: source.text,
-        mountpoint: at.to_owned(),
-        wanted: wanted(arguments, options),
-        flags: options.flags,
-        numbers: if options.inode32 { fuse::Numbers::Narrow } else { fuse::Numbers::Whole },
-        contexts: options.contexts.clone(),
-    };
+    let wanted = mount_options(arguments, options, source, at);
     let mounted = Arc::new(fuse::Mount::new(fs.clone(), runtime.clone(), &wanted)?);
     let _inside = runtime.enter();
     match FlushReporter::listen(mounted.device(), fs) {

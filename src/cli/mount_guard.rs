@@ -96,7 +96,7 @@ fn mount_again(
         if !connection.cut()? || !fuse::is_dead(at) {
             return Ok(());
         }
-        log::warn!("the process of the mount at {} was killed: mounting anew", at.display());
+        log::warn!("no process serves the mount at {}: mounting anew", at.display());
         if fuse::is_automounted(at) {
             // It is mounted when somebody looks at it, as far as nothing is in the way.
             return Ok(fuse::clear_dead(at)?);

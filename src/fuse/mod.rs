@@ -83,7 +83,7 @@ mod watch;
 
 pub use capabilities::request_limit;
 pub use connection::Connection;
-pub use mount::{Mount, MountFlags, MountOptions, Unmounted, device_at, unmount};
+pub use mount::{Mount, MountFlags, MountOptions, Unmounted, device_at, reserve, unmount};
 pub use mountpoint::{
     MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, mountpoints,
     resolve, usable,

@@ -111,25 +111,12 @@ impl Mount {
         let mountpoint = mountpoint::resolve(&options.mountpoint)?;
         let place = mountpoint::check(&mountpoint, options.wanted)?;
         let device = open_device()?;
-        let filesystem =
-            create(&device, options).map_err(|source| match source.raw_os_error() {
-                Some(libc::EPERM | libc::EACCES) => MountError::NotPermitted,
-                Some(libc::ENODEV) => MountError::NoDevice,
-                _ => MountError::Mount { path: mountpoint.clone(), source },
-            })?;
-        let failed = |source| MountError::Mount { path: mountpoint.clone(), source };
-        let number = number_of(&filesystem, Path::new(""), AtFlags::EMPTY_PATH).map_err(failed)?;
-        let connection = Connection::of(&number).map_err(failed)?;
+        let (filesystem, number, connection) = prepare(&device, &mountpoint, options)?;
         let (session, shared) = begin(fs, runtime, device, &connection, options.numbers)
             .map_err(MountError::Handshake)?;
         let place = match place {
-            Place::Dead => {
-                // If it is there still: somebody may have mounted another one.
-                mountpoint::clear_dead(&mountpoint)?;
-                // What somebody may have written there in this very moment was as hidden before.
-                let wanted = Wanted { nonempty: true, revive: false, ..options.wanted };
-                mountpoint::check(&mountpoint, wanted)?
-            }
+            // If it is there still: somebody may have mounted another one.
+            Place::Dead => mountpoint::check(&mountpoint, options.wanted)?,
             place => place,
         };
         attach(&filesystem, &mountpoint, place)?;
@@ -313,6 +300,36 @@ impl MountFlags {
     }
 }
 
+/// Keeps the place of a mount that cannot be made yet, with one that nobody serves: programs get an error there, as after a
+/// daemon's death, instead of taking the bare directory for the filesystem.
+///
+/// # Errors
+/// Those of [`Mount::new`].
+pub fn reserve(options: &MountOptions) -> Result<Connection, MountError> {
+    let mountpoint = mountpoint::resolve(&options.mountpoint)?;
+    let place = mountpoint::check(&mountpoint, options.wanted)?;
+    let (filesystem, _, connection) = prepare(&open_device()?, &mountpoint, options)?;
+    attach(&filesystem, &mountpoint, place)?;
+    Ok(connection)
+}
+
+/// A filesystem that nobody sees yet, its number, and its connection.
+fn prepare(
+    device: &OwnedFd,
+    mountpoint: &Path,
+    options: &MountOptions,
+) -> Result<(OwnedFd, String, Connection), MountError> {
+    let failed = |source| MountError::Mount { path: mountpoint.to_owned(), source };
+    let filesystem = create(device, options).map_err(|source| match source.raw_os_error() {
+        Some(libc::EPERM | libc::EACCES) => MountError::NotPermitted,
+        Some(libc::ENODEV) => MountError::NoDevice,
+        _ => failed(source),
+    })?;
+    let number = number_of(&filesystem, Path::new(""), AtFlags::EMPTY_PATH).map_err(failed)?;
+    let connection = Connection::of(&number).map_err(failed)?;
+    Ok((filesystem, number, connection))
+}
+
 fn threads() -> usize {
     available_parallelism().map_or(1, usize::from).max(THREADS_MIN)
 }
@@ -385,10 +402,18 @@ fn attach(filesystem: &OwnedFd, mountpoint: &Path, place: Place) -> Result<(), M
     let failed = |source| MountError::Mount { path: mountpoint.to_owned(), source };
     let from_here = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
     match place {
-        Place::Bare | Place::Dead => {
+        Place::Bare => {
             move_mount(filesystem, "", CWD, mountpoint, from_here)
                 .map_err(|error| failed(error.into()))?;
         }
+        Place::Dead => match attach(filesystem, mountpoint, Place::Mounted) {
+            // An older kernel: the directory is bare for a moment.
+            Err(MountError::NotBeneath(_)) => {
+                mountpoint::clear_dead(mountpoint)?;
+                attach(filesystem, mountpoint, Place::Bare)?;
+            }
+            attached => attached?,
+        },
         Place::Mounted => {
             let older = look_at(mountpoint).map_err(failed)?;
             let beneath = MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH

@@ -31,6 +31,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("space_comes_back", space_comes_back),
     ("mount_and_fstab_work", mount_and_fstab_work),
     ("a_mount_without_an_agent_is_back_when_it_was_killed", a_mount_without_an_agent_is_back),
+    ("bg_keeps_the_place_until_the_cluster_is_back", bg_keeps_the_place),
     ("what_up_has_mounted_is_seen", what_up_has_mounted_is_seen),
     ("whoever_unmounts_waits_for_no_cluster", whoever_unmounts_waits_for_no_cluster),
     ("nobody_looks_into_the_next_mount", nobody_looks_into_the_next_mount),
@@ -426,6 +427,23 @@ fn mount_and_fstab_work() {
     let error = fs::read_to_string(sbin.join("error")).expect("written");
     assert!(error.contains("there is no configuration directory /nowhere"), "{error}");
     assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("there"), "content\n");
+}
+
+fn bg_keeps_the_place() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let status = cluster.status();
+    let source = format!("{}:/", status["monitors"][0]["address"].as_str().expect("an address"));
+    cluster.down();
+    let config = format!("{},bg", cluster.root().join("client").display());
+    let (at, said) = cluster.mount_saying(&config, &source);
+    assert!(said.contains("Trying on in the background"), "{said}");
+    let refusal = fs::read_dir(&at).expect_err("it does not look empty");
+    assert_eq!(refusal.raw_os_error(), Some(libc::ENOTCONN));
+    assert!(fs::write(at.join("file"), "too early").is_err());
+    cluster.up();
+    let written = || fs::write(at.join("file"), "content").ok();
+    wait_for("it is mounted", Duration::from_secs(60), written);
+    assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("in the cluster"), "content");
 }
 
 fn a_mount_without_an_agent_is_back() {

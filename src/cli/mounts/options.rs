@@ -48,6 +48,8 @@ pub(crate) struct Options {
     pub(crate) flags: MountFlags,
     /// The mountpoint need not be empty.
     pub(crate) nonempty: bool,
+    /// If the cluster is out of reach, it is mounted when it is back.
+    pub(crate) bg: bool,
     /// `close` waits until the file is durable.
     pub(crate) sync_on_close: bool,
     /// Programs see inode numbers that fit into 32 bits.
@@ -113,6 +115,7 @@ impl Options {
         match (name, value) {
             ("nonempty", None) => self.nonempty = true,
             ("sync_on_close", None) => self.sync_on_close = true,
+            ("bg" | "fg", None) => self.bg = name == "bg",
             ("inode32", None) => self.inode32 = true,
             ("config", Some(path)) => self.config = Some(absolute(path)?),
             ("log", Some(path)) => self.log = Some(absolute(path)?),
