@@ -17,6 +17,23 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     make_dir(&arguments.dir, 0o755)?;
-    clap_mangen::generate_to(super::Arguments::command(), &arguments.dir)
-        .with_context(|| format!("{} cannot be written to", arguments.dir.display()))
+    for (name, page) in pages()? {
+        std::fs::write(arguments.dir.join(name), page)
+            .with_context(|| format!("{} cannot be written to", arguments.dir.display()))?;
+    }
+    Ok(())
+}
+
+/// A page for each command, with the name of its file.
+pub(super) fn pages() -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+    let mut top = super::Arguments::command().disable_help_subcommand(true);
+    top.build();
+    let (mut commands, mut pages) = (vec![top], Vec::new());
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands().filter(|below| !below.is_hide_set()).cloned());
+        let (manual, mut page) = (clap_mangen::Man::new(command), Vec::new());
+        manual.render(&mut page)?;
+        pages.push((manual.get_filename(), page));
+    }
+    Ok(pages)
 }

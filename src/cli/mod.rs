@@ -38,6 +38,7 @@ mod rescue;
 mod restore;
 mod safe_to_stop;
 mod server;
+mod setup;
 mod shard;
 mod simulate_loss;
 mod snapshot;
@@ -94,6 +95,7 @@ enum Command {
     Sync(sync::Arguments),
     Md5sum(md5sum::Arguments),
     Bench(bench::Arguments),
+    Setup(setup::Arguments),
     Init(init::Arguments),
     Join(join::Arguments),
     #[command(subcommand)]
@@ -170,6 +172,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Sync(arguments) => sync::run(&arguments),
         Command::Md5sum(arguments) => return md5sum::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),
+        Command::Setup(arguments) => setup::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
         Command::Join(arguments) => join::run(&arguments),
         Command::Token(command) => token::run(&command, cluster),

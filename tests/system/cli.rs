@@ -22,6 +22,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("machines_are_known_by_their_names", machines_are_known_by_their_names),
     ("a_dead_mount_is_cleared_by_its_owner_alone", a_dead_mount_is_cleared_by_its_owner_alone),
     ("what_is_in_force_is_shown", what_is_in_force_is_shown),
+    ("setup_installs_and_removes", setup_installs_and_removes),
     ("manual_pages_are_written", manual_pages_are_written),
 ];
 
@@ -480,6 +481,34 @@ fn what_is_in_force_is_shown() {
     }
     refused(&["server", "run", &server, "--set", "lisen=a"], "there is no such key");
     refused(&["config", &format!("{root}/ca")], "holds no configuration");
+}
+
+fn setup_installs_and_removes() {
+    let dir = tempfile::tempdir().expect("temporary directory");
+    let root = dir.path();
+    let setup = |program: &Path, more: &[&str]| {
+        success(Command::new(program).args(["setup", "--root"]).arg(root).args(more))
+    };
+    setup(Path::new(OKAPIFS), &[]);
+    let installed = root.join("usr/local/bin/okapifs");
+    let inode = || fs::metadata(&installed).expect("installed").ino();
+    let first = inode();
+    setup(&installed, &[]);
+    assert_eq!(inode(), first, "the same program is not installed again");
+
+    success(Command::new(root.join("sbin/mount.fuse.okapifs")).args(["host:/", "/mnt", "-f"]));
+    assert!(root.join("usr/local/share/man/man1/okapifs-volume-create.1").exists());
+    let tab = ". usr/local/share/bash-completion/completions/okapifs
+        COMP_WORDS=(okapifs snap) COMP_CWORD=1; _okapifs okapifs snap okapifs; echo $COMPREPLY";
+    assert_eq!(
+        success(Command::new("bash").args(["-c", tab]).current_dir(root)).trim(),
+        "snapshot"
+    );
+
+    fs::write(root.join("sbin/mount.other"), "not ours").expect("written");
+    setup(&installed, &["--remove"]);
+    let left = success(Command::new("find").args([".", "-type", "f"]).current_dir(root));
+    assert_eq!(left.trim(), "./sbin/mount.other");
 }
 
 fn manual_pages_are_written() {

@@ -10,8 +10,8 @@ use crate::cli::text::print;
 use crate::env::system::files::{PUBLIC, write_atomic};
 
 /// The unit, as it is in the repository.
-const UNIT: &str = include_str!("../../../mount-helpers/okapifs-agent.service");
-const NAME: &str = "okapifs-agent.service";
+pub(crate) const UNIT: &str = include_str!("../../../mount-helpers/okapifs-agent.service");
+pub(crate) const NAME: &str = "okapifs-agent.service";
 /// Where administrators keep units.
 const UNITS: &str = "/etc/systemd/system";
 /// The mounts that the node's directory may lie on.

@@ -1,0 +1,102 @@
+//! `okapifs setup`: the program alone is enough to install everything, without a checkout.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use clap::CommandFactory;
+use clap_complete::Shell;
+
+use super::man;
+use super::node::dir::make_dir;
+use super::node::systemd;
+use super::text::print;
+use crate::env::system::files::{PUBLIC, write_atomic};
+
+const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
+const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");
+const EXECUTABLE: u32 = 0o755;
+
+/// Install this program, with mount helpers, the agent's unit, manual pages and completions.
+///
+/// The helpers go to /sbin, all else to /usr/local. Nothing is started or stopped, and an older okapifs may be running.
+#[derive(clap::Args, Debug)]
+pub(super) struct Arguments {
+    /// Take them away again. Data and configuration stay.
+    #[arg(long)]
+    remove: bool,
+
+    /// Work on the system in this directory, an image for example.
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    root: PathBuf,
+}
+
+struct Part {
+    /// From the root.
+    path: String,
+    content: Vec<u8>,
+    mode: u32,
+}
+
+pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
+    let root = &arguments.root;
+    let work = if arguments.remove { remove } else { install };
+    for part in parts()? {
+        work(&root.join(&part.path), &part)
+            .context("setup is incomplete; run it again, as root, when this is mended")?;
+    }
+    let places =
+        format!("{} and {}", root.join("usr/local").display(), root.join("sbin").display());
+    print::line(match arguments.remove {
+        true => format!("removed from {places}; data and configuration stay"),
+        false => format!("installed in {places}; next: okapifs up, init or join"),
+    });
+    Ok(())
+}
+
+/// The program is last: a removal that fails can be run again.
+fn parts() -> anyhow::Result<Vec<Part>> {
+    let local =
+        |path: &str, content, mode| Part { path: format!("usr/local/{path}"), content, mode };
+    let unit = format!("lib/systemd/system/{}", systemd::NAME);
+    let mut parts = vec![local(&unit, systemd::UNIT.into(), PUBLIC)];
+    // mount(8) looks for them by the type in fstab, or by the one that the kernel shows.
+    for kind in ["okapifs", "fuse.okapifs"] {
+        for (verb, script) in [("mount", MOUNT), ("umount", UMOUNT)] {
+            let path = format!("sbin/{verb}.{kind}");
+            parts.push(Part { path, content: script.into(), mode: EXECUTABLE });
+        }
+    }
+    for (name, page) in man::pages()? {
+        parts.push(local(&format!("share/man/man1/{name}"), page, PUBLIC));
+    }
+    for (shell, path) in [
+        (Shell::Bash, "share/bash-completion/completions/okapifs"),
+        (Shell::Zsh, "share/zsh/site-functions/_okapifs"),
+        (Shell::Fish, "share/fish/vendor_completions.d/okapifs.fish"),
+    ] {
+        let mut script = Vec::new();
+        clap_complete::generate(shell, &mut super::Arguments::command(), "okapifs", &mut script);
+        parts.push(local(path, script, PUBLIC));
+    }
+    let program = fs::read("/proc/self/exe").context("/proc is not mounted")?;
+    parts.push(local("bin/okapifs", program, EXECUTABLE));
+    Ok(parts)
+}
+
+fn install(path: &Path, part: &Part) -> anyhow::Result<()> {
+    // An agent takes a new file for a new release, and replaces its mounts.
+    if fs::read(path).is_ok_and(|there| there == part.content) {
+        return Ok(());
+    }
+    make_dir(path.parent().expect("it is in a folder"), EXECUTABLE)?;
+    Ok(write_atomic(path, &part.content, part.mode)?)
+}
+
+fn remove(path: &Path, _: &Part) -> anyhow::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("{} cannot be removed", path.display())),
+    }
+}
