@@ -74,10 +74,20 @@ impl Leadership {
         caller: &Origin,
         session: SessionId,
     ) -> Result<(), Refusal> {
-        let attached =
-            self.state.lock().callers.get(&session).is_some_and(|at| at.id() == caller.id());
-        if attached {
-            return Ok(());
+        {
+            let mut state = self.state.lock();
+            if state.callers.get(&session).is_some_and(|at| at.id() == caller.id()) {
+                if state
+                    .last_called
+                    .insert(session, caller.id())
+                    .is_some_and(|at| at != caller.id())
+                {
+                    state.leases.forget(session);
+                    drop(state);
+                    self.changed.wake_all();
+                }
+                return Ok(());
+            }
         }
         self.check_open(caller, session).await?;
         Err(Refusal::NotAttached)
@@ -112,8 +122,6 @@ impl Leadership {
                 return Err(Refusal::NoLeader);
             }
             state.restrict(session, restriction);
-            // It has forgotten all that it believed before it attached itself.
-            state.leases.forget(session);
             state.callers.insert(session, caller.clone());
             SessionOpened {
                 session,
@@ -209,6 +217,7 @@ impl Leadership {
             state.pins.closed(session);
             state.leases.forget(session);
             state.callers.remove(&session);
+            state.last_called.remove(&session);
             state.restricted.remove(&session);
         }
         self.on_session_lost(session);

@@ -56,6 +56,9 @@ pub(crate) struct State {
     pub(crate) event_log: EventLog,
     /// Where each attached session is.
     pub(crate) callers: HashMap<SessionId, Origin>,
+    /// Where each made its last call. A client empties its cache before it attaches, but its leases end only with its first call
+    /// elsewhere: the attachment may be one that it gave up on long ago.
+    pub(crate) last_called: HashMap<SessionId, OriginId>,
     /// What attached sessions are kept to, of those that may not do everything.
     pub(crate) restricted: HashMap<SessionId, Arc<Restriction>>,
     /// What tickets for each server are signed with.
@@ -94,6 +97,7 @@ impl State {
             snapshot_reads: SnapshotReads::new(now),
             event_log: EventLog::recover(&query::events(store, 0)?),
             callers: HashMap::new(),
+            last_called: HashMap::new(),
             restricted: HashMap::new(),
             ticket_keys,
             registered: HashMap::new(),
