@@ -8,7 +8,8 @@
 //!   entries on their way. A follower that hears none for a while, drawn anew each time, wants an election.
 //! * **The poll** (pre-vote in Ongaro's thesis, §9.6). It first asks the others whether they would vote for it.
 //!   Who has heard a leader lately, or has more in its log, would not. Only with a majority behind it a member
-//!   raises the term. A member promises itself to one asker at a time, so that two rarely stand at once.
+//!   raises the term. A member promises itself to one asker at a time, so that two rarely stand at once. It holds
+//!   back for each asker only once: one that can send and not receive would ask for ever, and never stand.
 //! * **Stepping down** (§6.2 of the thesis). A leader whose heartbeats a majority has not answered for a while, because
 //!   it is cut off, even if only in one direction, steps down for good in its term. The others may have elected
 //!   one by then, and who asks here is told the truth: nobody leads.
@@ -116,6 +117,8 @@ pub(super) struct Elections {
     last_heartbeat: Option<Duration>,
     /// Who was told that it would get this member's vote, and until when that holds.
     promised: Option<(u64, Duration)>,
+    /// Who was promised it since somebody last led.
+    had_turn: BTreeSet<u64>,
 }
 
 impl Elections {
@@ -130,6 +133,7 @@ impl Elections {
             last_step: now,
             last_heartbeat: None,
             promised: None,
+            had_turn: BTreeSet::new(),
         };
         elections.wait_for_silence(now);
         elections
@@ -141,7 +145,10 @@ impl Elections {
         match (&self.state, view.leads) {
             (State::Leading { .. }, false) => self.wait_for_silence(now),
             (State::Leading { .. }, true) | (_, false) => {}
-            (_, true) => self.state = State::Leading { heard: BTreeMap::new() },
+            (_, true) => {
+                self.state = State::Leading { heard: BTreeMap::new() };
+                self.had_turn.clear();
+            }
         }
         if let State::Leading { heard } = &mut self.state {
             // Who has just become a voter has its time, too.
@@ -162,6 +169,7 @@ impl Elections {
     /// A leader of this term, or of a newer one, has shown itself.
     pub(super) fn on_heartbeat(&mut self, now: Duration) {
         self.last_heartbeat = Some(now);
+        self.had_turn.clear();
         if !matches!(self.state, State::Leading { .. }) {
             self.wait_for_silence(now);
         }
@@ -202,6 +210,9 @@ impl Elections {
         let gives_way = !stands || (theirs, from) > (mine, self.me);
         if is_loyal || is_promised || theirs < mine || !gives_way {
             return false;
+        }
+        if !self.had_turn.insert(from) {
+            return !stands;
         }
         self.promised = Some((from, now + self.timing.poll));
         self.state = State::Waiting { until: now + self.timing.poll + self.timing.vote };
@@ -430,38 +441,51 @@ mod tests {
         assert_eq!(leader.step(ms(60_000), &leading), None);
     }
 
-    /// Three members whose messages take 20 ms, and a leader that dies: somebody leads within the time that is
-    /// promised, whatever the seed.
+    /// After how many milliseconds member 1 or 2 stands, when their leader, 3, fell silent at 0 and messages take
+    /// 20 ms. With `is_deaf` it lives on and polls, and no answer reaches it.
+    fn first_to_stand(seed: u64, is_deaf: bool) -> Option<u64> {
+        let view = view(false, &[1, 2, 3]);
+        let mut members: Vec<_> = (1..=2 + u64::from(is_deaf))
+            .map(|me| {
+                let random = Box::new(SeededRandom::new(seed * 3 + me));
+                Elections::new(me, Timing::default(), random, ms(0))
+            })
+            .collect();
+        members.iter_mut().for_each(|member| member.on_heartbeat(ms(0)));
+        let mut polls: Vec<(u64, usize)> = Vec::new();
+        (0..30_000).step_by(10).find(|&now| {
+            for (_, from) in polls.extract_if(.., |(sent, _)| now == *sent + 20) {
+                for to in (0..2).filter(|to| *to != from) {
+                    let (from_id, to_id) = (members[from].me, members[to].me);
+                    let would = members[to].would_vote(ms(now), from_id, at(5), at(5));
+                    if from_id != 3 {
+                        members[from].poll_answered(to_id, would);
+                    }
+                }
+            }
+            (0..members.len()).any(|each| {
+                let decision = members[each].step(ms(now), &view);
+                if decision == Some(Decision::Poll) {
+                    polls.push((now, each));
+                }
+                decision == Some(Decision::Stand)
+            })
+        })
+    }
+
     #[test]
     fn three_members_elect_one_in_time() {
         for seed in 0..300 {
-            let (view, mut members) = (view(false, &[1, 2, 3]), Vec::new());
-            for me in [1, 2] {
-                let random = Box::new(SeededRandom::new(seed * 2 + me));
-                members.push(Elections::new(me, Timing::default(), random, ms(0)));
-            }
-            members.iter_mut().for_each(|member| member.on_heartbeat(ms(0)));
-            let mut polls = Vec::new();
-            let elected = (0..3000).step_by(10).find(|now| {
-                let now = *now;
-                polls.retain(|(sent, from, to): &(u64, usize, usize)| {
-                    if now == sent + 20 {
-                        let from_id = members[*from].me;
-                        let would = members[*to].would_vote(ms(now), from_id, at(5), at(5));
-                        let to_id = members[*to].me;
-                        members[*from].poll_answered(to_id, would);
-                    }
-                    now < sent + 20
-                });
-                (0..2).any(|each| match members[each].step(ms(now), &view) {
-                    Some(Decision::Poll) => {
-                        polls.push((now, each, 1 - each));
-                        false
-                    }
-                    decision => decision == Some(Decision::Stand),
-                })
-            });
+            let elected = first_to_stand(seed, false);
             assert!(elected.is_some_and(|now| now <= 1400), "seed {seed}: {elected:?}");
+        }
+    }
+
+    #[test]
+    fn who_polls_and_hears_no_answer_holds_the_others_up_only_once() {
+        for seed in 0..300 {
+            let elected = first_to_stand(seed, true);
+            assert!(elected.is_some_and(|now| now <= 3000), "seed {seed}: {elected:?}");
         }
     }
 }
