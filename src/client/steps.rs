@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
+use super::core::lost_names::LostNames;
 use super::core::steps::{StepSeq, Steps};
 use crate::wire::mutations::STEPS_MAX;
 
@@ -23,6 +24,7 @@ pub(crate) struct StepList {
     /// How many steps were lost, and of how many `okapifs sync` has told.
     losses: AtomicU64,
     losses_told: AtomicU64,
+    pub(crate) lost_names: Mutex<LostNames>,
 }
 
 impl StepList {

@@ -14,7 +14,7 @@ use super::session::Session;
 use super::vital;
 use super::write::flusher::Flusher;
 use crate::types::{Attr, Errno, Ino};
-use crate::wire::mutations::{Create, Op, Reply, Step};
+use crate::wire::mutations::{Create, HeldAttrs, Op, Reply, Step};
 use crate::wire::queries::{Answer, Query};
 
 pub(crate) struct WriteBack {
@@ -87,16 +87,26 @@ impl WriteBack {
         for portion in Vec::from_iter(attrs.values()).chunks(BATCH_MAX) {
             self.replay_attrs(portion).await;
         }
+        // What others have moved may have been found by its new name, and cached half made.
+        self.session.leases().clear(&self.files, self.session.monotonic()).await;
     }
 
     async fn replay_attrs(&self, all: &[&LostAttrs]) {
         let queries = all.iter().map(|lost| Query::Attr { ino: lost.set.ino }).collect();
         let (mut ops, mut untouched) = (Vec::new(), Vec::new());
         for (lost, answer) in all.iter().zip(self.session.ask_all(queries, None).await) {
-            // What is gone needs none.
-            if let Ok(Answer::Attr(is)) = answer {
-                ops.push(Op::SetAttr { ino: is.ino, changes: lost.replayed_over(&is).changes });
-                untouched.extend((is.ctime == lost.base.ctime).then_some(is.ino));
+            match answer {
+                Ok(Answer::Attr(is)) => {
+                    let changes = lost.replayed_over(&is).changes;
+                    if changes.mode.is_some() && changes.mode != lost.set.changes.mode {
+                        self.lose_attrs(lost, "others have changed it meanwhile");
+                    }
+                    ops.push(Op::SetAttr { ino: is.ino, changes });
+                    untouched.extend((is.ctime == lost.base.ctime).then_some(is.ino));
+                }
+                // What is gone needs none.
+                Err(Errno::Stale) => {}
+                _ => self.lose_attrs(lost, "it cannot be asked for"),
             }
         }
         // More may be replayed with their content, which is not to take this ctime for that of others.
@@ -128,12 +138,19 @@ impl WriteBack {
         changed
     }
 
+    fn lose_attrs(&self, lost: &LostAttrs, why: &str) {
+        self.session.steps().note_loss();
+        let HeldAttrs { ino, changes, .. } = lost.set;
+        log::error!("not all was set of inode {ino}, for {why}; set it again: {changes:?}");
+    }
+
     fn lose(&self, op: &Op, errno: Errno) {
         self.session.steps().note_loss();
         let Op::Remake { create, .. } = op else {
             return log::error!("a change is lost ({errno}), make it again: {op:?}");
         };
         log::error!("{} could not be made ({errno}): make it again", described(create));
+        self.session.steps().lost_names.lock().note(create);
         if let Some(file) = self.files.find(create.ino) {
             self.flusher.fail(&mut file.state.lock(), Errno::Io);
         }

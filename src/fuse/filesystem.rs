@@ -350,12 +350,12 @@ impl Filesystem for Adapter {
     fn fsyncdir(
         &self,
         by: &Request,
-        _: INodeNo,
+        node: INodeNo,
         _: FileHandle,
         data_only: bool,
         reply: ReplyEmpty,
     ) {
-        listings::fsync(self, by, data_only, reply);
+        listings::fsync(self, by, node, data_only, reply);
     }
 
     fn statfs(&self, by: &Request, node: INodeNo, reply: ReplyStatfs) {

@@ -116,10 +116,11 @@ pub(super) fn close(on: &Adapter, FileHandle(handle): FileHandle, reply: ReplyEm
 }
 
 /// Promised in docs/mounting.md: fsync of any directory makes all that this mount has buffered durable. A program that does so
-/// has nothing to do with what others have lost before. `okapifs sync` has: it calls fdatasync(2).
-pub(super) fn fsync(on: &Adapter, by: &Request, data_only: bool, reply: ReplyEmpty) {
+/// has nothing to do with what was lost elsewhere before. `okapifs sync` has: it calls fdatasync(2).
+pub(super) fn fsync(on: &Adapter, by: &Request, node: INodeNo, data_only: bool, reply: ReplyEmpty) {
+    let dir = on.ino(node);
     on.begin(Kind::Sync, by, reply, move |my, reply| async move {
-        let synced = my.fs.sync_all().await;
+        let synced = my.fs.sync_directory(dir).await;
         let told = if data_only { my.fs.tell_losses() } else { Ok(()) };
         answer!(reply, synced.and(told), |()| reply.ok());
     });

@@ -4,18 +4,20 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::cluster::{Cluster, send};
 use crate::common::files::{Random, assert_same, make_tree};
+use crate::common::hosts::{CLIENT, Hosts};
 use crate::common::mounts::{count, shell, two_mounts};
 use crate::common::runner::{Test, long};
 use crate::common::wait_for;
 
 pub(crate) const TESTS: &[Test] = &[
     ("a_mount_that_slept_completes_its_tree", a_mount_that_slept_completes_its_tree),
+    ("who_has_lost_a_lock_hears_of_it", who_has_lost_a_lock_hears_of_it),
     ("random_names_are_as_on_a_local_disk", random_names_are_as_on_a_local_disk),
     ("a_tree_is_saved_as_it_was_shown", a_tree_is_saved_as_it_was_shown),
     ("others_see_each_name_at_once", others_see_each_name_at_once),
@@ -131,12 +133,52 @@ fn a_mount_that_slept_completes_its_tree() {
     cluster.assert_clean();
 }
 
+fn who_has_lost_a_lock_hears_of_it() {
+    let mut hosts = Hosts::start();
+    let (here, there) = (hosts.mnt(), hosts.mount(4));
+    let attempt = |name: u64| {
+        let [here, there] = [&here, &there].map(|mount| mount.join(name.to_string()));
+        let (made, is_cut) = (AtomicU64::new(0), AtomicBool::new(false));
+        let next = || made.load(Ordering::SeqCst);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                fs::create_dir(&here).expect("made");
+                // Until it has to wait for the monitors; what that one comes to is of no interest.
+                while !is_cut.load(Ordering::SeqCst)
+                    && fs::create_dir(here.join(next().to_string())).is_ok()
+                {
+                    made.fetch_add(1, Ordering::SeqCst);
+                }
+            });
+            wait_for("locks are made", HANGS, || (next() > 10).then_some(()));
+            hosts.net.cut(CLIENT);
+            let saved = fs::read_dir(&there).map_or(u64::MAX, |listed| listed.count() as u64);
+            let lock = (saved < next()).then(|| saved.to_string());
+            lock.iter().for_each(|lock| fs::create_dir(there.join(lock)).expect("it is free"));
+            is_cut.store(true, Ordering::SeqCst);
+            hosts.net.heal();
+            lock.map(|lock| (here.clone(), lock))
+        })
+    };
+    // A program that has paused just then has waited for the monitors, and lost nothing.
+    let (dir, lock) = (0..10).find_map(attempt).expect("a name was answered and not saved");
+    let errno = |done: io::Result<()>| done.err().and_then(|error| error.raw_os_error());
+    let sync = |dir: &Path| errno(File::open(dir).and_then(|dir| dir.sync_all()));
+    // It returns when the replay is over, and fails if that was not before.
+    sync(&here);
+    assert_eq!([sync(&dir), sync(&dir)], [Some(libc::EIO), None]);
+    let remove = || errno(fs::remove_dir(dir.join(&lock)));
+    assert_eq!([remove(), remove()], [Some(libc::EIO), None]);
+}
+
 fn a_killed_mount_loses_only_its_last_names() {
     let cluster = Cluster::supervised(3, 2, 1);
     let (dir, mount) = (cluster.mnt().join("d"), cluster.mount_pid(0));
     let now = || SystemTime::UNIX_EPOCH + SystemTime::UNIX_EPOCH.elapsed().expect("after 1970");
     let mut killed = now();
     let (written, _) = while_writing(&dir, || {
+        // More than may be unsaved, so that losing all is no way to pass.
+        wait_for("files are written", HANGS, || dir.join("1500").exists().then_some(()));
         killed = now();
         send(mount, libc::SIGKILL);
     });

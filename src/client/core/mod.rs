@@ -22,6 +22,7 @@ pub(crate) mod ids;
 pub(crate) mod latency;
 pub(crate) mod layers;
 pub(crate) mod locks;
+pub(crate) mod lost_names;
 pub(crate) mod metadata_cache;
 pub(crate) mod misses;
 pub(crate) mod pace;

@@ -187,6 +187,12 @@ impl Fs {
         if failed || self.session.steps().losses() > losses { Err(Errno::Io) } else { Ok(()) }
     }
 
+    /// [`Self::sync_all`], which fails once besides if a name in that directory was lost.
+    pub async fn sync_directory(&self, dir: Ino) -> Result<(), Errno> {
+        let synced = self.sync_all().await;
+        if self.session.steps().lost_names.lock().take_of(dir) { Err(Errno::Io) } else { synced }
+    }
+
     /// Whether nothing was lost before that was reported to nobody; it counts as told then.
     pub fn tell_losses(&self) -> Result<(), Errno> {
         let files = self.files.all();

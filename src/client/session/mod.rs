@@ -602,11 +602,11 @@ impl Session {
     }
 
     async fn mutate_portion(&self, ops: Vec<Op>) -> Vec<Result<Reply, Errno>> {
-        let (session, now, losses) = (self.id(), self.monotonic(), self.steps.losses());
+        let (session, now) = (self.id(), self.monotonic());
         let last = ops.iter().map(|op| self.steps.lock().begin(op, session, now)).fold(0, Ord::max);
         self.steps.save(|_| last).await;
-        let (ops, replies) = if self.steps.losses() > losses && ops.iter().any(takes_name) {
-            // It may be meant for a file that was lost, whose name is another host's by now.
+        let (ops, replies) = if ops.iter().any(|op| self.steps.lost_names.lock().refuses(op)) {
+            log::error!("refused once, for that name was lost and may be another host's: {ops:?}");
             let replies = vec![Err(Errno::Io); ops.len()];
             (ops, replies)
         } else {
@@ -777,10 +777,6 @@ async fn call_open(monitors: &dyn Monitors, client: &ClientInfo) -> Result<Sessi
         Response::Refused(refusal) => Err(refusal),
         other => Err(Refusal::Malformed(format!("unexpected answer {other:?}"))),
     }
-}
-
-fn takes_name(op: &Op) -> bool {
-    matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_))
 }
 
 fn unexpected(response: &Response) -> Errno {
