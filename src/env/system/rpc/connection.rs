@@ -199,9 +199,14 @@ async fn greet(
         let name = target.expect.server_name(target.cluster);
         let hello = || hello(target.cluster, incarnation, credentials.now());
         if let Some(unix) = local::connect(address).await {
-            let mut tls = connector.connect(name, unix).await.map_err(failed)?;
+            let mut tls = connector.connect(name.clone(), unix).await.map_err(failed)?;
             let agreed = say_hello(target, &mut tls, hello()).await?;
-            return Ok((local::leave_tls(tls.into_inner().0).await.map_err(failed)?, agreed));
+            match local::leave_tls(tls).await {
+                Ok(stream) => return Ok((stream, agreed)),
+                Err(error) => {
+                    log::debug!("{address} is reached by TCP, though it is here: {error}");
+                }
+            }
         }
         let mut tls =
             connector.connect(name, dial(target, address).await?).await.map_err(failed)?;

@@ -131,6 +131,7 @@ impl Caller {
 #[derive(Debug)]
 pub(crate) struct Listener {
     socket: std::net::TcpListener,
+    twin: Option<std::os::unix::net::UnixListener>,
     address: SocketAddr,
 }
 
@@ -141,7 +142,10 @@ impl Listener {
         let socket = std::net::TcpListener::bind(address).map_err(failed)?;
         socket.set_nonblocking(true).map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
-        Ok(Self { socket, address })
+        let twin = local::listen(address)
+            .inspect_err(|error| log::info!("processes of this host will use TCP, too: {error}"))
+            .ok();
+        Ok(Self { socket, twin, address })
     }
 
     /// Where it listens.
@@ -163,9 +167,7 @@ impl Listener {
         mut shutdown: watch::Receiver<bool>,
     ) -> io::Result<()> {
         let socket = TcpListener::from_std(self.socket)?;
-        let twin = local::listen(self.address)
-            .inspect_err(|error| log::info!("processes of this host will use TCP, too: {error}"))
-            .ok();
+        let twin = self.twin.map(UnixListener::from_std).transpose()?;
         let port = Arc::new(Port {
             credentials,
             incarnation,
@@ -292,7 +294,7 @@ impl<S: Service> Port<S> {
                 let Some((tls, peer, level)) = self.shake_hands(unix).await? else {
                     return Ok(None);
                 };
-                Ok(Some((local::follow_out_of_tls(tls.into_inner().0).await?, peer, level)))
+                Ok(local::follow_out_of_tls(tls).await.ok().map(|stream| (stream, peer, level)))
             }
         }
     }

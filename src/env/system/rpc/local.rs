@@ -3,18 +3,23 @@
 //! TLS on loopback encrypts, decrypts and copies every byte several times, and hides it from nobody. So each port has a twin in the
 //! abstract namespace, which belongs to the same network namespace and goes away with its process.
 //!
-//! TLS and the hello are as everywhere, so certificates say who is there. The kernel says that nobody is in between: each end
-//! demands that the other one runs as the same user, who could read its memory anyway. Anybody else who takes the name is passed over
-//! for TCP.
+//! TLS and the hello are as everywhere, so certificates say who is there. The kernel says that nobody is in between: each end tells
+//! within TLS which process it is, and that has to be the one at the other end of the socket. (The same user is not enough: root of
+//! a container may share the network and be unable to read the keys.) Anybody else who takes the name is passed over for TCP.
 
+use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{self as unix, UnixListener};
 
 use rustix::net::sockopt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixStream;
+use tokio_rustls::{client, server};
 
-use super::link::Stream;
+use super::link::{Duplex, Stream};
 
 /// What may be on its way. The more, the fewer times the two ends wake one another.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
@@ -22,12 +27,14 @@ const SEND_BUFFER_BYTES: usize = 1 << 20;
 const READ_BYTES: usize = 16 << 10;
 
 fn name(address: SocketAddr) -> String {
-    format!("\0okapifs/{address}")
+    format!("okapifs/{address}")
 }
 
 /// The twin of a port that is bound to that address.
 pub(super) fn listen(address: SocketAddr) -> io::Result<UnixListener> {
-    UnixListener::bind(name(address))
+    let twin = UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(name(address))?)?;
+    twin.set_nonblocking(true)?;
+    Ok(twin)
 }
 
 /// Connects to the twin of that port, if it is on this host and ours.
@@ -36,7 +43,8 @@ pub(super) async fn connect(address: SocketAddr) -> Option<UnixStream> {
         return None;
     }
     for ip in [address.ip(), Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()] {
-        if let Ok(stream) = UnixStream::connect(name(SocketAddr::new(ip, address.port()))).await {
+        let name = name(SocketAddr::new(ip, address.port()));
+        if let Ok(stream) = UnixStream::connect(format!("\0{name}")).await {
             return admit(&stream).is_ok().then_some(stream);
         }
     }
@@ -63,14 +71,45 @@ pub(super) fn admit(stream: &UnixStream) -> io::Result<()> {
     Ok(())
 }
 
-/// The connecting end has read the welcome, and says that its TLS reads nothing more.
-pub(super) async fn leave_tls(mut stream: UnixStream) -> io::Result<Stream> {
+/// The connecting end has read the welcome. Its last byte says that its TLS reads nothing more.
+pub(super) async fn leave_tls(mut tls: client::TlsStream<UnixStream>) -> io::Result<Stream> {
+    introduce(&mut tls).await?;
+    let peer = process_at(tls.get_ref().0)?;
+    expect(&mut tls, peer).await?;
+    let (mut stream, _) = tls.into_inner();
     stream.write_u8(0).await?;
     Ok(Box::new(BufReader::with_capacity(READ_BYTES, stream)))
 }
 
 /// The accepting end waits for that before it sends anything.
-pub(super) async fn follow_out_of_tls(mut stream: UnixStream) -> io::Result<Stream> {
+pub(super) async fn follow_out_of_tls(
+    mut tls: server::TlsStream<UnixStream>,
+) -> io::Result<Stream> {
+    let peer = process_at(tls.get_ref().0)?;
+    expect(&mut tls, peer).await?;
+    introduce(&mut tls).await?;
+    let (mut stream, _) = tls.into_inner();
     stream.read_u8().await?;
     Ok(Box::new(BufReader::with_capacity(READ_BYTES, stream)))
+}
+
+/// A process of our own pid namespace: that, and its id.
+fn process(pid: u32) -> io::Result<u128> {
+    Ok(u128::from(fs::metadata("/proc/self/ns/pid")?.ino()) << 32 | u128::from(pid))
+}
+
+fn process_at(stream: &UnixStream) -> io::Result<u128> {
+    process(stream.peer_cred()?.pid().map_or(0, i32::cast_unsigned))
+}
+
+async fn introduce(tls: &mut impl Duplex) -> io::Result<()> {
+    tls.write_u128_le(process(std::process::id())?).await?;
+    tls.flush().await
+}
+
+async fn expect(tls: &mut impl Duplex, peer: u128) -> io::Result<()> {
+    match tls.read_u128_le().await? == peer {
+        true => Ok(()),
+        false => Err(io::ErrorKind::PermissionDenied.into()),
+    }
 }

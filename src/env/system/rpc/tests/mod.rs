@@ -5,13 +5,14 @@ mod unknown_peers;
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -167,6 +168,47 @@ async fn echo(connection: &Connection, payload: Vec<Bytes>) -> Result<Bytes, Cal
         assert_eq!(header, b"echo");
         payload
     })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_is_not_left_where_another_process_is_in_between() {
+    let ca = authority(1);
+    let served = Served::start(member(&ca, Role::Monitor), 1);
+    let client = member(&ca, Role::Client);
+    let whence = async |connection: Connection| {
+        connection.call(b"whence".to_vec(), Vec::new(), LONG).await.expect("answered").0
+    };
+    assert_eq!(whence(served.connect(&client).await).await, b"127.0.0.1:0");
+
+    let port = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let (far, near) = (port.local_addr().expect("bound"), served.address);
+    let twin =
+        local::listen(far).and_then(tokio::net::UnixListener::from_std).expect("a free name");
+    tokio::spawn(async move {
+        let (mut from, _) = port.accept().await?;
+        tokio::io::copy_bidirectional(&mut from, &mut TcpStream::connect(near).await?).await
+    });
+    let mut relayed = connected_by_a_child(near);
+    tokio::spawn(async move {
+        tokio::io::copy_bidirectional(&mut twin.accept().await?.0, &mut relayed).await
+    });
+    let connection = open(far, &client, Role::Monitor).await.expect("a connection");
+    assert_ne!(whence(connection).await, b"127.0.0.1:0");
+}
+
+/// A socket to the twin of that port, which the kernel takes for that of another process.
+fn connected_by_a_child(address: SocketAddr) -> UnixStream {
+    use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, connect, socket};
+    let name = SocketAddrUnix::new_abstract_name(format!("okapifs/{address}").as_bytes());
+    let name = name.expect("short");
+    let ours = socket(AddressFamily::UNIX, SocketType::STREAM, None).expect("a socket");
+    let theirs = ours.try_clone().expect("cloned");
+    let mut child = std::process::Command::new("true");
+    // SAFETY: connect(2) may be called between fork and exec.
+    unsafe { child.pre_exec(move || Ok(connect(&theirs, &name)?)) };
+    assert!(child.status().expect("it runs").success());
+    let ours = std::os::unix::net::UnixStream::from(ours);
+    ours.set_nonblocking(true).and_then(|()| UnixStream::from_std(ours)).expect("in a runtime")
 }
 
 #[tokio::test]
