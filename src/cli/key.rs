@@ -37,12 +37,17 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     let cluster = find::cluster(cluster)?;
     block_on(async {
         let admin = Admin::connect_at(&cluster, sealed::LEVEL).await?;
+        let id = cluster.credentials.identity().cluster;
         match command {
-            Command::Save { file } => {
-                save(&admin, cluster.credentials.identity().cluster, file).await
-            }
+            Command::Save { file } => save(&admin, id, file).await,
             Command::Load { file } => {
-                admin.have_done(&Request::KeyIsSaved(read(file)?.1.0)).await?;
+                let (of, key) = read(file)?;
+                ensure!(
+                    of == id,
+                    "{} names cluster {of}, and this is {id}: take another file, or mend its second line",
+                    file.display()
+                );
+                admin.have_done(&Request::KeyIsSaved(key.0)).await?;
                 print::line("that is the key of this cluster, and the monitors have it");
                 Ok(())
             }
@@ -63,7 +68,8 @@ async fn save(admin: &Admin, cluster: ClusterId, file: &Path) -> anyhow::Result<
     if file.symlink_metadata().is_err() {
         write_atomic(file, key.to_file(cluster).as_bytes(), 0o600)?;
     }
-    let is_there = file.is_file() && read(file).is_ok_and(|(_, saved)| saved == key);
+    let is_there =
+        file.is_file() && read(file).is_ok_and(|(of, saved)| of == cluster && saved == key);
     ensure!(is_there, "{shown} is there already, and is not this key: name another file");
     admin.have_done(&Request::KeyIsSaved(key.0)).await?;
     print::line(format_args!(

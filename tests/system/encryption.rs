@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{XattrFlags, setxattr};
 use serde_json::Value;
@@ -14,12 +14,13 @@ use crate::common::cluster::{Cluster, OKAPIFS, send, status_of, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
 use crate::common::mounts::{shell, two_mounts, xattr};
 use crate::common::runner::{Test, long};
-use crate::common::{load, shadow, wait_for};
+use crate::common::{load, shadow, stays, wait_for};
 use crate::rescue::{lose_all_but_two_servers, rescue};
 
 pub(crate) const TESTS: &[Test] = &[
     ("keys_change_while_programs_work", keys_change_while_programs_work),
     ("the_key_outlives_the_monitors_that_had_it", the_key_outlives_the_monitors_that_had_it),
+    ("a_monitor_that_was_removed_keeps_no_part", a_monitor_that_was_removed_keeps_no_part),
     ("any_two_of_three_monitors_open_the_key", any_two_of_three_monitors_open_the_key),
     ("disks_give_away_nothing_without_the_key", disks_give_away_nothing_without_the_key),
     ("sealed_names_are_names_like_others", sealed_names_are_names_like_others),
@@ -28,6 +29,8 @@ pub(crate) const TESTS: &[Test] = &[
 ];
 
 const PATIENCE: Duration = Duration::from_secs(120);
+/// By then a client that gives nothing back has lost its session.
+const EVICTION: Duration = Duration::from_secs(22);
 
 fn volume(cluster: &Cluster, name: &str, flag: &str) -> PathBuf {
     let path = cluster.mnt().join(name);
@@ -77,6 +80,7 @@ fn disks_give_away_nothing_without_the_key() {
         let place = text(&cluster.okapifs(&["where", &file.to_string_lossy()]));
         assert!(place.contains("1+1"), "a small file lies on two servers: {place}");
         copy(&source, &dir.join("tree"));
+        fs::write(dir.join("wide"), format!("much in {kind}").repeat(1 << 18)).expect("written");
         of_hex(&xattr(&file, "user.okapifs.md5"))
     });
     cluster.sync();
@@ -84,10 +88,14 @@ fn disks_give_away_nothing_without_the_key() {
     cluster.down();
     let found =
         |what| kinds.map(|(kind, _)| is_on_disks(&cluster, format!("{what} in {kind}").as_bytes()));
-    assert_eq!(found("content"), [true, false, false]);
+    assert_eq!(["content", "much"].map(found), [[true, false, false]; 2]);
     assert_eq!(["name", "target", "value"].map(found), [[true, true, false]; 3]);
     assert_eq!(md5s.map(|md5| is_on_disks(&cluster, &md5)), [true, false, false]);
 
+    // Only the link to it will be lost.
+    let second = cluster.scratch().join("server-2");
+    fs::rename(cluster.root().join("server-2"), &second).expect("moved");
+    symlink(&second, cluster.root().join("server-2")).expect("linked");
     cluster.up();
     lose_all_but_two_servers(&cluster);
     let servers = ["server-1", "server-3"].map(|name| cluster.root().join(name));
@@ -103,14 +111,21 @@ fn disks_give_away_nothing_without_the_key() {
     shell(&out("nameless"), "grep -rq 'content in names' .");
 
     // Of one server alone: each data shard comes back, also where its tags were on another.
-    let (_, said) = rescue(&servers[..1], &["--key", &key, "--out"], &out("one"));
-    let (whole, left) = (fs::read(source.join("large")), fs::read(out("one/contents/tree/large")));
-    let (whole, left) = (whole.expect("read"), left.expect("read"));
-    let list = fs::read_to_string(out("one/contents/tree/large.incomplete")).expect(&said);
-    let lost: usize =
-        list.lines().filter_map(|line| line.split_once(' ')?.1.parse::<usize>().ok()).sum();
-    let wrong = whole.chunks(4096).zip(left.chunks(4096)).filter(|(whole, left)| whole != left);
-    assert_eq!(wrong.map(|(block, _)| block.len()).sum::<usize>(), lost, "{list}");
+    let whole = fs::read(source.join("large")).expect("read");
+    let mut never_back: Vec<usize> = (0..whole.len().div_ceil(4096)).collect();
+    for (number, server) in [&servers[0], &second, &servers[1]].into_iter().enumerate() {
+        let to = out(&format!("alone-{number}"));
+        let (_, said) = rescue(std::slice::from_ref(server), &["--key", &key, "--out"], &to);
+        let left = fs::read(to.join("contents/tree/large")).expect(&said);
+        let list = fs::read_to_string(to.join("contents/tree/large.incomplete")).expect(&said);
+        let lost: usize =
+            list.lines().filter_map(|line| line.split_once(' ')?.1.parse::<usize>().ok()).sum();
+        let blocks: Vec<_> = whole.chunks(4096).zip(left.chunks(4096)).collect();
+        let wrong = blocks.iter().filter(|(whole, left)| whole != left);
+        assert_eq!(wrong.map(|(block, _)| block.len()).sum::<usize>(), lost, "{list}");
+        never_back.retain(|block| blocks[*block].0 != blocks[*block].1);
+    }
+    assert!(never_back.is_empty(), "as in a plain volume, each is on one of them: {never_back:?}");
 }
 
 fn sealed_names_are_names_like_others() {
@@ -207,7 +222,7 @@ fn assert_opens_without(cluster: &Cluster, monitor: &str) {
 }
 
 fn any_two_of_three_monitors_open_the_key() {
-    let cluster = with_a_secret();
+    let mut cluster = with_a_secret();
     let (monitors, key) = (["monitor-1", "monitor-2", "monitor-3"], cluster.save_key());
     monitors.iter().for_each(|monitor| assert_opens_without(&cluster, monitor));
     cluster.kill_everything();
@@ -222,7 +237,19 @@ fn any_two_of_three_monitors_open_the_key() {
     wait_for("status says what to do", PATIENCE, || {
         cluster.status()["reasons"].to_string().contains("okapifs key load").then_some(())
     });
+    let mistyped = cluster.scratch().join("mistyped");
+    let id = saved.lines().nth(1).expect("the cluster");
+    fs::write(&mistyped, saved.replace(id, &"7".repeat(32))).expect("written");
+    refused(&cluster, &["key", "load", &mistyped.to_string_lossy()], "second line");
+    // Who cannot write for want of the key keeps its session, though another one waits.
+    let (one, two) = (cluster.mnt(), cluster.add_mount());
+    fs::write(one.join("waits"), "for the key").expect("written");
+    let sessions = || cluster.status()["clients"].clone();
+    let before = sessions();
+    let reader = thread::spawn(move || fs::read_to_string(two.join("waits")));
+    stays("nobody is evicted", EVICTION, || sessions() == before);
     cluster.have_done(&["key", "load", &key]);
+    assert_eq!(reader.join().expect("no panic").expect("read"), "for the key");
     wait_for("the parts are dealt anew", PATIENCE, || {
         damaged.iter().all(|part| !part.exists()).then_some(())
     });
@@ -264,6 +291,24 @@ fn the_key_outlives_the_monitors_that_had_it() {
     }
 }
 
+fn a_monitor_that_was_removed_keeps_no_part() {
+    let cluster = with_a_secret();
+    let (gone, root) = ("monitor-3", cluster.root().display().to_string());
+    let (home, away) = (cluster.root().join(gone), cluster.scratch().join("away"));
+    cluster.kill_everything();
+    fs::rename(&home, &away).expect("moved");
+    cluster.up();
+    cluster.have_done(&["monitor", "replace", gone, &root]);
+    wait_for("it is replaced", PATIENCE, || {
+        three_voters(&cluster).filter(|new| !new.contains(&gone.to_owned()))
+    });
+    fs::rename(away, &home).expect("moved");
+    assert_eq!(parts_of(&cluster, gone).len(), 1);
+    // Whether this one hears it, or one that the agent starts.
+    Command::new(OKAPIFS).args(["monitor", "run"]).arg(home).output().expect("it can be run");
+    wait_for("its part is gone", PATIENCE, || parts_of(&cluster, gone).is_empty().then_some(()));
+}
+
 fn keys_change_while_programs_work() {
     let cluster = with_a_secret();
     let (mnt, source) = (cluster.mnt(), cluster.scratch().join("source"));
@@ -290,6 +335,14 @@ fn keys_change_while_programs_work() {
         serde_json::from_slice::<Value>(&listed).expect("JSON")[0]["old_key_stripes"].clone()
     };
     wait_for("nothing is left under old keys", 5 * PATIENCE, || (left() == 0).then_some(()));
+    let place = || text(&cluster.okapifs(&["where", &mnt.join("f").to_string_lossy()]));
+    let mut last = (place(), Instant::now());
+    wait_for("the janitor leaves a small file alone", 5 * PATIENCE, || {
+        if place() != last.0 {
+            last = (place(), Instant::now());
+        }
+        (last.1.elapsed() > Duration::from_secs(if long() { 120 } else { 5 })).then_some(())
+    });
     assert_same(&source, &mnt.join(".snapshot/s/gone"));
     cluster.assert_clean();
 }

@@ -15,6 +15,7 @@ use super::connections;
 use super::consensus::Group;
 use super::dispatch::Dispatcher;
 use super::group::links::Links;
+use super::group::part_files;
 use super::group::peers::{self, Peers};
 use super::group::{join, members, restart};
 use super::issuer::Issuer;
@@ -41,9 +42,28 @@ const ROOM_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) async fn run(
     config: Config,
     ready: impl FnOnce(SocketAddr) + Send,
-    mut shutdown: watch::Receiver<bool>,
+    shutdown: watch::Receiver<bool>,
 ) -> Result<(), RunError> {
     let _lock = DirLock::take(&config.dir)?;
+    let tls = config.dir.join("tls");
+    let ended = serve(config, ready, shutdown).await;
+    // It may have been away when the leader had old parts of the master key dropped.
+    if matches!(ended, Err(RunError::Removed { .. }))
+        && let Err(error) = part_files::wipe_all(tls.clone()).await
+    {
+        log::error!(
+            "a part of the master key may be left in {}: remove it: {error}",
+            tls.display()
+        );
+    }
+    ended
+}
+
+async fn serve(
+    config: Config,
+    ready: impl FnOnce(SocketAddr) + Send,
+    mut shutdown: watch::Receiver<bool>,
+) -> Result<(), RunError> {
     let listener = Listener::bind(&config.listen)?;
     let address = listener.local_address();
     let gauge = Arc::new(Gauge::of(&config.dir));

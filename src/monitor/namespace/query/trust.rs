@@ -21,9 +21,11 @@ pub(crate) fn member(
     get(read, &keys::member(role, name))
 }
 
-/// Whether the node of that agent may run a monitor. One that is not known was made by `okapifs init`.
+/// Whether the node of that agent may run a monitor. One that is not known was made by `okapifs init`. One whose client was
+/// revoked may have been stolen.
 pub(crate) fn may_monitor(read: &dyn Read, agent: &str) -> Result<bool, StoreError> {
-    Ok(member(read, Role::Agent, agent)?.is_none_or(|member| member.may_monitor))
+    let is_revoked = member(read, Role::Client, agent)?.is_some_and(|client| client.revoked);
+    Ok(!is_revoked && member(read, Role::Agent, agent)?.is_none_or(|member| member.may_monitor))
 }
 
 /// What a client may do.

@@ -210,6 +210,8 @@ fn the_first_three_nodes_get_monitors() {
     assert!(join_with_monitor(&mut world, 60, MonitorGrant::Always));
     assert!(!query::may_monitor(&world.store, "n20").unwrap());
     assert!(query::may_monitor(&world.store, "n50").unwrap());
+    trust(&mut world, TrustAction::Revoke { role: Role::Client, name: "n50".to_owned() });
+    assert!(!query::may_monitor(&world.store, "n50").unwrap(), "it may have been stolen");
 
     // One of them starts, another never does and is given up.
     let profile = profile();

@@ -37,6 +37,12 @@ pub(super) async fn obey(dir: PathBuf, order: PartsOrder) -> io::Result<Vec<Part
     .await?
 }
 
+/// This monitor is no member any more.
+pub(crate) async fn wipe_all(dir: PathBuf) -> io::Result<()> {
+    let never = Dealing { term: u64::MAX, number: u64::MAX };
+    obey(dir, PartsOrder::DropBefore(never)).await.map(drop)
+}
+
 /// Also of one that a crash has left half written.
 fn dealing_of(path: &Path) -> Option<Dealing> {
     let (term, number) = path.file_stem()?.to_str()?.strip_prefix("part-")?.split_once('-')?;

@@ -142,7 +142,7 @@ impl Leadership {
         self.check_attached(caller, renew.session).await?;
         // Only a leader that still has its majority may prolong a lease.
         self.confirm_leadership().await?;
-        let is_excused = self.waits_for_servers(renew.session)?;
+        let is_excused = self.cannot_commit(renew.session)?;
         let (placement, credits, renewal) = {
             let mut state = self.state.lock();
             state.check_not_condemned(renew.session)?;
@@ -165,19 +165,22 @@ impl Leadership {
     }
 
     /// Whether others wait for a file of that session which it cannot commit: too few servers are up for the file's
-    /// volume.
-    fn waits_for_servers(&self, session: SessionId) -> Result<bool, Refusal> {
+    /// volume, or its key is not to be had.
+    fn cannot_commit(&self, session: SessionId) -> Result<bool, Refusal> {
         let (waiting, recalled) = {
             let state = self.state.lock();
             let waiting: Vec<VolumeId> = state.servers.volumes_waiting(&[]).collect();
             (waiting, state.sessions.recalled_of(session))
         };
-        if waiting.is_empty() {
+        let is_locked = self.lacks_master_key();
+        if waiting.is_empty() && !is_locked {
             return Ok(false);
         }
         for ino in recalled {
-            let volume = query::volume_of(&*self.store, ino)?;
-            if volume.is_some_and(|volume| waiting.contains(&volume)) {
+            let Some(volume) = query::volume_of(&*self.store, ino)? else { continue };
+            if waiting.contains(&volume)
+                || (is_locked && query::encryption(&*self.store, volume)?.is_some())
+            {
                 return Ok(true);
             }
         }
