@@ -18,7 +18,7 @@ groups:
         annotations:
           summary: "No monitor leads, or nobody collects its figures: `okapifs status` tells which"
       - alert: OkapiFSServerIsDown
-        expr: max without (instance, unit) (okapifs_server_up) == 0
+        expr: max without (instance, unit) (okapifs_server_up{server!~"lent-.*"}) == 0
         for: 15m
         annotations:
           summary: "{{ $labels.server }} is down: start its machine, or `okapifs server remove {{ $labels.server }}` once its data are elsewhere"

@@ -26,6 +26,8 @@ mod init;
 mod janitor;
 mod join;
 mod key;
+mod lend;
+mod lent_server;
 mod man;
 mod md5sum;
 mod metrics;
@@ -43,6 +45,7 @@ mod shard;
 mod simulate_loss;
 mod snapshot;
 mod status;
+mod suspend;
 mod sync;
 mod text;
 mod token;
@@ -98,6 +101,7 @@ enum Command {
     Setup(setup::Arguments),
     Init(init::Arguments),
     Join(join::Arguments),
+    Lend(lend::Arguments),
     #[command(subcommand)]
     Token(token::Command),
     #[command(subcommand)]
@@ -116,6 +120,9 @@ enum Command {
     Server(server::Command),
     Mount(mount::Arguments),
     Umount(umount::Arguments),
+    Suspend(suspend::Arguments),
+    #[command(hide = true)]
+    LentServer(lent_server::Arguments),
     #[command(hide = true)]
     MountGuard(mount_guard::Arguments),
     #[command(hide = true)]
@@ -131,7 +138,11 @@ impl Command {
         match self {
             Self::Monitor(command) => command.is_daemon(),
             Self::Server(command) => command.is_daemon(),
-            Self::Mount(_) | Self::MountGuard(_) | Self::Agent(_) | Self::Janitor(_) => true,
+            Self::Mount(_)
+            | Self::MountGuard(_)
+            | Self::Agent(_)
+            | Self::Janitor(_)
+            | Self::LentServer(_) => true,
             _ => false,
         }
     }
@@ -175,6 +186,9 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Setup(arguments) => setup::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
         Command::Join(arguments) => join::run(&arguments),
+        Command::Lend(arguments) => lend::run(&arguments, cluster),
+        Command::LentServer(arguments) => lent_server::run(&arguments),
+        Command::Suspend(arguments) => suspend::run(&arguments),
         Command::Token(command) => token::run(&command, cluster),
         Command::Client(command) => client::run(&command, cluster),
         Command::Volume(command) => volume::run(&command, cluster),

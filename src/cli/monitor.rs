@@ -197,6 +197,7 @@ fn config(arguments: &Run, file: &MonitorFile) -> anyhow::Result<Config> {
         agent: file.agent.clone(),
         replace_after: timeout(file.replace_after_s.unwrap_or(REPLACE_AFTER_S)),
         rebuild_after: timeout(file.rebuild_after_s.unwrap_or(REBUILD_AFTER_S)),
+        away_max: file.away_max(),
         start: arguments.run.start,
         hold_level: file.hold_level,
         credentials,

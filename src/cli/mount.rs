@@ -16,6 +16,7 @@ use super::figures::told::tell;
 use super::mount_guard;
 use super::mounts::background;
 use super::mounts::flush_status::FlushReporter;
+use super::mounts::lender::Lender;
 use super::mounts::options::{Options, Source, default_run_dir};
 use super::mounts::successor::{self, Predecessor};
 use super::node::dir::{make_dir, mount_unit};
@@ -202,6 +203,7 @@ fn serve(
 ) -> anyhow::Result<()> {
     let at = fuse::usable(&arguments.mountpoint, wanted(arguments, options))?;
     let cluster = credentials(options, &source, chosen)?;
+    let config_dir = cluster.0.config_dir.clone();
     let runtime = serving_runtime()?;
     let _answering = match arguments.start {
         Some(_) => Some(answer_agent(options, runtime.handle())?),
@@ -235,12 +237,24 @@ fn serve(
         let unit = at.to_string_lossy().into_owned();
         tell(Some(&run_dir(options)?), unit, move |page| fuse::meters::page(page, fs.unsaved()))
     };
+    let lender = Lender::start(&config_dir)?;
     let mut reporter = None;
-    let served =
-        mount(runtime.handle(), arguments, options, source, &at, &fs, (&this, &mut reporter));
+    let served = mount(
+        runtime.handle(),
+        arguments,
+        options,
+        source,
+        &at,
+        &fs,
+        (&this, &lender, &mut reporter),
+    );
     runtime.block_on(async {
         reporter.iter().for_each(FlushReporter::begins);
         let trouble = fs.shutdown().await;
+        // Before `umount` returns, for the network may go down then. (Who has trouble would not be heard.)
+        if trouble.is_none() {
+            lender.release().await;
+        }
         if let Some(reporter) = reporter {
             reporter.ends(trouble).await;
         }
@@ -381,12 +395,12 @@ fn mount(
     source: Source,
     at: &Path,
     fs: &Arc<Fs>,
-    (this, reporter): (&successor::Predecessor, &mut Option<FlushReporter>),
+    (this, lender, reporter): (&successor::Predecessor, &Lender, &mut Option<FlushReporter>),
 ) -> anyhow::Result<()> {
     let wanted = mount_options(arguments, options, source, at);
     let mounted = Arc::new(fuse::Mount::new(fs.clone(), runtime.clone(), &wanted)?);
     let _inside = runtime.enter();
-    match FlushReporter::listen(mounted.device(), fs) {
+    match FlushReporter::listen(mounted.device(), fs, lender.clone()) {
         Ok(listening) => *reporter = Some(listening),
         Err(error) => log::warn!("who unmounts it cannot be told when everything is safe: {error}"),
     }

@@ -1,6 +1,6 @@
 //! `okapifs server`: the processes that store shards.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use tokio::sync::watch;
@@ -18,6 +18,7 @@ use super::text::print;
 use crate::server::{self, Config, JoinError, RunError};
 use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
 use crate::wire::admin::Request;
+use crate::wire::lending;
 
 /// How much of its time a server gives to making lost shards anew while clients are served, unless server.toml says
 /// otherwise; in per cent. Clients are to keep nine tenths of their speed, and who waits for one small block after another
@@ -110,7 +111,7 @@ pub(super) struct Share {
 /// Say which kind of storage a server is: `ssd`, `archive`, whatever tells it from others.
 ///
 /// Volumes may ask for a class (`okapifs volume create DIR --class ssd`): their data lie on such servers alone. Those that do not
-/// ask take any server.
+/// ask take any server but those of the class `lent` (`okapifs lend`).
 #[derive(clap::Args, Debug)]
 pub(super) struct Kind {
     /// Its name (`okapifs server list`), or that of a machine, for all of its servers.
@@ -195,6 +196,9 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         }),
         Command::Class(Kind { name, class }) => on(name, cluster, async |admin, names| {
             let changes = ServerChanges { class: Some(*class), ..ServerChanges::default() };
+            // Of a machine, its lent server is not meant.
+            let is_meant = |one: &&String| names.len() == 1 || !one.starts_with(lending::PREFIX);
+            let names: &[String] = &Vec::from_iter(names.iter().filter(is_meant).cloned());
             change(admin, name, names, changes).await?;
             each(names, |name| match *class {
                 StorageClass::NONE => format!("{name} is of no class"),
@@ -259,30 +263,31 @@ fn serve_dir(arguments: &Run) -> anyhow::Result<()> {
         );
     }
     refuse_wildcard(file.advertise.as_ref().unwrap_or(&file.listen))?;
-    let config = config(arguments, &file)?;
+    let config = config(&arguments.dir, &file)?;
     serving_runtime()?.block_on(serve(config, arguments))
 }
 
-fn config(arguments: &Run, file: &ServerFile) -> anyhow::Result<Config> {
-    let credentials = find::credentials(&arguments.dir)?;
+pub(super) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
+    let credentials = find::credentials(dir)?;
     let (cluster, certified) = (file.id()?, credentials.identity().cluster);
     if certified != cluster {
         bail!(
             "{} belongs to cluster {cluster}, but its certificate is of cluster {certified}; they were mixed up",
-            arguments.dir.display()
+            dir.display()
         );
     }
     Ok(Config {
-        dir: std::path::absolute(&arguments.dir)?,
+        dir: std::path::absolute(dir)?,
         listen: file.listen.clone(),
         advertise: file.advertise.clone(),
         domain: file.domain.clone(),
         monitors: file.monitors.clone(),
         credentials,
         capacity: file.capacity_bytes,
-        sharers: new_server::sharers(&arguments.dir)?,
+        sharers: new_server::sharers(dir)?,
         rebuild_share: u32::try_from(file.rebuild_share.unwrap_or(REBUILD_SHARE)).unwrap_or(100),
         scrub: file.scrub(),
+        says_goodbye: false,
     })
 }
 
@@ -294,12 +299,14 @@ async fn serve(config: Config, arguments: &Run) -> anyhow::Result<()> {
     let announce = announce(arguments.run.ready.clone(), arguments.run.start);
     let serving = server::run(config, |address, _| announce(address), shutdown);
     let ended = until_asked(serving, end).await?;
-    if let Err(RunError::Join(JoinError::Removed)) = &ended {
-        // Its agent does not start it again.
-        let mut file = ServerFile::load(&dir)?;
-        file.removed = true;
-        file.save(&dir)?;
-    }
-    ended.with_context(|| format!("the server in {} cannot go on", dir.display()))?;
+    note_end(&dir, ended)?;
     retract(arguments.run.ready.clone())
+}
+
+/// One that was removed is not started again.
+pub(super) fn note_end(dir: &Path, ended: Result<(), RunError>) -> anyhow::Result<()> {
+    if let Err(RunError::Join(JoinError::Removed)) = &ended {
+        ServerFile { removed: true, ..ServerFile::load(dir)? }.save(dir)?;
+    }
+    ended.with_context(|| format!("the server in {} cannot go on", dir.display()))
 }

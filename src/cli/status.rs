@@ -182,7 +182,7 @@ fn show(status: &Status, outlook: Option<&Outlook>, long: bool) {
     if let Some(history) = outlook.and_then(summary::history) {
         print::line(history);
     }
-    summary::work(status).iter().for_each(print::line);
+    summary::work(status, outlook).iter().for_each(print::line);
     print::line("");
     print::table(&chosen(tables::monitors(status), &MONITORS, long));
     print::line("");

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::mounts::flush_status::FlushWaiter;
+use super::mounts::flush_status::{FlushWaiter, Occasion};
 use super::text::print;
 use crate::fuse;
 
@@ -68,7 +68,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         ),
         unmounted => unmounted.with_context(|| format!("{at} cannot be unmounted"))?,
     }
-    if let Some(Err(error)) = process.map(FlushWaiter::until_safe) {
+    if let Some(Err(error)) = process.map(|process| process.until_safe(Occasion::Unmount)) {
         print::note(format_args!("umount: {at} is unmounted, but {error:#}"));
     }
     Ok(())

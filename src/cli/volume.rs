@@ -11,8 +11,8 @@ use super::cluster::find;
 use super::cluster::volumes::Volume;
 use super::text::{print, size};
 use super::{key, snapshot};
-use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, sealed};
-use crate::wire::admin::{Request, VolumeOutlook};
+use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId, sealed};
+use crate::wire::admin::{Request, ServerStatus, VolumeOutlook, counted, listed};
 
 /// Volumes: directories with a stripe width and quotas of their own.
 #[derive(clap::Subcommand, Debug)]
@@ -139,6 +139,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             }
             if changes != VolumeChanges::default() {
                 ask(&change.path, cluster, &Request::SetVolume { directory, changes })?;
+                explain_lent(&change.path, directory, cluster)?;
             }
             set_history(change, directory, cluster)
         }
@@ -165,7 +166,7 @@ fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> a
                 encrypt(path, cluster, &request, readable(sealing))?;
             }
         }
-        set_history(change, directory, cluster)
+        set_history(change, directory, cluster).map(|()| directory)
     });
     if created.is_err()
         && is_new
@@ -173,7 +174,36 @@ fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> a
     {
         print::note(format_args!("{} was made and is no volume: {error}", path.display()));
     }
-    created
+    explain_lent(path, created?, cluster)
+}
+
+/// Says what follows from it if a volume lies on other people's computers.
+fn explain_lent(path: &Path, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
+    let cluster = find::cluster_of(path, cluster)?;
+    block_on(async {
+        let (admin, id) = (Admin::connect(&cluster).await?, VolumeId::of(directory));
+        let entry = admin.placement().await?.volume(id).copied();
+        let Some(entry) = entry.filter(|entry| entry.class == StorageClass::LENT) else {
+            return Ok(());
+        };
+        let servers = admin.status().await?.servers.into_iter();
+        let lent: Vec<String> = servers.filter(ServerStatus::is_lent).map(|one| one.name).collect();
+        let parity = entry.stripe_width(lent.len(), u32::MAX).map_or(0, |width| width.parity);
+        print::line(format_args!(
+            "{}: {parity} of the {} may be away at once; writing needs {}",
+            path.display(),
+            counted(lent.len() as u64, "lending computer"),
+            entry.min_copies.clamp(1, entry.width.parity.saturating_add(1)),
+        ));
+        let volumes = Volume::all(&admin).await?;
+        if volumes.iter().any(|volume| volume.status.id == id && volume.sealing().is_none()) {
+            print::note(format_args!(
+                "whoever has the disk of {} can read what lies there: a volume that is made with --encrypt prevents that",
+                listed(&lent)
+            ));
+        }
+        Ok(())
+    })
 }
 
 fn readable(sealing: Sealing) -> &'static str {

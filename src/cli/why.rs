@@ -8,7 +8,7 @@ use anyhow::Context;
 
 use super::cluster::admin::{self, Admin, unexpected};
 use super::cluster::extents::{metadata, server_text, slice, slices};
-use super::cluster::find;
+use super::cluster::{find, summary};
 use super::mounts::xattr;
 use super::text::print;
 use crate::types::{Ino, PlacementMap, ServerDuty, ServerId, ServerState, StripeRecord};
@@ -52,7 +52,7 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     let asked = Request::Lost(stripes.keys().copied().collect());
     let Response::Lost(lost) = admin.ask(&asked).await? else { return Err(unexpected()) };
     let lost: BTreeSet<ShardId> = lost.into_iter().collect();
-    let safety = Safety::of(stripes.values(), parity, &placement, &lost);
+    let mut safety = Safety::of(stripes.values(), parity, &placement, &lost);
     let name = file.display();
     if is_dirty {
         print::line(format_args!(
@@ -62,7 +62,16 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     } else {
         print::line(format_args!("{name}: {}", safety.sentence()));
     }
-    for reason in safety.reasons(&placement) {
+    let mut reasons = Vec::new();
+    if !safety.away.is_empty() {
+        let servers = admin.status().await?.servers;
+        for away in admin.outlook(&[]).await?.unwrap_or_default().away {
+            let server = servers.iter().find(|server| server.name == away.name);
+            let missed = server.and_then(|server| safety.away.remove(&server.id));
+            reasons.extend(missed.map(|_| summary::away(&away)));
+        }
+    }
+    for reason in reasons.into_iter().chain(safety.reasons(&placement)) {
         print::line(format_args!("  {reason}"));
     }
     Ok(())

@@ -32,6 +32,7 @@ use crate::env::system::node;
 use crate::env::system::renewal::Renewal;
 use crate::types::{Errno, FileKind, Ino, Program};
 use crate::wire::metadata::{ClientInfo, Notice, Request, Response};
+use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
 
 /// How long monitors that do not answer are tried at the start.
@@ -103,6 +104,32 @@ impl Fs {
         Some(format!(
             "some of what was written could not be saved ({errno}); the mount's log names the files"
         ))
+    }
+
+    /// The machine is about to sleep: gives back all grants and leases, so that nobody will wait for it. Locks stay.
+    pub async fn suspend(&self) {
+        let releasing = async {
+            let directories = self.session.steps().lock().take_idle(Duration::MAX);
+            let releases = directories.into_iter().map(|ino| Op::Release { ino }).collect();
+            // What is refused is gone with its session.
+            self.session.mutate_all(releases).await;
+            let mut held = self.files.all();
+            held.retain(|file| !file.state.lock().grant.is_unheld());
+            self.grants
+                .recall(held.iter().map(|file| (file.ino, Some(Arc::clone(file)))).collect());
+            for file in held {
+                file.when(|state| state.grant.is_unheld().then_some(())).await;
+            }
+        };
+        // Releases bring leases, so those come second; also where a file waits for servers.
+        let grants = tokio::time::timeout(CLOSE_TIMEOUT / 2, releasing).await;
+        let (session, files) = (Arc::clone(&self.session), Arc::clone(&self.files));
+        // By itself: what was taken out of the cache has to reach the monitors, however late.
+        let leases =
+            vital::spawn(async move { session.leases().give_all_back(&session, &files).await });
+        if grants.and(tokio::time::timeout(CLOSE_TIMEOUT / 2, leases).await).is_err() {
+            log::warn!("not all is given back: others may wait for this mount while it sleeps");
+        }
     }
 
     /// How much of what was written is not in the cluster yet, in bytes.

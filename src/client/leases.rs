@@ -68,6 +68,8 @@ pub(crate) struct Leases {
     pub(super) kernel: OnceLock<Arc<dyn Kernel>>,
     pub(super) returns: Mutex<Returns>,
     pub(super) returned: Notify,
+    /// Held while returns are on their way.
+    pub(super) sending: tokio::sync::Mutex<()>,
     pub(super) recalls: AtomicU64,
     /// How full the root volume is, unless we have changed something since it was told.
     space: Mutex<Option<Space>>,

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use tokio::task::JoinHandle;
 
 use super::core::metadata_cache::Invalidation;
 use super::file::{File, PageInvalidation};
@@ -25,13 +26,14 @@ use crate::wire::metadata::{PINS_MAX, Request};
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Leases {
+    /// The task, if there is one, ends when they are ready to be given back.
     pub(crate) fn recalled(
         self: &Arc<Self>,
         mut inos: Vec<Ino>,
         heard: LeaseStamp,
         files: &Arc<Files>,
         now: Duration,
-    ) {
+    ) -> Option<JoinHandle<()>> {
         self.recalls.fetch_add(inos.len() as u64, Ordering::Relaxed);
         let mut open = Vec::new();
         inos.retain(|ino| {
@@ -72,16 +74,27 @@ impl Leases {
             leases.give_back(inos.into_iter().map(|ino| (ino, heard)), pins);
         };
         if has_to_forget {
-            vital::spawn(async move {
+            Some(vital::spawn(async move {
                 leases.invalidate(invalid, &open, now).await;
                 leases.forget_closed(&inos, &files).await;
                 give_back(&leases, &files, inos);
                 open.iter().for_each(|file| end_invalidation(file));
-            });
+            }))
         } else {
             give_back(self, &files, inos);
             open.iter().for_each(|file| end_invalidation(file));
+            None
         }
+    }
+
+    /// Gives all back as if they were recalled, and returns when the monitors have them.
+    pub(crate) async fn give_all_back(self: &Arc<Self>, session: &Session, files: &Arc<Files>) {
+        let (inos, heard) = self.cache.lock().all();
+        if let Some(forgetting) = self.recalled(inos, heard, files, session.monotonic()) {
+            // Its panic ends the process.
+            forgetting.await.ok();
+        }
+        self.send_returns(session).await;
     }
 
     /// The leases of these are about to be given back. A file of which nothing is open may be mounted somewhere by itself, say:
@@ -158,14 +171,18 @@ impl Leases {
     pub(crate) async fn tell(self: Arc<Self>, session: Arc<Session>) {
         loop {
             self.returned.notified().await;
-            let Returns { leases, pins } = std::mem::take(&mut *self.returns.lock());
-            let mut pins = pins.chunks(PINS_MAX);
-            for leases in leases.chunks(PINS_MAX) {
-                let (leases, pins) = (leases.to_vec(), pins.next().unwrap_or_default().to_vec());
-                let session_id = session.id();
-                let back = GiveBack { session: session_id, leases, pins };
-                session.tell(&Request::GiveBack(back)).await;
-            }
+            self.send_returns(&session).await;
+        }
+    }
+
+    async fn send_returns(&self, session: &Session) {
+        let _in_order = self.sending.lock().await;
+        let Returns { leases, pins } = std::mem::take(&mut *self.returns.lock());
+        let mut pins = pins.chunks(PINS_MAX);
+        for leases in leases.chunks(PINS_MAX) {
+            let (leases, pins) = (leases.to_vec(), pins.next().unwrap_or_default().to_vec());
+            let back = GiveBack { session: session.id(), leases, pins };
+            session.tell(&Request::GiveBack(back)).await;
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::crypto::Credentials;
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::rpc::ConnectError;
 use crate::types::{Program, ServerId};
+use crate::wire::lending::Lending;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::servers::{self, Compared, Heartbeat, Inventory, Usage, Witnessed};
 use crate::wire::shards::ShardId;
@@ -66,6 +67,7 @@ pub(super) struct Register {
 pub(super) struct MemberTask {
     pub(super) register: Register,
     pub(super) monitors: Vec<String>,
+    pub(super) says_goodbye: bool,
     pub(super) credentials: Credentials,
     pub(super) shared: Arc<Shared>,
     pub(super) reaper: Reaper,
@@ -131,6 +133,9 @@ impl MemberTask {
             }
         }
         if let Some(standing) = membership.standing() {
+            if self.says_goodbye {
+                say_goodbye(&link, standing.member).await;
+            }
             self.note(&membership, standing.member, &link, None).await;
         }
         Ok(())
@@ -344,6 +349,16 @@ impl MemberTask {
             log::error!("the server's identity cannot be written: {error}");
         }
         true
+    }
+}
+
+/// Not for long: a machine that is switched off waits for it.
+async fn say_goodbye(link: &Link, member: Member) {
+    let request = Request::Lending(Lending::Goodbye(member.epoch));
+    let said = link.monitors.ask(&request, ANSWER_TIMEOUT, ANSWER_TIMEOUT);
+    match tokio::time::timeout(ANSWER_TIMEOUT, said).await {
+        Ok(Ok(Response::Done)) => log::info!("goodbye was heard"),
+        other => log::warn!("goodbye was not heard, so this server will be missed: {other:?}"),
     }
 }
 

@@ -52,6 +52,8 @@ pub(crate) struct Config {
     pub rebuild_share: u32,
     /// How long a scrub of all blocks takes; `None`: there is none.
     pub scrub: Option<Duration>,
+    /// Whether it is lent, and tells the monitors when it ends.
+    pub says_goodbye: bool,
 }
 
 /// Why a server ended.
@@ -114,6 +116,7 @@ pub(crate) async fn run(
             dir,
         },
         monitors: config.monitors,
+        says_goodbye: config.says_goodbye,
         credentials: config.credentials.clone(),
         reaper: Reaper::start(Arc::clone(&shared))?,
         restorer: Restorer::start(Arc::clone(&shared), config.credentials.clone()),

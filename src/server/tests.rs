@@ -146,6 +146,7 @@ async fn start_scrubbing(
     scrub: Option<Duration>,
 ) -> Result<Server, RunError> {
     let config = Config {
+        says_goodbye: false,
         dir: dir.to_owned(),
         listen: "127.0.0.1:0".into(),
         advertise: None,

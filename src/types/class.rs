@@ -10,7 +10,7 @@ const BYTES_MAX: usize = 16;
 const NONE: &str = "none";
 
 /// What servers are of, and volumes ask for: `ssd`, `archive`. Usually none: such a server is of no class, and such a
-/// volume takes any server.
+/// volume takes any server that is not [lent](Self::LENT).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode)]
 pub struct StorageClass([u8; BYTES_MAX]);
 
@@ -23,10 +23,12 @@ impl Default for StorageClass {
 impl StorageClass {
     /// No class.
     pub const NONE: Self = Self([0; BYTES_MAX]);
+    /// Of servers on computers that come and go (`okapifs lend`).
+    pub const LENT: Self = Self(*b"lent\0\0\0\0\0\0\0\0\0\0\0\0");
 
     /// Whether a volume that asks for this class may have data on a server of that one.
     pub fn takes(self, server: Self) -> bool {
-        self == Self::NONE || self == server
+        self == server || (self == Self::NONE && server != Self::LENT)
     }
 
     /// Its name, if there is one.
@@ -80,10 +82,12 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_none_takes_any() {
+    fn who_asks_for_none_takes_any_that_stays() {
         let [none, ssd, tape] = ["none", "ssd", "tape"].map(|text| text.parse().unwrap());
         let taken = |asked: StorageClass| [none, ssd, tape].map(|server| asked.takes(server));
         assert_eq!(taken(none), [true; 3]);
         assert_eq!(taken(ssd), [false, true, false]);
+        let lent = "lent".parse().unwrap();
+        assert_eq!([none, ssd, lent].map(|asked| asked.takes(lent)), [false, false, true]);
     }
 }

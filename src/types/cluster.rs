@@ -3,7 +3,7 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{Epoch, ServerId, StorageClass, VolumeEntry, VolumeId};
+use super::{Epoch, ServerId, StorageClass, StripeRecord, VolumeEntry, VolumeId};
 
 /// How a server is doing, as the leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode, Serialize, Deserialize)]
@@ -187,6 +187,15 @@ impl ServerEntry {
 }
 
 impl PlacementMap {
+    /// Whether more shards of a stripe are on lent servers that are down than it has parity.
+    pub fn is_away(&self, stripe: &StripeRecord) -> bool {
+        let away = self.servers.iter().filter(|server| {
+            let has_shard = stripe.shards.iter().any(|place| place.server == server.id);
+            has_shard && server.class == StorageClass::LENT && server.state == ServerState::Down
+        });
+        away.count() > stripe.width.parity.into()
+    }
+
     /// What is known of a volume; `None` when it is younger than the map.
     pub fn volume(&self, id: VolumeId) -> Option<&VolumeEntry> {
         let found = self.volumes.binary_search_by_key(&id, |volume| volume.id);

@@ -53,6 +53,7 @@ errno_table! {
     Deadlock = EDEADLK, "whoever holds the lock waits for one of yours";
     NoLocks = ENOLCK, "too many locks on that file";
     Busy = EBUSY, "that is a volume with snapshots: delete them first";
+    Away = EHOSTDOWN, "too many of the computers that lend their disks are away";
 }
 
 #[cfg(test)]

@@ -6,14 +6,15 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::events::Event;
+use super::lending::Away;
 use super::queries::MapSlice;
 use super::servers::Scrubbed;
 use super::shards::ShardId;
 use super::trust;
 use crate::types::{
     ClusterId, DiskRoom, Health, Ino, MonitorId, MonitorRole, PlacementMap, Program, Sealing,
-    Secret, ServerChanges, ServerDuty, ServerId, ServerState, SessionId, SignedTicket, StripeId,
-    StripeRecord, VolumeChanges, VolumeId, Weight, Width,
+    Secret, ServerChanges, ServerDuty, ServerId, ServerState, SessionId, SignedTicket,
+    StorageClass, StripeId, StripeRecord, VolumeChanges, VolumeId, Weight, Width,
 };
 
 /// A question of an administrator.
@@ -189,6 +190,8 @@ pub struct Outlook {
     pub volumes: Vec<VolumeOutlook>,
     /// Servers that have yet to say what they have: it is taken to be what it was.
     pub unsure: Vec<String>,
+    /// Lent servers that are expected back.
+    pub away: Vec<Away>,
 }
 
 /// What can be written to a volume.
@@ -255,8 +258,8 @@ impl Losses {
     /// Why a server is not to be changed like that, if these would be lost without it. What is so already (`now`) is no reason
     /// to keep it.
     pub fn objection_to(&self, name: &str, changes: ServerChanges, now: &Self) -> Option<String> {
-        let are_writes_missed =
-            self.volumes_waiting != now.volumes_waiting || self.volumes_full != now.volumes_full;
+        let are_writes_missed = self.volumes_full != now.volumes_full
+            || self.volumes_waiting.iter().any(|volume| !now.volumes_waiting.contains(volume));
         // As long as somebody has yet to report, both numbers are too high.
         let is_unsure = self.unreadable > 0 && !self.unsure.is_empty();
         match changes.duty {
@@ -434,6 +437,18 @@ pub struct ServerStatus {
     pub deletes: bool,
     /// What it has found by reading all that it has.
     pub scrub: Scrubbed,
+}
+
+impl ServerStatus {
+    /// Its class, as a value.
+    pub fn storage_class(&self) -> StorageClass {
+        self.class.as_ref().and_then(|name| name.parse().ok()).unwrap_or_default()
+    }
+
+    /// Whether it is on a computer that comes and goes.
+    pub fn is_lent(&self) -> bool {
+        self.storage_class() == StorageClass::LENT
+    }
 }
 
 /// A mount.

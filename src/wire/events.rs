@@ -38,6 +38,8 @@ pub enum EventKind {
     Rebalanced,
     /// An administrator was given the master key. Level 3.
     KeyGiven,
+    /// A lent server has said goodbye. Level 3.
+    ServerAway,
 }
 
 /// One thing that has happened.

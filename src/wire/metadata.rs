@@ -9,6 +9,7 @@ use bincode::{Decode, Encode};
 
 use super::compaction::Portion;
 use super::leases::{Aftermath, GiveBack, Leased};
+use super::lending::Lending;
 use super::locks::{Awaited, Forgotten, LockWait};
 use super::mutations::{Mutation, Reply};
 use super::queries::{Answer, Query, Space};
@@ -125,6 +126,13 @@ pub enum Request {
     },
     /// [`Request::AgentHeartbeat`] with what the agent knows of its node's servers. Answered likewise. Level 3.
     NodeHeartbeat(NodeHeartbeat),
+    /// A client is to run a lent server. Answered by [`Response::Enrolled`]. Level 3.
+    EnrollLent {
+        /// For its certificate (PKCS#10, DER).
+        request: Vec<u8>,
+    },
+    /// From a lent server. Answered by [`Response::Done`], or by [`Response::ShardsLeft`] while it cannot end yet. Level 3.
+    Lending(Lending),
 }
 
 /// Most mutations or queries in one request.
@@ -169,6 +177,8 @@ pub enum Response {
     CommonAnswers(Vec<Result<Answer, Errno>>, Leased, Vec<Ino>),
     /// [`Self::Mutated`], and the same. Since level 3.
     CommonMutated(Vec<Result<Reply, Errno>>, Aftermath, Vec<Ino>),
+    /// See [`Request::Lending`].
+    ShardsLeft(u64),
 }
 
 impl Response {

@@ -29,6 +29,7 @@ pub(crate) mod frame;
 pub(crate) mod hello;
 pub mod keys;
 pub mod leases;
+pub mod lending;
 pub(crate) mod locks;
 pub mod metadata;
 pub mod mutations;

@@ -21,6 +21,7 @@ mod held;
 mod interrupts;
 mod janitor;
 mod leases;
+mod lending;
 mod locks;
 mod mount;
 mod network;
@@ -48,6 +49,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("programs", programs::TESTS),
     ("cluster", cluster::TESTS),
     ("network", network::TESTS),
+    ("lending", lending::TESTS),
     ("janitor", janitor::TESTS),
     ("encryption", encryption::TESTS),
     ("nodes", nodes::TESTS),

@@ -144,7 +144,7 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
     told["says"] = json!({
         "spare": summary::spare(&status, outlook.as_ref()),
         "history": outlook.as_ref().and_then(summary::history),
-        "work": summary::work(&status),
+        "work": summary::work(&status, outlook.as_ref()),
         "rise": summary::rise(&status),
         "shared_host": summary::shared_host(&status),
         "monitors": tables::monitors(&status),

@@ -76,21 +76,26 @@ impl Admin {
         Ok(admin)
     }
 
-    /// Asks whichever monitor leads, waiting a little where there is none at the moment.
+    /// Asks what administrators ask.
     pub(crate) async fn ask(&self, question: &admin::Request) -> anyhow::Result<admin::Response> {
-        let request = metadata::Request::Admin(question.clone());
-        let asked = match self.monitors.ask(&request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await {
+        match self.call(&metadata::Request::Admin(question.clone())).await? {
+            metadata::Response::Admin(answer) => Ok(answer),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Asks whichever monitor leads, waiting a little where there is none at the moment. A refusal is an error.
+    pub(crate) async fn call(
+        &self,
+        request: &metadata::Request,
+    ) -> anyhow::Result<metadata::Response> {
+        match self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await {
             Err(error @ AskError::NoLeader) => {
                 let reasons = self.why_no_leader().await;
-                let told = anyhow::Error::from(error);
-                return Err(reasons.into_iter().fold(told, anyhow::Error::context));
+                Err(reasons.into_iter().fold(anyhow::Error::from(error), anyhow::Error::context))
             }
-            asked => asked?,
-        };
-        match asked {
-            metadata::Response::Admin(answer) => Ok(answer),
-            metadata::Response::Refused(refusal) => Err(refusal.into()),
-            _ => Err(unexpected()),
+            Ok(metadata::Response::Refused(refusal)) => Err(refusal.into()),
+            asked => Ok(asked?),
         }
     }
 
@@ -203,10 +208,8 @@ impl Admin {
 
     /// Asks for one more monitor or server.
     pub(crate) async fn enroll(&self, enroll: trust::Enroll) -> anyhow::Result<trust::Enrolled> {
-        let request = metadata::Request::Enroll(enroll);
-        match self.monitors.ask(&request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await? {
+        match self.call(&metadata::Request::Enroll(enroll)).await? {
             metadata::Response::Enrolled(enrolled) => Ok(enrolled),
-            metadata::Response::Refused(refusal) => Err(refusal.into()),
             _ => Err(unexpected()),
         }
     }

@@ -62,7 +62,7 @@ pub(crate) async fn change(
 fn why_draining_waits(status: &Status, names: &[String]) -> Option<String> {
     let serves = |server: &&ServerStatus| {
         let takes_data = server.duty == ServerDuty::Serve && server.state == ServerState::Up;
-        takes_data && !names.contains(&server.name)
+        takes_data && !server.is_lent() && !names.contains(&server.name)
     };
     let others = status.servers.iter().filter(serves).map(|server| server.domain.as_str());
     let others = others.collect::<BTreeSet<_>>().len();

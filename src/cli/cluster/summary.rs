@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::cli::text::{print, when};
 use crate::env::clock::local;
-use crate::wire::admin::{BalanceStatus, Outlook, RebuildStatus, Status, listed};
+use crate::wire::admin::{BalanceStatus, Outlook, RebuildStatus, Status, counted, listed};
+use crate::wire::lending::Away;
 
 /// What can be lost now, in a line. Without an outlook the counts of stripes have to do.
 pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>) -> String {
@@ -41,9 +42,29 @@ pub(crate) fn rise(status: &Status) -> Option<String> {
     Some(format!("level {} waits for an upgrade of: {}", rise.to, rise.waits_for.join(", ")))
 }
 
-/// What goes on in the background, a line each.
-pub(crate) fn work(status: &Status) -> Vec<String> {
-    status.rebuild.iter().map(rebuilding).chain(status.balance.iter().map(balancing)).collect()
+/// What goes on by itself, a line each.
+pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
+    let mut lines: Vec<String> =
+        outlook.iter().flat_map(|outlook| &outlook.away).map(away).collect();
+    if !lines.is_empty() && status.stripes.unreadable > 0 {
+        let stripes = counted(status.stripes.unreadable, "stripe");
+        lines.push(format!("{stripes} cannot be read until more of them are back"));
+    }
+    if !lines.is_empty()
+        && outlook.is_some_and(|all| all.volumes.iter().any(|one| !one.takes_writes))
+    {
+        lines.push("writes to their volumes wait until more of them are back".to_owned());
+    }
+    lines.extend(status.rebuild.iter().map(rebuilding).chain(status.balance.iter().map(balancing)));
+    lines
+}
+
+/// For how long a lent server has been away, and is waited for.
+pub(crate) fn away(Away { name, since, until }: &Away) -> String {
+    let so_long = when::after_epoch(*since).elapsed().unwrap_or_default().as_secs();
+    let until =
+        until.map(|until| format!("; rebuilt elsewhere from {}", local(when::after_epoch(until))));
+    format!("{name} has been away for {}{}", print::seconds(so_long), until.unwrap_or_default())
 }
 
 /// How far rebuilding is, in a line.

@@ -40,7 +40,11 @@ pub(crate) fn servers(status: &Status) -> Vec<Vec<String>> {
             server.name.clone(),
             server.address.clone(),
             server.domain.clone(),
-            state(server.state).to_owned(),
+            match server.state {
+                // Mostly that is no news.
+                ServerState::Down if server.is_lent() => "down".to_owned(),
+                other => state(other).to_owned(),
+            },
             duty(server),
             print::bytes(server.used_bytes),
             print::bytes(server.capacity_bytes),

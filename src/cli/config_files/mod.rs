@@ -22,6 +22,8 @@ use crate::types::{ClusterId, Width};
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Without `scrub_days`.
 const SCRUB_DAYS: u32 = 30;
+/// Without `away_days`.
+const AWAY_DAYS: u32 = 7;
 
 pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
     /// Its name within its directory.
@@ -123,6 +125,9 @@ pub(crate) struct MonitorFile {
     /// For how many seconds a server is missed before all that it had is made anew on others; 0 leaves that to people.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) rebuild_after_s: Option<u64>,
+    /// The same, in days, for a lent server that has said goodbye.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(crate) away_days: Option<u32>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub(crate) removed: bool,
@@ -142,6 +147,7 @@ impl ConfigFile for MonitorFile {
         `replace_after_s = …`: for so long a monitor is missed before a node that has none takes its place; 0: never.\n\
         `rebuild_after_s = …`: for so long a server is missed before all that it had is made anew on others; 0: never.\n\
         (What could not lose another shard never waits for that.)\n\
+        `away_days = …`: the same for a computer that lends its disk and has said goodbye.\n\
         `hold_level = …` keeps the cluster at that level during an upgrade, so that it can be undone.\n\
         OKAPIFS_MONITOR_LISTEN (and so on) and `--set listen=…` are stronger than what is here.";
     const ROLE: &'static str = "MONITOR";
@@ -149,6 +155,7 @@ impl ConfigFile for MonitorFile {
         Key { name: "listen", kind: Kind::Text, default: None },
         Key { name: "replace_after_s", kind: Kind::Number, default: Some("600") },
         Key { name: "rebuild_after_s", kind: Kind::Number, default: Some("900") },
+        Key { name: "away_days", kind: Kind::Number, default: Some("7") },
         Key { name: "hold_level", kind: Kind::Number, default: Some("not held") },
     ];
 }
@@ -163,10 +170,16 @@ impl MonitorFile {
             agent: None,
             replace_after_s: None,
             rebuild_after_s: None,
+            away_days: None,
             removed: false,
             hold_level: None,
             new_cluster: None,
         }
+    }
+
+    /// How long a server that has said goodbye is waited for; `None`: for ever.
+    pub(crate) fn away_max(&self) -> Option<Duration> {
+        Some(DAY * self.away_days.unwrap_or(AWAY_DAYS)).filter(|time| !time.is_zero())
     }
 }
 

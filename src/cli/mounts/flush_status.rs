@@ -14,7 +14,10 @@
 //!
 //! A mount may go on although it was unmounted: it may be seen in another mount namespace, or have files open. Then
 //! everything is safe that was written before it was asked.
+//!
+//! `okapifs suspend` asks in the same way, with another [`Occasion`].
 
+use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Write};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
@@ -26,14 +29,31 @@ use rustix::net::sockopt::socket_peercred;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
+use super::lender::Lender;
 use crate::client::Fs;
 
 /// How often it says that it gets on.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Whoever says nothing for so long does not get on: longer than a mount that ends goes on trying.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(18);
+/// How long a machine that is to sleep waits for what is unsaved. All is over before whoever asked gives up: nothing of it is to
+/// happen when the machine is awake again.
+const SUSPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last words may take to be heard.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the names of the sockets begin with.
+const PREFIX: &str = "okapifs-mount-";
+
+/// Why a mount is asked: the byte that it is sent. An older release takes each for the first.
+#[derive(Clone, Copy)]
+pub(crate) enum Occasion {
+    Unmount = b'?' as isize,
+    /// The machine is about to sleep.
+    Suspend = b's' as isize,
+    /// It is awake again.
+    Resume = b'r' as isize,
+}
 
 /// How far a mount is.
 #[derive(Clone, Debug)]
@@ -54,7 +74,7 @@ pub(crate) struct FlushReporter {
 
 impl FlushReporter {
     /// Answers from now on for the filesystem with that number, `MAJOR:MINOR`. Must run in a tokio runtime.
-    pub(crate) fn listen(device: &str, fs: &Arc<Fs>) -> io::Result<Self> {
+    pub(crate) fn listen(device: &str, fs: &Arc<Fs>, lender: Lender) -> io::Result<Self> {
         let listener = UnixListener::bind_addr(&address(device)?)?;
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
@@ -64,7 +84,12 @@ impl FlushReporter {
             loop {
                 match listener.accept().await {
                     Ok((asker, _)) => {
-                        drop(tokio::spawn(answer(asker, Arc::clone(&fs), told.clone())));
+                        drop(tokio::spawn(answer(
+                            asker,
+                            Arc::clone(&fs),
+                            lender.clone(),
+                            told.clone(),
+                        )));
                     }
                     Err(error) => {
                         log::debug!("who unmounts was not answered: {error}");
@@ -92,11 +117,29 @@ impl FlushReporter {
     }
 }
 
-async fn answer(mut asker: tokio::net::UnixStream, fs: Arc<Fs>, stage: watch::Receiver<Stage>) {
+async fn answer(
+    mut asker: tokio::net::UnixStream,
+    fs: Arc<Fs>,
+    lender: Lender,
+    stage: watch::Receiver<Stage>,
+) {
     let answered = async {
         must_be_ours(asker.peer_cred()?.uid())?;
-        asker.read_u8().await?;
-        let settled = settle(&fs, stage);
+        let occasion = asker.read_u8().await?;
+        let settled = async {
+            if occasion == Occasion::Resume as u8 {
+                lender.keep();
+                return String::new();
+            }
+            if occasion != Occasion::Suspend as u8 {
+                return settle(&fs, stage).await;
+            }
+            let settled = tokio::time::timeout(SUSPEND_TIMEOUT, settle(&fs, stage)).await;
+            tokio::join!(fs.suspend(), lender.release());
+            settled.unwrap_or_else(|_| {
+                "some of what was written waits in memory until the machine is awake".to_owned()
+            })
+        };
         tokio::pin!(settled);
         let mut left = fs.unsaved();
         loop {
@@ -147,11 +190,21 @@ impl FlushWaiter {
         Ok(Self(stream))
     }
 
+    /// The processes of all mounts that share our network namespace, wherever they are seen.
+    pub(crate) fn all() -> io::Result<Vec<Self>> {
+        let (table, mark) = (std::fs::read("/proc/net/unix")?, format!(" @{PREFIX}"));
+        let table = String::from_utf8_lossy(&table);
+        let devices: BTreeSet<_> =
+            table.lines().filter_map(|line| Some(line.split_once(&mark)?.1)).collect();
+        // What has ended meanwhile, or is another user's, has nothing of ours.
+        Ok(devices.into_iter().filter_map(|device| Self::find(device).ok()).collect())
+    }
+
     /// Waits until everything that was written is safe.
-    pub(crate) fn until_safe(mut self) -> anyhow::Result<()> {
+    pub(crate) fn until_safe(mut self, occasion: Occasion) -> anyhow::Result<()> {
         let unheard =
             "the mount's process has ended without a word: what was written last may be lost";
-        self.0.write_all(b"?").context(unheard)?;
+        self.0.write_all(&[occasion as u8]).context(unheard)?;
         let mut said = Vec::new();
         for byte in BufReader::new(self.0).bytes() {
             match byte {
@@ -172,7 +225,7 @@ impl FlushWaiter {
 }
 
 fn address(device: &str) -> io::Result<SocketAddr> {
-    SocketAddr::from_abstract_name(format!("okapifs-mount-{device}"))
+    SocketAddr::from_abstract_name(format!("{PREFIX}{device}"))
 }
 
 /// Anybody may take such a name, and anybody may connect to it.

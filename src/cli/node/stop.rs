@@ -10,7 +10,7 @@ use super::dir::{AGENT, NodeDir, mount_unit};
 use super::systemd;
 use crate::agent::processes::{Running, Stopped};
 use crate::agent::stages::{self, Role, Unit};
-use crate::cli::mounts::flush_status::FlushWaiter;
+use crate::cli::mounts::flush_status::{FlushWaiter, Occasion};
 use crate::cli::text::print;
 use crate::fuse;
 
@@ -62,7 +62,7 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
     let last_words =
         at.as_ref().map(|at| fuse::device_at(at).and_then(|device| FlushWaiter::find(&device)));
     let last_words =
-        last_words.map(|waiting| std::thread::spawn(|| waiting.map(FlushWaiter::until_safe)));
+        last_words.map(|waiting| std::thread::spawn(|| waiting.map(|process| process.until_safe(Occasion::Unmount))));
     let stopped = process
         .stop(STOP_TIMEOUT)
         .with_context(|| format!("{} (process {}) cannot be stopped", unit.name, process.pid))?;

@@ -78,6 +78,10 @@ impl Reader {
             self.read_ahead(file, &range, view.size, ahead);
             self.fetch_neighbours(&view);
             let stripes = stripes_of(&view.segments);
+            if !is_first && self.is_away(&view.segments).await {
+                log::warn!("inode {}: {}; `okapifs why FILE` says who", file.ino, Errno::Away);
+                return Err(Errno::Away);
+            }
             match self.fetch(view.segments).await {
                 Ok(parts) => {
                     if self.blocks.have_moved(&stripes) {
@@ -103,6 +107,23 @@ impl Reader {
                 }
             }
         }
+    }
+
+    /// Whether some of it lies on too many lent servers that are down. They may stay so for hours: nobody waits for them.
+    async fn is_away(&self, segments: &[Segment]) -> bool {
+        let seems_so = || {
+            let map = self.session.placement();
+            segments.iter().any(|segment| match &segment.source {
+                Source::Stripe(stripe, _) => map.is_away(stripe),
+                _ => false,
+            })
+        };
+        if !seems_so() {
+            return false;
+        }
+        // They may have just come back.
+        self.session.renew().await;
+        seems_so()
     }
 
     /// [`Self::read`] where everything is here.

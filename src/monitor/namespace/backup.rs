@@ -113,6 +113,7 @@ mod tests {
         ("E/member/", "who was a member of it"),
         ("E/token/", "SECRET: lets machines join"),
         ("F/", "a recount of the extents"),
+        ("YA/", "who was away from it"),
         ("YE/", "what has happened to a cluster that is gone"),
         ("Z/", "moves end with the monitors"),
         ("G/", "where shards are: seen on the disks"),

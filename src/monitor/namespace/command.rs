@@ -264,6 +264,13 @@ pub enum Action {
     Encrypt(VolumeId),
     /// Have the contents of a volume sealed with another key.
     NewKey(VolumeId),
+    /// A lent server is away from now on, unless it is back at another epoch.
+    ServerAway {
+        /// Which.
+        server: ServerId,
+        /// Of the process that has ended.
+        epoch: Epoch,
+    },
 }
 
 impl Action {
@@ -304,7 +311,8 @@ impl Action {
             | Self::SetMasterKey { .. }
             | Self::CreateEncrypted { .. }
             | Self::Encrypt(_)
-            | Self::NewKey(_) => 3,
+            | Self::NewKey(_)
+            | Self::ServerAway { .. } => 3,
         }
     }
 }

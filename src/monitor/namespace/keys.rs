@@ -35,6 +35,7 @@
 //! W/ ino:8                    Grant
 //! X/ ino:8 name               Xattr
 //! Y/ server:8                 Server
+//! YA/ server:8                Goodbye    of a lent server that is away
 //! YE/ number:8                EventRecord   the latest events
 //! Z/ stripe:8 i:1             Move       a shard on its way to another server
 //! meta/cluster                Cluster
@@ -55,9 +56,9 @@ use smallvec::SmallVec;
 
 use super::records::{
     Authority, Client, Cluster, Counter, Dead, DeadShard, Encryption, Entry, EventRecord, Evicted,
-    Grant, History, Inode, LinkName, Locks, Master, Member, Monitor, Move, Old, Orphan, Piece,
-    Range, Record, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe,
-    Token, Usage, Volume, Xattr,
+    Goodbye, Grant, History, Inode, LinkName, Locks, Master, Member, Monitor, Move, Old, Orphan,
+    Piece, Range, Record, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot,
+    Stripe, Token, Usage, Volume, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -284,6 +285,7 @@ keyed! {
     Grant "W/" -> Ino = |f| f.u64().map(Ino);
     Xattr "X/" -> (Ino, Vec<u8>) = |f| Some((Ino(f.u64()?), f.rest()));
     Server "Y/" -> ServerId = |f| f.u64().map(ServerId);
+    Goodbye "YA/" -> ServerId = |f| f.u64().map(ServerId);
     EventRecord "YE/" -> u64 = |f| f.u64();
 }
 
@@ -554,6 +556,10 @@ pub(super) fn xattrs(ino: Ino) -> Span<Xattr> {
 }
 
 pub(super) fn server(server: ServerId) -> Key<Server> {
+    key(&[&be(server.0)])
+}
+
+pub(super) fn goodbye(server: ServerId) -> Key<Goodbye> {
     key(&[&be(server.0)])
 }
 

@@ -397,6 +397,12 @@ records! {
         birth: OpSeq,
     }
 
+    /// `YA`: a lent server has said goodbye. Until it registers again, or is given up.
+    Goodbye {
+        /// When, by the leader's clock.
+        time: Timestamp,
+    }
+
     /// `M`: a monitor, as the administrator wants it.
     Monitor {
         /// Its name, as in its certificate.

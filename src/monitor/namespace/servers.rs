@@ -5,16 +5,18 @@ use super::command::Outcome;
 use super::inodes::At;
 use super::keys;
 use super::level;
-use super::records::{Move, Server};
+use super::query;
+use super::records::{Goodbye, Move, Server};
 use super::stripes;
 use super::trust;
-use super::txn::{Txn, get, scan, take};
+use super::txn::{Txn, exists, get, scan, take};
 use crate::crypto::Role;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{
     Epoch, OpSeq, ServerChanges, ServerDuty, ServerId, StorageClass, StripeId, TicketKey, Weight,
     limits,
 };
+use crate::wire::lending;
 use crate::wire::servers::Register;
 
 /// Orders to delete that one command forgets when a server is removed. Each may end a tombstone.
@@ -50,8 +52,13 @@ pub(super) fn register(
             let info = info.clone();
             (id, Server { epoch, info, given_up: false, birth: at.op, ..server })
         }
-        None => (ServerId(at.op.0), Server::new(name, info, key, at.op)),
+        None => {
+            let is_lent = name.starts_with(lending::PREFIX) && query::level(txn)? >= lending::LEVEL;
+            let class = if is_lent { StorageClass::LENT } else { StorageClass::NONE };
+            (ServerId(at.op.0), Server { class, ..Server::new(name, info, key, at.op) })
+        }
     };
+    forget_goodbye(txn, id)?;
     let (epoch, key) = (server.epoch, server.key);
     txn.put(&keys::server(id), &server);
     Ok(Outcome::Server { server: id, epoch, key })
@@ -72,6 +79,27 @@ pub(super) fn set(
     Ok(Outcome::Done)
 }
 
+/// A lent server has said goodbye. Said twice, the first counts.
+pub(super) fn away(
+    txn: &mut Txn<'_>,
+    at: At,
+    id: ServerId,
+    epoch: Epoch,
+) -> Result<Outcome, StoreError> {
+    let is_it = |server: Server| server.epoch == epoch && !server.given_up;
+    if get(txn, &keys::server(id))?.is_some_and(is_it) && !exists(txn, &keys::goodbye(id))? {
+        txn.put(&keys::goodbye(id), &Goodbye { time: at.time });
+    }
+    Ok(Outcome::Done)
+}
+
+fn forget_goodbye(txn: &mut Txn<'_>, id: ServerId) -> Result<(), StoreError> {
+    if exists(txn, &keys::goodbye(id))? {
+        txn.delete(&keys::goodbye(id));
+    }
+    Ok(())
+}
+
 /// A server was away for so long that what it had is to be made anew elsewhere; unless it is back at another epoch.
 pub(super) fn give_up(
     txn: &mut Txn<'_>,
@@ -81,6 +109,7 @@ pub(super) fn give_up(
 ) -> Result<Outcome, StoreError> {
     if let Some(server) = get(txn, &keys::server(id))?.filter(|server| server.epoch == epoch) {
         txn.put(&keys::server(id), &Server { given_up: true, birth: at.op, ..server });
+        forget_goodbye(txn, id)?;
     }
     Ok(Outcome::Done)
 }
@@ -107,6 +136,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, S
         return Ok(Outcome::Partly);
     }
     txn.delete(&keys::server(id));
+    forget_goodbye(txn, id)?;
     trust::revoke(txn, at, Role::Server, name)?;
     Ok(Outcome::Done)
 }

@@ -30,6 +30,8 @@ pub(crate) struct Config {
     pub replace_after: Option<Duration>,
     /// For how long a server is missed before what it had is made anew elsewhere; `None` leaves that to people.
     pub rebuild_after: Option<Duration>,
+    /// The same for a lent server that has said goodbye.
+    pub away_max: Option<Duration>,
     /// The level above which this monitor, and with it the cluster, does not go.
     pub hold_level: Option<u32>,
     /// Its certificate.

@@ -18,6 +18,8 @@ pub(crate) struct Member {
     pub(crate) replace_after: Option<Duration>,
     /// For how long a server is missed before what it had is made anew elsewhere.
     pub(crate) rebuild_after: Option<Duration>,
+    /// The same for a lent server that has said goodbye.
+    pub(crate) away_max: Option<Duration>,
     /// Whether so many monitors have nearly full disks that what grows is refused; kept by a leader.
     pub(crate) short_of_room: AtomicBool,
 }

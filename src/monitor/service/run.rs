@@ -111,6 +111,7 @@ async fn serve(
         short_of_room: AtomicBool::new(false),
         replace_after: config.replace_after,
         rebuild_after: config.rebuild_after,
+        away_max: config.away_max,
     };
     let consensus = Arc::new(Group { raft: raft.clone(), log });
     let credentials = (config.credentials.clone(), identity.incarnation);

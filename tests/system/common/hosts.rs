@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::cluster::{OKAPIFS, need_fuse, success, text};
+use super::cluster::{OKAPIFS, need_fuse, pids_in, send, success, text};
 use super::net::Net;
 use super::runner::runs_in;
 use super::{wait_for, wait_until};
@@ -39,6 +39,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Hosts {
     processes: Vec<(String, Child)>,
     mounts: Vec<PathBuf>,
+    servers: usize,
     dir: TempDir,
     /// The cables.
     pub(crate) net: Net,
@@ -47,20 +48,28 @@ pub(crate) struct Hosts {
 impl Hosts {
     /// A cluster that works, mounted on [`CLIENT`].
     pub(crate) fn start() -> Self {
+        Self::of(HOSTS, SERVERS)
+    }
+
+    /// One of so many hosts, of which so many have a server.
+    pub(crate) fn of(hosts: usize, servers: usize) -> Self {
         need_fuse();
-        let net = Net::new(HOSTS);
+        let net = Net::new(hosts);
         let dir =
             tempfile::Builder::new().prefix("okapifs-").tempdir().expect("temporary directory");
         runs_in(dir.path());
-        let mut hosts = Self { processes: Vec::new(), mounts: Vec::new(), dir, net };
+        let mut hosts = Self { processes: Vec::new(), mounts: Vec::new(), servers, dir, net };
         hosts.make_directories();
         for host in 1..=MONITORS {
             if host > 1 {
                 hosts.add_monitor(host);
             }
+            // Else they would miss the agent that their directories were made for.
+            let file = hosts.root().join(format!("monitor-{host}/monitor.toml"));
+            success(Command::new("sed").args(["-i", "/^agent *=/d"]).arg(file));
             hosts.run(host, &format!("monitor-{host}"), &["monitor", "run"]);
         }
-        for host in 1..=SERVERS {
+        for host in 1..=servers {
             let name = format!("server-{host}");
             hosts.run(host, &name, &["server", "run"]);
         }
@@ -71,10 +80,15 @@ impl Hosts {
 
     /// Mounts the cluster on a host, whatever else that one does.
     pub(crate) fn mount(&mut self, host: usize) -> PathBuf {
+        self.mount_as(host, &self.root().join("client"))
+    }
+
+    /// The same with that client configuration.
+    pub(crate) fn mount_as(&mut self, host: usize, config: &Path) -> PathBuf {
         let mountpoint = self.dir.path().join(format!("mnt{host}"));
-        fs::create_dir(&mountpoint).expect("made");
+        fs::create_dir_all(&mountpoint).expect("made");
+        self.mounts.retain(|known| *known != mountpoint);
         self.mounts.push(mountpoint.clone());
-        let config = self.root().join("client");
         let options = format!("config={},run_dir={}", config.display(), self.dir.path().display());
         let source = format!("{}:/", self.monitors().join(","));
         let at = mountpoint.to_str().expect("an ordinary path");
@@ -106,7 +120,7 @@ impl Hosts {
     pub(crate) fn wait_healthy(&self) -> Duration {
         let since = Instant::now();
         wait_until("all is well", TIMEOUT, || match self.status() {
-            Some(status) if is_healthy(&status) => Ok(since.elapsed()),
+            Some(status) if is_healthy(&status, self.servers) => Ok(since.elapsed()),
             status => Err(status.unwrap_or_default()),
         })
     }
@@ -121,32 +135,50 @@ impl Hosts {
     }
 
     /// `okapifs status --json`, asked on [`CLIENT`].
-    fn status(&self) -> Option<Value> {
+    pub(crate) fn status(&self) -> Option<Value> {
         let output = self.okapifs(&["status", "--json"]);
         serde_json::from_slice(&output.stdout).ok()
     }
 
-    fn okapifs(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn okapifs(&self, arguments: &[&str]) -> Output {
         let mut command = self.net.command(CLIENT, OKAPIFS);
         command.arg("--cluster").arg(self.root()).args(arguments);
         command.output().expect("the program can be run")
+    }
+
+    /// A directory that goes with the hosts.
+    pub(crate) fn scratch(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Has a janitor work on host 1.
+    pub(crate) fn start_janitor(&mut self) {
+        let root = self.root();
+        fs::create_dir_all(root.join("run")).expect("made");
+        self.spawn(1, "janitor", &["janitor", root.to_str().expect("an ordinary path")]);
+    }
+
+    /// The process of that name dies.
+    pub(crate) fn kill(&mut self, name: &str) {
+        let found = self.processes.iter_mut().rfind(|(known, _)| known == name);
+        found.expect("it was started").1.kill().expect("killed");
     }
 
     fn root(&self) -> PathBuf {
         self.dir.path().join("cluster")
     }
 
-    fn monitors(&self) -> Vec<String> {
+    pub(crate) fn monitors(&self) -> Vec<String> {
         (1..=MONITORS).map(|host| format!("{}:7001", self.net.ip(host))).collect()
     }
 
     /// As if one machine had all servers; then each is told of its own host.
     fn make_directories(&self) {
-        let (monitors, servers) = (self.monitors(), SERVERS.to_string());
+        let (monitors, servers) = (self.monitors(), self.servers.to_string());
         let mut init = Command::new(OKAPIFS);
         init.args(["init", "--no-start", "--listen", &monitors[0], "--servers", &servers]);
         success(init.arg(self.root()));
-        for host in 1..=SERVERS {
+        for host in 1..=self.servers {
             let file = self.root().join(format!("server-{host}/server.toml"));
             set(&file, "listen", &format!("\"{}:7002\"", self.net.ip(host)));
             set(&file, "domain", &format!("\"host-{host}\""));
@@ -174,6 +206,8 @@ impl Hosts {
     /// Starts a process and waits until it is ready.
     fn spawn(&mut self, host: usize, name: &str, words: &[&str]) {
         let run_file = self.dir.path().join(format!("{name}.json"));
+        // That of an earlier one of this name, if there was one.
+        drop(fs::remove_file(&run_file));
         let log = File::create(self.log(name)).expect("made");
         let mut command = self.net.command(host, OKAPIFS);
         command.args(words).arg("--ready").arg(&run_file).env("OKAPIFS_LOG", "info");
@@ -223,10 +257,12 @@ impl Drop for Hosts {
             drop(process.kill());
             drop(process.wait());
         }
+        // Lent servers, which mounts have started.
+        pids_in(self.dir.path()).into_iter().for_each(|pid| send(pid, libc::SIGKILL));
     }
 }
 
-fn is_healthy(status: &Value) -> bool {
+fn is_healthy(status: &Value, servers: usize) -> bool {
     let all = |list: &str, count: usize, key: &str, good: &[&str]| {
         let entries = status[list].as_array().expect("it is a list");
         let good = |entry: &Value| good.contains(&entry[key].as_str().unwrap_or("?"));
@@ -234,7 +270,7 @@ fn is_healthy(status: &Value) -> bool {
     };
     all("monitors", MONITORS, "role", &["leader", "follower"])
         && all("monitors", MONITORS, "state", &["up"])
-        && all("servers", SERVERS, "state", &["up"])
+        && all("servers", servers, "state", &["up"])
 }
 
 /// Gives a key of a configuration file another value.

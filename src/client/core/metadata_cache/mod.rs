@@ -312,6 +312,12 @@ impl MetadataCache {
         self.being_returned.contains(&ino)
     }
 
+    /// All that is leased, and when the latest lease was given.
+    pub(crate) fn all(&self) -> (Vec<Ino>, LeaseStamp) {
+        let latest = self.inodes.values().map(|inode| inode.heard).max();
+        (self.inodes.keys().copied().collect(), latest.unwrap_or_default())
+    }
+
     /// Forgets everything, answers that are on their way included.
     pub fn clear(&mut self) -> Vec<Invalidation> {
         self.invalidations.invalidate_all();

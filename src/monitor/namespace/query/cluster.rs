@@ -48,6 +48,11 @@ pub(crate) fn server(read: &dyn Read, id: ServerId) -> Result<Option<Server>, St
     get(read, &keys::server(id))
 }
 
+/// When a server that is away has said goodbye.
+pub(crate) fn goodbye(read: &dyn Read, id: ServerId) -> Result<Option<Timestamp>, StoreError> {
+    Ok(get(read, &keys::goodbye(id))?.map(|goodbye| goodbye.time))
+}
+
 /// All sessions. Those that are closing change nothing any more; a new leader proposes their
 /// [`Action::CloseSession`](super::super::command::Action::CloseSession) again.
 pub(crate) fn sessions(read: &dyn Read) -> Result<Vec<(SessionId, Session)>, StoreError> {

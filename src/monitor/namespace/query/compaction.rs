@@ -68,6 +68,8 @@ pub struct Outlook {
     pub volumes: Vec<VolumeEntry>,
     /// Which kind of storage each server is.
     pub classes: BTreeMap<ServerId, StorageClass>,
+    /// The lent servers that stay, whether they are there now or away.
+    pub lenders: BTreeSet<ServerId>,
     /// In how many failure domains new stripes find a place, by the class that their volume asks for.
     pub domains: BTreeMap<StorageClass, usize>,
     /// What was written up to then and not since is left alone by its writers.
@@ -177,20 +179,26 @@ fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook, key: Option<OpSeq>)
     let (is, now) = (stripe.record.width, volume.stripe_width(domains, length)?);
     let at_best = volume.stripe_width(usize::MAX, length)?;
     let is_better = now == at_best || (now.parity == is.parity && now.data > is.data);
-    let is_foreign = |place: &ShardPlace| {
-        outlook.classes.get(&place.server).is_some_and(|class| !volume.class.takes(*class))
+    // Lent servers come and go by the hour: no tidying is worth the parity that it would cost at night. And stripes are as wide as
+    // they are many, so the shard of one that leaves has no other place.
+    let is_lent = volume.class == StorageClass::LENT;
+    let of_all = volume.stripe_width(outlook.lenders.len(), length).filter(|_| is_lent);
+    let keeps_parity = now.parity >= of_all.map_or(is.parity, |all| all.parity.min(is.parity));
+    let is_foreign = |place: &ShardPlace| match is_lent {
+        true => !outlook.lenders.contains(&place.server),
+        false => {
+            outlook.classes.get(&place.server).is_some_and(|class| !volume.class.takes(*class))
+        }
     };
-    let is_misplaced = now.parity == is.parity && stripe.record.shards.iter().any(is_foreign);
+    let is_misplaced = keeps_parity && stripe.record.shards.iter().any(is_foreign);
     let is_scattered = u64::from(parts) * SCATTERED > bytes;
     let why = if now.parity > is.parity {
         Why::AtRisk
-    } else if outlook.only_at_risk {
+    } else if outlook.only_at_risk || (is_lent && !keeps_parity) {
         return None;
     } else if is_misplaced || (now != is && is_better) {
         Why::Misshapen
-    } else if now.parity == is.parity
-        && stripe.record.codec.seal().map(|seal| seal.key.birth) != key
-    {
+    } else if keeps_parity && stripe.record.codec.seal().map(|seal| seal.key.birth) != key {
         Why::OldKey
     } else if length >= SMALL
         && 2 * bytes.max(u64::from(references) * u64::from(BLOCK)) < u64::from(length)

@@ -37,8 +37,8 @@ pub(crate) use super::history::{
 };
 pub use cluster::doomed;
 pub(crate) use cluster::{
-    cluster, events, evicted, is_orphan, monitors, old_replies, op_seq, orphans, server, servers,
-    session, sessions,
+    cluster, events, evicted, goodbye, is_orphan, monitors, old_replies, op_seq, orphans, server,
+    servers, session, sessions,
 };
 pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub use lacking::{Lost, still_lost};

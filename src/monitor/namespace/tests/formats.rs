@@ -4,7 +4,7 @@ use crate::monitor::founding::Founding;
 use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
     Authority, Client, Cluster, Counter, Dead, DeadShard, Encryption, Entry, EventRecord, Evicted,
-    Grant, Inode, LinkName, Master, Member, Monitor, Old, Orphan, Piece, Range, Reference,
+    Goodbye, Grant, Inode, LinkName, Master, Member, Monitor, Old, Orphan, Piece, Range, Reference,
     Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage, Volume, Xattr,
 };
 use crate::wire::formats::{check, fingerprints};
@@ -23,6 +23,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Encryption,
         Entry,
         Evicted,
+        Goodbye,
         Grant,
         EventRecord,
         Inode,

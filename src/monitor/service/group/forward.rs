@@ -290,6 +290,8 @@ fn gives_back(request: &Call) -> bool {
         | Call::Admin(_)
         | Call::RenewCertificate { .. }
         | Call::Enroll(_)
+        | Call::EnrollLent { .. }
+        | Call::Lending(_)
         | Call::Join(_) => false,
     }
 }

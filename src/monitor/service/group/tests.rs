@@ -88,6 +88,7 @@ impl Cluster {
             start: 0,
             replace_after: None,
             rebuild_after: None,
+            away_max: None,
             hold_level: self.held_at,
             credentials: self.credentials(Role::Monitor, name),
             bootstrap: (founds && !founded).then_some(bootstrap),

@@ -46,7 +46,8 @@ impl Leadership {
         if query::level(&*self.store)? < NODE_LEVEL {
             return Ok(BTreeSet::new());
         }
-        let nodes = servers.iter().map(|server| &server.node);
+        let staying = servers.iter().filter(|server| !server.status.is_lent());
+        let nodes = staying.map(|server| &server.node);
         let nodes = nodes.chain(monitors.iter().map(|monitor| &monitor.node));
         let silent: BTreeSet<&String> = {
             let (now, state) = (self.clock.monotonic(), self.state.lock());

@@ -65,7 +65,9 @@ fn present(leader: &Leadership) -> Result<Vec<Now>, Refusal> {
     let state = leader.state.lock();
     for (id, server) in servers {
         let is_heard = state.servers.is_heard(id);
-        if let Some((kind, text)) = presence(state.servers.state(id), is_heard) {
+        let away =
+            state.servers.away_since(id).map(|_| (EventKind::ServerAway, "it has said goodbye"));
+        if let Some((kind, text)) = away.or(presence(state.servers.state(id), is_heard)) {
             all.push(Now { kind, subject: server.name.clone(), text });
         }
         if !is_heard {

@@ -108,6 +108,8 @@ impl Leadership {
                 self.agent_heartbeat(caller.identity(), heartbeat)
             }
             Request::NodeHeartbeat(heartbeat) => self.node_heartbeat(caller.identity(), heartbeat),
+            Request::EnrollLent { request } => self.enroll_lent(caller.identity(), &request).await,
+            Request::Lending(said) => self.lending(caller.identity(), said).await,
             // Whoever has a certificate is a member already.
             Request::Join(_) => Err(Refusal::Forbidden),
         }
@@ -143,6 +145,7 @@ fn authorize(role: Role, request: &Request) -> Result<(), Refusal> {
         Request::Register(_)
         | Request::Heartbeat(_)
         | Request::Inventory(_)
+        | Request::Lending(_)
         | Request::Backup(_) => role == Role::Server,
         Request::Ping | Request::RenewCertificate { .. } => true,
         Request::AgentHeartbeat(_) | Request::NodeHeartbeat(_) => role == Role::Agent,

@@ -252,6 +252,7 @@ pub(super) fn monitor(
         short_of_room: AtomicBool::new(false),
         replace_after: None,
         rebuild_after: None,
+        away_max: None,
     };
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let store = Arc::clone(&group.store) as Arc<dyn Store>;

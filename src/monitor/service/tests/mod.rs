@@ -94,6 +94,7 @@ impl Cluster {
             start: 0,
             replace_after: None,
             rebuild_after: None,
+            away_max: None,
             hold_level: None,
             credentials,
             bootstrap: Some(Bootstrap { cluster: CLUSTER, incarnation, width: WIDTH, min_copies }),

@@ -88,19 +88,26 @@ impl Leadership {
     /// A node that is a member is to run a monitor, too.
     pub(crate) async fn enroll(&self, by: &Identity, enroll: Enroll) -> Result<Response, Refusal> {
         let Enroll { what, name, request } = enroll;
-        let role = match (what, by.role) {
+        match (what, by.role) {
             (Enrolling::Monitor { replaces }, Role::Agent) => {
                 self.check_ordered(&by.name, replaces)?;
-                Role::Monitor
             }
-            (Enrolling::Monitor { .. }, _) => Role::Monitor,
-            (Enrolling::Server, _) => Role::Server,
-        };
-        if by.role != Role::Agent || role == Role::Server {
-            self.check_administrator(by)?;
+            _ => self.check_administrator(by)?,
         }
         check_name(&name)?;
-        let request = crypto::Request::from_der(&request).map_err(malformed)?;
+        self.certify(by, what, name, &request).await
+    }
+
+    /// Makes a member of that name, or of the next that is free.
+    pub(crate) async fn certify(
+        &self,
+        by: &Identity,
+        what: Enrolling,
+        name: String,
+        request: &[u8],
+    ) -> Result<Response, Refusal> {
+        let role = if what == Enrolling::Server { Role::Server } else { Role::Monitor };
+        let request = crypto::Request::from_der(request).map_err(malformed)?;
         let authority = self.authority()?;
         let action = TrustAction::Enroll { what, name, key: request.key_hash() };
         let name = match self.submit_trust(action).await? {
@@ -151,6 +158,7 @@ impl Leadership {
                 | Request::Register(_)
                 | Request::Admin(_)
                 | Request::Enroll(_)
+                | Request::EnrollLent { .. }
                 | Request::AgentHeartbeat(_)
                 | Request::NodeHeartbeat(_)
         );

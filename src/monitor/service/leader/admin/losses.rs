@@ -3,6 +3,7 @@
 //! Everything that is away, or may be at any moment, counts together: servers that do not answer, those in maintenance
 //! (whoever announced it may stop them without asking again), those that have yet to say what they have, and shards
 //! that are known to be damaged. Of two commands that would each be right alone, the second hears of the first.
+//! Lent servers share no stripe with others: that they are away counts only where one of them is asked about.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,8 +12,9 @@ use super::health;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query::{self, Lost};
 use crate::monitor::service::leader::Leadership;
-use crate::types::{ServerChanges, ServerDuty, ServerId, VolumeId};
-use crate::wire::admin::{Losses, Outlook, StripesStatus, VolumeOutlook};
+use crate::types::{ServerChanges, ServerDuty, ServerId, StorageClass, VolumeId};
+use crate::wire::admin::{Losses, Outlook, VolumeOutlook};
+use crate::wire::lending;
 use crate::wire::metadata::Refusal;
 
 /// How long servers are waited for that have yet to say what they have.
@@ -44,11 +46,16 @@ impl Leadership {
     }
 
     async fn losses_without(&self, named: &[ServerId]) -> Result<Losses, Refusal> {
-        let (mut away, lost) = self.not_counted_on();
+        let (mut away, lost) = self.not_counted_on(named);
         let (waiting, full) = {
             let state = self.state.lock();
             away.extend(state.servers.unlisted());
-            let waiting: Vec<VolumeId> = state.servers.volumes_waiting(named).collect();
+            let mut waiting: Vec<VolumeId> = state.servers.volumes_waiting(named).collect();
+            if !named.is_empty() && !state.servers.any_is_lent(named) {
+                let volumes = state.servers.volumes().iter();
+                let lent = volumes.filter(|volume| volume.class == StorageClass::LENT);
+                lent.for_each(|lent| waiting.retain(|volume| *volume != lent.id));
+            }
             let full: Vec<VolumeId> = state.servers.volumes_full(named).collect();
             (waiting, full)
         };
@@ -67,8 +74,9 @@ impl Leadership {
     pub(crate) async fn outlook(&self, names: &[String]) -> Result<Outlook, Refusal> {
         let named: Result<Vec<ServerId>, Refusal> =
             names.iter().map(|name| self.server_named(name)).collect();
-        let (mut away, lost) = self.not_counted_on();
-        away.extend(named?);
+        let named = named?;
+        let (mut away, lost) = self.not_counted_on(&named);
+        away.extend(named);
         let snapshot = self.snapshot("").await?;
         let spare =
             self.in_background(move |store| query::to_spare(&*store.snapshot(), &away, &lost));
@@ -101,20 +109,18 @@ impl Leadership {
             monitors_beside: health::needed_beside(&snapshot, names),
             volumes: volumes?.into_iter().flatten().collect(),
             unsure: self.unsure()?,
+            away: self.away()?,
         })
     }
 
-    /// Servers and shards that are away, or may be at any moment.
-    fn not_counted_on(&self) -> (BTreeSet<ServerId>, Lost) {
-        let state = self.state.lock();
-        (state.servers.not_counted_on(), state.servers.lost())
-    }
-
-    /// How the stripes would be if all servers in maintenance were stopped.
-    pub(crate) async fn stripes_in_maintenance(&self) -> Result<StripesStatus, Refusal> {
-        let (away, lost) = self.not_counted_on();
-        self.in_background(move |store| query::stripes_status(&*store.snapshot(), &away, &lost))
-            .await
+    /// Servers and shards that are missing, or may be at any moment, as far as that is of interest beside these.
+    pub(super) fn not_counted_on(&self, named: &[ServerId]) -> (BTreeSet<ServerId>, Lost) {
+        let servers = &self.state.lock().servers;
+        let mut missing = servers.not_counted_on();
+        if !servers.any_is_lent(named) {
+            missing = &missing - &servers.away();
+        }
+        (missing, servers.lost())
     }
 
     /// Says what a server is there for, unless too much would be missed then.
@@ -125,6 +131,14 @@ impl Leadership {
     ) -> Result<(), Refusal> {
         let _turn = self.duties.lock().await;
         let server = self.server_named(&name)?;
+        if changes
+            .class
+            .is_some_and(|new| (new == StorageClass::LENT) != name.starts_with(lending::PREFIX))
+        {
+            return Err(Refusal::Malformed(format!(
+                "{name} keeps its class: servers of the class lent come and go by `okapifs lend`"
+            )));
+        }
         if let Some(why) = self.objection_to(server, &name, changes).await? {
             return Err(Refusal::Malformed(why));
         }

@@ -107,6 +107,7 @@ impl Leadership {
                 self.key_is_saved(MasterKey(key)).await.map(|()| Response::Done)
             }
             Request::SetVolume { directory, changes } => {
+                self.refuse_to_mix(VolumeId::of(directory), changes.class)?;
                 let set = self.submit(Action::SetVolume { directory, changes }).await?;
                 let answer = self.volume_changed(set)?;
                 if let Some(Limit::AtMost(_)) = changes.files_max {

@@ -1,6 +1,6 @@
 //! How everything is, told so that it can be acted on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -28,7 +28,11 @@ impl Leadership {
     pub(crate) async fn status(&self, node: &str) -> Result<Status, Refusal> {
         let snapshot = self.snapshot(node).await?;
         let (health, reasons) = health::judge(&snapshot);
-        let Snapshot { servers, monitors, stripes, rebuild, .. } = snapshot;
+        let Snapshot { servers, monitors, mut stripes, rebuild, .. } = snapshot;
+        if servers.iter().any(|server| server.is_away) {
+            let absent = self.state.lock().servers.absent();
+            stripes = self.stripes_without(absent).await?;
+        }
         let root = self.state.lock().servers.volumes().first().map(|root| root.width);
         Ok(Status {
             cluster: self.member.cluster,
@@ -50,10 +54,14 @@ impl Leadership {
     pub(crate) async fn snapshot(&self, node: &str) -> Result<Snapshot, Refusal> {
         let servers = self.server_status(node).await?;
         let monitors = self.monitor_status(node)?;
-        let stripes = self.stripes_status().await?;
+        let missed = {
+            let servers = &self.state.lock().servers;
+            &servers.absent() - &servers.away()
+        };
+        let stripes = self.stripes_without(missed).await?;
         let is_announced = |server: &health::Server| server.status.duty == ServerDuty::Maintenance;
         let unreadable_in_maintenance = match servers.iter().any(is_announced) {
-            true => self.stripes_in_maintenance().await?.unreadable,
+            true => self.stripes_without(self.not_counted_on(&[]).0).await?.unreadable,
             false => stripes.unreadable,
         };
         let backups = match servers.is_empty() {
@@ -166,7 +174,14 @@ impl Leadership {
                 scrub: state.servers.scrub(id),
             };
             let absence = state.servers.absence(id);
-            health::Server { status, node: runs_on, absence, is_presumed: presumed.contains(&id) }
+            let is_away = state.servers.away_since(id).is_some();
+            health::Server {
+                status,
+                node: runs_on,
+                absence,
+                is_presumed: presumed.contains(&id),
+                is_away,
+            }
         };
         Ok(servers.into_iter().map(status).collect())
     }
@@ -187,12 +202,9 @@ impl Leadership {
             .collect())
     }
 
-    /// Looks at every stripe: where are its shards, and do their servers answer?
-    async fn stripes_status(&self) -> Result<StripesStatus, Refusal> {
-        let (absent, lost) = {
-            let state = self.state.lock();
-            (state.servers.absent(), state.servers.lost())
-        };
+    /// How the stripes are without these servers, and the shards that are lost.
+    async fn stripes_without(&self, absent: BTreeSet<ServerId>) -> Result<StripesStatus, Refusal> {
+        let lost = self.state.lock().servers.lost();
         self.in_background(move |store| query::stripes_status(&*store.snapshot(), &absent, &lost))
             .await
     }

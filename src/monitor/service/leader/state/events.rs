@@ -41,6 +41,7 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
     match kind {
         EventKind::ServerSilent
         | EventKind::ServerDown
+        | EventKind::ServerAway
         | EventKind::ServerBack
         | EventKind::MonitorMissed
         | EventKind::MonitorBack => Some(Aspect::Presence),

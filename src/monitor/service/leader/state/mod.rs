@@ -79,6 +79,9 @@ impl State {
         for (id, server) in query::servers(store)? {
             ticket_keys.insert(id, server.key);
             servers.known(id, &server, now);
+            if let Some(time) = query::goodbye(store, id)? {
+                servers.said_goodbye(id, server.epoch, time);
+            }
         }
         let sessions = query::sessions(store)?.into_iter().map(|(id, _)| id);
         Ok(Self {

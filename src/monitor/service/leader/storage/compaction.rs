@@ -48,7 +48,7 @@ impl State {
         let outlook =
             self.compaction.begin(caller.id(), now, latest, widths(&volumes, &domains))?;
         let (is_short, is_busy) = (self.servers.is_short(), self.servers.are_busy());
-        let classes = self.servers.classes();
-        Some(Outlook { volumes, classes, domains, is_short, is_busy, ..outlook })
+        let (classes, lenders) = (self.servers.classes(), self.servers.lenders());
+        Some(Outlook { volumes, classes, lenders, domains, is_short, is_busy, ..outlook })
     }
 }

@@ -2,5 +2,6 @@
 
 mod backups;
 mod compaction;
+mod lending;
 pub(crate) mod rebuild;
 mod servers;

@@ -98,7 +98,11 @@ impl Leadership {
     /// Servers that have been away for too long, or whose directory is gone, are not waited for any more.
     async fn give_up_silent(&self) -> Result<(), Refusal> {
         let (after, now) = (self.member.rebuild_after, self.clock.monotonic());
-        let silent = self.state.lock().servers.silent_for(after, now);
+        let mut silent = self.state.lock().servers.silent_for(after, now);
+        if let Some(seconds) = self.seconds_away_max() {
+            silent
+                .extend(self.state.lock().servers.away_before(self.clock.now().seconds - seconds));
+        }
         for (server, epoch) in silent {
             log::warn!(
                 "server {server} is silent for too long, or lost: what it had is made anew elsewhere"

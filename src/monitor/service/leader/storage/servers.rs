@@ -8,9 +8,10 @@ use crate::monitor::service::origin::Origin;
 use crate::monitor::store::Store;
 use crate::types::{Epoch, ServerId, TicketKey};
 use crate::wire::events::EventKind;
+use crate::wire::lending;
 use crate::wire::metadata::{Refusal, Response};
 use crate::wire::servers::{
-    Compared, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Restores,
+    Compared, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Restores, Witnessed,
 };
 use crate::wire::shards::ShardId;
 
@@ -18,9 +19,13 @@ impl Leadership {
     pub(crate) async fn register(
         &self,
         caller: &Origin,
-        register: Register,
+        mut register: Register,
     ) -> Result<Response, Refusal> {
         let name = caller.identity().name.clone();
+        if name.starts_with(lending::PREFIX) {
+            // Any client may have one: its word does not end everybody's sessions.
+            register.witnessed = Witnessed::default();
+        }
         log::info!("server {name} registers at {}", register.address);
         let key = TicketKey::generate();
         let action = Action::RegisterServer { name: name.clone(), register, key };

@@ -36,6 +36,7 @@ pub(crate) struct Snapshot {
     pub(crate) servers: Vec<Server>,
     pub(crate) monitors: Vec<Monitor>,
     pub(crate) volumes: Vec<Volume>,
+    /// As they would be if the lent servers that are away were back.
     pub(crate) stripes: StripesStatus,
     /// Stripes that could not be read if all servers in maintenance were stopped now.
     pub(crate) unreadable_in_maintenance: u64,
@@ -59,6 +60,8 @@ pub(crate) struct Server {
     pub(crate) absence: Option<Absence>,
     /// Whether it is taken to have what it should have, and has yet to tell this leader.
     pub(crate) is_presumed: bool,
+    /// Whether it has said goodbye: that is no reason for anybody to act.
+    pub(crate) is_away: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -109,7 +112,7 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     }
     let mut less_safe: BTreeMap<(StorageClass, u8), Vec<String>> = BTreeMap::new();
     for Volume { path, entry, .. } in &snapshot.volumes {
-        let (up, parity) = (Domains::of(snapshot, entry.class).up, entry.width.parity);
+        let (up, parity) = (Domains::of(snapshot, entry.class).expected, entry.width.parity);
         if !entry.takes_writes(up) {
             reasons.push(waits(path, entry.min_copies, up));
         } else if up <= parity.into() {
@@ -117,7 +120,7 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
         }
     }
     for ((class, parity), paths) in less_safe {
-        let Domains { up, all } = Domains::of(snapshot, class);
+        let Domains { expected: up, all, .. } = Domains::of(snapshot, class);
         reasons.push(format!(
             "only {up} of {all} failure domains{} are up: new data in {} cannot survive the loss of {parity} of them",
             of_class(class),
@@ -132,25 +135,28 @@ pub(crate) fn is_waiting(snapshot: &Snapshot, volume: &Volume) -> bool {
     !volume.entry.takes_writes(Domains::of(snapshot, volume.entry.class).up)
 }
 
-/// Failure domains that take data of some class now, and all that have such a server.
+/// Failure domains with servers of some class.
 struct Domains {
+    /// Those that take data now, ...
     up: usize,
+    /// ... and with them those that are away.
+    expected: usize,
     all: usize,
 }
 
 impl Domains {
     fn of(snapshot: &Snapshot, class: StorageClass) -> Self {
-        let of_class = |server: &&ServerStatus| {
-            let is = server.class.as_ref().and_then(|name| name.parse().ok());
-            class.takes(is.unwrap_or(StorageClass::NONE))
+        let count = |counts: &dyn Fn(&Server) -> bool| {
+            let servers = snapshot.servers.iter();
+            let found =
+                servers.filter(|one| class.takes(one.status.storage_class()) && counts(one));
+            found.map(|server| &server.status.domain).collect::<BTreeSet<_>>().len()
         };
-        let servers = snapshot.servers.iter().map(|server| &server.status);
-        let servers: Vec<&ServerStatus> = servers.filter(of_class).collect();
-        let count = |counts: &dyn Fn(&ServerStatus) -> bool| {
-            let found = servers.iter().filter(|server| counts(server));
-            found.map(|server| &server.domain).collect::<BTreeSet<_>>().len()
-        };
-        Self { up: count(&takes_data), all: count(&|_| true) }
+        Self {
+            up: count(&|server| takes_data(&server.status)),
+            expected: count(&|server| server.is_away || takes_data(&server.status)),
+            all: count(&|_| true),
+        }
     }
 }
 

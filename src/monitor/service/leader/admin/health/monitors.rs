@@ -57,7 +57,8 @@ pub(crate) fn needed_beside(snapshot: &Snapshot, servers: &[String]) -> Vec<Stri
 }
 
 fn nodes(snapshot: &Snapshot) -> BTreeSet<&str> {
-    let servers = snapshot.servers.iter().map(|server| server.node.as_str());
+    let staying = snapshot.servers.iter().filter(|server| !server.status.is_lent());
+    let servers = staying.map(|server| server.node.as_str());
     servers.chain(snapshot.monitors.iter().map(|monitor| monitor.node.as_str())).collect()
 }
 

@@ -11,7 +11,7 @@ pub(crate) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
     for server in &snapshot.servers {
         let ServerStatus { name, dir, state, deletes, trouble, .. } = &server.status;
         let is_up = *state == ServerState::Up;
-        reasons.extend(absence(server));
+        reasons.extend(absence(server).filter(|_| !server.is_away));
         if !deletes {
             reasons.push(format!(
                 "server {name} deletes nothing, because the monitors have an older state than they had before, or call too much of what it has garbage: if that is how it is to be, okapifs server allow-deleting {name}"
@@ -92,6 +92,9 @@ fn absence(server: &Server) -> Option<String> {
                 ),
                 Some(Absence::Failing(why)) => {
                     format!("its agent starts it again and again, but {why}; mend that")
+                }
+                _ if server.status.is_lent() => {
+                    "it has not said goodbye; mount there again".to_owned()
                 }
                 _ => format!("start it again (its directory is {dir})"),
             };

@@ -26,7 +26,13 @@ fn server(name: &str) -> Server {
         deletes: true,
         scrub: Scrubbed::default(),
     };
-    Server { status, node: format!("node-{name}"), absence: None, is_presumed: false }
+    Server {
+        status,
+        node: format!("node-{name}"),
+        absence: None,
+        is_presumed: false,
+        is_away: false,
+    }
 }
 
 fn monitor(name: &str, node: &str) -> Monitor {

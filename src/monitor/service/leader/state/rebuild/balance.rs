@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::ROOM_KEPT;
 use crate::monitor::service::leader::state::servers::Host;
-use crate::types::{ServerId, Weight};
+use crate::types::{ServerId, StorageClass, Weight};
 use crate::wire::servers::Usage;
 
 /// Levels are in parts of a server's capacity, of which there are so many.
@@ -51,6 +51,8 @@ impl Balance {
     pub(crate) fn begin(&mut self, hosts: &[Host], now: Duration) -> bool {
         // Who deletes nothing stays as full as it is, and would be taken for a giver again and again.
         let levels = hosts.iter().filter(|host| host.takes_data && host.deletes);
+        // Which lent servers are there changes by the hour.
+        let levels = levels.filter(|host| host.entry.class != StorageClass::LENT);
         let levels = levels.map(|host| (host.entry.id, Level::of(host)));
         self.servers = levels.filter(|(_, level)| level.due_bytes() > 0).collect();
         let is_uneven = self.spread() > if self.is_unfinished { NEAR } else { UNEVEN };

@@ -30,7 +30,7 @@ use super::crowds::{Crowds, Domains};
 use crate::monitor::namespace::command::ShardMove;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
 use crate::monitor::service::leader::state::servers::Host;
-use crate::types::{ServerDuty, ServerEntry, ServerId, ServerState, StripeId, StripeRecord};
+use crate::types::{ServerEntry, ServerId, ServerState, StorageClass, StripeId, StripeRecord};
 use crate::wire::admin::BalanceStatus;
 use crate::wire::servers::Restore;
 use crate::wire::shards::ShardId;
@@ -344,17 +344,16 @@ impl Plan {
 
     /// Whether a server does not answer that did when the pass began.
     fn misses_another(&self, hosts: &[Host]) -> bool {
-        hosts.iter().map(|host| &host.entry).any(|entry| {
-            let is_missed =
-                entry.state == ServerState::Down && entry.duty != ServerDuty::Maintenance;
-            is_missed && !self.absences.missed.contains(&entry.id)
-        })
+        hosts.iter().any(|host| host.is_missed && !self.absences.missed.contains(&host.entry.id))
     }
 
     /// All that might lack something was looked at.
     fn end(&mut self, hosts: &[Host], now: Duration) {
         self.placeless.before = self.placeless.all;
-        let is_expected = |host: &Host| !self.absences.leaving.contains(&host.entry.id);
+        let is_expected = |host: &Host| {
+            host.entry.class != StorageClass::LENT
+                && !self.absences.leaving.contains(&host.entry.id)
+        };
         let is_calm = self.is_calm
             && self.crowds.is_calm()
             && self.orders.is_empty()

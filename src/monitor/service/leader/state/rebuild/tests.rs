@@ -33,7 +33,7 @@ pub(super) fn entry(id: u64, domain: u64) -> ServerEntry {
 
 fn host(id: u64, domain: u64) -> Host {
     let usage = Usage { used_bytes: 0, capacity_bytes: 1 << 40 };
-    Host { entry: entry(id, domain), takes_data: true, deletes: true, usage }
+    Host { entry: entry(id, domain), takes_data: true, deletes: true, is_missed: false, usage }
 }
 
 /// Of 2+1 on the servers 1, 2 and 3, the second of which is away.
@@ -314,7 +314,7 @@ fn who_has_just_died_is_looked_after_at_once_however_restless_it_was() {
     }
     let left_alone = next(&mut plan, &hosts, 4);
     assert_eq!(urgency(Some(left_alone)), Some((true, StripeId(5))));
-    hosts[2].entry.state = ServerState::Down;
+    hosts[2].is_missed = true;
     let another = next(&mut plan, &hosts, 5);
     assert_eq!(urgency(Some(another)), Some((true, StripeId(0))));
 }

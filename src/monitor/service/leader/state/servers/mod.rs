@@ -6,6 +6,7 @@
 //! connection makes it suspect at once. A leader that has just started takes everybody for up until it knows better, so
 //! that its start narrows nothing. What follows from all that for the data is decided in [`rebuild`](super::rebuild).
 
+mod away;
 mod copies;
 mod room;
 
@@ -19,7 +20,7 @@ use crate::monitor::namespace::records;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{
     Epoch, PlacementMap, ServerChanges, ServerDuty, ServerEntry, ServerId, ServerState,
-    StorageClass, StripeId, StripeRecord, VolumeEntry, VolumeId,
+    StorageClass, StripeId, StripeRecord, Timestamp, VolumeEntry, VolumeId,
 };
 use crate::wire::metadata::Absence;
 use crate::wire::servers::{Listing, Scrubbed, Usage};
@@ -61,6 +62,8 @@ pub(crate) struct Host {
     pub(crate) takes_data: bool,
     /// Whether it deletes what it is told to, as far as it is known.
     pub(crate) deletes: bool,
+    /// Whether it is down, and should not be.
+    pub(crate) is_missed: bool,
     pub(crate) usage: Usage,
 }
 
@@ -107,6 +110,8 @@ struct Server {
     serves_clients: bool,
     /// Why it does not run, as its agent says.
     absence: Option<Absence>,
+    /// When it said goodbye, if it is [`away`].
+    goodbye: Option<Timestamp>,
 }
 
 impl Servers {
@@ -172,6 +177,7 @@ impl Servers {
             scrub: Scrubbed::default(),
             serves_clients: false,
             absence: None,
+            goodbye: None,
         };
         self.servers.insert(id, server);
         self.version += 1;
@@ -201,7 +207,7 @@ impl Servers {
     pub(crate) fn given_up(&mut self, id: ServerId, epoch: Epoch) {
         if let Some(server) = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch)
         {
-            server.given_up = true;
+            (server.given_up, server.goodbye) = (true, None);
             self.losses += 1;
         }
     }
@@ -218,20 +224,19 @@ impl Servers {
             let is_lost = server.absence == Some(Absence::Lost);
             server.entry.state == ServerState::Down && (is_late || is_lost)
         };
-        let is_awaited =
-            |server: &Server| !server.given_up && server.entry.duty != ServerDuty::Maintenance;
+        let is_awaited = |server: &Server| !server.given_up && !server.is_excused();
         let silent = self.servers.iter();
         let silent = silent.filter(|(_, server)| is_silent(server) && is_awaited(server));
         silent.map(|(id, server)| (*id, server.entry.epoch)).collect()
     }
 
-    /// What is missing, and what is to leave. Of a server in maintenance nothing is missed.
+    /// What is missing, and what is to leave. Of a server that is in maintenance or away nothing is missed.
     pub(crate) fn absences(&self) -> Absences {
         let mut absences = Absences::default();
         for (&id, server) in &self.servers {
             let is_down = server.entry.state == ServerState::Down;
-            match (server.entry.duty, is_down) {
-                (ServerDuty::Maintenance, _) => {
+            match (server.is_excused(), is_down) {
+                (true, _) => {
                     absences.announced.insert(id);
                     absences.stopped.extend(is_down.then_some(id));
                 }
@@ -261,6 +266,7 @@ impl Servers {
             entry: server.entry.clone(),
             takes_data: server.takes_data(),
             deletes: server.deletes != Some(false),
+            is_missed: server.entry.state == ServerState::Down && !server.is_excused(),
             usage: server.usage,
         };
         self.servers.values().map(host).collect()
@@ -340,7 +346,7 @@ impl Servers {
         }
     }
 
-    /// A heartbeat arrived. `None` when no server has that id at that epoch, or it was given up; else what it is to
+    /// A heartbeat arrived. `None` when no server has that id at that epoch, or it was given up or away; else what it is to
     /// list, if anything.
     pub(crate) fn heartbeat(
         &mut self,
@@ -350,7 +356,9 @@ impl Servers {
         lost: &[ShardId],
         now: Duration,
     ) -> Option<Option<Listing>> {
-        let is_known = |server: &&mut Server| server.entry.epoch == epoch && !server.given_up;
+        let is_known = |server: &&mut Server| {
+            server.entry.epoch == epoch && !server.given_up && server.goodbye.is_none()
+        };
         let server = self.servers.get_mut(&id).filter(is_known)?;
         server.heartbeat = now;
         server.absence = None;
@@ -507,10 +515,11 @@ impl Servers {
         self.servers.get(&id).map(|server| server.usage).unwrap_or_default()
     }
 
-    /// Servers that are not down, and their failure domains.
+    /// Servers that may keep a backup of the names, and their failure domains: they are not down, and on nobody else's computer.
     pub(crate) fn present(&self) -> impl Iterator<Item = (ServerId, &str)> {
-        let present =
-            self.servers.iter().filter(|(_, server)| server.entry.state != ServerState::Down);
+        let present = self.servers.iter().filter(|(_, server)| {
+            server.entry.state != ServerState::Down && server.entry.class != StorageClass::LENT
+        });
         present.map(|(id, server)| (*id, server.entry.domain.as_str()))
     }
 
@@ -614,6 +623,11 @@ impl Server {
     /// Whether it is up and has told this leader how it is.
     fn is_heard(&self) -> bool {
         self.entry.state == ServerState::Up && self.deletes.is_some()
+    }
+
+    /// Whether it may be down without being missed.
+    fn is_excused(&self) -> bool {
+        self.entry.duty == ServerDuty::Maintenance || self.goodbye.is_some()
     }
 
     /// Whether it can make shards now. (Whether it gets new ones is a matter of its weight, too.)

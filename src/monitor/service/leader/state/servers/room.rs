@@ -136,7 +136,7 @@ impl Servers {
 
 /// Whether data of these classes lie on the same servers.
 fn share(one: StorageClass, other: StorageClass) -> bool {
-    one == other || [one, other].contains(&StorageClass::NONE)
+    one.takes(other) || other.takes(one)
 }
 
 /// How much fits into these rooms, all copies counted, when each byte is to be in so many of them. However much there

@@ -379,3 +379,23 @@ fn writes_wait_without_servers_that_their_copies_need() {
     assert_eq!(servers.volumes_waiting(&[]).count(), 0);
     assert_eq!(servers.volumes_waiting(&[two]).collect::<Vec<_>>(), [VolumeId::ROOT]);
 }
+
+#[test]
+fn who_has_said_goodbye_is_down_and_not_missed_until_it_is_given_up() {
+    let mut servers = Servers::new(volumes(), 1);
+    servers.registered(ONE, &record(EPOCH), at(0));
+    let evening = Timestamp { seconds: 1000, nanos: 0 };
+    servers.said_goodbye(ONE, Epoch(0), evening);
+    assert_eq!(servers.state(ONE), ServerState::Up, "that was another process");
+    servers.said_goodbye(ONE, EPOCH, evening);
+    assert_eq!(servers.heartbeat(ONE, EPOCH, Usage::default(), &[], at(1)), None, "it is late");
+    servers.tick(at(3600));
+    assert_eq!(servers.state(ONE), ServerState::Down);
+    assert_eq!(servers.silent_for(Some(at(900)), at(3600)), []);
+    assert!(servers.absences().missed.is_empty() && !servers.hosts()[0].is_missed);
+    assert_eq!([999, 1000].map(|then| servers.away_before(then).count()), [0, 1]);
+
+    servers.given_up(ONE, EPOCH);
+    let Absences { missed, leaving, .. } = servers.absences();
+    assert_eq!((missed, leaving, servers.away()), ([ONE].into(), [ONE].into(), [].into()));
+}

@@ -41,6 +41,7 @@ impl World {
             entry: entry(id, domain),
             takes_data: true,
             deletes: true,
+            is_missed: false,
             usage: Usage { used_bytes: 0, capacity_bytes: shards * SHARD },
         };
         Self {

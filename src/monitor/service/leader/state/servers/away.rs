@@ -1,0 +1,52 @@
+//! Lent servers that have said goodbye.
+//!
+//! A PC is switched off each night, and comes back with all that it had. So it is down at once, and not missed: nothing is rebuilt
+//! and nobody is alarmed, for days. One that falls silent without a word is missed like any server.
+
+use std::collections::BTreeSet;
+
+use super::Servers;
+use crate::types::{Epoch, ServerDuty, ServerId, ServerState, StorageClass, Timestamp};
+
+impl Servers {
+    /// A server said goodbye at that time. Its next registration ends that.
+    pub(crate) fn said_goodbye(&mut self, id: ServerId, epoch: Epoch, time: Timestamp) {
+        if let Some(server) = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch)
+        {
+            (server.goodbye, server.entry.state) = (Some(time), ServerState::Down);
+            self.version += 1;
+            self.losses += 1;
+        }
+    }
+
+    /// Since when a server is away.
+    pub(crate) fn away_since(&self, id: ServerId) -> Option<Timestamp> {
+        self.servers.get(&id)?.goodbye
+    }
+
+    pub(crate) fn away(&self) -> BTreeSet<ServerId> {
+        self.servers.keys().copied().filter(|id| self.away_since(*id).is_some()).collect()
+    }
+
+    /// The lent servers that are neither drained nor given up.
+    pub(crate) fn lenders(&self) -> BTreeSet<ServerId> {
+        let staying = self.servers.values().filter(|server| {
+            let is_leaving = server.given_up || server.entry.duty == ServerDuty::Drain;
+            server.entry.class == StorageClass::LENT && !is_leaving
+        });
+        staying.map(|server| server.entry.id).collect()
+    }
+
+    pub(crate) fn any_is_lent(&self, ids: &[ServerId]) -> bool {
+        let mut servers = ids.iter().filter_map(|id| self.servers.get(id));
+        servers.any(|server| server.entry.class == StorageClass::LENT)
+    }
+
+    /// Those that said goodbye at that second or before.
+    pub(crate) fn away_before(&self, seconds: i64) -> impl Iterator<Item = (ServerId, Epoch)> {
+        let servers = self.servers.values();
+        let late =
+            servers.filter(move |server| server.goodbye.is_some_and(|at| at.seconds <= seconds));
+        late.map(|server| (server.entry.id, server.entry.epoch))
+    }
+}

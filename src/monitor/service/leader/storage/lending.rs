@@ -1,0 +1,110 @@
+//! Lent servers come, say goodbye, and go for good, all without an administrator.
+
+use crate::crypto::Identity;
+use crate::monitor::namespace::command::Action;
+use crate::monitor::namespace::query;
+use crate::monitor::service::leader::Leadership;
+use crate::types::{ServerChanges, ServerDuty, StorageClass, VolumeId};
+use crate::wire::lending::{self, Away, Lending};
+use crate::wire::metadata::{Refusal, Response};
+use crate::wire::trust::Enrolling;
+
+impl Leadership {
+    /// Who may change everything gains nothing by holding some of it.
+    pub(crate) async fn enroll_lent(
+        &self,
+        by: &Identity,
+        request: &[u8],
+    ) -> Result<Response, Refusal> {
+        if query::level(&*self.store)? < lending::LEVEL {
+            return Err(Refusal::Forbidden);
+        }
+        let policy = self.policy_of(&by.name)?;
+        if policy.read_only || !policy.subtree.is_empty() {
+            return Err(Refusal::Malformed(format!(
+                "only a client that may change everything may lend: okapifs client set {} --rw --subtree /",
+                by.name
+            )));
+        }
+        let name = format!("{}{}", lending::PREFIX, by.name);
+        self.certify(by, Enrolling::Server, name, request).await
+    }
+
+    pub(crate) async fn lending(&self, by: &Identity, said: Lending) -> Result<Response, Refusal> {
+        self.confirm_leadership().await?;
+        let mut servers = query::servers(&*self.store)?.into_iter();
+        let Some((server, record)) = servers.find(|(_, record)| record.name == by.name) else {
+            // It has never run.
+            return Ok(Response::Done);
+        };
+        if record.class != StorageClass::LENT {
+            return Err(Refusal::Forbidden);
+        }
+        let assign = async |duty| {
+            let changes = ServerChanges { duty: Some(duty), ..ServerChanges::default() };
+            self.set_server(by.name.clone(), changes).await
+        };
+        match (said, record.duty == ServerDuty::Drain) {
+            (Lending::Goodbye(epoch), _) => {
+                self.submit(Action::ServerAway { server, epoch }).await?;
+                // Read under the lock, so that a registration that has followed is not undone.
+                let mut state = self.state.lock();
+                if let Some(time) = query::goodbye(&*self.store, server)? {
+                    state.servers.said_goodbye(server, epoch, time);
+                }
+            }
+            (Lending::Stay, true) => assign(ServerDuty::Serve).await?,
+            (Lending::Stay, false) => {}
+            (Lending::End, is_draining) => {
+                if !is_draining {
+                    assign(ServerDuty::Drain).await?;
+                }
+                match self
+                    .in_background(move |store| query::held_by(store, &[server].into()))
+                    .await?
+                {
+                    0 => self.remove_server(record.name).await?,
+                    left => return Ok(Response::ShardsLeft(left)),
+                }
+            }
+        }
+        Ok(Response::Done)
+    }
+
+    /// A volume is lent from its first file on, or never: no stripe has shards on both kinds of servers.
+    pub(crate) fn refuse_to_mix(
+        &self,
+        volume: VolumeId,
+        class: Option<StorageClass>,
+    ) -> Result<(), Refusal> {
+        let is = self.state.lock().servers.placement().volume(volume).map(|entry| entry.class);
+        let changes = is
+            .zip(class)
+            .is_some_and(|(is, new)| is != new && [is, new].contains(&StorageClass::LENT));
+        // Else it is a class of that name from before there were any.
+        let servers = query::servers(&*self.store)?;
+        if changes && servers.iter().any(|(_, server)| server.name.starts_with(lending::PREFIX)) {
+            return Err(Refusal::Malformed(
+                "a volume is of the class lent from the start, or never: create another one, and `mv` the files".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Who is away, the longest first.
+    pub(crate) fn away(&self) -> Result<Vec<Away>, Refusal> {
+        let servers = query::servers(&*self.store)?.into_iter();
+        let (state, patience) = (self.state.lock(), self.seconds_away_max());
+        let away = servers.filter_map(|(id, record)| {
+            let since = state.servers.away_since(id)?.seconds;
+            Some(Away { name: record.name, since, until: patience.map(|more| since + more) })
+        });
+        let mut away: Vec<Away> = away.collect();
+        away.sort_by_key(|away| away.since);
+        Ok(away)
+    }
+
+    pub(super) fn seconds_away_max(&self) -> Option<i64> {
+        self.member.away_max.map(|time| time.as_secs().cast_signed())
+    }
+}

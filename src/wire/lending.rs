@@ -1,0 +1,36 @@
+//! Servers on computers that come and go. All of it is of level 3.
+//!
+//! A client that may change everything gets the certificate of such a server without an administrator. The name says what it is:
+//! the monitors give it the class `lent`, so it holds nothing but volumes that ask for that class.
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::types::Epoch;
+
+/// From this level on everybody keeps other data away from lent servers.
+pub(crate) const LEVEL: u32 = 3;
+
+/// What the names of lent servers begin with.
+pub(crate) const PREFIX: &str = "lent-";
+
+/// What a lent server says of itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub enum Lending {
+    /// Its process of that epoch ends, and another will come with the same shards.
+    Goodbye(Epoch),
+    /// It is to be drained, and removed when it is empty. Asked until it is.
+    End,
+    /// It is to stay after all.
+    Stay,
+}
+
+/// A server that has said goodbye.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+pub struct Away {
+    pub name: String,
+    /// In seconds since 1970.
+    pub since: i64,
+    /// When what it has will be rebuilt elsewhere; `None`: never.
+    pub until: Option<i64>,
+}
