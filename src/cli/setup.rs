@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -12,13 +13,13 @@ use super::man;
 use super::node::dir::make_dir;
 use super::node::systemd;
 use super::text::print;
-use crate::env::system::files::{PUBLIC, write_atomic};
+use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
 
 const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
 const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");
-const EXECUTABLE: u32 = 0o755;
+const SLEEP: &str = include_str!("../../mount-helpers/okapifs-sleep.service");
 
-/// Install this program, with mount helpers, the agent's unit, manual pages and completions.
+/// Install this program, with mount helpers, units for systemd, manual pages and completions.
 ///
 /// The helpers go to /sbin, all else to /usr/local. Nothing is started or stopped, and an older okapifs may be running.
 #[derive(clap::Args, Debug)]
@@ -35,8 +36,12 @@ pub(super) struct Arguments {
 struct Part {
     /// From the root.
     path: String,
-    content: Vec<u8>,
-    mode: u32,
+    content: Content,
+}
+
+enum Content {
+    File { bytes: Vec<u8>, mode: u32 },
+    Link(String),
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
@@ -46,27 +51,40 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         work(&root.join(&part.path), &part)
             .context("setup is incomplete; run it again, as root, when this is mended")?;
     }
+    if root == Path::new("/") {
+        systemd::reload()?;
+    }
     let places =
         format!("{} and {}", root.join("usr/local").display(), root.join("sbin").display());
     print::line(match arguments.remove {
         true => format!("removed from {places}; data and configuration stay"),
-        false => format!("installed in {places}; next: okapifs up, init or join"),
+        false => format!(
+            "installed in {places}; next: okapifs up, init or join; where an older one runs, okapifs upgrade"
+        ),
     });
     Ok(())
 }
 
 /// The program is last: a removal that fails can be run again.
 fn parts() -> anyhow::Result<Vec<Part>> {
-    let local =
-        |path: &str, content, mode| Part { path: format!("usr/local/{path}"), content, mode };
-    let unit = format!("lib/systemd/system/{}", systemd::NAME);
-    let mut parts = vec![local(&unit, systemd::UNIT.into(), PUBLIC)];
+    let file = |path, bytes, mode| Part { path, content: Content::File { bytes, mode } };
+    let local = |path: &str, bytes, mode| file(format!("usr/local/{path}"), bytes, mode);
+    let (generator, script) = systemd::GENERATOR;
+    let mut parts = vec![
+        local(&format!("lib/systemd/system/{}", systemd::NAME), systemd::UNIT.into(), PUBLIC),
+        local(&format!("lib/systemd/{generator}"), script.into(), EXECUTABLE),
+        local("lib/systemd/system/okapifs-sleep.service", SLEEP.into(), PUBLIC),
+        Part {
+            path: "usr/local/lib/systemd/system/sleep.target.wants/okapifs-sleep.service"
+                .to_owned(),
+            content: Content::Link("../okapifs-sleep.service".to_owned()),
+        },
+    ];
     // mount(8) looks for them by the type in fstab, or by the one that the kernel shows.
-    for kind in ["okapifs", "fuse.okapifs"] {
-        for (verb, script) in [("mount", MOUNT), ("umount", UMOUNT)] {
-            let path = format!("sbin/{verb}.{kind}");
-            parts.push(Part { path, content: script.into(), mode: EXECUTABLE });
-        }
+    for (verb, script) in [("mount", MOUNT), ("umount", UMOUNT)] {
+        parts.push(file(format!("sbin/{verb}.okapifs"), script.into(), EXECUTABLE));
+        let content = Content::Link(format!("{verb}.okapifs"));
+        parts.push(Part { path: format!("sbin/{verb}.fuse.okapifs"), content });
     }
     for (name, page) in man::pages()? {
         parts.push(local(&format!("share/man/man1/{name}"), page, PUBLIC));
@@ -86,12 +104,16 @@ fn parts() -> anyhow::Result<Vec<Part>> {
 }
 
 fn install(path: &Path, part: &Part) -> anyhow::Result<()> {
-    // An agent takes a new file for a new release, and replaces its mounts.
-    if fs::read(path).is_ok_and(|there| there == part.content) {
-        return Ok(());
-    }
     make_dir(path.parent().expect("it is in a folder"), EXECUTABLE)?;
-    Ok(write_atomic(path, &part.content, part.mode)?)
+    match &part.content {
+        // An agent takes a new file for a new release, and replaces its mounts.
+        Content::File { bytes, .. } if fs::read(path).is_ok_and(|there| there == *bytes) => Ok(()),
+        Content::File { bytes, mode } => Ok(write_atomic(path, bytes, *mode)?),
+        Content::Link(target) => {
+            remove(path, part)?;
+            symlink(target, path).with_context(|| format!("{} cannot be made", path.display()))
+        }
+    }
 }
 
 fn remove(path: &Path, _: &Part) -> anyhow::Result<()> {

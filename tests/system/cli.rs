@@ -507,7 +507,7 @@ fn setup_installs_and_removes() {
 
     fs::write(root.join("sbin/mount.other"), "not ours").expect("written");
     setup(&installed, &["--remove"]);
-    let left = success(Command::new("find").args([".", "-type", "f"]).current_dir(root));
+    let left = success(Command::new("find").args([".", "!", "-type", "d"]).current_dir(root));
     assert_eq!(left.trim(), "./sbin/mount.other");
 }
 

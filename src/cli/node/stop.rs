@@ -61,8 +61,9 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
     // What its process says at its end is for whoever asks for that before.
     let last_words =
         at.as_ref().map(|at| fuse::device_at(at).and_then(|device| FlushWaiter::find(&device)));
-    let last_words =
-        last_words.map(|waiting| std::thread::spawn(|| waiting.map(|process| process.until_safe(Occasion::Unmount))));
+    let last_words = last_words.map(|waiting| {
+        std::thread::spawn(|| waiting.map(|process| process.until_safe(Occasion::Unmount)))
+    });
     let stopped = process
         .stop(STOP_TIMEOUT)
         .with_context(|| format!("{} (process {}) cannot be stopped", unit.name, process.pid))?;

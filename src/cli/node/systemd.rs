@@ -5,19 +5,21 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 
+use super::dir::make_dir;
 use crate::cli::cluster::find::NODE_DIR;
 use crate::cli::text::print;
-use crate::env::system::files::{PUBLIC, write_atomic};
+use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
 
 /// The unit, as it is in the repository.
 pub(crate) const UNIT: &str = include_str!("../../../mount-helpers/okapifs-agent.service");
 pub(crate) const NAME: &str = "okapifs-agent.service";
-/// Where administrators keep units.
-const UNITS: &str = "/etc/systemd/system";
-/// The mounts that the node's directory may lie on.
-const MOUNTS: [&str; 3] = ["var.mount", "var-lib.mount", "var-lib-okapifs.mount"];
-/// What filesystems of the network wait for, and those on disks of the network.
-const NETWORK: &str = "remote-fs-pre.target";
+/// Orders the mounts of fstab after it: its path below a directory of systemd, and the script.
+pub(crate) const GENERATOR: (&str, &str) = (
+    "system-generators/okapifs-generator",
+    include_str!("../../../mount-helpers/okapifs-generator"),
+);
+/// Where administrators keep both.
+const OWN: &str = "/etc/systemd";
 /// What there is where systemd runs (sd_booted(3)).
 const BOOTED: &str = "/run/systemd/system";
 
@@ -26,12 +28,12 @@ const BOOTED: &str = "/run/systemd/system";
 pub(crate) fn start_or_say(dir: &Path, wanted: bool) {
     let by_hand = || print::line(format_args!("next: okapifs agent {}", dir.display()));
     // The unit is for the one directory that a machine has.
-    if !wanted || dir != Path::new(NODE_DIR) || !Path::new(BOOTED).exists() {
+    if !wanted || dir != Path::new(NODE_DIR) || !is_booted() {
         return by_hand();
     }
     match start() {
         Ok(()) => print::line(format_args!(
-            "systemd runs it, now and after each boot: {UNITS}/{NAME}; see systemctl status okapifs-agent"
+            "systemd runs it, now and after each boot: see systemctl status okapifs-agent"
         )),
         Err(error) => {
             print::note(format_args!("systemd does not run it: {error:#}"));
@@ -40,25 +42,29 @@ pub(crate) fn start_or_say(dir: &Path, wanted: bool) {
     }
 }
 
+fn is_booted() -> bool {
+    Path::new(BOOTED).exists()
+}
+
+/// Has systemd read its units again, where it runs.
+pub(crate) fn reload() -> anyhow::Result<()> {
+    if is_booted() { systemctl(&["daemon-reload"]).map(drop) } else { Ok(()) }
+}
+
 fn start() -> anyhow::Result<()> {
-    let path = Path::new(UNITS).join(NAME);
-    // One that somebody has changed stays as it is.
-    if !path.exists() {
+    reload()?;
+    // That of a package or of `okapifs setup` is upgraded with them; one that somebody has changed stays as it is.
+    if systemctl(&["show", "--property=FragmentPath", "--value", NAME])?.trim().is_empty() {
         let program = std::env::current_exe().context("/proc is not mounted")?;
         let program = program.to_string_lossy();
         if program.contains(|c: char| c.is_whitespace() || "\"'%$\\".contains(c)) {
-            bail!("{program} is no path for a unit: install okapifs in /usr/local/bin");
+            bail!("{program} is no path for a unit: install it with `okapifs setup`");
         }
-        let after = systemctl(&[&["show", "--property=After", "--value"], &MOUNTS[..]].concat())?;
-        let is_on_network = after.split_whitespace().any(|unit| unit == NETWORK);
-        write_atomic(&path, unit(&program, is_on_network).as_bytes(), PUBLIC)?;
-        if is_on_network {
-            print::note(format_args!(
-                "{NODE_DIR} is on a disk of the network: give mounts of this cluster in /etc/fstab the option x-systemd.requires={NAME}, so that they come after it and go before it"
-            ));
-        }
+        let own = Path::new(OWN);
+        make_dir(&own.join("system-generators"), EXECUTABLE)?;
+        write_atomic(&own.join(GENERATOR.0), GENERATOR.1.as_bytes(), EXECUTABLE)?;
+        write_atomic(&own.join("system").join(NAME), unit(&program).as_bytes(), PUBLIC)?;
     }
-    systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--now", NAME]).map(drop)
 }
 
@@ -81,15 +87,9 @@ pub(crate) fn stop(agent: u32) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// The unit for a program at that path. The node's own disk may have to be mounted first, and then it cannot be before all that
-/// are of the network.
-fn unit(program: &str, is_on_network: bool) -> String {
-    let is_wanted =
-        |line: &&str| !is_on_network || line.starts_with('#') || !line.ends_with(NETWORK);
-    let lines: String =
-        UNIT.split_inclusive('\n').filter(|line| is_wanted(&line.trim_end())).collect();
-    lines
-        .replace("ExecStart=okapifs ", &format!("ExecStart={program} "))
+/// The unit for a program at that path.
+fn unit(program: &str) -> String {
+    UNIT.replace("ExecStart=okapifs ", &format!("ExecStart={program} "))
         .replace("exec okapifs down", &format!("exec {program} down"))
 }
 
@@ -110,17 +110,8 @@ mod tests {
 
     #[test]
     fn the_unit_runs_this_very_program() {
-        let unit = unit("/opt/okapifs", false);
+        let unit = unit("/opt/okapifs");
         assert!(unit.contains("ExecStart=/opt/okapifs agent /var/lib/okapifs\n"), "{unit}");
         assert!(unit.contains("exec /opt/okapifs down /var/lib/okapifs'"), "{unit}");
-        assert!(unit.contains("\nBefore=remote-fs-pre.target\n"), "{unit}");
-    }
-
-    /// Else systemd finds a circle, and leaves something out.
-    #[test]
-    fn a_node_on_a_disk_of_the_network_is_not_before_that_disk() {
-        let unit = unit("/opt/okapifs", true);
-        assert!(!unit.lines().any(|line| line.contains("=remote-fs-pre.target")), "{unit}");
-        assert!(unit.contains("RequiresMountsFor=/var/lib/okapifs\n"), "{unit}");
     }
 }

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// Mode of files that everybody may read.
 pub(crate) const PUBLIC: u32 = 0o644;
+/// The mode of a program that everybody may run.
+pub(crate) const EXECUTABLE: u32 = 0o755;
 /// Mode of files with secrets.
 pub(crate) const SECRET: u32 = 0o600;
 
