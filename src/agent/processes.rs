@@ -125,7 +125,7 @@ impl Running {
 
     /// A process of which no more is known than its id. If it is dead by now, it stays dead: no process started
     /// at tick 0.
-    pub(super) fn unready(pid: u32) -> Self {
+    pub(crate) fn unready(pid: u32) -> Self {
         let started = start_time(pid).unwrap_or(0);
         Self { pid, started, address: String::new(), start: 0 }
     }

@@ -52,6 +52,7 @@ mod token;
 mod top;
 mod umount;
 mod up;
+mod upgrade;
 mod volume;
 mod r#where;
 mod why;
@@ -99,6 +100,7 @@ enum Command {
     Md5sum(md5sum::Arguments),
     Bench(bench::Arguments),
     Setup(setup::Arguments),
+    Upgrade(upgrade::Arguments),
     Init(init::Arguments),
     Join(join::Arguments),
     Lend(lend::Arguments),
@@ -184,6 +186,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Md5sum(arguments) => return md5sum::run(&arguments),
         Command::Bench(arguments) => bench::run(&arguments),
         Command::Setup(arguments) => setup::run(&arguments),
+        Command::Upgrade(arguments) => upgrade::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
         Command::Join(arguments) => join::run(&arguments),
         Command::Lend(arguments) => lend::run(&arguments, cluster),

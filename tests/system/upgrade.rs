@@ -8,9 +8,10 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, send};
+use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success};
 use crate::common::files::make_tree;
 use crate::common::load;
 use crate::common::programs::{Rounds, Waits};
@@ -32,6 +33,7 @@ const MONITORS: [&str; 3] = ["monitor-3", "monitor-1", "monitor-2"];
 pub(crate) const TESTS: &[Test] = &[
     ("monitors_are_upgraded_one_by_one", monitors_are_upgraded_one_by_one),
     ("mounts_are_upgraded_while_in_use", mounts_are_upgraded_while_in_use),
+    ("one_command_upgrades_a_machine", one_command_upgrades_a_machine),
     ("a_mount_without_agent_is_upgraded", a_mount_without_agent_is_upgraded),
 ];
 
@@ -167,6 +169,33 @@ fn mounts_are_upgraded_while_in_use() {
     assert!(!is_alive(older) && held.metadata().is_err());
     drop(held);
     cluster.up();
+    cluster.assert_clean();
+}
+
+fn one_command_upgrades_a_machine() {
+    let mut cluster = Cluster::installed(3, 2, 1);
+    let (own, source) = (cluster.mount_root_with("noatime"), cluster.scratch().join("source"));
+    let upgrade = || {
+        success(Command::new(cluster.scratch().join("okapifs")).arg("upgrade").arg(cluster.root()))
+    };
+    make_tree(&source, 60, 2, 7);
+    let loads = [load::start(&cluster.mnt(), "a", &source), load::start(&own, "b", &source)];
+    loads.iter().for_each(|load| load.work_on(A_WHILE));
+    assert_eq!(upgrade(), "", "nothing is older");
+
+    cluster.install(|path| fs::copy(OKAPIFS, path).map(drop));
+    let said = upgrade();
+    assert!(said.starts_with("restarting monitor-1\nrestarting server-1\n"), "{said}");
+    for load in loads {
+        load.work_on(A_WHILE);
+        println!("while all was restarted: {}", load.finish());
+    }
+    let is_old = |pid: &u32| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|to| !to.exists());
+    // No systemd runs the agent here.
+    wait_for("only the agent is old", SOON, || {
+        let old: Vec<u32> = pids_in(cluster.scratch()).into_iter().filter(is_old).collect();
+        (old == [cluster.agent_pid()]).then_some(())
+    });
     cluster.assert_clean();
 }
 
