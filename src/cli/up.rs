@@ -16,6 +16,7 @@ use super::cluster::admin::{self, Admin};
 use super::cluster::agent_link::AgentLink;
 use super::cluster::{find, summary, tokens};
 use super::config_files::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
+use super::node::address::leads_to;
 use super::node::agent::{self, Restarts};
 use super::node::dir::{self, AGENT, NodeDir, make_dir, mount_unit};
 use super::node::listen::{self, Stopped, Target};
@@ -486,7 +487,8 @@ async fn missing(
     let here = units::own_monitors(dir)?;
     let has_moved = |monitor: &&MonitorStatus| {
         let mut here = here.iter().filter(|(name, _)| *name == monitor.name);
-        monitor.state == ServerState::Up && here.any(|(_, listen)| *listen != monitor.address)
+        monitor.state == ServerState::Up
+            && here.any(|(_, listen)| !leads_to(listen, &monitor.address))
     };
     if let Some(monitor) = status.monitors.iter().find(has_moved) {
         return Ok(Some(format!("{} is still known by its old address", monitor.name)));

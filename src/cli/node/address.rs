@@ -97,6 +97,12 @@ impl NodeAddress {
     }
 }
 
+/// Whether a process that is to listen at `listen`, which may have a name, may say that it is at `address`.
+pub(crate) fn leads_to(listen: &str, address: &str) -> bool {
+    let mut found = listen.to_socket_addrs().into_iter().flatten();
+    listen == address || found.any(|one| one.to_string() == address)
+}
+
 /// Refuses an address that others could not reach: they are told the one that is listened at.
 pub(crate) fn refuse_wildcard(listen: &str) -> anyhow::Result<()> {
     let host = listen.rsplit_once(':').map_or(listen, |(host, _)| host);
@@ -111,6 +117,13 @@ pub(crate) fn refuse_wildcard(listen: &str) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_leads_to_its_address() {
+        assert!(leads_to("localhost:7001", "127.0.0.1:7001"));
+        assert!(!leads_to("localhost:7001", "127.0.0.1:7002"));
+        assert!(!leads_to("localhost:7001", "127.0.0.2:7001"));
+    }
 
     #[test]
     fn nobody_gets_anothers_port() {
