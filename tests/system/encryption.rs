@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::common::cluster::{Cluster, OKAPIFS, send, status_of, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
 use crate::common::mounts::{shell, two_mounts, xattr};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{Test, long, skip};
 use crate::common::{load, shadow, stays, wait_for};
 use crate::rescue::{lose_all_but_two_servers, rescue};
 
@@ -22,6 +22,8 @@ pub(crate) const TESTS: &[Test] = &[
     ("the_key_outlives_the_monitors_that_had_it", the_key_outlives_the_monitors_that_had_it),
     ("a_monitor_that_was_removed_keeps_no_part", a_monitor_that_was_removed_keeps_no_part),
     ("any_two_of_three_monitors_open_the_key", any_two_of_three_monitors_open_the_key),
+    ("a_single_monitor_gives_up_the_whole_key", a_single_monitor_gives_up_the_whole_key),
+    ("two_of_three_open_the_key_two_months_later", two_of_three_open_the_key_two_months_later),
     ("disks_give_away_nothing_without_the_key", disks_give_away_nothing_without_the_key),
     ("sealed_names_are_names_like_others", sealed_names_are_names_like_others),
     ("nobody_takes_an_encrypted_volume_for_plain", nobody_takes_an_encrypted_volume_for_plain),
@@ -289,6 +291,41 @@ fn the_key_outlives_the_monitors_that_had_it() {
         fs::remove_dir_all(cluster.root().join(&old[0])).expect("removed");
         assert_opens_without(&cluster, &new[random.below(2) as usize]);
     }
+}
+
+fn a_single_monitor_gives_up_the_whole_key() {
+    let cluster = Cluster::supervised(3, 2, 1);
+    cluster.encrypt();
+    shell(&cluster.mnt(), "echo secret > f; sync f");
+    let saved = fs::read_to_string(cluster.save_key()).expect("read");
+    let key = of_hex(saved.lines().nth(2).expect("the key"));
+    let is_whole =
+        |part: &PathBuf| fs::read(part).is_ok_and(|all| all.windows(32).any(|at| at == key));
+    assert!(parts_of(&cluster, "monitor-1").iter().any(is_whole));
+    let add = ["monitor", "add", &cluster.root().display().to_string()];
+    [add; 2].iter().for_each(|add| cluster.have_done(add));
+    let voters = wait_for("three vote", PATIENCE, || three_voters(&cluster));
+    wait_for("nobody has the whole key", PATIENCE, || {
+        let parts: Vec<_> = voters.iter().flat_map(|name| parts_of(&cluster, name)).collect();
+        (parts.len() == 3 && !parts.iter().any(is_whole)).then_some(())
+    });
+    assert_opens_without(&cluster, "monitor-1");
+}
+
+/// All certificates have expired by then.
+fn two_of_three_open_the_key_two_months_later() {
+    let library =
+        format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if !Path::new(&library).exists() {
+        skip("libfaketime is not installed");
+    }
+    let cluster = with_a_secret();
+    cluster.kill_everything();
+    fs::remove_dir_all(cluster.root().join("monitor-1")).expect("removed");
+    let mut up = Command::new(OKAPIFS);
+    up.env("LD_PRELOAD", library).env("FAKETIME", "+62d").env("DONT_FAKE_MONOTONIC", "1");
+    success(up.env("FAKETIME_DISABLE_SHM", "1").args(["up", "--detach"]).arg(cluster.root()));
+    assert_eq!(shell(&cluster.mnt(), "cat f"), "secret\n");
 }
 
 fn a_monitor_that_was_removed_keeps_no_part() {
