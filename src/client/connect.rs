@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::config::{Config, ConnectError, Remember};
 use super::files::Files;
-use super::fs::{Fs, Parts};
+use super::fs::{Fs, Parts, keep_snapshots};
 use super::grants::Grants;
 use super::locks::Locks;
 use super::net::avoided::Avoided;
@@ -185,7 +185,7 @@ impl Fs {
         vital::spawn(Arc::clone(&flusher).return_reservations());
         vital::spawn(Arc::clone(&grants).release_clean(clean));
         vital::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
-        vital::spawn(Arc::clone(&files).keep_snapshots(Arc::clone(&session)));
+        vital::spawn(keep_snapshots(Arc::clone(&session)));
         vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
         let sender = WriteBack {
             session: Arc::clone(&session),

@@ -13,11 +13,11 @@ use super::core::grant::Grant;
 use super::core::steps::Steps;
 use super::file::File;
 use super::fs::args::{Handle, OpenMode};
+use super::past::SnapshotHold;
 use super::read::core::readahead::ReadAhead;
 use super::session::Session;
 use crate::types::{Errno, Ino, SessionId};
 use crate::wire::metadata::{Attach, MUTATIONS_MAX, PINS_MAX, Request};
-use crate::wire::queries::{OPEN_SNAPSHOT_INTERVAL, Query};
 
 /// A file that is not open, and of which nothing is held, is forgotten after this time, unless there is a lease under
 /// which its map stays true. Until then an answer that is older than what we know of it can be told from a new one.
@@ -42,6 +42,7 @@ pub(crate) struct OpenFile {
     pub(crate) is_lost: AtomicBool,
     /// How many reads were begun, and how many of them were answered.
     pub(crate) reads: [AtomicU64; 2],
+    _snapshot: Option<SnapshotHold>,
 }
 
 /// A read through a handle, until it is answered.
@@ -162,7 +163,13 @@ impl Files {
     }
 
     /// Opens a file that the monitors have pinned with that generation.
-    pub(crate) fn open(&self, file: &Arc<File>, mode: OpenMode, pin: Option<u64>) -> Handle {
+    pub(crate) fn open(
+        &self,
+        file: &Arc<File>,
+        mode: OpenMode,
+        pin: Option<u64>,
+        snapshot: Option<SnapshotHold>,
+    ) -> Handle {
         let seen = {
             let mut state = file.state.lock();
             state.handles += 1;
@@ -178,6 +185,7 @@ impl Files {
             seen: AtomicU64::new(seen),
             is_lost: AtomicBool::new(false),
             reads: Default::default(),
+            _snapshot: snapshot,
         };
         let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
         self.handles.write().insert(handle, Arc::new(open));
@@ -248,20 +256,6 @@ impl Files {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
             self.forget_idle(session.monotonic(), |ino| session.leases().knows(ino));
-        }
-    }
-
-    /// Keeps the snapshots in which files are open, for ever: the map of a large file is asked for long before its end is read.
-    pub(crate) async fn keep_snapshots(self: Arc<Self>, session: Arc<Session>) {
-        loop {
-            tokio::time::sleep(OPEN_SNAPSHOT_INTERVAL).await;
-            let open: Vec<Ino> = self.handles.read().values().map(|open| open.file.ino).collect();
-            let by_snapshot = |ino| Some((session.past().origin(ino)?.0, ino));
-            let one_each: HashMap<_, _> = open.into_iter().filter_map(by_snapshot).collect();
-            for ino in one_each.into_values() {
-                // One that is gone says so when it is read.
-                drop(session.query(Query::Map { ino, offset: 0, length: 1, known: None }).await);
-            }
         }
     }
 
@@ -336,7 +330,7 @@ mod tests {
         let at = Duration::from_secs;
         let (leased, other, open) = (Ino(1), Ino(2), Ino(3));
         for ino in [leased, other, open] {
-            let handle = files.open(&files.get(ino), OpenMode::default(), None);
+            let handle = files.open(&files.get(ino), OpenMode::default(), None, None);
             if ino != open {
                 // Between two looks at what is needed.
                 files.close(handle, at(7));

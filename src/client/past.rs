@@ -9,6 +9,7 @@
 //! with them as with any others. What was does not change: what was told once is known for as long as the kernel refers to it.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
@@ -39,10 +40,18 @@ enum Node {
     Shown(Shown),
 }
 
+/// While it lives a snapshot is not thinned out.
+#[derive(Debug)]
+pub struct SnapshotHold {
+    _of: Arc<Shown>,
+}
+
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Past {
     nodes: Mutex<HashMap<Ino, (Node, Attr)>>,
+    /// Something of each snapshot that is held, or was since the monitors were told.
+    held: Mutex<HashMap<SnapshotId, Arc<Shown>>>,
 }
 
 fn number(parts: &[u64]) -> Ino {
@@ -135,6 +144,26 @@ impl Past {
     /// The snapshot that shows an inode, and what that is there.
     pub(crate) fn origin(&self, ino: Ino) -> Option<(SnapshotId, Ino)> {
         self.shown(ino).map(|shown| (shown.snapshot, shown.ino))
+    }
+
+    /// Holds the snapshot that shows an inode, if one does.
+    pub(crate) fn hold(&self, ino: Ino) -> Option<SnapshotHold> {
+        let shown = self.shown(ino)?;
+        let mut held = self.held.lock();
+        let of = held.entry(shown.snapshot).or_insert_with(|| Arc::new(shown));
+        Some(SnapshotHold { _of: Arc::clone(of) })
+    }
+
+    /// The questions by which the monitors learn which snapshots were held since the last ones. They would not otherwise: the map of a
+    /// large file is asked for long before its end is read, and that of a file that is cloned never.
+    pub(crate) fn reminders(&self) -> Vec<Query> {
+        let mut all = Vec::new();
+        self.held.lock().retain(|_, shown| {
+            let dir = shown.entered;
+            all.push(shown.as_of(Query::ReadDir { dir, after: 0, limit: 1, attrs: false }));
+            Arc::strong_count(shown) > 1
+        });
+        all
     }
 
     /// The kernel does not refer to that number any more.
@@ -244,15 +273,16 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::core::metadata_cache::tests::attr;
     use crate::types::{OpSeq, VolumeId};
+
+    fn snapshot(op: u64) -> SnapshotEntry {
+        let id = SnapshotId { volume: VolumeId::ROOT, op: OpSeq(op) };
+        SnapshotEntry { id, name: String::new(), time: Timestamp::default() }
+    }
 
     #[test]
     fn one_directory_has_as_many_numbers_as_paths() {
-        let snapshot = |op| SnapshotEntry {
-            id: SnapshotId { volume: VolumeId::ROOT, op: OpSeq(op) },
-            name: String::new(),
-            time: Timestamp::default(),
-        };
         let [a, b] = [Ino(7), Ino(8)];
         let numbers = [
             Shown::root(b, &snapshot(1)).number(),
@@ -265,5 +295,27 @@ mod tests {
         different.sort_unstable();
         different.dedup();
         assert_eq!(different.len(), numbers.len());
+    }
+
+    #[test]
+    fn monitors_hear_of_snapshots_that_are_held_or_were() {
+        let past = Past::default();
+        let [long, short, _looked_at] = [1, 2, 3].map(|op| {
+            let mut attr = attr(Ino(8), 1);
+            past.told(Shown::root(Ino(7), &snapshot(op)), &mut attr);
+            attr.ino
+        });
+        let told = || {
+            let ops = past.reminders().into_iter().map(|query| match query {
+                Query::AsOf { snapshot, .. } => snapshot.op.0,
+                other => panic!("{other:?}"),
+            });
+            Vec::from_iter(ops.collect::<std::collections::BTreeSet<_>>())
+        };
+        let hold = past.hold(long);
+        drop(past.hold(short));
+        assert_eq!([told(), told()], [vec![1, 2], vec![1]]);
+        drop(hold);
+        assert_eq!([told(), told()], [vec![1], vec![]]);
     }
 }

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::translate::Numbers;
-use crate::client::fs::{Fs, Listing};
+use crate::client::fs::{Fs, Listing, SnapshotHold};
 use crate::types::{Attr, Errno, FileKind, Ino};
 use crate::wire::queries::DirEntry;
 
@@ -40,9 +40,9 @@ pub(super) struct Directories {
 
 impl Directories {
     /// Opens one.
-    pub(super) fn open(&self, ino: Ino, numbers: Numbers) -> u64 {
+    pub(super) fn open(&self, ino: Ino, numbers: Numbers, snapshot: Option<SnapshotHold>) -> u64 {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        let directory = Directory::new(ino, numbers);
+        let directory = Directory::new(ino, numbers, snapshot);
         self.open.lock().insert(number, Arc::new(tokio::sync::Mutex::new(directory)));
         number
     }
@@ -84,6 +84,7 @@ struct Directory {
     ino: Ino,
     portion: Option<Portion>,
     places: Places,
+    _snapshot: Option<SnapshotHold>,
 }
 
 /// What the kernel is told of positions.
@@ -151,12 +152,12 @@ pub(super) struct Row<'a> {
 }
 
 impl Directory {
-    fn new(ino: Ino, numbers: Numbers) -> Self {
+    fn new(ino: Ino, numbers: Numbers, snapshot: Option<SnapshotHold>) -> Self {
         let places = match numbers {
             Numbers::Whole => Places::Whole,
             Numbers::Narrow => Places::Numbered(Vec::new()),
         };
-        Self { ino, portion: None, places }
+        Self { ino, portion: None, places, _snapshot: snapshot }
     }
 
     /// Sees to it that the portion can go on at `offset`. From the beginning it always begins anew.
@@ -258,7 +259,7 @@ mod tests {
             entries: range.map(entry).collect(),
         };
         let portion = Some(Portion { after, with_attrs: false, listing });
-        Directory { ino: Ino(5), portion, places: Places::Whole }
+        Directory { ino: Ino(5), portion, places: Places::Whole, _snapshot: None }
     }
 
     /// What a reply with room for `room` entries gets.
@@ -355,7 +356,7 @@ mod tests {
     #[test]
     fn open_directories_are_told_apart() {
         let directories = Directories::default();
-        let open = || directories.open(Ino(1), Numbers::Whole);
+        let open = || directories.open(Ino(1), Numbers::Whole, None);
         let (one, two) = (open(), open());
         assert_ne!(one, two);
         directories.close(one);

@@ -22,7 +22,7 @@ use crate::client::fs::Fs;
 pub(super) fn open(on: &Adapter, by: &Request, node: INodeNo, reply: ReplyOpen) {
     let ino = on.ino(node);
     on.begin(Kind::List, by, reply, move |my, reply| async move {
-        let handle = my.directories.open(ino, my.nodes.numbers);
+        let handle = my.directories.open(ino, my.nodes.numbers, my.fs.hold_snapshot(ino));
         let opened = reply.send(|reply| reply.opened(FileHandle(handle), FopenFlags::empty()));
         if opened == Delivery::Abandoned {
             my.directories.close(handle);

@@ -28,6 +28,9 @@ use crate::wire::admin::counted;
 /// than those after it.
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);
 
+/// More snapshots than a history has of its last day, and fewer than the files that a process may have open.
+const HELD_MAX: usize = 200;
+
 /// In a volume with a history a snapshot is made before a change if the last one is so old.
 const SNAPSHOT_EVERY: Duration = Duration::from_secs(11);
 
@@ -205,6 +208,11 @@ fn half_removed(
     watcher: Watcher<'_>,
 ) -> Result<Option<(Tree, SystemTime)>, Error> {
     let (mut whole, mut most, mut oldest) = (Tree::default(), 0, None);
+    // Reading the later ones may take longer than the one that has everything is kept.
+    let young = all.iter().rev().filter(|snapshot| snapshot.is_automatic()).take(HELD_MAX);
+    let open =
+        |snapshot: &Snapshot| place.dir.file(snapshot.way_to(&place.below), OFlags::DIRECTORY);
+    let _held: Vec<_> = young.map(|snapshot| if_shown(open(snapshot))).collect::<Result<_, _>>()?;
     for snapshot in all.iter().rev() {
         if oldest.is_some_and(|oldest| oldest > snapshot.made + REMOVED_WITHIN) {
             break;

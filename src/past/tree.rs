@@ -45,7 +45,8 @@ struct Target {
 
 impl Tree {
     pub(super) fn of(top: Dir) -> Result<Self, PathError> {
-        let top = Arc::new(top);
+        // That keeps the snapshot, however long it takes until the next of its files is copied.
+        let top = Arc::new(top.opened()?);
         let node = |metadata: &Metadata| Node {
             top: Arc::clone(&top),
             content: Content::of(metadata),

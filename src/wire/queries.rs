@@ -13,7 +13,7 @@ use crate::types::{
     StripeRecord, Timestamp, VolumeId,
 };
 
-/// So often a mount asks for a map of each snapshot in which it has a file open. That keeps the snapshot.
+/// So often a mount lists something of each snapshot in which it has had something open. That keeps the snapshot.
 pub const OPEN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A question.

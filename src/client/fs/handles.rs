@@ -25,7 +25,7 @@ impl Fs {
         file.when(|state| (!matches!(state.grant, Grant::Releasing(_))).then_some(())).await;
         // The handle comes first: a pin that it finds is not taken away by a close, nor what is dirty by an
         // unlink.
-        let handle = self.files.open(&file, open, None);
+        let handle = self.files.open(&file, open, None, self.hold_snapshot(ino));
         // Under a shared lease nobody has to be told: the monitors ask before they let the file go. They do not ask whoever
         // removes it.
         if file.state.lock().pin.is_none()

@@ -43,6 +43,9 @@ use crate::wire::queries::Space;
 pub use args::{Allocate, Caller, Handle, Listing, NewInode, OpenMode, Place, Seek, SetAttr};
 pub(super) use attrs::Changed;
 pub use locks::Lock;
+pub(super) use snapshots::keep_snapshots;
+
+pub use super::past::SnapshotHold;
 
 /// A mounted filesystem.
 pub struct Fs {

@@ -92,7 +92,7 @@ impl Fs {
         let created = self.new_inode(op(ino), creator).await;
         file.state.lock().pinning = None;
         let attr = created?;
-        let handle = self.files.open(&file, open, Some(CREATION));
+        let handle = self.files.open(&file, open, Some(CREATION), None);
         if self.session.id() != creator {
             // The session was lost meanwhile, and with it the pin that came with the file.
             if let Err(errno) = self.pin(&file).await {

@@ -1,15 +1,34 @@
 //! The directory `.snapshot`, which every directory of a volume with snapshots has: see [`past`](crate::client::past).
 
+use std::sync::Arc;
+
 use super::{Fs, Listing};
-use crate::client::past::Shown;
+use crate::client::past::{Shown, SnapshotHold};
+use crate::client::session::Session;
 use crate::types::{Attr, Errno, FileKind, Ino};
 use crate::wire::metadata::MUTATIONS_MAX;
-use crate::wire::queries::{Answer, DirEntry, Query};
+use crate::wire::queries::{Answer, DirEntry, OPEN_SNAPSHOT_INTERVAL, Query};
 
 /// Positions of entries begin above those of `.` and `..`.
 const FIRST: u64 = 3;
 
+/// Keeps the snapshots that are held, for ever.
+pub(crate) async fn keep_snapshots(session: Arc<Session>) {
+    loop {
+        tokio::time::sleep(OPEN_SNAPSHOT_INTERVAL).await;
+        for reminder in session.past().reminders() {
+            // One that is gone says so when it is read.
+            drop(session.query(reminder).await);
+        }
+    }
+}
+
 impl Fs {
+    /// For whoever opens something that a snapshot may show.
+    pub fn hold_snapshot(&self, ino: Ino) -> Option<SnapshotHold> {
+        self.session.past().hold(ino)
+    }
+
     /// The list of a directory's snapshots.
     pub(super) async fn snapshots_of(&self, dir: Ino) -> Result<Attr, Errno> {
         let snapshots = self.session.snapshots(dir).await?;

@@ -88,6 +88,11 @@ impl Dir {
         Ok(Self { fd: self.file(&below, ENTER)?.into(), path: self.path_of(below) })
     }
 
+    /// The same, open as for listing. Only then does the filesystem know that it is.
+    pub(crate) fn opened(self) -> Result<Self, PathError> {
+        Ok(Self { fd: self.file("", OFlags::DIRECTORY)?.into(), path: self.path })
+    }
+
     /// A handle of whatever lies there, a link or a device too, which opens nothing.
     pub(crate) fn handle(&self, below: impl AsRef<Path>) -> Result<File, PathError> {
         self.file(below, OFlags::PATH | OFlags::NOFOLLOW)

@@ -30,7 +30,7 @@ pub(crate) mod footprint;
 mod inode;
 mod stepped;
 #[cfg(test)]
-pub(super) mod tests;
+pub(in crate::client) mod tests;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
