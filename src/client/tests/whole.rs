@@ -379,6 +379,17 @@ async fn full_servers_are_asked_again_before_there_is_no_room() {
 }
 
 #[tokio::test]
+async fn a_server_that_has_room_again_makes_the_next_stripe_wide() {
+    let mounted = mounted().await;
+    let data = content(3 << 20);
+    mounted.shards.set(2, Mood::Full);
+    mounted.write_and_close("a", &data).await;
+    mounted.shards.heal(2);
+    mounted.write_and_close("b", &data).await;
+    assert_eq!(mounted.monitors.widths(), [(1, 1), (2, 1)]);
+}
+
+#[tokio::test]
 async fn who_waits_for_servers_of_one_class_keeps_nobody_else_waiting() {
     let mounted = mounted().await;
     let data = content(9 << 20);

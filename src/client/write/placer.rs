@@ -19,6 +19,7 @@ use crate::client::session::Session;
 use crate::codec::buffers::Buffer;
 use crate::codec::shard::{self, ShardImage, StripeIdent};
 use crate::crypto::volume::stripe;
+use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{
     Codec, Epoch, Errno, PlacementMap, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
     StripePiece, StripeRecord, VolumeId, Width, sealed,
@@ -99,7 +100,13 @@ impl Placer {
                 continue;
             }
             // Whether it can be placed at all does not depend on the id, and none is to be wasted.
+            let may_catch_up = self.may_catch_up();
             match self.choose(wanted, StripeId(0), &[]) {
+                Choice::Place(width, _) if may_catch_up && self.is_cramped(wanted, width) => {
+                    self.session.renew().await;
+                    self.wait_for_servers().await;
+                    continue;
+                }
                 Choice::Place(..) => {}
                 Choice::Full => {
                     let is_freeing = self.session.is_freeing(volume).await;
@@ -165,7 +172,7 @@ impl Placer {
     }
 
     /// Where a stripe can go now without the servers that were `tried`. Those that are taken to be full are asked when
-    /// there is no way without them.
+    /// there is no way without them, or a narrower one.
     fn choose(&self, wanted: Wanted, id: StripeId, tried: &[ServerId]) -> Choice {
         let map = self.session.placement();
         let Some(volume) = map.volume(wanted.volume) else {
@@ -173,14 +180,44 @@ impl Placer {
         };
         let mut avoided = self.avoided.all(&map);
         avoided.extend(tried);
-        let without = Without { avoided, full: self.taken_for_full(&map, wanted.length) };
-        match placement::choose(&map, volume, &without, id, wanted.length) {
-            Choice::Wait { .. } | Choice::Full => {
-                let without = Without { full: self.full.lock().since(wanted.asked), ..without };
-                placement::choose(&map, volume, &without, id, wanted.length)
+        let choose = |full| {
+            let without = Without { avoided: avoided.clone(), full };
+            placement::choose(&map, volume, &without, id, wanted.length)
+        };
+        let careful = choose(self.taken_for_full(&map, wanted.length));
+        match (careful, choose(self.known_full(&map, wanted))) {
+            (Choice::Place(width, servers), Choice::Place(other, _)) if width == other => {
+                Choice::Place(width, servers)
             }
-            place => place,
+            (_, place @ Choice::Place(..)) => place,
+            _ => {
+                let refusing = self.full.lock().since(wanted.asked);
+                choose(refusing)
+            }
         }
+    }
+
+    /// Whether the servers that are full may have room in a moment.
+    fn may_catch_up(&self) -> bool {
+        let full = placement::full(&self.session.placement(), STRIPE_BYTES_MAX).collect();
+        self.full.lock().may_catch_up(full, self.session.monotonic())
+    }
+
+    /// Whether a stripe would be wider if no server were full.
+    fn is_cramped(&self, wanted: Wanted, width: Width) -> bool {
+        let map = self.session.placement();
+        let without = Without { avoided: self.avoided.all(&map), full: Vec::new() };
+        map.volume(wanted.volume).is_some_and(|volume| {
+            let roomy = placement::choose(&map, volume, &without, StripeId(0), wanted.length);
+            matches!(roomy, Choice::Place(wide, _) if wide.data > width.data)
+        })
+    }
+
+    /// By the map, or because they have refused this very stripe.
+    fn known_full(&self, map: &PlacementMap, wanted: Wanted) -> Vec<ServerId> {
+        let mut full = self.full.lock().since(wanted.asked);
+        full.extend(placement::full(map, wanted.length));
+        full
     }
 
     fn taken_for_full(&self, map: &PlacementMap, length: u32) -> Vec<ServerId> {
