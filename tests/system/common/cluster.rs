@@ -536,11 +536,12 @@ impl Drop for Cluster {
             let mount = Command::new("umount").arg("-l").arg(mountpoint).output();
             mount.expect("umount can be run");
         }
-        for pid in self.pids() {
-            send(pid, libc::SIGKILL);
-        }
         // Not `wait_for`: a panic while another one unwinds would end the whole test program.
         while !self.pids().is_empty() {
+            // Each time: the agent may have started one more before it died.
+            for pid in self.pids() {
+                send(pid, libc::SIGKILL);
+            }
             std::thread::sleep(Duration::from_millis(10));
         }
     }
