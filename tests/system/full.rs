@@ -32,17 +32,18 @@ pub(crate) const TESTS: &[Test] = &[
 
 /// What histories hold gives way to what is written: nobody who has deleted enough is refused.
 fn what_was_deleted_makes_room_for_what_is_written() {
+    const MIB: u32 = 128;
     let cluster = Cluster::new(3, 2, 1);
     cluster.down();
-    let mib = if long() { 512 } else { 128 };
     let _disks =
-        [1, 2, 3].map(|n| SmallDisk::under(&cluster.root().join(format!("server-{n}")), mib));
+        [1, 2, 3].map(|n| SmallDisk::under(&cluster.root().join(format!("server-{n}")), MIB));
     cluster.up();
     cluster.wait_healthy();
     let mut files = Files { dir: cluster.mnt(), synced: Vec::new(), next: 0 };
     // Of twice a disk's bytes, which is what fits, most.
-    let count = mib * 3 / 2 / 4;
-    for round in 0..if long() { 10 } else { 3 } {
+    let count = MIB * 3 / 2 / 4;
+    // Twenty take longer than one writer waits for room.
+    for round in 0..if long() { 20 } else { 3 } {
         for number in 0..count {
             files.write().unwrap_or_else(|error| panic!("round {round}, file {number}: {error}"));
         }

@@ -263,15 +263,20 @@ impl Session {
         }
     }
 
-    /// Whether it is worth waiting for room: something that was removed is still to be deleted. Not for ever: all who wait have
-    /// one time together.
-    pub(crate) async fn is_freeing(&self, volume: VolumeId) -> bool {
+    /// Whether it is worth waiting for room, for somebody who has been `waiting` since then: something that was removed is still to
+    /// be deleted. Not for ever: see [`Full`].
+    pub(crate) async fn is_freeing(&self, volume: VolumeId, waiting: Duration) -> bool {
         if !self.knows_snapshots() {
             return false;
         }
         let question = Query::Freeing { ino: volume.directory() };
         let is_freeing = matches!(self.query(question).await, Ok(Answer::Freeing(true)));
-        self.full.lock().is_worth_waiting(is_freeing, self.monotonic())
+        self.full.lock().is_worth_waiting(is_freeing, waiting, self.monotonic())
+    }
+
+    /// A stripe was placed.
+    pub(crate) fn found_room(&self) {
+        self.full.lock().found_room();
     }
 
     pub(crate) async fn wait_for_lease(&self) {

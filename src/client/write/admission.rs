@@ -94,6 +94,7 @@ impl Flusher {
         bytes: u64,
         growth: Growth,
     ) -> Result<Option<Claim>, Errno> {
+        let mut full_since = None;
         loop {
             let freed = self.freed.notified();
             tokio::pin!(freed);
@@ -101,7 +102,8 @@ impl Flusher {
             match self.admit(volume, bytes, growth) {
                 Admission::Go(claim) => return Ok(claim),
                 Admission::NoSpace => {
-                    let is_freeing = self.session.is_freeing(volume).await;
+                    let waiting = *full_since.get_or_insert(self.session.monotonic());
+                    let is_freeing = self.session.is_freeing(volume, waiting).await;
                     // After that question: the credit may have grown since it was told.
                     self.session.renew().await;
                     if !matches!(self.admit(volume, bytes, growth), Admission::NoSpace) {

@@ -89,7 +89,7 @@ impl Placer {
         let payload = &self.sealed(volume, payload).await?;
         let began = self.session.monotonic();
         let mut wanted = Wanted { volume, length, asked: began };
-        let (mut complained, mut was_freeing) = (false, true);
+        let (mut complained, mut was_freeing, mut full_since) = (false, true, None);
         loop {
             if self.session.placement().volume(volume).is_none() {
                 if self.session.monotonic() >= began + VOLUME_TIMEOUT {
@@ -109,7 +109,8 @@ impl Placer {
                 }
                 Choice::Place(..) => {}
                 Choice::Full => {
-                    let is_freeing = self.session.is_freeing(volume).await;
+                    let waiting = *full_since.get_or_insert(self.session.monotonic());
+                    let is_freeing = self.session.is_freeing(volume, waiting).await;
                     if !is_freeing && !was_freeing {
                         return Err(Errno::NoSpace);
                     }
@@ -145,6 +146,7 @@ impl Placer {
                 && let Some(placed) =
                     self.attempt(wanted, id, width, &servers, payload, pieces).await
             {
+                self.session.found_room();
                 return Ok(placed);
             }
             self.session.stripe_has_garbage(id);
