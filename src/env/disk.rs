@@ -13,7 +13,7 @@
 //!   before, any of them may. A rename happens wholly or not at all;
 //! * a write of at most 512 bytes that crosses no multiple of 512 happens wholly or not at all.
 //!
-//! All calls block: they are made on threads kept for it. Paths are relative to the disk's directory, with `/`;
+//! Calls block: they are made on threads kept for it. Paths are relative to the disk's directory, with `/`;
 //! the directory itself is the empty path.
 
 use std::io;
@@ -63,6 +63,9 @@ pub trait DiskFile: Send + Sync {
     ///
     /// `UnexpectedEof` when the file ends before, else what the operating system says.
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes>;
+
+    /// [`Self::read`], if the bytes are in memory. This one call does not block.
+    fn try_read(&self, offset: u64, length: usize) -> Option<Bytes>;
 
     /// Writes all of `bytes` at `offset`; the file grows as needed.
     ///

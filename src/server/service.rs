@@ -25,6 +25,8 @@ const VERIFY_DEEP_MAX: usize = 64;
 const WRITERS: usize = 16;
 /// Threads for reads.
 const READERS: usize = 8;
+/// So few blocks are copied from memory in less time than it takes to wake one of them.
+const AT_ONCE_BLOCKS_MAX: u32 = 16;
 
 #[derive(Clone, Copy)]
 struct Asker<'a> {
@@ -146,6 +148,11 @@ impl Service {
     }
 
     async fn get(&self, id: ShardId, first: u32, count: u32) -> Result<(Response, Bytes), Refusal> {
+        if count <= AT_ONCE_BLOCKS_MAX
+            && let Some((checksums, data)) = self.shared.store.try_get(id, first, count)
+        {
+            return Ok((Response::Blocks { checksums }, data));
+        }
         let shared = Arc::clone(&self.shared);
         let get = self.readers.run(move || shared.store.get(id, first, count));
         let (checksums, data) = get.await.map_err(|Panicked| Refusal::Disk)??;

@@ -491,6 +491,10 @@ impl DiskFile for Handle {
         })
     }
 
+    fn try_read(&self, offset: u64, length: usize) -> Option<Bytes> {
+        self.read(offset, length).ok()
+    }
+
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(true, |file, free| {
             let offset = offset as usize;

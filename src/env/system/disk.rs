@@ -9,13 +9,14 @@
 //! Memory for large reads is that of payloads, aligned and used again: it goes out as it is.
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::codec::buffers::Buffer;
 use crate::env::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
@@ -151,6 +152,13 @@ impl DiskFile for Opened {
         }
     }
 
+    fn try_read(&self, offset: u64, length: usize) -> Option<Bytes> {
+        let mut bytes = vec![0; length];
+        let into = &mut [IoSliceMut::new(&mut bytes)];
+        let read = preadv2(&self.cached, into, offset, ReadWriteFlags::NOWAIT);
+        (read == Ok(length)).then(|| bytes.into())
+    }
+
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let memory = bytes.as_ptr().addr() as u64;
         let length = bytes.len() as u64;
@@ -267,6 +275,9 @@ mod tests {
         assert_eq!(again.read(4096, 512 << 10).unwrap(), &pages[..]);
         assert_eq!(again.read(5000, 300).unwrap(), pages[904..1204]);
         assert_eq!(&again.read(0, 7).unwrap()[..], b"\0small\0");
+        // Not every filesystem can.
+        assert!(again.try_read(5000, 300).is_none_or(|bytes| bytes == pages[904..1204]));
+        assert_eq!(again.try_read(512 << 10, 8192), None);
         let beyond = again.read(4096, 1 << 20).unwrap_err();
         assert_eq!(beyond.kind(), io::ErrorKind::UnexpectedEof);
         assert_eq!(disk.list("a").unwrap()[0].name, "y");

@@ -109,6 +109,11 @@ impl Files {
         self.open.get_or_insert_with(&id, open)
     }
 
+    /// The file, if it is open.
+    pub(super) fn opened(&self, id: ShardId) -> Option<Arc<dyn DiskFile>> {
+        self.open.get(&id)
+    }
+
     /// Opens a file anew when it is needed the next time.
     pub(super) fn forget(&self, id: ShardId) {
         self.open.remove(&id);

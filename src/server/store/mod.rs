@@ -252,6 +252,21 @@ impl Store {
         Ok((checksums, data))
     }
 
+    /// [`Self::get`] without blocking, if the blocks are in memory and all is well with them.
+    pub fn try_get(&self, id: ShardId, first: u32, count: u32) -> Option<(Vec<u32>, Bytes)> {
+        let entry = self.index.try_read()?.get(id)?;
+        let blocks = first as usize..first.checked_add(count).filter(|_| count > 0)? as usize;
+        let checksums = self.tables.get(&id)?.get(blocks)?.to_vec();
+        let (file, start) = match entry.place {
+            Place::File => (self.files.opened(id)?, 0),
+            Place::Pack(record) => (self.packs.opened(record.segment)?, record.offset),
+        };
+        let offset = start + entry.head_bytes + first * BLOCK;
+        let data = file.try_read(offset.into(), (count * BLOCK) as usize)?;
+        let damaged = checksum::damaged_blocks(id.stripe, id.index, first, &data, &checksums);
+        damaged.is_empty().then_some((checksums, data))
+    }
+
     /// A shard as it was put, head and all.
     pub fn image(&self, id: ShardId) -> Result<Bytes, Refusal> {
         let entry = self.index.read().get(id).ok_or(Refusal::NotFound)?;

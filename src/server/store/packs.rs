@@ -196,6 +196,11 @@ impl Packs {
         file
     }
 
+    /// The same, if it is open.
+    pub(super) fn opened(&self, number: u32) -> Option<Arc<dyn DiskFile>> {
+        self.open.get(&number)
+    }
+
     /// A segment has no name any more: somebody removed it. What would be appended to it would be lost.
     fn abandon(&self, number: u32) {
         let mut state = self.state.lock();

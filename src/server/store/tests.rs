@@ -81,6 +81,11 @@ fn shards_come_go_and_come_back_after_a_restart() {
     let head_bytes = image(2, LARGE).len() - 74 * BLOCK as usize;
     assert_eq!(data, image(2, LARGE)[head_bytes..][7 * 4096..9 * 4096]);
     assert_eq!(sums.len(), 2);
+    assert_eq!(store.try_get(id(2), 7, 2), Some((sums, data)));
+    assert_eq!(store.try_get(id(1), 3, 1), Some(store.get(id(1), 3, 1).unwrap()));
+    for (first, count) in [(74, 1), (0, 0), (u32::MAX, 2)] {
+        assert_eq!(store.try_get(id(2), first, count), None);
+    }
     assert_eq!(store.get(id(2), 74, 1), Err(Refusal::Malformed));
     assert_eq!(store.get(id(2), 0, 0), Err(Refusal::Malformed));
     assert_eq!(store.get(id(2), u32::MAX, 2), Err(Refusal::Malformed));
@@ -208,6 +213,7 @@ fn rot_is_reported_once_read_around_and_put_right() {
         assert_eq!(bad, [2]);
         assert_eq!(store.take_lost(), [id(1)]);
         store.get(id(1), 0, 5).unwrap();
+        assert_eq!(store.try_get(id(1), 0, 5), None);
         assert_eq!(store.take_lost(), []);
         let verdict = Verdict::Damaged { blocks: vec![2] };
         assert_eq!(store.verify(id(1), false), verdict);
