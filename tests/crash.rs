@@ -189,11 +189,12 @@ impl World {
         self.seq += 1;
         let mutation = Mutation { slot: Slot(0), seq: SlotSeq(self.seq), op };
         let removes = caps::removed_by_op(&self.state, &mutation.op).expect("the store works");
-        let removes = removes.map(|ino| Removal { ino, pinned_by: Vec::new() });
+        let removes: Vec<_> =
+            removes.into_iter().map(|ino| Removal { ino, pinned_by: Vec::new() }).collect();
         loop {
             let (session, mutation) = (self.session, mutation.clone());
             let (removes, moves) = (removes.clone(), Vec::new());
-            match self.act(Action::Mutate { session, mutation, removes, moves }) {
+            match self.act(Action::mutate(session, mutation, removes, moves)) {
                 Outcome::Mutated(reply) => return reply,
                 Outcome::Partly => {}
                 other => panic!("{other:?}"),

@@ -87,8 +87,8 @@ impl Fs {
             synced = self.sync_all() => synced,
             () = self.is_stalled() => {
                 let unsaved = self.session.steps().lock().stop();
-                for create in unsaved.iter().filter_map(|unsaved| unsaved.step.made()) {
-                    log::error!("{} may not be in the cluster", write_back::described(create));
+                for unsaved in unsaved.iter().filter(|unsaved| unsaved.step.parent().is_some()) {
+                    log::error!("{} may be lost", write_back::described(&unsaved.step));
                 }
                 let trouble = self.grants.keep_all(self.files.all()).await;
                 log::error!("{trouble}");

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::core::grant::Grant;
 use super::core::steps::Steps;
-use super::file::File;
+use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
 use super::past::SnapshotHold;
 use super::read::core::readahead::ReadAhead;
@@ -251,6 +251,15 @@ impl Files {
         state.pin.max(state.pinning).map(|pin| (file.ino, pin))
     }
 
+    /// Forgets a file that has no name, unless it is needed: `rm -r` leaves many in a second.
+    pub(crate) fn forget_removed(&self, file: Arc<File>) {
+        let (mut table, ino) = (self.table.lock(), file.ino);
+        drop(file);
+        if table.get(&ino).is_some_and(|file| !is_needed(file, &file.state.lock())) {
+            table.remove(&ino);
+        }
+    }
+
     /// Forgets files that are not needed, for ever.
     pub(crate) async fn sweep(self: Arc<Self>, session: Arc<Session>) {
         loop {
@@ -294,12 +303,18 @@ impl Files {
     }
 }
 
-/// Since when a file is not needed, if that is long enough. To be asked under the table's lock: then nobody can take a
-/// file that only the table has.
+/// To be asked under the table's lock: then nobody can take a file that only the table has.
+fn is_needed(file: &Arc<File>, state: &FileState) -> bool {
+    state.is_used()
+        || !matches!(state.grant, Grant::None)
+        || !state.is_clean()
+        || Arc::strong_count(file) > 1
+}
+
+/// Since when a file is not needed, if that is long enough.
 fn idle_since(file: &Arc<File>, now: Duration) -> Option<Duration> {
     let mut state = file.state.lock();
-    let is_needed = state.is_used() || !matches!(state.grant, Grant::None) || !state.is_clean();
-    if is_needed || Arc::strong_count(file) > 1 {
+    if is_needed(file, &state) {
         state.used = now;
     }
     let after = if state.unreported().is_some() { LOSS_TIMEOUT } else { IDLE_TIMEOUT };

@@ -241,7 +241,8 @@ impl Past {
 /// Whether a change is one of what only snapshots show.
 pub(crate) fn is_changed_by(op: &Op) -> bool {
     let subject = match op {
-        Op::Create(create) | Op::Remake { create, .. } => create.parent,
+        Op::Create(create) => create.parent,
+        Op::Hold { dir } => *dir,
         Op::TmpFile(file) => file.parent,
         Op::Rename(rename) => return rename.parent.is_past() || rename.new_parent.is_past(),
         Op::Link { ino, parent, .. } => return ino.is_past() || parent.is_past(),
@@ -261,6 +262,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         Op::Commit(_)
         | Op::SetHeld(_)
         | Op::Steps(_)
+        | Op::Redo(_)
         | Op::Relocate(_)
         | Op::Reserve(_)
         | Op::LeaseInodes

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 
 use super::core::lost_names::LostNames;
 use super::core::steps::{StepSeq, Steps};
-use crate::wire::mutations::STEPS_MAX;
+use crate::wire::steps::STEPS_MAX;
 
 /// How long steps gather when nobody waits for them.
 const BATCH_DELAY: Duration = Duration::from_millis(20);

@@ -2,8 +2,10 @@
 //!
 //! Steps are refused when their session is lost: the machine was cut off or slept, and others may have been in its directories since.
 //! Then each is replayed as an ordinary change, under its old number and with its old time. What others have done meanwhile stays.
+//! After a step that is lost nothing more is removed: what was lost may have been its copy.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use super::core::dirty_attrs::{LostAttrs, merged};
@@ -14,8 +16,9 @@ use super::session::Session;
 use super::vital;
 use super::write::flusher::Flusher;
 use crate::types::{Attr, Errno, Ino};
-use crate::wire::mutations::{Create, HeldAttrs, Op, Reply, Step};
+use crate::wire::mutations::{HeldAttrs, Op, Reply};
 use crate::wire::queries::{Answer, Query};
+use crate::wire::steps::Step;
 
 pub(crate) struct WriteBack {
     pub(crate) session: Arc<Session>,
@@ -30,7 +33,10 @@ impl WriteBack {
         loop {
             list.due().await;
             let mut batch = list.lock().batch();
-            batch.iter_mut().for_each(|unsaved| self.release_if_closed(&mut unsaved.step));
+            for Unsaved { step, .. } in &mut batch {
+                self.release_if_closed(step);
+                self.pin_if_used(step);
+            }
             let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
             if let [Err(errno)] = session.send(vec![op], Some(session.leases().ask())).await.1[..] {
                 let sent = batch.len();
@@ -56,39 +62,62 @@ impl WriteBack {
         }
     }
 
+    /// A file that the kernel has not forgotten with its name is mounted somewhere by itself, say: the monitors are to keep it.
+    fn pin_if_used(&self, step: &mut Step) {
+        if let Step::Remove { entry, pin, .. } = step {
+            *pin = self.files.pins_of(&[entry.ino]).pop().map(|(_, generation)| generation);
+        }
+    }
+
     /// Nothing of it is cached meanwhile: whoever asks waits until all is as it was shown.
     async fn replay(&self, steps: &[Unsaved]) {
         self.session.leases().clear(&self.files, self.session.monotonic()).await;
-        let (mut made, mut attrs) = (Vec::new(), BTreeMap::<Ino, LostAttrs>::new());
+        let (mut names, mut attrs) = (Vec::new(), BTreeMap::<Ino, LostAttrs>::new());
         for unsaved in steps {
             match (&unsaved.step, &unsaved.before) {
-                (Step::Make { create, time }, _) => {
-                    // Our own doing, which is not to be taken for that of others.
-                    if let Some(LostAttrs { set, base }) = attrs.get_mut(&create.parent) {
-                        (base.mtime, base.ctime, set.changes.mtime) = (*time, *time, None);
-                    }
-                    let open = create.open && unsaved.session == self.session.id();
-                    made.push(Op::Remake {
-                        create: Create { open, ..create.clone() },
-                        time: *time,
-                    });
-                }
                 (Step::Set(set), Some(before)) => {
                     let first = || LostAttrs { set: *set, base: (**before).clone() };
                     let lost = attrs.entry(set.ino).or_insert_with(first);
                     lost.set = merged(Some(&lost.set), *set);
                 }
                 (Step::Set(_), None) => unreachable!("attributes are set of what is known"),
+                (step, _) => {
+                    // Our own doing, which is not to be taken for that of others.
+                    let time = step.time();
+                    if let Some(lost) = step.parent().and_then(|parent| attrs.get_mut(&parent)) {
+                        (lost.base.mtime, lost.base.ctime) = (time, time);
+                        lost.set.changes.mtime = None;
+                    }
+                    attrs.entry(step.ino()).and_modify(|lost| lost.base.ctime = time);
+                    let mut step = step.clone();
+                    if let Step::Make { create, .. } = &mut step {
+                        create.open &= unsaved.session == self.session.id();
+                    }
+                    names.push(step);
+                }
             }
         }
-        for portion in made.chunks(BATCH_MAX) {
-            self.redo(portion.to_vec()).await;
-        }
+        self.replay_names(&names).await;
         for portion in Vec::from_iter(attrs.values()).chunks(BATCH_MAX) {
             self.replay_attrs(portion).await;
         }
         // What others have moved may have been found by its new name, and cached half made.
         self.session.leases().clear(&self.files, self.session.monotonic()).await;
+    }
+
+    async fn replay_names(&self, steps: &[Step]) {
+        let losses = self.session.steps().losses();
+        // Changes of one request may be done in another order, which does not matter to those that only add.
+        let runs = steps.chunk_by(|one, next| one.made().and(next.made()).is_some());
+        for portion in runs.flat_map(|run| run.chunks(BATCH_MAX)) {
+            if portion[0].removed().is_some() && self.session.steps().losses() > losses {
+                self.lose_step(&portion[0], "an earlier change was lost");
+                continue;
+            }
+            let mut portion = portion.to_vec();
+            portion.iter_mut().for_each(|step| self.pin_if_used(step));
+            self.redo(portion.into_iter().map(Op::Redo).collect()).await;
+        }
     }
 
     async fn replay_attrs(&self, all: &[&LostAttrs]) {
@@ -145,22 +174,35 @@ impl WriteBack {
     }
 
     fn lose(&self, op: &Op, errno: Errno) {
+        if let Op::Redo(step) = op {
+            return self.lose_step(step, errno);
+        }
         self.session.steps().note_loss();
-        let Op::Remake { create, .. } = op else {
-            return log::error!("a change is lost ({errno}), make it again: {op:?}");
-        };
-        log::error!("{} could not be made ({errno}): make it again", described(create));
-        self.session.steps().lost_names.lock().note(create);
-        if let Some(file) = self.files.find(create.ino) {
+        log::error!("a change is lost ({errno}), make it again: {op:?}");
+    }
+
+    fn lose_step(&self, step: &Step, why: impl Display) {
+        self.session.steps().note_loss();
+        log::error!("{} is lost ({why}): do it again", described(step));
+        self.session.steps().lost_names.lock().note(step);
+        if let Some(file) = step.made().and_then(|create| self.files.find(create.ino)) {
             self.flusher.fail(&mut file.state.lock(), Errno::Io);
         }
     }
 }
 
-/// Which file that is, for whoever finds its content kept under its number.
-pub(crate) fn described(create: &Create) -> String {
-    let name = String::from_utf8_lossy(&create.name);
-    format!("inode {}, {name:?} in directory {},", create.ino, create.parent)
+/// What a step does, and to which inode: content that has lost its name is kept under that number.
+pub(crate) fn described(step: &Step) -> String {
+    let (ino, text) = (step.ino(), String::from_utf8_lossy);
+    let (deed, name, parent) = match step {
+        Step::Set(_) => return format!("setting attributes of inode {ino}"),
+        Step::Make { create, .. } => ("making".to_owned(), &create.name, create.parent),
+        Step::Remove { entry, .. } => ("removing".to_owned(), &entry.name, entry.parent),
+        Step::Rename { entry, new_name, .. } => {
+            (format!("giving the name {:?} to", text(new_name)), &entry.name, entry.parent)
+        }
+    };
+    format!("{deed} inode {ino}, {:?} in directory {parent},", text(name))
 }
 
 /// Gives back directories in which nothing happens, for ever.

@@ -50,11 +50,7 @@ pub(super) fn unlink(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
         reply,
         vec![(dir, Some(name.clone()))],
         move |my, reply| async move {
-            let removed = async {
-                my.keep_referred((thread, dir, name.clone())).await?;
-                my.fs.unlink(dir, &name).await
-            };
-            answer!(reply, removed.await, |()| reply.ok());
+            answer!(reply, my.unlink((thread, dir, name)).await, |()| reply.ok());
         },
     );
 }

@@ -13,7 +13,8 @@
 //!   unlink ──▶ if it was not forgotten, the monitors are told to keep it; then the name is removed
 //! ```
 //!
-//! That is between the kernel and us: nobody else is asked anything. Files that are open need none of it.
+//! That is between the kernel and us: nobody else is asked anything. Files that are open need none of it, nor do those in a
+//! directory that is held: by the time that the monitors hear of the removal, the kernel has forgotten the file or has not.
 //!
 //! A mount that gives way to a newer program does not begin with it: the system call would begin anew at its successor, which
 //! knows nothing of that. For the moment the monitors keep every file until it is forgotten.
@@ -72,6 +73,21 @@ impl Removals {
 }
 
 impl Shared {
+    /// Removes a name of something that is no directory.
+    pub(super) async fn unlink(&self, removal: Removal) -> Result<(), Errno> {
+        let (_, dir, name) = &removal;
+        let Some(ino) = self.fs.remove_held(*dir, name, false).await else {
+            self.keep_referred(removal.clone()).await?;
+            return self.fs.unlink(*dir, name).await;
+        };
+        self.removals.steps.lock().remove(&removal);
+        // Its program was killed meanwhile.
+        if !self.known.knows(self.nodes.node(ino)) {
+            self.fs.forget(ino);
+        }
+        Ok(())
+    }
+
     /// A name is about to be removed, or taken by another file. What the kernel refers to otherwise the monitors keep from now on.
     /// [`Errno::Stale`] has the kernel begin anew.
     pub(super) async fn keep_referred(&self, removal: Removal) -> Result<(), Errno> {

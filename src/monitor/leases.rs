@@ -124,6 +124,11 @@ impl Leases {
         others.any(|(_, leases)| leases.contains_key(&ino))
     }
 
+    /// Whether anybody besides `session` has a lease of anything.
+    pub fn have_others_any(&self, session: SessionId) -> bool {
+        self.sessions.iter().any(|(other, leases)| *other != session && !leases.is_empty())
+    }
+
     /// `session` believes nothing of `ino` any more that it heard of up to `heard`.
     pub fn given_back(&mut self, session: SessionId, ino: Ino, heard: LeaseStamp) {
         if let Some(leases) = self.sessions.get_mut(&session)

@@ -4,7 +4,7 @@
 //! header, and a raw payload for bulk bytes, which never pass through the encoder. The first frame each way
 //! is a [`hello`]. What follows depends on who is asked:
 //!
-//! * monitors, by clients and servers: [`metadata`]. Of it, [`mutations`] and [`queries`] are about the namespace,
+//! * monitors, by clients and servers: [`metadata`]. Of it, [`mutations`], [`steps`] and [`queries`] are about the namespace,
 //!   [`leases`] about which answers may be believed, [`locks`] about waiting for locks, [`servers`] about what servers
 //!   tell of themselves, [`backup`] about what they keep of the names, [`compaction`] about the janitor, [`trust`] about how
 //!   machines join and what clients may do;
@@ -37,6 +37,7 @@ pub(crate) mod peers;
 pub mod queries;
 pub mod servers;
 pub mod shards;
+pub mod steps;
 pub(crate) mod trust;
 
 pub use codec::{DecodeError, decode, encode, encode_behind, try_encode};

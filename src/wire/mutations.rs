@@ -8,6 +8,7 @@ use bincode::{Decode, Encode};
 use super::compaction::Relocate;
 use super::locks::SetLock;
 use super::queries::SnapshotId;
+use super::steps::Step;
 use crate::types::{
     Attr, DataVersion, Epoch, Errno, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
     StripeRecord, Timestamp, VolumeId, limits, sealed,
@@ -142,21 +143,37 @@ pub enum Op {
     /// Attributes that the holder of these files has shown to its programs already; at most `STRIPE_PIECES_MAX`. A file that the
     /// caller does not hold is left out, as its pieces are by the commit that follows. Answered by [`Reply::Done`].
     SetHeld(Vec<HeldAttrs>),
-    /// Changes in directories that the caller holds, which it has shown to its programs already; at most [`STEPS_MAX`]. All are
+    /// Changes in directories that the caller holds, which it has shown to its programs already; at most `STEPS_MAX`. All are
     /// done or none. The caller gets leases of what they make. Answered by [`Reply::Done`].
     Steps(Vec<Step>),
-    /// A [`Step::Make`] that was not done, as a [`Create`](Self::Create) that keeps its time and its number. That may be one of
-    /// an evicted session of the same client. Answered by [`Reply::Done`].
-    Remake { create: Create, time: Timestamp },
+    /// A step that changes a name and was not done, where nothing is held any more. It keeps its time, and what it makes its number,
+    /// which may be one of an evicted session of the same client. Answered by [`Reply::Done`].
+    Redo(Step),
+    /// Hold a directory that is there already, to remove and rename in it. Answered by [`Reply::Held`]; by [`Errno::Busy`] if others
+    /// use it. [`Self::Release`] must follow either way.
+    Hold { dir: Ino },
 }
 
 impl Op {
     /// From which level on there is such an operation.
     pub fn since(&self) -> u32 {
         match self {
-            Self::CloneAsOf { .. } | Self::SetHeld(_) | Self::Steps(_) | Self::Remake { .. } => 3,
+            Self::CloneAsOf { .. }
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::Redo(_)
+            | Self::Hold { .. } => 3,
             Self::Create(create) if create.holds_directory() => 3,
             _ => 1,
+        }
+    }
+
+    /// The steps that it is made of.
+    pub fn steps(&self) -> &[Step] {
+        match self {
+            Self::Steps(steps) => steps,
+            Self::Redo(step) => std::slice::from_ref(step),
+            _ => &[],
         }
     }
 
@@ -260,35 +277,6 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), Errno> {
         return Err(Errno::Invalid);
     }
     Ok(())
-}
-
-/// Most [`Step`]s in one operation.
-pub const STEPS_MAX: usize = 256;
-
-/// See [`Op::Steps`].
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub enum Step {
-    /// A new inode in a held directory, at that time by the holder's clock.
-    Make { create: Create, time: Timestamp },
-    /// Attributes of a held directory, or of something else that was made in one.
-    Set(HeldAttrs),
-}
-
-impl Step {
-    /// What it makes or changes.
-    pub(crate) fn ino(&self) -> Ino {
-        match self {
-            Self::Make { create, .. } => create.ino,
-            Self::Set(set) => set.ino,
-        }
-    }
-
-    pub(crate) fn made(&self) -> Option<&Create> {
-        match self {
-            Self::Make { create, .. } => Some(create),
-            Self::Set(_) => None,
-        }
-    }
 }
 
 /// See [`Op::TmpFile`]. The creator gets the exclusive grant and a pin (generation 1) with it.
@@ -485,6 +473,11 @@ pub enum Reply {
     },
     /// A directory is made, and its maker holds it until [`Op::Release`].
     HeldDirectory(Attr),
+    /// The caller holds a directory until [`Op::Release`].
+    Held {
+        /// Where the directory lies.
+        parent: Ino,
+    },
 }
 
 /// An inode has lost a name.

@@ -14,7 +14,7 @@ use okapifs::types::{FileKind, Ino, Timestamp};
 use okapifs::wire::mutations::{AttrChanges, Create, Op, Rename, RenameMode, XattrMode};
 use okapifs::wire::queries::Query;
 
-use world::{Job, Task, World};
+use world::{Counts, Job, Task, World};
 
 const SEEDS: u64 = 400;
 const JOBS: u64 = 80;
@@ -45,6 +45,9 @@ impl Draw {
 
 fn tasks(seed: u64) -> Vec<Task> {
     let draw = Draw(SeededRandom::new(seed));
+    if seed >= 2 * SEEDS {
+        return emptying(&draw);
+    }
     let task = |number| {
         let client = usize::try_from(draw.below(3)).expect("few");
         Task { client, job: job(&draw, number) }
@@ -57,7 +60,29 @@ fn tasks(seed: u64) -> Vec<Task> {
 
 /// Whether every directory is held from its beginning.
 fn holds(seed: u64) -> bool {
-    seed >= SEEDS
+    (SEEDS..2 * SEEDS).contains(&seed)
+}
+
+/// One fills a directory, and then renames and removes there without a pause. The others come by meanwhile.
+fn emptying(draw: &Draw) -> Vec<Task> {
+    let parent = world::DIRS[0];
+    let mut changes = Vec::from_iter([b'a', b'b', b'c'].map(|name| create(parent, vec![name], 1)));
+    changes.extend((0..16).map(|_| {
+        let (name, new_name, mode) = (draw.name(), vec![b'd'], RenameMode::NoReplace);
+        let (name, new_name) = if draw.below(2) == 0 { (name, new_name) } else { (new_name, name) };
+        match draw.below(8) {
+            0 => Op::Unlink { parent, name },
+            _ => Op::Rename(Rename { parent, name, new_parent: parent, new_name, mode }),
+        }
+    }));
+    let jobs = changes.into_iter().flat_map(|op| [Job::Change(op), Job::Wait]);
+    let mut tasks: Vec<Task> = jobs.map(|job| Task { client: 0, job }).collect();
+    for client in [1, 2] {
+        let left = usize::try_from(draw.below(32)).expect("few");
+        tasks.push(Task { client, job: Job::Follow(left) });
+        tasks.extend((0..4).map(|number| Task { client, job: job(draw, number) }));
+    }
+    tasks
 }
 
 fn job(draw: &Draw, number: u64) -> Job {
@@ -124,12 +149,13 @@ fn create(parent: Ino, name: Vec<u8>, number: u64) -> Op {
 }
 
 /// Runs tasks in an order drawn from `seed`; what was cached wrongly, if anything.
-fn run(seed: u64, tasks: &[Task]) -> Result<[u64; 2], String> {
+fn run(seed: u64, tasks: &[Task]) -> Result<Counts, String> {
     let draw = Draw(SeededRandom::new(!seed));
     let mut world = World::new(tasks, holds(seed));
     while let Some(choices) = world.choices() {
         world.step(usize::try_from(draw.below(choices as u64)).expect("few"));
         world.check()?;
+        world.check_steps()?;
         world.check_kernels()?;
     }
     world.end()
@@ -151,13 +177,12 @@ fn shrink(seed: u64, mut tasks: Vec<Task>) -> (Vec<Task>, String) {
     (tasks, wrong)
 }
 
-/// How many questions were answered at home, and how many steps were taken.
-fn run_all(seeds: std::ops::Range<u64>) -> [u64; 2] {
-    let mut sums = [0; 2];
+fn run_all(seeds: std::ops::Range<u64>) -> Counts {
+    let mut sums = Counts::default();
     for seed in seeds {
         let tasks = tasks(seed);
         match run(seed, &tasks) {
-            Ok([at_home, steps]) => sums = [sums[0] + at_home, sums[1] + steps],
+            Ok(counts) => sums = sums + counts,
             Err(_) => {
                 let (tasks, wrong) = shrink(seed, tasks);
                 let list: Vec<String> = tasks.iter().map(|task| format!("  {task:?}")).collect();
@@ -170,12 +195,18 @@ fn run_all(seeds: std::ops::Range<u64>) -> [u64; 2] {
 
 #[test]
 fn held_directories_are_saved_as_they_were_shown() {
-    let [_, steps] = run_all(SEEDS..2 * SEEDS);
+    let Counts { steps, .. } = run_all(SEEDS..2 * SEEDS);
     assert!(steps > SEEDS, "only {steps} steps were taken");
 }
 
 #[test]
+fn nobody_knows_what_is_removed_or_renamed_in_a_held_directory() {
+    let counts = run_all(2 * SEEDS..3 * SEEDS);
+    assert!(counts.unnamings > SEEDS && counts.refused_holds > SEEDS / 40, "{counts:?}");
+}
+
+#[test]
 fn nobody_caches_what_is_not_so() {
-    let [answered_at_home, _] = run_all(0..SEEDS);
-    assert!(answered_at_home > SEEDS, "only {answered_at_home} questions were answered at home");
+    let Counts { at_home, .. } = run_all(0..SEEDS);
+    assert!(at_home > SEEDS, "only {at_home} questions were answered at home");
 }

@@ -15,8 +15,9 @@ use okapifs::types::{
 };
 use okapifs::wire::leases::{Aftermath, Leased, left_by, names_told_by, told_of};
 use okapifs::wire::metadata::ClientInfo;
-use okapifs::wire::mutations::{Create, HeldAttrs, Mutation, Op, Reply, Step};
+use okapifs::wire::mutations::{Create, HeldAttrs, Mutation, Op, RenameMode, Reply};
 use okapifs::wire::queries::{Answer, Query};
+use okapifs::wire::steps::{Named, Step};
 
 /// Where the numbers of inodes begin that clients give to what they make.
 pub(crate) const FIRST: Ino = Ino(1 << 44);
@@ -42,6 +43,10 @@ pub(crate) enum Job {
     Write(Ino),
     /// Another leader, who knows nothing of leases.
     Failover,
+    /// Waits for its calls, as a program does that makes one after the other.
+    Wait,
+    /// Waits until the first client has no more than so many jobs left.
+    Follow(usize),
 }
 
 /// Who does what.
@@ -53,6 +58,30 @@ pub(crate) struct Task {
     pub(crate) job: Job,
 }
 
+/// How often something happened that a run is about.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Counts {
+    /// Questions that nobody had to be asked.
+    pub(crate) at_home: u64,
+    pub(crate) steps: u64,
+    /// Steps that took a name away.
+    pub(crate) unnamings: u64,
+    pub(crate) refused_holds: u64,
+}
+
+impl std::ops::Add for Counts {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            at_home: self.at_home + other.at_home,
+            steps: self.steps + other.steps,
+            unnamings: self.unnamings + other.unnamings,
+            refused_holds: self.refused_holds + other.refused_holds,
+        }
+    }
+}
+
 struct Client {
     session: SessionId,
     cache: MetadataCache,
@@ -62,7 +91,7 @@ struct Client {
     jobs: VecDeque<Job>,
     calls: Vec<Call>,
     seq: u64,
-    at_home: u64,
+    counts: Counts,
     steps: Steps,
     /// The last step that is saved, and whether the next ones are on their way.
     saved: u64,
@@ -102,10 +131,43 @@ impl Client {
                 self.cache.set(&set);
                 Step::Set(set)
             }
+            Op::Unlink { parent, name } | Op::Rmdir { parent, name } => {
+                let entry = self.may_unname(*parent, name, matches!(op, Op::Rmdir { .. }))?;
+                self.cache.remove(entry, Timestamp::default(), NOW)?
+            }
+            Op::Rename(to) if to.parent == to.new_parent && to.mode != RenameMode::Exchange => {
+                let entry = self.may_unname(to.parent, &to.name, false)?;
+                self.cache.rename(entry, &to.new_name, Timestamp::default(), NOW)?
+            }
             _ => return None,
         };
+        self.counts.steps += 1;
+        self.counts.unnamings += u64::from(step.left().is_some());
         self.steps.push(step, None, self.session, NOW);
         Some(())
+    }
+
+    fn may_unname(&mut self, parent: Ino, name: &[u8], is_directory: bool) -> Option<Named> {
+        let attr = self.cache.named_once(parent, name)?;
+        let may = self.steps.may_unname(parent, &attr, self.session, NOW);
+        (may && is_directory == (attr.kind == FileKind::Directory)).then(|| Named {
+            parent,
+            name: name.to_vec(),
+            ino: attr.ino,
+        })
+    }
+
+    /// Asks for the directory in which a change takes a name away, if that is worth it.
+    fn hold(&mut self, op: &Op) -> Option<()> {
+        let dir = *caps::directories(op).first().filter(|_| caps::names_anything(op))?;
+        let asks = self.steps.asks_for(self.cache.attr(dir)?, self.session, NOW);
+        asks.then(|| self.change(Op::Hold { dir }))
+    }
+
+    fn give_up(&mut self, ino: Ino) {
+        if self.steps.recall(ino) {
+            self.change(Op::Release { ino });
+        }
     }
 }
 
@@ -275,7 +337,7 @@ impl World {
             jobs: jobs.map(|task| task.job.clone()).collect(),
             calls: Vec::new(),
             seq: 0,
-            at_home: 0,
+            counts: Counts::default(),
             steps: Steps::default(),
             saved: 0,
             is_sending: false,
@@ -298,10 +360,11 @@ impl World {
     /// `None`: something is in the way.
     fn mutate(&mut self, client: usize, op: &Op, moves: Vec<Ino>) -> Option<Result<Reply, Errno>> {
         let removed = caps::removed_by_op(&self.store, op).expect("read");
-        let removes = removed.map(|ino| Removal { ino, pinned_by: Vec::new() });
+        let removes =
+            removed.into_iter().map(|ino| Removal { ino, pinned_by: Vec::new() }).collect();
         let Client { session, seq, .. } = self.clients[client];
         let mutation = Mutation { slot: Slot(0), seq: SlotSeq(seq + 1), op: op.clone() };
-        match self.act(Action::Mutate { session, mutation, removes, moves }) {
+        match self.act(Action::mutate(session, mutation, removes, moves)) {
             Outcome::Mutated(reply) => {
                 self.clients[client].seq += 1;
                 Some(reply)
@@ -318,7 +381,13 @@ impl World {
                 enabled.push(Choice::Attach(number));
                 continue;
             }
-            if !client.jobs.is_empty() && client.calls.len() + client.behind.len() < AT_ONCE {
+            let under_way = client.calls.len() + client.behind.len();
+            let may_begin = |job: &Job| match job {
+                Job::Wait => under_way == usize::from(client.is_sending),
+                Job::Follow(left) => self.clients[0].jobs.len() <= *left,
+                _ => under_way < AT_ONCE,
+            };
+            if client.jobs.front().is_some_and(may_begin) {
                 enabled.push(Choice::Begin(number));
             }
             if client.steps.unsaved() > 0 && !client.is_sending {
@@ -356,7 +425,9 @@ impl World {
         let is_free = || self.in_the_way(client, call).is_empty();
         match call {
             Call::Asked { .. } => is_free(),
-            Call::Sent { .. } => self.clients.iter().all(|client| client.is_attached),
+            Call::Sent { .. } | Call::Left { op: Op::Hold { .. }, .. } => {
+                self.clients.iter().all(|client| client.is_attached)
+            }
             Call::Fenced { told: false, .. } => true,
             Call::Fenced { changed, .. } => {
                 is_free() && self.leases.held_by_others(client.session, changed).is_empty()
@@ -391,11 +462,9 @@ impl World {
             }
             Choice::RecallDirectory(ino) => {
                 self.recalled.push(ino);
-                for client in &mut self.clients {
-                    if client.steps.recall(ino) {
-                        client.change(Op::Release { ino });
-                    }
-                }
+                let holder = caps::holder(&self.store, ino).expect("read");
+                let holder = self.clients.iter_mut().find(|one| Some(one.session) == holder);
+                holder.expect("it was in the way").give_up(ino);
             }
         }
     }
@@ -421,7 +490,7 @@ impl World {
             )
             | Job::Write(ino)
                 if self.holds && !DIRS.contains(&ino) && !client.cache.contains(ino) => {}
-            Job::Ask(query) if client.cache.get(&query).is_some() => client.at_home += 1,
+            Job::Ask(query) if client.cache.get(&query).is_some() => client.counts.at_home += 1,
             Job::Ask(query) => {
                 let token = client.cache.begin_fill();
                 client.call(client.steps.last_before(&query), Call::Asked { token, query });
@@ -432,10 +501,15 @@ impl World {
                     create.open = self.holds && create.kind == FileKind::Directory;
                     self.next_ino += 1;
                 }
-                if client.step(&op).is_none() {
+                if client.hold(&op).is_some() {
+                    let jobs = &mut client.jobs;
+                    jobs.push_front(Job::Change(op));
+                    jobs.push_front(Job::Wait);
+                } else if client.step(&op).is_none() {
                     client.change(op);
                 }
             }
+            Job::Wait | Job::Follow(_) => {}
             Job::Write(ino) => client.change(Op::Acquire { ino }),
             Job::Failover => self.fail_over(),
         }
@@ -474,8 +548,9 @@ impl World {
                 Call::Read { token, query, answer, held, since }
             }
             Call::Read { token, query, answer, held, since } => {
-                let mut except = told_of(&query, &answer);
-                except.retain(|ino| held.contains(ino) || !self.leases.grant(session, *ino, since));
+                let touched = caps::touched_by_query(&self.store, &query).expect("read");
+                let except =
+                    self.lease(session, told_of(&query, &answer), (&held, &touched), since);
                 let leased = Leased { stamp: self.leases.now(), except };
                 let common = self.common(session, names_told_by(&query, &answer));
                 Call::Answered { token, query, answer, leased, common }
@@ -489,14 +564,15 @@ impl World {
                 return None;
             }
             Call::Sent { token, op } => {
-                if let Op::Steps(_) = op {
-                    caps::subjects(&op)
-                        .into_iter()
-                        .for_each(|ino| self.leases.grant_to_maker(session, ino));
+                for create in op.steps().iter().filter_map(Step::made) {
+                    self.leases.grant_to_maker(session, create.ino);
                 }
                 let changed = caps::changed_by_op(&self.store, &op).expect("read");
                 let moves = caps::moved_by_op(&self.store, &op).expect("read");
                 self.leases.fence(&changed);
+                if matches!(op, Op::Hold { dir } if self.leases.is_common(session, dir)) {
+                    return Some(Call::Applied { token, op, changed, reply: Err(Errno::Busy) });
+                }
                 Call::Fenced { token, op, changed, moves, told: false }
             }
             Call::Fenced { token, op, changed, moves, told: false } => {
@@ -511,7 +587,10 @@ impl World {
             Call::Fenced { token, op, changed, moves, .. } => {
                 let as_found = caps::changed_by_op(&self.store, &op).expect("read") == changed;
                 match as_found.then(|| self.mutate(number, &op, moves)).flatten() {
-                    Some(reply) => Call::Applied { token, op, changed, reply },
+                    Some(reply) => {
+                        self.recalled.retain(|ino| op != Op::Hold { dir: *ino });
+                        Call::Applied { token, op, changed, reply }
+                    }
                     None => {
                         self.leases.unfence(&changed);
                         Call::Sent { token, op }
@@ -522,7 +601,13 @@ impl World {
                 self.leases.unfence(&changed);
                 Call::Left { token, op, changed, reply }
             }
-            Call::Left { token, op, changed, reply } => {
+            Call::Left { token, op, changed, mut reply } => {
+                if let Op::Hold { dir } = op
+                    && !self.is_alone_in(session, dir)
+                {
+                    reply = Err(Errno::Busy);
+                    self.clients[number].counts.refused_holds += 1;
+                }
                 let since = self.leases.now();
                 let answer = |ino| query::answer(&self.store, &Query::Attr { ino }).expect("read");
                 let attr = |ino| match answer(ino) {
@@ -536,8 +621,9 @@ impl World {
                 Call::Looked { token, op, changed, reply, attrs, held, since }
             }
             Call::Looked { token, op, changed, reply, attrs, held, since } => {
-                let mut except: Vec<Ino> = attrs.iter().map(|attr| attr.ino).collect();
-                except.retain(|ino| held.contains(ino) || !self.leases.grant(session, *ino, since));
+                let told = attrs.iter().map(|attr| attr.ino).collect();
+                let touched = caps::guarded(&self.store, left_by(&op, &reply)).expect("read");
+                let except = self.lease(session, told, (&held, &touched), since);
                 let leased = Leased { stamp: self.leases.now(), except };
                 let directories = attrs.iter().filter(|attr| attr.kind == FileKind::Directory);
                 let common = self.common(session, directories.map(|attr| attr.ino).collect());
@@ -563,6 +649,12 @@ impl World {
                         client.let_calls_go();
                         None
                     }
+                    (Op::Hold { dir }, _) => {
+                        if !client.steps.holds(dir, session) {
+                            client.give_up(dir);
+                        }
+                        None
+                    }
                     (Op::Acquire { ino }, Ok(_)) => {
                         let token = self.clients[number].cache.begin_fill();
                         Some(Call::Sent { token, op: Op::Release { ino } })
@@ -572,6 +664,29 @@ impl World {
             }
             Call::Over => return None,
         })
+    }
+
+    /// Gives leases; those for which there is none.
+    fn lease(
+        &mut self,
+        session: SessionId,
+        told: Vec<Ino>,
+        (held, touched): (&[Ino], &[Ino]),
+        since: LeaseStamp,
+    ) -> Vec<Ino> {
+        let mut except = told.clone();
+        except.retain(|ino| held.contains(ino) || !self.leases.grant(session, *ino, since));
+        let is_free = caps::held_by_others(&self.store, session, touched).expect("read").is_empty();
+        if is_free { except } else { told }
+    }
+
+    fn is_alone_in(&self, session: SessionId, dir: Ino) -> bool {
+        let all = Query::ReadDir { dir, after: 0, limit: 100, attrs: false };
+        let Ok(Answer::Entries { entries, .. }) = query::answer(&self.store, &all).expect("read")
+        else {
+            return false;
+        };
+        !entries.iter().any(|entry| self.leases.is_common(session, entry.ino))
     }
 
     fn common(&self, session: SessionId, mut directories: Vec<Ino>) -> Vec<Ino> {
@@ -655,6 +770,27 @@ impl World {
         Ok(())
     }
 
+    /// Nobody has cached anything that a step of another has changed.
+    pub(crate) fn check_steps(&mut self) -> Result<(), String> {
+        for holder in 0..self.clients.len() {
+            if self.clients[holder].is_sending {
+                // What has arrived may be known. It was looked at when it was taken.
+                continue;
+            }
+            for step in self.clients[holder].steps.batch().into_iter().map(|one| one.step) {
+                for (number, other) in self.clients.iter_mut().enumerate() {
+                    let knows = other.cache.attr(step.ino()).is_some()
+                        || other.kernel.iter().any(|attr| attr.ino == step.ino())
+                        || step.parent().is_some_and(|dir| other.cache.attr(dir).is_some());
+                    if number != holder && knows {
+                        return Err(format!("client {number} has cached what {step:?} changes"));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// No two kernels are told for long of names in one directory. (Each might then have to forget them for a change that the other
     /// waits for, and could not as long as it waits itself.)
     pub(crate) fn check_kernels(&mut self) -> Result<(), String> {
@@ -683,13 +819,13 @@ impl World {
         Ok(())
     }
 
-    /// Nothing is under way any more: how many questions nobody had to be asked, and how many steps were taken.
-    pub(crate) fn end(&self) -> Result<[u64; 2], String> {
+    /// Nothing is under way any more: what has happened.
+    pub(crate) fn end(&self) -> Result<Counts, String> {
         let is_stuck = |client: &Client| !client.calls.is_empty() || !client.jobs.is_empty();
         match self.clients.iter().position(is_stuck) {
             Some(number) => Err(format!("client {number} waits for ever")),
             None => {
-                Ok([self.clients.iter().map(|client| client.at_home).sum(), self.clients[0].saved])
+                Ok(self.clients.iter().fold(Counts::default(), |sum, client| sum + client.counts))
             }
         }
     }

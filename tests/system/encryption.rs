@@ -82,10 +82,14 @@ fn disks_give_away_nothing_without_the_key() {
         let place = text(&cluster.okapifs(&["where", &file.to_string_lossy()]));
         assert!(place.contains("1+1"), "a small file lies on two servers: {place}");
         copy(&source, &dir.join("tree"));
+        // These are sent behind, as steps.
+        let (one, two) = (format!("'new/name in {kind}'"), format!("'new/name in {kind} too'"));
+        shell(&dir, &format!("mkdir new && touch {one} && mv {one} {two} && rm -r new"));
         fs::write(dir.join("wide"), format!("much in {kind}").repeat(1 << 18)).expect("written");
         of_hex(&xattr(&file, "user.okapifs.md5"))
     });
     cluster.sync();
+    assert!(!cluster.mount_log().contains("changes of names were refused"));
     cluster.assert_clean();
     cluster.down();
     let found =

@@ -24,6 +24,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("a_killed_mount_loses_only_its_last_names", a_killed_mount_loses_only_its_last_names),
     ("synced_names_and_lone_lock_files_are_safe", synced_names_and_lone_lock_files_are_safe),
     ("what_is_moved_in_stays_open_elsewhere", what_is_moved_in_stays_open_elsewhere),
+    ("a_killed_move_is_not_overtaken_by_a_removal", a_killed_move_is_not_overtaken),
     ("commands_know_what_was_just_made", commands_know_what_was_just_made),
     ("a_listing_ends_beside_who_makes_files", a_listing_ends_beside_who_makes_files),
 ];
@@ -222,8 +223,39 @@ fn what_is_moved_in_stays_open_elsewhere() {
         fs::set_permissions(&moved, Permissions::from_mode(mode)).expect("changed");
         assert_eq!(open.metadata().expect("open").mode() & 0o777, mode);
     }
+    // As getfacl reads it: owner, user 7, group, mask, others.
+    let acl = |mask| {
+        format!(
+            "0x0200000001000600ffffffff0200060007000000040004\
+        00ffffffff10000{mask}00ffffffff20000000ffffffff"
+        )
+    };
+    let name = "-n system.posix_acl_access d/f";
+    shell(&one, &format!("setfattr -v {} {name}", acl(6)));
+    for mask in [4, 0] {
+        fs::set_permissions(&moved, Permissions::from_mode(0o600 | mask << 3)).expect("changed");
+        let told = shell(&two, &format!("getfattr -e hex {name}"));
+        assert!(told.contains(&acl(mask)), "{told}");
+    }
     fs::remove_file(moved).expect("removed");
     assert_eq!(io::read_to_string(open).expect("read"), "to its end");
+}
+
+/// The kernel lets go of the directories when `mv` is killed, although its change is still on its way.
+fn a_killed_move_is_not_overtaken() {
+    let (cluster, one, two) = two_mounts();
+    shell(&two, "mkdir e && ls e");
+    let other = cluster.mount_pid(1);
+    send(other, libc::SIGSTOP);
+    let script = "mkdir d && touch d/x d/y; timeout -s KILL 1 mv d/x e/; touch d/z && rm d/x && echo removed";
+    let said = shell(&one, &format!("{script} || echo moved"));
+    send(other, libc::SIGCONT);
+    cluster.sync();
+    let expected = if said.trim() == "removed" { "d/y d/z" } else { "d/y d/z e/x" };
+    let found = |mount| shell(mount, "find d e -type f | sort | xargs");
+    assert_eq!([&one, &two].map(|mount| found(mount).trim().to_owned()), [expected; 2]);
+    assert!(!cluster.mount_log().contains(REFUSED));
+    cluster.assert_clean();
 }
 
 fn commands_know_what_was_just_made() {

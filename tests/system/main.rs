@@ -11,6 +11,7 @@ mod cli;
 mod cluster;
 mod common;
 mod damage;
+mod emptied;
 mod encryption;
 mod figures;
 mod full;
@@ -46,6 +47,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("rebuild", rebuild::TESTS),
     ("leases", leases::TESTS),
     ("held", held::TESTS),
+    ("emptied", emptied::TESTS),
     ("programs", programs::TESTS),
     ("cluster", cluster::TESTS),
     ("network", network::TESTS),

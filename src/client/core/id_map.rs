@@ -64,6 +64,7 @@ impl IdMap {
                     moved.iter_mut().chain(replaced).for_each(|attr| self.incoming(attr));
                 }
                 Reply::Done
+                | Reply::Held { .. }
                 | Reply::Committed(_)
                 | Reply::Relocated { .. }
                 | Reply::Range { .. }

@@ -1,4 +1,4 @@
-//! Names that programs were told they had made, and that were lost with a session.
+//! Changes of names that programs were told of, and that were lost with a session.
 //!
 //! Such a name may be another host's by now: its lock, say. A program that syncs the directory to be sure must hear of that, and
 //! one that removes what it takes for its own must not hit the other. Each fails once, as fsync of a file does.
@@ -7,20 +7,26 @@ use std::collections::HashSet;
 
 use super::metadata_cache::footprint::names_of;
 use crate::types::Ino;
-use crate::wire::mutations::{Create, Op};
+use crate::wire::mutations::Op;
+use crate::wire::steps::Step;
 
 #[derive(Debug, Default)]
 pub(crate) struct LostNames {
     names: HashSet<(Ino, Vec<u8>)>,
-    /// Directories that were lost, or have lost a name, and were not synced since.
+    /// Directories that were lost, or have lost a change, and were not synced since.
     directories: HashSet<Ino>,
 }
 
 impl LostNames {
-    pub(crate) fn note(&mut self, create: &Create) {
-        self.names.insert((create.parent, create.name.clone()));
-        self.directories.insert(create.parent);
-        self.directories.extend(create.holds_directory().then_some(create.ino));
+    pub(crate) fn note(&mut self, step: &Step) {
+        let Some(parent) = step.parent() else { return };
+        self.names.extend(step.new_name().map(|name| (parent, name.to_vec())));
+        self.directories.insert(parent);
+        self.directories.extend(step.made().filter(|new| new.holds_directory()).map(|new| new.ino));
+    }
+
+    pub(crate) fn contains(&self, dir: Ino, name: &[u8]) -> bool {
+        !self.names.is_empty() && self.names.contains(&(dir, name.to_vec()))
     }
 
     /// Whether a change would take such a name away. Who makes it anew knows that it was gone.

@@ -1,21 +1,25 @@
 //! Which directories this mount holds, and what it has done in them that the monitors do not know yet.
 //!
 //! `tar`, `cp -r`, `git clone` and builds work in directories that they have just made, and would wait for the monitors' disks with each
-//! file. But nobody else knows what is in a new directory. So its maker holds it until somebody else looks, makes names and sets
+//! file. But nobody else knows what is in a new directory. So its maker holds it until somebody else looks, changes names and
 //! attributes there at once, and sends these **steps** right behind.
+//!
+//! `rm -r` works in directories that are there already. After a few removals in a row the mount asks to hold those, too, and may if
+//! nobody else knows anything of them. There it only removes and renames: a name that it makes may be a lock that others know of.
 //!
 //! * Every other change of this mount waits until all steps before it are saved, and a question until those are that it is about.
 //!   So the cache stays a cache: whatever it forgets can be asked for.
 //! * No step is taken where a change is on its way, even if its program was killed and the kernel has let go.
-//! * Steps only add. A removal or a rename could not be done again after a lost session, when others may have been there.
+//! * No step replaces anything, and each names its inode. So after a lost session it can be done again without harm to others.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use super::metadata_cache::footprint::{inodes_of, names_of};
-use crate::types::{Attr, Errno, Ino, SessionId};
-use crate::wire::mutations::{Op, Reply, STEPS_MAX, Step};
+use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
+use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::Query;
+use crate::wire::steps::{STEPS_MAX, Step};
 
 /// After so long without a change the next one waits for the monitors: everybody knows of a lone lock file before its program
 /// goes on.
@@ -27,6 +31,13 @@ const UNSAVED_MAX: usize = 1024;
 const AGE_MAX: Duration = Duration::from_secs(2);
 /// Names and targets in one request.
 const BATCH_BYTES_MAX: usize = 128 << 10;
+/// A directory that is there already is asked for after so many removals and renames in a row. Who makes and removes a lock file
+/// has no use for it.
+const RUN_MIN: i64 = 3;
+/// The monitors look through its entries: a removal pays for so many.
+const ENTRIES_PER_REMOVAL: u64 = 256;
+/// After a refusal so many more removals wait for the monitors.
+const RUN_AFTER_REFUSAL: i64 = -64;
 
 /// Counts the steps of a mount, from 1.
 pub(crate) type StepSeq = u64;
@@ -37,7 +48,11 @@ pub struct Steps {
     held: HashMap<Ino, Held>,
     /// What was made in a held directory, is none itself, and has had no other name; and where.
     made: HashMap<Ino, Ino>,
+    /// Directories that are being asked for or given back. One such request at a time: the second could overtake the first.
+    crossing: HashSet<Ino>,
     busy: Vec<Busy>,
+    /// Removals and renames in a row, less what they have paid for.
+    run: i64,
     unsaved: VecDeque<Unsaved>,
     saved: StepSeq,
     last_change: Duration,
@@ -48,7 +63,15 @@ struct Held {
     parent: Ino,
     /// Under which session steps may be taken there. `None`: it is only to be given back.
     session: Option<SessionId>,
+    /// Whether this mount has held it from its beginning.
+    is_new: bool,
     changed: Duration,
+}
+
+impl Held {
+    fn made_in(parent: Ino, session: SessionId, now: Duration) -> Self {
+        Self { parent, session: Some(session), is_new: true, changed: now }
+    }
 }
 
 /// What a change that is on its way keeps steps from.
@@ -76,13 +99,43 @@ impl Steps {
     /// Whether a step may change that inode, or make a name in it.
     pub fn may_change(&self, ino: Ino, session: SessionId, now: Duration) -> bool {
         let dir = self.directory_of(ino);
+        self.held.get(&dir).is_some_and(|held| held.is_new) && self.may_step(dir, ino, session, now)
+    }
+
+    /// Whether a step may take its only name, which is in `dir`, from that inode.
+    pub fn may_unname(&self, dir: Ino, attr: &Attr, session: SessionId, now: Duration) -> bool {
+        self.may_step(dir, attr.ino, session, now)
+            && (attr.kind != FileKind::Directory || self.may_step(attr.ino, attr.ino, session, now))
+    }
+
+    fn may_step(&self, dir: Ino, ino: Ino, session: SessionId, now: Duration) -> bool {
         let Some(held) = self.held.get(&dir) else { return false };
         let in_the_way = [Busy::Inode(ino), Busy::Inode(dir), Busy::SubdirectoriesOf(held.parent)];
-        held.session == Some(session)
+        self.holds(dir, session)
             && now < self.last_change + PAUSE
             && self.unsaved.len() < UNSAVED_MAX
             && self.unsaved.front().is_none_or(|oldest| now < oldest.taken + AGE_MAX)
             && !self.busy.iter().any(|busy| in_the_way.contains(busy))
+    }
+
+    /// Whether steps can be taken in a directory, sooner or later.
+    pub fn holds(&self, dir: Ino, session: SessionId) -> bool {
+        self.held.get(&dir).is_some_and(|held| held.session == Some(session))
+            && !self.crossing.contains(&dir)
+    }
+
+    /// A name in that directory is about to be removed or renamed. Whether the caller is to send [`Op::Hold`] first.
+    pub fn asks_for(&mut self, dir: &Attr, session: SessionId, now: Duration) -> bool {
+        let price = i64::try_from(dir.size / ENTRIES_PER_REMOVAL).expect("it was divided");
+        let is_worth_it = now < self.last_change + PAUSE && self.run - price >= RUN_MIN;
+        if !is_worth_it || self.held.contains_key(&dir.ino) || !self.crossing.insert(dir.ino) {
+            return false;
+        }
+        self.run -= price;
+        // The answer tells its parent.
+        let held = Held { parent: dir.ino, session: Some(session), is_new: false, changed: now };
+        self.held.insert(dir.ino, held);
+        true
     }
 
     /// The directory under whose grant an inode may be changed.
@@ -90,33 +143,47 @@ impl Steps {
         self.made.get(&ino).copied().unwrap_or(ino)
     }
 
-    /// A step was taken, which [`Self::may_change`] has allowed.
+    /// A step was taken that was allowed.
     pub fn push(&mut self, step: Step, before: Option<Attr>, session: SessionId, now: Duration) {
-        let dir = step.made().map_or_else(|| self.directory_of(step.ino()), |new| new.parent);
+        let dir = step.parent().unwrap_or_else(|| self.directory_of(step.ino()));
+        self.note_change(step.left().is_some(), now);
         let held = self.held.get_mut(&dir).expect("it was allowed");
-        (held.changed, self.last_change) = (now, now);
+        held.changed = now;
         let shown_by = [step.ino(), dir, held.parent];
-        match step.made() {
-            Some(new) if new.holds_directory() => {
-                self.held
-                    .insert(new.ino, Held { parent: dir, session: Some(session), changed: now });
+        match &step {
+            Step::Make { create, .. } if create.holds_directory() => {
+                self.held.insert(create.ino, Held::made_in(dir, session, now));
             }
-            Some(new) => drop(self.made.insert(new.ino, dir)),
-            None => {}
+            Step::Make { create, .. } => drop(self.made.insert(create.ino, dir)),
+            Step::Remove { entry, .. } => self.leave(entry.ino),
+            Step::Set(_) | Step::Rename { .. } => {}
         }
         let before = before.map(Box::new);
         self.unsaved.push_back(Unsaved { step, before, session, shown_by, taken: now });
+    }
+
+    fn note_change(&mut self, is_of_run: bool, now: Duration) {
+        if !is_of_run || now >= self.last_change + PAUSE {
+            self.run = 0;
+        }
+        self.run += i64::from(is_of_run);
+        self.last_change = now;
+    }
+
+    /// An inode is not where it was, or is elsewhere, too.
+    fn leave(&mut self, ino: Ino) {
+        self.made.remove(&ino);
+        self.held.entry(ino).and_modify(|held| held.session = None);
     }
 
     /// A change goes to the monitors; [`Self::end`] must follow. The last step that has to be saved before it.
     pub fn begin(&mut self, op: &Op, session: SessionId, now: Duration) -> StepSeq {
         self.busy.extend(busy_by(op));
         match op {
-            Op::LeaseInodes | Op::LeaseStripes { .. } => return 0,
+            Op::LeaseInodes | Op::LeaseStripes { .. } | Op::Hold { .. } => return 0,
             // Already, for its recall may overtake the answer.
             Op::Create(new) if new.holds_directory() => {
-                let held = Held { parent: new.parent, session: Some(session), changed: now };
-                self.held.insert(new.ino, held);
+                self.held.insert(new.ino, Held::made_in(new.parent, session, now));
             }
             _ => {}
         }
@@ -125,10 +192,16 @@ impl Steps {
 
     /// The change was answered.
     pub fn end(&mut self, op: &Op, reply: &Result<Reply, Errno>, now: Duration) {
-        for busy in busy_by(op) {
+        let over = busy_by(op);
+        if !over.is_empty() {
+            self.note_change(
+                matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_)),
+                now,
+            );
+        }
+        for busy in over {
             let at = self.busy.iter().position(|other| *other == busy).expect("it has begun");
             self.busy.swap_remove(at);
-            self.last_change = now;
             if let Busy::Inode(ino) = busy {
                 self.held.entry(ino).and_modify(|held| held.changed = now);
             }
@@ -137,25 +210,39 @@ impl Steps {
             (Op::Create(_), Ok(Reply::HeldDirectory(_))) => {}
             (Op::Create(new), _) => drop(self.held.remove(&new.ino)),
             (Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_), Ok(reply)) => {
-                for ino in inodes_of(op, reply) {
-                    self.made.remove(&ino);
-                    self.held.entry(ino).and_modify(|held| held.session = None);
+                inodes_of(op, reply).into_iter().for_each(|ino| self.leave(ino));
+            }
+            (Op::Hold { dir }, reply) => {
+                self.crossing.remove(dir);
+                let held = self.held.get_mut(dir).expect("it stays while it is asked for");
+                held.changed = now;
+                // Its program has not paused, however long that took.
+                self.last_change = now;
+                match reply {
+                    Ok(Reply::Held { parent }) => held.parent = *parent,
+                    _ => (held.session, self.run) = (None, RUN_AFTER_REFUSAL),
                 }
             }
+            (Op::Release { ino }, _) => drop(self.crossing.remove(ino)),
             _ => {}
         }
     }
 
-    /// Somebody else wants an inode. Whether it is a held directory, which the caller is to release then.
+    /// Somebody else wants an inode, or it is of no use. Whether it is a held directory, which the caller is to release then. One
+    /// that is being asked for is released by whoever asks, when it turns out that it [is not held](Self::holds).
     pub fn recall(&mut self, ino: Ino) -> bool {
-        self.held.remove(&ino).is_some()
+        let Some(held) = self.held.get_mut(&ino) else { return false };
+        held.session = None;
+        self.crossing.insert(ino) && self.held.remove(&ino).is_some()
     }
 
     /// The directories that the caller is to release, because nothing happens there.
     pub(crate) fn take_idle(&mut self, now: Duration) -> Vec<Ino> {
-        let Self { held, made, busy, .. } = self;
+        let Self { held, made, crossing, busy, .. } = self;
         let idle = held.extract_if(|ino, held| {
-            held.changed + IDLE <= now && !busy.contains(&Busy::Inode(*ino))
+            held.changed + IDLE <= now
+                && !busy.contains(&Busy::Inode(*ino))
+                && crossing.insert(*ino)
         });
         let idle = idle.map(|(ino, _)| ino).collect();
         made.retain(|_, dir| held.contains_key(dir));
@@ -169,15 +256,24 @@ impl Steps {
 
     /// The last step that an inode or a listing of it shows.
     pub(crate) fn last_of(&self, ino: Ino) -> StepSeq {
-        let at = self.unsaved.iter().rposition(|unsaved| unsaved.shown_by.contains(&ino));
-        at.map_or(0, |at| self.saved + at as u64 + 1)
+        self.last_that(|unsaved| unsaved.shown_by.contains(&ino))
+    }
+
+    fn last_that(&self, is_meant: impl FnMut(&Unsaved) -> bool) -> StepSeq {
+        self.unsaved.iter().rposition(is_meant).map_or(0, |at| self.saved + at as u64 + 1)
     }
 
     /// The last step that has to be saved before that is asked.
     pub fn last_before(&self, query: &Query) -> StepSeq {
         match query {
-            Query::Lookup { parent: ino, .. }
-            | Query::ReadDir { dir: ino, .. }
+            // Who empties a directory that is too large for the cache looks up each name.
+            Query::Lookup { parent, name } => {
+                self.last_that(|Unsaved { step, shown_by, .. }| match step.left() {
+                    Some(entry) if entry.parent == *parent => step.names().any(|one| one == name),
+                    _ => shown_by.contains(parent),
+                })
+            }
+            Query::ReadDir { dir: ino, .. }
             | Query::Attr { ino }
             | Query::Open { ino, .. }
             | Query::Map { ino, .. }
@@ -197,8 +293,9 @@ impl Steps {
     /// The oldest steps, as many as one request takes.
     pub fn batch(&self) -> Vec<Unsaved> {
         let mut bytes = 0;
-        let fits = |unsaved: &&Unsaved| {
-            bytes += unsaved.step.made().map_or(0, |new| new.name.len() + new.target.len());
+        let fits = |Unsaved { step, .. }: &&Unsaved| {
+            bytes += step.names().map(<[u8]>::len).sum::<usize>();
+            bytes += step.made().map_or(0, |new| new.target.len());
             bytes <= BATCH_BYTES_MAX
         };
         self.unsaved.iter().take(STEPS_MAX).take_while(fits).cloned().collect()
@@ -237,8 +334,9 @@ fn busy_by(op: &Op) -> Vec<Busy> {
 mod tests {
     use super::*;
     use crate::client::core::metadata_cache::tests::attr;
-    use crate::types::{FileKind, Timestamp};
+    use crate::types::{DataVersion, Timestamp};
     use crate::wire::mutations::{Create, Rename, RenameMode};
+    use crate::wire::steps::Named;
 
     const US: SessionId = SessionId(5);
     const NOW: Duration = Duration::from_secs(60);
@@ -329,6 +427,63 @@ mod tests {
         assert_eq!(asked.map(|ino| steps.last_of(ino)), [1, 2, 2, 0]);
         assert_eq!(steps.settle(1), 1);
         assert_eq!(asked.map(|ino| steps.last_of(ino)), [0, 2, 2, 0]);
+    }
+
+    /// So many removals in a row were answered by the monitors.
+    fn remove(steps: &mut Steps, count: i64) {
+        let op = Op::Unlink { parent: DIR, name: b"x".to_vec() };
+        for _ in 0..count {
+            steps.begin(&op, US, NOW);
+            steps.end(&op, &Err(Errno::NotFound), NOW);
+        }
+    }
+
+    fn asks(steps: &mut Steps, size: u64) -> bool {
+        steps.asks_for(&Attr { size, ..attr(DIR, 1) }, US, NOW)
+    }
+
+    const HOLD: Op = Op::Hold { dir: DIR };
+    const HELD: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
+
+    #[test]
+    fn an_old_directory_is_held_after_a_run_of_removals_and_for_those_only() {
+        let (mut steps, file) =
+            (Steps::default(), Attr { kind: FileKind::Regular, ..attr(FILE, 1) });
+        remove(&mut steps, RUN_MIN - 1);
+        assert!(!asks(&mut steps, 9));
+        remove(&mut steps, 1);
+        assert!(!asks(&mut steps, ENTRIES_PER_REMOVAL) && asks(&mut steps, 9));
+        assert!(!asks(&mut steps, 9) && !steps.may_unname(DIR, &file, US, NOW));
+        steps.end(&HOLD, &HELD, NOW);
+        assert!(steps.may_unname(DIR, &file, US, NOW));
+        assert!(!steps.may_unname(DIR, &Attr { kind: FileKind::Directory, ..file }, US, NOW));
+        assert_eq!(allowed(&steps), [false, false]);
+
+        let entry = Named { parent: DIR, name: b"x".to_vec(), ino: FILE };
+        let step =
+            Step::Remove { entry, dv: DataVersion(0), pin: None, time: Timestamp::default() };
+        steps.push(step, None, US, NOW);
+        let lookup = |(parent, name): (Ino, &str)| Query::Lookup { parent, name: name.into() };
+        let asked = [(DIR, "x"), (DIR, "y"), (Ino::ROOT, "y")].map(lookup);
+        assert_eq!(asked.map(|query| steps.last_before(&query)), [1, 0, 1]);
+    }
+
+    #[test]
+    fn asking_for_a_directory_and_giving_it_back_do_not_cross() {
+        let mut steps = Steps::default();
+        remove(&mut steps, RUN_MIN);
+        assert!(asks(&mut steps, 9));
+        assert!(!steps.recall(DIR) && steps.take_idle(NOW + IDLE).is_empty());
+        steps.end(&HOLD, &HELD, NOW);
+        assert!(!steps.holds(DIR, US) && steps.recall(DIR) && !asks(&mut steps, 9));
+        steps.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
+        assert!(asks(&mut steps, 9));
+
+        steps.end(&HOLD, &Err(Errno::Busy), NOW);
+        assert!(!steps.holds(DIR, US) && steps.recall(DIR));
+        steps.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
+        remove(&mut steps, RUN_MIN);
+        assert!(!asks(&mut steps, 9), "others were there a moment ago");
     }
 
     #[test]

@@ -164,13 +164,17 @@ impl Fs {
 
     /// The kernel does not know the inode any more.
     pub fn forget(&self, ino: Ino) {
-        self.removed.forget(ino);
+        let was_removed = self.removed.forget(ino);
         self.session.past().forget(ino);
         let Some(file) = self.files.find(ino) else { return };
         self.files.not_referred(&file);
         let mut state = file.state.lock();
         if state.gone && !state.is_used() {
             self.flusher.discard(&file, &mut state);
+        }
+        drop(state);
+        if was_removed {
+            self.files.forget_removed(file);
         }
     }
 

@@ -4,9 +4,14 @@
 use super::Fs;
 use crate::client::core::dirty_attrs::{SPECIAL_BITS, merged};
 use crate::client::core::grant::Grant;
+use crate::client::core::metadata_cache::MetadataCache;
+use crate::client::core::steps::Steps;
 use crate::client::file::{File, FileState};
-use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
-use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Op, Step};
+use crate::client::write_back;
+use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
+use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Op};
+use crate::wire::queries::Query;
+use crate::wire::steps::{Named, Step};
 
 impl Fs {
     /// Makes an inode here, if its directory is held. `session` has leased its number.
@@ -23,6 +28,108 @@ impl Fs {
         list.grown(&steps);
         self.session.leases().forget_space();
         Some(attr)
+    }
+
+    /// Removes a name here, if its directory is held or can be; which inode had it. The monitors will keep that, unless
+    /// [`Self::forget`] is told of it before they hear of the removal. Anything but a directory, or only one.
+    pub async fn remove_held(&self, parent: Ino, name: &[u8], is_directory: bool) -> Option<Ino> {
+        let is_fit = |attr: &Attr| match attr.kind {
+            FileKind::Directory => {
+                is_directory && self.session.steps().lock().holds(attr.ino, self.session.id())
+            }
+            _ => !is_directory && self.is_file_state(attr.ino, is_closed_and_saved),
+        };
+        let attr = self.hold_around(parent, name, is_fit).await?;
+        let (ino, mut steps) = (attr.ino, self.session.steps().lock());
+        let ctime = self.unname(&mut steps, (parent, name, ino), |cache, entry| {
+            cache.remove(entry, self.session.now(), self.session.monotonic())
+        })?;
+        if attr.kind == FileKind::Regular {
+            // Before the step can be sent.
+            self.refers(ino);
+        }
+        drop(steps);
+        self.removed.remember(Attr { ctime, ..attr });
+        self.session.leases().forget_space();
+        Some(ino)
+    }
+
+    /// Renames within a directory here, if that is held or can be, and the new name is free.
+    pub(super) async fn rename_held(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        new_name: &[u8],
+    ) -> Option<()> {
+        let target = Query::Lookup { parent, name: new_name.to_vec() };
+        let is_fit = |attr: &Attr| {
+            attr.kind != FileKind::Directory
+                && matches!(self.session.cached(&target), Some(Err(Errno::NotFound)))
+                && self.is_file_state(attr.ino, |state| state.grant.is_settled() && is_quiet(state))
+        };
+        let ino = self.hold_around(parent, name, is_fit).await?.ino;
+        let time =
+            self.unname(&mut self.session.steps().lock(), (parent, name, ino), |cache, entry| {
+                cache.rename(entry, new_name, self.session.now(), self.session.monotonic())
+            })?;
+        if let Some(file) = self.files.find(ino) {
+            file.state.lock().base.iter_mut().for_each(|base| base.ctime = base.ctime.max(time));
+        }
+        Some(())
+    }
+
+    /// What has that name and no other, if it `is_fit` for a step. Its directory is asked for, if that is worth it.
+    async fn hold_around(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        is_fit: impl Fn(&Attr) -> bool,
+    ) -> Option<Attr> {
+        let (list, session) = (self.session.steps(), self.session.id());
+        let fit = || {
+            let may = self.session.may_write_back() && !self.session.read_only();
+            let attr = self.session.leases().cache.lock().named_once(parent, name);
+            attr.filter(|attr| {
+                may && is_fit(attr) && !list.lost_names.lock().contains(parent, name)
+            })
+        };
+        let (attr, dir) = (fit()?, self.session.leases().attr(parent)?);
+        if !list.lock().asks_for(&dir, session, self.session.monotonic()) {
+            return list.lock().holds(parent, session).then_some(attr);
+        }
+        // The list hears the answer.
+        drop(self.session.mutate(Op::Hold { dir: parent }).await);
+        let mut steps = list.lock();
+        if !steps.holds(parent, session) && steps.recall(parent) {
+            write_back::release(&self.session, vec![parent]);
+        }
+        drop(steps);
+        fit()
+    }
+
+    /// Takes a step that takes that name from that inode, if one may be taken; its time.
+    fn unname(
+        &self,
+        steps: &mut Steps,
+        (parent, name, ino): (Ino, &[u8], Ino),
+        take: impl FnOnce(&mut MetadataCache, Named) -> Option<Step>,
+    ) -> Option<Timestamp> {
+        let (session, now) = (self.session.id(), self.session.monotonic());
+        let mut cache = self.session.leases().cache.lock();
+        let attr = cache.named_once(parent, name).filter(|attr| attr.ino == ino)?;
+        if !steps.may_unname(parent, &attr, session, now) {
+            return None;
+        }
+        let step = take(&mut cache, Named { parent, name: name.to_vec(), ino })?;
+        let time = step.time();
+        steps.push(step, None, session, now);
+        self.session.steps().grown(steps);
+        Some(time)
+    }
+
+    /// Whether that is true of a file, or nothing is kept of it here.
+    fn is_file_state(&self, ino: Ino, is: impl Fn(&FileState) -> bool) -> bool {
+        self.files.find(ino).is_none_or(|file| is(&file.state.lock()))
     }
 
     /// Makes the change here, if the monitors can be told later; the inode as it is then.
@@ -110,6 +217,17 @@ fn is_at_rest(state: &FileState) -> bool {
         && is_quiet(state)
         && !state.grant.has_dirty_attrs()
         && state.mtime().or(state.accessed).is_none()
+}
+
+/// What is still to be written of a file is dropped when it is removed, unless others have it open. Only the monitors know that.
+fn is_closed_and_saved(state: &FileState) -> bool {
+    !state.is_used()
+        && state.users == 0
+        && state.is_clean()
+        && is_quiet(state)
+        && state.grant.is_settled()
+        && !state.grant.has_dirty_attrs()
+        && state.failure.is_none()
 }
 
 /// Whether no command about the file is under way.

@@ -131,6 +131,9 @@ impl Fs {
     /// Remove an empty directory.
     pub async fn rmdir(&self, parent: Ino, name: &[u8]) -> Result<(), Errno> {
         self.must_be_writable()?;
+        if self.remove_held(parent, name, true).await.is_some() {
+            return Ok(());
+        }
         match self.session.mutate(Op::Rmdir { parent, name: name.to_vec() }).await? {
             Reply::Removed(removed) => {
                 self.removed.remember(removed.attr);
@@ -151,6 +154,10 @@ impl Fs {
         mode: RenameMode,
     ) -> Result<(), Errno> {
         self.must_be_writable()?;
+        let is_plain = parent == new_parent && mode != RenameMode::Exchange;
+        if is_plain && self.rename_held(parent, name, new_name).await.is_some() {
+            return Ok(());
+        }
         let may_be_lost = !self.flusher.is_idle() || self.flusher.has_lost_writes();
         if mode == RenameMode::Replace && may_be_lost {
             self.commit_before_replacing(parent, name, new_parent, new_name).await?;

@@ -24,9 +24,9 @@ impl Removed {
         self.inodes.lock().insert(attr.ino, Attr { nlink: 0, ..attr });
     }
 
-    /// The kernel does not know it any more.
-    pub(super) fn forget(&self, ino: Ino) {
-        self.inodes.lock().remove(&ino);
+    /// The kernel does not know it any more. Whether it was among these.
+    pub(super) fn forget(&self, ino: Ino) -> bool {
+        self.inodes.lock().remove(&ino).is_some()
     }
 
     pub(super) fn find(&self, ino: Ino) -> Option<Attr> {

@@ -12,8 +12,9 @@ use crate::crypto::random;
 use crate::crypto::volume::names::NameKey;
 use crate::types::limits::NAME_MAX;
 use crate::types::{Errno, Ino, Sealing, VolumeId, sealed};
-use crate::wire::mutations::{Create, Op, Step};
+use crate::wire::mutations::{Create, Op};
 use crate::wire::queries::{Answer, Query};
+use crate::wire::steps::Step;
 
 /// The inodes that a request names: of each its volume and the key, or `None` where names are plain.
 #[derive(Default)]
@@ -29,6 +30,9 @@ impl Session {
                 // The monitors do not know it yet.
                 let inherited = keys.0[&create.parent].clone();
                 keys.0.insert(create.ino, inherited);
+            }
+            for entry in op.steps().iter().filter_map(Step::left) {
+                self.find_name_key(&mut keys, entry.parent, None).await?;
             }
             for (dir, name) in names_of(op) {
                 if name.len() > NAME_MAX {
@@ -105,9 +109,8 @@ impl Session {
 
 fn creations(op: &Op) -> Vec<&Create> {
     match op {
-        Op::Create(create) | Op::Remake { create, .. } => vec![create],
-        Op::Steps(steps) => steps.iter().filter_map(Step::made).collect(),
-        _ => Vec::new(),
+        Op::Create(create) => vec![create],
+        _ => op.steps().iter().filter_map(Step::made).collect(),
     }
 }
 
@@ -134,16 +137,23 @@ impl NameKeys {
         }
     }
 
+    fn seal_step(&self, step: &mut Step) {
+        match step {
+            Step::Make { create, .. } => self.seal_creation(create),
+            Step::Set(_) => {}
+            Step::Remove { entry, .. } => self.seal_name(entry.parent, &mut entry.name),
+            Step::Rename { entry, new_name, .. } => {
+                self.seal_name(entry.parent, &mut entry.name);
+                self.seal_name(entry.parent, new_name);
+            }
+        }
+    }
+
     fn seal_op(&self, mut op: Op) -> Op {
         match &mut op {
-            Op::Create(create) | Op::Remake { create, .. } => self.seal_creation(create),
-            Op::Steps(steps) => {
-                for step in steps {
-                    if let Step::Make { create, .. } = step {
-                        self.seal_creation(create);
-                    }
-                }
-            }
+            Op::Create(create) => self.seal_creation(create),
+            Op::Steps(steps) => steps.iter_mut().for_each(|step| self.seal_step(step)),
+            Op::Redo(step) => self.seal_step(step),
             Op::Link { parent, name, .. }
             | Op::Unlink { parent, name }
             | Op::Rmdir { parent, name } => self.seal_name(*parent, name),

@@ -67,7 +67,10 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::MonitorLeft { id } => return monitors::left(txn, at, *id),
         Action::RaiseFeatureLevel(level) => return level::raise(txn, *level),
         Action::Mutate { session, mutation, removes, moves } => {
-            return mutate(txn, at, *session, mutation, (removes.as_ref(), moves));
+            return mutate(txn, at, *session, mutation, (removes.as_slice(), moves));
+        }
+        Action::MutateMany { session, mutation, removes } => {
+            return mutate(txn, at, *session, mutation, (removes, &[]));
         }
         Action::OpenSession { owner, client, nonce } => {
             return sessions::open(txn, at, owner, client, *nonce);
@@ -183,7 +186,7 @@ fn mutate(
     at: At,
     session: SessionId,
     mutation: &Mutation,
-    (removes, moves): (Option<&Removal>, &[Ino]),
+    (removes, moves): (&[Removal], &[Ino]),
 ) -> Result<Outcome, StoreError> {
     if get(batch, &keys::session(session))?.is_none_or(|session| session.closing.is_some()) {
         return Ok(Outcome::NoSession);
@@ -193,7 +196,7 @@ fn mutate(
     }
     let held = caps::held_from(batch, session, &mutation.op)?;
     let removed = caps::removed_by_op(batch, &mutation.op)?;
-    let names_are_as_found = removed == removes.map(|removal| removal.ino)
+    let names_are_as_found = removed.into_iter().eq(removes.iter().map(|removal| removal.ino))
         && caps::moved_by_op(batch, &mutation.op)? == moves;
     if !held.is_empty() || !names_are_as_found {
         return Ok(Outcome::Held(held));
@@ -204,10 +207,9 @@ fn mutate(
             history::mark(batch, at, ino)?;
         }
     }
-    let pinned_by = removes.map_or(&[][..], |removal| &removal.pinned_by);
 
     let mut txn = Txn::new(batch);
-    let step = operate(&mut txn, at, session, &mutation.op, pinned_by);
+    let step = operate(&mut txn, at, session, &mutation.op, removes);
     let mut changes = txn.into_changes();
     let reply = match answered(step)? {
         Ok(step) => {
@@ -275,13 +277,15 @@ fn operate(
     at: At,
     session: SessionId,
     op: &Op,
-    pinned_by: &[SessionId],
+    removes: &[Removal],
 ) -> Result<Step, Fail> {
-    let keepers = tree::Keepers { pinned_by, author: session };
+    let pinned_by = removes.first().map_or(&[][..], |removal| &removal.pinned_by);
+    let keepers = tree::Keepers { pinned_by, author: session, may_free: true };
     let reply = match op {
         Op::Create(create) => tree::create(txn, at, session, create)?,
-        Op::Steps(list) => steps::apply(txn, at, session, list)?,
-        Op::Remake { create, time } => steps::remake(txn, at, session, (create, *time))?,
+        Op::Steps(list) => steps::apply(txn, at, session, list, removes)?,
+        Op::Redo(step) => steps::redo(txn, at, step, keepers)?,
+        Op::Hold { dir } => steps::hold(txn, at, session, *dir)?,
         Op::TmpFile(file) => tree::create_nameless(txn, at, session, file)?,
         Op::Link { ino, parent, name } => tree::link(txn, at, session, *ino, (*parent, name))?,
         Op::Unlink { parent, name } => tree::unlink(txn, at, *parent, name, keepers)?,

@@ -6,8 +6,8 @@
 //! back. The service asks here what an operation or a question touches and recalls what others hold; apply asks
 //! again, because a grant may have been taken in between, and answers [`Outcome::Held`] then.
 //!
-//! A directory can be held, too, by its maker and only from its beginning ([`steps`](super::steps)). That covers its names. It covers
-//! the attributes of what they lead to as well, without a rule for it: nobody gets there but through the directory.
+//! A directory can be held, too ([`steps`](super::steps)). That covers its names, and what has its only name there and is no
+//! directory: who gets at that by its number has to ask the directory's holder ([`guarded`]).
 //!
 //! Others may believe what they were told of an inode without asking, under shared leases (see
 //! [`leases`](crate::monitor::leases)); which inodes an operation changes in their eyes is said here, too.
@@ -21,8 +21,9 @@ use super::records::Grant;
 use super::txn::{get, scan};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
-use crate::wire::mutations::{Op, Rename, RenameMode, Step};
+use crate::wire::mutations::{Op, RenameMode};
 use crate::wire::queries::Query;
+use crate::wire::steps::Step;
 
 /// The session that holds a file exclusively.
 pub fn holder(read: &dyn Read, ino: Ino) -> Result<Option<SessionId>, StoreError> {
@@ -90,8 +91,9 @@ pub fn still_held(read: &dyn Read, grants: &[(Ino, OpSeq)]) -> Result<Vec<Ino>, 
 /// The inodes whose own content, attributes, grant or locks an operation is about.
 pub fn subjects(op: &Op) -> Vec<Ino> {
     match op {
-        Op::Create(create) | Op::Remake { create, .. } => vec![create.ino],
-        Op::Steps(steps) => steps.iter().map(Step::ino).collect(),
+        Op::Create(create) => vec![create.ino],
+        Op::Steps(_) | Op::Redo(_) => op.steps().iter().map(Step::ino).collect(),
+        Op::Hold { dir } => vec![*dir],
         Op::TmpFile(file) => vec![file.ino],
         Op::Link { ino, .. }
         | Op::SetAttr { ino, .. }
@@ -122,10 +124,9 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
 /// The directories in which an operation names something.
 pub fn directories(op: &Op) -> Vec<Ino> {
     match op {
-        Op::Create(create) | Op::Remake { create, .. } => vec![create.parent],
-        Op::Steps(steps) => {
-            let made = steps.iter().filter_map(Step::made);
-            let mut parents: Vec<Ino> = made.map(|create| create.parent).collect();
+        Op::Create(create) => vec![create.parent],
+        Op::Steps(_) | Op::Redo(_) => {
+            let mut parents: Vec<Ino> = op.steps().iter().filter_map(Step::parent).collect();
             parents.dedup();
             parents
         }
@@ -142,8 +143,30 @@ pub fn directories(op: &Op) -> Vec<Ino> {
 /// Truncate, punch, clone and commit are not among them: they need the caller's own grant, and without it they
 /// are refused rather than waited for. A relocation changes nothing that a holder knows better.
 pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
+    let touched = touched_itself(read, op)?;
+    let is_by_name =
+        matches!(op, Op::Create(_) | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_));
+    if is_by_name { Ok(touched) } else { guarded(read, touched) }
+}
+
+/// These inodes, and the directories whose holders may have removed or renamed them.
+pub fn guarded(read: &dyn Read, mut inos: Vec<Ino>) -> Result<Vec<Ino>, StoreError> {
+    for at in 0..inos.len() {
+        let inode = get(read, &keys::inode(inos[at]))?;
+        if let Some(inode) = inode.filter(|inode| !inode.is_directory() && inode.nlink == 1)
+            && !inos.contains(&inode.parent)
+        {
+            inos.push(inode.parent);
+        }
+    }
+    Ok(inos)
+}
+
+/// [`touched_by_op`], without the directories that only guard.
+fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     match op {
-        Op::Create(create) | Op::Remake { create, .. } => Ok(vec![create.parent]),
+        Op::Create(create) => Ok(vec![create.parent]),
+        Op::Redo(step) => Ok(step.parent().into_iter().chain(left_by_steps(op)).collect()),
         Op::Link { ino, parent, .. } => Ok(vec![*ino, *parent]),
         Op::SetAttr { ino, .. }
         | Op::SetXattr { ino, .. }
@@ -154,6 +177,7 @@ pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
             named(read, &[(rename.parent, &rename.name), (rename.new_parent, &rename.new_name)])
         }
         Op::Steps(_)
+        | Op::Hold { .. }
         | Op::TmpFile(_)
         | Op::Accessed { .. }
         | Op::Truncate { .. }
@@ -177,7 +201,9 @@ pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
 pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, StoreError> {
     match query {
         Query::Lookup { parent, name } => named(read, &[(*parent, name)]),
-        Query::Attr { ino } | Query::Open { ino, .. } | Query::Map { ino, .. } => Ok(vec![*ino]),
+        Query::Attr { ino } | Query::Open { ino, .. } | Query::Map { ino, .. } => {
+            guarded(read, vec![*ino])
+        }
         // Entries that are held are told without attributes.
         Query::ReadDir { dir, .. } => Ok(vec![*dir]),
         Query::ReadLink { .. }
@@ -199,17 +225,27 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
 /// Who commits, truncates, punches, clones or sends steps holds the inode exclusively, so nobody else has a lease of it; what an
 /// operation creates nobody knows yet. A lock changes nothing of its file. And a file that many read would be wanted
 /// back from all of them whenever one reads it: when others have read it is not believed to be known.
+///
+/// Of what a step removes or renames others may have a lease that covers nothing which it changes. They may have the file open
+/// under it, though, and say so when they give it back.
 pub fn changed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
-    if let Op::Steps(_) = op {
-        return Ok(Vec::new());
+    match op {
+        Op::Steps(_) => return Ok(left_by_steps(op).collect()),
+        Op::Hold { dir } => return Ok(vec![*dir]),
+        _ => {}
     }
     let mut changed = directories(op);
-    changed.extend(touched_by_op(read, op)?);
+    changed.extend(touched_itself(read, op)?);
     changed.extend(moved_by_op(read, op)?);
     changed.extend(removed_by_op(read, op)?);
     changed.sort_unstable();
     changed.dedup();
     Ok(changed)
+}
+
+/// The inodes that lose a name by the steps of an operation.
+fn left_by_steps(op: &Op) -> impl Iterator<Item = Ino> {
+    op.steps().iter().filter_map(Step::left).map(|entry| entry.ino)
 }
 
 /// The inodes that an operation, if it is done, leads away from the names they have.
@@ -228,8 +264,10 @@ pub fn moved_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
 /// waits until all sessions are attached. Who holds a file exclusively is known from the start.
 pub fn waits_for_grace(op: &Op) -> bool {
     match op {
+        Op::Steps(_) => left_by_steps(op).next().is_some(),
         Op::Create(_)
-        | Op::Remake { .. }
+        | Op::Redo(_)
+        | Op::Hold { .. }
         | Op::Link { .. }
         | Op::Unlink { .. }
         | Op::Rmdir { .. }
@@ -239,7 +277,6 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::RemoveXattr { .. }
         | Op::Acquire { .. } => true,
         Op::TmpFile(_)
-        | Op::Steps(_)
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }
@@ -258,29 +295,22 @@ pub fn waits_for_grace(op: &Op) -> bool {
     }
 }
 
-/// Whether an operation has names that lead to inodes.
+/// Whether an operation takes names away from inodes, for good or for others.
 pub fn names_anything(op: &Op) -> bool {
-    may_remove_name(op) || matches!(op, Op::Rename(_))
+    matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_))
+        || left_by_steps(op).next().is_some()
 }
 
-/// Whether an operation may take a name away from an inode.
-pub fn may_remove_name(op: &Op) -> bool {
-    matches!(
-        op,
-        Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(Rename { mode: RenameMode::Replace, .. })
-    )
-}
-
-/// The inode that loses a name by an operation, if it is done.
-pub fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Option<Ino>, StoreError> {
+/// The inodes that lose a name by an operation, if it is done.
+pub fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     let (parent, name) = match op {
         Op::Unlink { parent, name } | Op::Rmdir { parent, name } => (*parent, name),
         Op::Rename(rename) if rename.mode == RenameMode::Replace => {
             (rename.new_parent, &rename.new_name)
         }
-        _ => return Ok(None),
+        _ => return Ok(op.steps().iter().filter_map(Step::removed).collect()),
     };
-    Ok(inodes::entry(read, parent, name)?.map(|entry| entry.ino))
+    Ok(Vec::from_iter(inodes::entry(read, parent, name)?.map(|entry| entry.ino)))
 }
 
 /// What others hold of what an operation touches.

@@ -271,9 +271,31 @@ pub enum Action {
         /// Of the process that has ended.
         epoch: Epoch,
     },
+    /// [`Mutate`](Self::Mutate), of steps that take names from several inodes.
+    MutateMany {
+        /// Whose.
+        session: SessionId,
+        /// What.
+        mutation: Mutation,
+        /// One for each, in order.
+        removes: Vec<Removal>,
+    },
 }
 
 impl Action {
+    /// A client's change, with what the leader has found that it removes and moves.
+    pub fn mutate(
+        session: SessionId,
+        mutation: Mutation,
+        mut removes: Vec<Removal>,
+        moves: Vec<Ino>,
+    ) -> Self {
+        match removes.len() {
+            0 | 1 => Self::Mutate { session, mutation, removes: removes.pop(), moves },
+            _ => Self::MutateMany { session, mutation, removes },
+        }
+    }
+
     /// The level that the cluster must have before this may be in the log: a monitor of the level below could not
     /// read it there. What clients ask for ([`Mutation`]) is of the cluster's level by itself: they speak no newer.
     pub fn since(&self) -> u32 {
@@ -312,7 +334,8 @@ impl Action {
             | Self::CreateEncrypted { .. }
             | Self::Encrypt(_)
             | Self::NewKey(_)
-            | Self::ServerAway { .. } => 3,
+            | Self::ServerAway { .. }
+            | Self::MutateMany { .. } => 3,
         }
     }
 }

@@ -132,7 +132,7 @@ fn changes_what_is_shown(op: &Op) -> bool {
         op,
         Op::Create(_)
             | Op::Steps(_)
-            | Op::Remake { .. }
+            | Op::Redo(_)
             | Op::Link { .. }
             | Op::Unlink { .. }
             | Op::Rmdir { .. }

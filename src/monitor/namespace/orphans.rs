@@ -35,6 +35,7 @@ pub(super) fn orphan(
     ino: Ino,
     mut inode: Inode,
     pinned_by: &[SessionId],
+    may_free: bool,
 ) -> Result<(), StoreError> {
     let birth = at.op;
     for &session in pinned_by {
@@ -47,7 +48,7 @@ pub(super) fn orphan(
         }
     }
     if inode.pins == 0 {
-        return discard(txn, at, ino, inode);
+        return discard(txn, at, ino, inode, may_free);
     }
     txn.put(&keys::inode(ino), &inode);
     Ok(())
@@ -104,14 +105,20 @@ pub(super) fn unpin(
     inode.pins = inode.pins.saturating_sub(1);
     inode.birth = at.op;
     if inode.is_doomed() {
-        return discard(txn, at, ino, inode);
+        return discard(txn, at, ino, inode, true);
     }
     txn.put(&keys::inode(ino), &inode);
     Ok(())
 }
 
-/// Nobody can reach the inode any more: free it, at once if it is small.
-fn discard(txn: &mut Txn<'_>, at: At, ino: Ino, inode: Inode) -> Result<(), StoreError> {
+/// Nobody can reach the inode any more: free it, at once if it is small and the command `may_free`.
+fn discard(
+    txn: &mut Txn<'_>,
+    at: At,
+    ino: Ino,
+    inode: Inode,
+    may_free: bool,
+) -> Result<(), StoreError> {
     // Few files are held or locked when they go: a store remembers a removal even where nothing was.
     if exists(txn, &keys::grant(ino))? {
         txn.delete(&keys::grant(ino));
@@ -123,7 +130,7 @@ fn discard(txn: &mut Txn<'_>, at: At, ino: Ino, inode: Inode) -> Result<(), Stor
     if is_shown {
         return history::shelve(txn, ino, inode);
     }
-    let is_gone = if is_small(txn, ino, &inode)? {
+    let is_gone = if may_free && is_small(txn, ino, &inode)? {
         // Even a few extents are many records where stripes are wide.
         free_step(txn, at, ino, inode)?
     } else {

@@ -1,33 +1,58 @@
 //! Changes that the holder of a directory has answered itself, and sends behind.
 //!
-//! Nobody else knows anything of what is in a directory while its maker holds it. So steps wait for nobody, and there is nothing
-//! that could refuse them: the programs that asked have gone on long ago. A limit of files that is set meanwhile does not, either.
+//! Nobody else knows anything of what is in a directory while it is held. So there is nothing that could refuse steps: the programs
+//! that asked have gone on long ago. A limit of files that is set meanwhile does not, either.
+//!
+//! Steps of a session that was lost are [done again](redo) one by one, as far as nobody else has been in their way.
 
+use super::command::Removal;
 use super::fail::Fail;
-use super::inodes::{At, live};
+use super::inodes::{At, directory, entry, live};
 use super::keys;
+use super::records::{Entry, Grant, Inode};
+use super::tree::Keepers;
 use super::txn::{Txn, get};
-use super::{attrs, caps, quota, sessions, tree};
-use crate::types::{Errno, Ino, SessionId, Timestamp};
-use crate::wire::mutations::{Create, Reply, STEPS_MAX, Step};
+use super::{attrs, caps, quota, rename, sessions, tree};
+use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
+use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
+use crate::wire::steps::{Named, STEPS_MAX, Step};
 
-/// Refuses with [`Errno::Stale`] when the session does not hold what a step changes.
+/// What steps remove after they have changed so many records is freed by later commands: one file may take half of a command.
+const FREED_UP_TO: usize = limits::COMMAND_RECORDS_MAX / 4;
+
+/// Gives a session the grant of a directory that nobody else holds. Where files are counted nothing is held.
+pub(super) fn hold(txn: &mut Txn<'_>, at: At, session: SessionId, dir: Ino) -> Result<Reply, Fail> {
+    let Inode { parent, volume, .. } = directory(txn, dir)?;
+    let is_taken = caps::holder(txn, dir)?.is_some_and(|holder| holder != session);
+    if is_taken || quota::files_max(txn, volume)?.is_some() {
+        return Err(Errno::Busy.into());
+    }
+    txn.put(&keys::grant(dir), &Grant { session, birth: at.op });
+    Ok(Reply::Held { parent })
+}
+
+/// Refuses with [`Errno::Stale`] when the session does not hold what a step changes. `removes` are those of the steps, in order.
 pub(super) fn apply(
     txn: &mut Txn<'_>,
     at: At,
     session: SessionId,
     steps: &[Step],
+    removes: &[Removal],
 ) -> Result<Reply, Fail> {
     if steps.len() > STEPS_MAX {
         return Err(Errno::Invalid.into());
     }
+    let mut removes = removes.iter();
     for step in steps {
+        let at = At { time: step.time(), ..at };
+        if let Some(parent) = step.parent() {
+            must_hold(txn, session, parent)?;
+        }
         match step {
             Step::Make { create, time } => {
-                must_hold(txn, session, create.parent)?;
                 let parent = tree::directory_for(txn, create)?;
                 sessions::use_inode_number(txn, at, session, create.ino)?;
-                tree::make(txn, At { time: *time, ..at }, &parent, create, *time)?;
+                tree::make(txn, at, &parent, create, *time)?;
                 tree::hold(txn, at, session, create);
             }
             Step::Set(set) => {
@@ -35,6 +60,12 @@ pub(super) fn apply(
                 must_hold(txn, session, if inode.is_directory() { set.ino } else { inode.parent })?;
                 attrs::take_over(txn, at, set)?;
             }
+            Step::Remove { entry, pin, .. } => {
+                let pinned_by = removes.next().map_or(&[][..], |removal| &removal.pinned_by);
+                let may_free = txn.touched() < FREED_UP_TO;
+                remove(txn, at, entry, *pin, Keepers { pinned_by, author: session, may_free })?;
+            }
+            Step::Rename { entry, new_name, .. } => give_name(txn, at, session, entry, new_name)?,
         }
     }
     Ok(Reply::Done)
@@ -44,27 +75,99 @@ fn must_hold(txn: &Txn<'_>, session: SessionId, directory: Ino) -> Result<(), Fa
     if caps::holder(txn, directory)? == Some(session) { Ok(()) } else { Err(Errno::Stale.into()) }
 }
 
-/// Makes what a step was to make, in a directory that is not held any more.
-pub(super) fn remake(
+/// The entry, if that name still leads to that inode.
+fn found(txn: &Txn<'_>, Named { parent, name, ino }: &Named) -> Result<Option<Entry>, Fail> {
+    Ok(entry(txn, *parent, name)?.filter(|entry| entry.ino == *ino))
+}
+
+fn remove(
+    txn: &mut Txn<'_>,
+    at: At,
+    name: &Named,
+    pin: Option<u64>,
+    keepers: Keepers<'_>,
+) -> Result<(), Fail> {
+    let entry = found(txn, name)?.ok_or(Errno::NotFound)?;
+    if entry.kind == FileKind::Directory {
+        tree::check_empty(txn, entry.ino)?;
+    }
+    let pinned_by = &[keepers.pinned_by, pin.map(|_| keepers.author).as_slice()].concat();
+    tree::remove(txn, at, (name.parent, &name.name), &entry, Keepers { pinned_by, ..keepers })?;
+    Ok(())
+}
+
+fn give_name(
+    txn: &mut Txn<'_>,
+    at: At,
+    author: SessionId,
+    old: &Named,
+    new_name: &[u8],
+) -> Result<(), Fail> {
+    found(txn, old)?.ok_or(Errno::NotFound)?;
+    let (parent, name, new_name) = (old.parent, old.name.clone(), new_name.to_vec());
+    let rename = Rename { parent, name, new_parent: parent, new_name, mode: RenameMode::NoReplace };
+    rename::rename(txn, at, &rename, Keepers { pinned_by: &[], author, may_free: true })?;
+    Ok(())
+}
+
+/// Does what a step was to do, in a directory that is not held any more. Nothing is replaced, and nothing removed that anybody
+/// else has written to since, or has open.
+pub(super) fn redo(
+    txn: &mut Txn<'_>,
+    at: At,
+    step: &Step,
+    keepers: Keepers<'_>,
+) -> Result<Reply, Fail> {
+    // Others may have changed an inode since: its time does not go back.
+    let time_of = |txn: &Txn<'_>, ino| -> Result<Timestamp, Fail> {
+        let is_latest = get(txn, &keys::inode(ino))?.is_none_or(|inode| inode.ctime < step.time());
+        Ok(if is_latest { step.time() } else { at.time })
+    };
+    let parent = step.parent().ok_or(Errno::Invalid)?;
+    let (ctime, at) = (time_of(txn, step.ino())?, At { time: time_of(txn, parent)?, ..at });
+    match step {
+        Step::Make { create, time } => remake(txn, at, keepers.author, (create, *time))?,
+        Step::Set(_) => unreachable!("it has no parent"),
+        Step::Remove { entry, dv, pin, .. } => {
+            let inode = get(txn, &keys::inode(entry.ino))?;
+            match inode.filter(|inode| inode.nlink > 0) {
+                Some(inode) if inode.dv != *dv || keepers.are_others() => {
+                    return Err(Errno::Busy.into());
+                }
+                Some(_) => remove(txn, at, entry, *pin, keepers)?,
+                None => {}
+            }
+        }
+        Step::Rename { entry, new_name, .. } => {
+            // Else it was done, and the answer is forgotten.
+            if found(txn, &Named { name: new_name.clone(), ..entry.clone() })?.is_none() {
+                give_name(txn, at, keepers.author, entry, new_name)?;
+                // By that its holder tells whether others have touched it.
+                txn.put(&keys::inode(entry.ino), &Inode { ctime, ..live(txn, entry.ino)? });
+            }
+        }
+    }
+    Ok(Reply::Done)
+}
+
+fn remake(
     txn: &mut Txn<'_>,
     at: At,
     session: SessionId,
     (create, time): (&Create, Timestamp),
-) -> Result<Reply, Fail> {
+) -> Result<(), Fail> {
     // It was done, and the answer is forgotten.
     if get(txn, &keys::inode(create.ino))?.is_some_and(|inode| inode.crtime == time) {
-        return Ok(Reply::Done);
+        return Ok(());
     }
     let parent = tree::directory_for(txn, create)?;
     quota::check_inode(txn, parent.volume)?;
     let lessee = sessions::former_lessee(txn, session, create.ino)?.unwrap_or(session);
     sessions::use_inode_number(txn, at, lessee, create.ino)?;
-    // Others may have changed the directory since: its time does not go back.
-    let at = if time > parent.ctime { At { time, ..at } } else { at };
     tree::make(txn, at, &parent, create, time)?;
     // A file is written on under its grant. One that was lost is asked for anew.
     if lessee == session && !create.holds_directory() {
         tree::hold(txn, at, session, create);
     }
-    Ok(Reply::Done)
+    Ok(())
 }

@@ -186,10 +186,12 @@ pub(super) fn link(
 pub(super) struct Keepers<'a> {
     pub(super) pinned_by: &'a [SessionId],
     pub(super) author: SessionId,
+    /// Whether the command has room left to free the inode, if nobody keeps it.
+    pub(super) may_free: bool,
 }
 
 impl Keepers<'_> {
-    fn are_others(self) -> bool {
+    pub(super) fn are_others(self) -> bool {
         self.pinned_by.iter().any(|session| *session != self.author)
     }
 }
@@ -256,7 +258,7 @@ pub(super) fn remove(
     inode.nlink = if inode.is_directory() { 0 } else { inode.nlink.saturating_sub(1) };
     let attr = inode.attr(entry.ino);
     if attr.nlink == 0 {
-        orphans::orphan(txn, at, entry.ino, inode, keepers.pinned_by)?;
+        orphans::orphan(txn, at, entry.ino, inode, keepers.pinned_by, keepers.may_free)?;
     } else {
         forget_name(txn, entry.ino, &mut inode, parent, name)?;
         txn.put(&keys::inode(entry.ino), &inode);

@@ -6,8 +6,10 @@
 use std::time::Duration;
 
 use super::MetadataCache;
-use crate::types::{Attr, FileKind, LeaseStamp, Timestamp};
-use crate::wire::mutations::{Create, HeldAttrs, Op, Step};
+use super::inode::CachedInode;
+use crate::types::{Attr, FileKind, Ino, LeaseStamp, Timestamp, limits};
+use crate::wire::mutations::{Create, HeldAttrs, Op, check_name};
+use crate::wire::steps::{Named, Step};
 
 impl MetadataCache {
     /// Makes an inode, if enough is known to say that the monitors will, and how it will be.
@@ -26,12 +28,7 @@ impl MetadataCache {
         }
         parent.size += 1;
         parent.nlink += u32::from(create.kind == FileKind::Directory);
-        (parent.mtime, parent.ctime) = (time, time);
-        self.changed_here(create.parent, |inode| {
-            inode.entry_changed(&create.name, now);
-            inode.learn_name(&create.name, Some(create.ino));
-            inode.learn_attr(&parent);
-        });
+        self.change_names(parent, &[(&create.name, Some(create.ino))], time, now);
         self.entry(create.ino).is_common = false;
         self.changed_here(create.ino, |inode| {
             inode.learn_attr(&attr);
@@ -40,6 +37,67 @@ impl MetadataCache {
             }
         });
         Some(attr)
+    }
+
+    /// What has that name and no other, if that is known.
+    pub fn named_once(&mut self, parent: Ino, name: &[u8]) -> Option<Attr> {
+        let ino = self.used(parent)?.name(name)??;
+        self.attr(ino).filter(|attr| attr.kind == FileKind::Directory || attr.nlink == 1).cloned()
+    }
+
+    /// Removes what is [named once](Self::named_once), if enough is known to say that the monitors will.
+    pub fn remove(&mut self, entry: Named, time: Timestamp, now: Duration) -> Option<Step> {
+        let (mut parent, attr) = (self.attr(entry.parent)?.clone(), self.attr(entry.ino)?);
+        let is_directory = attr.kind == FileKind::Directory;
+        // The snapshots of a volume may keep it.
+        if is_directory && (attr.size > 0 || attr.volume != parent.volume) {
+            return None;
+        }
+        let (dv, time) = (attr.dv, time.max(parent.ctime.max(attr.ctime).next()));
+        parent.size = parent.size.checked_sub(1)?;
+        parent.nlink -= u32::from(is_directory);
+        self.change_names(parent, &[(&entry.name, None)], time, now);
+        self.changed_here(entry.ino, CachedInode::attrs_changed);
+        Some(Step::Remove { entry, dv, pin: None, time })
+    }
+
+    /// The same for another name in its directory.
+    pub fn rename(
+        &mut self,
+        entry: Named,
+        new_name: &[u8],
+        time: Timestamp,
+        now: Duration,
+    ) -> Option<Step> {
+        let is_free = self.used(entry.parent)?.name(new_name) == Some(None);
+        let is_name = new_name.len() <= limits::NAME_MAX && check_name(new_name).is_ok();
+        let (parent, attr) = (self.attr(entry.parent)?.clone(), self.attr(entry.ino)?);
+        if !is_free || !is_name || attr.kind == FileKind::Directory {
+            return None;
+        }
+        let time = time.max(parent.ctime.max(attr.ctime).next());
+        self.change_names(parent, &[(&entry.name, None), (new_name, Some(entry.ino))], time, now);
+        self.changed_here(entry.ino, |inode| {
+            inode.attr.iter_mut().for_each(|attr| attr.ctime = time);
+        });
+        Some(Step::Rename { entry, new_name: new_name.to_vec(), time })
+    }
+
+    /// Names in a directory lead elsewhere from that time on.
+    fn change_names(
+        &mut self,
+        dir: Attr,
+        names: &[(&[u8], Option<Ino>)],
+        time: Timestamp,
+        now: Duration,
+    ) {
+        self.changed_here(dir.ino, |inode| {
+            for (name, ino) in names {
+                inode.entry_changed(name, now);
+                inode.learn_name(name, *ino);
+            }
+            inode.learn_attr(&Attr { mtime: time, ctime: time, ..dir });
+        });
     }
 
     /// Sets attributes of an inode.

@@ -162,10 +162,11 @@ impl World {
     fn propose(&mut self, client: usize, op: Op, pinned_by: &[SessionId]) -> Outcome {
         let Client { session, seq, .. } = self.clients[client];
         let removed = caps::removed_by_op(&self.store, &op).unwrap();
-        let removes = removed.map(|ino| Removal { ino, pinned_by: pinned_by.to_vec() });
+        let removal = |ino| Removal { ino, pinned_by: pinned_by.to_vec() };
+        let removes = removed.into_iter().map(removal).collect();
         let moves = caps::moved_by_op(&self.store, &op).unwrap();
         let mutation = Mutation { slot: Slot(3), seq: SlotSeq(seq + 1), op };
-        let outcome = self.act(Action::Mutate { session, mutation, removes, moves });
+        let outcome = self.act(Action::mutate(session, mutation, removes, moves));
         if matches!(outcome, Outcome::Mutated(_)) {
             self.clients[client].seq += 1;
         }

@@ -1,6 +1,7 @@
 //! Held directories, and what their holders send behind.
 
 use super::*;
+use crate::wire::steps::{Named, STEPS_MAX, Step};
 
 const TIME: Timestamp = Timestamp { seconds: 5_000, nanos: 7 };
 
@@ -56,6 +57,7 @@ fn nothing_is_held_where_files_are_counted() {
     let mkdir = world.new_inode(Ino::ROOT, "e", FileKind::Directory);
     let made = attr(world.op(0, Op::Create(mkdir)));
     assert_eq!(caps::holder(&world.store, made.ino).unwrap(), None);
+    assert_eq!(world.op(0, Op::Hold { dir: made.ino }), Err(Errno::Busy));
 }
 
 #[test]
@@ -63,7 +65,7 @@ fn numbers_of_an_evicted_session_stay_as_long_as_its_replies() {
     let (mut world, dir) = holding();
     let [early, late] = ["early", "late"].map(|name| {
         let create = world.new_inode(dir, name, FileKind::Regular);
-        Op::Remake { create, time: TIME }
+        Op::Redo(Step::Make { create, time: TIME })
     });
     let session = world.session(0);
     assert_eq!(world.act(Action::CloseSession { session, evicted: true }), Outcome::Done);
@@ -85,4 +87,113 @@ fn below_their_level_a_held_file_is_refused_for_a_directory_as_ever() {
     for op in [rmdir, unlink(file, "below")] {
         assert_eq!(world.op(1, op), Err(Errno::NotDirectory));
     }
+}
+
+/// The first client holds a directory that the second has made and filled.
+fn holding_old(names: &[&str]) -> (World, Vec<Named>) {
+    let mut world = World::new(2);
+    world.act(Action::RaiseFeatureLevel(3));
+    let parent = world.create(1, Ino::ROOT, "d", FileKind::Directory);
+    let make = |name: &&str| {
+        let ino = world.create(1, parent, name, FileKind::Regular);
+        world.op(1, Op::Release { ino }).unwrap();
+        Named { parent, name: (*name).into(), ino }
+    };
+    let entries = names.iter().map(make).collect();
+    assert_eq!(world.op(0, Op::Hold { dir: parent }), Ok(Reply::Held { parent: Ino::ROOT }));
+    (world, entries)
+}
+
+fn removing(world: &World, entry: &Named, pin: Option<u64>) -> Step {
+    Step::Remove { entry: entry.clone(), dv: world.stat(entry.ino).dv, pin, time: TIME }
+}
+
+fn renaming(entry: &Named, new_name: &str) -> Step {
+    Step::Rename { entry: entry.clone(), new_name: new_name.into(), time: TIME }
+}
+
+#[test]
+fn a_held_directory_guards_what_has_its_only_name_there() {
+    let (mut world, files) = holding_old(&["a", "b"]);
+    let (dir, only, linked) = (files[0].parent, files[0].ino, files[1].ino);
+    world.op(0, Op::Link { ino: linked, parent: Ino::ROOT, name: b"b".to_vec() }).unwrap();
+    assert_eq!(world.op(1, Op::Hold { dir }), Err(Errno::Busy));
+    let link = Op::Link { ino: only, parent: Ino::ROOT, name: b"a".to_vec() };
+    for op in [Op::Acquire { ino: only }, link] {
+        assert_eq!(world.propose(1, op, &[]), Outcome::Held(vec![dir]));
+    }
+    let touched = |ino| caps::touched_by_query(&world.store, &Query::Attr { ino }).unwrap();
+    assert_eq!([only, linked].map(touched), [vec![only, dir], vec![linked]]);
+    let changed = caps::changed_by_op(&world.store, &Op::Acquire { ino: only });
+    assert_eq!(changed.unwrap(), [only], "nobody has to forget the directory");
+}
+
+#[test]
+fn what_steps_remove_stays_for_who_has_it_open() {
+    let (mut world, files) = holding_old(&["a", "b", "c", "d"]);
+    let [a, b, c, d] = &files[..] else { panic!() };
+    let theirs = Op::Steps(vec![removing(&world, a, None)]);
+    assert_eq!(world.op(1, theirs.clone()), Err(Errno::Stale));
+    let other = world.session(1);
+    assert_eq!(world.propose(0, theirs, &[other]), Outcome::Mutated(Ok(Reply::Done)));
+    let steps = vec![removing(&world, b, Some(2)), removing(&world, c, None), renaming(d, "a")];
+    assert_eq!(world.op(0, Op::Steps(steps)), Ok(Reply::Done));
+    let links = |file: &Named| {
+        world.ask(&Query::Attr { ino: file.ino }).map(|_| world.stat(file.ino).nlink)
+    };
+    assert_eq!([a, b, c, d].map(links), [Ok(0), Ok(0), Err(Errno::Stale), Ok(1)]);
+    assert_eq!([d.ino, d.parent].map(|ino| world.stat(ino).ctime), [TIME; 2]);
+    world.verify();
+}
+
+#[test]
+fn steps_that_free_much_leave_it_to_later_commands() {
+    let names: Vec<String> = (0..STEPS_MAX).map(|number| number.to_string()).collect();
+    let (mut world, files) = holding_old(&Vec::from_iter(names.iter().map(String::as_str)));
+    for file in &files {
+        world.op(0, Op::Acquire { ino: file.ino }).unwrap();
+        (0..6).for_each(|block| drop(world.write(0, &[piece(file.ino, block * BLOCK, BLOCK, 0)])));
+    }
+    let steps = files.iter().map(|file| removing(&world, file, None)).collect();
+    // No command of this world may be too large.
+    assert_eq!(world.op(0, Op::Steps(steps)), Ok(Reply::Done));
+    world.verify();
+    for file in files {
+        assert_eq!(world.act(Action::Free { ino: file.ino }), Outcome::Done);
+    }
+    assert_eq!(world.live_stripes(), []);
+}
+
+#[test]
+fn a_step_that_is_done_again_harms_nothing_of_others() {
+    let (mut world, files) =
+        holding_old(&["written", "open", "replaced", "old", "blocked", "free"]);
+    let [written, open, replaced, old, blocked, free] = &files[..] else { panic!() };
+    let removals =
+        [written, open, replaced, old].map(|file| Op::Redo(removing(&world, file, None)));
+    let (dir, session) = (old.parent, world.session(0));
+    assert_eq!(world.act(Action::CloseSession { session, evicted: true }), Outcome::Done);
+    world.clients[0] = world.open_session();
+
+    world.op(1, Op::Acquire { ino: written.ino }).unwrap();
+    let [of_written, of_open, of_replaced, of_old] = removals;
+    assert_eq!(world.propose(0, of_written.clone(), &[]), Outcome::Held(vec![written.ino]));
+    world.write(1, &[piece(written.ino, 0, 1, 0)]);
+    world.op(1, Op::Release { ino: written.ino }).unwrap();
+    world.op(1, unlink(dir, "replaced")).unwrap();
+    world.idle_s += TIME.seconds;
+    world.create(1, dir, "replaced", FileKind::Fifo);
+    assert_eq!(world.op(0, of_written), Err(Errno::Busy));
+    let other = world.session(1);
+    assert_eq!(world.propose(0, of_open, &[other]), Outcome::Mutated(Err(Errno::Busy)));
+    assert_eq!(world.op(0, Op::Redo(renaming(blocked, "replaced"))), Err(Errno::Exists));
+    for op in [of_replaced, of_old, Op::Redo(renaming(free, "new"))] {
+        assert_eq!([(); 2].map(|()| world.op(0, op.clone())), [Ok(Reply::Done), Ok(Reply::Done)]);
+    }
+    let is_there =
+        |name: &str| world.ask(&Query::Lookup { parent: dir, name: name.into() }).is_ok();
+    assert_eq!(["written", "open", "replaced", "blocked", "new"].map(is_there), [true; 5]);
+    assert_eq!(world.stat(dir).size, 5);
+    assert!(world.stat(dir).ctime > TIME && world.stat(free.ino).ctime == TIME);
+    world.verify();
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::monitor::raft::Group;
 use crate::types::{DiskRoom, MonitorId};
 use crate::wire::mutations::Op;
+use crate::wire::steps::Step;
 
 /// A voter that has been silent for so long is not counted on.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +37,7 @@ pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
 pub(crate) fn grows(op: &Op) -> bool {
     match op {
         Op::Create(_)
-        | Op::Remake { .. }
+        | Op::Redo(Step::Make { .. })
         | Op::TmpFile(_)
         | Op::Link { .. }
         | Op::Clone(_)
@@ -50,6 +51,8 @@ pub(crate) fn grows(op: &Op) -> bool {
         | Op::SetAttr { .. }
         | Op::SetHeld(_)
         | Op::Steps(_)
+        | Op::Redo(_)
+        | Op::Hold { .. }
         | Op::Accessed { .. }
         | Op::Truncate { .. }
         | Op::Punch { .. }

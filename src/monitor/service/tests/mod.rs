@@ -15,6 +15,7 @@ mod attachments;
 mod crowds;
 mod doors;
 mod expulsion;
+mod held;
 mod leaderships;
 mod locks;
 mod losses;

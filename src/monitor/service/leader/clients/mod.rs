@@ -1,5 +1,6 @@
 //! What clients ask.
 
+mod hold;
 mod locks;
 mod mutate;
 mod order;

@@ -8,9 +8,11 @@
 //! ([`order`]). None waits for the answer of the one before,
 //! unless it has to wait for a holder, or the one before may take several commands.
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::future::maybe_done;
 
@@ -24,10 +26,13 @@ use crate::types::{Errno, FileKind, Ino, SessionId};
 use crate::wire::encode;
 use crate::wire::leases::left_by;
 use crate::wire::metadata::{Notice, Refusal, Response};
-use crate::wire::mutations::{Create, Mutation, Op, Reply, Step};
+use crate::wire::mutations::{Create, Mutation, Op, Reply};
+use crate::wire::steps::Step;
 
 /// Generation of the pin that comes with the creation of a file.
 const CREATION: u64 = 1;
+/// Shorter than a session may keep others waiting.
+const EXCUSE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Leadership {
     pub(crate) async fn mutate(
@@ -41,7 +46,11 @@ impl Leadership {
         let mut answers = Vec::with_capacity(mutations.len());
         let mut left = Vec::new();
         for (place, mutation) in order::of_work(mutations) {
-            let fence = self.fence(session, &mutation.op).await?;
+            let fence = tokio::select! {
+                biased;
+                fence = self.fence(session, &mutation.op) => fence?,
+                never = self.excuse(session), if matches!(mutation.op, Op::Steps(_)) => match never {},
+            };
             let volumes_stay = self.new_volume.read().await;
             if !self.state.lock().callers.contains_key(&session) {
                 return Err(Refusal::NotAttached);
@@ -71,6 +80,14 @@ impl Leadership {
         Ok(Response::mutated(replies, after, common))
     }
 
+    /// Steps that remove wait for a session that is silent, and all that their sender gives back waits behind them. That is not its fault.
+    async fn excuse(&self, session: SessionId) -> Infallible {
+        loop {
+            tokio::time::sleep(EXCUSE_INTERVAL).await;
+            self.state.lock().sessions.progressed(session, self.clock.monotonic());
+        }
+    }
+
     /// Puts a change into the log, behind all that were put there before. What is given back waits until it
     /// is applied, then lets the fences fall.
     fn propose(
@@ -84,17 +101,21 @@ impl Leadership {
             room::grows(&mutation.op) && self.member.short_of_room.load(Ordering::Relaxed);
         let refused = is_full.then_some(Errno::NoSpace);
         let refused = refused.or_else(|| self.must_wait(session, &mutation.op));
+        let refused = refused.or_else(|| self.must_not_hold(session, &mutation.op));
         // Apply would refuse it, too, but from the log. The kernel asks again.
         let refused =
             refused.or(query::bares_name(&*self.store, &mutation.op)?.then_some(Errno::Stale));
         let Mutation { slot, seq, .. } = *mutation;
         let action = match self.forbidden(session, &mutation.op)?.or(refused) {
             Some(errno) => Action::Refuse { session, slot, seq, errno },
-            None => Action::Mutate { session, mutation: mutation.clone(), removes, moves },
+            None => Action::mutate(session, mutation.clone(), removes, moves),
         };
         // Before anybody can see the file, and remove it.
         let created = opened_by(&mutation.op);
-        created.iter().for_each(|ino| self.state.lock().pins.restore(session, *ino, CREATION));
+        let pins = created.iter().map(|ino| (*ino, CREATION));
+        for (ino, generation) in pins.chain(mutation.op.steps().iter().filter_map(Step::pin)) {
+            self.state.lock().pins.restore(session, ino, generation);
+        }
         if let Op::Steps(steps) = &mutation.op {
             self.lease_to_maker(session, steps);
         }
@@ -102,16 +123,15 @@ impl Leadership {
         let leader = Arc::clone(self);
         Ok(async move {
             let outcome = submitted.await;
-            if !matches!(outcome, Ok(Outcome::Mutated(Ok(_)))) {
+            if matches!(outcome, Ok(Outcome::Mutated(Ok(_)))) {
+                let kept = fence.removes().into_iter().flat_map(|Removal { ino, pinned_by }| {
+                    pinned_by.into_iter().map(move |keeper| (keeper, ino))
+                });
+                leader.let_go(kept.collect()).await?;
+            } else {
                 for ino in created {
                     leader.state.lock().pins.unpin(session, ino, CREATION);
                 }
-            }
-            if let (Some(Removal { ino, pinned_by }), Ok(Outcome::Mutated(Ok(_)))) =
-                (fence.removes(), &outcome)
-            {
-                let keepers = pinned_by.into_iter().map(|keeper| (keeper, ino));
-                leader.let_go(keepers.collect()).await?;
             }
             drop(fence);
             outcome
@@ -138,7 +158,12 @@ impl Leadership {
         let mut outcome = proposed.await?;
         loop {
             match outcome {
-                Outcome::Mutated(answer) => {
+                Outcome::Mutated(mut answer) => {
+                    if let (Op::Hold { dir }, Ok(_)) = (&mutation.op, &answer)
+                        && !self.is_alone_in(session, *dir).await?
+                    {
+                        answer = Err(Errno::Busy);
+                    }
                     self.after(session, &mutation.op, &answer);
                     let left = left_by(&mutation.op, &answer);
                     return Ok((answer, left));
@@ -154,8 +179,11 @@ impl Leadership {
     /// What an applied change may set free.
     fn after(&self, session: SessionId, op: &Op, answer: &Result<Reply, Errno>) {
         let is_done = answer.is_ok();
-        if let Ok(Reply::Removed(_) | Reply::Renamed { replaced: Some(_), .. }) = answer {
+        if matches!(answer, Ok(Reply::Removed(_) | Reply::Renamed { replaced: Some(_), .. }))
+            || is_done && op.steps().iter().any(|step| step.removed().is_some())
+        {
             *self.removed_at.lock() = self.clock.monotonic();
+            self.orphaned.notify_one();
         }
         match op {
             Op::Lock(lock) => self.lock_tried(session, lock, is_done),
@@ -173,7 +201,6 @@ impl Leadership {
                     self.state.lock().servers.committed(&commit.stripe);
                 }
             }
-            Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_) => self.orphaned.notify_one(),
             _ => {}
         }
     }
@@ -196,9 +223,8 @@ fn goes_in_parts(op: &Op) -> bool {
 fn opened_by(op: &Op) -> Vec<Ino> {
     let opened = |new: &Create| (new.open && new.kind == FileKind::Regular).then_some(new.ino);
     match op {
-        Op::Create(create) | Op::Remake { create, .. } => Vec::from_iter(opened(create)),
-        Op::Steps(steps) => steps.iter().filter_map(Step::made).filter_map(opened).collect(),
+        Op::Create(create) => Vec::from_iter(opened(create)),
         Op::TmpFile(file) => vec![file.ino],
-        _ => Vec::new(),
+        _ => op.steps().iter().filter_map(Step::made).filter_map(opened).collect(),
     }
 }

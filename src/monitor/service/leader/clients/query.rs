@@ -7,7 +7,7 @@
 
 use crate::monitor::namespace::{caps, query};
 use crate::monitor::service::leader::{Leadership, State};
-use crate::monitor::store::Read;
+use crate::monitor::store::{Read, StoreError};
 use crate::types::{Errno, FileKind, Ino, LeaseStamp, SessionId};
 use crate::wire::leases::{Aftermath, Leased, names_told_by, told_of};
 use crate::wire::metadata::{Refusal, Response};
@@ -115,7 +115,8 @@ impl Leadership {
             self.state.lock().snapshot_reads.note(query, self.clock.monotonic());
         }
         let told = told_of(query, &answer);
-        let unleased = self.lease(session, &*state, told, since)?;
+        let touched = || caps::touched_by_query(&*self.store, query);
+        let unleased = self.lease(session, &*state, (told, touched), since)?;
         let common = self.common(session, names_told_by(query, &answer))?;
         Ok((answer, unleased, common))
     }
@@ -138,7 +139,8 @@ impl Leadership {
             }
         }
         let told = attrs.iter().map(|attr| attr.ino).collect();
-        let except = self.lease(session, &*state, told, since)?;
+        let touched = || caps::guarded(&*self.store, left);
+        let except = self.lease(session, &*state, (told, touched), since)?;
         let directories = attrs.iter().filter(|attr| attr.kind == FileKind::Directory);
         let common = self.common(session, directories.map(|attr| attr.ino).collect())?;
         let stamp = self.state.lock().leases.now();
@@ -158,24 +160,29 @@ impl Leadership {
         Ok(directories)
     }
 
-    /// Gives leases of what was read from a state at `since` or later; those for which there is none.
+    /// Gives leases of what was read from a state at `since` or later; those for which there is none. There is none at all if
+    /// somebody else holds by then what the call has `touched`: see [`hold`](super::hold).
     fn lease(
         &self,
         session: SessionId,
         state: &dyn Read,
-        told: Vec<Ino>,
+        (told, touched): (Vec<Ino>, impl FnOnce() -> Result<Vec<Ino>, StoreError>),
         since: LeaseStamp,
     ) -> Result<Vec<Ino>, Refusal> {
         let held = caps::held_by_others(state, session, &told)?;
-        let mut guard = self.state.lock();
-        let State { callers, leases, .. } = &mut *guard;
-        // Of a session that is gone nobody would take a lease away again.
-        let is_attached = callers.contains_key(&session);
-        let refused = |ino: &Ino| {
-            let is_held = held.iter().any(|(held, _)| held == ino);
-            !is_attached || is_held || !leases.grant(session, *ino, since)
+        let unleased = {
+            let mut guard = self.state.lock();
+            let State { callers, leases, .. } = &mut *guard;
+            // Of a session that is gone nobody would take a lease away again.
+            let is_attached = callers.contains_key(&session);
+            let refused = |ino: &Ino| {
+                let is_held = held.iter().any(|(held, _)| held == ino);
+                !is_attached || is_held || !leases.grant(session, *ino, since)
+            };
+            told.iter().copied().filter(refused).collect()
         };
-        Ok(told.into_iter().filter(refused).collect())
+        let is_free = caps::held_by_others(&*self.store, session, &touched()?)?.is_empty();
+        Ok(if is_free { unleased } else { told })
     }
 
     /// How full the volume of an inode is, as the servers said last.

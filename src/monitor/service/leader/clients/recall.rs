@@ -46,7 +46,7 @@ pub(crate) struct Fence {
     leader: Arc<Leadership>,
     changed: Vec<Ino>,
     moves: Vec<Ino>,
-    removal: Option<Removal>,
+    removals: Vec<Removal>,
     /// Falls after the fences.
     turn: Option<Turn>,
 }
@@ -57,9 +57,9 @@ impl Fence {
         self.moves.clone()
     }
 
-    /// Which inode loses a name, and who has it open.
-    pub(crate) fn removes(&self) -> Option<Removal> {
-        self.removal.clone()
+    /// Which inodes lose a name, and who has them open.
+    pub(crate) fn removes(&self) -> Vec<Removal> {
+        self.removals.clone()
     }
 
     /// Nobody gets a lease of what the operation changes, as names lead now.
@@ -74,7 +74,13 @@ impl Fence {
     /// Nobody gets a lease of these.
     fn around(leader: &Arc<Leadership>, changed: Vec<Ino>) -> Self {
         leader.state.lock().leases.fence(&changed);
-        Self { leader: Arc::clone(leader), changed, moves: Vec::new(), removal: None, turn: None }
+        Self {
+            leader: Arc::clone(leader),
+            changed,
+            moves: Vec::new(),
+            removals: Vec::new(),
+            turn: None,
+        }
     }
 
     /// Nobody opens what loses a name. `false`: names lead elsewhere by now.
@@ -83,9 +89,9 @@ impl Fence {
         if caps::changed_by_op(store, op)? != self.changed {
             return Ok(false);
         }
-        if let Some(ino) = caps::removed_by_op(store, op)? {
+        for ino in caps::removed_by_op(store, op)? {
             let pinned_by = self.leader.state.lock().pins.fence(ino);
-            self.removal = Some(Removal { ino, pinned_by });
+            self.removals.push(Removal { ino, pinned_by });
         }
         Ok(true)
     }
@@ -96,11 +102,11 @@ impl Drop for Fence {
         {
             let mut state = self.leader.state.lock();
             state.leases.unfence(&self.changed);
-            if let Some(removal) = &self.removal {
+            for removal in &self.removals {
                 state.pins.unfence(removal.ino);
             }
         }
-        if let Some(removal) = &self.removal {
+        for removal in &self.removals {
             self.leader.changed.wake(removal.ino);
         }
     }
@@ -120,6 +126,8 @@ impl Leadership {
             self.check_locks(session, request).await?;
         }
         let turn = match op {
+            // Nothing is taken from others for it.
+            Op::Hold { .. } => return Fence::new(self, op),
             Op::Acquire { ino } => Some(Turn::wait(self, session, *ino).await?),
             _ => None,
         };
@@ -143,7 +151,7 @@ impl Leadership {
         self.wait_for_grace().await?;
         self.wait_for_holders(NOBODY, || Ok(vec![directory])).await?;
         let fence = Fence::around(self, vec![directory]);
-        // A directory is never held again.
+        // Who holds it again meanwhile makes nothing in it.
         self.wait_for_leases(NOBODY, &fence.changed, || Ok(Vec::new())).await?;
         Ok(fence)
     }
@@ -230,6 +238,7 @@ impl Waiting<'_> {
         }
         for &(ino, session) in wanted.difference(&self.recalled) {
             state.sessions.recalled(session, ino, now);
+            state.contended.note(ino, now);
         }
         for of_whom in &wanted {
             state.remind(*of_whom, now, held.contains(of_whom), leased.contains(of_whom));

@@ -3,6 +3,7 @@
 pub(crate) mod agents;
 pub(crate) mod backups;
 pub(crate) mod compaction;
+pub(crate) mod contended;
 pub(crate) mod events;
 pub(crate) mod grant_queues;
 pub(crate) mod lock_checks;
@@ -22,6 +23,7 @@ use std::time::Duration;
 use self::agents::Agents;
 use self::backups::Backups;
 use self::compaction::Compaction;
+use self::contended::Contended;
 use self::events::EventLog;
 use self::grant_queues::GrantQueues;
 use self::lock_checks::LockChecks;
@@ -43,6 +45,7 @@ pub(crate) struct State {
     pub(crate) sessions: Sessions,
     pub(crate) pins: Pins,
     pub(crate) leases: Leases,
+    pub(crate) contended: Contended,
     pub(crate) lock_queues: LockQueues,
     pub(crate) lock_checks: LockChecks,
     pub(crate) grant_queues: GrantQueues,
@@ -88,6 +91,7 @@ impl State {
             sessions: Sessions::recover(sessions, now),
             pins: Pins::default(),
             leases: Leases::new(term),
+            contended: Contended::default(),
             lock_queues: LockQueues::default(),
             lock_checks: LockChecks::default(),
             grant_queues: GrantQueues::default(),

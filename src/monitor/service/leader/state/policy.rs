@@ -14,6 +14,7 @@ use crate::monitor::store::{Read, StoreError};
 use crate::types::{ClientPolicy, Errno, Ino, LockMode, VolumeId};
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
+use crate::wire::steps::Step;
 
 /// What the sessions of a client are kept to.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,6 +47,9 @@ impl Restriction {
     pub(crate) fn forbids(&self, op: &Op, state: &dyn Read) -> Result<Option<Errno>, StoreError> {
         if self.read_only && changes(op) {
             return Ok(Some(Errno::ReadOnly));
+        }
+        if self.subtree.is_some() && matches!(op, Op::Hold { .. }) {
+            return Ok(Some(Errno::AccessDenied));
         }
         if let Op::CloneAsOf { snapshot, range } = op
             && let Some(errno) = self.keeps_out(&[range.from], &Past::new(state, *snapshot))?
@@ -135,7 +139,7 @@ fn changes(op: &Op) -> bool {
 fn named_by_op(op: &Op) -> Vec<Ino> {
     let mut named = caps::directories(op);
     match op {
-        Op::Create(_) | Op::Remake { .. } => {}
+        Op::Create(_) | Op::Redo(Step::Make { .. }) => {}
         Op::TmpFile(file) => named.push(file.parent),
         _ => named.extend(caps::subjects(op)),
     }

@@ -1,0 +1,49 @@
+//! Whether a session may hold a directory that is there already.
+//!
+//! Its holder will remove and rename there before anybody is told, so nobody else may believe anything of the directory or of what is in
+//! it. Nothing is taken from others for that: where they are, the answer is no.
+//!
+//! The directory itself is fenced, as for any change. For what is in it the grant comes first, and then the leases are looked through. Who gives a lease does it the other way round
+//! ([`query`](super::query)). So of two that come at the same time one sees the other.
+
+use crate::monitor::namespace::query;
+use crate::monitor::service::leader::Leadership;
+use crate::types::{Errno, Ino, SessionId};
+use crate::wire::metadata::Refusal;
+use crate::wire::mutations::Op;
+use crate::wire::queries::{Answer, Query};
+
+impl Leadership {
+    /// Why the grant is not even given.
+    pub(super) fn must_not_hold(&self, session: SessionId, op: &Op) -> Option<Errno> {
+        let Op::Hold { dir } = op else { return None };
+        let mut state = self.state.lock();
+        let is_shared = state.contended.contains(*dir, self.clock.monotonic())
+            || state.leases.is_common(session, *dir);
+        is_shared.then_some(Errno::Busy)
+    }
+
+    /// Whether nobody but its holder has a lease of anything in a directory.
+    pub(super) async fn is_alone_in(&self, session: SessionId, dir: Ino) -> Result<bool, Refusal> {
+        if !self.state.lock().leases.have_others_any(session) {
+            return Ok(true);
+        }
+        let mut after = 0;
+        loop {
+            let part = Query::ReadDir { dir, after, limit: u32::MAX, attrs: false };
+            let Ok(Answer::Entries { entries, end, .. }) = query::answer(&*self.store, &part)?
+            else {
+                return Ok(false);
+            };
+            let is_shared = {
+                let state = self.state.lock();
+                entries.iter().any(|entry| state.leases.is_common(session, entry.ino))
+            };
+            match entries.last() {
+                Some(last) if !end && !is_shared => after = last.next,
+                _ => return Ok(!is_shared),
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}

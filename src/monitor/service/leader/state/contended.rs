@@ -1,0 +1,54 @@
+//! Which inodes were lately taken from one session for another.
+//!
+//! Such a directory is not given to one of them to hold: the others would have to ask for it again at once, and wait for a holder that
+//! dies. And where hosts claim jobs by renaming them, each claim has to be safe before its program goes on.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use crate::types::Ino;
+
+/// They are remembered for so long at least.
+const REMEMBERED: Duration = Duration::from_secs(60);
+
+#[derive(Default, Debug)]
+pub(crate) struct Contended {
+    /// Since `turned`, and in the time before.
+    recalled: [HashSet<Ino>; 2],
+    turned: Duration,
+}
+
+impl Contended {
+    pub(crate) fn note(&mut self, ino: Ino, now: Duration) {
+        self.turn(now);
+        self.recalled[0].insert(ino);
+    }
+
+    pub(crate) fn contains(&mut self, ino: Ino, now: Duration) -> bool {
+        self.turn(now);
+        self.recalled.iter().any(|recalled| recalled.contains(&ino))
+    }
+
+    fn turn(&mut self, now: Duration) {
+        if now >= self.turned + REMEMBERED {
+            let latest = std::mem::take(&mut self.recalled[0]);
+            let is_recent = now < self.turned + 2 * REMEMBERED;
+            self.recalled[1] = if is_recent { latest } else { HashSet::new() };
+            self.turned = now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recall_is_remembered_for_a_minute_and_not_for_ever() {
+        let (mut contended, at) = (Contended::default(), Duration::from_secs);
+        contended.note(Ino(7), at(59));
+        assert!(contended.contains(Ino(7), at(119)) && !contended.contains(Ino(8), at(119)));
+        contended.note(Ino(8), at(120));
+        assert!(!contended.contains(Ino(7), at(300)) && !contended.contains(Ino(8), at(300)));
+    }
+}
