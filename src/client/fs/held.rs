@@ -31,7 +31,7 @@ impl Fs {
     }
 
     /// Removes a name here, if its directory is held or can be; which inode had it. The monitors will keep that, unless
-    /// [`Self::forget`] is told of it before they hear of the removal. Anything but a directory, or only one.
+    /// [`Self::forget`] is told of it before they hear of the removal. `is_directory`: it is rmdir, not unlink.
     pub async fn remove_held(&self, parent: Ino, name: &[u8], is_directory: bool) -> Option<Ino> {
         let is_fit = |attr: &Attr| match attr.kind {
             FileKind::Directory => {

@@ -12,7 +12,7 @@ use super::keys;
 use super::records::{Entry, Grant, Inode};
 use super::tree::Keepers;
 use super::txn::{Txn, get};
-use super::{attrs, caps, quota, rename, sessions, tree};
+use super::{attrs, caps, history, quota, rename, sessions, tree};
 use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
 use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
 use crate::wire::steps::{Named, STEPS_MAX, Step};
@@ -41,6 +41,12 @@ pub(super) fn apply(
 ) -> Result<Reply, Fail> {
     if steps.len() > STEPS_MAX {
         return Err(Errno::Invalid.into());
+    }
+    // As snapshots show them: a step may change one before another removes it.
+    for Removal { ino, .. } in removes {
+        if let Some(inode) = get(txn, &keys::inode(*ino))? {
+            history::keep_inode(txn, at, *ino, &inode)?;
+        }
     }
     let mut removes = removes.iter();
     for step in steps {

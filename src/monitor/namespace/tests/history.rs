@@ -8,6 +8,7 @@ use super::compaction::{extents_of, kept, look, relocate, relocation, tidy_up};
 use super::model::{Run, STEPS};
 use super::*;
 use crate::monitor::namespace::query::Shortage;
+use crate::wire::steps::{Named, Step};
 
 /// What the blocks of stripes hold. Whoever relocates copies.
 #[derive(Default)]
@@ -571,4 +572,31 @@ fn every_snapshot_that_stands_shows_what_there_was() {
         }
     }
     assert!(moved > 100, "{moved}");
+}
+
+#[test]
+fn what_steps_change_and_remove_at_once_is_shown_whole() {
+    let mut world = World::new(1);
+    world.act(Action::RaiseFeatureLevel(3));
+    let ino = world.file(0, "old");
+    // More than are freed at once.
+    for number in 0..70 {
+        let (name, value) = (format!("user.{number}").into_bytes(), b"kept".to_vec());
+        let set = Op::SetXattr { ino, name, value, mode: XattrMode::Set, takes_setgid: false };
+        world.op(0, set).unwrap();
+    }
+    let contents = Contents::default();
+    let (was, snapshot) = (world.tree(None, &contents), world.snapshot(Ino::ROOT, "s"));
+    let (entry, time) =
+        (|name: &str| Named { parent: Ino::ROOT, name: name.into(), ino }, world.now());
+    let rename = Step::Rename { entry: entry("old"), new_name: b"new".to_vec(), time };
+    let remove = Step::Remove { entry: entry("new"), dv: DataVersion(0), pin: None, time };
+    world.op(0, Op::Hold { dir: Ino::ROOT }).unwrap();
+    assert_eq!(world.op(0, Op::Steps(vec![rename, remove])), Ok(Reply::Done));
+    world.sweep();
+    assert_eq!(world.tree(Some(snapshot), &contents), was);
+    world.verify();
+    world.delete_snapshot(Ino::ROOT, "s");
+    assert_eq!(world.kept(), (0, 0));
+    world.verify();
 }
