@@ -77,11 +77,12 @@ fn emptying(draw: &Draw) -> Vec<Task> {
     }));
     let jobs = changes.into_iter().flat_map(|op| [Job::Change(op), Job::Wait]);
     let mut tasks: Vec<Task> = jobs.map(|job| Task { client: 0, job }).collect();
-    for client in [1, 2] {
-        let left = usize::try_from(draw.below(32)).expect("few");
-        tasks.push(Task { client, job: Job::Follow(left) });
-        tasks.extend((0..4).map(|number| Task { client, job: job(draw, number) }));
-    }
+    // One comes at any time, and one asks for a file by its number just when the directory is asked for.
+    let left = |least: u64, range| usize::try_from(least + draw.below(range)).expect("few");
+    tasks.push(Task { client: 1, job: Job::Follow(left(0, 32)) });
+    tasks.extend((0..4).map(|number| Task { client: 1, job: job(draw, number) }));
+    let attr = Query::Attr { ino: Ino(world::FIRST.0 + 2 + draw.below(3)) };
+    tasks.extend([Job::Follow(left(26, 2)), Job::Ask(attr)].map(|job| Task { client: 2, job }));
     tasks
 }
 
