@@ -203,7 +203,7 @@ fn held_directories_are_saved_as_they_were_shown() {
 #[test]
 fn nobody_knows_what_is_removed_or_renamed_in_a_held_directory() {
     let counts = run_all(2 * SEEDS..3 * SEEDS);
-    assert!(counts.unnamings > SEEDS && counts.refused_holds > SEEDS / 40, "{counts:?}");
+    assert!(counts.unnamings.min(counts.refused_holds) > SEEDS / 2, "{counts:?}");
 }
 
 #[test]
