@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::whole::{Mounted, mounted};
+use super::whole::{Mounted, content, mounted};
 use crate::client::fs::Handle;
 use crate::client::write::commit::{self, Ready};
 use crate::client::write::freeze::{StripeBuilder, Which};
@@ -58,4 +58,22 @@ async fn what_was_on_its_way_under_a_revoked_grant_is_not_committed_under_the_ne
     mounted.commit(vec![second]).await;
     assert_eq!(mounted.fs.fsync(handle).await, Err(Errno::Io), "something was lost");
     mounted.check(ino, &[[0; 4096], [3; 4096]].concat()).await;
+}
+
+#[tokio::test]
+async fn small_files_are_packed_behind_one_that_is_neither_small_nor_a_stripe() {
+    let mounted = mounted().await;
+    let mut files = Vec::new();
+    for (number, length) in [2 << 20].into_iter().chain([512 << 10; 17]).enumerate() {
+        let (ino, handle) = mounted.create(&number.to_string()).await;
+        files.push((ino, handle, content(length)));
+    }
+    for (_, handle, content) in &files {
+        mounted.write(*handle, 0, content).await;
+    }
+    tokio::task::yield_now().await;
+    mounted.fs.sync_all().await.expect("durable");
+    for (ino, _, content) in &files {
+        mounted.check(*ino, content).await;
+    }
 }

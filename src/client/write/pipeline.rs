@@ -126,12 +126,13 @@ impl Pipeline {
 
     fn freeze_one(&mut self, which: Which) -> Option<Frozen> {
         let (flusher, lane) = (&self.flusher, &self.lane);
-        // Files go back to the end of their list if they do not fit: each is looked at once.
+        // No more than are there now: programs go on writing.
         let mut left = match which {
             Which::Full | Which::Urgent => usize::MAX,
             Which::Small | Which::Older(_) | Which::All => lane.lists.lock().dirty.len(),
         };
         let mut stripe = StripeBuilder::new(self.next_seq, which, lane.volume);
+        let mut passed = Vec::new();
         while !stripe.is_done() && left > 0 {
             left -= 1;
             let Some(file) = lane.next(which) else {
@@ -145,9 +146,17 @@ impl Pipeline {
             stripe.add(&file, &mut state);
             let now = state.buffer.weight();
             lane.taken(before, now);
-            lane.list_again(&file, &mut state, which);
+            if which == Which::Small && now.bytes > 0 {
+                // With its large runs it may be the oldest again, and would hide all behind it.
+                passed.push(Arc::clone(&file));
+            } else {
+                lane.list_again(&file, &mut state, which);
+            }
             drop(state);
             file.changed.notify_waiters();
+        }
+        for file in passed {
+            lane.list_again(&file, &mut file.state.lock(), which);
         }
         // Data that is old, or waited for, is not to wait for company.
         let urgent = matches!(which, Which::Urgent | Which::Older(_));
