@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::metadata_cache::INODES_MAX;
 use crate::types::Ino;
 use crate::wire::queries::Query;
 
@@ -18,7 +19,7 @@ const GAP_MAX: Duration = Duration::from_secs(1);
 const PART_MIN: u32 = 128;
 const PART_MAX: u32 = 1024;
 /// More than the cache keeps would be fetched in vain.
-const FETCHED_MAX: u32 = 220_000;
+const FETCHED_MAX: u32 = INODES_MAX as u32;
 const DIRECTORIES_MAX: usize = 32;
 
 /// The directories in which names were last looked up that were not cached.

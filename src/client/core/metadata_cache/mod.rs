@@ -54,7 +54,7 @@ const CONTENTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Inodes, names and rows of listings.
 const WEIGHT_MAX: usize = 1_000_000;
 /// Each is a lease that the monitors keep in memory. A hash table of 2^18 places takes a few more.
-const INODES_MAX: usize = 220_000;
+pub(super) const INODES_MAX: usize = 220_000;
 /// This part is evicted at a time: to look for the oldest takes long.
 const EVICTED_PART: usize = 8;
 
