@@ -57,10 +57,10 @@ mod tests {
     #[test]
     fn short_waits_do_not_add_up_and_a_long_one_ends() {
         let mut full = Full::default();
-        for now in (0..20).map(|round| round * 9 * SECOND) {
-            assert!(full.is_worth_waiting(true, now, now));
-            let is_young = now < FREEING_TIMEOUT;
-            assert_eq!(full.is_worth_waiting(true, Duration::ZERO, now), is_young);
+        for at in (0..20).map(|round| round * 9 * SECOND) {
+            assert!(full.is_worth_waiting(true, at, at));
+            let is_young = at < FREEING_TIMEOUT;
+            assert_eq!(full.is_worth_waiting(true, Duration::ZERO, at), is_young);
             full.found_room();
         }
     }

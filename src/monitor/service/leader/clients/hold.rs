@@ -3,8 +3,8 @@
 //! Its holder will remove and rename there before anybody is told, so nobody else may believe anything of the directory or of what is in
 //! it. Nothing is taken from others for that: where they are, the answer is no.
 //!
-//! The directory itself is fenced, as for any change. For what is in it the grant comes first, and then the leases are looked through. Who gives a lease does it the other way round
-//! ([`query`](super::query)). So of two that come at the same time one sees the other.
+//! The directory itself is fenced, as for any change. For what is in it the grant comes first, and then the leases are looked through.
+//! Who gives a lease does it the other way round ([`query`](super::query)). So of two that come at the same time one sees the other.
 
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;

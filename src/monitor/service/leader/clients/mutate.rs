@@ -80,7 +80,8 @@ impl Leadership {
         Ok(Response::mutated(replies, after, common))
     }
 
-    /// Steps that remove wait for a session that is silent, and all that their sender gives back waits behind them. That is not its fault.
+    /// Keeps a session from counting as stuck. Its steps may wait for another that is silent, and all that it gives back waits behind
+    /// them.
     async fn excuse(&self, session: SessionId) -> Infallible {
         loop {
             tokio::time::sleep(EXCUSE_INTERVAL).await;

@@ -116,7 +116,7 @@ impl Leadership {
         }
         let told = told_of(query, &answer);
         let touched = || caps::touched_by_query(&*self.store, query);
-        let unleased = self.lease(session, &*state, (told, touched), since)?;
+        let unleased = self.lease(session, &*state, told, touched, since)?;
         let common = self.common(session, names_told_by(query, &answer))?;
         Ok((answer, unleased, common))
     }
@@ -140,7 +140,7 @@ impl Leadership {
         }
         let told = attrs.iter().map(|attr| attr.ino).collect();
         let touched = || caps::guarded(&*self.store, left);
-        let except = self.lease(session, &*state, (told, touched), since)?;
+        let except = self.lease(session, &*state, told, touched, since)?;
         let directories = attrs.iter().filter(|attr| attr.kind == FileKind::Directory);
         let common = self.common(session, directories.map(|attr| attr.ino).collect())?;
         let stamp = self.state.lock().leases.now();
@@ -166,7 +166,8 @@ impl Leadership {
         &self,
         session: SessionId,
         state: &dyn Read,
-        (told, touched): (Vec<Ino>, impl FnOnce() -> Result<Vec<Ino>, StoreError>),
+        told: Vec<Ino>,
+        touched: impl FnOnce() -> Result<Vec<Ino>, StoreError>,
         since: LeaseStamp,
     ) -> Result<Vec<Ino>, Refusal> {
         let held = caps::held_by_others(state, session, &told)?;
