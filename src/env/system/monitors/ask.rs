@@ -72,13 +72,17 @@ impl MonitorLinks {
     }
 }
 
-/// Resolves when another is to be asked. Not when it only became known that the one that is asked leads, or leads
-/// anew: the call is on its way there, and is answered, if only by a refusal. To send it twice would do it twice.
+/// Resolves when another is to be asked: the one that was is gone, or another leader was elected since. Not when it only became known
+/// who leads, or the leader can be reached directly: the call is on its way there, and is answered, if only by a refusal. To send it
+/// twice would do it twice.
 async fn left(targets: &mut watch::Receiver<Option<Target>>, asked: &Target) {
     loop {
         changed(targets).await;
-        let same = |now: &Target| now.connection.is_same(&asked.connection);
-        if !targets.borrow_and_update().as_ref().is_some_and(same) {
+        let is_successor = |now: &Target| {
+            !now.connection.is_same(&asked.connection) && (1..now.term).contains(&asked.term)
+        };
+        let is_replaced = targets.borrow_and_update().as_ref().is_some_and(is_successor);
+        if is_replaced || asked.connection.is_closed() {
             return;
         }
     }

@@ -80,6 +80,8 @@ struct Link {
 pub(crate) struct Target {
     pub connection: Connection,
     address: String,
+    /// See [`Choice::term`].
+    term: u64,
 }
 
 impl MonitorLinks {
@@ -402,8 +404,12 @@ impl Shared {
             if same_connection && choice == *known {
                 return false;
             }
-            let address = choice.as_ref().map_or_else(String::new, |choice| choice.address.clone());
-            *target = connection.clone().map(|connection| Target { connection, address });
+            let chosen = choice.clone().zip(connection.clone());
+            *target = chosen.map(|(Choice { address, term }, connection)| Target {
+                connection,
+                address,
+                term,
+            });
             true
         });
         *known = choice;

@@ -67,6 +67,28 @@ async fn who_is_asked_and_turns_out_to_lead_is_not_asked_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_being_passed_on_is_not_sent_again_when_the_leader_is_reached() {
+    let cluster = FakeCluster::new(1);
+    let (mut passes_on, mut leader) =
+        (cluster.monitor(Mode::Hangs), cluster.monitor(Mode::Answers));
+    let links = links(&cluster, &[&passes_on]);
+    let mut targets = links.target();
+    let question = tokio::spawn(async move { links.ask(&QUESTION, LONG, LONG).await });
+    assert_eq!(passes_on.asked.recv().await, Some(QUESTION));
+    let first = targets.borrow().clone().expect("it was asked");
+    passes_on.announce(1, &leader.address);
+    let at_leader = |target: &Option<Target>| {
+        target.as_ref().is_some_and(|target| target.address == leader.address)
+    };
+    targets.wait_for(at_leader).await.unwrap();
+    let again = tokio::time::timeout(Duration::from_millis(300), leader.asked.recv()).await;
+    assert!(again.is_err(), "{again:?}");
+    // It answers no ping either, and so is left in the end.
+    first.connection.closed().await;
+    assert_eq!(question.await.unwrap().unwrap(), Response::Done);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_is_reached_first_leads_to_the_leader() {
     let cluster = FakeCluster::new(1);
     let first = cluster.monitor(Mode::Refuses);
