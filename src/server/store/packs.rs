@@ -4,6 +4,9 @@
 //! they are appended to one file ([`super::segment`] draws it), and all who append at the same time wait for the
 //! same sync.
 //!
+//! The sync of a file that has grown takes twice as long, or more: its length and its new blocks have to be written down,
+//! too. So a segment grows ahead of its shortest images, by zeros, and most syncs find their blocks there.
+//!
 //! A shard is deleted where it lies: first a dead mark is made durable, then its blocks are given back to
 //! the filesystem. A segment in which nothing is alive is removed; should a crash bring its name back, its images are
 //! still marked.
@@ -30,6 +33,10 @@ pub(super) const PACKS: &str = "packs";
 const SUFFIX: &str = ".pack";
 /// A segment takes no more when it would grow beyond this. (Tests fill several.)
 const SEGMENT_BYTES: u32 = if cfg!(test) { 512 << 10 } else { 64 << 20 };
+/// Longer images take more time for their own bytes than zeros would save them.
+const SHORT_BYTES: u32 = 32 << 10;
+/// Most zeros ahead of the images. A segment that has less in it than this gets as many as that.
+const AHEAD_BYTES: u32 = 128 << 10;
 /// Segments kept open.
 const OPEN_MAX: usize = 64;
 
@@ -63,6 +70,8 @@ struct Writing {
 struct Tally {
     /// Where the next image goes.
     end: u32,
+    /// Where the last zeros that were written ahead end.
+    zeroed: u32,
     /// Images in it that are alive.
     alive: u32,
     /// Images that are being appended.
@@ -231,6 +240,10 @@ impl Packs {
         let offset = tally.end;
         tally.end += length;
         tally.appending += 1;
+        if length <= SHORT_BYTES && tally.end > tally.zeroed {
+            // Under the lock: nobody has a place there yet.
+            tally.zeroed = current.grow_from(tally.end);
+        }
         Ok((current, offset))
     }
 
@@ -267,8 +280,7 @@ impl Packs {
             state.current = None;
         }
         if tally.appending == 0 && !tally.is_broken {
-            let seal = segment::seal(self.cluster, writing.number);
-            if let Err(error) = writing.file.write(tally.end.into(), &seal) {
+            if let Err(error) = segment::write_seal(&*writing.file, self.cluster, writing.number) {
                 log::warn!("{} stays without a seal: {error}", path(writing.number));
             }
             if tally.alive == 0 {
@@ -280,6 +292,15 @@ impl Packs {
 }
 
 impl Writing {
+    /// Writes zeros behind the last image; where they end. Nothing depends on them.
+    fn grow_from(&self, end: u32) -> u32 {
+        let ahead = end.min(AHEAD_BYTES).min(SEGMENT_BYTES - end);
+        if let Err(error) = self.file.write(end.into(), &vec![0; ahead as usize]) {
+            log::debug!("no zeros ahead in {}: {error}", path(self.number));
+        }
+        end + ahead
+    }
+
     fn sync_file(&self) -> io::Result<()> {
         if self.is_failed.load(Ordering::SeqCst) {
             return Err(io::Error::other("an earlier sync of that segment failed"));
@@ -305,6 +326,39 @@ pub(super) fn path(number: u32) -> String {
 mod tests {
     use super::*;
     use crate::env::sim::disk::SimDisk;
+
+    /// Fills the first segment with images of that length: its file, and how many of them made it longer.
+    fn fill(length: u32) -> (Arc<dyn DiskFile>, usize) {
+        let disk = SimDisk::new(4 << 20);
+        disk.make_dir(PACKS).unwrap();
+        let packs = Packs::new(Arc::new(disk), ClusterId(1), &[]);
+        let image = |number: usize| vec![number as u8 + 1; length as usize];
+        let (mut records, mut lengths) = (Vec::new(), Vec::new());
+        while let record @ Record { segment: 0, .. } = packs.append(&image(records.len())).unwrap()
+        {
+            records.push(record);
+            lengths.push(packs.file(0).unwrap().length().unwrap());
+        }
+        for (number, record) in records.into_iter().enumerate() {
+            assert_eq!(packs.read(record, 0, length as usize).unwrap(), image(number));
+        }
+        lengths.dedup();
+        (packs.file(0).unwrap(), lengths.len())
+    }
+
+    #[test]
+    fn short_images_seldom_make_a_segment_grow() {
+        let (file, growths) = fill(2 * BLOCK);
+        assert!(growths <= 7, "{growths} of 63");
+        assert!(segment::is_sealed(&*file).unwrap(), "the seal is behind the zeros");
+    }
+
+    #[test]
+    fn long_images_are_written_once() {
+        let (file, growths) = fill(2 * SHORT_BYTES);
+        assert_eq!(growths, 7);
+        assert_eq!(file.length().unwrap(), u64::from(14 * SHORT_BYTES + 2 * BLOCK));
+    }
 
     #[test]
     fn a_sync_after_one_that_failed_proves_nothing() {

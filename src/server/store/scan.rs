@@ -25,7 +25,7 @@ use super::index::{Condition, Entry, Index, Place, Record};
 use super::packs::{self, PACKS};
 use super::segment::{self, ImageState};
 use crate::codec::shard::{BadShard, HEADER_BYTES, Header};
-use crate::env::disk::{Access, DirItem, Disk, DiskFile, is_damage, is_full, is_read_only};
+use crate::env::disk::{Access, DirItem, Disk, is_damage, is_full, is_read_only};
 use crate::types::ClusterId;
 use crate::types::limits::BLOCK;
 use crate::wire::shards::ShardId;
@@ -297,19 +297,13 @@ fn scan_segment(
         return if_possible(disk.remove(&path));
     }
     if !contents.is_sealed
-        && let Err(error) = seal(&*file, cluster, number)
+        && let Err(error) = segment::write_seal(&*file, cluster, number).and_then(|()| file.sync())
     {
         // The disk may be full. Without a seal the next start reads all of it again, that is all.
         log::warn!("{path} stays without a seal: {error}");
     }
     found.segments.push((number, alive));
     Ok(())
-}
-
-fn seal(file: &dyn DiskFile, cluster: ClusterId, number: u32) -> io::Result<()> {
-    let end = file.length()? / u64::from(BLOCK) * u64::from(BLOCK);
-    file.write(end, &segment::seal(cluster, number))?;
-    file.sync()
 }
 
 /// A shard that was found twice: it had been damaged and was put again. The older image dies.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ┌────────┬─────────┬─────────┬─────────┬─ ─ ─┬──────┐
-//! │ header │ image   │ dead    │ image   │     │ seal │     everything begins on a 4 KiB block
+//! │ header │ image   │ dead    │ image   │zeros│ seal │     everything begins on a 4 KiB block
 //! └────────┴─────────┴─────────┴─────────┴─ ─ ─┴──────┘
 //! header: "OKAPIPAK", version u16, 6 zeros, cluster u128, number u32, CRC32C u32 of what is before, zeros
 //! seal:   "OKAPIEND", version u16, 6 zeros, cluster u128, number u32, CRC32C u32 of what is before, zeros
@@ -88,6 +88,12 @@ pub(super) fn header(cluster: ClusterId, number: u32) -> Vec<u8> {
 /// The last block of a full segment.
 pub(super) fn seal(cluster: ClusterId, number: u32) -> Vec<u8> {
     end_block(SEAL, cluster, number)
+}
+
+/// Puts the seal behind all that is in a segment.
+pub(super) fn write_seal(file: &dyn DiskFile, cluster: ClusterId, number: u32) -> io::Result<()> {
+    let end = file.length()? / u64::from(BLOCK) * u64::from(BLOCK);
+    file.write(end, &seal(cluster, number))
 }
 
 /// Whether that is a segment's first block, and of which cluster.
