@@ -1,17 +1,19 @@
 //! Threads that wait for the disk, so that the network does not.
 //!
-//! A store's calls block. Kept threads with a queue before them cost a tenth of what handing each call to a
-//! general-purpose pool does, and bound how many calls a disk is asked at a time.
+//! A store's calls block. A pool for each kind of call bounds how many of them a disk is asked at a time, and lets no kind wait
+//! behind another. Threads come as they are needed and go when they are not, and with them the memory that they have used.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::runtime::{Builder, Runtime};
 
-type Job = Box<dyn FnOnce() + Send>;
+/// A thread ends when it has had nothing to do for so long.
+const IDLE: Duration = Duration::from_secs(1);
 
-/// A pool of threads; they end when it is dropped and the queue is empty.
+/// A pool of threads with a queue before it.
 pub(super) struct Workers {
-    queue: flume::Sender<Job>,
+    /// Only its threads for blocking work are used.
+    runtime: Option<Runtime>,
 }
 
 /// The job panicked.
@@ -19,21 +21,14 @@ pub(super) struct Workers {
 pub(super) struct Panicked;
 
 impl Workers {
-    /// A pool of that many threads, named so.
+    /// A pool of that many threads at most, named so.
     pub(super) fn new(name: &str, threads: usize) -> std::io::Result<Self> {
-        let (queue, jobs) = flume::unbounded::<Job>();
-        for _ in 0..threads {
-            let jobs = jobs.clone();
-            let thread = std::thread::Builder::new().name(name.to_owned());
-            thread.spawn(move || {
-                for job in jobs {
-                    if catch_unwind(AssertUnwindSafe(job)).is_err() {
-                        log::error!("a job of the server's store panicked");
-                    }
-                }
-            })?;
-        }
-        Ok(Self { queue })
+        let runtime = Builder::new_current_thread()
+            .thread_name(name)
+            .max_blocking_threads(threads)
+            .thread_keep_alive(IDLE)
+            .build()?;
+        Ok(Self { runtime: Some(runtime) })
     }
 
     /// Does something on one of the threads. It is done even if the future is dropped.
@@ -41,13 +36,18 @@ impl Workers {
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Panicked> {
-        let (reply, outcome) = oneshot::channel();
-        let job = Box::new(move || {
-            // Nobody listens any more when the caller has given up.
-            drop(reply.send(job()));
-        });
-        self.queue.send(job).map_err(|_| Panicked)?;
-        outcome.await.map_err(|_| Panicked)
+        let runtime = self.runtime.as_ref().expect("taken only when dropped");
+        runtime.spawn_blocking(job).await.map_err(|error| {
+            log::error!("a job of the server's store failed: {error}");
+            Panicked
+        })
+    }
+}
+
+impl Drop for Workers {
+    /// Does not wait for a disk that hangs.
+    fn drop(&mut self) {
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }
 
