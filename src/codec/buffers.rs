@@ -3,7 +3,7 @@
 //! On a virtual machine the first touch of a page costs far more than copying into it (2.5 CPU-seconds a GiB
 //! were measured where free memory is given back to the host). A filesystem that streams would pay that for
 //! every byte, if each buffer were allocated and freed. So large ones go back to a process-wide pool instead,
-//! when the last [`Bytes`] that looks into them is dropped. What nobody has wanted from there for some seconds is
+//! when the last [`Bytes`] that looks into them is dropped. What nobody has wanted from there for a second or two is
 //! given back to the kernel: a burst of work does not make a process large for ever. Small buffers are left to the
 //! allocator, which keeps those by itself.
 //!
@@ -27,7 +27,7 @@ const POOLED_MIN: usize = 64 << 10;
 /// How much unused memory the process keeps for reuse, in bytes: as much as a mount may have dirty.
 const KEPT_BYTES_MAX: usize = 256 << 20;
 /// How often memory is given back that was not wanted since the last time.
-const GIVE_BACK_EVERY: Duration = Duration::from_secs(4);
+const GIVE_BACK_EVERY: Duration = Duration::from_secs(1);
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 
@@ -144,6 +144,15 @@ fn is_pooled(capacity: usize) -> bool {
     capacity >= POOLED_MIN
 }
 
+/// Zeros from the kernel, which take no memory until they are written; null when there is no room.
+pub(crate) fn map(bytes: usize) -> *mut u8 {
+    let access = libc::PROT_READ | libc::PROT_WRITE;
+    let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+    // SAFETY: a new mapping, where the kernel likes it, touches nothing that is there.
+    let start = unsafe { libc::mmap(ptr::null_mut(), bytes, access, kind, -1, 0) };
+    if start == libc::MAP_FAILED { ptr::null_mut() } else { start.cast() }
+}
+
 /// One allocation; it has one owner. That of the pool is mapped by itself: so it is gone when it is given back, while an allocator
 /// would keep it.
 struct Memory {
@@ -159,21 +168,13 @@ unsafe impl Sync for Memory {}
 impl Memory {
     fn allocate(capacity: usize) -> Self {
         let start = if is_pooled(capacity) {
-            Self::map(capacity)
+            NonNull::new(map(capacity))
         } else {
             // SAFETY: `capacity_for` never gives 0.
             NonNull::new(unsafe { alloc_zeroed(Self::layout(capacity)) })
         };
         let Some(start) = start else { handle_alloc_error(Self::layout(capacity)) };
         Self { start, capacity }
-    }
-
-    fn map(capacity: usize) -> Option<NonNull<u8>> {
-        let access = libc::PROT_READ | libc::PROT_WRITE;
-        let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        // SAFETY: a new mapping, where the kernel likes it, touches nothing that is there.
-        let start = unsafe { libc::mmap(ptr::null_mut(), capacity, access, kind, -1, 0) };
-        if start == libc::MAP_FAILED { None } else { NonNull::new(start.cast()) }
     }
 
     fn layout(capacity: usize) -> Layout {

@@ -1,5 +1,6 @@
 //! The real world: tokio, files, the kernel.
 
+pub mod allocator;
 pub(crate) mod beneath;
 pub(crate) mod consumption;
 pub(crate) mod copy;

@@ -1,0 +1,115 @@
+//! Where the program's memory comes from.
+//!
+//! mimalloc is quick with many small records. But left to itself it makes a process larger than it has to be, in two ways.
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::ptr;
+
+use mimalloc::MiMalloc;
+
+use crate::codec::buffers::{ALIGNMENT, map};
+
+/// So long a block is mapped by itself. mimalloc would clear a used one byte by byte, and so make all of it resident: `fuser` asks for
+/// 16 MiB of zeros for each thread, and uses 1 MiB of them.
+const MAPPED_BYTES_MIN: usize = 16 << 20;
+
+/// The allocator of the program.
+#[derive(Debug)]
+pub struct Allocator;
+
+impl Allocator {
+    /// mimalloc asks for huge pages, and spreads what each thread has over many of them: half of a process would be memory
+    /// that nobody uses. Where they cannot be refused it is only larger.
+    pub fn refuse_huge_pages() {
+        // SAFETY: it sets a flag of this process, and takes no pointers.
+        unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
+    }
+}
+
+fn is_mapped(bytes: usize, alignment: usize) -> bool {
+    bytes >= MAPPED_BYTES_MIN && alignment <= ALIGNMENT
+}
+
+// SAFETY: the layout of a block says where it is from, and it is given back there. A mapping is aligned as `is_mapped` demands.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if is_mapped(layout.size(), layout.align()) {
+            return map(layout.size());
+        }
+        // SAFETY: the caller's promises are passed on.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if is_mapped(layout.size(), layout.align()) {
+            return map(layout.size());
+        }
+        // SAFETY: the caller's promises are passed on.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        if is_mapped(layout.size(), layout.align()) {
+            // SAFETY: it was mapped with this length, and its owner is giving it up.
+            unsafe { libc::munmap(block.cast(), layout.size()) };
+        } else {
+            // SAFETY: the caller's promises are passed on.
+            unsafe { MiMalloc.dealloc(block, layout) }
+        }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+        if !is_mapped(layout.size().max(bytes), layout.align()) {
+            // SAFETY: the caller's promises are passed on.
+            return unsafe { MiMalloc.realloc(block, layout, bytes) };
+        }
+        // SAFETY: the caller promises that this is a layout, and owns the old block; both are as long as what is copied.
+        unsafe {
+            let moved = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
+            if !moved.is_null() {
+                ptr::copy_nonoverlapping(block, moved, layout.size().min(bytes));
+                self.dealloc(block, layout);
+            }
+            moved
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layout(bytes: usize) -> Layout {
+        Layout::array::<u8>(bytes).unwrap()
+    }
+
+    #[test]
+    fn long_zeros_take_no_memory_where_a_block_was_before() {
+        let long = layout(MAPPED_BYTES_MIN + 4096);
+        let mut pages = vec![0_u8; long.size() / ALIGNMENT];
+        // SAFETY: each block is given back once, with its layout; there is a byte for each page.
+        unsafe {
+            Allocator.dealloc(Allocator.alloc_zeroed(long), long);
+            let block = Allocator.alloc_zeroed(long);
+            assert_eq!(libc::mincore(block.cast(), long.size(), pages.as_mut_ptr()), 0);
+            Allocator.dealloc(block, long);
+        }
+        assert_eq!(pages.iter().filter(|page| *page & 1 == 1).count(), 0);
+    }
+
+    #[test]
+    fn a_block_keeps_its_bytes_as_it_grows_and_shrinks() {
+        let lengths = [100, 200, MAPPED_BYTES_MIN, MAPPED_BYTES_MIN + 1, MAPPED_BYTES_MIN - 1, 100];
+        // SAFETY: the block is passed with its layout of the moment, and is never shorter than what is looked at.
+        unsafe {
+            let mut block = Allocator.alloc(layout(100));
+            block.write_bytes(7, 100);
+            for pair in lengths.windows(2) {
+                block = Allocator.realloc(block, layout(pair[0]), pair[1]);
+                block.add(pair[1] - 1).write(7);
+                assert_eq!(std::slice::from_raw_parts(block, 100), [7; 100]);
+            }
+            Allocator.dealloc(block, layout(100));
+        }
+    }
+}
