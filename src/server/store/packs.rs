@@ -241,8 +241,8 @@ impl Packs {
         tally.end += length;
         tally.appending += 1;
         if length <= SHORT_BYTES && tally.end > tally.zeroed {
-            // Under the lock: nobody has a place there yet.
-            tally.zeroed = current.grow_from(tally.end);
+            // Under the lock: nobody else has a place there yet.
+            tally.zeroed = current.grow(offset, tally.end);
         }
         Ok((current, offset))
     }
@@ -292,13 +292,14 @@ impl Packs {
 }
 
 impl Writing {
-    /// Writes zeros behind the last image; where they end. Nothing depends on them.
-    fn grow_from(&self, end: u32) -> u32 {
-        let ahead = end.min(AHEAD_BYTES).min(SEGMENT_BYTES - end);
-        if let Err(error) = self.file.write(end.into(), &vec![0; ahead as usize]) {
+    /// Writes zeros ahead of the last image, which is to lie from `offset` to `end`; where they end. They begin in its place, so that
+    /// it has the last blocks of a disk and not they. Nothing depends on them.
+    fn grow(&self, offset: u32, end: u32) -> u32 {
+        let zeroed = (end + end.min(AHEAD_BYTES)).min(SEGMENT_BYTES);
+        if let Err(error) = self.file.write(offset.into(), &vec![0; (zeroed - offset) as usize]) {
             log::debug!("no zeros ahead in {}: {error}", path(self.number));
         }
-        end + ahead
+        zeroed
     }
 
     fn sync_file(&self) -> io::Result<()> {
