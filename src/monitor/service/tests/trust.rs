@@ -334,6 +334,8 @@ async fn clients_are_kept_to_what_they_may_do() {
     }
     let refused = guest.mutate(create(ino, Ino::ROOT, b"more")).await;
     assert_eq!(refused, Err(Errno::AccessDenied));
+    let refused = guest.mutate(Op::Hold { dir: mine }).await;
+    assert_eq!(refused, Err(Errno::AccessDenied), "not even what is its own");
     let paths = Request::Admin(admin::Request::Paths(vec![outside]));
     assert_eq!(guest.peer.call(&paths).await, Response::Refused(Refusal::Forbidden));
     let placement = guest.peer.call(&Request::Admin(admin::Request::Placement)).await;
