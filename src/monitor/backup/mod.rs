@@ -113,7 +113,7 @@ fn copy(
             return Ok(Some(key.to_vec()));
         }
         bytes += ring::cost(&key, Some(&value));
-        into.push(ring::told(&key, Some(&value)));
+        into.push((key.to_vec(), Some(value.to_vec())));
     }
     Ok(None)
 }
@@ -133,7 +133,7 @@ impl Store for Recorder {
         // Before it is written: what can be read is remembered.
         if let Some(state) = backup::state_after(batch)? {
             let kept = batch.iter().filter(|(key, _)| backup::is_backed_up(key));
-            let changes = kept.map(|(key, value)| (key.clone(), value.clone()));
+            let changes = kept.map(|(key, value)| (&key[..], value.as_deref()));
             self.ring.lock().push(self.clock.monotonic(), state, changes);
         }
         self.store.write(batch)

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::monitor::store::Slice;
 use crate::types::OpSeq;
 use crate::wire::backup::{Change, Mark};
+use crate::wire::{decode, encode};
 
 /// Most bytes of changes that are kept.
 const KEPT_BYTES: u64 = 16 << 20;
@@ -28,7 +28,8 @@ pub(super) struct Ring {
 struct Entry {
     mark: Mark,
     at: Duration,
-    changes: Vec<(Slice, Option<Slice>)>,
+    /// Its changes, encoded. By themselves they would take twice the memory, and keep what lies between them from being given back.
+    changes: Box<[u8]>,
     /// [`Ring::bytes`] before it.
     bytes_before: u64,
 }
@@ -42,14 +43,9 @@ pub(super) struct Waiting {
     pub(super) since: Option<Duration>,
 }
 
-/// Bytes that a change takes, in memory and about in a message.
+/// Bytes that a change takes in the memory of whoever is told of it.
 pub(super) fn cost(key: &[u8], value: Option<&[u8]>) -> u64 {
     key.len() as u64 + value.map_or(0, <[u8]>::len) as u64 + CHANGE_BYTES
-}
-
-/// A change as servers are told of it.
-pub(super) fn told(key: &Slice, value: Option<&Slice>) -> Change {
-    (key.to_vec(), value.map(|value| value.to_vec()))
 }
 
 impl Ring {
@@ -60,11 +56,11 @@ impl Ring {
 
     /// These changes have led to that state. With a new incarnation everything before it is forgotten: a mark from
     /// there may be of a past that this state does not have.
-    pub(super) fn push(
+    pub(super) fn push<'a>(
         &mut self,
         now: Duration,
         state: OpSeq,
-        changes: impl Iterator<Item = (Slice, Option<Slice>)>,
+        changes: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) {
         if state.incarnation() != self.latest.incarnation() {
             *self = Self::new(state);
@@ -78,13 +74,14 @@ impl Ring {
             while bytes < ENTRY_BYTES
                 && let Some((key, value)) = changes.next()
             {
-                bytes += cost(&key, value.as_deref());
+                bytes += cost(key, value);
                 taken.push((key, value));
             }
             let is_last = changes.peek().is_none();
             let mark = Mark { state, part: if is_last { Mark::LAST } else { part } };
             let bytes_before = self.bytes;
-            self.entries.push_back(Entry { mark, at: now, changes: taken, bytes_before });
+            let changes = encode(&taken).as_slice().into();
+            self.entries.push_back(Entry { mark, at: now, changes, bytes_before });
             self.bytes += bytes;
             part += 1;
         }
@@ -124,9 +121,9 @@ impl Ring {
             if bytes >= budget {
                 return Some((changes, at));
             }
-            bytes +=
-                entry.changes.iter().map(|(key, value)| cost(key, value.as_deref())).sum::<u64>();
-            changes.extend(entry.changes.iter().map(|(key, value)| told(key, value.as_ref())));
+            let more: Vec<Change> = decode(&entry.changes).expect("encoded when it was pushed");
+            bytes += more.iter().map(|(key, value)| cost(key, value.as_deref())).sum::<u64>();
+            changes.extend(more);
             at = entry.mark;
         }
         Some((changes, Mark::whole(state)))
@@ -150,8 +147,7 @@ mod tests {
     }
 
     fn push(ring: &mut Ring, now: Duration, state: u64, changes: &[Change]) {
-        let changes = changes.iter().cloned();
-        let changes = changes.map(|(key, value)| (key.into(), value.map(Into::into)));
+        let changes = changes.iter().map(|(key, value)| (&key[..], value.as_deref()));
         ring.push(now, OpSeq(state), changes);
     }
 

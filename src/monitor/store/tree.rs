@@ -1,7 +1,7 @@
 //! One fjall database (a log-structured merge tree), and the changes that are on their way there.
 //!
 //! ```text
-//! write ──► latest ──1 MiB──► leaving ──► fjall's memtable ──48 MiB──► its tables
+//! write ──► latest ──1 MiB──► leaving ──► fjall's memtable ──4 to 48 MiB──► its tables
 //!           └── of each key the latest ──┘ └── each version ──┘
 //! ```
 //!
@@ -34,8 +34,8 @@ use super::recent::Recent;
 use super::small::Small;
 use super::{Batch, Incoming, Pair, Pairs, Read, Slice, StoreError, io_failed, journal};
 
-/// Blocks read from disk that are kept in memory, in bytes.
-const CACHE_BYTES: u64 = 48 << 20;
+/// Blocks read from disk that are kept in memory, in bytes. The kernel keeps more of them.
+const CACHE_BYTES: u64 = 16 << 20;
 /// The latest changes are handed on when they are so many bytes.
 const LATEST_BYTES: usize = 1 << 20;
 /// When they are so many, who writes waits until they were.
@@ -43,7 +43,12 @@ const LATEST_MOST: usize = 8 << 20;
 /// Changes that fjall keeps in memory before they are written to a table, in bytes; up to 5 times that while the disk
 /// is behind, then handing on waits for it. Each new table, and each merge of some, stops all who read for as long as
 /// it takes fjall to sync its list of tables: the more is written at a time, the fewer wait.
-const MEMTABLE_BYTES: u64 = 48 << 20;
+const MEMTABLE_BYTES_MAX: u64 = 48 << 20;
+/// They take three times their bytes of memory, and a small state is quickly written and merged. So there they are no more than
+/// this part of its tables ...
+const MEMTABLE_PART: u64 = 8;
+/// ... or than this.
+const MEMTABLE_BYTES_MIN: u64 = 4 << 20;
 /// What was changed up to four times (the root of this) before it was handed on counts with its own size towards a full
 /// memtable, what was changed more often with more.
 const REWRITTEN: u64 = 16;
@@ -408,7 +413,9 @@ impl Shared {
         *in_memtable += bytes.max(changed.min(LATEST_BYTES as u64) * changed / bytes / REWRITTEN);
         // fjall lets its worker decide when a memtable is full, which it does when it has finished merging, and lets
         // writing wait only when there are many full ones. So that there is a bound, we decide.
-        if *in_memtable >= MEMTABLE_BYTES {
+        if *in_memtable
+            >= (keyspace.disk_space() / MEMTABLE_PART).clamp(MEMTABLE_BYTES_MIN, MEMTABLE_BYTES_MAX)
+        {
             *in_memtable = 0;
             begin_table(self.database(), keyspace)?;
         }
@@ -466,7 +473,7 @@ fn open_database(dir: &Path) -> Result<(Database, Keyspace), fjall::Error> {
         .open()?;
     let keyspace = database.keyspace("state", || {
         KeyspaceCreateOptions::default()
-            .max_memtable_size(2 * MEMTABLE_BYTES)
+            .max_memtable_size(2 * MEMTABLE_BYTES_MAX)
             .manual_journal_persist(true)
             // A key that is looked for is in one table at most, and often in none: what says so of each table,
             // and where in it to look, is small, and never read again from the disk.

@@ -66,7 +66,7 @@ pub(super) struct LogConfig {
 
 impl Default for LogConfig {
     fn default() -> Self {
-        Self { segment_bytes: 16 << 20, cache_bytes: 16 << 20 }
+        Self { segment_bytes: 16 << 20, cache_bytes: 4 << 20 }
     }
 }
 
