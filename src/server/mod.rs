@@ -7,7 +7,7 @@
 //!
 //! * [`store`]: shards in a directory, above the trait [`Disk`](crate::env::disk::Disk);
 //! * [`membership`]: what is said to the monitors and when, pure; `member` says it;
-//! * `service`: answers calls, on kept threads (`workers`), of those that have tickets (`admission`); `reaper` deletes
+//! * `service`: answers calls, on pools of threads (`workers`), of those that have tickets (`admission`); `reaper` deletes
 //!   in the background, and `scrub` looks for what the disk has lost;
 //! * `restorer`: makes shards anew that the monitors miss, from those of other servers (`sources`);
 //! * `throttle`: has such work give way while clients are `served`;

@@ -31,7 +31,7 @@ impl Workers {
         Ok(Self { runtime: Some(runtime) })
     }
 
-    /// Does something on one of the threads. It is done even if the future is dropped.
+    /// Does something on one of the threads. It is done even if the future is dropped, unless the pool is, too.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,

@@ -47,7 +47,7 @@ const MEMTABLE_BYTES_MAX: u64 = 48 << 20;
 /// They take three times their bytes of memory, and a small state is quickly written and merged. So there they are no more than
 /// this part of its tables ...
 const MEMTABLE_PART: u64 = 8;
-/// ... or than this.
+/// ... where that is more than this.
 const MEMTABLE_BYTES_MIN: u64 = 4 << 20;
 /// What was changed up to four times (the root of this) before it was handed on counts with its own size towards a full
 /// memtable, what was changed more often with more.
