@@ -410,12 +410,14 @@ impl Shared {
         // What changes again and again is in fjall's memory once for each time that it was handed on, and every scan
         // passes over all of that: then a table, which has each key once, is due the sooner.
         let (bytes, changed) = (leaving.bytes() as u64, leaving.bytes_changed() as u64);
-        *in_memtable += bytes.max(changed.min(LATEST_BYTES as u64) * changed / bytes / REWRITTEN);
+        let rewritten = changed.min(LATEST_BYTES as u64) * changed / bytes / REWRITTEN;
+        let full =
+            (keyspace.disk_space() / MEMTABLE_PART).clamp(MEMTABLE_BYTES_MIN, MEMTABLE_BYTES_MAX);
+        // That takes no memory, so it fills a small memtable no sooner than the largest.
+        *in_memtable += bytes.max(rewritten / (MEMTABLE_BYTES_MAX / full));
         // fjall lets its worker decide when a memtable is full, which it does when it has finished merging, and lets
         // writing wait only when there are many full ones. So that there is a bound, we decide.
-        if *in_memtable
-            >= (keyspace.disk_space() / MEMTABLE_PART).clamp(MEMTABLE_BYTES_MIN, MEMTABLE_BYTES_MAX)
-        {
+        if *in_memtable >= full {
             *in_memtable = 0;
             begin_table(self.database(), keyspace)?;
         }
