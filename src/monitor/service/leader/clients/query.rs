@@ -5,6 +5,8 @@
 //! go shared leases of what it tells of, but for what is being changed, and for files of which somebody else holds
 //! the exclusive grant again by then.
 
+use std::collections::HashSet;
+
 use crate::monitor::namespace::{caps, query};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::{Read, StoreError};
@@ -101,14 +103,11 @@ impl Leadership {
         let since = self.state.lock().leases.now();
         let state = self.store.snapshot();
         let mut answer = query::answer_within(&*state, query, budget)?;
-        if let (Query::ReadDir { attrs: true, .. }, Ok(Answer::Entries { entries, .. })) =
-            (query, &mut answer)
-        {
+        let held = held_by_others(&*state, session, &told_of(query, &answer))?;
+        if let (Query::ReadDir { .. }, Ok(Answer::Entries { entries, .. })) = (query, &mut answer) {
             // Beside a program that makes files there may never be a moment in which none is held.
-            for entry in entries {
-                if caps::holder(&*state, entry.ino)?.is_some_and(|holder| holder != session) {
-                    entry.attr = None;
-                }
+            for entry in entries.iter_mut().filter(|entry| held.contains(&entry.ino)) {
+                entry.attr = None;
             }
         }
         if answer.is_ok() {
@@ -116,7 +115,7 @@ impl Leadership {
         }
         let told = told_of(query, &answer);
         let touched = || caps::touched_by_query(&*self.store, query);
-        let unleased = self.lease(session, &*state, told, touched, since)?;
+        let unleased = self.lease(session, told, &held, touched, since)?;
         let common = self.common(session, names_told_by(query, &answer))?;
         Ok((answer, unleased, common))
     }
@@ -138,9 +137,10 @@ impl Leadership {
                 attrs.push(attr);
             }
         }
-        let told = attrs.iter().map(|attr| attr.ino).collect();
+        let told: Vec<_> = attrs.iter().map(|attr| attr.ino).collect();
+        let held = held_by_others(&*state, session, &told)?;
         let touched = || caps::guarded(&*self.store, left);
-        let except = self.lease(session, &*state, told, touched, since)?;
+        let except = self.lease(session, told, &held, touched, since)?;
         let directories = attrs.iter().filter(|attr| attr.kind == FileKind::Directory);
         let common = self.common(session, directories.map(|attr| attr.ino).collect())?;
         let stamp = self.state.lock().leases.now();
@@ -160,25 +160,23 @@ impl Leadership {
         Ok(directories)
     }
 
-    /// Gives leases of what was read from a state at `since` or later; those for which there is none. There is none at all if
-    /// somebody else holds by then what the call has `touched`: see [`hold`](super::hold).
+    /// Gives leases of what was read from a state at `since` or later, in which others `held` some of it; those for which there is
+    /// none. There is none at all if somebody else holds by then what the call has `touched`: see [`hold`](super::hold).
     fn lease(
         &self,
         session: SessionId,
-        state: &dyn Read,
         told: Vec<Ino>,
+        held: &HashSet<Ino>,
         touched: impl FnOnce() -> Result<Vec<Ino>, StoreError>,
         since: LeaseStamp,
     ) -> Result<Vec<Ino>, Refusal> {
-        let held = caps::held_by_others(state, session, &told)?;
         let unleased = {
             let mut guard = self.state.lock();
             let State { callers, leases, .. } = &mut *guard;
             // Of a session that is gone nobody would take a lease away again.
             let is_attached = callers.contains_key(&session);
             let refused = |ino: &Ino| {
-                let is_held = held.iter().any(|(held, _)| held == ino);
-                !is_attached || is_held || !leases.grant(session, *ino, since)
+                !is_attached || held.contains(ino) || !leases.grant(session, *ino, since)
             };
             told.iter().copied().filter(refused).collect()
         };
@@ -192,4 +190,12 @@ impl Leadership {
         query::space_of(&*self.store, ino, |volume| state.servers.fullness(volume))
             .map_err(Refusal::from)
     }
+}
+
+fn held_by_others(
+    state: &dyn Read,
+    session: SessionId,
+    inos: &[Ino],
+) -> Result<HashSet<Ino>, StoreError> {
+    Ok(caps::held_by_others(state, session, inos)?.into_iter().map(|(ino, _)| ino).collect())
 }
