@@ -15,6 +15,7 @@ use crate::common::wait_for;
 
 pub(crate) const TESTS: &[Test] = &[
     ("a_run_of_removals_and_renames_waits_for_nobody", a_run_waits_for_nobody),
+    ("the_directories_of_a_removed_tree_are_held_many_at_a_time", directories_are_held_ahead),
     ("what_is_removed_in_a_run_stays_for_who_uses_it", what_is_removed_stays_for_who_uses_it),
     ("where_others_look_each_removal_is_safe_at_once", where_others_look_each_removal_is_safe),
     ("a_mount_that_slept_removes_nothing_of_others", a_mount_that_slept_removes_nothing_of_others),
@@ -80,6 +81,27 @@ fn a_run_waits_for_nobody() {
         "for d in t/a/b t/a/c t/d; do mkdir -p $d; touch $d/1 $d/2; done; rm -r t d",
     );
     assert_eq!(shell(&two, "ls"), "");
+    assert!(!cluster.mount_log().contains(REFUSED));
+    cluster.assert_clean();
+}
+
+fn directories_are_held_ahead() {
+    let (mut cluster, dirs) = (Cluster::new(3, 2, 1), 200);
+    let make = format!("for d in $(seq -f t/%g {dirs}); do mkdir -p $d; touch $d/1 $d/2; done");
+    shell(&cluster.mnt(), &format!("{make}; mkdir t/a t/b; touch t/a/1 t/b/1; ln t/a/1 link"));
+    cluster.down();
+    cluster.up();
+    let (one, two) = (cluster.mnt(), cluster.add_mount());
+    // So `a` is refused, and `b` is held in vain.
+    shell(&two, "stat link");
+    shell(&one, "ls -lR");
+    let sent = calls(&one, || {
+        shell(&one, "find t -mindepth 1 ! -path 't/[ab]*' -delete");
+    });
+    println!("{sent} messages for {dirs} directories");
+    assert!(sent < dirs, "{sent} messages for {dirs} directories");
+    shell(&two, "rm t/a/1; mv t/b/1 t/b/2");
+    assert_eq!([one, two].map(|mount| shell(&mount, "find t | sort")), ["t\nt/a\nt/b\nt/b/2\n"; 2]);
     assert!(!cluster.mount_log().contains(REFUSED));
     cluster.assert_clean();
 }

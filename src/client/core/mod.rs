@@ -29,6 +29,7 @@ pub(crate) mod pace;
 pub(crate) mod repack;
 pub(crate) mod slots;
 pub(crate) mod steps;
+pub(crate) mod walk;
 
 use std::ops::Range;
 

@@ -6,6 +6,7 @@
 //!
 //! `rm -r` works in directories that are there already. After a few removals in a row the mount asks to hold those, too, and may if
 //! nobody else knows anything of them. There it only removes and renames: a name that it makes may be a lock that others know of.
+//! Once a whole directory is gone, those that [come next](super::walk) are asked for ahead, in the same request.
 //!
 //! * Every other change of this mount waits until all steps before it are saved, and a question until those are that it is about.
 //!   So the cache stays a cache: whatever it forgets can be asked for.
@@ -53,6 +54,8 @@ pub struct Steps {
     busy: Vec<Busy>,
     /// Removals and renames in a row, less what they have paid for.
     run: i64,
+    /// Whether a step among them has removed a directory. Where none can be held, none is asked for ahead.
+    is_run_of_tree: bool,
     unsaved: VecDeque<Unsaved>,
     saved: StepSeq,
     last_change: Duration,
@@ -63,14 +66,23 @@ struct Held {
     parent: Ino,
     /// Under which session steps may be taken there. `None`: it is only to be given back.
     session: Option<SessionId>,
-    /// Whether this mount has held it from its beginning.
-    is_new: bool,
+    reason: Reason,
     changed: Duration,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Reason {
+    /// This mount has held it from its beginning.
+    New,
+    /// A program removes or renames there.
+    Emptied,
+    /// One is expected to.
+    Ahead,
 }
 
 impl Held {
     fn made_in(parent: Ino, session: SessionId, now: Duration) -> Self {
-        Self { parent, session: Some(session), is_new: true, changed: now }
+        Self { parent, session: Some(session), reason: Reason::New, changed: now }
     }
 }
 
@@ -99,7 +111,8 @@ impl Steps {
     /// Whether a step may change that inode, or make a name in it.
     pub fn may_change(&self, ino: Ino, session: SessionId, now: Duration) -> bool {
         let dir = self.directory_of(ino);
-        self.held.get(&dir).is_some_and(|held| held.is_new) && self.may_step(dir, ino, session, now)
+        self.held.get(&dir).is_some_and(|held| held.reason == Reason::New)
+            && self.may_step(dir, ino, session, now)
     }
 
     /// Whether a step may take its only name, which is in `dir`, from that inode.
@@ -128,13 +141,27 @@ impl Steps {
     pub fn asks_for(&mut self, dir: &Attr, session: SessionId, now: Duration) -> bool {
         let price = i64::try_from(dir.size / ENTRIES_PER_REMOVAL).expect("it was divided");
         let is_worth_it = now < self.last_change + PAUSE && self.run - price >= RUN_MIN;
-        if !is_worth_it || self.held.contains_key(&dir.ino) || !self.crossing.insert(dir.ino) {
+        let asks = is_worth_it && self.ask(dir.ino, Reason::Emptied, session, now);
+        self.run -= if asks { price } else { 0 };
+        asks
+    }
+
+    /// Whether a tree is being removed, and that directory is a part of it.
+    pub fn is_in_removed_tree(&self, dir: Ino) -> bool {
+        self.is_run_of_tree && self.held.get(&dir).is_some_and(|held| held.reason != Reason::Ahead)
+    }
+
+    /// The removal of a tree is about to reach that directory. Whether the caller is to send [`Op::Hold`] for it, too.
+    pub fn asks_ahead(&mut self, dir: &Attr, session: SessionId, now: Duration) -> bool {
+        dir.size < ENTRIES_PER_REMOVAL && self.ask(dir.ino, Reason::Ahead, session, now)
+    }
+
+    fn ask(&mut self, dir: Ino, reason: Reason, session: SessionId, now: Duration) -> bool {
+        if self.held.contains_key(&dir) || !self.crossing.insert(dir) {
             return false;
         }
-        self.run -= price;
         // The answer tells its parent.
-        let held = Held { parent: dir.ino, session: Some(session), is_new: false, changed: now };
-        self.held.insert(dir.ino, held);
+        self.held.insert(dir, Held { parent: dir, session: Some(session), reason, changed: now });
         true
     }
 
@@ -149,13 +176,19 @@ impl Steps {
         self.note_change(step.left().is_some(), now);
         let held = self.held.get_mut(&dir).expect("it was allowed");
         held.changed = now;
+        if held.reason == Reason::Ahead {
+            held.reason = Reason::Emptied;
+        }
         let shown_by = [step.ino(), dir, held.parent];
         match &step {
             Step::Make { create, .. } if create.holds_directory() => {
                 self.held.insert(create.ino, Held::made_in(dir, session, now));
             }
             Step::Make { create, .. } => drop(self.made.insert(create.ino, dir)),
-            Step::Remove { entry, .. } => self.leave(entry.ino),
+            Step::Remove { entry, .. } => {
+                self.is_run_of_tree |= self.held.contains_key(&entry.ino);
+                self.leave(entry.ino);
+            }
             Step::Set(_) | Step::Rename { .. } => {}
         }
         let before = before.map(Box::new);
@@ -164,7 +197,7 @@ impl Steps {
 
     fn note_change(&mut self, is_of_run: bool, now: Duration) {
         if !is_of_run || now >= self.last_change + PAUSE {
-            self.run = 0;
+            (self.run, self.is_run_of_tree) = (0, false);
         }
         self.run += i64::from(is_of_run);
         self.last_change = now;
@@ -220,6 +253,7 @@ impl Steps {
                 self.last_change = now;
                 match reply {
                     Ok(Reply::Held { parent }) => held.parent = *parent,
+                    _ if held.reason == Reason::Ahead => held.session = None,
                     _ => (held.session, self.run) = (None, RUN_AFTER_REFUSAL),
                 }
             }
@@ -466,6 +500,28 @@ mod tests {
         let lookup = |(parent, name): (Ino, &str)| Query::Lookup { parent, name: name.into() };
         let asked = [(DIR, "x"), (DIR, "y"), (Ino::ROOT, "y")].map(lookup);
         assert_eq!(asked.map(|query| steps.last_before(&query)), [1, 0, 1]);
+    }
+
+    #[test]
+    fn only_the_removal_of_a_tree_holds_directories_ahead() {
+        let (mut steps, empty, busy) = (Steps::default(), attr(Ino(20), 1), attr(Ino(21), 1));
+        remove(&mut steps, RUN_MIN);
+        assert!(asks(&mut steps, 9));
+        steps.end(&HOLD, &HELD, NOW);
+        assert!(!steps.is_in_removed_tree(DIR), "only files were removed");
+        assert!(!steps.asks_ahead(&Attr { size: ENTRIES_PER_REMOVAL, ..empty.clone() }, US, NOW));
+        assert!(steps.asks_ahead(&empty, US, NOW) && steps.asks_ahead(&busy, US, NOW));
+        steps.end(&Op::Hold { dir: empty.ino }, &Ok(Reply::Held { parent: DIR }), NOW);
+        steps.end(&Op::Hold { dir: busy.ino }, &Err(Errno::Busy), NOW);
+        assert!(!steps.holds(busy.ino, US) && steps.asks_for(&attr(Ino(22), 1), US, NOW));
+
+        let entry = Named { parent: DIR, name: b"x".to_vec(), ino: empty.ino };
+        let step =
+            Step::Remove { entry, dv: DataVersion(0), pin: None, time: Timestamp::default() };
+        steps.push(step, None, US, NOW);
+        assert!(steps.is_in_removed_tree(DIR) && !steps.is_in_removed_tree(busy.ino));
+        steps.note_change(true, NOW + PAUSE);
+        assert!(!steps.is_in_removed_tree(DIR));
     }
 
     #[test]

@@ -1,23 +1,47 @@
-//! Metadata that is fetched before it is needed, for programs that go through many small files. None of it takes a file from a mount
-//! that is writing it.
+//! Metadata and directories that are asked for before they are needed, for programs that go through many small files. None of it takes
+//! anything from a mount that is writing it.
 
 use parking_lot::Mutex;
 
 use super::Fs;
 use crate::client::core::misses::Misses;
+use crate::client::core::walk::Walk;
 use crate::client::read::core::neighbours::{Neighbours, SMALL_FILE_MAX};
 use crate::types::limits::INODE_RANGE;
-use crate::types::{FileKind, Ino};
-use crate::wire::queries::{Answer, Query};
+use crate::types::{FileKind, Ino, SessionId};
+use crate::wire::queries::{Answer, DirEntry, Query};
+
+/// So many directories are held before anything is removed there.
+const HELD_AHEAD_MAX: usize = 32;
 
 #[derive(Default)]
 pub(super) struct Ahead {
     names: Mutex<Misses>,
     /// Files that were made together have their numbers from one range.
     ranges: Mutex<Neighbours<u64, 64>>,
+    /// Locked before the steps.
+    walk: Mutex<Walk>,
 }
 
 impl Fs {
+    /// A program was given a part of a directory.
+    pub(super) fn listed(&self, dir: Ino, after: u64, entries: &[DirEntry]) {
+        let found = entries.iter().filter(|entry| entry.kind == FileKind::Directory);
+        self.ahead.walk.lock().listed(dir, after, found.map(|entry| entry.ino));
+    }
+
+    /// A directory is about to be asked for. Which others the caller is to ask for with it, for each would wait for the monitors' disks.
+    pub(super) fn hold_ahead(&self, session: SessionId) -> Vec<Ino> {
+        let (mut walk, now) = (self.ahead.walk.lock(), self.session.monotonic());
+        let mut steps = self.session.steps().lock();
+        walk.take(HELD_AHEAD_MAX, |parent, dir| {
+            // Only under a lease: nobody else holds those.
+            steps.is_in_removed_tree(parent)
+                && (self.session.cached_attr(dir))
+                    .is_some_and(|dir| steps.asks_ahead(&dir, session, now))
+        })
+    }
+
     /// A name in that directory was not cached.
     pub(super) async fn list_ahead(&self, dir: Ino) {
         let now = self.session.monotonic();

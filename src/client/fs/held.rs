@@ -97,12 +97,13 @@ impl Fs {
         if !list.lock().asks_for(&dir, session, self.session.monotonic()) {
             return list.lock().holds(parent, session).then_some(attr);
         }
-        // The list hears the answer.
-        drop(self.session.mutate(Op::Hold { dir: parent }).await);
+        let mut asked = self.hold_ahead(session);
+        asked.push(parent);
+        // The list hears the answers.
+        drop(self.session.mutate_all(asked.iter().map(|&dir| Op::Hold { dir }).collect()).await);
         let mut steps = list.lock();
-        if !steps.holds(parent, session) && steps.recall(parent) {
-            write_back::release(&self.session, vec![parent]);
-        }
+        asked.retain(|dir| !steps.holds(*dir, session) && steps.recall(*dir));
+        write_back::release(&self.session, asked);
         drop(steps);
         fit()
     }
