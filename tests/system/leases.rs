@@ -29,6 +29,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("attributes_of_new_files_go_with_their_content", attributes_go_with_the_content),
     ("small_files_are_fetched_together", small_files_are_fetched_together),
     ("attributes_and_maps_are_fetched_ahead", attributes_and_maps_are_fetched_ahead),
+    ("the_next_files_of_a_listing_are_fetched_ahead", the_next_files_of_a_listing_are_fetched),
     ("a_long_read_fetches_each_byte_once", a_long_read_fetches_each_byte_once),
     ("what_one_changes_the_other_sees_at_once", what_one_changes_the_other_sees_at_once),
     ("a_mapping_shows_what_was_written_elsewhere", a_mapping_shows_what_was_written_elsewhere),
@@ -153,6 +154,29 @@ fn attributes_and_maps_are_fetched_ahead() {
     let sent = count(&two, "monitor_calls ") - before;
     // A lookup and a map for each would be two.
     assert!(sent < files / 4, "{sent} messages for {files} files");
+}
+
+fn the_next_files_of_a_listing_are_fetched() {
+    let (cluster, one, two) = two_mounts();
+    // Each file stays in a stripe of its own: none comes as a neighbour.
+    let janitor = cluster.unit_pid("janitor");
+    send(janitor, libc::SIGSTOP);
+    shell(&one, "mkdir d; cd d; for n in $(seq 300); do echo $n > $n; sync $n; done");
+    cluster.have_done(&["snapshot", "create", "s", &one.to_string_lossy()]);
+    let (dir, read) = (two.join("d"), 100);
+    shell(&dir, "ls -l");
+    let names: Vec<_> = shell(&dir, "ls -U").lines().map(str::to_owned).collect();
+    let cat = |dir: &Path, names: &[String]| shell(dir, &format!("cat {}", names.join(" ")));
+    let before = count(&two, "server_calls ");
+    assert_eq!(cat(&dir, &names[..read]), names[..read].join("\n") + "\n");
+    wait_for("more is fetched than was read", HANGS, || {
+        (count(&two, "server_calls ") - before >= read as u64 + 30).then_some(())
+    });
+    send(janitor, libc::SIGCONT);
+    fs::write(one.join("d").join(&names[read]), "changed\n").expect("written");
+    assert_eq!(cat(&dir, &names[read..]), format!("changed\n{}\n", names[read + 1..].join("\n")));
+    let past = shell(&two.join(".snapshot/s/d"), "cat $(ls -U)");
+    assert_eq!(past, names.join("\n") + "\n");
 }
 
 fn attributes_go_with_the_content() {

@@ -59,6 +59,7 @@ impl Fs {
     pub async fn read(&self, handle: Handle, offset: u64, size: u32) -> Result<Vec<Bytes>, Errno> {
         let open = self.files.handle(handle)?;
         let range = offset..offset.saturating_add(u64::from(size));
+        self.fetch_next_files(open.file.ino, offset);
         self.map_ahead(open.file.ino).await;
         let read = self.reader.read(&open.file, range, Some(&open.ahead)).await;
         if read.is_ok() {
@@ -80,6 +81,7 @@ impl Fs {
         };
         let range = offset..offset.saturating_add(u64::from(size));
         let read = self.reader.try_read(&open.file, &range, &open.ahead)?;
+        self.fetch_next_files(open.file.ino, offset);
         self.accesses.note(&open);
         Some(Ok(read))
     }

@@ -196,7 +196,7 @@ impl Fs {
         let Answer::Entries { parent, mut entries, end } = answer else {
             return Err(Errno::Io);
         };
-        self.listed(dir, after, &entries);
+        self.listed(dir, after, &entries, end);
         if attrs {
             self.learn_missing(&mut entries).await;
         }

@@ -24,14 +24,20 @@ use crate::types::limits::BLOCK;
 use crate::types::{StripeId, StripeRecord};
 
 pub(crate) const CACHE_BYTES: u64 = 96 << 20;
-/// What is fetched ahead begins and ends on a multiple of so many blocks: 256 KiB.
-const CHUNK: u32 = 64;
 /// Tags may take this part of that, besides: those of 4 GiB.
 const TAGS_PART: u64 = 6;
 const CONCURRENT_PREFETCHES: usize = 16;
 /// When nobody has read anything for so long, what streams have left is given back. A player that fills its buffer now and then comes
 /// sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What is fetched ahead begins and ends on a multiple of so many blocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Unit {
+    Block = 1,
+    /// 256 KiB.
+    Chunk = 64,
+}
 
 pub(crate) struct Blocks {
     fetcher: Fetcher,
@@ -115,13 +121,19 @@ impl Blocks {
         self.cache.lock().capacity()
     }
 
-    /// Begins to fetch a part of a stripe's payload, whole chunks of it, into the cache.
-    pub(crate) fn prefetch(self: &Arc<Self>, stripe: &Arc<StripeRecord>, offset: u32, length: u32) {
-        let blocks = stripe.width.shard_bytes(stripe.length) / BLOCK;
+    /// Begins to fetch a part of a stripe's payload, whole units of it, into the cache.
+    pub(crate) fn prefetch(
+        self: &Arc<Self>,
+        stripe: &Arc<StripeRecord>,
+        offset: u32,
+        length: u32,
+        unit: Unit,
+    ) {
+        let (blocks, unit) = (stripe.width.shard_bytes(stripe.length) / BLOCK, unit as u32);
         for range in shard_ranges(stripe, offset, length) {
             let shard = (stripe.id, range.index);
-            let first = range.first / CHUNK * CHUNK;
-            let end = (range.first + range.count).next_multiple_of(CHUNK).min(blocks);
+            let first = range.first / unit * unit;
+            let end = (range.first + range.count).next_multiple_of(unit).min(blocks);
             loop {
                 let claimed = self.cache.lock().claim(shard, &(first..end));
                 let Some(claimed) = claimed else { break };

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use super::blocks::Blocks;
+use super::blocks::{Blocks, Unit};
 use super::core::neighbours::{Neighbours, SMALL_FILE_MAX};
 use super::core::readahead::ReadAhead;
 use super::fetcher::Unreadable;
@@ -303,7 +303,7 @@ impl Reader {
             && range.start == 0
             && self.neighbours.lock().are_wanted(stripe.id)
         {
-            self.blocks.prefetch(stripe, *offset, length(range));
+            self.blocks.prefetch(stripe, *offset, length(range), Unit::Chunk);
         }
     }
 
@@ -326,9 +326,22 @@ impl Reader {
             let end = state.map.first_unknown(&fetch).unwrap_or(fetch.end);
             state.compose(fetch.start..end).map_or_else(|_| Vec::new(), |layers| layers.finish())
         };
+        self.prefetch(&segments, Unit::Chunk);
+    }
+
+    /// Begins to fetch a file, if it is small and its map is known.
+    pub(crate) fn prefetch_small(&self, file: &Arc<File>) {
+        let view = self.cached_view(file, &(0..SMALL_FILE_MAX));
+        if let Some(view) = view.filter(|view| view.size <= SMALL_FILE_MAX) {
+            self.fetch_neighbours(&view);
+            self.prefetch(&view.segments, Unit::Block);
+        }
+    }
+
+    fn prefetch(&self, segments: &[Segment], unit: Unit) {
         for segment in segments {
             if let Source::Stripe(stripe, offset) = &segment.source {
-                self.blocks.prefetch(stripe, *offset, length(&segment.range));
+                self.blocks.prefetch(stripe, *offset, length(&segment.range), unit);
             }
         }
     }
