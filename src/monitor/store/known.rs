@@ -1,7 +1,7 @@
 //! What was looked up lately, by key.
 //!
 //! fjall searches several tables for a key, mostly to find that there is none, and each change asks for the same few
-//! again and again: who holds the file? where does the name lead? The leader asks before the change goes into the log,
+//! again and again: where does the name lead? what kind of file is that? The leader asks before the change goes into the log,
 //! and while it waits for others; then every monitor asks when it is applied.
 //!
 //! **Never out of date.** What was changed lately is found in [`recent`](super::recent), where everybody looks first. So an
@@ -9,9 +9,7 @@
 //! the answer is [another](Known::changed). An answer that was being looked up meanwhile may be from before the change: it is
 //! given, for it was true when it was asked for, and not kept.
 
-use std::collections::hash_map::RandomState;
-use std::hash::BuildHasher;
-
+use ahash::RandomState;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 
@@ -69,7 +67,9 @@ impl Known {
         let mut shard = self.shard(key).lock();
         shard.changes += 1;
         // Not known so far: it need not be.
-        shard.answers.replace(key.clone(), value.clone(), true).ok();
+        if let Some(mut answer) = shard.answers.peek_mut(key) {
+            answer.clone_from(value);
+        }
     }
 
     fn shard(&self, key: &[u8]) -> &Mutex<Shard> {

@@ -25,7 +25,8 @@ pub(super) struct Recent {
     bytes_changed: usize,
 }
 
-fn size(key: &Slice, value: Option<&Slice>) -> usize {
+/// Bytes of a change.
+pub(super) fn size(key: &Slice, value: Option<&Slice>) -> usize {
     key.len() + value.map_or(0, |value| value.len())
 }
 
@@ -42,11 +43,6 @@ impl Recent {
         self.bytes_changed
     }
 
-    /// Bytes of those that are here still: the latest of each key.
-    pub(super) fn bytes(&self) -> usize {
-        self.changes().map(|(key, value)| size(key, value.as_ref())).sum()
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
@@ -56,8 +52,8 @@ impl Recent {
     }
 
     /// What became of a key; `None` if it was not changed here.
-    pub(super) fn get(&self, key: &[u8]) -> Option<&Option<Slice>> {
-        self.changes.get(key)
+    pub(super) fn get(&self, key: &[u8]) -> Option<Option<&Slice>> {
+        self.changes.get(key).map(Option::as_ref)
     }
 
     /// Whether the first or the last changes of `from <= key < to` are many removals.

@@ -3,7 +3,7 @@
 //! Who holds a file, which ids are leased, what has lost its name: there are few records of such kinds at a time, and
 //! they come and go with every file that is used. fjall remembers for a while that something was removed. So a scan for
 //! ten grants passes over those of the last million files, and everybody waits for it when a session ends. What is
-//! there of these tables is here as well, without what was.
+//! there of these tables is here as well, without what was. So nobody searches fjall for the grant of a file that has none, either.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -42,9 +42,20 @@ impl Small {
         batch.iter().for_each(|(key, value)| self.set(key, value.as_ref()));
     }
 
+    /// Whether a key is in one of these tables. It is asked of every key, and most differ in their first byte.
+    fn covers(&self, key: &[u8]) -> bool {
+        let mut tags = self.tables.iter().map(|tag| tag.as_bytes());
+        tags.any(|tag| tag.first() == key.first() && key.starts_with(tag))
+    }
+
+    /// What is under a key; `None` if it is in none of these tables.
+    pub(super) fn get(&self, key: &[u8]) -> Option<Option<&Slice>> {
+        self.covers(key).then(|| self.pairs.get(key))
+    }
+
     /// The value of a key, if it is in one of these tables.
     pub(super) fn set(&mut self, key: &Slice, value: Option<&Slice>) {
-        if !self.tables.iter().any(|tag| key.starts_with(tag.as_bytes())) {
+        if !self.covers(key) {
             return;
         }
         match value {
@@ -128,6 +139,8 @@ mod tests {
         assert_eq!(small.pairs.size(), 1);
         let found = small.scan(b"W/", b"W0").unwrap().next().unwrap().unwrap();
         assert_eq!(found, ("W/50".into(), "kept".into()));
+        let values = ["W/50", "W/51", "P/50"].map(|key| small.get(key.as_bytes()));
+        assert_eq!(values, [Some(Some(&found.1)), Some(None), None]);
         assert!(small.scan(b"P/", b"P0").is_none() && small.scan(b"W/", b"X/").is_none());
     }
 }

@@ -30,7 +30,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::gaps::Gaps;
 use super::known::Known;
-use super::recent::Recent;
+use super::recent::{self, Recent};
 use super::small::Small;
 use super::{Batch, Incoming, Pair, Pairs, Read, Slice, StoreError, io_failed, journal};
 
@@ -98,9 +98,10 @@ struct Changes {
 }
 
 impl Changes {
-    /// What became of a key; `None` if it was not changed.
-    fn get(&self, key: &[u8]) -> Option<&Option<Slice>> {
-        self.latest.get(key).or_else(|| self.leaving.get(key))
+    /// What is under a key; `None` if only fjall can tell.
+    fn get(&self, key: &[u8]) -> Option<Option<Slice>> {
+        let found = self.small.get(key).or_else(|| self.latest.get(key));
+        found.or_else(|| self.leaving.get(key)).map(Option::<&Slice>::cloned)
     }
 
     /// Pairs with `from <= key < to` of what fjall has, `older`, and of these changes.
@@ -151,8 +152,8 @@ impl Tree {
     /// See [`Read::get`].
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Slice>, StoreError> {
         let shared = &self.shared;
-        if let Some(change) = shared.changes.read().get(key) {
-            return Ok(change.clone());
+        if let Some(value) = shared.changes.read().get(key) {
+            return Ok(value);
         }
         shared.known.get(key, || {
             let value = shared.keyspace().get(key).map_err(failed)?;
@@ -332,8 +333,8 @@ impl DoubleEndedIterator for Noting {
 
 impl Read for Frozen {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>, StoreError> {
-        if let Some(change) = self.changes.get(key) {
-            return Ok(change.clone());
+        if let Some(value) = self.changes.get(key) {
+            return Ok(value);
         }
         self.snapshot.get(self.shared.keyspace(), key).map_err(failed)
     }
@@ -398,18 +399,22 @@ impl Shared {
             return Ok(0);
         }
         let (keyspace, mut batch) = (self.keyspace(), self.database().batch());
-        for (key, value) in leaving.changes() {
+        // Their map is all over the memory: it is walked once.
+        let changes: Vec<_> = leaving.changes().collect();
+        let mut bytes = 0;
+        for &(key, value) in &changes {
+            bytes += recent::size(key, value.as_ref()) as u64;
             match value {
                 Some(value) => batch.insert(keyspace, key.clone(), value.clone()),
                 None => batch.remove(keyspace, key.clone()),
             }
         }
         batch.commit().map_err(failed)?;
-        leaving.changes().for_each(|(key, value)| self.known.changed(key, value));
+        changes.into_iter().for_each(|(key, value)| self.known.changed(key, value));
         self.changes.write().leaving = Recent::default();
         // What changes again and again is in fjall's memory once for each time that it was handed on, and every scan
         // passes over all of that: then a table, which has each key once, is due the sooner.
-        let (bytes, changed) = (leaving.bytes() as u64, leaving.bytes_changed() as u64);
+        let changed = leaving.bytes_changed() as u64;
         let rewritten = changed.min(LATEST_BYTES as u64) * changed / bytes / REWRITTEN;
         let full =
             (keyspace.disk_space() / MEMTABLE_PART).clamp(MEMTABLE_BYTES_MIN, MEMTABLE_BYTES_MAX);
