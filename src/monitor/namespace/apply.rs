@@ -203,18 +203,17 @@ fn mutate(
     }
     if history::may_mark(batch, &mutation.op)? {
         let (dirs, subjects) = (caps::directories(&mutation.op), caps::subjects(&mutation.op));
-        for ino in dirs.into_iter().chain(subjects) {
-            history::mark(batch, at, ino)?;
-        }
+        history::mark(batch, at, dirs.into_iter().chain(subjects))?;
     }
 
     let mut txn = Txn::new(batch);
     let step = operate(&mut txn, at, session, &mutation.op, removes);
-    let mut changes = txn.into_changes();
+    let changes = txn.into_changes();
     let reply = match answered(step)? {
         Ok(step) => {
-            history::keep(batch, at, &mut changes)?;
+            let kept = history::keep(batch, at, &changes)?;
             batch.absorb(changes);
+            batch.absorb(kept);
             match step {
                 Step::Done(reply) => Ok(reply),
                 Step::Partly => return Ok(Outcome::Partly),

@@ -18,7 +18,7 @@
 //!
 //! [`past`](super::past) reads a state as a snapshot shows it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 
 use super::command::Outcome;
 use super::extents::touched_by_cut;
@@ -106,9 +106,19 @@ pub(super) fn may_mark(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
 
 /// Before an inode is changed that lies in a volume with a history the state without the change becomes a snapshot, if the latest one
 /// is old. So there is one directly before an accident, and a volume that nobody changes costs nothing.
-pub(super) fn mark(txn: &mut Txn<'_>, at: At, ino: Ino) -> Result<(), StoreError> {
-    let Some(inode) = get(txn, &keys::inode(ino))? else { return Ok(()) };
-    let volume = inode.volume.present();
+pub(super) fn mark(
+    txn: &mut Txn<'_>,
+    at: At,
+    inos: impl Iterator<Item = Ino>,
+) -> Result<(), StoreError> {
+    let mut volumes = BTreeSet::new();
+    for ino in inos {
+        volumes.extend(get(txn, &keys::inode(ino))?.map(|inode| inode.volume.present()));
+    }
+    volumes.into_iter().try_for_each(|volume| mark_volume(txn, at, volume))
+}
+
+fn mark_volume(txn: &mut Txn<'_>, at: At, volume: VolumeId) -> Result<(), StoreError> {
     let latest = latest(txn, volume)?;
     // The latest may also be later than now, by the clock of another leader.
     let is_apart = |(_, latest): &(OpSeq, Snapshot)| {
@@ -283,66 +293,87 @@ pub(super) fn shows(read: &dyn Read, volume: VolumeId, birth: OpSeq) -> Result<b
     Ok(latest.is_some_and(|(latest, _)| birth <= latest))
 }
 
-/// Keeps a record that dies, for the volumes that have a snapshot of it. Says whether any has.
+/// A record that is about to be changed or removed.
+struct Dying {
+    key: Slice,
+    value: Slice,
+    birth: OpSeq,
+    /// In which it is seen.
+    volumes: Vec<VolumeId>,
+    /// Of a file's content.
+    bytes: u64,
+}
+
+/// Keeps records that die, each for those of its volumes that have a snapshot of it.
 fn retire(
     txn: &mut Txn<'_>,
     at: At,
-    (key, value): (&[u8], &[u8]),
-    birth: OpSeq,
-    (volumes, bytes): (&[VolumeId], u64),
-) -> Result<bool, StoreError> {
-    let mut holders = 0;
-    for &volume in volumes {
-        if shows(txn, volume, birth)? {
-            txn.put(&keys::dead(volume, at.op, key, birth), &Dead { bytes });
-            holders += 1;
+    records: impl IntoIterator<Item = Dying>,
+) -> Result<(), StoreError> {
+    // They are many, and of few volumes.
+    let mut latests = BTreeMap::new();
+    for Dying { key, value, birth, volumes, bytes } in records {
+        let mut holders = 0;
+        for volume in volumes {
+            let latest = match latests.entry(volume) {
+                btree_map::Entry::Occupied(known) => *known.get(),
+                btree_map::Entry::Vacant(new) => {
+                    *new.insert(latest(txn, volume)?.map(|(op, _)| op))
+                }
+            };
+            if Some(birth) <= latest {
+                txn.put(&keys::dead(volume, at.op, &key, birth), &Dead { bytes });
+                holders += 1;
+            }
+        }
+        if holders > 0 {
+            txn.put(&keys::old(&key, birth), &Old { died: at.op, holders, value: value.to_vec() });
         }
     }
-    if holders > 0 {
-        let old = Old { died: at.op, holders, value: value.to_vec() };
-        txn.put(&keys::old(key, birth), &old);
-    }
-    Ok(holders > 0)
-}
-
-/// Keeps the names, inodes and extended attributes that an operation has changed or removed. `before` is the state without
-/// its changes.
-pub(super) fn keep(before: &dyn Read, at: At, changes: &mut Batch) -> Result<(), StoreError> {
-    if !is_any(before)? {
-        return Ok(());
-    }
-    let mut kept = Txn::new(before);
-    for key in changes.keys() {
-        let Some((birth, volumes)) = seen(before, key)? else { continue };
-        let value = before.get(key)?.expect("it was seen");
-        retire(&mut kept, at, (key, &value), birth, (&volumes, 0))?;
-    }
-    changes.extend(kept.into_changes());
     Ok(())
 }
 
-/// When that record was written, and in which volumes it is seen; `None` for a record without a past, or none.
-fn seen(read: &dyn Read, key: &Slice) -> Result<Option<(OpSeq, Vec<VolumeId>)>, StoreError> {
-    let is = |tag: &str| key.starts_with(tag.as_bytes());
-    if !is(Entry::TAG) && !is(Inode::TAG) && !is(Xattr::TAG) {
+/// The changes that keep the names, inodes and extended attributes which an operation has changed or removed. `before` is the state
+/// without the operation.
+pub(super) fn keep(before: &dyn Read, at: At, changes: &Batch) -> Result<Batch, StoreError> {
+    let mut kept = Txn::new(before);
+    if is_any(before)? {
+        retire(&mut kept, at, seen_of(before, changes.keys().cloned())?)?;
+    }
+    Ok(kept.into_changes())
+}
+
+/// Of the records under these keys those that are there, and have a past.
+fn seen_of(read: &dyn Read, keys: impl Iterator<Item = Slice>) -> Result<Vec<Dying>, StoreError> {
+    keys.filter_map(|key| seen(read, key).transpose()).collect()
+}
+
+fn seen(read: &dyn Read, key: Slice) -> Result<Option<Dying>, StoreError> {
+    let [is_entry, is_inode, is_xattr] =
+        [Entry::TAG, Inode::TAG, Xattr::TAG].map(|tag| key.starts_with(tag.as_bytes()));
+    if !is_entry && !is_inode && !is_xattr {
         return Ok(None);
     }
-    let Some(value) = read.get(key)? else { return Ok(None) };
-    let pair = (key.clone(), value);
-    let (birth, ino) = if is(Entry::TAG) {
+    let Some(value) = read.get(&key)? else { return Ok(None) };
+    let pair = (key, value);
+    let (birth, volumes) = if is_entry {
         let ((parent, ..), entry) = parse::<Entry>(&pair)?;
-        (entry.birth, parent)
-    } else if is(Xattr::TAG) {
+        let Some(directory) = get(read, &keys::inode(parent))? else { return Ok(None) };
+        // What is in the directory of a volume is seen in that alone.
+        (entry.birth, vec![directory.volume])
+    } else if is_xattr {
         let ((ino, _), xattr) = parse::<Xattr>(&pair)?;
-        (xattr.birth, ino)
+        let Some(inode) = get(read, &keys::inode(ino))? else { return Ok(None) };
+        (xattr.birth, volumes_of(read, ino, &inode)?)
     } else {
         let (ino, inode) = parse::<Inode>(&pair)?;
-        return Ok((inode.nlink > 0).then_some((inode.birth, volumes_of(read, ino, &inode)?)));
+        if inode.nlink == 0 {
+            return Ok(None);
+        }
+        (inode.birth, volumes_of(read, ino, &inode)?)
     };
-    let Some(inode) = get(read, &keys::inode(ino))? else { return Ok(None) };
-    // What is in the directory of a volume is seen in that alone.
-    let volumes = if is(Xattr::TAG) { volumes_of(read, ino, &inode)? } else { vec![inode.volume] };
-    Ok(Some((birth, volumes)))
+    let (key, value) = pair;
+    Ok(Some(Dying { key, value, birth, volumes, bytes: 0 }))
 }
 
 /// The volumes in which an inode is seen: the directory of a volume also in the one around it.
@@ -354,17 +385,17 @@ fn volumes_of(read: &dyn Read, ino: Ino, inode: &Inode) -> Result<Vec<VolumeId>,
     Ok(volumes)
 }
 
-/// Keeps an inode that loses its last name, before anything of it is freed.
-pub(super) fn keep_inode(
+/// Keeps inodes at once that are about to change. What is freed of one that loses its last name depends on whether it [is kept](is_kept).
+pub(super) fn keep_inodes(
     txn: &mut Txn<'_>,
     at: At,
-    ino: Ino,
-    inode: &Inode,
+    inos: impl IntoIterator<Item = Ino>,
 ) -> Result<(), StoreError> {
-    let volumes = volumes_of(txn, ino, inode)?;
-    let (key, value) = (keys::inode(ino), inode.to_bytes());
-    retire(txn, at, (key.bytes(), &value), inode.birth, (&volumes, 0))?;
-    Ok(())
+    if !is_any(txn)? {
+        return Ok(());
+    }
+    let inodes = seen_of(txn, inos.into_iter().map(|ino| keys::inode(ino).stored()))?;
+    retire(txn, at, inodes)
 }
 
 /// Keeps an extent that a snapshot shows. What it refers to stays.
@@ -374,20 +405,17 @@ pub(super) fn keep_extent(
     (ino, volume): (Ino, VolumeId),
     extent: Extent,
 ) -> Result<(), StoreError> {
-    let (key, value) = (keys::piece(ino, extent.offset), Piece::from(extent).to_bytes());
+    let (key, value) = (keys::piece(ino, extent.offset).stored(), Piece::from(extent).to_bytes());
     let bytes = u64::from(extent.length);
-    retire(txn, at, (key.bytes(), &value), extent.birth, (&[volume], bytes))?;
+    retire(txn, at, [Dying { key, value, birth: extent.birth, volumes: vec![volume], bytes }])?;
     usage::change(txn, volume.past(), |usage| usage.bytes += bytes)
 }
 
 /// Whether a snapshot shows an inode without a name.
 pub(super) fn is_kept(read: &dyn Read, ino: Ino) -> Result<bool, StoreError> {
-    if !is_any(read)? {
-        return Ok(false);
-    }
     let key = keys::inode(ino);
-    let kept = scan(read, &keys::olds(key.bytes(), &prefix_end(key.bytes()))).next();
-    Ok(kept.transpose()?.is_some())
+    let olds = keys::olds(key.bytes(), &prefix_end(key.bytes()));
+    Ok(is_any(read)? && read.any(&olds.from, &olds.to)?)
 }
 
 /// Nobody can reach an inode any more but through a snapshot: it stays as it is, and counts in no quota.

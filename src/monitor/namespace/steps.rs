@@ -43,11 +43,7 @@ pub(super) fn apply(
         return Err(Errno::Invalid.into());
     }
     // As snapshots show them: a step may change one before another removes it.
-    for Removal { ino, .. } in removes {
-        if let Some(inode) = get(txn, &keys::inode(*ino))? {
-            history::keep_inode(txn, at, *ino, &inode)?;
-        }
-    }
+    history::keep_inodes(txn, at, removes.iter().map(|removal| removal.ino))?;
     let mut removes = removes.iter();
     for step in steps {
         let at = At { time: step.time(), ..at };
@@ -66,10 +62,12 @@ pub(super) fn apply(
                 must_hold(txn, session, if inode.is_directory() { set.ino } else { inode.parent })?;
                 attrs::take_over(txn, at, set)?;
             }
-            Step::Remove { entry, pin, .. } => {
+            Step::Remove { entry: name, pin, .. } => {
                 let pinned_by = removes.next().map_or(&[][..], |removal| &removal.pinned_by);
                 let may_free = txn.touched() < FREED_UP_TO;
-                remove(txn, at, entry, *pin, Keepers { pinned_by, author: session, may_free })?;
+                let keepers = Keepers { pinned_by, author: session, may_free };
+                let entry = removable(txn, name)?;
+                remove(txn, at, (name, &entry), *pin, keepers)?;
             }
             Step::Rename { entry, new_name, .. } => give_name(txn, at, session, entry, new_name)?,
         }
@@ -86,20 +84,26 @@ fn found(txn: &Txn<'_>, Named { parent, name, ino }: &Named) -> Result<Option<En
     Ok(entry(txn, *parent, name)?.filter(|entry| entry.ino == *ino))
 }
 
-fn remove(
-    txn: &mut Txn<'_>,
-    at: At,
-    name: &Named,
-    pin: Option<u64>,
-    keepers: Keepers<'_>,
-) -> Result<(), Fail> {
+/// The entry, if that name may go.
+fn removable(txn: &mut Txn<'_>, name: &Named) -> Result<Entry, Fail> {
     let entry = found(txn, name)?.ok_or(Errno::NotFound)?;
     if entry.kind == FileKind::Directory {
         tree::check_empty(txn, entry.ino)?;
     }
+    Ok(entry)
+}
+
+/// Its inode [was kept](history::keep_inodes).
+fn remove(
+    txn: &mut Txn<'_>,
+    at: At,
+    (name, entry): (&Named, &Entry),
+    pin: Option<u64>,
+    keepers: Keepers<'_>,
+) -> Result<(), Fail> {
     let pinned_by = &[keepers.pinned_by, pin.map(|_| keepers.author).as_slice()].concat();
-    tree::remove(txn, at, (name.parent, &name.name), &entry, Keepers { pinned_by, ..keepers })?;
-    Ok(())
+    let keepers = Keepers { pinned_by, ..keepers };
+    tree::remove_kept(txn, at, (name.parent, &name.name), entry, keepers).map(drop)
 }
 
 fn give_name(
@@ -134,13 +138,17 @@ pub(super) fn redo(
     match step {
         Step::Make { create, time } => remake(txn, at, keepers.author, (create, *time))?,
         Step::Set(_) => unreachable!("it has no parent"),
-        Step::Remove { entry, dv, pin, .. } => {
-            let inode = get(txn, &keys::inode(entry.ino))?;
+        Step::Remove { entry: name, dv, pin, .. } => {
+            let inode = get(txn, &keys::inode(name.ino))?;
             match inode.filter(|inode| inode.nlink > 0) {
                 Some(inode) if inode.dv != *dv || keepers.are_others() => {
                     return Err(Errno::Busy.into());
                 }
-                Some(_) => remove(txn, at, entry, *pin, keepers)?,
+                Some(_) => {
+                    let entry = removable(txn, name)?;
+                    history::keep_inodes(txn, at, [entry.ino])?;
+                    remove(txn, at, (name, &entry), *pin, keepers)?;
+                }
                 None => {}
             }
         }

@@ -245,15 +245,24 @@ pub(super) fn check_empty(txn: &mut Txn<'_>, ino: Ino) -> Result<(), Fail> {
 pub(super) fn remove(
     txn: &mut Txn<'_>,
     at: At,
+    name: (Ino, &[u8]),
+    entry: &Entry,
+    keepers: Keepers<'_>,
+) -> Result<Removed, Fail> {
+    history::keep_inodes(txn, at, [entry.ino])?;
+    remove_kept(txn, at, name, entry, keepers)
+}
+
+/// The same, of an inode that [was kept](history::keep_inodes).
+pub(super) fn remove_kept(
+    txn: &mut Txn<'_>,
+    at: At,
     (parent, name): (Ino, &[u8]),
     entry: &Entry,
     keepers: Keepers<'_>,
 ) -> Result<Removed, Fail> {
     leave(txn, at, parent, name, entry.kind)?;
     let mut inode = named(txn, entry.ino)?;
-    if inode.is_directory() || inode.nlink == 1 {
-        history::keep_inode(txn, at, entry.ino, &inode)?;
-    }
     touch(&mut inode, at);
     inode.nlink = if inode.is_directory() { 0 } else { inode.nlink.saturating_sub(1) };
     let attr = inode.attr(entry.ino);

@@ -10,8 +10,9 @@
 //! searches several tables for a key, is asked once.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::ops::Bound;
+
+use ahash::HashMap;
 
 use super::keys::{Fields, Key, Keyed, Span};
 use super::merge::Merged;
@@ -81,6 +82,15 @@ impl<'a> Txn<'a> {
         self.changes.insert(key.stored(), None);
     }
 
+    /// The changes with `from <= key < to`.
+    fn changes_in(
+        &self,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl DoubleEndedIterator<Item = (&Slice, &Option<Slice>)> + use<'_> {
+        self.changes.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to.max(from))))
+    }
+
     /// How many records were changed.
     pub(super) fn touched(&self) -> usize {
         self.changes.len()
@@ -92,9 +102,13 @@ impl<'a> Txn<'a> {
     }
 
     /// Takes over the changes that were made on top of this.
-    pub(super) fn absorb(&mut self, changes: Batch) {
-        // One by one: appending a map builds the whole anew, and this one grows with each action of a batch.
-        self.changes.extend(changes);
+    pub(super) fn absorb(&mut self, mut changes: Batch) {
+        // Appending a map builds the whole anew, and this one grows with each action of a batch: a few go in one by one.
+        if changes.len() < self.changes.len() / 4 {
+            self.changes.extend(changes);
+        } else {
+            self.changes.append(&mut changes);
+        }
     }
 }
 
@@ -156,8 +170,8 @@ impl Read for Txn<'_> {
         if from >= to {
             return Box::new(std::iter::empty());
         }
-        let changes = self.changes.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
-        let changes = changes.map(|(key, value)| Ok((key.clone(), value.clone())));
+        let changes =
+            self.changes_in(from, to).map(|(key, value)| Ok((key.clone(), value.clone())));
         let base =
             self.base.scan(from, to).map(|found| found.map(|(key, value)| (key, Some(value))));
         let is_there = |found: Result<(Slice, Option<Slice>), StoreError>| match found {
@@ -168,11 +182,16 @@ impl Read for Txn<'_> {
     }
 
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Pair>, StoreError> {
-        let span = (Bound::Included(from), Bound::Excluded(to));
-        if from < to && self.changes.range::<[u8], _>(span).next().is_none() {
+        if from < to && self.changes_in(from, to).next().is_none() {
             return self.base.last(from, to);
         }
         self.scan(from, to).next_back().transpose()
+    }
+
+    fn any(&self, from: &[u8], to: &[u8]) -> Result<bool, StoreError> {
+        // A scan of the store seeks in each of its tables.
+        let is_put = self.changes_in(from, to).any(|(_, value)| value.is_some());
+        Ok(is_put || self.scan(from, to).next().transpose()?.is_some())
     }
 }
 
@@ -202,6 +221,8 @@ mod tests {
         let last = |read: &dyn Read, to| read.last(&[0], &[to]).unwrap().map(|(key, _)| key[0]);
         assert_eq!([2, 3, 6, 9].map(|to| last(&action, to)), [Some(1), Some(1), Some(5), Some(6)]);
         assert_eq!([1, 2, 9].map(|to| last(&batch, to)), [None, Some(1), Some(6)]);
+        let any = [1, 2, 4, 5].map(|key| action.any(&[key], &[key + 1]).unwrap());
+        assert_eq!(any, [true, false, false, true]);
         assert_eq!(action.get(&[2]).unwrap(), None);
         assert_eq!(action.get(&[5]).unwrap(), Some(Slice::from([5])));
 

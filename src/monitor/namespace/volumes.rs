@@ -67,7 +67,7 @@ pub(super) fn create(
         txn.put(&keys::history(id), &History { birth: at.op, ..history });
     }
     // The snapshots of the volume around show it as it was.
-    history::keep_inode(txn, at, directory, &inode)?;
+    history::keep_inodes(txn, at, [directory])?;
     inode.volume = id;
     touch(&mut inode, at);
     txn.put(&keys::inode(directory), &inode);

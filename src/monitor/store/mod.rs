@@ -51,6 +51,11 @@ pub trait Read {
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Pair>, StoreError> {
         self.scan(from, to).next_back().transpose()
     }
+
+    /// Whether that scan has any pair.
+    fn any(&self, from: &[u8], to: &[u8]) -> Result<bool, StoreError> {
+        Ok(self.scan(from, to).next().transpose()?.is_some())
+    }
 }
 
 /// Changes that happen together: the new value of each key, `None` to remove it.

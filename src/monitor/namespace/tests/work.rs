@@ -1,6 +1,6 @@
 //! How much a command looks at. Others wait until it is applied: it must not be more than what it has to do.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use super::*;
 use crate::monitor::namespace::trust::TrustAction;
@@ -11,6 +11,14 @@ use crate::types::MonitorGrant;
 struct Counting<'a> {
     state: &'a dyn Read,
     found: Cell<usize>,
+    /// Where each scan began.
+    scans: RefCell<Vec<Slice>>,
+}
+
+impl<'a> Counting<'a> {
+    fn new(state: &'a dyn Read) -> Self {
+        Self { state, found: Cell::new(0), scans: RefCell::default() }
+    }
 }
 
 impl Read for Counting<'_> {
@@ -19,6 +27,7 @@ impl Read for Counting<'_> {
     }
 
     fn scan<'a>(&'a self, from: &[u8], to: &[u8]) -> Pairs<'a> {
+        self.scans.borrow_mut().push(from.into());
         Box::new(self.state.scan(from, to).inspect(|_| self.found.set(self.found.get() + 1)))
     }
 }
@@ -26,7 +35,7 @@ impl Read for Counting<'_> {
 impl World {
     /// Does something. Also how many pairs that found, and how many it changed.
     fn count(&mut self, action: Action) -> (Outcome, usize, usize) {
-        let counting = Counting { state: &self.store, found: Cell::new(0) };
+        let counting = Counting::new(&self.store);
         let command =
             Command { term: 1, time: Timestamp::default(), actions: vec![action.clone()] };
         let changed = apply(&counting, &command).unwrap().batch.len();
@@ -77,6 +86,24 @@ fn a_file_in_many_pieces_is_freed_as_fast_as_they_go() {
     let steps = world.do_in_steps(&Action::Free { ino: file }, 10);
     assert!(steps > 2, "{steps}");
     world.verify();
+}
+
+#[test]
+fn a_removal_does_not_search_for_what_it_has_just_kept() {
+    let mut world = World::new(1);
+    world.act(Action::RaiseFeatureLevel(3));
+    let file = world.file(0, "f");
+    world.write(0, &[piece(file, 0, BLOCK, 0)]);
+    let snapshot = Action::CreateSnapshot { directory: Ino::ROOT, name: "before".into() };
+    assert_eq!(world.act(snapshot), Outcome::Done);
+    let before = world.store.snapshot();
+    world.op(0, unlink(Ino::ROOT, "f")).unwrap();
+    assert_eq!(world.live_stripes().len(), 1, "it is kept");
+
+    let counting = Counting::new(&*before);
+    apply(&counting, world.log.last().unwrap()).unwrap();
+    let scans = counting.scans.into_inner();
+    assert!(scans.iter().all(|from| from.starts_with(b"N")), "only for snapshots: {scans:?}");
 }
 
 #[test]
