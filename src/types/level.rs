@@ -18,8 +18,8 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// Those of this program. Level 2 was released and is fixed; level 3 is being made.
-    pub const OURS: Self = Self { oldest: 1, newest: 3 };
+    /// The levels of this program. Levels 1 to 3 are released and fixed; level 4 may still change.
+    pub const OURS: Self = Self { oldest: 1, newest: 4 };
 
     pub fn only(level: u32) -> Self {
         Self { oldest: level, newest: level }

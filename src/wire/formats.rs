@@ -5,9 +5,15 @@
 //! what was asked for that place. Where the type reads an enum it does not accept any number, and says how many variants it
 //! has: so all variants of all enums within it can be found, each once. The **fingerprint** of a type is a checksum
 //! over all those values, as text (names and order of fields) and as bytes (widths).
+//!
+//! A table has a section for each level, and only the newest section is ever rewritten. Each line
+//! also says how many variants the type's enums had. A released line is checked against just those
+//! variants, so it stays valid when variants are added at the end, and fails on any other change.
+//! Enums are told apart by name, so a table lists an enum separately if it shares its name with
+//! another one in the same type.
 
 use std::any::type_name;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::fs;
 use std::path::Path;
@@ -18,42 +24,94 @@ use crc_fast::{CrcAlgorithm, checksum};
 use super::codec::{NoValue, dictate};
 use crate::types::Levels;
 
-/// Set to anything, it has the tables written anew.
+/// Set to anything, it rewrites the newest level in each table.
 const WRITE: &str = "OKAPIFS_WRITE_FORMATS";
 /// A number that is no variant of any enum.
 const NO_VARIANT: u32 = u32::MAX;
 
-/// The name and fingerprint of each type.
-macro_rules! fingerprints {
-    ($($type:ty),* $(,)?) => {
-        [$((stringify!($type).to_owned(), $crate::wire::formats::fingerprint::<$type>())),*]
-    };
-}
-pub(crate) use fingerprints;
+/// How many variants each enum within a type has, by the enum's name.
+type Variants = BTreeMap<String, u32>;
 
-/// Compares fingerprints with the table in that file, below `src/`.
-pub(crate) fn check(table: &str, found: &[(String, u32)]) {
-    let level = Levels::OURS.newest;
-    let lines = found.iter().map(|(name, fingerprint)| format!("{fingerprint:08x} {name}\n"));
-    let found: String = [format!("level {level}\n")].into_iter().chain(lines).collect();
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(table);
-    if std::env::var_os(WRITE).is_some() {
-        fs::write(&path, &found).expect("the table can be written");
+/// A format that a table lists.
+pub(crate) enum Format {
+    /// An encoded type, given by its [`fingerprint`] function.
+    Type(fn(Option<&Variants>) -> (u32, Variants)),
+    /// A format that is written by hand, given by a sample of its bytes.
+    Bytes(Vec<u8>),
+}
+
+impl Format {
+    /// The format's line in a table. With `limits`, later variants are ignored.
+    fn line(&self, name: &str, limits: Option<&Variants>) -> String {
+        let (fingerprint, variants) = match self {
+            Self::Type(fingerprint) => fingerprint(limits),
+            Self::Bytes(sample) => (of_bytes(sample), Variants::new()),
+        };
+        // Enums of the standard library are named by their path, and never gain variants.
+        let variants = variants.iter().filter(|(of, _)| !of.contains("::"));
+        let variants = variants.map(|(of, count)| format!("; {of} {count}"));
+        format!("{fingerprint:08x} {name}{}", variants.collect::<String>())
     }
-    let known = fs::read_to_string(&path).unwrap_or_default();
+}
+
+/// The name and [`Format`] of each type.
+macro_rules! formats {
+    ($($type:ty),* $(,)?) => {{
+        use $crate::wire::formats::{Format, fingerprint};
+        [$((stringify!($type), Format::Type(fingerprint::<$type>))),*]
+    }};
+}
+pub(crate) use formats;
+
+/// Compares formats with the table in that file, below `src/`.
+pub(crate) fn check(table: &str, formats: &[(&str, Format)]) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(table);
+    let known = fs::read_to_string(&path).expect("the table can be read");
+    let heading = format!("level {}\n", Levels::OURS.newest);
+    let released = known.split(&heading).next().expect("there is a first part");
+    let broken = broken(released, formats);
+    assert!(
+        broken.is_empty(),
+        "these released formats in src/{table} have changed: {broken:#?}\n\
+         Other nodes still use them: follow `How a format changes` in docs/formats.md."
+    );
+    let lines = formats.iter().map(|(name, format)| format.line(name, None) + "\n");
+    let found = format!("{released}{heading}{}", lines.collect::<String>());
+    if std::env::var_os(WRITE).is_some() {
+        return fs::write(&path, &found).expect("the table can be written");
+    }
     let is_new = |line: &&str| !known.lines().any(|known| known == *line);
     let changed: Vec<&str> = found.lines().filter(is_new).collect();
     assert!(
         known == found,
-        "src/{table} has the formats of level {level}, and these are others: {changed:?}.\n\
-         If level {level} was released, follow `How a format changes` in docs/formats.md: other nodes still run it.\n\
-         If it was not, or only a name or the table's order changed: {WRITE}=1 cargo test formats"
+        "formats of the newest level differ from src/{table}: {changed:#?}\n\
+         If that is intended, run `{WRITE}=1 cargo test formats`."
     );
 }
 
-pub(crate) fn fingerprint<T: Decode<()> + Encode + Debug>() -> u32 {
+/// Returns the lines of released levels that no longer describe their format.
+fn broken<'a>(released: &'a str, formats: &[(&str, Format)]) -> Vec<&'a str> {
+    let holds = |line: &str| {
+        let mut fields = line.split("; ");
+        let (_, name) = fields.next()?.split_once(' ')?;
+        let limit = |field: &str| {
+            let (of, count) = field.split_once(' ')?;
+            Some((of.to_owned(), count.parse().ok()?))
+        };
+        let limits: Variants = fields.map(limit).collect::<Option<_>>()?;
+        let (_, format) = formats.iter().find(|(is, _)| *is == name)?;
+        Some(format.line(name, Some(&limits)) == line)
+    };
+    let lines = released.lines().filter(|line| !line.starts_with("level "));
+    lines.filter(|line| holds(line) != Some(true)).collect()
+}
+
+/// Returns the fingerprint of a type and the variants that it covers: all, or those within `limits`.
+pub(crate) fn fingerprint<T: Decode<()> + Encode + Debug>(
+    limits: Option<&Variants>,
+) -> (u32, Variants) {
     let mut text = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen = Variants::new();
     let mut open = VecDeque::from([BTreeMap::new()]);
     while let Some(asked) = open.pop_front() {
         let (value, dictation) = sample::<T>(asked.clone());
@@ -63,17 +121,22 @@ pub(crate) fn fingerprint<T: Decode<()> + Encode + Debug>() -> u32 {
         for at in first..dictation.widths.len() {
             let before: BTreeMap<usize, u32> =
                 dictation.asked.range(..at).map(|(at, number)| (*at, *number)).collect();
-            for variant in variants::<T>(&before, at, dictation.widths[at], &mut seen) {
-                open.push_back(before.iter().map(|(at, is)| (*at, *is)).chain([variant]).collect());
+            let found = enum_at::<T>(&before, at, dictation.widths[at]);
+            let Some((of, all)) = found.filter(|(of, _)| !seen.contains_key(*of)) else { continue };
+            let count = limits.and_then(|limits| limits.get(of)).map_or(all, |most| all.min(*most));
+            seen.insert(of.to_owned(), count);
+            for variant in 0..count {
+                let mut asked = before.clone();
+                asked.insert(at, variant);
+                open.push_back(asked);
             }
         }
     }
-    of_bytes(&text)
+    (of_bytes(&text), seen)
 }
 
-/// The fingerprint of a format that no encoder makes: of a sample of its bytes. Not a CRC32C: bytes that end with their
-/// own all have the same.
-pub(crate) fn of_bytes(sample: &[u8]) -> u32 {
+/// Not a CRC32C, because all samples that end with their own CRC32C would have the same one.
+fn of_bytes(sample: &[u8]) -> u32 {
     u32::try_from(checksum(CrcAlgorithm::Crc32IsoHdlc, sample)).expect("it has 32 bits")
 }
 
@@ -92,25 +155,22 @@ fn sample<T: Decode<()>>(asked: BTreeMap<usize, u32>) -> (T, ValueSource) {
     }
 }
 
-/// If an enum is read at that place whose variants were not seen yet: all of them.
-fn variants<T: Decode<()>>(
+/// If an enum is read at that place, returns its name and the number of its variants.
+fn enum_at<T: Decode<()>>(
     before: &BTreeMap<usize, u32>,
     at: usize,
     width: usize,
-    seen: &mut BTreeSet<&'static str>,
-) -> Vec<(usize, u32)> {
+) -> Option<(&'static str, u32)> {
     if width != size_of::<u32>() {
-        return Vec::new();
+        return None;
     }
     let asked = before.iter().map(|(at, is)| (*at, *is)).chain([(at, NO_VARIANT)]).collect();
     let mut dictation = ValueSource { asked, widths: Vec::new() };
     match dictation.read::<T>() {
         Err(NoValue::Variant { of, all }) if dictation.widths.len() == at + 1 => {
-            let all = all.filter(|_| !seen.contains(of)).map(|variant| (at, variant)).collect();
-            seen.insert(of);
-            all
+            Some((of, all.end() + 1))
         }
-        _ => Vec::new(),
+        _ => None,
     }
 }
 
@@ -135,14 +195,16 @@ impl ValueSource {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::wire::frame::{Kind, Prefix};
-    use crate::wire::{admin, agent, hello, metadata, peers, shards};
+    use crate::wire::{admin, agent, hello, metadata, peers, shards, trust};
 
     #[test]
     fn formats_of_messages_are_those_of_their_level() {
         let frame = Prefix { kind: Kind::Notice, id: 1 << 40, header_len: 2, payload_len: 3 };
-        let mut found = fingerprints![
+        let types = formats![
             hello::Hello,
             hello::Welcome,
             metadata::Request,
@@ -157,9 +219,11 @@ mod tests {
             agent::Response,
             admin::Request,
             admin::Response,
-        ]
-        .to_vec();
-        found.push(("a frame".to_owned(), of_bytes(&frame.to_bytes())));
+            trust::Request,
+            trust::Response,
+        ];
+        let mut found = Vec::from(types);
+        found.push(("a frame", Format::Bytes(frame.to_bytes().into())));
         check("wire/formats.table", &found);
     }
 
@@ -188,12 +252,57 @@ mod tests {
             before: u64,
         }
         let all = [
-            fingerprint::<Outer<Inner>>(),
-            fingerprint::<Outer<Longer>>(),
-            fingerprint::<Turned<Inner>>(),
-            fingerprint::<Outer<Outer<Inner>>>(),
+            fingerprint::<Outer<Inner>>(None).0,
+            fingerprint::<Outer<Longer>>(None).0,
+            fingerprint::<Turned<Inner>>(None).0,
+            fingerprint::<Outer<Outer<Inner>>>(None).0,
         ];
         assert_eq!(BTreeSet::from(all).len(), all.len());
-        assert_eq!(all[0], fingerprint::<Outer<Inner>>());
+        assert_eq!(all[0], fingerprint::<Outer<Inner>>(None).0);
+    }
+
+    #[test]
+    fn a_released_type_may_only_gain_variants_at_the_end() {
+        let released = {
+            #[derive(Encode, Decode, Debug)]
+            enum Message {
+                A,
+                B,
+                C(u32),
+            }
+            let [(name, format)] = formats![Message];
+            format!("level 3\n{}\n", format.line(name, None))
+        };
+        {
+            #[derive(Encode, Decode, Debug)]
+            enum Message {
+                A,
+                B,
+                C(u32),
+                Appended,
+            }
+            assert_eq!(broken(&released, &formats![Message]), [""; 0]);
+        }
+        {
+            #[derive(Encode, Decode, Debug)]
+            enum Message {
+                A,
+                B,
+                C(u64),
+                Appended,
+            }
+            assert_eq!(broken(&released, &formats![Message]).len(), 1);
+        }
+        {
+            #[derive(Encode, Decode, Debug)]
+            enum Message {
+                A,
+                B,
+                Inserted,
+                C(u32),
+            }
+            assert_eq!(broken(&released, &formats![Message]).len(), 1);
+        }
+        assert_eq!(broken(&released, &[]).len(), 1, "a format that is gone has changed");
     }
 }

@@ -1,7 +1,7 @@
 //! Rolling upgrades: nodes change from one release to the next while programs run, and back as long as that is possible;
 //! mounts are taken over by the program as it is now.
 //!
-//! There is one release, so the older one is played by monitors that are held at its level: they do in every respect
+//! The older release is played by monitors that are held at its level: they do in every respect
 //! what the others believe a monitor of that level to do, and count as one.
 
 use std::fs::{self, File};
@@ -20,8 +20,8 @@ use crate::common::wait_for;
 use serde_json::Value;
 
 /// The levels of the two releases.
-const OLD: u64 = 2;
-const NEW: u64 = 3;
+const OLD: u64 = 3;
+const NEW: u64 = 4;
 /// What is promised of operations that wait for a new leader, on a machine with nothing else to do.
 const PROMISED: Duration = Duration::from_secs(3);
 /// What is asked of a busy one.
@@ -38,7 +38,7 @@ pub(crate) const TESTS: &[Test] = &[
 ];
 
 fn monitors_are_upgraded_one_by_one() {
-    let mut cluster = Cluster::held_at(2, 3);
+    let mut cluster = Cluster::held_at(3, 3);
     let source = cluster.scratch().join("source");
     make_tree(&source, 60, 2, 7);
     assert_eq!(behind(&cluster), MONITORS.len());

@@ -298,7 +298,7 @@ mod tests {
     use crate::env::sim::disk::SimDisk;
     use crate::types::{OpSeq, Timestamp};
     use crate::wire::backup::Mark;
-    use crate::wire::formats::{check, of_bytes};
+    use crate::wire::formats::{Format, check};
 
     const CLUSTER: ClusterId = ClusterId(7);
 
@@ -443,8 +443,8 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_that_of_its_level() {
+    fn formats_of_backups_are_those_of_their_level() {
         let bytes = [header(CLUSTER), frame(HEADER_BYTES as u64, &part(1, None))].concat();
-        check("server/backup/formats.table", &[("a backup".to_owned(), of_bytes(&bytes))]);
+        check("server/backup/formats.table", &[("a backup", Format::Bytes(bytes))]);
     }
 }

@@ -11,7 +11,7 @@ use crate::env::disk::Access;
 use crate::env::sim::disk::SimDisk;
 use crate::env::system::disk::SystemDisk;
 use crate::types::{Codec, Incarnation, ServerId, ShardIndex, StripeId, Width};
-use crate::wire::formats::{check, of_bytes};
+use crate::wire::formats::{Format, check};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const SMALL: usize = 30_000;
@@ -706,9 +706,9 @@ fn a_full_disk_is_no_trouble() {
 #[test]
 fn formats_of_a_servers_files_are_those_of_their_level() {
     let found = [
-        ("a shard".to_owned(), of_bytes(&image(7, 5000))),
-        ("the header of a segment".to_owned(), of_bytes(&segment::header(ClusterId(1), 2))),
-        ("the seal of a segment".to_owned(), of_bytes(&segment::seal(ClusterId(1), 2))),
+        ("a shard", Format::Bytes(image(7, 5000).to_vec())),
+        ("the header of a segment", Format::Bytes(segment::header(ClusterId(1), 2).to_vec())),
+        ("the seal of a segment", Format::Bytes(segment::seal(ClusterId(1), 2).to_vec())),
     ];
     check("server/store/formats.table", &found);
 }

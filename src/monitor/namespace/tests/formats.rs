@@ -4,14 +4,15 @@ use crate::monitor::founding::Founding;
 use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
     Authority, Client, Cluster, Counter, Dead, DeadShard, Encryption, Entry, EventRecord, Evicted,
-    Goodbye, Grant, Inode, LinkName, Master, Member, Monitor, Old, Orphan, Piece, Range, Reference,
-    Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage, Volume, Xattr,
+    Goodbye, Grant, History, Inode, LinkName, Locks, Master, Member, Monitor, Move, Old, Orphan,
+    Piece, Range, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe,
+    Token, Usage, Volume, Xattr,
 };
-use crate::wire::formats::{check, fingerprints};
+use crate::wire::formats::{check, formats};
 
 #[test]
 fn formats_of_commands_and_records_are_those_of_their_level() {
-    let found = fingerprints![
+    let found = formats![
         Command,
         Founding,
         Authority,
@@ -26,11 +27,14 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Goodbye,
         Grant,
         EventRecord,
+        History,
         Inode,
         LinkName,
+        Locks,
         Master,
         Member,
         Monitor,
+        Move,
         Old,
         Orphan,
         Piece,

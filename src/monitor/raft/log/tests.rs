@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::fake::{FakeFiles, Random};
 use super::*;
 use crate::env::disk::DiskSpace;
-use crate::wire::formats::{check, of_bytes};
+use crate::wire::formats::{Format, check};
 
 const SMALL: LogConfig = LogConfig { segment_bytes: 2048, cache_bytes: 1000 };
 
@@ -484,6 +484,6 @@ fn formats_of_the_log_are_those_of_their_level() {
     let mut bytes = record::segment_head(7);
     record::write_entry(&mut bytes, &entry(7, 3), 5);
     record::write_committed(&mut bytes, at(7, 3), 6);
-    let found = [("a segment with its records".to_owned(), of_bytes(&bytes))];
+    let found = [("a segment with its records", Format::Bytes(bytes))];
     check("monitor/raft/log/formats.table", &found);
 }

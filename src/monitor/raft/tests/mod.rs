@@ -403,6 +403,6 @@ fn openraft_is_content_with_the_storage() {
 
 #[test]
 fn formats_of_memberships_are_those_of_their_level() {
-    let found = wire::formats::fingerprints![types::Members, types::StoredMembers];
+    let found = wire::formats::formats![types::Members, types::StoredMembers];
     wire::formats::check("monitor/raft/formats.table", &found);
 }
