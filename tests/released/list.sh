@@ -1,9 +1,24 @@
 #!/usr/bin/env bash
-# Lists all that can be seen of the files below a directory: list.sh DIR. Times of reading are left out, because listing reads.
+# Lists everything that is visible below a directory, and in the snapshots of the given volumes in it:
+#     list.sh DIR [VOLUME]...
+# Access times are omitted, because listing changes them.
 set -euo pipefail
-cd "$1"
 export LC_ALL=C TZ=UTC
-find . -printf '%i %y %m %U:%G %n %s %T+ %C+ %l %p\0' | sort -z -k 10 | tr '\n\0' '?\n'
-find . -type f -print0 | sort -z | xargs -0 sha256sum
-find . -type f -size +1M -printf '%p: %k KiB\n' | sort
-find . -print0 | sort -z | xargs -0 getfattr -h -d -m '^(user|trusted|security|system)' -e hex
+
+# Lists the working directory. The argument is find's format for the inode number.
+list() {
+    find . -printf "$1 %y %m %U:%G %n %s %T+ %C+ %l %p\\0" | sort -z -k 10 | tr '\n\0' '?\n'
+    find . -type f -print0 | sort -z | xargs -0r sha256sum
+    find . -type f -size +1M -printf '%p: %k KiB\n' | sort
+    find . -print0 | sort -z | xargs -0 getfattr -h -d -m '^(user|trusted|security|system)' -e hex
+}
+
+cd "$1"
+list %i
+for volume in "${@:2}"; do
+    for snapshot in "$volume"/.snapshot/*; do
+        echo "snapshot $snapshot"
+        # Each mount numbers the inodes of snapshots for itself.
+        (cd "$snapshot" && list -)
+    done
+done

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes a small cluster with a released program and packs its directory:
 #     tests/released/make.sh PROGRAM NAME       writes NAME.tar.gz and NAME.list beside this file
-# `released::what_was_stored_opens_whole` has today's program open it. What a release has stored once must open in every
+# `tests/system/released.rs` has today's program open it. What a release has stored once must open in every
 # later one, so an archive that is here stays as it is; a new release adds its own.
 set -eu
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -18,6 +18,7 @@ mkdir "$mnt"
 "$program" up "$cluster" --detach > /dev/null
 monitor=$("$program" status --json --cluster "$cluster" | sed -n 's/.*"address": "\([^"]*\)".*/\1/p' | head -n 1)
 "$program" mount "$monitor:/" "$mnt" -o "config=$cluster/client,run_dir=$scratch" > /dev/null
+"$program" volume set "$mnt" --history off --cluster "$cluster"
 
 # Bytes that do not compress take room in the archive: a little of them, and much of what repeats.
 noise() { head -c "$2" /dev/zero | openssl enc -aes-128-ctr -nosalt -K "$(printf '%032x' "$1")" -iv "$(printf '%032d' 0)"; }
@@ -53,9 +54,38 @@ noise 3 3000 > volume/mirrored
 cp files/large volume/copy && rm volume/copy
 touch -h -d '2001-02-03 04:05:06.789' files/* names/*
 
+"$program" key save "$cluster/master.key" --cluster "$cluster" > /dev/null
+"$program" volume create encrypted --encrypt --cluster "$cluster" > /dev/null
+"$program" volume create hidden --encrypt-names --cluster "$cluster" > /dev/null
+volumes=(. encrypted hidden)
+
+# Each of these volumes gets three states: one in a named snapshot, one in its history, and the present.
+for volume in "${volumes[@]}"; do
+    mkdir -p "$volume/past/directory"
+    noise 4 9000 > "$volume/past/overwritten"
+    for file in removed-first removed-later renamed; do echo "$file" > "$volume/past/directory/$file"; done
+    ln -s directory/renamed "$volume/past/symbolic"
+    setfattr -n user.state -v first "$volume/past/overwritten"
+    "$program" snapshot create named "$volume" --cluster "$cluster"
+    noise 5 100 | dd of="$volume/past/overwritten" conv=notrunc status=none
+    rm "$volume/past/directory/removed-first"
+    setfattr -n user.state -v second "$volume/past/overwritten"
+done
+"$program" sync "$mnt" > /dev/null
+# Automatic snapshots are ten seconds apart.
+sleep 11
+for volume in "${volumes[@]}"; do
+    # Thinning keeps a volume's first automatic snapshot for as long as the history goes back, and
+    # removes later ones of the same day. So there is one, kept for the longest time allowed: ten years.
+    "$program" volume set "$volume" --history 3650d --cluster "$cluster"
+    rm "$volume/past/directory/removed-later"
+    mv "$volume/past/directory/renamed" "$volume/past/new name"
+    noise 6 100 >> "$volume/past/overwritten"
+done
+
 cd /
 "$program" sync "$mnt" > /dev/null
-"$here/list.sh" "$mnt" > "$here/$name.list"
+"$here/list.sh" "$mnt" "${volumes[@]}" > "$here/$name.list"
 umount "$mnt"
 "$program" down "$cluster" > /dev/null
 tar -C "$cluster" --sort=name --sparse --exclude=./run --exclude=./logs -c . | gzip -9n > "$here/$name.tar.gz"

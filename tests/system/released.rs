@@ -1,7 +1,8 @@
 //! What was released stays good: what a release has stored opens whole, and its processes work beside today's.
 //!
 //! `tests/released/` has the directory of a small cluster of each release, and a list of all that could be seen on its mount
-//! (`make.sh` there made both).
+//! (`make.sh` there made both). The certificates in these directories have expired or soon will, so
+//! the tests also show that a cluster renews them when it starts after a long time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,26 +17,31 @@ use crate::common::tools::need;
 use crate::common::wait_for;
 use crate::upgrade::restart;
 
-/// The commit that was released as level 2.
-const RELEASED: &str = "e122bc5";
 /// Today's level.
-const LEVEL: u64 = 3;
+const LEVEL: u64 = okapifs::types::Levels::OURS.newest as u64;
+/// The volumes of `level-3.tar.gz` that have snapshots.
+const WITH_SNAPSHOTS: [&str; 3] = [".", "encrypted", "hidden"];
 /// Rounds of the programs that are at work between two steps.
 const A_WHILE: u64 = 100;
 
 pub(crate) const TESTS: &[Test] = &[
-    ("what_was_stored_opens_whole", what_was_stored_opens_whole),
-    ("two_releases_work_in_one_cluster", two_releases_work_in_one_cluster),
+    ("data_stored_at_level_2_opens_whole", data_stored_at_level_2_opens_whole),
+    ("data_stored_at_level_3_opens_whole", data_stored_at_level_3_opens_whole),
+    ("release_e122bc5_works_beside_this_one", || two_releases_work_in_one_cluster("e122bc5", 2)),
+    ("release_fd52118_works_beside_this_one", || two_releases_work_in_one_cluster("fd52118", 3)),
 ];
 
-fn what_was_stored_opens_whole() {
+/// Starts the cluster in that archive, and compares its files and the snapshots of `volumes` with
+/// the archive's list: at once, and again after the level has risen and the power was cut.
+fn open_whole(name: &str, volumes: &[&str]) -> Cluster {
     need(&["getfattr"]);
     let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let expected = fs::read(archives.join("level-2.list")).expect("read");
+    let expected = fs::read(archives.join(format!("{name}.list"))).expect("read");
     let expected = String::from_utf8_lossy(&expected);
-    let cluster = Cluster::unpacked(&archives.join("level-2.tar.gz"));
+    let cluster = Cluster::unpacked(&archives.join(format!("{name}.tar.gz")));
     let assert_whole = |when: &str| {
-        let found = success(Command::new(archives.join("list.sh")).arg(cluster.mnt()));
+        let found =
+            success(Command::new(archives.join("list.sh")).arg(cluster.mnt()).args(volumes));
         let differs =
             found.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
         assert!(differs.is_none(), "{when}, found and expected: {differs:?}");
@@ -51,7 +57,26 @@ fn what_was_stored_opens_whole() {
     cluster.kill_everything();
     cluster.up();
     assert_whole("after a power cut");
+    cluster
+}
 
+fn data_stored_at_level_3_opens_whole() {
+    let cluster = open_whole("level-3", &WITH_SNAPSHOTS);
+    cluster.have_done(&["key", "load", &cluster.root().join("master.key").to_string_lossy()]);
+    for volume in WITH_SNAPSHOTS.map(|name| cluster.mnt().join(name)) {
+        let file = |name| volume.join("past/directory").join(name).display().to_string();
+        cluster.have_done(&["restore", &file("removed-later")]);
+        cluster.have_done(&["restore", &file("removed-first"), "--snapshot", "named"]);
+        cluster.have_done(&["snapshot", "delete", "named", &volume.to_string_lossy()]);
+        for name in ["removed-first", "removed-later"] {
+            assert_eq!(fs::read_to_string(file(name)).expect("restored"), format!("{name}\n"));
+        }
+    }
+    cluster.assert_clean();
+}
+
+fn data_stored_at_level_2_opens_whole() {
+    let cluster = open_whole("level-2", &[]);
     // It has no history until somebody wants one.
     assert!(!cluster.mnt().join(".snapshot").exists());
     let volume = cluster.mnt().join("volume");
@@ -66,11 +91,11 @@ fn what_was_stored_opens_whole() {
 
 /// Processes of the released program are replaced by today's one after another, and back, while programs work on mounts of
 /// both.
-fn two_releases_work_in_one_cluster() {
+fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
     if !long() {
         skip("building the released program takes minutes: --long does it");
     }
-    let released = released_program();
+    let released = released_program(commit);
     let mut cluster = Cluster::of_release(&released);
     let source = cluster.scratch().join("source");
     make_tree(&source, 60, 2, 7);
@@ -89,7 +114,7 @@ fn two_releases_work_in_one_cluster() {
             restart(&cluster, name);
             work_on();
         }
-        assert_eq!(cluster.status()["level"], 2, "a mount of the released program is there");
+        assert_eq!(cluster.status()["level"], level, "a mount of the released program is there");
     }
     cluster.install_release();
     let copy = cluster.mnt().join("copy");
@@ -110,24 +135,24 @@ fn two_releases_work_in_one_cluster() {
 }
 
 /// The program as it was released, built from this repository's history; kept beside what cargo builds.
-fn released_program() -> PathBuf {
+fn released_program(commit: &str) -> PathBuf {
     let repository = env!("CARGO_MANIFEST_DIR");
-    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("released").join(RELEASED);
+    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("released").join(commit);
     let source = root.join("source");
     if !source.exists() {
         let unpacked = root.join("unpacked");
         fs::create_dir_all(&unpacked).expect("made");
         let archive = root.join("source.tar");
         let mut git = Command::new("git");
-        git.args(["-C", repository, "archive", RELEASED, "-o"]).arg(&archive);
+        git.args(["-C", repository, "archive", commit, "-o"]).arg(&archive);
         let output = git.output().expect("git can be run");
         if !output.status.success() {
-            skip(&format!("{RELEASED} is not in this repository: {}", text(&output)));
+            skip(&format!("{commit} is not in this repository: {}", text(&output)));
         }
         success(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&unpacked));
         fs::rename(unpacked, &source).expect("renamed");
     }
-    println!("building {RELEASED}");
+    println!("building {commit}");
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let target = root.join("target");
     let mut build = Command::new(cargo);

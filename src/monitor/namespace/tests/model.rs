@@ -103,7 +103,13 @@ impl Run {
     /// Proposes an operation; what others hold of it is released first.
     fn mutate(&mut self, client: usize, op: Op, pins: &[SessionId]) -> Result<Reply, Errno> {
         let session = self.world.session(client);
-        let held = self.shadow.held(session, &op);
+        let held = match op.clone() {
+            // From level 3 on, rmdir first recalls whatever the name leads to, as unlink does.
+            Op::Rmdir { parent, name } if query::level(&self.world.store).unwrap() >= 3 => {
+                self.shadow.held(session, &Op::Unlink { parent, name })
+            }
+            _ => self.shadow.held(session, &op),
+        };
         if !held.is_empty() {
             let found = match self.world.propose(client, op.clone(), pins) {
                 Outcome::Held(found) => found.into_iter().collect(),

@@ -10,15 +10,24 @@ use crate::types::{MonitorGrant, MonitorId};
 use crate::wire::locks::SetLock;
 use crate::wire::trust::Enrolling;
 
-/// The latest level that was released.
-const RELEASED: u32 = 2;
+/// The fingerprints that a release computed for the logs below. If you change a log, run the test in
+/// a checkout of that release to get its new fingerprint.
+struct Release {
+    level: u32,
+    of_model: u64,
+    of_crowd: u64,
+}
 
-/// What the release made of these logs. Who changes a log lets the release say what it makes of it.
-const OF_MODEL: u64 = 0xa993_db58_5a81_4db5;
-const OF_CROWD: u64 = 0x5bb8_577d_4b69_b091;
+const RELEASES: [Release; 2] = [
+    Release { level: 2, of_model: 0xa993_db58_5a81_4db5, of_crowd: 0x5bb8_577d_4b69_b091 },
+    Release { level: 3, of_model: 0xa0c0_34f2_a39c_d634, of_crowd: 0xfae1_4e05_afb7_c07c },
+];
 
-fn released() -> Program {
-    Program { release: "0.1.0".to_owned(), level: RELEASED }
+/// The same for the log with snapshots, at level 3.
+const OF_HISTORY: u64 = 0x640e_8741_f948_5741;
+
+fn released(level: u32) -> Program {
+    Program { release: "0.1.0".to_owned(), level }
 }
 
 /// Everything that these commands change, in its order.
@@ -37,24 +46,52 @@ fn fingerprint<'a>(log: impl IntoIterator<Item = &'a Command>) -> u64 {
     hash.digest()
 }
 
+/// The fingerprint of random actions at that level; `between` runs before each of them.
+fn of_random_actions(level: u32, between: impl Fn(&mut Run, usize)) -> u64 {
+    let of_seed = |seed| {
+        let mut run = Run::new(released(level), seed);
+        run.world.act(Action::RaiseFeatureLevel(level));
+        for step in 0..STEPS {
+            between(&mut run, step);
+            run.step();
+        }
+        fingerprint(&run.world.log)
+    };
+    (0..8).map(of_seed).fold(0, |all, one| all ^ one)
+}
+
 #[test]
 fn random_actions_write_what_they_wrote_in_the_release() {
-    let mut logs = Vec::new();
-    for seed in 0..8 {
-        let mut run = Run::new(released(), seed);
-        run.world.act(Action::RaiseFeatureLevel(RELEASED));
-        (0..STEPS).for_each(|_| run.step());
-        logs.push(run.world.log);
-    }
-    let found = logs.iter().fold(0, |all, log| all ^ fingerprint(log));
-    assert_eq!(found, OF_MODEL, "{found:#x}");
+    let found = RELEASES.map(|release| of_random_actions(release.level, |_, _| {}));
+    assert_eq!(found, RELEASES.map(|release| release.of_model), "{found:#x?}");
+}
+
+#[test]
+fn snapshots_keep_what_they_kept_in_the_release() {
+    let (directory, volume) = (Ino::ROOT, VolumeId::ROOT);
+    let found = of_random_actions(3, |run, step| {
+        let action = match step % 40 {
+            0 => Action::SetHistory { directory, days: u32::from(step % 80 == 0) },
+            5 | 15 => Action::CreateSnapshot { directory, name: format!("s{step}") },
+            25 => Action::DeleteSnapshot { directory, name: format!("s{}", step - 20) },
+            26..30 => Action::Sweep { volume },
+            _ => return,
+        };
+        run.world.act(action);
+    });
+    assert_eq!(found, OF_HISTORY, "{found:#x}");
+}
+
+#[test]
+fn what_goes_in_steps_goes_in_the_steps_of_the_release() {
+    let found = RELEASES.map(|release| of_crowd(release.level));
+    assert_eq!(found, RELEASES.map(|release| release.of_crowd), "{found:#x?}");
 }
 
 /// Whatever takes several commands, and whatever looks for one among many.
-#[test]
-fn what_goes_in_steps_goes_in_the_steps_of_the_release() {
-    let mut world = World::of(released(), 3);
-    world.act(Action::RaiseFeatureLevel(RELEASED));
+fn of_crowd(level: u32) -> u64 {
+    let mut world = World::of(released(level), 3);
+    world.act(Action::RaiseFeatureLevel(level));
     let bytes_max = Some(Limit::AtMost(1 << 40));
     let changes = VolumeChanges { bytes_max, ..VolumeChanges::default() };
     world.act(Action::SetVolume { directory: Ino::ROOT, changes });
@@ -82,8 +119,7 @@ fn what_goes_in_steps_goes_in_the_steps_of_the_release() {
     let next = StripeId(world.clients[0].stripes.start);
     world.lease_stripes(0, next);
     world.verify();
-    let found = fingerprint(&world.log);
-    assert_eq!(found, OF_CROWD, "{found:#x}");
+    fingerprint(&world.log)
 }
 
 /// Written at random, then cut in all ways that take steps.
