@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, bail};
 use indicatif::ProgressBar;
 
-use super::text::print;
+use super::text::{print, size};
 use crate::codec::buffers::Buffer;
 use crate::codec::galois::has_vectors;
 
@@ -25,13 +25,24 @@ pub(super) struct Arguments {
     /// Where.
     dir: PathBuf,
 
-    /// Size of the big file in MiB.
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
+    /// Size of the big file: 4G, or a number of MiB.
+    #[arg(long, default_value_t = 1024, value_parser = mebibytes)]
     size: u32,
 
     /// How many small files.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 1000, value_parser = files)]
     files: u32,
+}
+
+fn mebibytes(text: &str) -> Result<u32, String> {
+    let mib = text.trim().parse().or_else(|_| size::parse(text).map(|bytes| bytes >> 20))?;
+    let mib = u32::try_from(mib).ok().filter(|mib| (1..=1 << 20).contains(mib));
+    mib.ok_or_else(|| "write a size from 1M to 1T".to_owned())
+}
+
+fn files(text: &str) -> Result<u32, String> {
+    let count = u32::try_from(size::count(text)?).ok().filter(|n| (1..=1_000_000).contains(n));
+    count.ok_or_else(|| "write a number from 1 to 1000000".to_owned())
 }
 
 const ROUNDS: usize = 3;

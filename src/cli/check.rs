@@ -24,7 +24,7 @@ use crate::types::{
     Ino, PlacementMap, ServerId, ShardHash, ShardIndex, StripeId, StripeRecord, TICKET_LIFE,
 };
 use crate::wire;
-use crate::wire::admin::{Request, Response};
+use crate::wire::admin::{Request, Response, counted};
 use crate::wire::shards::{self, ShardId, Verdict};
 
 /// Check that every reference, extent and shard is there and right; the cluster stays in use.
@@ -274,8 +274,9 @@ impl Check {
         let spare = usize::from(stripe.width.parity);
         if lost > spare {
             print::line(format_args!(
-                "  stripe {} CANNOT BE READ as a whole: {lost} shards are bad and it bears {spare}",
-                stripe.id
+                "  stripe {} CANNOT BE READ as a whole: it has {} and can spare {spare}",
+                stripe.id,
+                counted(lost as u64, "bad shard")
             ));
         }
     }
@@ -291,9 +292,9 @@ impl Check {
             false => "blocks not read, see --data",
         };
         print::line(format_args!(
-            "checked {} records and {} stripes ({what}): {}",
-            self.records,
-            self.stripes,
+            "checked {} and {} ({what}): {}",
+            counted(self.records, "record"),
+            counted(self.stripes, "stripe"),
             match self.problems {
                 0 => "all is right".to_owned(),
                 1 => "1 problem".to_owned(),

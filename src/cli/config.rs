@@ -2,22 +2,25 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 
 use super::cluster::find;
 use super::config_files::overrides::{Origin, Setting};
-use super::config_files::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
+use super::config_files::{
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountsFile, ServerFile,
+};
+use super::mounts::options::Options;
 use super::text::print;
 
 /// Show the configuration that is in force, and where each value comes from.
 ///
 /// DIR is the directory of a monitor, a server, a client or an agent; or one that holds several of them, as that of
-/// `okapifs up`; without it, the client configuration of this machine. A value comes from a line of the file
+/// `okapifs up`; without it, the client configuration and the mounts of this machine. A value comes from a line of the file
 /// there, from the environment (OKAPIFS_SERVER_LISTEN is `listen` of a server, and so on), from `--set KEY=VALUE` of
 /// `monitor run` or `server run`, or is the default; what is named later is stronger, but for the default.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// Which directory [default: /etc/okapifs, on a node without it /var/lib/okapifs/client].
+    /// Which directory [default: the client configuration that other commands use].
     dir: Option<PathBuf>,
 
     /// As it would be with this flag of `monitor run` or `server run`.
@@ -25,8 +28,12 @@ pub(super) struct Arguments {
     set: Vec<String>,
 }
 
-pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let dir = arguments.dir.clone().unwrap_or_else(find::own_config);
+pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
+    let dir = match (&arguments.dir, cluster.map(Path::new).filter(|dir| dir.is_dir())) {
+        (Some(dir), _) => dir.clone(),
+        (None, Some(chosen)) => find::config_dir(chosen)?,
+        (None, None) => find::default_config()?,
+    };
     let mut homes = vec![dir.clone()];
     if let Ok(entries) = std::fs::read_dir(&dir) {
         let mut below: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
@@ -39,6 +46,11 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         rows.extend(show::<ServerFile>(home, &arguments.set)?);
         rows.extend(show::<ClientFile>(home, &arguments.set)?);
         rows.extend(show::<AgentFile>(home, &[])?);
+        rows.extend(show::<ClusterFile>(home, &[])?);
+        rows.extend(mounts(home)?);
+    }
+    if let Some(node) = dir.parent().filter(|_| arguments.dir.is_none()) {
+        rows.extend(mounts(node)?);
     }
     if rows.len() == 1 {
         bail!(
@@ -52,6 +64,27 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     print::table(&rows);
     Ok(())
+}
+
+/// Lists each mount of `mounts.toml`, and refuses options with which it could not be mounted.
+fn mounts(home: &Path) -> anyhow::Result<Vec<Vec<String>>> {
+    let path = home.join(MountsFile::NAME);
+    if !path.exists() {
+        return Ok(Vec::new());
+    }
+    let mut rows = Vec::new();
+    for (mount, number) in MountsFile::load(home)?.mount.into_iter().zip(1..) {
+        let from = format!("[[mount]] {number}");
+        Options::parse(std::slice::from_ref(&mount.options), false)
+            .with_context(|| format!("{}, {from}", path.display()))?;
+        let at = mount.at.display().to_string();
+        let values = [("at", at), ("subdir", mount.subdir), ("options", mount.options)];
+        for (key, value) in values.into_iter().filter(|(_, value)| !value.is_empty()) {
+            let file = path.display().to_string();
+            rows.push(vec![file, key.to_owned(), format!("{value:?}"), from.clone()]);
+        }
+    }
+    Ok(rows)
 }
 
 fn show<F: ConfigFile>(home: &Path, set: &[String]) -> anyhow::Result<Vec<Vec<String>>> {
@@ -70,4 +103,25 @@ fn show<F: ConfigFile>(home: &Path, set: &[String]) -> anyhow::Result<Vec<Vec<St
         vec![path.display().to_string(), setting.key, setting.value, from]
     };
     Ok(settings.into_iter().map(row).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mounts_are_shown_and_checked() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let with = |text: &str| {
+            std::fs::write(dir.path().join(MountsFile::NAME), text).expect("written");
+            let arguments = Arguments { dir: Some(dir.path().to_owned()), set: Vec::new() };
+            run(&arguments, None).map_err(|error| format!("{error:#}"))
+        };
+        assert!(with("garbage").is_err_and(|error| error.contains("mounts.toml, line 1")));
+        let mount = "[[mount]]\nat = \"/mnt/a\"\n";
+        let mistyped = with(&format!("{mount}options = \"r0\"\n"));
+        assert!(mistyped.is_err_and(|error| error.contains("[[mount]] 1")));
+        assert_eq!(with(mount), Ok(()));
+        assert_eq!(mounts(dir.path()).expect("read")[0][1..3], ["at", "\"/mnt/a\""]);
+    }
 }

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use super::cluster::admin::{self, Admin};
 use super::cluster::find;
-use super::text::print;
-use crate::types::Timestamp;
+use super::text::{print, when};
 use crate::wire::events::Event;
 
 /// Show what has happened to the cluster: servers and monitors that came and went, full disks, damage, mounts
@@ -49,7 +48,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
 }
 
 fn text(event: &Event) -> anyhow::Result<String> {
-    let time = Timestamp { seconds: event.time, nanos: 0 };
+    let time = when::printed(event.time);
     // Kinds are called the same in the JSON.
     let kind = serde_json::to_value(event.kind)?;
     let kind = kind.as_str().unwrap_or_default();

@@ -42,8 +42,9 @@ pub(super) struct Arguments {
     #[arg(value_name = "HOST[:PORT]")]
     monitor: String,
 
-    /// The token, or @FILE that holds it.
-    token: String,
+    /// The token, or @FILE that holds it. Spaces and line breaks in the token are ignored.
+    #[arg(required = true)]
+    token: Vec<String>,
 
     /// Where; must be empty or not there yet [default: /var/lib/okapifs for a node, /etc/okapifs for a client].
     #[arg(long)]
@@ -73,7 +74,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let token = tokens::read(&arguments.token)?;
+    let token = tokens::read(&arguments.token.join(" "))?;
     let addresses = find::addresses(&arguments.monitor).unwrap_or_default();
     let [monitor] = addresses.as_slice() else {
         bail!("{:?} is no HOST[:PORT] of a monitor", arguments.monitor);

@@ -1,15 +1,12 @@
 //! `okapifs key`: the master key of encrypted volumes.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use zeroize::Zeroizing;
 
 use super::cluster::admin::{Admin, block_on, unexpected};
 use super::cluster::find;
-use super::text::print;
+use super::text::{self, print};
 use crate::crypto::volume::MasterKey;
 use crate::env::system::files::write_atomic;
 use crate::types::{ClusterId, MonitorRole, sealed};
@@ -30,9 +27,6 @@ pub(super) enum Command {
     },
 }
 
-/// A file that is longer is none of a key.
-const FILE_BYTES_MAX: usize = 1024;
-
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     block_on(async {
@@ -44,7 +38,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
                 let (of, key) = read(file)?;
                 ensure!(
                     of == id,
-                    "{} names cluster {of}, and this is {id}: take another file, or mend its second line",
+                    "{} names cluster {of}, and this is {id}: take another file, or correct its second line",
                     file.display()
                 );
                 admin.have_done(&Request::KeyIsSaved(key.0)).await?;
@@ -81,12 +75,7 @@ async fn save(admin: &Admin, cluster: ClusterId, file: &Path) -> anyhow::Result<
 }
 
 pub(super) fn read(file: &Path) -> anyhow::Result<(ClusterId, MasterKey)> {
-    let mut text = Zeroizing::new(Vec::with_capacity(2 * FILE_BYTES_MAX));
-    File::open(file)
-        .and_then(|file| file.take(FILE_BYTES_MAX as u64).read_to_end(&mut text))
-        .with_context(|| format!("{} cannot be read", file.display()))?;
-    MasterKey::from_file(str::from_utf8(&text).unwrap_or_default())
-        .with_context(|| file.display().to_string())
+    MasterKey::from_file(&text::file::read(file)?).with_context(|| file.display().to_string())
 }
 
 /// Says so if one machine has enough parts of the key.

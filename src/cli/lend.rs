@@ -12,7 +12,7 @@ use super::config_files::{ConfigFile, ServerFile};
 use super::mounts::lender::{Lender, LentDir};
 use super::node::dir::make_dir;
 use super::node::new_server;
-use super::text::{print, size};
+use super::text::{print, size, words};
 use crate::crypto::{Issued, NewKey};
 use crate::env::system::{ReservedPort, credentials};
 use crate::wire::admin::counted;
@@ -35,11 +35,15 @@ const STALLED: u32 = 15;
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// How much at most, 200G for example. 0 moves what it has to other computers, and takes it away.
-    #[arg(value_parser = size::parse)]
+    #[arg(value_parser = lent_size)]
     size: u64,
 
     /// A directory on the disk that is lent [default: /var/lib/okapifs-lent].
     dir: Option<PathBuf>,
+}
+
+fn lent_size(text: &str) -> Result<u64, String> {
+    if words::is_off(text) { Ok(0) } else { size::parse(text) }
 }
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {

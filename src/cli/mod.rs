@@ -199,7 +199,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Restore(arguments) => restore::run(&arguments),
         Command::Key(command) => key::run(&command, cluster),
         Command::Snapshot(command) => snapshot::run(&command, cluster),
-        Command::Config(arguments) => config::run(&arguments),
+        Command::Config(arguments) => config::run(&arguments, cluster),
         Command::Agent(arguments) => agent::run(&arguments),
         Command::Monitor(command) => monitor::run(&command, cluster),
         Command::Server(command) => server::run(&command, cluster),

@@ -7,9 +7,10 @@ use std::process::ExitCode;
 use indicatif::ProgressBar;
 
 use super::key;
-use super::text::print;
+use super::text::{print, when};
 use crate::env::system::raise_descriptor_limit;
 use crate::rescue::{Metadata, Request, Summary, Watch, rescue};
+use crate::wire::admin::counted;
 
 /// Put files together offline, from the directories of servers: the last resort when no monitor is left.
 ///
@@ -80,26 +81,27 @@ impl Watch for Progress {
 
 fn conclude(summary: &Summary, out: &Path) {
     let Summary { files, directories, others, bytes, .. } = summary;
-    let moment = summary
-        .as_of
-        .map_or_else(|| "without their names".to_owned(), |time| format!("as they were at {time}"));
+    let moment = summary.as_of.map_or_else(
+        || "without their names".to_owned(),
+        |time| format!("as they were at {}", when::printed(time.seconds)),
+    );
     print::line(format_args!(
-        "{} has {files} files ({}), {directories} directories and {others} links, pipes, sockets and devices, {moment}",
+        "{} has {} ({}), {directories} {} and {}, {moment}",
         out.display(),
-        print::bytes(*bytes)
+        counted(*files, "file"),
+        print::bytes(*bytes),
+        if *directories == 1 { "directory" } else { "directories" },
+        counted(*others, "other file")
     ));
     if summary.incomplete > 0 {
         print::line(format_args!(
-            "{} files are incomplete or uncertain, {} are missing: beside each is a list, NAME.incomplete",
-            summary.incomplete,
+            "incomplete or uncertain: {}, with {} missing; beside each is a list, NAME.incomplete",
+            counted(summary.incomplete, "file"),
             print::bytes(summary.lost_bytes)
         ));
     }
     if summary.lacking > 0 {
-        print::line(format_args!(
-            "{} other things are not as they were, see above",
-            summary.lacking
-        ));
+        print::line(format_args!("{}, see above", counted(summary.lacking, "other problem")));
     }
     if summary.is_complete() {
         print::line("nothing is missing");

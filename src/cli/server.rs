@@ -14,7 +14,7 @@ use super::node::address::refuse_wildcard;
 use super::node::dir::NodeDir;
 use super::node::new_server;
 use super::node::process::{RunOptions, announce, retract, serving_runtime, until_asked};
-use super::text::print;
+use super::text::{print, words};
 use crate::server::{self, Config, JoinError, RunError};
 use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
 use crate::wire::admin::Request;
@@ -104,7 +104,7 @@ pub(super) struct Share {
 
     /// In per cent of the usual: 100 is as others have it, 50 half of that. With 0 it gets nothing new and keeps what it has
     /// (to empty it: `okapifs server drain`).
-    #[arg(value_name = "PER CENT", value_parser = clap::value_parser!(u16).range(..=i64::from(Weight::MAX.0)))]
+    #[arg(value_name = "PER CENT", value_parser = weight)]
     weight: u16,
 }
 
@@ -152,6 +152,11 @@ pub(super) struct Run {
 
     #[command(flatten)]
     run: RunOptions,
+}
+
+fn weight(text: &str) -> Result<u16, String> {
+    let weight = u16::try_from(words::per_cent(text)?).ok().filter(|one| *one <= Weight::MAX.0);
+    weight.ok_or_else(|| format!("write 0 to {}", Weight::MAX.0))
 }
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {

@@ -6,8 +6,7 @@ use anyhow::Context;
 
 use super::cluster::admin::{Admin, block_on, unexpected};
 use super::cluster::find;
-use super::text::print;
-use crate::types::Timestamp;
+use super::text::{print, when};
 use crate::wire::admin::{Request, Response, SnapshotStatus};
 
 /// Snapshots of volumes: how files were, in the directory `.snapshot`.
@@ -53,7 +52,9 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Delete(Which { name, path }) => {
             let directory = find::directory_of(path)?;
             let request = Request::DeleteSnapshot { directory, name: name.clone() };
-            change(path, cluster, &request, name)
+            change(path, cluster, &request, name)?;
+            print::line(format_args!("deleted snapshot {name} of {}", path.display()));
+            Ok(())
         }
         Command::List { path, json } => list(path.as_deref(), *json, cluster),
     }
@@ -64,7 +65,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 fn change(path: &Path, cluster: Option<&str>, request: &Request, name: &str) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
     block_on(async {
-        let admin = Admin::connect_at(&cluster, SNAPSHOTS).await?;
+        let admin = Admin::connect_at(&cluster, LEVEL).await?;
         let count = async || {
             let snapshots = all(&admin).await?;
             anyhow::Ok(snapshots.iter().filter(|snapshot| snapshot.name == name).count())
@@ -84,23 +85,15 @@ async fn all(admin: &Admin) -> anyhow::Result<Vec<SnapshotStatus>> {
     }
 }
 
-pub(super) fn ask(path: &Path, cluster: Option<&str>, request: &Request) -> anyhow::Result<()> {
-    let cluster = find::cluster_of(path, cluster)?;
-    block_on(async {
-        let admin = Admin::connect_at(&cluster, SNAPSHOTS).await?;
-        admin.have_done(request).await.with_context(|| path.display().to_string())
-    })
-}
-
 /// From this level on there are snapshots.
-const SNAPSHOTS: u32 = 3;
+pub(super) const LEVEL: u32 = 3;
 
 fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = match path {
         Some(path) => find::cluster_of(path, cluster)?,
         None => find::cluster(cluster)?,
     };
-    let snapshots = block_on(async { all(&Admin::connect_at(&cluster, SNAPSHOTS).await?).await })?;
+    let snapshots = block_on(async { all(&Admin::connect_at(&cluster, LEVEL).await?).await })?;
     if json {
         print::line(serde_json::to_string_pretty(&snapshots)?);
     } else {
@@ -112,8 +105,7 @@ fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Resul
 fn rows(snapshots: Vec<SnapshotStatus>) -> Vec<Vec<String>> {
     let heading = ["VOLUME", "SNAPSHOT", "MADE"].map(str::to_owned).to_vec();
     let row = |snapshot: SnapshotStatus| {
-        let time = Timestamp { seconds: snapshot.time, nanos: 0 };
-        vec![snapshot.volume, snapshot.name, time.to_string()]
+        vec![snapshot.volume, snapshot.name, when::printed(snapshot.time)]
     };
     std::iter::once(heading).chain(snapshots.into_iter().map(row)).collect()
 }

@@ -4,8 +4,7 @@ use anyhow::bail;
 
 use super::cluster::admin::{Admin, block_on, unexpected};
 use super::cluster::{find, tokens};
-use super::text::{policy, print};
-use crate::crypto::Token;
+use super::text::{duration, policy, print, when, words};
 use crate::env::clock::{Clock, SystemClock};
 use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
 use crate::wire::trust::{Request, Response, TokenEntry};
@@ -21,7 +20,7 @@ pub(super) enum Command {
     List,
     /// Take a token back that was not redeemed yet.
     Revoke {
-        /// The token's id, as `okapifs token list` shows it, or the token itself.
+        /// The token's id, as `okapifs token list` shows it, the token itself, or @FILE that holds it.
         id: String,
     },
 }
@@ -33,7 +32,7 @@ pub(super) enum Command {
 #[derive(clap::Args, Debug)]
 pub(super) struct New {
     /// What the machine is to be: a node stores data, a client only mounts.
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     role: RoleName,
 
     /// What it is to be called [default: its host name].
@@ -42,10 +41,10 @@ pub(super) struct New {
 
     /// Whether a node may run a monitor: `auto` gives it one if the cluster has fewer than three, and later if one
     /// is lost [default: auto for a node that may administrate, else never].
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     monitor: Option<MonitorWish>,
 
-    /// For how long it may be redeemed: a number and s, m, h or d; 30d at most.
+    /// For how long it may be redeemed: 90s, 15m, 2h, 1 week; 30d at most.
     #[arg(long, default_value = "1h", value_parser = lifetime)]
     expires: u64,
 
@@ -106,6 +105,7 @@ async fn new(arguments: &New, cluster: &find::Cluster, admin: &Admin) -> anyhow:
     let grant = TokenGrant { role, name: arguments.name.clone(), policy, monitor };
     let (token, expires) = tokens::make(admin, cluster, arguments.expires, grant).await?;
     print::line(&token);
+    let expires = when::printed(expires.seconds);
     print::note(format_args!("token {} expires at {expires}", id_of(token.hash())));
     Ok(())
 }
@@ -120,10 +120,11 @@ async fn list(admin: &Admin) -> anyhow::Result<()> {
             TokenRole::Node => "node",
             TokenRole::Client => "client",
         };
+        let expires = when::printed(token.expires.seconds);
         let state = match &token.used {
-            Some(used) => format!("used by {} at {}", used.name, used.time),
-            None if token.expires < now => format!("expired at {}", token.expires),
-            None => format!("good until {}", token.expires),
+            Some(used) => format!("used by {} at {}", used.name, when::printed(used.time.seconds)),
+            None if token.expires < now => format!("expired at {expires}"),
+            None => format!("good until {expires}"),
         };
         vec![
             id_of(token.hash),
@@ -147,11 +148,13 @@ fn describe(grant: &TokenGrant) -> String {
 }
 
 async fn revoke(id: &str, admin: &Admin) -> anyhow::Result<()> {
-    let hash = match Token::parse(id) {
-        Ok(token) => token.hash(),
-        Err(_) => find_token(&tokens(admin).await?, id)?,
+    let digits = words::tidy(id).to_lowercase();
+    let hash = match digits.chars().all(|c| c.is_ascii_hexdigit()) {
+        true => find_token(&tokens(admin).await?, &digits)?,
+        false => tokens::read(id)?.hash(),
     };
     admin.ask_trust(Request::RevokeToken(hash)).await?;
+    print::line(format_args!("revoked token {}", id_of(hash)));
     Ok(())
 }
 
@@ -180,21 +183,9 @@ fn hex(hash: TokenHash) -> String {
     hash.0.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// `90`, `90s`, `15m`, `1h` or `2d` in seconds.
+/// Reads a token's lifetime in seconds.
 fn lifetime(text: &str) -> Result<u64, String> {
-    let (digits, unit) = match text.strip_suffix(|c: char| c.is_ascii_alphabetic()) {
-        Some(digits) => (digits, &text[digits.len()..]),
-        None => (text, "s"),
-    };
-    let unit = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 60 * 60,
-        "d" => 24 * 60 * 60,
-        _ => return Err("write a number and s, m, h or d".to_owned()),
-    };
-    let number: u64 = digits.parse().map_err(|_| "write a number and s, m, h or d".to_owned())?;
-    let seconds = number.checked_mul(unit).filter(|seconds| (1..=30 * 86_400).contains(seconds));
+    let seconds = Some(duration::seconds(text)?).filter(|s| (1..=30 * 86_400).contains(s));
     seconds.ok_or_else(|| "a token is good for 1s to 30d".to_owned())
 }
 
@@ -206,8 +197,9 @@ mod tests {
     fn lifetimes_are_read() {
         assert_eq!(lifetime("90"), Ok(90));
         assert_eq!(lifetime("15m"), Ok(900));
+        assert_eq!(lifetime("1 Week"), Ok(7 * 86_400));
         assert_eq!(lifetime("30d"), Ok(30 * 86_400));
-        for text in ["", "0h", "31d", "h", "1w", "-1h", "99999999999999999999d"] {
+        for text in ["", "0h", "31d", "h", "never", "-1h", "99999999999999999999d"] {
             lifetime(text).expect_err(text);
         }
     }

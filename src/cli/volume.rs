@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use super::cluster::admin::{Admin, block_on};
 use super::cluster::find;
 use super::cluster::volumes::Volume;
-use super::text::{print, size};
+use super::text::{duration, print, size, words};
 use super::{key, snapshot};
 use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId, sealed};
 use crate::wire::admin::{Request, ServerStatus, VolumeOutlook, counted, listed};
@@ -72,7 +72,7 @@ pub(super) struct Change {
     min_copies: Option<u8>,
 
     /// Have the data on servers of this class (`okapifs server class`), or on any: `none`.
-    #[arg(long, value_name = "CLASS")]
+    #[arg(long, value_name = "CLASS", value_parser = class)]
     class: Option<StorageClass>,
 
     /// Most bytes of files, parity and holes not counted: 4096, 1.5G (GiB), 300GB, or `none`.
@@ -83,7 +83,7 @@ pub(super) struct Change {
     #[arg(long, value_name = "FILES", value_parser = files)]
     quota_files: Option<Limit>,
 
-    /// Have what was changed or removed back for so long (30d), or not at all: `off`. See `okapifs history`.
+    /// How long changed and removed files can be restored: 30d, 2 weeks, or `off`. See `okapifs history`.
     #[arg(long, value_name = "DAYS", value_parser = days)]
     history: Option<u32>,
 
@@ -235,12 +235,23 @@ fn encrypt(
 }
 
 fn set_history(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
-    match change.history {
-        Some(days) => {
-            snapshot::ask(&change.path, cluster, &Request::SetHistory { directory, days })
+    let Some(days) = change.history else { return Ok(()) };
+    let cluster = find::cluster_of(&change.path, cluster)?;
+    block_on(async {
+        let admin = Admin::connect_at(&cluster, snapshot::LEVEL).await?;
+        let volumes = admin.outlook(&[]).await?.unwrap_or_default().volumes;
+        let before = volumes.iter().find(|volume| volume.id == VolumeId::of(directory));
+        let path = change.path.display();
+        let request = Request::SetHistory { directory, days };
+        admin.have_done(&request).await.with_context(|| path.to_string())?;
+        if before.is_some_and(|was| was.history_since.is_some() && days < was.history_days) {
+            print::line(match days {
+                0 => format!("{path}: deleting its history; named snapshots stay"),
+                _ => format!("{path}: deleting history older than {}", counted(days.into(), "day")),
+            });
         }
-        None => Ok(()),
-    }
+        Ok(())
+    })
 }
 
 fn ask(path: &Path, cluster: Option<&str>, request: &Request) -> anyhow::Result<()> {
@@ -302,30 +313,23 @@ fn rows(volumes: &[Volume]) -> Vec<Vec<String>> {
 }
 
 fn bytes(text: &str) -> Result<Limit, String> {
-    match text {
-        "none" => Ok(Limit::None),
-        _ => size::parse(text).map(Limit::AtMost),
-    }
-}
-
-fn days(text: &str) -> Result<u32, String> {
-    match text {
-        "off" => Ok(0),
-        _ => {
-            let days = text.strip_suffix('d').and_then(|days| days.parse().ok());
-            let days = days.filter(|days| (1..=3650).contains(days));
-            days.ok_or_else(|| format!("{text:?} is neither a number of days (30d) nor off"))
-        }
-    }
+    if words::is_unlimited(text) { Ok(Limit::None) } else { size::parse(text).map(Limit::AtMost) }
 }
 
 fn files(text: &str) -> Result<Limit, String> {
-    match text {
-        "none" => Ok(Limit::None),
-        _ => text
-            .parse()
-            .map(Limit::AtMost)
-            .map_err(|_| format!("{text:?} is no number, and not none")),
+    if words::is_unlimited(text) { Ok(Limit::None) } else { size::count(text).map(Limit::AtMost) }
+}
+
+fn days(text: &str) -> Result<u32, String> {
+    let days = Some(duration::days(text)?).filter(|days| *days <= 3650);
+    days.ok_or_else(|| "history is kept for ten years at most: write 3650d or less".to_owned())
+}
+
+/// `volume list` prints `any` for a volume without a class.
+fn class(text: &str) -> Result<StorageClass, String> {
+    match words::tidy(text).to_lowercase().as_str() {
+        "any" => Ok(StorageClass::NONE),
+        name => name.parse(),
     }
 }
 
@@ -335,12 +339,14 @@ mod tests {
 
     #[test]
     fn limits_may_be_lifted() {
-        assert_eq!(bytes("none"), Ok(Limit::None));
+        for text in ["none", "off", "Unlimited"] {
+            assert_eq!((bytes(text), files(text)), (Ok(Limit::None), Ok(Limit::None)));
+        }
         assert_eq!(bytes("1.5G"), Ok(Limit::AtMost(3 << 29)));
         bytes("").expect_err("nothing");
-        assert_eq!(files("7"), Ok(Limit::AtMost(7)));
-        assert!(files("7K").is_err());
-        assert_eq!((days("off"), days("30d")), (Ok(0), Ok(30)));
-        assert!(["30", "0d", "d", "1y"].into_iter().all(|text| days(text).is_err()));
+        assert_eq!((files("7"), files("7K")), (Ok(Limit::AtMost(7)), Ok(Limit::AtMost(7000))));
+        assert_eq!(["off", "none", "30d", "7"].map(days), [0, 0, 30, 7].map(Ok));
+        assert!(["d", "11y", "unlimited"].into_iter().all(|text| days(text).is_err()));
+        assert_eq!((class("any"), class("SSD")), (Ok(StorageClass::NONE), "ssd".parse()));
     }
 }

@@ -29,6 +29,8 @@ const FINGERPRINT_BYTES: usize = 16;
 const SECRET_BYTES: usize = 16;
 const CHECK_BYTES: usize = 4;
 const BODY_BYTES: usize = 1 + 8 + FINGERPRINT_BYTES + SECRET_BYTES;
+/// Letters that follow the mark.
+const LETTERS: usize = ((BODY_BYTES + CHECK_BYTES) * 8).div_ceil(5);
 
 /// First half of the SHA-256 of an authority's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +52,7 @@ pub(crate) struct Token {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum TokenError {
     /// It does not begin like one.
-    #[error("that is no token: one begins with okapi1, and `okapifs token new` makes it")]
+    #[error("that is not a token: one begins with okapi1, and `okapifs token new` makes it")]
     NoToken,
     /// The token is of a later version.
     #[error("the token was made by a later version of okapifs: update this one")]
@@ -90,16 +92,40 @@ impl Token {
         self.secret.to_vec()
     }
 
-    /// Reads a token, white space around it allowed.
+    /// Finds a token in pasted text. Line breaks, spaces and quotes may be in it, and other words
+    /// around it.
     pub(crate) fn parse(text: &str) -> Result<Self, TokenError> {
-        let text = text.trim().to_ascii_lowercase();
-        let Some(rest) = text.strip_prefix(MARK) else {
-            let is_later = text
-                .strip_prefix("okapi")
-                .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
-            return Err(if is_later { TokenError::OtherVersion } else { TokenError::NoToken });
+        let text = text.to_ascii_lowercase();
+        let words: Vec<&str> = text.split(|c: char| !c.is_ascii_alphanumeric()).collect();
+        let mut error = TokenError::NoToken;
+        for first in 0..words.len() {
+            let mut joined = String::new();
+            for word in &words[first..] {
+                if joined.len() < MARK.len() + LETTERS {
+                    joined.push_str(word);
+                }
+            }
+            match Self::of_word(&joined) {
+                Ok(token) => return Ok(token),
+                Err(TokenError::NoToken) => {}
+                Err(other) => error = other,
+            }
+        }
+        Err(error)
+    }
+
+    fn of_word(word: &str) -> Result<Self, TokenError> {
+        let version = word.strip_prefix("okapi").and_then(|rest| rest.split_at_checked(1));
+        let rest = match version {
+            Some(("1" | "l", rest)) => rest,
+            Some((digit, _)) if digit.parse::<u8>().is_ok() => {
+                return Err(TokenError::OtherVersion);
+            }
+            _ => return Err(TokenError::NoToken),
         };
-        let bytes = from_base32(rest).ok_or(TokenError::Damaged)?;
+        // The alphabet lacks these digits because they resemble letters.
+        let rest = rest.replace('0', "o").replace('1', "l").replace('8', "b");
+        let bytes = from_base32(&rest).ok_or(TokenError::Damaged)?;
         let (body, check) = bytes.split_at_checked(BODY_BYTES).ok_or(TokenError::Damaged)?;
         if check != check_of(body) {
             return Err(TokenError::Damaged);
@@ -206,6 +232,23 @@ mod tests {
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric()), "{text}");
         assert_eq!(token.hash(), TokenHash::of_secret(&token.secret()));
         assert!(!format!("{token:?}").contains("secret"));
+    }
+
+    #[test]
+    fn a_token_is_read_as_it_is_pasted() {
+        let token = token();
+        let text = token.to_string();
+        let (head, tail) = text.split_at(40);
+        for pasted in [
+            format!("{head}\r\n  {tail}"),
+            format!("{head}\\\n{tail}"),
+            format!("> {head}=\n> {tail}"),
+            format!("\u{feff}“{head}\u{200b}{tail}”."),
+            format!("okapifs join okapi1:7001 {text}\ntoken 12ab expires at noon"),
+            format!("{MARK} {}", text[MARK.len()..].replace('o', "0").replace('l', "1")),
+        ] {
+            assert_eq!(Token::parse(&pasted), Ok(token.clone()), "{pasted}");
+        }
     }
 
     #[test]

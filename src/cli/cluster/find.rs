@@ -42,7 +42,7 @@ pub(crate) struct Cluster {
 
 /// The cluster named by `chosen`, else the machine's own.
 pub(crate) fn cluster(chosen: Option<&str>) -> anyhow::Result<Cluster> {
-    let Some(chosen) = chosen else { return own_cluster() };
+    let Some(chosen) = chosen else { return configured(&default_config()?) };
     let dir = Path::new(chosen);
     if dir.is_dir() {
         return configured(&config_dir(dir)?);
@@ -59,19 +59,19 @@ pub(crate) fn cluster(chosen: Option<&str>) -> anyhow::Result<Cluster> {
     }
 }
 
-/// The machine's own cluster, else the only one that runs here.
-fn own_cluster() -> anyhow::Result<Cluster> {
+/// The client configuration of the machine's own cluster, else of the only one that runs here.
+pub(crate) fn default_config() -> anyhow::Result<PathBuf> {
     let own = own_config();
     refuse_if_hidden(&own.join(ClientFile::NAME))?;
     if own.join(ClientFile::NAME).exists() {
-        return configured(&own);
+        return Ok(own);
     }
     let running: Vec<PathBuf> = running::nodes().into_iter().collect();
     match running.as_slice() {
         [] => bail!(
             "no cluster runs here, and none was named: write --cluster DIR or HOST, or begin with `okapifs up DIR` or `okapifs join`"
         ),
-        [dir] => configured(&config_dir(dir)?),
+        [dir] => config_dir(dir),
         several => {
             let all: Vec<String> = several.iter().map(|dir| dir.display().to_string()).collect();
             bail!("{} clusters run here: write --cluster and one of {}", all.len(), all.join(", "))
@@ -185,7 +185,7 @@ pub(crate) fn credentials(dir: &Path) -> anyhow::Result<Credentials> {
 
 /// `HOST[:PORT][,HOST[:PORT]]…` as `host:port` each; IPv6 addresses are in brackets. `None` when it is not that.
 pub(crate) fn addresses(list: &str) -> Option<Vec<String>> {
-    list.split(',').map(address).collect()
+    list.split(',').map(str::trim).map(address).collect()
 }
 
 fn address(text: &str) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Monitors, servers and mounts as tables: what `okapifs status` and the lists show.
 
-use crate::cli::text::print;
-use crate::types::{MonitorRole, Program, ServerDuty, ServerState, Timestamp, Weight};
+use crate::cli::text::{print, when};
+use crate::types::{MonitorRole, Program, ServerDuty, ServerState, Weight};
 use crate::wire::admin::{ServerStatus, Status};
 use crate::wire::servers::Scrubbed;
 
@@ -67,8 +67,7 @@ fn damaged(scrub: &Scrubbed) -> String {
 
 /// When all blocks had been read last.
 fn scrubbed(scrub: &Scrubbed) -> String {
-    let at = |seconds| Timestamp { seconds, nanos: 0 }.to_string();
-    scrub.ended.map_or_else(|| "not yet".to_owned(), at)
+    scrub.ended.map_or_else(|| "not yet".to_owned(), when::printed)
 }
 
 pub(crate) fn clients(status: &Status) -> Vec<Vec<String>> {

@@ -6,6 +6,7 @@ use anyhow::Context;
 
 use super::admin::{Admin, unexpected};
 use super::find;
+use crate::cli::text::file;
 use crate::crypto::Token;
 use crate::env::clock::{Clock, SystemClock};
 use crate::types::{ClientPolicy, MonitorGrant, Timestamp, TokenGrant, TokenRole};
@@ -45,10 +46,8 @@ pub(crate) async fn make(
 
 /// Reads a token from the command line, or from a file when it is written as `@FILE`.
 pub(crate) fn read(text: &str) -> anyhow::Result<Token> {
-    let token = match text.strip_prefix('@') {
-        Some(path) => std::fs::read_to_string(Path::new(path))
-            .with_context(|| format!("{path} cannot be read"))?,
-        None => text.to_owned(),
-    };
-    Ok(Token::parse(&token)?)
+    match text.trim_start().strip_prefix('@') {
+        Some(path) => Token::parse(&file::read(Path::new(path))?).with_context(|| path.to_owned()),
+        None => Ok(Token::parse(text)?),
+    }
 }

@@ -1,19 +1,18 @@
 //! One value of a configuration file is replaced; what people wrote around it stays.
 
-use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, anyhow};
 use toml::Value;
 use toml::de::DeTable;
 
+use crate::cli::text::file;
 use crate::env::system::files::{PUBLIC, write_atomic};
 
 /// Brings the list `key` of a file of `host:port`s up to date. Names of hosts stay in it: somebody wrote them, and
 /// knows why. A list that has all of them and more stays as it is: the others may be about to come. Whether it changed.
 pub(crate) fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyhow::Result<bool> {
-    let text =
-        fs::read_to_string(path).with_context(|| format!("{} cannot be read", path.display()))?;
+    let text = file::read(path)?;
     let changed = replaced(&text, key, learnt)
         .with_context(|| format!("{} cannot be changed", path.display()))?;
     let Some(changed) = changed else { return Ok(false) };

@@ -6,8 +6,8 @@
 
 pub(crate) mod edit;
 pub(crate) mod overrides;
+mod values;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use self::overrides::{Key, Kind, Setting};
-use crate::cli::text::size;
+use crate::cli::text::file;
 use crate::env::system::files::{PUBLIC, write_atomic};
 use crate::types::{ClusterId, Width};
 
@@ -40,8 +40,7 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
     fn in_force(dir: &Path, flags: &[String]) -> anyhow::Result<(Self, Vec<Setting>)> {
         Self::load(dir)?;
         let path = dir.join(Self::NAME);
-        let text = fs::read_to_string(&path)
-            .with_context(|| format!("{} cannot be read", path.display()))?;
+        let text = file::read(&path)?;
         let environment = |variable: &str| std::env::var(variable).ok();
         let laid = overrides::lay_over(&text, Self::ROLE, Self::KEYS, environment, flags);
         let (table, settings) = laid.with_context(|| path.display().to_string())?;
@@ -52,13 +51,16 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
     /// Reads it from `dir`, as it stands there.
     fn load(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(Self::NAME);
-        let text = fs::read_to_string(&path)
-            .with_context(|| format!("{} cannot be read", path.display()))?;
+        let text = file::read(&path)?;
         toml::from_str(&text).map_err(|error| {
             let message = error.message();
             let before = error.span().map_or("", |span| &text[..span.start]);
             let line = before.matches('\n').count() + 1;
-            anyhow::anyhow!("{}, line {line}: {message}", path.display())
+            let hint = match text.parse::<toml::Table>() {
+                Ok(_) => "",
+                Err(_) => "; write KEY = VALUE, with text and units in straight quotes: \"300GB\"",
+            };
+            anyhow::anyhow!("{}, line {line}: {message}{hint}", path.display())
         })
     }
 
@@ -120,13 +122,21 @@ pub(crate) struct MonitorFile {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) agent: Option<String>,
     /// For how many seconds a monitor is missed before another takes its place; 0 leaves that to people.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "values::seconds",
+        default
+    )]
     pub(crate) replace_after_s: Option<u64>,
     /// For how many seconds a server is missed before all that it had is made anew on others; 0 leaves that to people.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "values::seconds",
+        default
+    )]
     pub(crate) rebuild_after_s: Option<u64>,
     /// The same, in days, for a lent server that has said goodbye.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::days", default)]
     pub(crate) away_days: Option<u32>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
@@ -153,9 +163,9 @@ impl ConfigFile for MonitorFile {
     const ROLE: &'static str = "MONITOR";
     const KEYS: &'static [Key] = &[
         Key { name: "listen", kind: Kind::Text, default: None },
-        Key { name: "replace_after_s", kind: Kind::Number, default: Some("600") },
-        Key { name: "rebuild_after_s", kind: Kind::Number, default: Some("900") },
-        Key { name: "away_days", kind: Kind::Number, default: Some("7") },
+        Key { name: "replace_after_s", kind: Kind::Seconds, default: Some("600") },
+        Key { name: "rebuild_after_s", kind: Kind::Seconds, default: Some("900") },
+        Key { name: "away_days", kind: Kind::Days, default: Some("7") },
         Key { name: "hold_level", kind: Kind::Number, default: Some("not held") },
     ];
 }
@@ -199,16 +209,20 @@ pub(crate) struct ServerFile {
     /// `host:port` of the monitors.
     pub(crate) monitors: Vec<String>,
     /// Bytes that its shards may take; all of its disk when absent.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "size::in_file", default)]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::size", default)]
     pub(crate) capacity_bytes: Option<u64>,
     /// How much of its time it gives to making lost shards anew while clients are served, in per cent.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "values::per_cent",
+        default
+    )]
     pub(crate) rebuild_share: Option<u64>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub(crate) removed: bool,
     /// In so many days every block is read once; 0: never.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::days", default)]
     pub(crate) scrub_days: Option<u32>,
 }
 
@@ -228,8 +242,8 @@ impl ConfigFile for ServerFile {
         Key { name: "domain", kind: Kind::Text, default: None },
         Key { name: "monitors", kind: Kind::List, default: None },
         Key { name: "capacity_bytes", kind: Kind::Size, default: Some("all of its disk") },
-        Key { name: "rebuild_share", kind: Kind::Number, default: Some("7") },
-        Key { name: "scrub_days", kind: Kind::Number, default: Some("30") },
+        Key { name: "rebuild_share", kind: Kind::PerCent, default: Some("7") },
+        Key { name: "scrub_days", kind: Kind::Days, default: Some("30") },
     ];
 }
 
@@ -276,8 +290,8 @@ pub(crate) struct ClientFile {
 
 impl ConfigFile for ClientFile {
     const NAME: &'static str = "okapifs.toml";
-    const ABOUT: &'static str = "How this machine finds its OkapiFS cluster. Copy this directory to /etc/okapifs of a\n\
-        machine that is to mount the cluster. The key in tls/ lets its holder do what this client may.\n\
+    const ABOUT: &'static str = "How this machine finds its OkapiFS cluster. The key in tls/ lets its holder do what this client may.\n\
+        Do not copy this directory to another machine: each one joins with its own token (`okapifs token new`).\n\
         OKAPIFS_CLIENT_MONITORS is stronger than `monitors` here.";
     const ROLE: &'static str = "CLIENT";
     const KEYS: &'static [Key] = &[Key { name: "monitors", kind: Kind::List, default: None }];
@@ -354,6 +368,8 @@ fn parse_cluster(text: &str, file: &str) -> anyhow::Result<ClusterId> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -403,11 +419,26 @@ mod tests {
         };
         assert_eq!(load("4096").expect("a number"), Some(4096));
         assert_eq!(load("\"1.5G\"").expect("a size"), Some(3 << 29));
-        let error = format!("{:#}", load("\"1,5G\"").expect_err("two sizes"));
+        let error = format!("{:#}", load("\"1,500G\"").expect_err("two sizes"));
         assert!(
             error.contains("server.toml, line ") && error.contains("may be two sizes"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn a_file_from_windows_with_units_is_read() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let text = "\u{feff}listen = \"a:1\"\r\nreplace_after_s = \"10 min\"\r\n\
+            rebuild_after_s = \"never\"\r\naway_days = \"2 weeks\"\r\n";
+        let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        fs::write(dir.path().join(MonitorFile::NAME), bytes).expect("written");
+        let read = |flags: &[String]| {
+            let (file, _) = MonitorFile::in_force(dir.path(), flags).expect("read");
+            (file.replace_after_s, file.rebuild_after_s, file.away_days)
+        };
+        assert_eq!(read(&[]), (Some(600), Some(0), Some(14)));
+        assert_eq!(read(&["rebuild_after_s = 1h".to_owned()]).1, Some(3600));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use anyhow::{Context, Error, bail};
 use toml::de::DeTable;
 use toml::{Table, Value};
 
-use crate::cli::text::size;
+use crate::cli::text::{duration, size, words};
 
 /// A key that a file may have.
 pub(crate) struct Key {
@@ -30,6 +30,9 @@ pub(crate) enum Kind {
     Number,
     /// As [`size`] reads it.
     Size,
+    Seconds,
+    Days,
+    PerCent,
     /// Separated by commas.
     List,
 }
@@ -78,6 +81,7 @@ pub(crate) fn lay_over(
         let Some((name, written)) = flag.split_once('=') else {
             bail!("--set {flag:?}: write KEY=VALUE");
         };
+        let name = name.trim();
         let Some(key) = keys.iter().find(|key| key.name == name) else {
             let known: Vec<&str> = keys.iter().map(|key| key.name).collect();
             bail!("--set {flag:?}: there is no such key; there are {}", known.join(", "));
@@ -91,18 +95,21 @@ pub(crate) fn lay_over(
 
 impl Key {
     fn read(&self, written: &str) -> anyhow::Result<Value> {
-        Ok(match self.kind {
-            Kind::Text => Value::String(written.to_owned()),
-            Kind::Number => {
-                let explain = || format!("{written:?} is no number");
-                Value::Integer(written.parse().with_context(explain)?)
-            }
-            Kind::Size => Value::Integer(i64::try_from(size::parse(written).map_err(Error::msg)?)?),
+        let written = written.trim();
+        let number = match self.kind {
+            Kind::Text => return Ok(written.into()),
             Kind::List => {
-                let parts = written.split(',').filter(|part| !part.is_empty());
-                Value::Array(parts.map(|part| Value::String(part.to_owned())).collect())
+                let parts = written.split(',').map(str::trim).filter(|part| !part.is_empty());
+                return Ok(parts.collect::<Vec<_>>().into());
             }
-        })
+            Kind::Size if words::is_unlimited(written) => return Ok(written.into()),
+            Kind::Size => size::parse(written),
+            Kind::Number => size::count(written),
+            Kind::Seconds => duration::seconds(written),
+            Kind::Days => duration::days(written).map(u64::from),
+            Kind::PerCent => words::per_cent(written),
+        };
+        Ok(Value::Integer(i64::try_from(number.map_err(Error::msg)?)?))
     }
 }
 
@@ -187,6 +194,6 @@ mod tests {
         assert!(refused(&[], &["lisen=a"]).contains("there are listen, monitors"));
         assert!(refused(&[], &["listen"]).contains("KEY=VALUE"));
         let error = refused(&[("OKAPIFS_SERVER_CAPACITY_BYTES", "much")], &[]);
-        assert!(error.contains("OKAPIFS_SERVER_CAPACITY_BYTES: \"much\" is no size"), "{error}");
+        assert!(error.contains("OKAPIFS_SERVER_CAPACITY_BYTES: \"much\" is not a size"), "{error}");
     }
 }

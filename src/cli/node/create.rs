@@ -13,6 +13,7 @@ use crate::cli::cluster::find;
 use crate::cli::config_files::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile,
 };
+use crate::cli::text::file;
 use crate::crypto::seal::SealKey;
 use crate::crypto::{Authority, Identity, Role};
 use crate::env::clock::{Clock, SystemClock};
@@ -154,9 +155,9 @@ pub(crate) fn add_servers(
 fn load_authority(dir: &NodeDir) -> anyhow::Result<Authority> {
     let read = |name: &str| {
         let path = dir.ca().join(name);
-        fs::read_to_string(&path).with_context(|| {
+        file::read(&path).with_context(|| {
             format!(
-                "{} cannot be read, and is needed to make members here; where it was moved away, `okapifs server add {1}` and `okapifs monitor add {1}` ask the monitors instead",
+                "{} is needed to make members here; if it was moved away, `okapifs server add {1}` and `okapifs monitor add {1}` ask the monitors instead",
                 path.display(),
                 dir.root().display()
             )

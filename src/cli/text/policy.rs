@@ -3,6 +3,7 @@
 
 use anyhow::{Context, bail};
 
+use super::words::{self, yes_or_no};
 use crate::types::{ClientPolicy, IdRange};
 
 /// What a client may do. What is not named stays as it is.
@@ -75,14 +76,6 @@ pub(crate) fn describe(policy: &ClientPolicy) -> String {
     words.join(" ")
 }
 
-fn yes_or_no(text: &str) -> Result<bool, String> {
-    match text {
-        "yes" => Ok(true),
-        "no" => Ok(false),
-        _ => Err("write yes or no".to_owned()),
-    }
-}
-
 fn subtree(path: &str) -> anyhow::Result<Vec<u8>> {
     let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
     if !path.starts_with('/') || names.iter().any(|name| matches!(*name, "." | "..")) {
@@ -92,14 +85,15 @@ fn subtree(path: &str) -> anyhow::Result<Vec<u8>> {
 }
 
 fn id_map(text: &str) -> anyhow::Result<Vec<IdRange>> {
-    if text == "none" {
+    if words::is_off(text) {
         return Ok(Vec::new());
     }
     text.split(',').map(id_range).collect()
 }
 
 fn id_range(text: &str) -> anyhow::Result<IdRange> {
-    let numbers: Result<Vec<u32>, _> = text.split(':').map(str::parse).collect();
+    let numbers: Result<Vec<u32>, _> =
+        text.split(':').map(|number| number.trim().parse()).collect();
     let numbers = numbers.with_context(|| explain(text))?;
     let [local, cluster, count] = numbers[..] else { bail!(explain(text)) };
     let range = IdRange { local, cluster, count };

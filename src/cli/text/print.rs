@@ -7,6 +7,8 @@ use std::io::Write;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use crate::wire::admin::counted;
+
 /// One line of result. A reader that has gone away (`okapifs status | head -1`) is no error.
 pub(crate) fn line(text: impl Display) {
     let mut out = std::io::stdout().lock();
@@ -80,7 +82,7 @@ pub(crate) fn bytes(count: u64) -> String {
         unit += 1;
     }
     match unit {
-        0 => format!("{count} bytes"),
+        0 => counted(count, "byte"),
         _ => format!("{scaled:.1} {}", UNITS[unit]),
     }
 }

@@ -27,13 +27,15 @@ use zeroize::Zeroizing;
 use crate::types::{ClusterId, KeyId, Secret, VolumeId};
 
 const FILE_MARK: &str = "okapifs-master-key-1";
+/// Hexadecimal digits in the file: 32 of the cluster, 64 of the key, 32 of its fingerprint.
+const FILE_DIGITS: usize = 128;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MasterKey(pub(crate) Secret);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum KeyFileError {
-    #[error("that is no key: give the file that `okapifs key save` has written")]
+    #[error("this file holds no key: name the file that `okapifs key save` wrote")]
     NoKey,
     #[error("that key is damaged or mistyped: compare it with another copy")]
     Damaged,
@@ -72,19 +74,43 @@ impl MasterKey {
         )
     }
 
+    /// Reads the file, also after it was typed in from paper. The key is the place in the digits
+    /// where 64 of them are followed by their fingerprint, so text around it does no harm.
     pub(crate) fn from_file(text: &str) -> Result<(ClusterId, Self), KeyFileError> {
-        let words: Vec<&str> = text.trim_start_matches('\u{feff}').split_whitespace().collect();
-        let [FILE_MARK, cluster, digits, fingerprint] = words[..] else {
-            return Err(KeyFileError::NoKey);
-        };
-        let number = |digits| u128::from_str_radix(digits, 16).map_err(|_| KeyFileError::Damaged);
-        let mut key = Self(Secret::default());
-        let is_read = digits.len() == 64 && HEX.decode_mut(digits.as_bytes(), &mut key.0.0).is_ok();
-        if !is_read || key.fingerprint() != number(fingerprint)? {
-            return Err(KeyFileError::Damaged);
-        }
-        Ok((ClusterId(number(cluster)?), key))
+        let digits = hex_digits(text);
+        let number = |digits: &[u8]| u128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
+        let found = digits.windows(FILE_DIGITS).find_map(|window| {
+            let mut key = Self(Secret::default());
+            HEX.decode_mut(&window[32..96], &mut key.0.0).ok()?;
+            let cluster = ClusterId(number(&window[..32])?);
+            (key.fingerprint() == number(&window[96..])?).then_some((cluster, key))
+        });
+        let mut marks = text.as_bytes().windows(FILE_MARK.len());
+        let has_mark = marks.any(|word| word.eq_ignore_ascii_case(FILE_MARK.as_bytes()));
+        found.ok_or(match has_mark || digits.len() > FILE_DIGITS / 2 {
+            true => KeyFileError::Damaged,
+            false => KeyFileError::NoKey,
+        })
     }
+}
+
+/// Returns the digits of all hexadecimal words, without labels (`Key:`) and line numbers (`2.`).
+/// O, I and l are read as the digits that they resemble.
+fn hex_digits(text: &str) -> Zeroizing<Vec<u8>> {
+    let digit = |c: char| match c {
+        'O' | 'o' => Some(b'0'),
+        'I' | 'i' | 'l' | 'L' => Some(b'1'),
+        _ => u8::try_from(c).ok().filter(u8::is_ascii_hexdigit),
+    };
+    let is_label = |word: &str| word.ends_with([':', '.', ')']) && word.len() <= 3;
+    let mut digits = Zeroizing::new(Vec::with_capacity(text.len()));
+    let words = text.split_whitespace().filter(|word| !is_label(word));
+    for word in words.flat_map(|word| word.split(|c: char| !c.is_alphanumeric())) {
+        if word.chars().all(|c| digit(c).is_some()) {
+            digits.extend(word.chars().filter_map(digit));
+        }
+    }
+    digits
 }
 
 #[cfg(test)]

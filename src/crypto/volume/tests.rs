@@ -60,6 +60,31 @@ fn a_key_that_was_typed_again_is_read_or_refused() {
     let file = master().to_file(ClusterId(9));
     let of_windows = format!("\u{feff}{}", file.replace('\n', " \r\n"));
     assert_eq!(MasterKey::from_file(&of_windows), Ok((ClusterId(9), master())));
+    let in_groups = |size: usize, between: &str| {
+        let line = |line: &str| {
+            let groups = line.as_bytes().chunks(size).map(|group| str::from_utf8(group).unwrap());
+            groups.collect::<Vec<_>>().join(between) + "\n"
+        };
+        file.lines().map(line).collect::<String>()
+    };
+    let labelled = |labels: [&str; 4]| {
+        labels.iter().zip(file.lines()).map(|(label, line)| format!("{label} {line}\n")).collect()
+    };
+    for typed in [
+        file.to_uppercase(),
+        in_groups(4, " "),
+        in_groups(2, ":"),
+        in_groups(8, "-"),
+        in_groups(40, "\n"),
+        file.replace('0', "O").replace('1', "l"),
+        format!("Key of the office, 20 Dec 2026\n{}added by Ada", *file),
+        file.replace(FILE_MARK, ""),
+        labelled(["1.", "2.", "3.", "4."]),
+        labelled(["", "ID:", "Key:", "Fingerprint ="]),
+        labelled([">"; 4]),
+    ] {
+        assert_eq!(MasterKey::from_file(&typed), Ok((ClusterId(9), master())), "{typed}");
+    }
     for typo in ["0110", "010", "01é"] {
         assert_eq!(
             MasterKey::from_file(&file.replacen("0101", typo, 1)),
