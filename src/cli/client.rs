@@ -9,7 +9,10 @@ use anyhow::bail;
 use super::cluster::admin::{Admin, block_on, unexpected};
 use super::cluster::volumes::Volume;
 use super::cluster::{find, machines};
+use super::text::consent::{Consent, Doubt};
 use super::text::{policy, print};
+use crate::agent::ADMINISTRATOR;
+use crate::wire::admin::{Status, listed};
 use crate::wire::trust::{ClientEntry, Request, Response};
 
 /// The clients, which mount the cluster, and what they may do.
@@ -22,6 +25,9 @@ pub(super) enum Command {
     Revoke {
         /// The client's name, or that of its machine.
         name: String,
+
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -45,14 +51,31 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         match command {
             Command::List => list(&admin).await,
             Command::Set(arguments) => set(arguments, &admin).await,
-            Command::Revoke { name } => revoke(&admin, name).await,
+            Command::Revoke { name, consent } => revoke(&admin, name, *consent).await,
         }
     })
 }
 
-async fn revoke(admin: &Admin, name: &str) -> anyhow::Result<()> {
-    let known = clients(admin).await?;
-    let name = meant(admin, &known, name).await?;
+async fn revoke(admin: &Admin, typed: &str, consent: Consent) -> anyhow::Result<()> {
+    let (known, status) = (clients(admin).await?, admin.status().await?);
+    let names: Vec<String> = known.iter().map(|client| client.name.clone()).collect();
+    let name = machines::client(&status, &names, typed)?;
+    let mounts = status.clients.iter().filter(|mount| mount.name == name);
+    let mounts: Vec<String> =
+        mounts.map(|one| format!("{}:{}", one.host, one.mountpoint)).collect();
+    let what = match mounts.as_slice() {
+        [] => format!("client {name}"),
+        _ => format!("client {name}, which mounts {}", listed(&mounts)),
+    };
+    let has_first = known.iter().any(|client| client.name == ADMINISTRATOR && !client.revoked);
+    match machines::doubt_of_client(&status, &name) {
+        doubt if has_first && doubt != Doubt::None => consent.obtain(
+            &format!("revoke {what} (the first machine's client is called {ADMINISTRATOR})"),
+            doubt,
+        )?,
+        _ if name != typed => consent.obtain(&format!("revoke {what}"), Doubt::Healthy)?,
+        _ => {}
+    }
     let policy = known
         .into_iter()
         .find(|client| client.name == name)
@@ -61,6 +84,8 @@ async fn revoke(admin: &Admin, name: &str) -> anyhow::Result<()> {
     // Before: it may be the one that asks.
     let volumes = Volume::all(admin).await?;
     admin.ask_trust(Request::RevokeClient { name: name.clone() }).await?;
+    print::line(format_args!("revoked {what}"));
+    left_behind(&status, &names, &name).iter().for_each(print::line);
     if policy.admin && volumes.iter().any(|volume| volume.sealing().is_some()) {
         print::line(format_args!(
             "{name} could ask for the master key: `okapifs events` shows whether it has, and then no new key helps"
@@ -76,6 +101,26 @@ async fn revoke(admin: &Admin, name: &str) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Names the servers and monitors of a client's machine, which revoking the client does not affect.
+fn left_behind(status: &Status, known: &[String], client: &str) -> Vec<String> {
+    let is_own = |name: &&String| machines::owner(known, name) == Some(client);
+    let servers = status.servers.iter().map(|one| &one.name).filter(is_own).map(|name| {
+        format!("  {name}: `okapifs server drain {name}`, then `okapifs server remove {name}`")
+    });
+    let monitors = status.monitors.iter().map(|one| &one.name).filter(is_own).map(|name| {
+        format!(
+            "  {name}: `okapifs monitor replace {name}` on a machine without a monitor. Its disk can issue certificates, so keep a thief off your network"
+        )
+    });
+    let mut lines: Vec<String> = monitors.chain(servers).collect();
+    if !lines.is_empty() {
+        let heading =
+            "Its machine still has these members. If it is stolen or gone, retire them too:";
+        lines.insert(0, heading.to_owned());
+    }
+    lines
 }
 
 async fn list(admin: &Admin) -> anyhow::Result<()> {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 
 use super::cluster::find;
 use super::config_files::overrides::{Origin, Setting};
@@ -77,12 +77,20 @@ fn mounts(home: &Path) -> anyhow::Result<Vec<Vec<String>>> {
         let from = format!("[[mount]] {number}");
         Options::parse(std::slice::from_ref(&mount.options), false)
             .with_context(|| format!("{}, {from}", path.display()))?;
+        ensure!(
+            mount.at.is_absolute(),
+            "{}, {from}: write an absolute path as `at`",
+            path.display()
+        );
         let at = mount.at.display().to_string();
         let values = [("at", at), ("subdir", mount.subdir), ("options", mount.options)];
         for (key, value) in values.into_iter().filter(|(_, value)| !value.is_empty()) {
             let file = path.display().to_string();
             rows.push(vec![file, key.to_owned(), format!("{value:?}"), from.clone()]);
         }
+    }
+    if rows.is_empty() {
+        rows.push([&path.to_string_lossy(), "mount", "[]", "default"].map(str::to_owned).to_vec());
     }
     Ok(rows)
 }

@@ -126,7 +126,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         ));
     }
     print::line(format_args!(
-        "move {} to a safe address: it is the backup of what makes members of this cluster",
+        "move {} to a safe place: it is the backup of what makes members of this cluster",
         dir.ca().display()
     ));
     Ok(())

@@ -4,21 +4,22 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use tokio::sync::watch;
 
 use super::cluster::admin::{self, Admin};
 use super::cluster::{find, machines, tables};
-use super::config_files::{ClusterFile, ConfigFile, MonitorFile};
+use super::config_files::{AgentFile, ClusterFile, ConfigFile, MonitorFile};
 use super::figures::told::{run_dir, tell, unit_of};
 use super::node::address::refuse_wildcard;
 use super::node::dir::NodeDir;
 use super::node::new_monitor;
 use super::node::process::{RunOptions, announce, retract, serving_runtime, until_asked};
+use super::text::consent::Consent;
 use super::text::print;
 use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
 use crate::types::{Incarnation, MonitorId};
-use crate::wire::admin::Request;
+use crate::wire::admin::{Request, Status};
 
 /// For how long a monitor is missed before another takes its place, unless the file says otherwise.
 const REPLACE_AFTER_S: u64 = 600;
@@ -61,14 +62,18 @@ pub(super) struct Run {
 /// it joins by itself. With two monitors the second only copies; from three on the loss of one stops nothing.
 #[derive(clap::Args, Debug)]
 pub(super) struct Add {
-    /// The node's directory, which `okapifs init`, `okapifs join` or `okapifs up` has made.
-    #[arg(default_value = find::NODE_DIR)]
-    dir: PathBuf,
+    /// The node's directory, which `okapifs init`, `okapifs join` or `okapifs up` has made [default: the one that
+    /// --cluster names, else /var/lib/okapifs].
+    dir: Option<PathBuf>,
 
-    /// HOST:PORT where it will listen; all others reach it there [default: port 7001, or a free one, of the host
-    /// where the node's agent listens].
+    /// HOST:PORT where it will listen; all others reach it there [default: the node's first port,
+    /// usually 7001, or the next free one after its servers].
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
+
+    /// Add it although this machine has a monitor already, and the cluster has other machines.
+    #[arg(long)]
+    force: bool,
 }
 
 /// Let a monitor go, for good.
@@ -78,9 +83,14 @@ pub(super) struct Add {
 pub(super) struct Remove {
     /// Its name (`okapifs monitor list`), or that of its machine.
     name: String,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// Let a monitor go as soon as another can take its place, and add that one on this machine.
+///
+/// Run it on a machine that has no other monitor; `okapifs status` names one.
 #[derive(clap::Args, Debug)]
 pub(super) struct Replace {
     /// The name of the one that is to go, or of its machine.
@@ -88,31 +98,18 @@ pub(super) struct Replace {
 
     #[command(flatten)]
     by: Add,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
         Command::Run(arguments) => serve_dir(arguments),
         Command::List => list(cluster),
-        Command::Add(arguments) => add(arguments),
-        Command::Remove(arguments) => {
-            remove(&arguments.name, false, cluster)?;
-            print::line(format_args!(
-                "{} goes for good; next: remove its directory (`okapifs status` says whether another monitor is needed)",
-                arguments.name
-            ));
-            Ok(())
-        }
-        Command::Replace(arguments) => {
-            // Of the cluster that the new one will be in, and only if there can be one.
-            let node = NodeDir::existing(&arguments.by.dir)?.root().display().to_string();
-            remove(&arguments.name, true, Some(cluster.unwrap_or(&node)))?;
-            print::line(format_args!(
-                "{} goes when the new one has caught up; remove its directory then",
-                arguments.name
-            ));
-            add(&arguments.by)
-        }
+        Command::Add(arguments) => add(arguments, cluster),
+        Command::Remove(arguments) => remove(arguments, cluster),
+        Command::Replace(arguments) => replace(arguments, cluster),
     }
 }
 
@@ -123,12 +120,39 @@ fn list(cluster: Option<&str>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn add(arguments: &Add) -> anyhow::Result<()> {
-    if let Some(listen) = &arguments.listen {
-        refuse_wildcard(listen)?;
+impl Add {
+    fn node(&self, cluster: Option<&str>) -> anyhow::Result<NodeDir> {
+        self.listen.as_deref().map(refuse_wildcard).transpose()?;
+        NodeDir::existing(&find::node_dir(self.dir.as_deref(), cluster)?)
     }
-    let dir = NodeDir::existing(&arguments.dir)?;
-    let (name, is_started) = new_monitor::add(&dir, arguments.listen.as_deref())?;
+
+    fn refuse_crowding(
+        &self,
+        dir: &NodeDir,
+        status: &Status,
+        replaced: Option<&str>,
+    ) -> anyhow::Result<()> {
+        let address = match &self.listen {
+            Some(listen) => listen.clone(),
+            None => AgentFile::load(&dir.agent())?.listen,
+        };
+        match machines::crowding(status, &address, replaced) {
+            Some(why) if !self.force => bail!("{why}, or add --force"),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn add(arguments: &Add, cluster: Option<&str>) -> anyhow::Result<()> {
+    let dir = arguments.node(cluster)?;
+    let cluster = find::configured(&dir.client())?;
+    let status = admin::block_on(async { Admin::connect(&cluster).await?.status().await })?;
+    arguments.refuse_crowding(&dir, &status, None)?;
+    create(&dir, arguments)
+}
+
+fn create(dir: &NodeDir, arguments: &Add) -> anyhow::Result<()> {
+    let (name, is_started) = new_monitor::add(dir, arguments.listen.as_deref())?;
     let home = dir.of(&name);
     match is_started {
         true => print::line(format_args!("made {}; its agent starts it", home.display())),
@@ -141,13 +165,49 @@ fn add(arguments: &Add) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn remove(name: &str, once_replaced: bool, cluster: Option<&str>) -> anyhow::Result<()> {
+fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::block_on(async {
         let admin = Admin::connect(&cluster).await?;
-        let name = machines::monitor(&admin.status().await?, name)?;
-        admin.have_done(&Request::RemoveMonitor { name, once_replaced }).await
+        let status = admin.status().await?;
+        let (monitor, doubt) = machines::monitor(&status, name)?;
+        let name = &monitor.name;
+        consent.obtain(&format!("remove {name} at {}", monitor.address), doubt)?;
+        admin
+            .have_done(&Request::RemoveMonitor { name: name.clone(), once_replaced: false })
+            .await?;
+        print::line(format_args!(
+            "{name} goes for good; next: remove its directory (`okapifs status` says whether another monitor is needed)"
+        ));
+        Ok(())
     })
+}
+
+fn replace(Replace { name, by, consent }: &Replace, cluster: Option<&str>) -> anyhow::Result<()> {
+    let dir = by.node(cluster)?;
+    let own = find::configured(&dir.client())?;
+    let cluster = cluster.map_or_else(|| Ok(own.clone()), |chosen| find::cluster(Some(chosen)))?;
+    ensure!(
+        cluster.credentials.identity().cluster == own.credentials.identity().cluster,
+        "{} belongs to another cluster than --cluster or OKAPIFS_CLUSTER names: leave that out",
+        dir.root().display()
+    );
+    admin::block_on(async {
+        let admin = Admin::connect(&cluster).await?;
+        let status = admin.status().await?;
+        let (monitor, doubt) = machines::monitor(&status, name)?;
+        let name = &monitor.name;
+        by.refuse_crowding(&dir, &status, Some(name))?;
+        consent.obtain(&format!("replace {name} at {}", monitor.address), doubt)?;
+        admin
+            .have_done(&Request::RemoveMonitor { name: name.clone(), once_replaced: true })
+            .await?;
+        print::line(format_args!(
+            "{name} goes when the new one has caught up; remove its directory then"
+        ));
+        Ok(())
+    })?;
+    create(&dir, by)
 }
 
 fn serve_dir(arguments: &Run) -> anyhow::Result<()> {

@@ -7,17 +7,19 @@ use tokio::sync::watch;
 
 use super::cluster::admin::{self, Admin};
 use super::cluster::duties::{self, change};
-use super::cluster::{find, machines, tables};
+use super::cluster::machines::{self, Intent};
+use super::cluster::{find, tables};
 use super::config_files::{ConfigFile, ServerFile};
 use super::figures::told::{run_dir, tell, unit_of};
 use super::node::address::refuse_wildcard;
 use super::node::dir::NodeDir;
 use super::node::new_server;
 use super::node::process::{RunOptions, announce, retract, serving_runtime, until_asked};
+use super::text::consent::Consent;
 use super::text::{print, words};
 use crate::server::{self, Config, JoinError, RunError};
 use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
-use crate::wire::admin::Request;
+use crate::wire::admin::{Request, ServerStatus, listed};
 use crate::wire::lending;
 
 /// How much of its time a server gives to making lost shards anew while clients are served, unless server.toml says
@@ -52,9 +54,9 @@ impl Command {
 /// failure domain of the machine's other servers: no stripe depends on two of them.
 #[derive(clap::Args, Debug)]
 pub(super) struct Add {
-    /// The node's directory, which `okapifs init`, `okapifs join` or `okapifs up` has made.
-    #[arg(default_value = find::NODE_DIR)]
-    dir: PathBuf,
+    /// The node's directory, which `okapifs init`, `okapifs join` or `okapifs up` has made [default: the one that
+    /// --cluster names, else /var/lib/okapifs].
+    dir: Option<PathBuf>,
 
     /// A directory on the disk that it is to use [default: the node's directory].
     #[arg(long, value_name = "DIR")]
@@ -127,8 +129,11 @@ pub(super) struct Kind {
 /// certificate and its name are worth nothing from then on. Its directory can be removed.
 #[derive(clap::Args, Debug)]
 pub(super) struct Remove {
-    /// Its name (`okapifs server list`), or that of a machine, for all of its servers.
+    /// Its name (`okapifs server list`), or that of a machine. If some servers of that machine are down, only those are removed.
     name: String,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// Have a server delete again what the monitors tell it to.
@@ -172,7 +177,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             if let Some(listen) = listen {
                 refuse_wildcard(listen)?;
             }
-            let dir = NodeDir::existing(dir)?;
+            let dir = NodeDir::existing(&find::node_dir(dir.as_deref(), cluster)?)?;
             new_server::refuse_taken(&dir, disk.as_slice())?;
             let (name, is_started) = new_server::add(&dir, disk.as_deref(), listen.as_deref())?;
             print::line(match is_started {
@@ -189,39 +194,38 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Maintenance(Maintenance { name, .. }) => {
             assign(name, ServerDuty::Maintenance, cluster)
         }
-        Command::Weight(Share { name, weight }) => on(name, cluster, async |admin, names| {
-            let changes =
-                ServerChanges { weight: Some(Weight(*weight)), ..ServerChanges::default() };
-            change(admin, name, names, changes).await?;
-            each(names, |name| match weight {
-                0 => format!("{name} gets no new data, and keeps what it has"),
-                _ => format!("{name} gets its share from now on; data that it has follows"),
-            });
-            Ok(())
-        }),
-        Command::Class(Kind { name, class }) => on(name, cluster, async |admin, names| {
-            let changes = ServerChanges { class: Some(*class), ..ServerChanges::default() };
-            // Of a machine, its lent server is not meant.
-            let is_meant = |one: &&String| names.len() == 1 || !one.starts_with(lending::PREFIX);
-            let names: &[String] = &Vec::from_iter(names.iter().filter(is_meant).cloned());
-            change(admin, name, names, changes).await?;
-            each(names, |name| match *class {
-                StorageClass::NONE => format!("{name} is of no class"),
-                class => format!("{name} is of class {class}; data that is to be elsewhere moves"),
-            });
-            Ok(())
-        }),
-        Command::Remove(Remove { name }) => on(name, cluster, async |admin, names| {
-            for name in names {
-                admin.have_done(&Request::RemoveServer { name: name.clone() }).await?;
-                print::line(format_args!(
-                    "{name} is gone for good; next: remove its directory (where that is a link, what it points to as well)"
-                ));
-            }
-            Ok(())
-        }),
+        Command::Weight(Share { name, weight }) => {
+            on(name, Intent::Adjust, cluster, async |admin, names| {
+                let changes =
+                    ServerChanges { weight: Some(Weight(*weight)), ..ServerChanges::default() };
+                change(admin, name, names, changes).await?;
+                each(names, |name| match weight {
+                    0 => format!("{name} gets no new data, and keeps what it has"),
+                    _ => format!("{name} gets its share from now on; data that it has follows"),
+                });
+                Ok(())
+            })
+        }
+        Command::Class(Kind { name, class }) => {
+            on(name, Intent::Adjust, cluster, async |admin, names| {
+                let changes = ServerChanges { class: Some(*class), ..ServerChanges::default() };
+                // Of a machine, its lent server is not meant.
+                let is_meant =
+                    |one: &&String| names.len() == 1 || !one.starts_with(lending::PREFIX);
+                let names: &[String] = &Vec::from_iter(names.iter().filter(is_meant).cloned());
+                change(admin, name, names, changes).await?;
+                each(names, |name| match *class {
+                    StorageClass::NONE => format!("{name} is of no class"),
+                    class => {
+                        format!("{name} is of class {class}; data that is to be elsewhere moves")
+                    }
+                });
+                Ok(())
+            })
+        }
+        Command::Remove(arguments) => remove(arguments, cluster),
         Command::AllowDeleting(AllowDeleting { name }) => {
-            on(name, cluster, async |admin, names| {
+            on(name, Intent::Adjust, cluster, async |admin, names| {
                 for name in names {
                     admin.have_done(&Request::AllowDeleting { name: name.clone() }).await?;
                     print::line(format_args!("{name} deletes again what it is told to"));
@@ -235,19 +239,41 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 /// Does something about the server of that name, or about all of the machine of that name.
 fn on(
     name: &str,
+    intent: Intent,
     cluster: Option<&str>,
     work: impl AsyncFnOnce(&Admin, &[String]) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::block_on(async {
         let admin = Admin::connect(&cluster).await?;
-        let names = machines::servers(&admin.status().await?, &[name.to_owned()])?;
-        work(&admin, &names).await
+        let chosen = machines::to_change(&admin.status().await?, name, intent)?;
+        chosen.spared.iter().for_each(print::note);
+        work(&admin, &chosen.names).await
+    })
+}
+
+fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::Result<()> {
+    let cluster = find::cluster(cluster)?;
+    admin::block_on(async {
+        let admin = Admin::connect(&cluster).await?;
+        let status = admin.status().await?;
+        let chosen = machines::to_change(&status, name, Intent::Remove)?;
+        chosen.spared.iter().for_each(print::note);
+        let servers = || status.servers.iter().filter(|one| chosen.names.contains(&one.name));
+        let each = Vec::from_iter(servers().map(|one| format!("{} at {}", one.name, one.address)));
+        consent.obtain(&format!("remove {}", listed(&each)), chosen.doubt)?;
+        for ServerStatus { name, address, dir, .. } in servers() {
+            admin.have_done(&Request::RemoveServer { name: name.clone() }).await?;
+            print::line(format_args!(
+                "{name} at {address} is gone for good; next: remove its directory {dir} (where that is a link, what it points to as well)"
+            ));
+        }
+        Ok(())
     })
 }
 
 fn assign(name: &str, duty: ServerDuty, cluster: Option<&str>) -> anyhow::Result<()> {
-    on(name, cluster, async |admin, names| {
+    on(name, duty.into(), cluster, async |admin, names| {
         let told = duties::assign(admin, name, names, duty).await?;
         told.sentences.iter().for_each(print::line);
         told.warning.iter().for_each(print::note);

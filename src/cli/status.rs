@@ -12,7 +12,7 @@ use super::cluster::{find, summary, tables};
 use super::node::dir::NodeDir;
 use super::text::print;
 use crate::types::Health;
-use crate::wire::admin::{Outlook, Status};
+use crate::wire::admin::{Outlook, Status, counted};
 use crate::wire::agent::{UnitState, UnitStatus};
 
 /// How long the monitors may take to answer `--check`.
@@ -50,9 +50,10 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         return Ok(ExitCode::from(code));
     }
     let cluster = find::cluster_at(arguments.path.as_deref(), cluster)?;
-    let (status, outlook, units) = admin::block_on(async {
+    let (spare, status, outlook, units) = admin::block_on(async {
         let admin = Admin::connect(&cluster).await?;
-        Ok((admin.status().await?, admin.outlook(&[]).await?, units(&cluster).await))
+        let (status, outlook) = (admin.status().await?, admin.outlook(&[]).await?);
+        Ok((admin.spare(&status, outlook.as_ref()).await, status, outlook, units(&cluster).await))
     })?;
     if arguments.json {
         let mut json = serde_json::to_value(&status)?;
@@ -60,7 +61,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         json["outlook"] = serde_json::to_value(&outlook)?;
         print::line(serde_json::to_string_pretty(&json)?);
     } else {
-        show(&status, outlook.as_ref(), arguments.long);
+        show(&status, outlook.as_ref(), &spare, arguments.long);
         show_units(&units, arguments.long);
     }
     Ok(ExitCode::SUCCESS)
@@ -71,7 +72,8 @@ fn ask_in_time(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<S
     let cluster = find::cluster_at(arguments.path.as_deref(), cluster)?;
     admin::block_on(async {
         let asked = async { Admin::connect(&cluster).await?.status().await };
-        let late = |_| Err(anyhow!("the monitors do not answer, or have no leader"));
+        let late =
+            |_| Err(anyhow!("the monitors do not answer, or have no leader: run `okapifs status`"));
         tokio::time::timeout(CHECK_TIMEOUT, asked).await.unwrap_or_else(late)
     })
 }
@@ -153,7 +155,7 @@ fn unit_state(state: UnitState) -> &'static str {
     }
 }
 
-fn show(status: &Status, outlook: Option<&Outlook>, long: bool) {
+fn show(status: &Status, outlook: Option<&Outlook>, spare: &str, long: bool) {
     let health = match status.health {
         Health::Ok => "ok",
         Health::Warn => "warn",
@@ -171,14 +173,14 @@ fn show(status: &Status, outlook: Option<&Outlook>, long: bool) {
     }
     let stripes = &status.stripes;
     print::line(format_args!(
-        "stripes {}+{}: {} in all, {} at risk, {} shards missing",
+        "stripes {}+{}: {} in all, {} at risk, {} missing",
         status.width.data,
         status.width.parity,
         stripes.total,
         stripes.at_risk,
-        stripes.missing_shards
+        counted(stripes.missing_shards, "shard")
     ));
-    print::line(summary::spare(status, outlook));
+    print::line(spare);
     if let Some(history) = outlook.and_then(summary::history) {
         print::line(history);
     }

@@ -14,7 +14,8 @@ use tokio::task::JoinHandle;
 use super::browser::links;
 use super::cluster::admin::{self, Admin};
 use super::cluster::agent_link::AgentLink;
-use super::cluster::{find, summary, tokens};
+use super::cluster::quorum::LocalMonitors;
+use super::cluster::{find, tokens};
 use super::config_files::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
 use super::node::address::leads_to;
 use super::node::agent::{self, Restarts};
@@ -30,6 +31,7 @@ use crate::fuse;
 use crate::types::{MonitorRole, ServerState, Width, limits};
 use crate::wire::admin::{MonitorStatus, Outlook, Status};
 use crate::wire::agent::{UnitState, UnitStatus};
+use crate::wire::machines::Machine;
 
 /// How long everything may take until it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -95,6 +97,10 @@ enum Supervision {
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let dir = NodeDir::new(&arguments.dir)?;
     let asked = arguments.listen.as_deref().map(Target::asked).transpose()?;
+    let monitors = LocalMonitors::of(&dir);
+    if monitors.none_is_left() {
+        bail!("the cluster cannot start, because it has no monitor left. {}", monitors.advice());
+    }
     let mountpoints = mountpoints(&dir, &arguments.mount)?;
     make_dir(dir.root(), 0o755)?;
     let lock = dir.lock()?;
@@ -105,6 +111,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let works = tokio::select! {
             works = wait_until_all_works(&dir) => works,
             error = supervision.failed() => Err(error),
+            error = no_majority(&dir), if monitors.lack_majority() => Err(error),
             asked = asked_to_end() => asked.and_then(|()| Err(anyhow!("it was interrupted"))),
         };
         let broken: Vec<String> = match works {
@@ -384,10 +391,36 @@ async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
                 READY_TIMEOUT.as_secs(),
                 log.display()
             );
-            bail!("{}", broken.into_iter().chain([late]).collect::<Vec<String>>().join("; "));
+            // Servers and mounts are late when the monitors have no leader.
+            let cause = ask_status(dir).await.err().map(|error| format!("{error:#}"));
+            bail!("{}", Vec::from_iter(broken.into_iter().chain([late]).chain(cause)).join("; "));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Resolves, with the reason, if the monitors that are left start but elect no leader. They may be
+/// enough: the missing ones may have been removed in order.
+async fn no_majority(dir: &NodeDir) -> anyhow::Error {
+    let asked = async {
+        let agent = agent(dir, Instant::now()).await?;
+        let is_starting = |unit: &UnitStatus| {
+            role(unit) == Some(Role::Monitor)
+                && matches!(unit.state, UnitState::Due | UnitState::Starting)
+        };
+        while agent.status().await?.iter().any(is_starting) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        ask_status(dir).await
+    };
+    match asked.await {
+        Ok(_) => std::future::pending().await,
+        Err(error) => error,
+    }
+}
+
+async fn ask_status(dir: &NodeDir) -> anyhow::Result<Status> {
+    Admin::connect(&find::configured(&dir.client())?).await?.status().await
 }
 
 /// The mounts that work, and that whoever has called this does not see; a sentence for each.
@@ -461,7 +494,7 @@ async fn invite(
         "     later, and for each further one: okapifs token new --role node --cluster {}",
         dir.root().display()
     ));
-    if status.servers.iter().all(|one| one.pid.is_some()) && status.servers.len() > 1 {
+    if Machine::all(status).len() == 1 && status.servers.len() > 1 {
         print::line(
             "When others have joined, the servers here count as one machine, and data moves by itself.",
         );
@@ -543,9 +576,9 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     print::table(&rows.collect::<Vec<Vec<String>>>());
     print::line(format_args!(
         "Stripes are {width}: {}.",
-        summary::spare(&status, outlook.as_ref())
+        admin.spare(&status, outlook.as_ref()).await
     ));
-    if status.servers.iter().all(|one| one.pid.is_some()) {
+    if Machine::all(&status).len() == 1 {
         print::line("(All of them are on this machine, though, and are lost with it.)");
     }
     if status.servers.len() < width.total() {

@@ -18,6 +18,7 @@ use super::mounts::Target;
 use super::params::{Params, decode};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::system::beneath::{Dir, if_there};
+use crate::env::system::copy::give_to_owner_of;
 use crate::past::{self, Watcher, When};
 use crate::wire::admin::counted;
 
@@ -33,7 +34,8 @@ pub(super) struct Change {
 pub(super) async fn make_dir(app: Shared, Json(change): Json<Change>) -> Answer {
     let make = |target: &Target| {
         let (parent, name) = target.parent()?;
-        parent.make_dir(name, 0o777)?;
+        let made = parent.make_and_open(name, 0o777)?.handle("")?;
+        give_to_owner_of(&parent.metadata("")?, &made).map_err(parent.error(name))?;
         Ok(Json(json!({})))
     };
     app.mounts.at(decode(&change.path), make).await

@@ -18,7 +18,7 @@ use super::failure::{Answer, Failure};
 use super::mounts::{SILENCE_TIMEOUT, Target};
 use super::params::Params;
 use crate::env::system::beneath::{Dir, PathError, hidden_name, if_there};
-use crate::env::system::copy::{copy_rights, overwrite};
+use crate::env::system::copy::{copy_rights, give_to_owner_of, overwrite};
 
 pub(super) async fn file(app: Shared, params: Params, body: Body) -> Answer {
     let (may_replace, mut body) = (params.has("replace"), body.into_data_stream());
@@ -33,6 +33,7 @@ pub(super) async fn file(app: Shared, params: Params, body: Body) -> Answer {
             Some(_) => return Err(parent.error(name)(Errno::EXIST).into()),
         };
         let mut new = parent.nameless(0o666)?;
+        give_to_owner_of(&parent.metadata("")?, &new).map_err(parent.error(name))?;
         while let Some(chunk) = Handle::current().block_on(next(&mut body))? {
             new.write_all(&chunk).map_err(parent.error(name))?;
         }

@@ -9,6 +9,7 @@ use crate::codec::shard::{BadShard, HEAD_BYTES_MAX, Head, Header};
 use crate::env::disk::DiskFile;
 use crate::env::system::disk::SystemDisk;
 use crate::types::limits::BLOCK;
+use crate::wire::admin::counted;
 
 /// What a file holds.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -158,7 +159,8 @@ impl fmt::Display for Report {
             Self::Segment { shards, dead, is_sealed, .. } => {
                 let end =
                     if *is_sealed { "sealed" } else { "not sealed: being written, or cut off" };
-                writeln!(f, "pack segment: {} shards, {dead} deleted, {end}", shards.len())?;
+                let count = counted(shards.len() as u64, "shard");
+                writeln!(f, "pack segment: {count}, {dead} deleted, {end}")?;
                 shards.iter().try_for_each(|shard| write!(f, "at byte {}: {shard}", shard.offset))
             }
         }

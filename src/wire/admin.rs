@@ -2,6 +2,8 @@
 //!
 //! The JSON of [`Status`] is an interface: scripts and dashboards read it. `docs/reference.md` describes it.
 
+use std::borrow::Borrow;
+
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -279,7 +281,7 @@ impl Losses {
     fn writes_objection(&self) -> Option<String> {
         let waiting = (!self.volumes_waiting.is_empty()).then(|| {
             format!(
-                "writes to {} would wait, for there would be too few failure domains for their copies: add a server, or have them take fewer (okapifs volume set PATH --min-copies)",
+                "writes to {} would wait, for there would be too few failure domains for their copies: add a server, or accept fewer copies, which is less safe (okapifs volume set PATH --min-copies N)",
                 listed(&self.volumes_waiting)
             )
         });
@@ -300,11 +302,20 @@ pub(crate) fn counted(count: u64, thing: &str) -> String {
 }
 
 /// Names as people list them: `a, b and c`.
-pub(crate) fn listed(names: &[String]) -> String {
+pub(crate) fn listed(names: &[impl Borrow<str>]) -> String {
+    joined(names, "and")
+}
+
+/// Names as a choice: `a, b or c`.
+pub(crate) fn any_of(names: &[impl Borrow<str>]) -> String {
+    joined(names, "or")
+}
+
+fn joined(names: &[impl Borrow<str>], word: &str) -> String {
     match names {
         [] => String::new(),
-        [name] => name.clone(),
-        [first @ .., last] => format!("{} and {last}", first.join(", ")),
+        [name] => name.borrow().to_owned(),
+        [first @ .., last] => format!("{} {word} {}", first.join(", "), last.borrow()),
     }
 }
 
@@ -443,6 +454,11 @@ impl ServerStatus {
     /// Its class, as a value.
     pub fn storage_class(&self) -> StorageClass {
         self.class.as_ref().and_then(|name| name.parse().ok()).unwrap_or_default()
+    }
+
+    /// Returns true if it is up, and neither being drained nor in maintenance.
+    pub(crate) fn is_in_service(&self) -> bool {
+        self.state == ServerState::Up && self.duty == ServerDuty::Serve
     }
 
     /// Whether it is on a computer that comes and goes.

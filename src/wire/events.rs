@@ -40,6 +40,17 @@ pub enum EventKind {
     KeyGiven,
     /// A lent server has said goodbye. Level 3.
     ServerAway,
+    /// A machine has joined with a token, as a node or as a client. Level 4.
+    ClientJoined,
+    /// An administrator has revoked a client. Level 4.
+    ClientRevoked,
+}
+
+impl EventKind {
+    /// Returns the level that the cluster needs before this kind may be recorded.
+    pub(crate) fn since(self) -> u32 {
+        if matches!(self, Self::ClientJoined | Self::ClientRevoked) { 4 } else { 1 }
+    }
 }
 
 /// One thing that has happened.

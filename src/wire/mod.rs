@@ -31,6 +31,7 @@ pub mod keys;
 pub mod leases;
 pub mod lending;
 pub(crate) mod locks;
+pub(crate) mod machines;
 pub mod metadata;
 pub mod mutations;
 pub(crate) mod peers;

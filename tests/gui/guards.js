@@ -97,3 +97,11 @@ fs.mkdirSync(`${MNT}/projects`);
 okapifs('volume', 'create', `${MNT}/projects/scratch`, '--history', 'off');
 fs.writeFileSync(`${MNT}/projects/scratch/file`, '');
 assert.deepEqual([(await post('delete', { path: `${MNT}/projects` })).status, fs.readdirSync(`${MNT}/projects/scratch`)], [409, ['file']]);
+
+// A folder or file that root creates in a user's folder belongs to that user.
+fs.mkdirSync(`${MNT}/home`);
+fs.chownSync(`${MNT}/home`, BOB, BOB);
+for (const path of ['home/made', 'of-root']) await post('dir', { path: `${MNT}/${path}` });
+await ask(`file?path=${MNT}/home/made/uploaded`, { method: 'PUT', body: 'new' });
+const owner = (path) => fs.statSync(`${MNT}/${path}`).uid;
+assert.deepEqual(['home/made', 'home/made/uploaded', 'of-root'].map(owner), [BOB, BOB, 0]);

@@ -177,7 +177,10 @@ fn a_running_cluster_is_not_harmed() {
     assert!(drained.contains("until one is added"), "nobody else can have its data: {drained}");
     cluster.have_done(&["server", "drain", "server-1", "--undo"]);
 
-    assert_eq!(cluster.status()["health"], "ok", "{}", cluster.status());
+    // The leader plans again within a moment.
+    wait_for("nothing is left to move", Duration::from_secs(20), || {
+        (cluster.status()["health"] == "ok").then_some(())
+    });
     assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("read"), "content");
     cluster.assert_clean();
     shards_explain_themselves(&cluster);

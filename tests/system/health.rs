@@ -16,6 +16,7 @@ const NOTICED: Duration = Duration::from_secs(60);
 pub(crate) const TESTS: &[Test] = &[
     ("of_all_that_ask_for_maintenance_one_gets_it", of_all_that_ask_for_maintenance_one_gets_it),
     ("a_server_without_its_directory_is_lost", a_server_without_its_directory_is_lost),
+    ("lost_monitors_are_named_with_the_way_out", lost_monitors_are_named_with_the_way_out),
     ("a_dead_agent_is_a_warning", a_dead_agent_is_a_warning),
     ("df_shows_what_fits_on_a_disk_that_servers_share", df_shows_what_fits),
 ];
@@ -82,8 +83,35 @@ fn a_server_without_its_directory_is_lost() {
     // With two parity shards it would be waited for for a quarter of an hour, if it could come back.
     wait_for("nobody waits for it", NOTICED, shards_left);
     let said = success(Command::new(OKAPIFS).arg("up").arg(cluster.root()).arg("--detach"));
-    assert!(said.contains("any 1 of 4 servers may be lost"), "{said}");
+    assert!(said.contains("any 1 of 3 servers may be lost"), "{said}");
     assert_eq!(check(&cluster.root()).0, Some(1));
+}
+
+fn lost_monitors_are_named_with_the_way_out() {
+    let cluster = Cluster::of_monitors(3);
+    cluster.wait_healthy();
+    cluster.down();
+    let places = |name: &str| (cluster.root().join(name), cluster.scratch().join(name));
+    let addresses =
+        || fs::read_to_string(cluster.root().join("client/okapifs.toml")).expect("read");
+    let (before, root) = (addresses(), cluster.root().display().to_string());
+    for lost in [&["monitor-2", "monitor-3"][..], &["monitor-1"]] {
+        for (home, away) in lost.iter().copied().map(places) {
+            fs::rename(home, away).expect("moved");
+        }
+        for command in [&["up", &root, "--detach"][..], &["status"]] {
+            let output = cluster.okapifs(command);
+            let said = text(&output);
+            assert!(!output.status.success() && said.contains("`okapifs rescue`"), "{said}");
+            assert!(said.contains(&format!("{root}/{}", lost[0])), "{said}");
+        }
+        assert_eq!(addresses(), before);
+    }
+    for (home, away) in ["monitor-1", "monitor-2", "monitor-3"].map(places) {
+        fs::rename(away, home).expect("moved");
+    }
+    cluster.up();
+    cluster.wait_healthy();
 }
 
 fn a_dead_agent_is_a_warning() {

@@ -20,6 +20,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("three_commands_make_a_cluster_that_survives_any_machine", three_commands_make_a_cluster),
     ("a_lost_monitor_is_replaced_by_one_spare", a_lost_monitor_is_replaced_by_one_spare),
     ("a_node_gets_a_monitor_later", a_node_gets_a_monitor_later),
+    ("a_dead_machine_is_retired_and_its_namesake_kept", a_dead_machine_is_retired),
 ];
 
 /// Machines of one cluster, from number 1 on.
@@ -126,6 +127,14 @@ impl Machines {
         let mut command = Command::new(OKAPIFS);
         command.args(["status", "--json", "--cluster"]).arg(self.home(number));
         serde_json::from_slice(&command.output().expect("the program can be run").stdout).ok()
+    }
+
+    /// Runs a command on a machine, without a terminal. Returns its success and its output.
+    fn run(&self, number: usize, words: &[&str]) -> (bool, String) {
+        let output =
+            Command::new(OKAPIFS).args(words).arg("--cluster").arg(self.home(number)).output();
+        let output = output.expect("the program can be run");
+        (output.status.success(), text(&output))
     }
 
     /// Waits until exactly these monitors vote and answer, and so many servers are up, as a machine sees it.
@@ -289,4 +298,58 @@ fn a_node_gets_a_monitor_later() {
     let output = command.args(["monitor", "add"]).arg(machines.home(4)).output();
     let output = output.expect("the program can be run");
     assert!(!output.status.success() && text(&output).contains("does not allow this"));
+}
+
+fn a_dead_machine_is_retired() {
+    let mut machines = Machines::new(3, 600);
+    let command = machines.init();
+    // The first machine has the host name that the fifth will join with.
+    machines.kill(1);
+    let rename = ["-i", "s/^domain = .*/domain = \"host5\"/"];
+    success(Command::new("sed").args(rename).arg(machines.home(1).join("server-1/server.toml")));
+    machines.start(1);
+    machines.join(&command, &[]);
+    for _ in 3..=4 {
+        let command = machines.token(&[]);
+        machines.join(&command, &[]);
+    }
+    machines.wait_for(2, &["monitor-1", "monitor-host2", "monitor-host3"], 4);
+    machines.wait_until_known("host2/server-host2", &[2, 3]);
+    machines.wait_until_known("host4/server-host4", &[2, 3]);
+    let mut rejoin = machines.token(&["--monitor", "never"]);
+    rejoin[1] = machines.host(2);
+
+    machines.kill(1);
+    let said = wait_for("status says that the machine is down", SLOW, || {
+        let (_, said) = machines.run(2, &["status"]);
+        (said.contains("machine host5 (") && said.contains("the cluster stops")).then_some(said)
+    });
+    assert!(said.contains("`okapifs monitor replace monitor-1` on host4"), "{said}");
+    assert!(said.contains("if host2 or host3 fails") && !said.contains("any 1 of"), "{said}");
+    let (is_done, said) = machines.run(2, &["monitor", "replace", "monitor-1"]);
+    assert!(!is_done && said.contains("Run this command on host4"), "{said}");
+    let (is_done, said) = machines.run(4, &["monitor", "replace", "host5"]);
+    assert!(is_done && said.contains("monitor-1 goes"), "{said}");
+
+    machines.join(&rejoin, &[]);
+    machines.wait_for(2, &["monitor-host2", "monitor-host3", "monitor-host4"], 4);
+    let (is_done, said) = machines.run(2, &["client", "revoke", "host5"]);
+    assert!(!is_done && said.contains("client is called admin"), "{said}");
+    let (is_done, said) = machines.run(2, &["client", "revoke", "admin"]);
+    assert!(is_done && said.contains("okapifs server remove server-1"), "{said}");
+    let (is_done, said) = machines.run(2, &["server", "remove", "host5"]);
+    assert!(
+        is_done && said.contains("server-1 at") && said.contains("kept server-host5"),
+        "{said}"
+    );
+    let (is_done, said) = machines.run(2, &["server", "remove", "host5"]);
+    assert!(!is_done && said.contains("--yes"), "{said}");
+    let (_, events) = machines.run(2, &["events"]);
+    assert!(events.contains("host5: it joined") && events.contains("client-revoked"), "{events}");
+
+    // A second monitor stays within the ports that the firewall lets through.
+    let (is_done, said) = machines.run(2, &["monitor", "add", "--force"]);
+    assert!(is_done, "{said}");
+    let file = read(&machines.home(2).join("monitor-host2-2/monitor.toml"));
+    assert!(file.contains(&format!("listen = \"{}:7004\"", machines.host(2))), "{file}");
 }

@@ -73,8 +73,9 @@ impl ThisMachine {
                 json!({ "safe": safe, "sentence": sentence })
             }
             Question::SetDuty { name, duty } => {
-                let names = machines::servers(&admin.status().await?, std::slice::from_ref(&name))?;
-                let told = duties::assign(&admin, &name, &names, duty).await?;
+                let chosen = machines::to_change(&admin.status().await?, &name, duty.into())?;
+                let mut told = duties::assign(&admin, &name, &chosen.names, duty).await?;
+                told.sentences.extend(chosen.spared);
                 json!({ "sentences": told.sentences, "warning": told.warning })
             }
         })
@@ -142,7 +143,7 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
     let mut told = json!(status);
     told["outlook"] = json!(outlook);
     told["says"] = json!({
-        "spare": summary::spare(&status, outlook.as_ref()),
+        "spare": admin.spare(&status, outlook.as_ref()).await,
         "history": outlook.as_ref().and_then(summary::history),
         "work": summary::work(&status, outlook.as_ref()),
         "rise": summary::rise(&status),

@@ -1,15 +1,16 @@
 //! Asking the monitors what an administrator asks.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 
 use super::find::Cluster;
-use super::machines;
+use super::{machines, quorum, summary};
 use crate::crypto::{Credentials, Role};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::renewal::Renewal;
-use crate::env::system::rpc::Connection;
+use crate::env::system::rpc::{ConnectError, Connection};
 use crate::types::{DiskRoom, Incarnation, PlacementMap, SignedTicket};
 use crate::wire::events::Event;
 use crate::wire::{self, admin, metadata, trust};
@@ -32,6 +33,7 @@ pub(crate) struct Admin {
     /// `host:port` of those that were known when it began.
     addresses: Vec<String>,
     credentials: Credentials,
+    config_dir: PathBuf,
 }
 
 impl Admin {
@@ -47,11 +49,15 @@ impl Admin {
         // What monitors say unasked is for mounts.
         let (monitors, _) =
             MonitorLinks::start(&cluster.monitors, credentials.clone(), Incarnation(0));
-        monitors
-            .connected_at_once(CONNECT_TIMEOUT)
-            .await
-            .context("the cluster cannot be reached")?;
-        Ok(Self { monitors, addresses: cluster.monitors.clone(), credentials })
+        let (addresses, config_dir) = (cluster.monitors.clone(), cluster.config_dir.clone());
+        match monitors.connected_at_once(CONNECT_TIMEOUT).await {
+            Ok(()) => Ok(Self { monitors, addresses, credentials, config_dir }),
+            Err(error) if is_silence(&error) => {
+                let advice = quorum::advice(&config_dir, &addresses);
+                Err(anyhow!("the cluster cannot be reached: {error}. {advice}"))
+            }
+            Err(error) => Err(error).context("the cluster cannot be reached"),
+        }
     }
 
     /// The incarnation that the monitors are at.
@@ -90,26 +96,38 @@ impl Admin {
         request: &metadata::Request,
     ) -> anyhow::Result<metadata::Response> {
         match self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await {
-            Err(error @ AskError::NoLeader) => {
-                let reasons = self.why_no_leader().await;
-                Err(reasons.into_iter().fold(anyhow::Error::from(error), anyhow::Error::context))
-            }
+            Err(AskError::NoLeader) => Err(anyhow!(self.why_no_leader().await)),
             Ok(metadata::Response::Refused(refusal)) => Err(refusal.into()),
             asked => Ok(asked?),
         }
     }
 
-    /// What is wrong with the monitors that this command knows of, by what each says for itself.
-    async fn why_no_leader(&self) -> Vec<String> {
-        let mut reasons = Vec::new();
-        for address in &self.addresses {
+    /// Asks each known monitor for itself, and says what keeps them from electing a leader.
+    async fn why_no_leader(&self) -> String {
+        let answers = futures::future::join_all(self.addresses.iter().map(|at| self.room_of(at)));
+        let (mut silent, mut reasons) = (Vec::new(), Vec::new());
+        for (address, answer) in self.addresses.iter().zip(answers.await) {
             let monitor = format!("the monitor at {address}");
-            match self.room_of(address).await {
+            match answer {
                 Ok(room) => reasons.extend(room.advice(&monitor, "that machine")),
+                Err(error) if error.downcast_ref().is_some_and(is_silence) => {
+                    silent.push(address.as_str());
+                }
                 Err(error) => reasons.push(format!("{monitor} does not answer: {error:#}")),
             }
         }
-        reasons
+        let known = self.addresses.len();
+        let cause = match silent.as_slice() {
+            [] => AskError::NoLeader.to_string(),
+            _ => format!(
+                "the monitors have no leader, which takes a majority of them, and only {} of {known} can be reached: start what should answer at {}. {}",
+                known - silent.len(),
+                admin::listed(&silent),
+                quorum::advice(&self.config_dir, &self.addresses)
+            ),
+        };
+        reasons.push(cause);
+        reasons.join("; ")
     }
 
     async fn room_of(&self, address: &str) -> anyhow::Result<DiskRoom> {
@@ -161,6 +179,26 @@ impl Admin {
             admin::Response::Outlook(outlook) => Ok(Some(outlook)),
             _ => Err(unexpected()),
         }
+    }
+
+    /// Returns the sentence that says how many more failures the cluster survives.
+    pub(crate) async fn spare(
+        &self,
+        status: &admin::Status,
+        outlook: Option<&admin::Outlook>,
+    ) -> String {
+        // Monitors with full disks tell their status and nothing else.
+        let can_list = status.monitors.iter().all(|monitor| monitor.room != DiskRoom::Full);
+        let mut volumes = Vec::new();
+        if can_list && outlook.is_some_and(|outlook| outlook.volumes.len() > 1) {
+            match self.volumes().await {
+                Ok(all) => volumes = all,
+                Err(error) => return format!("what may be lost is not known: {error:#}"),
+            }
+        }
+        let unprotected = volumes.into_iter().filter(|volume| volume.parity == 0);
+        let unprotected: Vec<String> = unprotected.map(|volume| volume.path).collect();
+        summary::spare(status, outlook, &unprotected)
     }
 
     /// All volumes, by path.
@@ -221,6 +259,12 @@ impl Admin {
             _ => Err(unexpected()),
         }
     }
+}
+
+/// Returns true if nothing answered, as opposed to a monitor that refused the connection.
+fn is_silence(error: &ConnectError) -> bool {
+    use ConnectError::{Broken, Refused, TimedOut};
+    matches!(error, Refused { .. } | TimedOut { .. } | Broken { .. })
 }
 
 /// An answer that does not belong to its question: the other end is of another version.

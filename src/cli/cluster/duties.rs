@@ -69,7 +69,7 @@ fn why_draining_waits(status: &Status, names: &[String]) -> Option<String> {
     let width = Width { data: status.width.data, parity: status.width.parity };
     (others < width.total()).then(|| {
         format!(
-            "a stripe of {width} is on {} machines, and without {} there are {others} that take data: some of it stays there until one is added (`okapifs join`)",
+            "a stripe of {width} is on {} machines, and without {} only {others} can take data: some of it stays there until one is added (`okapifs join`)",
             width.total(),
             names.join(" and ")
         )

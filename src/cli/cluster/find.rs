@@ -96,6 +96,19 @@ pub(crate) fn own_config() -> PathBuf {
     if !is_there(&system) && is_there(&node) { node } else { system }
 }
 
+/// Returns the directory of the node that gets a new member: the given one, else the one that
+/// `--cluster` names, else this machine's own.
+pub(crate) fn node_dir(given: Option<&Path>, chosen: Option<&str>) -> anyhow::Result<PathBuf> {
+    let config = match (given, chosen.map(Path::new).filter(|dir| dir.is_dir())) {
+        (Some(dir), _) => return Ok(dir.to_owned()),
+        (None, Some(chosen)) => config_dir(chosen)?,
+        (None, None) if Path::new(NODE_DIR).join("client").exists() => return Ok(NODE_DIR.into()),
+        (None, None) => default_config()?,
+    };
+    let node = config.parent().filter(|_| config.ends_with("client"));
+    Ok(node.unwrap_or(Path::new(NODE_DIR)).to_owned())
+}
+
 /// The cluster that `path` is mounted from, else [`cluster`]. What was chosen may say with whose credentials, and not that a
 /// path is of another cluster.
 pub(crate) fn cluster_of(path: &Path, chosen: Option<&str>) -> anyhow::Result<Cluster> {

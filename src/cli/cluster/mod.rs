@@ -7,6 +7,7 @@ pub(crate) mod extents;
 pub(crate) mod find;
 pub(crate) mod losses;
 pub(crate) mod machines;
+pub(crate) mod quorum;
 pub(crate) mod running;
 pub(crate) mod summary;
 pub(crate) mod tables;

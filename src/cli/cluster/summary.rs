@@ -1,27 +1,78 @@
 //! How the cluster is, in sentences: `okapifs status` and the pages for a browser say the same ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cli::text::{print, when};
-use crate::env::clock::local;
-use crate::wire::admin::{BalanceStatus, Outlook, RebuildStatus, Status, counted, listed};
+use crate::types::{MonitorRole, ServerDuty, ServerState};
+use crate::wire::admin::{
+    BalanceStatus, Outlook, RebuildStatus, ServerStatus, Status, any_of, counted, listed,
+};
 use crate::wire::lending::Away;
+use crate::wire::machines::{Machine, host};
 
-/// What can be lost now, in a line. Without an outlook the counts of stripes have to do.
-pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>) -> String {
-    let domains: BTreeSet<&str> =
-        status.servers.iter().map(|server| server.domain.as_str()).collect();
-    let (all, what) = match domains.len() {
-        all if all == status.servers.len() => (all, "server"),
-        all => (all, "machine"),
+/// Says how many more failures the cluster survives, counting data and monitors. Without an outlook
+/// the counts of stripes have to do. `unprotected` are the volumes without parity.
+pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>, unprotected: &[String]) -> String {
+    if let Some(outlook) = outlook.filter(|outlook| !outlook.unsure.is_empty()) {
+        return format!("what may be lost is not known yet: {} to report", have(&outlook.unsure));
+    }
+    let servers: Vec<&ServerStatus> =
+        status.servers.iter().filter(|one| is_relied_on(one)).collect();
+    let domains = BTreeSet::from_iter(servers.iter().map(|one| &one.domain)).len();
+    let hosts = BTreeSet::from_iter(servers.iter().map(|one| host(&one.address))).len();
+    let machines = Machine::all(status);
+    let what = match shared_host(status) {
+        None if hosts == domains && machines.len() > 1 => "machine",
+        _ if servers.len() == domains => "server",
+        _ => "failure domain",
     };
     let known = if status.stripes.at_risk == 0 { status.width.parity } else { 0 };
-    let spare = outlook.map_or(known, |outlook| outlook.domains_to_spare);
-    match (outlook.map_or(&[][..], |outlook| &outlook.unsure), spare) {
-        ([], 0) => format!("no {what} may be lost now, or data would be gone with it"),
-        ([], spare) => format!("any {spare} of {all} {what}s may be lost"),
-        (unsure, _) => format!("what may be lost is not known yet: {} to report", have(unsure)),
+    let data = outlook.map_or(known, |outlook| outlook.domains_to_spare);
+    let data = usize::from(data).min(domains.saturating_sub(1));
+    if data == 0 {
+        return format!("no {what} may be lost now: some data would have no copy left");
     }
+    // A server can fail without the monitor beside it.
+    let (votes, vital) = match what == "server" || machines.len() < 2 {
+        true => (data, Vec::new()),
+        false => votes_to_spare(status, &machines),
+    };
+    let survived = format!("the data would survive the loss of {}", counted(data as u64, what));
+    let sentence = match votes {
+        0 => format!(
+            "the cluster stops if {} fails, because the monitors would have no majority; {survived}",
+            any_of(&vital)
+        ),
+        _ if votes < data => format!("any {votes} of {domains} {what}s may be lost; {survived}"),
+        _ => format!("any {data} of {domains} {what}s may be lost"),
+    };
+    match unprotected {
+        [] => sentence,
+        paths => format!("{sentence}, except for the files in {} (no parity)", listed(paths)),
+    }
+}
+
+fn is_relied_on(server: &ServerStatus) -> bool {
+    server.state == ServerState::Up && server.duty != ServerDuty::Maintenance && !server.is_lent()
+}
+
+/// Returns how many failure domains can fail with a majority of the monitors left, and the names of
+/// the domains that cannot fail even alone.
+fn votes_to_spare<'a>(status: &Status, machines: &[Machine<'a>]) -> (usize, Vec<&'a str>) {
+    let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
+    for machine in machines {
+        let server = machine.servers.iter().find(|one| is_relied_on(one));
+        let domain = server.map_or(machine.name, |one| one.domain.as_str());
+        let answering = machine.voters().filter(|one| one.state != ServerState::Down);
+        *votes.entry(domain).or_default() += answering.count();
+    }
+    let voters = status.monitors.iter().filter(|one| one.role != MonitorRole::Learner).count();
+    let margin = votes.values().sum::<usize>().saturating_sub(voters / 2 + 1);
+    let vital = votes.iter().filter(|(_, count)| **count > margin).map(|(name, _)| *name).collect();
+    let mut counts: Vec<usize> = votes.into_values().collect();
+    counts.sort_unstable_by(|left, right| right.cmp(left));
+    let is_survived = |lost: &usize| counts[..*lost].iter().sum::<usize>() <= margin;
+    ((1..=counts.len()).take_while(is_survived).count(), vital)
 }
 
 fn have(names: &[String]) -> String {
@@ -32,7 +83,7 @@ fn have(names: &[String]) -> String {
 pub(crate) fn history(outlook: &Outlook) -> Option<String> {
     let since = outlook.volumes.iter().filter_map(|volume| volume.history_since).min()?;
     let kept = outlook.volumes.iter().map(|volume| volume.kept_bytes).sum();
-    let since = local(when::after_epoch(since));
+    let since = when::printed(since);
     Some(format!("history back to {since}, {} of old files", print::bytes(kept)))
 }
 
@@ -48,12 +99,12 @@ pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
         outlook.iter().flat_map(|outlook| &outlook.away).map(away).collect();
     if !lines.is_empty() && status.stripes.unreadable > 0 {
         let stripes = counted(status.stripes.unreadable, "stripe");
-        lines.push(format!("{stripes} cannot be read until more of them are back"));
+        lines.push(format!("{stripes} cannot be read until more servers are back"));
     }
     if !lines.is_empty()
         && outlook.is_some_and(|all| all.volumes.iter().any(|one| !one.takes_writes))
     {
-        lines.push("writes to their volumes wait until more of them are back".to_owned());
+        lines.push("writes to some volumes wait until more servers are back".to_owned());
     }
     lines.extend(status.rebuild.iter().map(rebuilding).chain(status.balance.iter().map(balancing)));
     lines
@@ -62,8 +113,7 @@ pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
 /// For how long a lent server has been away, and is waited for.
 pub(crate) fn away(Away { name, since, until }: &Away) -> String {
     let so_long = when::after_epoch(*since).elapsed().unwrap_or_default().as_secs();
-    let until =
-        until.map(|until| format!("; rebuilt elsewhere from {}", local(when::after_epoch(until))));
+    let until = until.map(|until| format!("; rebuilt elsewhere from {}", when::printed(until)));
     format!("{name} has been away for {}{}", print::seconds(so_long), until.unwrap_or_default())
 }
 
@@ -71,7 +121,7 @@ pub(crate) fn away(Away { name, since, until }: &Away) -> String {
 fn rebuilding(rebuild: &RebuildStatus) -> String {
     let RebuildStatus { shards_left, shards_done, bytes_per_second, seconds_left, .. } = rebuild;
     let pace = pace(*bytes_per_second, *seconds_left);
-    format!("rebuilding: {shards_left} shards to go, {shards_done} done, {pace}")
+    format!("rebuilding: {} to go, {shards_done} done, {pace}", counted(*shards_left, "shard"))
 }
 
 /// How far evening out is, in a line.
@@ -86,16 +136,57 @@ fn pace(bytes_per_second: u64, seconds_left: Option<u64>) -> String {
     format!("{}/s{}", print::bytes(bytes_per_second), rest.unwrap_or_default())
 }
 
-/// That servers of different domains run on this very machine, so that one power cut takes both.
+/// Says so if one machine has servers of several failure domains, so that one power cut takes them.
 pub(crate) fn shared_host(status: &Status) -> Option<&'static str> {
-    let mut local: Vec<&str> = status
-        .servers
-        .iter()
-        .filter(|server| server.pid.is_some())
-        .map(|server| server.domain.as_str())
-        .collect();
-    local.sort_unstable();
-    local.dedup();
-    (local.len() > 1)
-        .then_some("some of these failure domains are on one machine, and fail with it")
+    let is_shared = |machine: &Machine<'_>| {
+        let up = machine.servers.iter().filter(|one| one.state == ServerState::Up);
+        BTreeSet::from_iter(up.map(|one| &one.domain)).len() > 1
+    };
+    let is_so = Machine::all(status).iter().any(is_shared);
+    is_so.then_some("some of these failure domains are on one machine, and fail with it")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::machines::samples::{cluster, server};
+
+    fn said(status: &Status, domains_to_spare: u8) -> String {
+        spare(status, Some(&Outlook { domains_to_spare, ..Outlook::default() }), &[])
+    }
+
+    #[test]
+    fn only_running_machines_count() {
+        let mut status = cluster(5);
+        status.servers[4].state = ServerState::Down;
+        status.servers.push(ServerStatus { class: Some("lent".into()), ..server("lent-pc", 9) });
+        assert_eq!(said(&status, 1), "any 1 of 4 machines may be lost");
+        assert!(said(&cluster(1), 1).starts_with("no server may be lost"));
+        let bare = spare(&status, None, &["/tmp".to_owned()]);
+        assert!(bare.ends_with("except for the files in /tmp (no parity)"), "{bare}");
+    }
+
+    #[test]
+    fn monitors_limit_what_may_be_lost() {
+        let mut status = cluster(4);
+        assert!(said(&status, 2).starts_with("any 1 of 4 machines may be lost; the data would"));
+        (status.servers[0].state, status.monitors[0].state) =
+            (ServerState::Down, ServerState::Down);
+        assert!(said(&status, 1).starts_with("the cluster stops if host2 or host3 fails"));
+
+        let mut racked = cluster(4);
+        racked.servers[..2].iter_mut().for_each(|one| one.domain = "rack".to_owned());
+        assert!(said(&racked, 1).starts_with("the cluster stops if rack fails"));
+    }
+
+    #[test]
+    fn servers_of_one_machine_are_not_called_machines() {
+        let mut status = cluster(3);
+        status.servers.iter_mut().for_each(|one| one.pid = Some(1));
+        assert_eq!(shared_host(&status), None, "they share only a machine id");
+        status.monitors.truncate(1);
+        status.servers.iter_mut().for_each(|one| one.address = "192.0.2.1:7002".to_owned());
+        assert_eq!(said(&status, 1), "any 1 of 3 servers may be lost");
+        assert!(shared_host(&status).is_some());
+    }
 }

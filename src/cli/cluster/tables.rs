@@ -2,7 +2,7 @@
 
 use crate::cli::text::{print, when};
 use crate::types::{MonitorRole, Program, ServerDuty, ServerState, Weight};
-use crate::wire::admin::{ServerStatus, Status};
+use crate::wire::admin::{ServerStatus, Status, counted};
 use crate::wire::servers::Scrubbed;
 
 pub(crate) fn monitors(status: &Status) -> Vec<Vec<String>> {
@@ -100,16 +100,18 @@ fn state(state: ServerState) -> &'static str {
 fn duty(server: &ServerStatus) -> String {
     match (server.duty, server.shards_left) {
         (ServerDuty::Serve, None) => {
+            let serves = if server.state == ServerState::Up { "serves" } else { "not serving" };
             let class =
                 server.class.as_ref().map_or_else(String::new, |class| format!(", {class}"));
             match server.weight == Weight::default() {
-                true => format!("serves{class}"),
-                false => format!("serves{class}, weight {}", server.weight.0),
+                true => format!("{serves}{class}"),
+                false => format!("{serves}{class}, weight {}", server.weight.0),
             }
         }
-        (ServerDuty::Serve, Some(left)) => format!("given up, {left} shards left"),
+        (ServerDuty::Serve, Some(left)) => format!("given up, {} left", counted(left, "shard")),
         (ServerDuty::Drain, Some(0)) => "empty".to_owned(),
-        (ServerDuty::Drain, left) => format!("draining, {} shards left", left.unwrap_or_default()),
+        (ServerDuty::Drain, None) => "draining".to_owned(),
+        (ServerDuty::Drain, Some(left)) => format!("draining, {} left", counted(left, "shard")),
         (ServerDuty::Maintenance, _) => "in maintenance".to_owned(),
     }
 }
@@ -124,4 +126,17 @@ fn runs(program: &Program) -> String {
 
 pub(crate) fn pid(pid: Option<u32>) -> String {
     pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::machines::samples::server;
+
+    #[test]
+    fn a_server_that_is_down_does_not_serve() {
+        let down = ServerStatus { state: ServerState::Down, ..server("a", 1) };
+        assert_eq!(duty(&down), "not serving");
+        assert_eq!(duty(&ServerStatus { shards_left: Some(1), ..down }), "given up, 1 shard left");
+    }
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::admin::Admin;
 use crate::cli::text::{print, when};
 use crate::types::Sealing;
-use crate::wire::admin::{VolumeOutlook, VolumeStatus};
+use crate::wire::admin::{VolumeOutlook, VolumeStatus, counted};
 
 pub(crate) struct Volume {
     pub(crate) status: VolumeStatus,
@@ -64,7 +64,7 @@ impl Volume {
             (days, kept) => {
                 let since = outlook.history_since.map(|since| when::after_epoch(since).elapsed());
                 let reach = since.and_then(Result::ok).unwrap_or_default().as_secs() / (24 * 3600);
-                format!("{reach} of {days} days, {}", print::bytes(kept))
+                format!("{reach} of {}, {}", counted(days.into(), "day"), print::bytes(kept))
             }
         }
     }

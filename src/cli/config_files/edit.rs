@@ -12,7 +12,7 @@ use crate::env::system::files::{PUBLIC, write_atomic};
 /// Brings the list `key` of a file of `host:port`s up to date. Names of hosts stay in it: somebody wrote them, and
 /// knows why. A list that has all of them and more stays as it is: the others may be about to come. Whether it changed.
 pub(crate) fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyhow::Result<bool> {
-    let text = file::read(path)?;
+    let text = file::read_toml(path)?;
     let changed = replaced(&text, key, learnt)
         .with_context(|| format!("{} cannot be changed", path.display()))?;
     let Some(changed) = changed else { return Ok(false) };

@@ -40,7 +40,7 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
     fn in_force(dir: &Path, flags: &[String]) -> anyhow::Result<(Self, Vec<Setting>)> {
         Self::load(dir)?;
         let path = dir.join(Self::NAME);
-        let text = file::read(&path)?;
+        let text = file::read_toml(&path)?;
         let environment = |variable: &str| std::env::var(variable).ok();
         let laid = overrides::lay_over(&text, Self::ROLE, Self::KEYS, environment, flags);
         let (table, settings) = laid.with_context(|| path.display().to_string())?;
@@ -51,7 +51,7 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
     /// Reads it from `dir`, as it stands there.
     fn load(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(Self::NAME);
-        let text = file::read(&path)?;
+        let text = file::read_toml(&path)?;
         toml::from_str(&text).map_err(|error| {
             let message = error.message();
             let before = error.span().map_or("", |span| &text[..span.start]);

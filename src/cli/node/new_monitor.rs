@@ -2,14 +2,14 @@
 
 use anyhow::bail;
 
-use super::address::NodeAddress;
 use super::dir::{NodeDir, make_dir};
 use super::enroll::enroll;
 use super::ports;
+use crate::agent::stages::Role;
 use crate::cli::cluster::find;
 use crate::cli::config_files::{AgentFile, ConfigFile, MonitorFile};
 use crate::crypto::Issued;
-use crate::env::system::{ReservedPort, credentials};
+use crate::env::system::credentials;
 use crate::wire::trust::{Enrolled, Enrolling, monitor_name};
 
 /// Asks the monitors for one more, and makes its directory. Its name, and whether its agent starts it.
@@ -19,7 +19,7 @@ pub(crate) fn add(dir: &NodeDir, listen: Option<&str>) -> anyhow::Result<(String
     let listen = match listen {
         Some(listen) => listen.to_owned(),
         None => {
-            port = free_port(dir)?;
+            port = ports::next_in_row(dir, Role::Monitor)?;
             port.address().to_owned()
         }
     };
@@ -43,21 +43,6 @@ pub(crate) fn write(
     credentials::save(&home.join("tls"), &enrolled.authority, issued)?;
     let agent = Some(AgentFile::load(&dir.agent())?.listen);
     MonitorFile { agent, ..MonitorFile::new(listen, enrolled.monitors.clone()) }.save(&home)
-}
-
-/// A port of this node at which nobody listens: the usual one if it is free.
-pub(crate) fn free_port(dir: &NodeDir) -> anyhow::Result<ReservedPort> {
-    let agent = AgentFile::load(&dir.agent())?.listen;
-    let host = agent.rsplit_once(':').map_or(agent.as_str(), |(host, _)| host);
-    let usual = NodeAddress::parse(host)?.monitor();
-    // A cluster of one machine has its ports where there is room.
-    if !dir.exists()
-        && dir.monitors()?.is_empty()
-        && let Ok(port) = ReservedPort::again(&usual)
-    {
-        return Ok(port);
-    }
-    ports::free(host)
 }
 
 /// In a directory of `okapifs init` and `okapifs up` they have numbers, elsewhere the name of the node.

@@ -7,21 +7,17 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 
-use super::address::NodeAddress;
 use super::dir::{NodeDir, make_dir};
 use super::enroll::enroll;
 use super::ports;
 use crate::agent::stages::Role;
 use crate::cli::cluster::find;
-use crate::cli::config_files::{AgentFile, ConfigFile, ServerFile};
+use crate::cli::config_files::{ConfigFile, ServerFile};
 use crate::cli::text::print;
 use crate::crypto::Issued;
-use crate::env::system::{ReservedPort, credentials, node};
+use crate::env::system::{credentials, node};
 use crate::server::Sharers;
 use crate::wire::trust::{Enrolled, Enrolling, server_name};
-
-/// Ports that are tried; a node has no more servers.
-const SERVERS_MAX: u32 = 1000;
 
 /// Asks the monitors for one more, and makes its directory, on `disk` if there is one. Its name, and whether its agent
 /// starts it.
@@ -35,7 +31,7 @@ pub(crate) fn add(
     let listen = match listen {
         Some(listen) => listen.to_owned(),
         None => {
-            port = next_port(dir)?;
+            port = ports::next_in_row(dir, Role::Server)?;
             port.address().to_owned()
         }
     };
@@ -46,24 +42,6 @@ pub(crate) fn add(
     enroll(dir, Enrolling::Server, name, |enrolled, issued| {
         write(dir, enrolled, issued, disk, listen)
     })
-}
-
-/// The first port after the agent's that neither a server of this machine has nor anybody else: a firewall lets a row of them
-/// through.
-fn next_port(dir: &NodeDir) -> anyhow::Result<ReservedPort> {
-    let listen = |name: &String| Ok(ServerFile::load(&dir.of(name))?.listen);
-    let taken = there(dir)?.iter().map(listen).collect::<anyhow::Result<Vec<String>>>()?;
-    let agent = AgentFile::load(&dir.agent())?.listen;
-    let address = NodeAddress::of_agent(&agent)?;
-    // (Those whose disks are away have ports, too.)
-    let first = u32::try_from(dir.live_servers()?.len())?.max(1) + 1;
-    let mut after = (first..=SERVERS_MAX).map(|number| address.server(number));
-    let is_free = |address: String| match taken.contains(&address) {
-        true => None,
-        false => ReservedPort::new(&address).ok(),
-    };
-    let host = agent.rsplit_once(':').map_or(agent.as_str(), |(host, _)| host);
-    after.find_map(is_free).map_or_else(|| ports::free(host), Ok)
 }
 
 /// Makes the directory of a server. Its configuration comes last: what is half made is never started.

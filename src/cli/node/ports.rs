@@ -12,6 +12,8 @@ use anyhow::Context;
 
 use super::address::NodeAddress;
 use super::dir::{AGENT, NodeDir};
+use crate::agent::stages::Role;
+use crate::cli::cluster::quorum::LocalMonitors;
 use crate::cli::config_files::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
 use crate::cli::text::print;
 use crate::env::random::{Random, SystemRandom};
@@ -25,13 +27,36 @@ pub(crate) const ANY_PORT: &str = "127.0.0.1:0";
 const QUIET_PORTS: Range<u64> = 10_000..32_768;
 /// So many of them are tried.
 const ATTEMPTS_MAX: usize = 100;
+/// A node has no more servers than this.
+const SERVERS_MAX: u32 = 1000;
 
-pub(crate) fn free(host: &str) -> anyhow::Result<ReservedPort> {
+fn free(host: &str) -> anyhow::Result<ReservedPort> {
     let some = || QUIET_PORTS.start + SystemRandom.u64() % (QUIET_PORTS.end - QUIET_PORTS.start);
     let quiet =
         (0..ATTEMPTS_MAX).find_map(|_| ReservedPort::new(&format!("{host}:{}", some())).ok());
     let any = || ReservedPort::new(&format!("{host}:0"));
     quiet.map_or_else(any, Ok).with_context(|| format!("there is no free port on {host}"))
+}
+
+/// Reserves the first port in the node's row that no member has and nothing listens at: a firewall
+/// lets that row through.
+pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedPort> {
+    let address = NodeAddress::of_agent(&AgentFile::load(&dir.agent())?.listen)?;
+    // A member whose file cannot be read reports that itself.
+    let (servers, monitors) = (dir.live_servers()?, dir.live_monitors()?);
+    let of_servers = servers.iter().flat_map(|name| ServerFile::load(&dir.of(name)));
+    let of_monitors = monitors.iter().flat_map(|name| MonitorFile::load(&dir.of(name)));
+    let taken: Vec<String> =
+        of_servers.map(|file| file.listen).chain(of_monitors.map(|file| file.listen)).collect();
+    // Servers whose disks are away have ports, too.
+    let first = u32::try_from(servers.len())?.max(1) + 1;
+    let after = (first..=SERVERS_MAX).map(|number| address.server(number));
+    let is_untaken = |address: &String| !taken.contains(address);
+    let usual = Some(address.monitor()).filter(|_| role == Role::Monitor).filter(is_untaken);
+    let usual = usual.and_then(|usual| ReservedPort::again(&usual).ok());
+    let found =
+        usual.or_else(|| after.filter(is_untaken).find_map(|at| ReservedPort::new(&at).ok()));
+    found.map_or_else(|| free(address.host()), Ok)
 }
 
 /// Gives a port to everything that has none and does not run, and tells all of them all addresses. Nobody else is given
@@ -92,7 +117,8 @@ fn tell_all(dir: &NodeDir) -> anyhow::Result<()> {
     let names = dir.live_monitors()?;
     let files = names.iter().filter_map(|name| MonitorFile::load(&dir.of(name)).ok());
     let here: Vec<String> = files.map(|file| file.listen).collect();
-    let are_known = here.len() == names.len();
+    // The addresses of lost monitors stay, to show what is missing.
+    let are_known = here.len() == names.len() && !LocalMonitors::of(dir).are_mostly_gone();
     let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
     let mut hosts: Vec<_> = here.iter().map(|address| host(address)).collect();
     hosts.push(host(ANY_PORT));

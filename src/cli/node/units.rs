@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 
 use super::dir::{self, NodeDir, mount_unit};
-use super::new_monitor;
+use super::{new_monitor, ports};
 use crate::agent::processes::Launch;
 use crate::agent::stages::{Role, Unit};
 use crate::agent::starts::Starts;
@@ -69,7 +69,7 @@ impl Site for NodeDir {
     }
 
     fn add_monitor(&self, enrolled: &Enrolled, issued: &Issued) -> Result<(), String> {
-        let added = new_monitor::free_port(self)
+        let added = ports::next_in_row(self, Role::Monitor)
             .and_then(|port| new_monitor::write(self, enrolled, issued, port.address().to_owned()));
         added.map_err(sentence)
     }

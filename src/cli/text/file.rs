@@ -23,6 +23,15 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Zeroizing<String>> {
     Ok(decode(&bytes))
 }
 
+/// Reads a TOML file. Lines pasted from a web page or a word processor have no-break spaces and curly
+/// quotes; they are replaced only if that turns an invalid file into a valid one.
+pub(crate) fn read_toml(path: &Path) -> anyhow::Result<String> {
+    let text = read(path)?;
+    let plain = text.replace(['\u{a0}', '\u{202f}'], " ").replace(['“', '”', '„'], "\"");
+    let is_valid = |text: &str| text.parse::<toml::Table>().is_ok();
+    Ok(if !is_valid(&text) && is_valid(&plain) { plain } else { text.to_string() })
+}
+
 fn decode(bytes: &[u8]) -> Zeroizing<String> {
     let mut text = Zeroizing::new(String::with_capacity(2 * bytes.len()));
     let mut previous = '\0';
@@ -67,6 +76,17 @@ mod tests {
             }
         }
         assert_eq!(*decode(b"# B\xfcro\na = 1\n"), expected);
+    }
+
+    #[test]
+    fn pasted_toml_is_repaired_and_valid_toml_is_left_alone() {
+        let file = tempfile::NamedTempFile::new().expect("temporary file");
+        let read = |text: &str| {
+            std::fs::write(file.path(), text).expect("written");
+            read_toml(file.path()).expect("read")
+        };
+        assert_eq!(read("at =\u{a0}“/mnt”"), "at = \"/mnt\"");
+        assert_eq!(read("at = \"/a\u{a0}b\""), "at = \"/a\u{a0}b\"");
     }
 
     #[test]

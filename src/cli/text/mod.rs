@@ -1,5 +1,6 @@
 //! Text that people read and write: lines, tables, sizes, times, text files, client permissions.
 
+pub(crate) mod consent;
 pub(crate) mod duration;
 pub(crate) mod file;
 pub(crate) mod policy;

@@ -152,7 +152,11 @@ impl Dir {
 
     /// Makes a directory that nobody else may enter, and opens it.
     pub(crate) fn make_private(&self, name: &OsStr) -> Result<Self, PathError> {
-        self.make_dir(name, 0o700)?;
+        self.make_and_open(name, 0o700)
+    }
+
+    pub(crate) fn make_and_open(&self, name: &OsStr, mode: u32) -> Result<Self, PathError> {
+        self.make_dir(name, mode)?;
         let made = self.dir(name)?;
         // Else somebody has renamed another one there meanwhile, to be given that.
         made.names()?.is_empty().then_some(made).ok_or(Errno::EXIST).map_err(self.error(name))

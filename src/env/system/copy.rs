@@ -35,6 +35,15 @@ pub(crate) fn copy_rights(from: &File, to: &File) -> io::Result<()> {
     }
 }
 
+/// Gives a new file or directory to the owner of the directory that it is in, if root made it there
+/// for that user. Other users cannot give files away, and keep theirs.
+pub(crate) fn give_to_owner_of(parent: &Metadata, new: &File) -> io::Result<()> {
+    if parent.uid() != 0 && new.metadata()?.uid() == 0 {
+        is_allowed(chown(by_descriptor(new), Some(parent.uid()), Some(parent.gid())))?;
+    }
+    Ok(())
+}
+
 pub(crate) fn copy_times(was: &Metadata, to: &File) -> io::Result<()> {
     let time = |tv_sec, nanos| Timespec { tv_sec, tv_nsec: nanos as _ };
     let times = Timestamps {

@@ -324,8 +324,8 @@ impl Action {
             | Self::Surplus { .. }
             | Self::Reaped { .. }
             | Self::Refuse { .. }
-            | Self::AddEvent { .. }
             | Self::Trust(_) => 1,
+            Self::AddEvent { kind, .. } => kind.since(),
             Self::CreateSnapshot { .. }
             | Self::DeleteSnapshot { .. }
             | Self::SetHistory { .. }

@@ -84,9 +84,15 @@ fn unmet(txn: &Txn<'_>, changes: &VolumeChanges) -> Result<Option<String>, Store
             return Ok(None);
         }
     }
-    Ok((class != StorageClass::NONE).then(|| {
-        format!("no server is of class {class}: `okapifs server class SERVER {class}` makes it one")
-    }))
+    Ok(match class {
+        StorageClass::NONE => None,
+        StorageClass::LENT => {
+            Some("no computer lends space yet: run `okapifs lend SIZE` on some first".to_owned())
+        }
+        _ => Some(format!(
+            "no server is of class {class}: `okapifs server class SERVER {class}` makes it one"
+        )),
+    })
 }
 
 /// Changes the policy of a volume: that of what is written from now on. The rest follows by and by ([`compaction`]).

@@ -15,8 +15,9 @@ use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::Token;
 use crate::monitor::namespace::trust::{MemberKey, TrustAction, TrustOutcome, certificates};
 use crate::monitor::service::leader::Leadership;
-use crate::types::{ClientPolicy, IdRange, TokenHash};
+use crate::types::{ClientPolicy, IdRange, TokenHash, TokenRole};
 use crate::wire::admin;
+use crate::wire::events::EventKind;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::trust::{
     self, ClientEntry, Enroll, Enrolled, Enrolling, Join, Joined, TokenEntry,
@@ -72,10 +73,12 @@ impl Leadership {
         for ((role, name), request) in granted.zip(&requests) {
             issued.push(authority.sign(request, role, &name, now).map_err(malformed)?);
         }
-        log::info!(
-            "{name} has joined the cluster{}",
-            if monitor { ", with a monitor" } else { "" }
-        );
+        let text = match (role, monitor) {
+            (TokenRole::Client, _) => "it joined the cluster as a client",
+            (TokenRole::Node, false) => "it joined the cluster as a node",
+            (TokenRole::Node, true) => "it joined the cluster as a node with a monitor",
+        };
+        self.record(EventKind::ClientJoined, &name, text).await?;
         Ok(Response::Joined(Joined {
             cluster: self.member.cluster,
             name,
@@ -300,7 +303,18 @@ impl Leadership {
             log::warn!("session {session} is closed: client {name} was revoked");
             self.close_session(session, true).await?;
         }
+        self.record(EventKind::ClientRevoked, &name, "its certificate was revoked").await?;
         Ok(trust::Response::Done)
+    }
+
+    /// Writes an event before the caller is answered, so that no member comes or goes unrecorded.
+    async fn record(&self, kind: EventKind, name: &str, text: &str) -> Result<(), Refusal> {
+        log::info!("{name}: {text}");
+        if query::level(&*self.store)? >= kind.since() {
+            let (subject, text) = (name.to_owned(), text.to_owned());
+            self.submit(Action::AddEvent { kind, subject, text }).await?;
+        }
+        Ok(())
     }
 
     async fn submit_trust(&self, action: TrustAction) -> Result<TrustOutcome, Refusal> {

@@ -52,6 +52,8 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
         | EventKind::ShardsDamaged
         | EventKind::MonitorLeads
         | EventKind::KeyGiven
+        | EventKind::ClientJoined
+        | EventKind::ClientRevoked
         | EventKind::ClientEvicted => None,
     }
 }

@@ -161,7 +161,10 @@ impl Leadership {
     fn note_damage(&self, server: ServerId, shards: usize) -> Result<(), Refusal> {
         let record = query::server(&*self.store, server)?;
         let name = record.map(|record| record.name).unwrap_or_default();
-        let text = format!("{shards} of its shards are damaged or gone");
+        let text = format!(
+            "{shards} of its shards {} damaged or gone",
+            if shards == 1 { "is" } else { "are" }
+        );
         self.state.lock().event_log.note(EventKind::ShardsDamaged, &name, text);
         Ok(())
     }

@@ -5,9 +5,10 @@
 //! to say how the cluster is takes a [`Snapshot`] of all that is known at one moment, and has it judged: pure, from
 //! values alone.
 //!
-//! Every reason says what is wrong and what to do next. [`servers`] has those of single servers, [`monitors`] those of
-//! the monitors and their machines.
+//! Every reason says what is wrong and what to do next. [`servers`] and [`monitors`] report single
+//! members, and [`machines`] reports a machine that is down as a whole.
 
+mod machines;
 mod monitors;
 mod servers;
 
@@ -21,6 +22,7 @@ use crate::types::{Health, ServerDuty, ServerState, StorageClass, VolumeEntry, W
 use crate::wire::admin::{
     MonitorStatus, RebuildStatus, ServerStatus, StripesStatus, counted, listed,
 };
+use crate::wire::machines::{Machine, host};
 use crate::wire::metadata::Absence;
 
 /// A server is nearly full when there is room for new data in less than one part in this many ...
@@ -82,12 +84,38 @@ pub(crate) struct Volume {
 /// How bad something is, and a sentence.
 type Reason = (Health, String);
 
+impl Snapshot {
+    fn machines(&self) -> Vec<Machine<'_>> {
+        let servers = self.servers.iter().map(|server| (self.host_of(server), &server.status));
+        Machine::group(servers, self.monitors.iter().map(|monitor| &monitor.status))
+    }
+
+    /// A server may be reached at another address than the monitor beside it. The machine id shows
+    /// that, unless it is cloned: then it appears at several hosts and in several failure domains.
+    fn host_of<'a>(&'a self, server: &'a Server) -> &'a str {
+        let own = host(&server.status.address);
+        let monitors = self.monitors.iter().filter(|monitor| monitor.node == server.node);
+        let hosts: BTreeSet<&str> = monitors.map(|one| host(&one.status.address)).collect();
+        let is_clone = |other: &Server| {
+            other.node == server.node
+                && !other.status.is_lent()
+                && host(&other.status.address) != own
+                && other.status.domain != server.status.domain
+        };
+        let beside = hosts.first().filter(|_| hosts.len() == 1);
+        beside.filter(|_| !self.servers.iter().any(is_clone)).unwrap_or(&own)
+    }
+}
+
 /// The worst of everything, and why: the worst first.
 pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>) {
+    let all = snapshot.machines();
+    let down = machines::down(snapshot, &all);
     let mut reasons = writes(snapshot);
+    reasons.extend(down.iter().map(|machine| (Health::Warn, machines::reason(machine, &all))));
     reasons.extend(stripes(snapshot));
-    reasons.extend(servers::reasons(snapshot));
-    reasons.extend(monitors::reasons(snapshot));
+    reasons.extend(servers::reasons(snapshot, &down));
+    reasons.extend(monitors::reasons(snapshot, &all, &down));
     reasons.extend(snapshot.backups.clone().map(|why| (Health::Warn, why)));
     reasons.sort_by_key(|(health, _)| std::cmp::Reverse(*health));
     let worst = reasons.first().map_or(Health::Ok, |(health, _)| *health);
@@ -98,36 +126,45 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>) {
 fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     let mut reasons = Vec::new();
     if snapshot.monitors_lack_key {
-        reasons.push(vault::LOCKED.to_owned());
+        reasons.push((Health::Error, vault::LOCKED.to_owned()));
     }
     if snapshot.monitors_lack_room {
-        reasons.push("no majority of the monitors has room on its disk: new names and data are refused, deleting works".to_owned());
+        let why = "no majority of the monitors has room on its disk: new names and data are refused, deleting works";
+        reasons.push((Health::Error, why.to_owned()));
     }
-    let full = snapshot.volumes.iter().filter(|volume| volume.is_full);
+    // Lent space is expected to be short or absent at times, and other volumes do not depend on it.
+    let severity = |class| if class == StorageClass::LENT { Health::Warn } else { Health::Error };
+    // Without a server that takes data there is no free space, but nothing is full.
+    let is_full = |one: &&Volume| one.is_full && Domains::of(snapshot, one.entry.class).up > 0;
+    let full = snapshot.volumes.iter().filter(is_full);
     for class in full.map(|volume| volume.entry.class).collect::<BTreeSet<StorageClass>>() {
-        let which = of_class(class);
-        reasons.push(format!(
-            "the servers{which} are full: new data is refused, deleting works and makes room"
-        ));
+        let why = format!(
+            "the servers{} are full: new data is refused, deleting works and makes room",
+            of_class(class)
+        );
+        reasons.push((severity(class), why));
     }
     let mut less_safe: BTreeMap<(StorageClass, u8), Vec<String>> = BTreeMap::new();
     for Volume { path, entry, .. } in &snapshot.volumes {
-        let (up, parity) = (Domains::of(snapshot, entry.class).expected, entry.width.parity);
-        if !entry.takes_writes(up) {
-            reasons.push(waits(path, entry.min_copies, up));
-        } else if up <= parity.into() {
+        let (domains, parity) = (Domains::of(snapshot, entry.class), entry.width.parity);
+        if !entry.takes_writes(domains.expected) {
+            reasons.push((severity(entry.class), waits(path, entry, &domains)));
+        } else if domains.expected <= parity.into() {
             less_safe.entry((entry.class, parity)).or_default().push(path.clone());
         }
     }
     for ((class, parity), paths) in less_safe {
-        let Domains { expected: up, all, .. } = Domains::of(snapshot, class);
-        reasons.push(format!(
-            "only {up} of {all} failure domains{} are up: new data in {} cannot survive the loss of {parity} of them",
-            of_class(class),
-            listed(&paths)
-        ));
+        let domains = Domains::of(snapshot, class);
+        let why = format!(
+            "new data in {} has less than its {}, because {}; {}",
+            listed(&paths),
+            counted(parity.into(), "parity shard"),
+            domains.available(),
+            domains.remedy(usize::from(parity) + 1),
+        );
+        reasons.push((severity(class), why));
     }
-    reasons.into_iter().map(|why| (Health::Error, why)).collect()
+    reasons
 }
 
 /// Whether writes to a volume wait.
@@ -137,6 +174,7 @@ pub(crate) fn is_waiting(snapshot: &Snapshot, volume: &Volume) -> bool {
 
 /// Failure domains with servers of some class.
 struct Domains {
+    class: StorageClass,
     /// Those that take data now, ...
     up: usize,
     /// ... and with them those that are away.
@@ -153,9 +191,29 @@ impl Domains {
             found.map(|server| &server.status.domain).collect::<BTreeSet<_>>().len()
         };
         Self {
+            class,
             up: count(&|server| takes_data(&server.status)),
             expected: count(&|server| server.is_away || takes_data(&server.status)),
             all: count(&|_| true),
+        }
+    }
+
+    fn available(&self) -> String {
+        let class = of_class(self.class);
+        match self.expected {
+            0 => format!("no failure domain{class} takes data"),
+            1 => format!("only 1 failure domain{class} takes data"),
+            count => format!("only {count} failure domains{class} take data"),
+        }
+    }
+
+    /// Says how to get `needed` domains.
+    fn remedy(&self, needed: usize) -> &'static str {
+        match self.class {
+            _ if self.all >= needed => "bring the other servers back into service",
+            StorageClass::LENT => "lend space on more computers (okapifs lend SIZE)",
+            StorageClass::NONE => "add a machine (okapifs join)",
+            _ => "give that class to servers on more machines (okapifs server class)",
         }
     }
 }
@@ -170,14 +228,19 @@ fn of_class(class: StorageClass) -> String {
 }
 
 /// Why writes to a volume wait, and what helps.
-fn waits(path: &str, copies: u8, up: usize) -> String {
-    let are_up = match up {
-        0 => "no failure domain is up".to_owned(),
-        1 => "only 1 failure domain is up".to_owned(),
-        _ => format!("only {up} failure domains are up"),
+fn waits(path: &str, entry: &VolumeEntry, domains: &Domains) -> String {
+    let copies = entry.min_copies;
+    let fewer = match domains.expected {
+        0 => String::new(),
+        count => format!(
+            ", or accept less redundancy (okapifs volume set MOUNT{path} --min-copies {count})"
+        ),
     };
     format!(
-        "writes to the volume {path} wait: it needs {copies} copies, but {are_up}; start servers, or have it take fewer (okapifs volume set PATH --min-copies)"
+        "writes to the volume {path} wait: it needs {copies} {}, but {}; {}{fewer}",
+        if copies == 1 { "copy" } else { "copies" },
+        domains.available(),
+        domains.remedy(copies.into()),
     )
 }
 
@@ -193,9 +256,15 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
         reasons.push((Health::Error, why));
     }
     if at_risk > 0 {
-        let why = format!(
-            "{at_risk} of {total} stripes are at risk: {missing_shards} shards are missing or on servers that are not up"
-        );
+        let cause = match missing_shards {
+            0 => "written with too little parity while servers were missing".to_owned(),
+            _ => format!(
+                "{} missing or on servers that are not up",
+                counted(missing_shards, "shard")
+            ),
+        };
+        let are = if at_risk == 1 { "is" } else { "are" };
+        let why = format!("{at_risk} of {} {are} at risk: {cause}", counted(total, "stripe"));
         reasons.push((Health::Warn, why));
     }
     let presumed = snapshot.servers.iter().filter(|server| server.is_presumed);
@@ -211,7 +280,8 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
     let placeless = snapshot.rebuild.map_or(0, |rebuild| rebuild.shards_without_place);
     if placeless > 0 {
         let why = format!(
-            "{placeless} shards have no place to go to: every other failure domain has a shard of the same stripe, or no room; add a server"
+            "{} cannot be rebuilt or moved: every other failure domain has a shard of the same stripe, or no free space; add a server in a new failure domain, usually another machine",
+            counted(placeless, "shard")
         );
         reasons.push((Health::Warn, why));
     }

@@ -3,18 +3,20 @@
 use super::{FAILING_DAYS, FULL_BYTES, NEARLY_FULL_PART, Reason, Server, Snapshot};
 use crate::types::{Health, ServerDuty, ServerState};
 use crate::wire::admin::{ServerStatus, counted, listed};
+use crate::wire::machines::{Machine, host};
 use crate::wire::metadata::Absence;
 use crate::wire::servers::{Scrubbed, Usage};
 
-pub(crate) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
+pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason> {
     let mut reasons: Vec<String> = needed_in_maintenance(snapshot).into_iter().collect();
     for server in &snapshot.servers {
         let ServerStatus { name, dir, state, deletes, trouble, .. } = &server.status;
         let is_up = *state == ServerState::Up;
-        reasons.extend(absence(server).filter(|_| !server.is_away));
+        let is_told = down.iter().flat_map(|machine| &machine.servers).any(|one| one.name == *name);
+        reasons.extend(absence(server).filter(|_| !server.is_away && !is_told));
         if !deletes {
             reasons.push(format!(
-                "server {name} deletes nothing, because the monitors have an older state than they had before, or call too much of what it has garbage: if that is how it is to be, okapifs server allow-deleting {name}"
+                "server {name} deletes nothing, because the monitors have an older state than they had before, or call too much of what it has garbage: it may hold the only copy of files that they forgot. Only if no file is missing, run `okapifs server allow-deleting {name}`"
             ));
         }
         if is_up && let Some(trouble) = trouble {
@@ -23,7 +25,8 @@ pub(crate) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
         let Scrubbed { damaged_lately, damaged_days, .. } = server.status.scrub;
         if damaged_days >= FAILING_DAYS {
             reasons.push(format!(
-                "the disk of server {name} ({dir}) keeps failing: {damaged_lately} shards were damaged or gone on {damaged_days} of the last 30 days; drain the server (okapifs server drain {name}) and replace the disk"
+                "the disk of server {name} ({dir}) keeps failing: it lost {} on {damaged_days} of the last 30 days; drain the server (okapifs server drain {name}) and replace the disk",
+                counted(damaged_lately, "shard")
             ));
         }
         reasons.extend(fullness(&server.status).filter(|_| is_up));
@@ -51,7 +54,7 @@ fn needed_in_maintenance(snapshot: &Snapshot) -> Option<String> {
 
 /// Why a server is not there, or is about to go, and what to do.
 fn absence(server: &Server) -> Option<String> {
-    let ServerStatus { name, dir, state, duty, shards_left, .. } = &server.status;
+    let ServerStatus { name, address, dir, state, duty, shards_left, .. } = &server.status;
     let state = match state {
         ServerState::Up => None,
         ServerState::Suspect => Some("not answering"),
@@ -96,7 +99,7 @@ fn absence(server: &Server) -> Option<String> {
                 _ if server.status.is_lent() => {
                     "it has not said goodbye; mount there again".to_owned()
                 }
-                _ => format!("start it again (its directory is {dir})"),
+                _ => format!("start it again (its directory is {dir} on {})", host(address)),
             };
             format!("server {name} is {is}: {start}{or}")
         }

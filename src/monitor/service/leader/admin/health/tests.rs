@@ -1,33 +1,17 @@
 //! One thing that is wrong, and two: a row of a table each.
 
 use super::*;
-use crate::types::{
-    DiskRoom, MonitorId, MonitorRole, Program, ServerId, VolumeId, VolumePolicy, Width,
-};
-use crate::wire::servers::Scrubbed;
+use crate::types::{MonitorRole, VolumeId, VolumePolicy, Width};
+use crate::wire::machines::samples;
+
+/// Machine `a` is number 1, and so on.
+fn number(machine: &str) -> u8 {
+    machine.as_bytes()[0] - b'a' + 1
+}
 
 fn server(name: &str) -> Server {
-    let status = ServerStatus {
-        id: ServerId(1),
-        name: name.to_owned(),
-        address: "127.0.0.1:1".to_owned(),
-        domain: name.to_owned(),
-        state: ServerState::Up,
-        duty: ServerDuty::Serve,
-        weight: Weight::default(),
-        class: None,
-        shards_left: None,
-        pid: None,
-        program: Program::this(),
-        dir: format!("/{name}"),
-        used_bytes: 10 << 30,
-        capacity_bytes: 100 << 30,
-        trouble: None,
-        deletes: true,
-        scrub: Scrubbed::default(),
-    };
     Server {
-        status,
+        status: samples::server(name, number(name)),
         node: format!("node-{name}"),
         absence: None,
         is_presumed: false,
@@ -36,19 +20,23 @@ fn server(name: &str) -> Server {
 }
 
 fn monitor(name: &str, node: &str) -> Monitor {
-    let status = MonitorStatus {
-        id: MonitorId(1),
-        name: format!("monitor-{name}"),
-        pid: None,
-        program: Program::this(),
-        address: "127.0.0.1:1".to_owned(),
-        role: MonitorRole::Follower,
-        state: ServerState::Up,
-        applied: 1,
-        lag: 0,
-        room: DiskRoom::Enough,
-    };
+    let status = samples::monitor(&format!("monitor-{name}"), number(node));
     Monitor { status, node: format!("node-{node}") }
+}
+
+fn switch_off_b(now: &mut Snapshot) {
+    now.servers[1].status.state = ServerState::Down;
+    now.monitors[1].status.state = ServerState::Down;
+}
+
+fn add_lent_volume(now: &mut Snapshot, lenders: &[&str]) {
+    for mut lender in lenders.iter().copied().map(server) {
+        lender.status.class = StorageClass::LENT.name();
+        now.servers.push(lender);
+    }
+    let mut scratch = volume("/scratch", 4, 4);
+    (scratch.entry.class, scratch.is_full) = (StorageClass::LENT, lenders.is_empty());
+    now.volumes.push(scratch);
 }
 
 fn volume(path: &str, data: u8, parity: u8) -> Volume {
@@ -77,7 +65,7 @@ const CASES: &[Case] = &[
         "a server is down",
         |now| now.servers[0].status.state = ServerState::Down,
         Health::Warn,
-        &["server a is down: start it again (its directory is /a)"],
+        &["server a is down: start it again (its directory is /a on 192.0.2.1)"],
     ),
     (
         "its directory is gone",
@@ -121,7 +109,7 @@ const CASES: &[Case] = &[
         },
         Health::Error,
         &[
-            "writes to the volume / wait: it needs 2 copies, but only 1 failure domain is up",
+            "writes to the volume / wait: it needs 2 copies, but only 1 failure domain takes data",
             "9 of 9 stripes are at risk",
             "b must not be stopped, though in maintenance",
             "server a is down",
@@ -143,7 +131,7 @@ const CASES: &[Case] = &[
         },
         Health::Error,
         &[
-            "writes to the volume / wait: it needs 2 copies, but only 1 failure domain is up",
+            "writes to the volume / wait: it needs 2 copies, but only 1 failure domain takes data",
             "server a cannot",
             "server b cannot",
         ],
@@ -165,17 +153,17 @@ const CASES: &[Case] = &[
             now.servers[0].status.scrub.damaged_lately = 900;
         },
         Health::Warn,
-        &["the disk of server b (/b) keeps failing: 4 shards"],
+        &["the disk of server b (/b) keeps failing: it lost 4 shards"],
     ),
     (
         "all servers are of one rack but one, which is drained",
         |now| {
-            now.servers[1].status.domain = "a".to_owned();
+            now.servers[1].status.domain = "host1".to_owned();
             now.servers[2].status.duty = ServerDuty::Drain;
             now.servers[2].status.shards_left = Some(3);
         },
         Health::Error,
-        &["writes to the volume / wait: it needs 2 copies, but only 1 failure domain is up"],
+        &["writes to the volume / wait: it needs 2 copies, but only 1 failure domain takes data"],
     ),
     (
         "a volume asks for more than its class has",
@@ -192,14 +180,14 @@ const CASES: &[Case] = &[
         },
         Health::Error,
         &[
-            "only 2 of 2 failure domains of class ssd are up: new data in /safe and /safer cannot survive the loss of 2 of them",
+            "new data in /safe and /safer has less than its 2 parity shards, because only 2 failure domains of class ssd take data; give that class",
         ],
     ),
     (
         "there is no server",
         |now| now.servers.clear(),
         Health::Error,
-        &["writes to the volume / wait: it needs 2 copies, but no failure domain is up"],
+        &["writes to the volume / wait: it needs 2 copies, but no failure domain takes data"],
     ),
     (
         "its servers are full",
@@ -223,15 +211,59 @@ const CASES: &[Case] = &[
         "a machine is off, agent and all",
         |now| {
             now.without_agent = ["node-b".to_owned()].into();
-            now.servers[1].status.state = ServerState::Down;
-            now.monitors[1].status.state = ServerState::Down;
+            switch_off_b(now);
         },
         Health::Warn,
         &[
-            "server b is down",
+            "machine host2 (192.0.2.2) is down or cut off: no answer from b and monitor-b. Start it, or check its network and its agent. If it is gone for good, add a machine (okapifs join) and run `okapifs monitor replace monitor-b` there; run `okapifs server drain b`",
             "no other monitor may fail: of 3 that vote, 2 must answer",
-            "monitor monitor-b does not answer",
         ],
+    ),
+    (
+        "it is off for maintenance",
+        |now| {
+            switch_off_b(now);
+            now.servers[1].status.duty = ServerDuty::Maintenance;
+        },
+        Health::Warn,
+        &["machine host2 (192.0.2.2) is down for maintenance", "no other monitor may fail"],
+    ),
+    (
+        "a monitor is dead on a machine that runs",
+        |now| now.monitors[1].status.state = ServerState::Down,
+        Health::Warn,
+        &[
+            "no other monitor may fail",
+            "monitor monitor-b does not answer at 192.0.2.2:7001: start it again. If it is gone for good, run `okapifs monitor replace monitor-b` on host2",
+        ],
+    ),
+    (
+        "a lent volume has one lender",
+        |now| add_lent_volume(now, &["d"]),
+        Health::Warn,
+        &[
+            "writes to the volume /scratch wait: it needs 2 copies, but only 1 failure domain of class lent takes data; lend space on more computers",
+        ],
+    ),
+    (
+        "it has none",
+        |now| add_lent_volume(now, &[]),
+        Health::Warn,
+        &["writes to the volume /scratch wait"],
+    ),
+    (
+        "it has fewer than its parity needs",
+        |now| add_lent_volume(now, &["d", "e"]),
+        Health::Warn,
+        &["new data in /scratch has less than its 4 parity shards"],
+    ),
+    (
+        "one stripe lacks one shard",
+        |now| {
+            now.stripes = StripesStatus { total: 1, at_risk: 1, missing_shards: 1, unreadable: 0 }
+        },
+        Health::Warn,
+        &["1 of 1 stripe is at risk: 1 shard missing"],
     ),
     (
         "one of two machines has the only vote",
@@ -242,19 +274,24 @@ const CASES: &[Case] = &[
         },
         Health::Warn,
         &[
-            "only one monitor has a vote: nothing works while it is away, and if its disk is lost, so is the cluster; have a third machine",
+            "only one monitor has a vote: nothing works while it is away, and if its disk is lost, so is the cluster; add a machine",
         ],
     ),
     (
         "two of three votes are on one machine",
-        |now| now.monitors[1].node = now.monitors[0].node.clone(),
+        |now| now.monitors[1] = monitor("b", "a"),
         Health::Warn,
-        &["monitor-a and monitor-b are on one machine"],
+        &[
+            "monitor-a and monitor-b are on one machine, host1: without it the monitors have no majority, and nothing works; run `okapifs monitor replace monitor-b` on host2",
+        ],
     ),
     (
         "everything is on one machine, as `okapifs up` has it",
         |now| {
-            now.servers.iter_mut().for_each(|server| server.node.clear());
+            for server in &mut now.servers {
+                server.node.clear();
+                server.status.address = "192.0.2.1:7002".to_owned();
+            }
             now.monitors.truncate(1);
             now.monitors[0].node.clear();
         },
@@ -291,4 +328,33 @@ fn a_machine_is_needed_when_it_has_the_majority_of_the_monitors() {
     now.monitors.truncate(1);
     assert_eq!(beside(&now, &["b"]), [""; 0]);
     assert_eq!(beside(&now, &["a"]), ["monitor-a"]);
+}
+
+#[test]
+fn a_successor_is_placed_on_a_machine_without_a_vote() {
+    let mut now = well();
+    switch_off_b(&mut now);
+    now.servers.extend(["d", "e"].map(server));
+    now.servers[4].status.duty = ServerDuty::Drain;
+    let advice = |now: &Snapshot| judge(now).1.remove(0);
+    assert!(advice(&now).contains("replace monitor-b` on host4;"), "{}", advice(&now));
+    now.monitors.push(monitor("d", "d"));
+    now.monitors[3].status.role = MonitorRole::Learner;
+    assert!(advice(&now).contains("remove monitor-b`, and monitor-d takes"), "{}", advice(&now));
+}
+
+#[test]
+fn machines_are_told_apart_despite_cloned_ids_and_second_addresses() {
+    let mut cloned = well();
+    cloned.monitors.truncate(1);
+    cloned.monitors[0].node.clear();
+    cloned.servers.iter_mut().for_each(|server| server.node.clear());
+    assert!(judge(&cloned).1[0].ends_with("`okapifs monitor add` on host2 and host3"));
+    assert_eq!(needed_beside(&cloned, &["a".to_owned()]), ["monitor-a"]);
+    assert_eq!(needed_beside(&cloned, &["b".to_owned()]), [""; 0]);
+
+    let mut forwarded = well();
+    forwarded.monitors.truncate(1);
+    forwarded.servers[0].status.address = "198.51.100.1:7002".to_owned();
+    assert_eq!(needed_beside(&forwarded, &["a".to_owned()]), ["monitor-a"]);
 }

@@ -1,0 +1,49 @@
+//! Asks before a command retires a healthy member that was named only by its machine.
+
+use std::io::{IsTerminal, stderr, stdin};
+
+use anyhow::{Context, bail, ensure};
+
+use super::{print, words};
+
+/// Why the members that a name fits may not be the ones that were meant.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Doubt {
+    None,
+    /// They work. A person is asked, and a script is believed.
+    Healthy,
+    /// They work, and an earlier machine had the same name. A script needs `--yes`.
+    SharedName,
+}
+
+#[derive(clap::Args, Clone, Copy, Debug)]
+pub(crate) struct Consent {
+    /// Do not ask when a machine's name stands for a member that works.
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl Consent {
+    /// Returns an error unless `action`, which names the members, may go ahead.
+    pub(crate) fn obtain(self, action: &str, doubt: Doubt) -> anyhow::Result<()> {
+        let warning = match doubt {
+            _ if self.yes => return Ok(()),
+            Doubt::None => return Ok(()),
+            Doubt::Healthy => format!("this would {action}, for good"),
+            Doubt::SharedName => format!(
+                "this would {action}, for good; but that machine works, and an earlier one had the same name"
+            ),
+        };
+        if !stdin().is_terminal() || !stderr().is_terminal() {
+            ensure!(doubt == Doubt::Healthy, "{warning}: add --yes if you mean this one");
+            return Ok(());
+        }
+        print::note(format_args!("{warning}. Continue? [y/N]"));
+        let mut answer = String::new();
+        stdin().read_line(&mut answer).context("the answer cannot be read: add --yes")?;
+        if words::yes_or_no(&answer) != Ok(true) {
+            bail!("nothing was changed");
+        }
+        Ok(())
+    }
+}
