@@ -271,6 +271,13 @@ pub(crate) fn close_and_lock(one: &Path, two: &Path) {
         drop(duplicate);
         assert_eq!(flock(&other, exclusive), Ok(()), "closed in round {round}");
     }
+    for (round, path) in [one, two].into_iter().cycle().take(20).enumerate() {
+        let (other, mine) = (open(path), open(one));
+        fcntl(&mine, libc::F_OFD_SETLK, libc::F_WRLCK, (0, 10)).expect("free");
+        drop(mine);
+        let found = fcntl(&other, libc::F_OFD_GETLK, libc::F_WRLCK, (0, 10)).expect("answered");
+        assert_eq!(i32::from(found.l_type), libc::F_UNLCK, "closed in round {round}");
+    }
     let other = open(two);
     // A mapping keeps the file open.
     let mine = open(one);

@@ -27,6 +27,7 @@ impl Fs {
         let session = self.session.id();
         let request = lock.request(ino);
         self.locks.make_way(&request).await;
+        self.locks.settle(ino).await;
         match self.session.query(Query::Lock { session, request }).await? {
             Answer::Lock(conflict) => Ok(conflict.map(|conflict| {
                 let pid = if conflict.session == session { conflict.pid } else { 0 };

@@ -141,9 +141,8 @@ impl Locks {
             let session = locks.session.id();
             if let Some(file) = locks.find(ino) {
                 locks.hear_of_closed(&file).await;
-                // The sender is in `file`.
-                drop(file.closing.subscribe().wait_for(|closing| *closing == 0).await);
             }
+            locks.settle(ino).await;
             locks.session.tell(&Request::LocksLookedAt { session, doubt }).await;
         });
     }
@@ -154,6 +153,15 @@ impl Locks {
         let in_the_way = self.find(request.ino).filter(|file| file.own.lock().excludes(request));
         if let Some(file) = in_the_way {
             self.hear_of_closed(&file).await;
+        }
+    }
+
+    /// Returns when the monitors have released the locks on a file that were held through closed
+    /// descriptors.
+    pub(crate) async fn settle(&self, ino: Ino) {
+        if let Some(file) = self.find(ino) {
+            // The sender is in `file`.
+            drop(file.closing.subscribe().wait_for(|closing| *closing == 0).await);
         }
     }
 
