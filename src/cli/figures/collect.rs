@@ -13,7 +13,7 @@ use crate::cli::cluster::find;
 use crate::cli::cluster::running;
 use crate::cli::mounts::options::default_run_dir;
 use crate::cli::node::dir::NodeDir;
-use crate::env::meters::Page;
+use crate::env::meters::{Page, escaped};
 use crate::env::system::run_socket::{self, Question};
 use crate::monitor::meters::LEADER;
 use crate::types::{Health, ServerState};
@@ -37,12 +37,14 @@ pub(crate) fn nodes(chosen: Option<&str>) -> BTreeSet<PathBuf> {
 
 /// What each process says that serves one of these nodes, or a mount which no agent has started.
 pub(crate) async fn pages(nodes: &BTreeSet<PathBuf>) -> Vec<String> {
-    let mut pages = Vec::new();
+    let (mut pages, mut units) = (Vec::new(), BTreeSet::new());
     for dir in nodes.iter().map(|node| node.join("run")).chain([default_run_dir()]) {
         for pid in run_socket::answering(&dir, Question::Figures) {
             let asked = run_socket::ask(&dir, pid, Question::Figures);
             match tokio::time::timeout(ANSWER_TIMEOUT, asked).await {
-                Ok(Ok(page)) => pages.push(String::from_utf8_lossy(&page).into_owned()),
+                Ok(Ok(page)) => {
+                    pages.push(distinct(&String::from_utf8_lossy(&page), pid, &mut units));
+                }
                 // It may have died, or belong to another user.
                 Ok(Err(error)) => log::debug!("process {pid} does not tell its figures: {error}"),
                 Err(_) => log::warn!("process {pid} hangs: it does not tell its figures"),
@@ -50,6 +52,18 @@ pub(crate) async fn pages(nodes: &BTreeSet<PathBuf>) -> Vec<String> {
         }
     }
     pages
+}
+
+/// Appends the process ID to the `unit` label of a page if a newer process has that unit already.
+/// A replaced mount runs beside its successor until its last file is closed.
+fn distinct(page: &str, pid: u32, units: &mut BTreeSet<String>) -> String {
+    let unit = samples(page).find_map(|found| found.label("unit").map(escaped));
+    match unit.map(|unit| format!("{{unit=\"{unit}")) {
+        Some(label) if !units.insert(label.clone()) => {
+            page.replace(&label, &format!("{label} (pid {pid})"))
+        }
+        _ => page.to_owned(),
+    }
 }
 
 /// Everything for Prometheus.

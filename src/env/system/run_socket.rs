@@ -113,7 +113,8 @@ pub(crate) async fn connect(
     UnixStream::connect(short(&dir, pid, question)).await
 }
 
-/// The processes that answer a question in that directory, and those that died without an end.
+/// The processes that answer a question in that directory, and those that died without an end. The
+/// process that started last comes first.
 pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
     let entries = std::fs::read_dir(run_dir).into_iter().flatten().flatten();
     let pid = |entry: std::fs::DirEntry| {
@@ -121,9 +122,10 @@ pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
         let pid = found.split('.').next()?.parse().ok()?;
         (found == name(pid, question)).then_some(pid)
     };
-    let mut pids: Vec<u32> = entries.filter_map(pid).collect();
-    pids.sort_unstable();
-    pids
+    let made = |entry: &std::fs::DirEntry| entry.metadata().and_then(|found| found.modified()).ok();
+    let mut found: Vec<_> = entries.filter_map(|entry| Some((made(&entry), pid(entry)?))).collect();
+    found.sort_unstable();
+    found.into_iter().rev().map(|(_, pid)| pid).collect()
 }
 
 /// Takes the sockets of a process away that died.
