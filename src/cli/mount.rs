@@ -25,14 +25,18 @@ use super::text::print;
 use crate::agent;
 use crate::agent::processes::{Running, leave_session};
 use crate::client::{self, ConnectError, Fs};
+use crate::env::system::monitors::MonitorLinks;
 use crate::env::system::run_socket::Responder;
 use crate::fuse;
+use crate::types::Incarnation;
 use crate::wire::metadata::Refusal;
 
 /// What mount(8) expects of a mount that failed.
 pub(super) const EXIT_FAILURE: u8 = 32;
 /// How long a cluster may take to answer while a mount begins.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long only the monitors named in the source are tried.
+const HEAD_START: Duration = Duration::from_secs(1);
 /// How often it is tried again when it may take for ever.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long programs that still use a mount may go on with it when it is to end.
@@ -347,18 +351,28 @@ async fn connect(
         return connect_when_possible(&config).await.with_context(cannot);
     }
     let connecting = async {
-        match Fs::connect(config.clone()).await {
-            Err(ConnectError::Unreachable(error)) if error.may_pass() && !others.is_empty() => {
-                log::warn!("{error}; asking the other monitors that are known");
-                config.monitors.extend(others);
-                Fs::connect(config).await
-            }
-            connected => connected,
+        if !others.is_empty() && are_unreachable(&config).await {
+            config.monitors.extend(others);
         }
+        Fs::connect(config).await
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.with_context(cannot),
         Err(_) => Err(NoService(monitors).into()),
+    }
+}
+
+/// Whether none of the monitors named in the source answers promptly. One that refuses this client
+/// has answered: its refusal must reach the user, who may have named the wrong cluster.
+async fn are_unreachable(config: &client::Config) -> bool {
+    let credentials = config.credentials.clone();
+    let (links, _notices) = MonitorLinks::start(&config.monitors, credentials, Incarnation(0));
+    match links.connected_at_once(HEAD_START).await {
+        Err(error) if error.may_pass() => {
+            log::warn!("{error}; also trying the other monitors in the configuration");
+            true
+        }
+        _ => false,
     }
 }
 
@@ -397,7 +411,12 @@ fn mount(
     fs: &Arc<Fs>,
     (this, lender, reporter): (&successor::Predecessor, &Lender, &mut Option<FlushReporter>),
 ) -> anyhow::Result<()> {
-    let wanted = mount_options(arguments, options, source, at);
+    let mut wanted = mount_options(arguments, options, source, at);
+    // A mount that replaces another automatically keeps what `remount` has changed.
+    if arguments.replace || arguments.revive || arguments.start.is_some() {
+        let current = fuse::flags_at(at).context("cannot read /proc/self/mountinfo")?;
+        wanted.flags = current.unwrap_or(wanted.flags);
+    }
     let mounted = Arc::new(fuse::Mount::new(fs.clone(), runtime.clone(), &wanted)?);
     let _inside = runtime.enter();
     match FlushReporter::listen(mounted.device(), fs, lender.clone()) {

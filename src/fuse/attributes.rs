@@ -9,9 +9,10 @@ use super::answer::answer;
 use super::meters::Kind;
 use super::privileges::{self, Author};
 use super::reply::Reply;
+use super::shared::Shared;
 use super::translate;
 use crate::client::fs::SetAttr;
-use crate::types::{Errno, limits};
+use crate::types::{Errno, Ino, limits};
 use crate::wire::queries::Space;
 
 /// Inodes that there are, used ones included, where there is no limit to run into: programs built for 32 bits can count so far.
@@ -81,7 +82,8 @@ pub(super) fn setxattr(
         let set = async {
             let mode = translate::xattr_mode(flags)?;
             let takes_setgid = privileges::acl_takes_setgid(&my.fs, ino, &name, author).await?;
-            my.fs.setxattr(ino, &name, &value, mode, takes_setgid).await
+            let set = my.fs.setxattr(ino, &name, &value, mode, takes_setgid).await;
+            my.unless_removed(&[ino], set).await
         };
         answer!(reply, set.await, |()| reply.ok());
     });
@@ -97,17 +99,33 @@ pub(super) fn getxattr(
 ) {
     let (ino, name) = (on.ino(node), name.to_vec());
     on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
-        answer!(reply, my.fs.getxattr(ino, &name).await, |value| send(reply, &value, room));
+        let value = match my.fs.getxattr(ino, &name).await {
+            Err(Errno::Stale) if is_removed_without_xattrs(&my, ino).await => {
+                Err(Errno::NoAttribute)
+            }
+            value => value,
+        };
+        answer!(reply, value, |value| send(reply, &value, room));
     });
 }
 
 pub(super) fn listxattr(on: &Adapter, by: &Request, node: INodeNo, room: u32, reply: ReplyXattr) {
     let ino = on.ino(node);
     on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
-        answer!(reply, my.fs.listxattr(ino).await, |names| {
+        let names = match my.fs.listxattr(ino).await {
+            Err(Errno::Stale) if is_removed_without_xattrs(&my, ino).await => Ok(Vec::new()),
+            names => names,
+        };
+        answer!(reply, names, |names| {
             send(reply, &translate::xattr_names(&names), room);
         });
     });
+}
+
+/// Whether an inode has been removed and had no extended attributes. If it had some, their values
+/// are unknown, and reporting that there is no ACL could grant access that the ACL denied.
+async fn is_removed_without_xattrs(my: &Shared, ino: Ino) -> bool {
+    my.fs.if_removed(ino).await.is_some_and(|attr| attr.xattrs == 0)
 }
 
 pub(super) fn removexattr(
@@ -119,14 +137,21 @@ pub(super) fn removexattr(
 ) {
     let (ino, name) = (on.ino(node), name.to_vec());
     on.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
-        answer!(reply, my.fs.removexattr(ino, &name).await, |()| reply.ok());
+        let removed = my.fs.removexattr(ino, &name).await;
+        answer!(reply, my.unless_removed(&[ino], removed).await, |()| reply.ok());
     });
 }
 
 pub(super) fn statfs(on: &Adapter, by: &Request, node: INodeNo, reply: ReplyStatfs) {
     let ino = on.ino(node);
     on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
-        answer!(reply, my.fs.space(ino).await, |space| {
+        let space = match my.fs.space(ino).await {
+            Err(Errno::Stale) if my.fs.if_removed(ino).await.is_some() => {
+                my.fs.space(my.fs.root()).await
+            }
+            space => space,
+        };
+        answer!(reply, space, |space| {
             reply.send(|reply| send_space(reply, space));
         });
     });

@@ -39,6 +39,10 @@ use crate::types::{Attr, Ino};
 const TAKEN_UP: Duration = Duration::from_millis(5);
 /// What may be believed for longer than this was told a moment ago.
 const JUST_TOLD: Duration = Duration::from_secs(1).saturating_sub(TAKEN_UP);
+/// How often [`release_unused`] runs.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
+/// The most inodes that it names to the kernel in one message.
+const PRUNED_MAX: usize = 4096;
 
 /// See the module.
 pub(super) struct Caches {
@@ -121,10 +125,7 @@ async fn forget_entirely(mine: Arc<Shared>, closed: Vec<Ino>) {
     known.iter().for_each(|ino| mine.fs.refers(*ino));
     // What was forgotten before that was said will not be forgotten again.
     known.iter().filter(|ino| !knows(ino)).for_each(|ino| mine.fs.forget(*ino));
-    let nodes: Vec<INodeNo> = known.iter().map(|ino| mine.nodes.node(*ino)).collect();
-    let notifier = Arc::clone(&mine.notifier);
-    let pruned = tokio::task::spawn_blocking(move || notifier.prune(&nodes)).await;
-    match pruned.map_err(io::Error::other).and_then(|pruned| pruned) {
+    match prune(&mine, &known).await {
         Ok(true) => {
             let nodes = known.iter().map(|ino| mine.nodes.node(*ino));
             join_all(nodes.map(|node| mine.known.refers_to(node, 0))).await;
@@ -133,6 +134,39 @@ async fn forget_entirely(mine: Arc<Shared>, closed: Vec<Ino>) {
         Ok(false) => known.iter().for_each(|ino| mine.fs.forget(*ino)),
         Err(error) => log::debug!("what the kernel refers to is not known: {error}"),
     }
+}
+
+/// Releases pins and snapshot inode numbers that the kernel no longer needs, until the mount ends.
+///
+/// A file is pinned if the kernel was using it when its lease ended. The kernel does not report the
+/// end of that use: it keeps the name cached, even after another mount has removed the file. Without
+/// pruning, the file's space would stay allocated until this machine runs short of memory.
+pub(super) async fn release_unused(mine: Weak<Shared>) {
+    loop {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+        let Some(mine) = mine.upgrade() else { return };
+        mine.nodes.shrink(|node| mine.known.knows(node));
+        for files in mine.fs.referred().chunks(PRUNED_MAX) {
+            match prune(&mine, files).await {
+                Ok(true) => {}
+                // This kernel keeps only what this mount has removed: see docs/posix.md.
+                Ok(false) => {
+                    let others = files.iter().filter(|ino| !mine.fs.was_removed_here(**ino));
+                    others.for_each(|ino| mine.fs.forget(*ino));
+                }
+                Err(error) => log::debug!("the kernel's cache was not pruned: {error}"),
+            }
+            let unknown = files.iter().filter(|ino| !mine.known.knows(mine.nodes.node(**ino)));
+            unknown.for_each(|ino| mine.fs.forget(*ino));
+        }
+    }
+}
+
+/// Has the kernel drop the unused names of these files. Returns false if it is too old for that.
+async fn prune(mine: &Shared, files: &[Ino]) -> io::Result<bool> {
+    let nodes: Vec<INodeNo> = files.iter().map(|ino| mine.nodes.node(*ino)).collect();
+    let notifier = Arc::clone(&mine.notifier);
+    tokio::task::spawn_blocking(move || notifier.prune(&nodes)).await.map_err(io::Error::other)?
 }
 
 impl Caches {

@@ -3,6 +3,8 @@
 //! **How often it has looked one up.** It counts that, too, and says how much of it is *forgotten* when nothing refers to the
 //! inode any more: no name in its cache, no open file, no mount, no working directory.
 //!
+//! **The last two names by which it has found one.** [`renames`](super::renames) needs them.
+//!
 //! **Where it takes a file to end.** The offset of a write to a file with O_APPEND is that end. But it is any other place if
 //! the program has said that this write is no append (RWF_NOAPPEND of pwritev2(2), which musl says with every pwrite), and
 //! nothing else tells the two apart ([`Place`](crate::client::fs::Place)). Each answer may have been taken up or not, because the
@@ -12,12 +14,15 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use fuser::{FileAttr, FileType, INodeNo};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
+
+use crate::types::Ino;
 
 /// What the kernel has forgotten it has told within this time, and a thread of ours has read it.
 const FORGOTTEN_WITHIN: Duration = Duration::from_millis(20);
@@ -26,7 +31,25 @@ const FORGOTTEN_WITHIN: Duration = Duration::from_millis(20);
 #[derive(Default)]
 pub(super) struct Known {
     inodes: Mutex<HashMap<INodeNo, Inode>>,
+    /// The sources of the renames that the kernel is waiting for.
+    renaming: Mutex<Vec<NameKey>>,
+    /// Wakes [`Self::refers_to`].
     forgotten: Notify,
+}
+
+/// A rename that the kernel is waiting for: see [`Known::renaming`].
+pub(super) struct Renaming<'a> {
+    known: &'a Known,
+    source: NameKey,
+}
+
+impl Drop for Renaming<'_> {
+    fn drop(&mut self) {
+        let mut renaming = self.known.renaming.lock();
+        if let Some(at) = renaming.iter().position(|source| *source == self.source) {
+            renaming.swap_remove(at);
+        }
+    }
 }
 
 struct Inode {
@@ -34,16 +57,69 @@ struct Inode {
     lookups: u64,
     /// The lowest and the highest, in bytes.
     ends: (u64, u64),
+    /// The latest name and the one before it, which are equal if there has been only one.
+    names: [NameKey; 2],
+}
+
+/// A hash of a name and its directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct NameKey(u64);
+
+impl NameKey {
+    pub(super) fn of(dir: Ino, name: &[u8]) -> Self {
+        let mut hasher = DefaultHasher::new();
+        (dir, name).hash(&mut hasher);
+        Self(hasher.finish())
+    }
 }
 
 impl Known {
     /// The kernel is about to be told this inode because it has looked it up.
-    pub(super) fn looked_up(&self, &FileAttr { ino: node, kind, size, .. }: &FileAttr) {
+    pub(super) fn looked_up(
+        &self,
+        &FileAttr { ino: node, kind, size, .. }: &FileAttr,
+        name: NameKey,
+    ) {
         let is_file = kind == FileType::RegularFile;
         let mut inodes = self.inodes.lock();
-        let inode = inodes.entry(node).or_insert(Inode { is_file, lookups: 0, ends: (size, size) });
+        let new = Inode { is_file, lookups: 0, ends: (size, size), names: [name; 2] };
+        let inode = inodes.entry(node).or_insert(new);
         inode.lookups += 1;
         inode.may_end(size);
+        if inode.names[0] != name {
+            inode.names = [name, inode.names[0]];
+        }
+    }
+
+    /// Notes that the kernel holds the inode named `source` until a rename is answered. Another
+    /// mount that renames the same file then need not wait for the kernel to forget it.
+    pub(super) fn renaming(&self, source: NameKey) -> Renaming<'_> {
+        self.renaming.lock().push(source);
+        self.forgotten.notify_waiters();
+        Renaming { known: self, source }
+    }
+
+    /// The kernel has moved an entry of this inode to `name`.
+    pub(super) fn renamed(&self, node: INodeNo, name: NameKey) {
+        self.change(node, |Inode { names, .. }| {
+            *names = [name, if names[0] == names[1] { name } else { names[0] }];
+        });
+    }
+
+    /// The recent names of an inode other than `name`.
+    pub(super) fn other_names(&self, node: INodeNo, name: NameKey) -> Vec<NameKey> {
+        let names = self.inodes.lock().get(&node).map(|inode| inode.names);
+        names.into_iter().flatten().filter(|other| *other != name).collect()
+    }
+
+    /// Whether this is one of the recent names of an inode.
+    pub(super) fn has_name(&self, node: INodeNo, name: NameKey) -> bool {
+        self.inodes.lock().get(&node).is_some_and(|inode| inode.names.contains(&name))
+    }
+
+    /// Whether the kernel last found an inode by this name.
+    pub(super) fn is_latest_name(&self, node: INodeNo, name: NameKey) -> bool {
+        self.inodes.lock().get(&node).is_some_and(|inode| inode.names[0] == name)
     }
 
     /// It has forgotten so many lookups: whether those were all.
@@ -65,18 +141,20 @@ impl Known {
 
     /// Whether it still knows an inode by more than so many lookups, after it was made to forget it.
     pub(super) async fn refers_to(&self, node: INodeNo, lookups: u64) -> bool {
-        let forgotten = async {
+        let refers = async {
             loop {
                 let forgotten = self.forgotten.notified();
                 tokio::pin!(forgotten);
                 forgotten.as_mut().enable();
-                if self.inodes.lock().get(&node).is_none_or(|inode| inode.lookups <= lookups) {
-                    return;
+                let found = self.inodes.lock().get(&node).map(|inode| (inode.lookups, inode.names));
+                match found.filter(|(known, _)| *known > lookups) {
+                    None => return false,
+                    Some((_, [name, _])) if self.renaming.lock().contains(&name) => return true,
+                    Some(_) => forgotten.await,
                 }
-                forgotten.await;
             }
         };
-        timeout(FORGOTTEN_WITHIN, forgotten).await.is_err()
+        timeout(FORGOTTEN_WITHIN, refers).await.unwrap_or(true)
     }
 
     /// Whether it knows an inode at all.
@@ -139,7 +217,19 @@ mod tests {
     const FILE: INodeNo = INodeNo(7);
 
     fn look_up(known: &Known, size: u64) {
-        known.looked_up(&FileAttr { size, ..bare(FILE, FileKind::Regular) });
+        known.looked_up(&FileAttr { size, ..bare(FILE, FileKind::Regular) }, NameKey::default());
+    }
+
+    #[test]
+    fn a_lookup_adds_a_name_and_a_local_rename_replaces_it() {
+        let known = Known::default();
+        let [a, b, c] = [b"a", b"b", b"c"].map(|name| NameKey::of(Ino(1), name));
+        known.looked_up(&bare(FILE, FileKind::Regular), a);
+        known.renamed(FILE, b);
+        assert_eq!(known.other_names(FILE, b), []);
+        known.looked_up(&bare(FILE, FileKind::Regular), c);
+        assert_eq!(known.other_names(FILE, c), [b]);
+        assert!(known.is_latest_name(FILE, c) && !known.is_latest_name(FILE, b));
     }
 
     #[test]
@@ -161,6 +251,17 @@ mod tests {
         };
         assert!(!tokio::join!(known.refers_to(FILE, 1), forgets).0);
         assert!(!known.refers_to(INodeNo(8), 0).await);
+    }
+
+    #[tokio::test]
+    async fn the_source_of_a_rename_is_referred_to_without_a_wait() {
+        use futures::FutureExt;
+        let known = Known::default();
+        look_up(&known, 0);
+        let renaming = known.renaming(NameKey::default());
+        assert_eq!(known.refers_to(FILE, 0).now_or_never(), Some(true));
+        drop(renaming);
+        assert_eq!(known.refers_to(FILE, 0).now_or_never(), None);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use super::directory::Row;
 use super::meters::Kind;
 use super::reply::Delivery;
 use super::shared::{Entry, GENERATION, NOTHING};
-use super::translate::{bare, file_type};
+use super::translate::file_type;
 use crate::client::fs::Fs;
 
 pub(super) fn open(on: &Adapter, by: &Request, node: INodeNo, reply: ReplyOpen) {
@@ -72,12 +72,11 @@ pub(super) fn read_plus(
                 // without any entry would be taken for the end.
                 None if row.is_dot() || is_first => {
                     let node = if row.is_dot() { my.nodes.node(row.ino) } else { NOTHING };
-                    let (name_for, attr_for) = (Duration::ZERO, Duration::ZERO);
-                    Entry { attr: bare(node, row.kind), name_for, attr_for }
+                    Entry::bare(node, row.kind, Duration::ZERO)
                 }
                 None => return false,
             };
-            let Entry { attr, name_for, attr_for } = &entry;
+            let Entry { attr, name_for, attr_for, .. } = &entry;
             let is_full = reply.is_full(|reply| {
                 let next = row.next;
                 reply.add_with_ttls(attr.ino, next, name, attr_for, name_for, attr, GENERATION)
@@ -85,7 +84,7 @@ pub(super) fn read_plus(
             if !is_full {
                 is_first = false;
                 if row.attr.is_some() {
-                    my.known.looked_up(attr);
+                    my.looked_up(&entry);
                     told.push(attr.ino);
                 }
             }

@@ -76,13 +76,17 @@ mod notify;
 mod privileges;
 mod process;
 mod removals;
+mod rename_call;
+mod renames;
 mod reply;
 mod shared;
+mod snapshot_numbers;
 mod translate;
 mod watch;
 
 pub use capabilities::request_limit;
 pub use connection::Connection;
+pub(crate) use mount::flags_at;
 pub use mount::{Mount, MountFlags, MountOptions, Unmounted, device_at, reserve, unmount};
 pub use mountpoint::{
     MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, mountpoints,

@@ -34,7 +34,7 @@ use tokio::runtime::Handle;
 use super::adapter::Adapter;
 use super::capabilities::REQUEST_BYTES_MAX;
 use super::connection::Connection;
-use super::forget::Caches;
+use super::forget::{Caches, release_unused};
 use super::listening::Listening;
 use super::mountpoint::{
     self, FSTYPE, MountError, Place, SUBTYPE, Wanted, c_string, detach, umount2,
@@ -54,6 +54,13 @@ const SELINUX: &str = "/sys/fs/selinux/enforce";
 
 /// How long the kernel may take from cutting a connection to having unmounted the filesystem.
 const UNMOUNTING: Duration = Duration::from_secs(2);
+
+/// The longest string that fsconfig(2) takes, in bytes.
+const SOURCE_BYTES_MAX: usize = 255;
+
+/// A flag of our own among those of mount(2): with `MS_RDONLY`, only the mount is read-only and not
+/// the filesystem, as after `mount -o remount,bind,ro`.
+const ONLY_THE_MOUNT: libc::c_ulong = libc::MS_BIND;
 
 /// FUSE threads even on a machine with one core: one may be waiting for a page of a program's buffer.
 const THREADS_MIN: usize = 2;
@@ -112,8 +119,9 @@ impl Mount {
         let place = mountpoint::check(&mountpoint, options.wanted)?;
         let device = open_device()?;
         let (filesystem, number, connection) = prepare(&device, &mountpoint, options)?;
-        let (session, shared) = begin(fs, runtime, device, &connection, options.numbers)
-            .map_err(MountError::Handshake)?;
+        let (session, shared) =
+            begin(fs, runtime, device, &connection, (number.clone(), options.numbers))
+                .map_err(MountError::Handshake)?;
         let place = match place {
             // If it is there still: somebody may have mounted another one.
             Place::Dead => mountpoint::check(&mountpoint, options.wanted)?,
@@ -172,7 +180,7 @@ impl Mount {
         }
         // The kernel cuts the connection first when it unmounts.
         let since = Instant::now();
-        while self.connection.exists() {
+        while self.connection.exists().map_or_else(|| self.is_mounted(), Ok)? {
             if since.elapsed() > UNMOUNTING {
                 return Err(io::Error::other(
                     "somebody has cut it, or a request has waited for longer than the sysctl fs.fuse.max_request_timeout allows",
@@ -262,6 +270,19 @@ impl MountFlags {
         true
     }
 
+    /// The flags that `/proc/self/mountinfo` shows for a mount and for its filesystem.
+    fn shown(mount: &str, filesystem: &str) -> Self {
+        let [mount, filesystem] = [mount, filesystem].map(|options| {
+            let mut flags = Self::default();
+            for option in options.split(',') {
+                flags.set(option);
+            }
+            flags
+        });
+        let only_the_mount = mount.is_read_only() && !filesystem.is_read_only();
+        Self(mount.0 | filesystem.0 | if only_the_mount { ONLY_THE_MOUNT } else { 0 })
+    }
+
     /// Those that fsconfig(2) takes.
     fn of_filesystem(self) -> impl Iterator<Item = &'static &'static str> {
         let all = [
@@ -269,7 +290,8 @@ impl MountFlags {
             (libc::MS_SYNCHRONOUS, &"sync"),
             (libc::MS_DIRSYNC, &"dirsync"),
         ];
-        all.into_iter().filter(move |(flag, _)| self.0 & flag != 0).map(|(_, name)| name)
+        let flags = if self.0 & ONLY_THE_MOUNT == 0 { self.0 } else { self.0 & !libc::MS_RDONLY };
+        all.into_iter().filter(move |(flag, _)| flags & flag != 0).map(|(_, name)| name)
     }
 
     /// Those that fsmount(2) takes.
@@ -298,6 +320,12 @@ impl MountFlags {
     pub fn is_no_atime(self) -> bool {
         self.0 & libc::MS_NOATIME != 0
     }
+}
+
+/// The current flags of the OkapiFS mount at `path`, alive or dead, including changes by `remount`.
+pub(crate) fn flags_at(path: &Path) -> io::Result<Option<MountFlags>> {
+    let ours = mountinfo::mounted_at(path)?.filter(|entry| entry.fstype == FSTYPE);
+    Ok(ours.map(|entry| MountFlags::shown(&entry.mount_options, &entry.filesystem_options)))
 }
 
 /// Keeps the place of a mount that cannot be made yet, with one that nobody serves: programs get an error there, as after a
@@ -351,7 +379,7 @@ fn begin(
     runtime: Handle,
     device: OwnedFd,
     connection: &Connection,
-    numbers: Numbers,
+    numbers: (String, Numbers),
 ) -> io::Result<(Session<Adapter>, Arc<Shared>)> {
     let (invalidations, queue) = invalidate::queue();
     let notifier = Arc::new(Notifier::new(device.try_clone()?));
@@ -364,6 +392,7 @@ fn begin(
     config.clone_fd = true;
     let session = Session::from_fd(adapter, device, SessionACL::All, config)?;
     notifier.begin(session.notifier());
+    runtime.spawn(release_unused(Arc::downgrade(&shared)));
     fs.kernel_is(Arc::new(Caches::new(listening, &shared, runtime)));
     invalidate::start(notifier, queue)?;
     Ok((session, shared))
@@ -375,7 +404,7 @@ fn create(device: &OwnedFd, options: &MountOptions) -> io::Result<OwnedFd> {
     let context = context.as_fd();
     for (key, value) in [
         ("subtype", SUBTYPE),
-        ("source", &options.source),
+        ("source", &shortened(&options.source)),
         ("fd", &device.as_raw_fd().to_string()),
         ("rootmode", "40000"),
         ("user_id", "0"),
@@ -395,6 +424,19 @@ fn create(device: &OwnedFd, options: &MountOptions) -> io::Result<OwnedFd> {
     }
     fsconfig_create(context)?;
     Ok(fsmount(context, FsMountFlags::FSMOUNT_CLOEXEC, options.flags.of_mount())?)
+}
+
+/// Omits the middle of a source that is too long for the kernel, which only displays it.
+fn shortened(source: &str) -> String {
+    const GAP: &str = "...";
+    if source.len() <= SOURCE_BYTES_MAX {
+        return source.to_owned();
+    }
+    let part = (SOURCE_BYTES_MAX - GAP.len()) / 2;
+    let boundary = |at: &usize| source.is_char_boundary(*at);
+    let head = (0..=part).rev().find(boundary).unwrap_or(0);
+    let tail = (source.len() - part..).find(boundary).unwrap_or(source.len());
+    format!("{}{GAP}{}", &source[..head], &source[tail..])
 }
 
 /// Puts a filesystem into the directory tree.
@@ -495,6 +537,25 @@ mod tests {
         assert!(flags("rw,ro").is_read_only() && !flags("ro,rw").is_read_only());
         assert_eq!(flags("user"), flags("nosuid,nodev,noexec"));
         assert_eq!(flags("user,exec"), flags("owner"));
+    }
+
+    #[test]
+    fn flags_are_read_back_from_the_mount_table() {
+        let shown = MountFlags::shown("ro,nosuid,noexec", "ro,sync,user_id=0,allow_other");
+        assert_eq!(shown, flags("ro,nosuid,noexec,sync"));
+        assert!(MountFlags::shown("rw", "ro").is_read_only());
+        let bound = MountFlags::shown("ro", "rw");
+        assert_eq!(bound.of_mount(), MountAttrFlags::MOUNT_ATTR_RDONLY);
+        assert_eq!(bound.of_filesystem().count(), 0);
+    }
+
+    #[test]
+    fn a_long_source_is_shortened_between_characters() {
+        let longest = "x".repeat(SOURCE_BYTES_MAX);
+        assert_eq!(shortened(&longest), longest);
+        let short = shortened(&format!("hos:/{}/ends", "ä".repeat(200)));
+        assert!(short.len() <= SOURCE_BYTES_MAX, "{short}");
+        assert!(short.starts_with("hos:/ä") && short.ends_with("ä/ends"), "{short}");
     }
 
     #[test]

@@ -21,6 +21,10 @@ pub(super) struct MountEntry {
     pub mountpoint: PathBuf,
     /// Type, subtype included.
     pub fstype: String,
+    /// The options of this mount, separated by commas.
+    pub mount_options: String,
+    /// The options of the filesystem, which all its mounts share.
+    pub filesystem_options: String,
 }
 
 /// The filesystem that is seen at `mountpoint`, if it is one.
@@ -71,13 +75,17 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let (id, parent) = (number()?, number()?);
     let device = fields.next()?;
     let mountpoint = fields.nth(1)?;
-    let fstype = fields.skip_while(|field| *field != b"-").nth(1)?;
+    let mount_options = fields.next()?;
+    let mut fields = fields.skip_while(|field| *field != b"-");
+    let (fstype, filesystem_options) = (fields.nth(1)?, fields.nth(1)?);
     Some(MountEntry {
         id,
         parent,
         device: String::from_utf8_lossy(device).into_owned(),
         mountpoint: PathBuf::from(OsString::from_vec(unescape(mountpoint))),
         fstype: String::from_utf8_lossy(fstype).into_owned(),
+        mount_options: String::from_utf8_lossy(mount_options).into_owned(),
+        filesystem_options: String::from_utf8_lossy(filesystem_options).into_owned(),
     })
 }
 
@@ -120,6 +128,8 @@ mod tests {
                 device: "0:57".to_owned(),
                 mountpoint: PathBuf::from("/mnt/with a\\blank"),
                 fstype: "fuse.okapifs".to_owned(),
+                mount_options: "rw,nosuid".to_owned(),
+                filesystem_options: "rw".to_owned(),
             }
         );
     }

@@ -63,7 +63,7 @@ pub enum MountError {
     )]
     NotBeneath(PathBuf),
     /// It could not be looked at.
-    #[error("cannot look at mountpoint {}: {source}", path.display())]
+    #[error("cannot look at mountpoint {}", path.display())]
     Mountpoint {
         /// The mountpoint.
         path: PathBuf,
@@ -81,7 +81,7 @@ pub enum MountError {
     )]
     NotPermitted,
     /// The kernel refused.
-    #[error("cannot mount on {}: {source}", path.display())]
+    #[error("cannot mount on {}", path.display())]
     Mount {
         /// The mountpoint.
         path: PathBuf,

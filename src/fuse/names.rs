@@ -4,11 +4,12 @@ use fuser::{INodeNo, ReplyEmpty, ReplyEntry, Request};
 
 use super::adapter::Adapter;
 use super::answer::answer;
+use super::known::NameKey;
 use super::meters::Kind;
 use super::reply::Answer;
 use super::translate;
 use crate::client::fs::{Caller, NewInode};
-use crate::types::Errno;
+use crate::types::{Attr, Errno};
 use crate::wire::mutations::RenameMode;
 
 /// A name in a directory.
@@ -16,12 +17,24 @@ type Name<'a> = (INodeNo, &'a [u8]);
 
 pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: ReplyEntry) {
     let (dir, name) = (on.ino(dir), name.to_vec());
-    let drops = on.mine.removals.drops(by.pid(), dir, &name);
+    let thread = by.pid();
+    let drops = on.mine.removals.drops(thread, dir, &name);
+    on.mine.lost_renames.take(thread);
     on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
-        let found = my.fs.lookup(dir, &name).await;
-        // Where the kernel has no such name left to drop, the program would get the error: somebody else was faster.
-        if drops && found.as_ref().is_ok_and(|attr| my.known.knows(my.nodes.node(attr.ino))) {
+        let found = my.fs.lookup_for_use(dir, &name).await;
+        // If the kernel has no such entry left to drop, the program would get the error. Another
+        // mount may have replaced the file, or its recall may just be pruning the entry.
+        let has_entry = |attr: &Attr| {
+            !my.fs.is_referred(attr.ino)
+                && my.known.has_name(my.nodes.node(attr.ino), NameKey::of(dir, &name))
+        };
+        if drops && found.as_ref().is_ok_and(has_entry) {
             return reply.error(Errno::Stale);
+        }
+        if let Ok(attr) = &found
+            && let Err(errno) = my.check_rename_target(thread, (dir, &name), attr).await
+        {
+            return reply.error(errno);
         }
         answer!(reply, my.found((dir, &name), found), |entry| my.send_entry(reply, &entry));
     });
@@ -50,7 +63,8 @@ pub(super) fn unlink(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
         reply,
         vec![(dir, Some(name.clone()))],
         move |my, reply| async move {
-            answer!(reply, my.unlink((thread, dir, name)).await, |()| reply.ok());
+            let removed = my.unlink((thread, dir, name)).await;
+            answer!(reply, my.unless_removed(&[dir], removed).await, |()| reply.ok());
         },
     );
 }
@@ -63,7 +77,8 @@ pub(super) fn rmdir(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: Re
         reply,
         vec![(dir, Some(name.clone()))],
         move |my, reply| async move {
-            answer!(reply, my.fs.rmdir(dir, &name).await, |()| reply.ok());
+            let removed = my.fs.rmdir(dir, &name).await;
+            answer!(reply, my.unless_removed(&[dir], removed).await, |()| reply.ok());
         },
     );
 }
@@ -84,14 +99,26 @@ pub(super) fn rename(
     let (new_dir, new_name) = (on.ino(new_dir), new_name.to_vec());
     let changed = vec![(dir, Some(name.clone())), (new_dir, Some(new_name.clone()))];
     let thread = by.pid();
+    let names = (NameKey::of(dir, &name), NameKey::of(new_dir, &new_name));
+    if on.mine.lost_renames.take(thread) == Some(names) {
+        return reply.refuse(Errno::NotFound);
+    }
     on.change(Kind::Change, by, reply, changed, move |my, reply| async move {
         let renamed = async {
+            let _renaming = my.known.renaming(names.0);
             if mode == RenameMode::Replace {
                 my.keep_referred((thread, new_dir, new_name.clone())).await?;
             }
-            my.fs.rename(dir, &name, new_dir, &new_name, mode).await
+            let renamed = my.fs.rename(dir, &name, new_dir, &new_name, mode).await;
+            my.unless_removed(&[dir, new_dir], renamed).await
         };
-        answer!(reply, renamed.await, |()| reply.ok());
+        answer!(reply, renamed.await, |()| {
+            my.moved_to(new_dir, &new_name);
+            if mode == RenameMode::Exchange {
+                my.moved_to(dir, &name);
+            }
+            reply.ok();
+        });
     });
 }
 
@@ -106,6 +133,7 @@ pub(super) fn link(
     let changed = vec![(dir, Some(name.clone())), (ino, None)];
     on.change(Kind::Change, by, reply, changed, move |my, reply| async move {
         let linked = my.fs.link(ino, dir, &name).await;
+        let linked = my.unless_removed(&[dir], linked).await;
         answer!(reply, linked, |attr| my.send_entry(reply, &my.named((dir, &name), &attr)));
     });
 }

@@ -17,12 +17,13 @@ use tokio::runtime::Handle as Runtime;
 use super::answer::at_once;
 use super::directory::Directories;
 use super::invalidate::Invalidation;
-use super::known::Known;
+use super::known::{Known, NameKey};
 use super::meters;
 use super::modes::{Caching, OpenFiles};
 use super::notify::Notifier;
 use super::privileges::{self, Author};
 use super::removals::Removals;
+use super::renames::LostRenames;
 use super::reply::{Answer, Delivery, Reply};
 use super::translate::{self, Nodes, Numbers};
 use super::watch::Watch;
@@ -42,6 +43,8 @@ const NOT_BELIEVED: Duration = Duration::ZERO;
 pub(super) struct Shared {
     /// The filesystem.
     pub fs: Arc<Fs>,
+    /// The number of the mounted filesystem, `MAJOR:MINOR`.
+    pub device: String,
     /// Inode numbers.
     pub nodes: Nodes,
     /// The open files.
@@ -52,6 +55,8 @@ pub(super) struct Shared {
     pub known: Known,
     /// Names that are being removed.
     pub removals: Removals,
+    /// Renames that another mount made first.
+    pub lost_renames: LostRenames,
     /// Tells the kernel what it did not ask for.
     pub notifier: Arc<Notifier>,
     /// Ends the waits of programs that die.
@@ -65,6 +70,18 @@ pub(super) struct Entry {
     pub attr: FileAttr,
     pub name_for: Duration,
     pub attr_for: Duration,
+    name: NameKey,
+    /// The attributes of anything but a regular file. They are kept in case another mount removes
+    /// the inode while the kernel uses it.
+    kept: Option<Attr>,
+}
+
+impl Entry {
+    /// An entry without attributes, which the kernel may believe for `name_for`.
+    pub(super) fn bare(node: INodeNo, kind: FileKind, name_for: Duration) -> Self {
+        let attr = translate::bare(node, kind);
+        Self { attr, name_for, attr_for: NOT_BELIEVED, name: NameKey::default(), kept: None }
+    }
 }
 
 /// By what the kernel names an open file from now on, and what it makes of the pages that it keeps of it.
@@ -97,17 +114,19 @@ impl Shared {
     /// Nothing is open yet.
     pub(super) fn new(
         fs: Arc<Fs>,
-        numbers: Numbers,
+        (device, numbers): (String, Numbers),
         notifier: Arc<Notifier>,
         invalidations: Sender<Invalidation>,
     ) -> Self {
         Self {
-            nodes: Nodes { root: fs.root(), numbers },
+            device,
+            nodes: Nodes::new(fs.root(), numbers),
             fs,
             open_files: Mutex::default(),
             directories: Directories::default(),
             known: Known::default(),
             removals: Removals::default(),
+            lost_renames: LostRenames::default(),
             notifier,
             watch: Arc::new(Watch::new()),
             invalidations,
@@ -120,7 +139,34 @@ impl Shared {
             attr: self.nodes.attr(attr),
             name_for: self.fs.tell_name(dir, name, Some(attr.ino)),
             attr_for: self.fs.tell_attr(attr),
+            name: NameKey::of(dir, name),
+            kept: (attr.kind != FileKind::Regular && !attr.ino.is_past()).then(|| attr.clone()),
         }
+    }
+
+    /// Counts a lookup of an entry that is about to be sent.
+    pub(super) fn looked_up(&self, entry: &Entry) {
+        self.known.looked_up(&entry.attr, entry.name);
+        if let Some(attr) = &entry.kept {
+            self.fs.may_lose(attr.clone());
+        }
+    }
+
+    /// Turns ESTALE into ENOENT if one of these inodes has been removed, as a local filesystem
+    /// reports a change to a removed directory.
+    pub(super) async fn unless_removed<T>(
+        &self,
+        inos: &[Ino],
+        result: Result<T, Errno>,
+    ) -> Result<T, Errno> {
+        if matches!(result, Err(Errno::Stale)) {
+            for ino in inos {
+                if self.fs.if_removed(*ino).await.is_some() {
+                    return Err(Errno::NotFound);
+                }
+            }
+        }
+        result
     }
 
     /// What was looked up: that there is nothing is worth knowing, too, if it may be believed.
@@ -133,10 +179,7 @@ impl Shared {
             Ok(attr) => Ok(self.named((dir, name), &attr)),
             Err(Errno::NotFound) => match self.fs.tell_name(dir, name, None) {
                 Duration::ZERO => Err(Errno::NotFound),
-                name_for => {
-                    let attr = translate::bare(NOTHING, FileKind::Regular);
-                    Ok(Entry { attr, name_for, attr_for: NOT_BELIEVED })
-                }
+                name_for => Ok(Entry::bare(NOTHING, FileKind::Regular, name_for)),
             },
             Err(errno) => Err(errno),
         }
@@ -144,9 +187,9 @@ impl Shared {
 
     /// Sends an inode that was looked up or made.
     pub(super) fn send_entry(&self, reply: Reply<ReplyEntry>, entry: &Entry) {
-        let Entry { attr, name_for, attr_for } = entry;
+        let Entry { attr, name_for, attr_for, .. } = entry;
         if attr.ino != NOTHING {
-            self.known.looked_up(attr);
+            self.looked_up(entry);
         }
         let delivery =
             reply.send(|reply| reply.entry_with_ttls(attr_for, name_for, attr, GENERATION));
@@ -217,15 +260,27 @@ impl Shared {
         (handle, mode): (Handle, OpenMode),
         reply: Reply<ReplyCreate>,
     ) {
-        let opened = self.opened(attr.ino, handle, mode);
         if privileges::are_none(attr.mode) && attr.xattrs == 0 {
             self.fs.looks_for_privileges(attr.ino);
             self.fs.found_no_privileges(attr.ino);
         }
+        self.send_created(name, attr, (handle, mode), reply).await;
+    }
+
+    /// Answers a request to create a file with one that is open now.
+    pub(super) async fn send_created(
+        &self,
+        name: Option<(Ino, &[u8])>,
+        attr: &Attr,
+        (handle, mode): (Handle, OpenMode),
+        reply: Reply<ReplyCreate>,
+    ) {
+        let opened = self.opened(attr.ino, handle, mode);
         let name_for =
             name.map_or(NOT_BELIEVED, |(dir, name)| self.fs.tell_name(dir, name, Some(attr.ino)));
         let (told, attr_for) = (self.nodes.attr(attr), self.fs.tell_attr(attr));
-        self.known.looked_up(&told);
+        let key = name.map(|(dir, name)| NameKey::of(dir, name));
+        self.known.looked_up(&told, key.unwrap_or_default());
         let (handle, pages) = opened;
         let delivery = reply.send(|reply| {
             reply.created_with_ttls(&attr_for, &name_for, &told, GENERATION, handle, pages);

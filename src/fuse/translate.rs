@@ -6,8 +6,10 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{FileAttr, FileType, INodeNo, Owner, TimeOrNow};
+use parking_lot::Mutex;
 
 use super::capabilities::REQUEST_BYTES_MAX;
+use super::snapshot_numbers::{RESERVED, SnapshotNumbers};
 use crate::client::fs::{Allocate, Caller, OpenMode, Seek, SetAttr};
 use crate::env::clock::{Clock, SystemClock, timestamp};
 use crate::types::{Attr, Errno, FileKind, Ino, LockMode, Timestamp};
@@ -18,13 +20,17 @@ const STAT_BLOCK: u64 = 512;
 
 const PERMISSIONS: u32 = 0o7777;
 
+/// Added to the narrow number of an inode if that number is reserved for snapshots.
+const DISPLACED: u64 = 1 << 63;
+
 /// Translates inode numbers.
-#[derive(Clone, Copy)]
 pub(super) struct Nodes {
     /// The inode that is the root of the mount.
     pub root: Ino,
     /// What programs see.
     pub numbers: Numbers,
+    /// Used only with [`Numbers::Narrow`].
+    snapshots: Mutex<SnapshotNumbers>,
 }
 
 /// What programs see as the number of an inode (`st_ino`, `d_ino`). Two inodes never have the same.
@@ -67,18 +73,41 @@ impl Numbers {
 }
 
 impl Nodes {
+    pub(super) fn new(root: Ino, numbers: Numbers) -> Self {
+        Self { root, numbers, snapshots: Mutex::default() }
+    }
+
     /// Ours for the kernel's.
-    pub(super) fn ino(self, node: INodeNo) -> Ino {
-        if node == INodeNo::ROOT { self.root } else { self.numbers.meant(node.0) }
+    pub(super) fn ino(&self, node: INodeNo) -> Ino {
+        match self.numbers {
+            _ if node == INodeNo::ROOT => self.root,
+            // No inode has the number that stands in for one that was dropped.
+            Numbers::Narrow if RESERVED.contains(&node.0) => {
+                self.snapshots.lock().ino(node.0).unwrap_or(Ino(0).past())
+            }
+            Numbers::Narrow => self.numbers.meant(node.0 & !DISPLACED),
+            Numbers::Whole => self.numbers.meant(node.0),
+        }
+    }
+
+    /// Frees the numbers of inodes in snapshots that the kernel has not known for long.
+    pub(super) fn shrink(&self, is_known: impl Fn(INodeNo) -> bool) {
+        self.snapshots.lock().shrink(|number| is_known(INodeNo(number)));
     }
 
     /// The kernel's for ours.
-    pub(super) fn node(self, ino: Ino) -> INodeNo {
-        if ino == self.root { INodeNo::ROOT } else { INodeNo(self.numbers.shown(ino)) }
+    pub(super) fn node(&self, ino: Ino) -> INodeNo {
+        let shown = self.numbers.shown(ino);
+        match self.numbers {
+            _ if ino == self.root => INodeNo::ROOT,
+            Numbers::Narrow if ino.is_past() => INodeNo(self.snapshots.lock().number(ino)),
+            Numbers::Narrow if RESERVED.contains(&shown) => INodeNo(shown | DISPLACED),
+            Numbers::Narrow | Numbers::Whole => INodeNo(shown),
+        }
     }
 
     /// Attributes as the kernel takes them.
-    pub(super) fn attr(self, attr: &Attr) -> FileAttr {
+    pub(super) fn attr(&self, attr: &Attr) -> FileAttr {
         FileAttr {
             ino: self.node(attr.ino),
             size: attr.size,
@@ -352,8 +381,19 @@ mod tests {
     }
 
     #[test]
+    fn narrow_numbers_of_snapshots_fit_into_32_bits_and_are_unique() {
+        let nodes = Nodes::new(Ino::ROOT, Numbers::Narrow);
+        let past = [Ino(5).past(), Ino(1 << 40 | 5).past()];
+        assert!(past.iter().all(|ino| u32::try_from(nodes.node(*ino).0).is_ok()));
+        let displaced = Numbers::Narrow.meant(nodes.node(past[0]).0);
+        for ino in [past[0], past[1], displaced, Ino(5)] {
+            assert_eq!(nodes.ino(nodes.node(ino)), ino);
+        }
+    }
+
+    #[test]
     fn the_root_of_a_mount_is_inode_1_to_the_kernel() {
-        let nodes = Nodes { root: Ino(70), numbers: Numbers::Whole };
+        let nodes = Nodes::new(Ino(70), Numbers::Whole);
         assert_eq!(nodes.ino(INodeNo::ROOT), Ino(70));
         assert_eq!(nodes.node(Ino(70)), INodeNo::ROOT);
         assert_eq!(nodes.ino(nodes.node(Ino(71))), Ino(71));

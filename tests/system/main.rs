@@ -25,10 +25,12 @@ mod leases;
 mod lending;
 mod locks;
 mod mount;
+mod mounting;
 mod network;
 mod nodes;
 mod posix;
 mod programs;
+mod races;
 mod rebuild;
 mod released;
 mod rescue;
@@ -58,6 +60,8 @@ const TESTS: &[(&str, &[Test])] = &[
     ("grow", grow::TESTS),
     ("upgrade", upgrade::TESTS),
     ("released", released::TESTS),
+    ("races", races::TESTS),
+    ("mounting", mounting::TESTS),
     ("locks", locks::TESTS),
     ("full", full::TESTS),
     ("health", health::TESTS),

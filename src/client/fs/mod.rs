@@ -16,6 +16,7 @@ mod kernel_cache;
 mod locks;
 mod names;
 mod ranges;
+mod referred;
 mod removed;
 mod snapshots;
 mod writing;

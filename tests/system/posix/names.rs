@@ -382,6 +382,11 @@ fn numbers_of_32_bits(cluster: &mut Cluster) {
         entries.seek(position);
         assert_eq!(entries.next(), Some(entry), "at {position}");
     }
+
+    cluster.have_done(&["snapshot", "create", "narrow", &cluster.mnt().to_string_lossy()]);
+    let past = numbered(&narrow.join(".snapshot/narrow"));
+    assert!(past.iter().all(|(number, _)| u32::try_from(*number).is_ok()), "{past:?}");
+    assert_eq!(distinct(&[found, past].concat()), 44);
 }
 
 /// Whatever is done with a directory costs the same for each entry, however many there are.

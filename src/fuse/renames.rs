@@ -1,0 +1,109 @@
+//! Keeps a rename from succeeding on two mounts at once.
+//!
+//! For rename(2) the kernel looks up the source and then the target. If both are the same inode it
+//! takes them for hard links and returns 0 without sending a request. That also happens when
+//! another mount makes the same rename between the two lookups, and then both mounts believe that
+//! they have claimed the file.
+//!
+//! The only chance to intervene is the lookup of the target, and FUSE does not say what a lookup is
+//! for. So when a lookup finds a recently changed inode that the kernel knows by another name,
+//! [`rename_call`](super::rename_call) asks `/proc` whether the thread is renaming that other name
+//! to this one. If it is, the source is looked up again:
+//!
+//! | the source is now | answer to the lookup of the target |
+//! |---|---|
+//! | the same inode | the inode: the two are hard links |
+//! | gone | ENOENT, so that the kernel sends the rename, which then fails with ENOENT |
+//! | an inode that the kernel has not seen there | ESTALE, so that the kernel starts again |
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::known::NameKey;
+use super::rename_call::{self, Source};
+use super::shared::Shared;
+use crate::env::clock::{Clock, SystemClock};
+use crate::types::{Attr, Errno, Ino};
+
+/// A rename sets the ctime, so an inode with an older ctime than this was not just renamed. The
+/// value is twice the largest difference between the clocks of a cluster.
+const RECENT_SECONDS: i64 = 10 * 60;
+
+/// How long a lookup waits to learn about its system call. Resolving the program's paths can block
+/// on a directory that the same system call has locked.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// For each thread whose rename has lost a race, the source and the target.
+#[derive(Default)]
+pub(super) struct LostRenames(Mutex<HashMap<u32, (NameKey, NameKey)>>);
+
+impl LostRenames {
+    /// Ends what is recorded for a thread, and returns it. Each lookup and rename calls this.
+    pub(super) fn take(&self, thread: u32) -> Option<(NameKey, NameKey)> {
+        self.0.lock().remove(&thread)
+    }
+}
+
+impl Shared {
+    /// Returns the error with which to answer a lookup that found `attr`, if the kernel would
+    /// otherwise skip a rename.
+    pub(super) async fn check_rename_target(
+        &self,
+        thread: u32,
+        (dir, name): (Ino, &[u8]),
+        attr: &Attr,
+    ) -> Result<(), Errno> {
+        let (node, target) = (self.nodes.node(attr.ino), NameKey::of(dir, name));
+        let others = self.known.other_names(node, target);
+        let age = || SystemClock::new().now().seconds.saturating_sub(attr.ctime.seconds);
+        if others.is_empty() || age() > RECENT_SECONDS {
+            return Ok(());
+        }
+        let Some(Source { dir, name }) = self.source_of_rename(thread, (dir, name)).await else {
+            return Ok(());
+        };
+        let dir = self.nodes.ino(dir);
+        let source = NameKey::of(dir, &name);
+        if !others.contains(&source) {
+            return Ok(());
+        }
+        match self.fs.lookup(dir, &name).await {
+            Ok(now) if now.ino == attr.ino => Ok(()),
+            Ok(now) if self.known.is_latest_name(self.nodes.node(now.ino), source) => Ok(()),
+            Ok(_) => Err(Errno::Stale),
+            Err(Errno::NotFound) => {
+                // The kernel checks no permissions for a target that it believes absent, so the
+                // rename must fail even if the source is created again before it arrives.
+                self.lost_renames.0.lock().insert(thread, (source, target));
+                Err(Errno::NotFound)
+            }
+            Err(errno) => Err(errno),
+        }
+    }
+
+    /// The source of the rename that a thread is making, if its target is this name.
+    async fn source_of_rename(&self, thread: u32, (dir, name): (Ino, &[u8])) -> Option<Source> {
+        let (device, dir, name) = (self.device.clone(), self.nodes.node(dir), name.to_vec());
+        let inspection = tokio::task::spawn_blocking(move || {
+            rename_call::source(thread, &device, (dir, &name), INSPECTION_TIMEOUT)
+        });
+        match timeout(INSPECTION_TIMEOUT, inspection).await {
+            Ok(Ok(Ok(source))) => source,
+            failed => {
+                log::debug!("the system call of thread {thread} is unknown: {failed:?}");
+                None
+            }
+        }
+    }
+
+    /// Records that the kernel has moved one of its entries to this name, after a rename here.
+    pub(super) fn moved_to(&self, dir: Ino, name: &[u8]) {
+        // A name that is not cached here is looked up again before the kernel uses it.
+        if let Some(ino) = self.fs.cached_ino(dir, name) {
+            self.known.renamed(self.nodes.node(ino), NameKey::of(dir, name));
+        }
+    }
+}

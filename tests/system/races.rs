@@ -1,0 +1,152 @@
+//! Two mounts work on the same names at the same time, with no fault: each call ends as it could on
+//! one machine, and removed files are freed.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Barrier;
+use std::thread;
+use std::time::Duration;
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use crate::common::mounts::two_mounts;
+use crate::common::runner::Test;
+use crate::common::wait_for;
+
+pub(crate) const TESTS: &[Test] = &[
+    ("only_one_of_two_equal_renames_succeeds", only_one_of_two_equal_renames_succeeds),
+    ("racing_with_a_removal_gives_no_stale_handle", racing_with_a_removal_gives_no_stale_handle),
+    ("a_removed_file_is_freed_after_its_last_use", a_removed_file_is_freed_after_its_last_use),
+];
+
+/// Runs `work` on both mounts at the same time.
+fn on_both<T: Send>(mounts: [&Path; 2], work: impl Fn(&Path) -> T + Sync) -> [T; 2] {
+    let start = Barrier::new(2);
+    thread::scope(|scope| {
+        let threads = mounts.map(|mount| {
+            scope.spawn(|| {
+                start.wait();
+                work(mount)
+            })
+        });
+        threads.map(|thread| thread.join().expect("no panic"))
+    })
+}
+
+/// Whether a call succeeded. It may fail only because something is missing.
+fn found<T>(result: io::Result<T>) -> bool {
+    match result {
+        Ok(_) => true,
+        Err(error) if error.kind() == ErrorKind::NotFound => false,
+        Err(error) => panic!("a local filesystem would not say: {error}"),
+    }
+}
+
+fn only_one_of_two_equal_renames_succeeds() {
+    const JOBS: usize = 120;
+    let (_cluster, one, two) = two_mounts();
+    for dir in ["new", "taken"] {
+        fs::create_dir(one.join(dir)).expect("made");
+    }
+    for job in 0..JOBS {
+        let path = one.join(format!("new/{job}"));
+        if job.is_multiple_of(3) { fs::create_dir(path) } else { fs::write(path, "") }
+            .expect("made");
+        if job % 6 == 2 {
+            fs::write(one.join(format!("taken/{job}")), "to be replaced").expect("written");
+        }
+    }
+    let won = on_both([&one, &two], |mount| {
+        let claim = |job: &usize| {
+            let target =
+                if job.is_multiple_of(2) { format!("taken/{job}") } else { format!("new/{job}~") };
+            found(fs::rename(mount.join(format!("new/{job}")), mount.join(target)))
+        };
+        (0..JOBS).filter(claim).collect::<Vec<_>>()
+    });
+    let mut won = won.concat();
+    won.sort_unstable();
+    assert_eq!(won, (0..JOBS).collect::<Vec<_>>());
+
+    // Two real hard links still make a rename that succeeds and changes nothing.
+    let [a, b, c] = ["a", "b", "c"].map(|name| two.join(name));
+    fs::write(one.join("a"), "first").expect("written");
+    fs::hard_link(one.join("a"), one.join("b")).expect("linked");
+    fs::rename(&a, &b).expect("renamed");
+    assert_eq!([&a, &b].map(|path| fs::metadata(path).expect("there").nlink()), [2, 2]);
+
+    // A file that has moved to the target earlier is replaced like any other, as when logs rotate.
+    fs::rename(one.join("a"), one.join("c")).expect("renamed");
+    fs::write(one.join("a"), "second").expect("written");
+    renameat_with(CWD, &a, CWD, &c, RenameFlags::EXCHANGE).expect("exchanged");
+    fs::rename(&c, &a).expect("renamed");
+    assert_eq!(fs::read_to_string(one.join("a")).expect("there"), "second");
+}
+
+fn racing_with_a_removal_gives_no_stale_handle() {
+    let (_cluster, one, two) = two_mounts();
+    on_both([&one, &two], |mount| {
+        for _ in 0..30 {
+            fs::write(mount.join("file"), "x").expect("created or opened");
+            found(fs::remove_file(mount.join("file")));
+        }
+    });
+
+    thread::scope(|scope| {
+        let remover = scope.spawn(|| {
+            for _ in 0..25 {
+                fs::create_dir_all(one.join("tree/dir")).expect("made");
+                fs::write(one.join("tree/dir/file"), "x").expect("written");
+                fs::remove_dir_all(one.join("tree")).expect("removed");
+            }
+        });
+        while !remover.is_finished() {
+            for dir in ["tree", "tree/dir"] {
+                found(
+                    fs::read_dir(two.join(dir)).and_then(Iterator::collect::<io::Result<Vec<_>>>),
+                );
+            }
+        }
+    });
+
+    fs::create_dir(one.join("open")).expect("made");
+    let dir = File::open(two.join("open")).expect("opened");
+    fs::remove_dir(one.join("open")).expect("removed");
+    rustix::fs::fstatvfs(&dir).expect("it is still on the filesystem");
+    let mut buffer = [0_u8; 64];
+    assert_eq!(rustix::fs::flistxattr(&dir, &mut buffer), Ok(0));
+    assert_eq!(rustix::fs::fgetxattr(&dir, "user.a", &mut buffer), Err(rustix::io::Errno::NODATA));
+}
+
+fn a_removed_file_is_freed_after_its_last_use() {
+    let (cluster, one, two) = two_mounts();
+    cluster.without_history();
+    let refer = |name: &str| {
+        fs::write(one.join(name), "content").expect("written");
+        let mut options = File::options();
+        options.read(true).custom_flags(libc::O_PATH).open(two.join(name)).expect("opened")
+    };
+    // The second mount's kernel uses each file when its lease ends, and keeps the name cached.
+    let closed_early = refer("early");
+    fs::write(one.join("early"), "changed").expect("written");
+    drop(closed_early);
+    let closed_late = refer("late");
+    cluster.sync();
+    assert_ne!(cluster.status()["stripes"]["total"], 0);
+    for name in ["early", "late"] {
+        fs::remove_file(one.join(name)).expect("removed");
+    }
+    // Before Linux 6.18 the file is gone at once.
+    if let Ok(mut file) = File::open(format!("/proc/self/fd/{}", closed_late.as_raw_fd())) {
+        let mut content = String::new();
+        file.read_to_string(&mut content).expect("read");
+        assert_eq!(content, "content");
+    }
+    drop(closed_late);
+    wait_for("no stripe is left", Duration::from_secs(30), || {
+        (cluster.status()["stripes"]["total"] == 0).then_some(())
+    });
+}
