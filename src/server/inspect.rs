@@ -310,6 +310,6 @@ mod tests {
         drop(store);
         let disk = Arc::new(SystemDisk::new(dir.path()));
         drop(Store::open(disk, CLUSTER, None).unwrap());
-        assert!(inspect(&path).unwrap().to_string().contains("1 shards, 0 deleted, sealed"));
+        assert!(inspect(&path).unwrap().to_string().contains("1 shard, 0 deleted, sealed"));
     }
 }
