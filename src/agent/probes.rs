@@ -89,7 +89,7 @@ impl Prober {
             Ok((connection, _)) => return Ok(connection),
             Err(error) => error,
         };
-        let says_no = !error.may_pass();
+        let says_no = !error.may_pass() || error.is_about_time();
         if says_no && !std::mem::replace(&mut self.is_complaining, true) {
             log::warn!("whether {address} is well cannot be asked: {error}");
         }

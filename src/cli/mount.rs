@@ -278,6 +278,7 @@ fn is_out_of_reach(error: &anyhow::Error) -> bool {
 fn may_pass(error: &ConnectError) -> bool {
     match error {
         ConnectError::Unreachable(error) => error.may_pass(),
+        ConnectError::Expired(error) => error.may_pass(),
         other => matches!(other, ConnectError::Refused(Refusal::NoLeader)),
     }
 }

@@ -46,7 +46,7 @@ pub enum ConnectError {
     #[error(transparent)]
     Unreachable(#[from] rpc::ConnectError),
     /// Our certificate has expired and cannot be renewed.
-    #[error("the certificate of this client has expired: {0}")]
+    #[error("the certificate of this client has expired or is not valid yet: {0}")]
     Expired(#[from] RenewError),
     /// The monitors refuse us.
     #[error("the monitors refuse this client: {0}")]

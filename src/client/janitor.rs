@@ -84,6 +84,9 @@ async fn reach_when_possible(config: &Config) -> Result<Reached, ConnectError> {
             Err(ConnectError::Unreachable(error)) if error.may_pass() => {
                 log::debug!("waiting for the monitors: {error}");
             }
+            Err(ConnectError::Expired(error)) if error.may_pass() => {
+                log::debug!("waiting for a new certificate: {error}");
+            }
             reached => return reached,
         }
     }

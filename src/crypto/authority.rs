@@ -17,7 +17,8 @@ use super::token::Fingerprint;
 use crate::types::{ClusterId, Timestamp};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long the authority's certificate is valid: ten years.
+/// The life that the authority's certificate states: ten years. Members trust it as an anchor and
+/// ignore these dates, so a cluster outlives them, and survives being founded under a wrong clock.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(3652 * DAY.as_secs());
 /// How long a member's certificate is valid: one that was lost or stolen is of no use before long, and the
 /// member renews it at half of that time.

@@ -30,14 +30,23 @@ impl Validity {
         now.seconds > self.until.seconds
     }
 
-    /// Whether half of it is over, so that it is time for a new certificate: there is then as much time again
-    /// for monitors that are away to come back.
+    /// Whether peers accept the certificate at that time.
+    pub(crate) fn contains(&self, now: Timestamp) -> bool {
+        now.seconds >= self.from.seconds && !self.is_over(now)
+    }
+
+    /// Whether it is time for a new certificate. That is so after half of its life, which leaves
+    /// the other half for absent monitors to return. It is also so before its life begins, because
+    /// then it was issued under a clock that was ahead.
     pub fn is_due(&self, now: Timestamp) -> bool {
-        now.seconds >= self.half()
+        !self.contains(now) || now.seconds >= self.half()
     }
 
     /// How long until it [`Self::is_due`].
     pub fn until_due(&self, now: Timestamp) -> Duration {
+        if self.is_due(now) {
+            return Duration::ZERO;
+        }
         Duration::from_secs(u64::try_from(self.half().saturating_sub(now.seconds)).unwrap_or(0))
     }
 

@@ -1,9 +1,9 @@
 //! Who may connect to whom: the two checks of a peer's certificate that are not the ordinary ones.
 //!
-//! **A monitor accepts guests.** Somebody who holds a token has no certificate yet; and a cluster that was
-//! switched off for two months has only expired ones, which must still do to get new ones. So a monitor lets
-//! both in, and everything behind the handshake treats them as guests: a kind of peer of its own that may ask
-//! for a certificate and for nothing else ([`Peer`]).
+//! **A monitor accepts guests.** The holder of a token has no certificate yet. A cluster that was
+//! switched off for two months, or whose clock was wrong, has only certificates that have expired
+//! or are not valid yet, and needs them to get new ones. So a monitor lets both in as guests, which
+//! may ask for a certificate and for nothing else ([`Peer`]).
 //!
 //! **A joiner knows a fingerprint.** Monitors send the certificate of their authority along; the joiner finds
 //! the one whose fingerprint its token carries and from then on trusts that authority as any member does.
@@ -31,7 +31,7 @@ use crate::types::Timestamp;
 pub(crate) enum Peer {
     /// A member of the cluster.
     Member(Identity),
-    /// A member whose certificate has expired, or nobody yet (`None`).
+    /// A member whose certificate has expired or is not valid yet, or nobody yet (`None`).
     Guest(Option<Identity>),
 }
 
@@ -45,15 +45,15 @@ impl Peer {
             return Ok(Self::Guest(None));
         };
         let identity = Identity::of_certificate(certificate)?;
-        if Validity::of_certificate(certificate)?.is_over(now) {
+        if !Validity::of_certificate(certificate)?.contains(now) {
             return Ok(Self::Guest(Some(identity)));
         }
         Ok(Self::Member(identity))
     }
 }
 
-/// Demands a certificate of our authority, as everybody does; of a monitor's guests it need not be valid any
-/// more, or there at all.
+/// Demands a certificate of our authority, as everybody does; of a monitor's guests it need not be valid
+/// now, or there at all.
 #[derive(Debug)]
 pub(super) struct MemberVerifier {
     inner: Arc<dyn ClientCertVerifier>,
@@ -90,11 +90,12 @@ impl ClientCertVerifier for MemberVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         match self.inner.verify_client_cert(end_entity, intermediates, now) {
-            // Everything else about it must be right: it is looked at as of its last moment.
-            Err(Error::InvalidCertificate(CertificateError::ExpiredContext {
-                not_after, ..
-            })) if self.admits_guests => {
-                self.inner.verify_client_cert(end_entity, intermediates, not_after)
+            // Everything else about it must be right, so it is checked at a time when it is valid.
+            Err(Error::InvalidCertificate(
+                CertificateError::ExpiredContext { not_after: then, .. }
+                | CertificateError::NotValidYetContext { not_before: then, .. },
+            )) if self.admits_guests => {
+                self.inner.verify_client_cert(end_entity, intermediates, then)
             }
             verified => verified,
         }

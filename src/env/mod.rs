@@ -9,4 +9,5 @@ pub(crate) mod disk;
 pub(crate) mod meters;
 pub mod random;
 pub mod sim;
+pub(crate) mod steady;
 pub mod system;

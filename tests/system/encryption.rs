@@ -13,7 +13,8 @@ use serde_json::Value;
 use crate::common::cluster::{Cluster, OKAPIFS, send, status_of, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
 use crate::common::mounts::{shell, two_mounts, xattr};
-use crate::common::runner::{Test, long, skip};
+use crate::common::runner::{Test, long};
+use crate::common::tools::with_fake_clock;
 use crate::common::{load, shadow, stays, wait_for};
 use crate::rescue::{lose_all_but_two_servers, rescue};
 
@@ -318,17 +319,11 @@ fn a_single_monitor_gives_up_the_whole_key() {
 
 /// All certificates have expired by then.
 fn two_of_three_open_the_key_two_months_later() {
-    let library =
-        format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !Path::new(&library).exists() {
-        skip("libfaketime is not installed");
-    }
+    let mut up = with_fake_clock(OKAPIFS);
     let cluster = with_a_secret();
     cluster.kill_everything();
     fs::remove_dir_all(cluster.root().join("monitor-1")).expect("removed");
-    let mut up = Command::new(OKAPIFS);
-    up.env("LD_PRELOAD", library).env("FAKETIME", "+62d").env("DONT_FAKE_MONOTONIC", "1");
-    success(up.env("FAKETIME_DISABLE_SHM", "1").args(["up", "--detach"]).arg(cluster.root()));
+    success(up.env("FAKETIME", "+62d").args(["up", "--detach"]).arg(cluster.root()));
     assert_eq!(shell(&cluster.mnt(), "cat f"), "secret\n");
 }
 

@@ -8,6 +8,7 @@
 
 mod agent;
 mod cli;
+mod clocks;
 mod cluster;
 mod common;
 mod damage;
@@ -65,6 +66,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("locks", locks::TESTS),
     ("full", full::TESTS),
     ("health", health::TESTS),
+    ("clocks", clocks::TESTS),
     ("damage", damage::TESTS),
     ("interrupts", interrupts::TESTS),
     ("agent", agent::TESTS),

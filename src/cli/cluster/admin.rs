@@ -45,7 +45,7 @@ impl Admin {
         renewal
             .within(ELECTION_TIMEOUT)
             .await
-            .context("the certificate of this client has expired")?;
+            .context("the certificate of this client has expired or is not valid yet")?;
         // What monitors say unasked is for mounts.
         let (monitors, _) =
             MonitorLinks::start(&cluster.monitors, credentials.clone(), Incarnation(0));

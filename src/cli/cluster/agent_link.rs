@@ -30,7 +30,10 @@ impl AgentLink {
         let cluster = find::configured(&dir.client())?;
         let (credentials, tls) = (cluster.credentials, cluster.config_dir.join("tls"));
         let renewal = Renewal::new(credentials.clone(), tls, cluster.monitors);
-        renewal.at_start().await.context("the certificate of this client has expired")?;
+        renewal
+            .at_start()
+            .await
+            .context("the certificate of this client has expired or is not valid yet")?;
         let any = Incarnation::default();
         let opened =
             Connection::open(&agent.address, &credentials, Role::Agent, any, ANSWER_TIMEOUT).await;

@@ -4,6 +4,7 @@
 //! time, over a connection of its own that shows the current one; so monitors may be away for two weeks
 //! before anybody notices. Whoever was switched off for longer comes with an expired certificate: that is good
 //! for this one question ([`crate::crypto::Peer`]), so a cluster that was off for two months starts.
+//! A certificate that is not valid yet, because a clock was ahead, is replaced in the same way.
 //!
 //! The key stays the same. So there is one file to replace, and replacing it is atomic; and processes that
 //! share a directory (the mounts and the commands of one machine) take over what another of them has
@@ -14,6 +15,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::credentials;
 use super::rpc::{CallError, ConnectError, Connection};
 use crate::crypto::{AuthorityError, Credentials, CredentialsError, Role};
@@ -23,12 +26,11 @@ use crate::wire::{self, DecodeError};
 
 /// How long a monitor may take to be connected to, and to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it is looked whether a renewal is due: clocks are set, and machines sleep.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// How soon a renewal that failed is tried again ...
+/// How often a process checks whether its certificate is due. Timers do not notice when the clock
+/// is set or the machine sleeps, so it cannot sleep until the due date.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How soon a failed renewal is tried again while the certificate is still valid.
 const RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
-/// ... when there is no valid certificate to go on with.
-const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Keeps the certificate of one directory valid.
 pub(crate) struct Renewal {
@@ -62,7 +64,7 @@ pub enum RenewError {
 
 impl RenewError {
     /// Whether trying again later can help without anybody doing anything.
-    fn may_pass(&self) -> bool {
+    pub(crate) fn may_pass(&self) -> bool {
         match self {
             Self::Connect(error) => error.may_pass(),
             Self::Call(_) | Self::Refused(Refusal::NoLeader) => true,
@@ -87,7 +89,7 @@ impl Renewal {
     /// is valid: it is logged then and not an error.
     pub(crate) async fn at_start(&self) -> Result<(), RenewError> {
         match self.if_due().await {
-            Err(error) if !self.is_expired() => {
+            Err(error) if self.is_valid() => {
                 log::warn!("this process's certificate is not renewed yet: {error}");
                 Ok(())
             }
@@ -95,48 +97,50 @@ impl Renewal {
         }
     }
 
-    /// [`Self::at_start`], where an expired certificate is tried to be renewed for that long.
+    /// [`Self::at_start`], but keeps trying for that long if the certificate is not valid.
     pub(crate) async fn within(&self, timeout: Duration) -> Result<(), RenewError> {
-        let deadline = tokio::time::Instant::now() + timeout;
+        let deadline = Instant::now() + timeout;
         loop {
             match self.at_start().await {
-                Err(error) if error.may_pass() && tokio::time::Instant::now() < deadline => {}
+                Err(error) if error.may_pass() && Instant::now() < deadline => {}
                 done => return done,
             }
-            tokio::time::sleep(EXPIRED_RETRY_DELAY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    /// Renews the certificate, should it have expired: for as long as it takes.
+    /// Renews the certificate, if it is not valid, and keeps trying until that succeeds.
     pub(crate) async fn until_valid(&self) {
         let mut is_complaining = false;
         while let Err(error) = self.at_start().await {
             if !is_complaining {
                 log::error!(
-                    "this process's certificate has expired, waiting for a new one: {error}"
+                    "this process's certificate is out of date, waiting for a new one: {error}"
                 );
                 is_complaining = true;
             }
-            tokio::time::sleep(EXPIRED_RETRY_DELAY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// Renews the certificate whenever it is time, for ever. `monitors` says where they are by then: in a month all of them may
     /// have moved.
     pub(crate) async fn keep(mut self, monitors: impl Fn() -> Vec<String>) {
+        let mut warned: Option<Instant> = None;
         loop {
-            self.monitors = monitors();
-            let pause = match self.if_due().await {
-                Ok(()) => {
-                    let due = self.credentials.validity().until_due(self.credentials.now());
-                    due.clamp(EXPIRED_RETRY_DELAY, CHECK_INTERVAL)
+            let failed_lately = warned.is_some_and(|at| at.elapsed() < RETRY_DELAY);
+            if self.is_due() && !(failed_lately && self.is_valid()) {
+                self.monitors = monitors();
+                match self.if_due().await {
+                    Ok(()) => warned = None,
+                    Err(_) if failed_lately => {}
+                    Err(error) => {
+                        log::warn!("this process's certificate is not renewed yet: {error}");
+                        warned = Some(Instant::now());
+                    }
                 }
-                Err(error) => {
-                    log::warn!("this process's certificate is not renewed yet: {error}");
-                    if self.is_expired() { EXPIRED_RETRY_DELAY } else { RETRY_DELAY }
-                }
-            };
-            tokio::time::sleep(pause).await;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
@@ -144,8 +148,8 @@ impl Renewal {
         self.credentials.validity().is_due(self.credentials.now())
     }
 
-    fn is_expired(&self) -> bool {
-        self.credentials.validity().is_over(self.credentials.now())
+    fn is_valid(&self) -> bool {
+        self.credentials.validity().contains(self.credentials.now())
     }
 
     async fn if_due(&self) -> Result<(), RenewError> {

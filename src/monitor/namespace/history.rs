@@ -30,6 +30,7 @@ use super::stripes::References;
 use super::thinning::{self, DAY};
 use super::txn::{Txn, exists, get, last, parse, scan};
 use super::usage;
+use crate::env::steady::Aging;
 use crate::monitor::store::{Batch, Read, Slice, StoreError, prefix_end};
 use crate::types::{Extent, Ino, OpSeq, StripeId, Timestamp, VolumeId, limits};
 use crate::wire::mutations::Op;
@@ -462,7 +463,7 @@ pub(crate) enum Shortage {
 /// the oldest goes besides, even if it is read.
 pub(crate) fn superfluous(
     read: &dyn Read,
-    now: Timestamp,
+    ages: Aging,
     shortage: impl Fn(VolumeId) -> Option<Shortage>,
     is_read: impl Fn(SnapshotId) -> bool,
 ) -> Result<Vec<(VolumeId, String)>, StoreError> {
@@ -480,11 +481,11 @@ pub(crate) fn superfluous(
             (0, _) => made.len(),
             (_, None) => 0,
             (_, Some(Shortage::Low)) => {
-                usize::from(made.first().is_some_and(|made| now.seconds - made > DAY))
+                usize::from(made.first().is_some_and(|made| (ages.now.seconds - made).abs() > DAY))
             }
             (_, Some(Shortage::Severe)) => made.len().div_ceil(2),
         };
-        let mut thin = thinning::superfluous(&made, now.seconds, days(read, volume)?);
+        let mut thin = thinning::superfluous(&made, ages, days(read, volume)?);
         thin.retain(|index| !is_read(SnapshotId { volume, op: snapshots[*index].0 }));
         let gone = (0..oldest).chain(thin.into_iter().filter(|index| *index >= oldest));
         all.extend(gone.map(|index| (volume, snapshots[index].1.name.clone())));

@@ -6,6 +6,8 @@
 //! Each is made directly before a change, and shows the time since the one before. So what nobody had touched for months before it was
 //! removed can be had back for as long as what was made that day.
 
+use crate::env::steady::Aging;
+
 /// All are kept for so long, in seconds.
 const ALL: i64 = 600;
 
@@ -13,27 +15,70 @@ const HOUR: i64 = 3600;
 /// A day, in seconds.
 pub(super) const DAY: i64 = 24 * HOUR;
 
-/// The snapshots that need not be kept, of these: when each was made, in seconds, ascending.
-pub(super) fn superfluous(made: &[i64], now: i64, days: u32) -> Vec<usize> {
+/// The snapshots that need not be kept, of these: when each was made, in seconds, in the order of the log.
+pub(super) fn superfluous(made: &[i64], ages: Aging, days: u32) -> Vec<usize> {
+    let ages = in_order(made, ages);
     let steps = [(60, HOUR), (HOUR, DAY), (DAY, i64::from(days).saturating_mul(DAY))];
     let is_kept = |index: &usize| {
-        let to = made[*index];
+        let (to, age) = (made[*index], ages[*index]);
         // By the clock of another leader the one before may be later: then it is not known since when this one shows it.
         let before = index.checked_sub(1).map(|before| made[before]);
         let from = before.filter(|before| *before < to).unwrap_or(i64::MIN);
         // The last moment of a minute, of an hour and of a day that it shows.
         let shows_an_end = |(step, kept_for): &(i64, i64)| {
             let end = (to - 1).div_euclid(*step) * step;
-            end >= from && to > now - kept_for
+            end >= from && age < *kept_for
         };
-        to > now - ALL || steps.iter().any(shows_an_end)
+        age < ALL || steps.iter().any(shows_an_end)
     };
     (0..made.len()).filter(|index| !is_kept(index)).collect()
+}
+
+/// The age of each snapshot. Where a wrong clock contradicts the order of the log, the order wins.
+fn in_order(made: &[i64], clock: Aging) -> Vec<i64> {
+    let mut ages: Vec<i64> = made.iter().map(|time| clock.of(*time)).collect();
+    // A snapshot made while the clock was behind is no older than those before it.
+    let mut oldest = i64::MAX;
+    for index in (0..made.len()).filter(|index| !clock.is_future(made[*index])) {
+        oldest = oldest.min(ages[index]);
+        ages[index] = oldest;
+    }
+    // A snapshot made while the clock was ahead is no younger than the next one.
+    for next in (1..made.len()).rev().filter(|next| clock.is_future(made[next - 1])) {
+        ages[next - 1] = ages[next - 1].max(ages[next]);
+    }
+    ages
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::Timestamp;
+
+    fn superfluous(made: &[i64], now: i64, days: u32) -> Vec<usize> {
+        super::superfluous(made, Aging::settled(now), days)
+    }
+
+    #[test]
+    fn a_clock_that_has_just_jumped_ahead_costs_no_history() {
+        let made = [DAY, 2 * DAY, 2 * DAY + HOUR, 2 * DAY + HOUR + 60];
+        let ages = Aging { now: Timestamp { seconds: 90 * DAY, nanos: 0 }, steady_s: 3000 };
+        assert_eq!(super::superfluous(&made, ages, 30), [0; 0]);
+    }
+
+    #[test]
+    fn a_snapshot_from_the_future_expires_with_the_next_one() {
+        let made = [9000 * DAY, 100 * DAY];
+        assert_eq!(superfluous(&made, 129 * DAY, 30), [0; 0]);
+        assert_eq!(superfluous(&made, 131 * DAY, 30), [0, 1]);
+    }
+
+    #[test]
+    fn a_snapshot_dated_1970_lasts_as_long_as_the_one_before_it() {
+        let made = [100 * DAY, 5];
+        assert_eq!(superfluous(&made, 129 * DAY, 30), [0; 0]);
+        assert_eq!(superfluous(&made, 131 * DAY, 30), [0, 1]);
+    }
 
     /// Made every ten seconds for so many days, and thinned each minute.
     fn kept(days_of_work: i64, days: u32) -> Vec<i64> {

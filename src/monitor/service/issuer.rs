@@ -1,6 +1,7 @@
 //! The certificate authority, in the hands of this monitor.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -9,14 +10,16 @@ use crate::env::system::credentials::{self, LoadError};
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store, StoreError};
 
-/// How often a monitor looks whether its own certificate is to be renewed.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// How often a monitor checks whether its own certificate is due: the clock may be set at any time.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a monitor needs to issue certificates.
 pub(crate) struct Issuer {
     dir: PathBuf,
     credentials: Credentials,
     authority: OnceLock<Arc<Authority>>,
+    /// Whether the log already says that renewing fails.
+    has_warned: AtomicBool,
 }
 
 /// Why a monitor cannot issue certificates.
@@ -37,7 +40,12 @@ pub(crate) enum IssuerError {
 impl Issuer {
     /// Of the monitor whose directory `dir` is.
     pub(crate) fn new(dir: &Path, credentials: Credentials) -> Self {
-        Self { dir: dir.to_owned(), credentials, authority: OnceLock::new() }
+        Self {
+            dir: dir.to_owned(),
+            credentials,
+            authority: OnceLock::new(),
+            has_warned: AtomicBool::new(false),
+        }
     }
 
     /// The authority, opened at its first use: a monitor that joins is given the sealing key when it is
@@ -60,8 +68,11 @@ impl Issuer {
         if !self.credentials.validity().is_due(now) {
             return;
         }
-        match self.issue_own(state) {
+        let issued = self.issue_own(state);
+        let has_warned = self.has_warned.swap(issued.is_err(), Ordering::Relaxed);
+        match issued {
             Ok(certificate) => self.take(&certificate),
+            Err(_) if has_warned => {}
             Err(error) => log::warn!("this monitor's certificate is not renewed: {error}"),
         }
     }

@@ -4,15 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::issuer::Issuer;
 use super::vault::Vault;
+use crate::env::steady::Steadiness;
 use crate::types::{ClusterId, MonitorId};
 
 /// Which monitor this is.
 pub(crate) struct Member {
     pub(crate) id: MonitorId,
     pub(crate) cluster: ClusterId,
-    pub(crate) issuer: Issuer,
+    pub(crate) issuer: Arc<Issuer>,
     pub(crate) vault: Arc<Vault>,
     /// For how long a monitor is missed before another takes its place.
     pub(crate) replace_after: Option<Duration>,
@@ -22,4 +25,6 @@ pub(crate) struct Member {
     pub(crate) away_max: Option<Duration>,
     /// Whether so many monitors have nearly full disks that what grows is refused; kept by a leader.
     pub(crate) short_of_room: AtomicBool,
+    /// How far the clock can be trusted to age stored times.
+    pub(crate) steadiness: Mutex<Steadiness>,
 }

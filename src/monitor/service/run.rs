@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -24,6 +25,7 @@ use super::monitor::{self, Monitor};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::lock::DirLock;
+use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::Listener;
 use crate::monitor::backup::Recorder;
 use crate::monitor::namespace::{self, query};
@@ -77,8 +79,13 @@ async fn serve(
     let store: Arc<dyn Store> = Arc::clone(&recorder) as Arc<dyn Store>;
     join::check_level(&config, &*store)?;
     let program = Program::this().held_at(config.hold_level.unwrap_or(u32::MAX));
-    let issuer = Issuer::new(&config.dir, config.credentials.clone());
+    let issuer = Arc::new(Issuer::new(&config.dir, config.credentials.clone()));
     issuer.renew_own(&*store);
+    let mut renewing = JoinSet::new();
+    renewing.spawn({
+        let (issuer, store) = (Arc::clone(&issuer), Arc::clone(&store));
+        async move { issuer.keep_renewed(&*store).await }
+    });
     let peers = Arc::new(Peers {
         links: Links::new(config.credentials.clone()),
         store: Arc::clone(&store),
@@ -109,6 +116,7 @@ async fn serve(
         issuer,
         vault: Arc::clone(&peers.vault),
         short_of_room: AtomicBool::new(false),
+        steadiness: Mutex::default(),
         replace_after: config.replace_after,
         rebuild_after: config.rebuild_after,
         away_max: config.away_max,
@@ -117,10 +125,6 @@ async fn serve(
     let credentials = (config.credentials.clone(), identity.incarnation);
     let monitor = Arc::new(Monitor::new(member, recorder, clock, consensus, credentials));
     let mut following = tokio::spawn(monitor::follow_elections(Arc::clone(&monitor)));
-    let renewing = tokio::spawn({
-        let (member, recorder) = (Arc::clone(&monitor.member), Arc::clone(&monitor.recorder));
-        async move { member.issuer.keep_renewed(&*recorder).await }
-    });
     let introducing = tokio::spawn(connections::keep_introduced(
         Arc::clone(&peers),
         Arc::clone(&monitor.connections),
@@ -142,7 +146,7 @@ async fn serve(
     drop(company);
     serving.abort();
     following.abort();
-    renewing.abort();
+    renewing.shutdown().await;
     introducing.abort();
     monitor.end_leadership();
     raft.shutdown().await?;
@@ -168,6 +172,11 @@ async fn begin(
     gauge: Arc<Gauge>,
     shutdown: watch::Receiver<bool>,
 ) -> Result<Begun, RunError> {
+    if config.bootstrap.is_none() && query::authority(&*peers.store)?.is_none() {
+        // A monitor that has yet to join cannot issue its own certificate.
+        let (credentials, tls) = (config.credentials.clone(), config.dir.join("tls"));
+        Renewal::new(credentials, tls, config.monitors.clone()).until_valid().await;
+    }
     let incarnation = join::incarnation(config, peers).await?;
     peers.links.at_incarnation(incarnation);
     let dispatcher = Arc::new(Dispatcher::new(Arc::clone(peers)));

@@ -52,8 +52,9 @@ impl ScrubState {
 
     /// What the monitors are told.
     pub(super) fn summary(&self, now: Timestamp) -> Scrubbed {
-        let first = now.seconds.div_euclid(DAY_S) - DAYS_KEPT + 1;
-        let lately = || self.days.range(first..).map(|(_, shards)| *shards);
+        // Later days were counted while the clock was ahead.
+        let today = now.seconds.div_euclid(DAY_S);
+        let lately = || self.days.range(today - DAYS_KEPT + 1..=today).map(|(_, shards)| *shards);
         Scrubbed {
             ended: self.ended,
             damaged: self.damaged,
@@ -145,5 +146,6 @@ mod tests {
         assert_eq!(state.summary(day(129)), summary(8, 2));
         assert_eq!(state.summary(day(130)), summary(3, 1));
         assert_eq!(state.summary(day(140)), summary(0, 0));
+        assert_eq!(state.summary(day(40)), summary(0, 0), "the clock was ahead");
     }
 }

@@ -18,6 +18,20 @@ pub(crate) fn need(programs: &[&str]) {
     }
 }
 
+/// A command that runs under libfaketime, which leaves the monotonic clock alone. Skips the test
+/// where that is not installed.
+pub(crate) fn with_fake_clock(program: &str) -> Command {
+    let library =
+        format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if !Path::new(&library).exists() {
+        skip("libfaketime is not installed");
+    }
+    let mut command = Command::new(program);
+    command.env("LD_PRELOAD", library).env("DONT_FAKE_MONOTONIC", "1");
+    command.env("FAKETIME_DISABLE_SHM", "1");
+    command
+}
+
 /// The program `name` of the crate of that name, of exactly that version. The first call builds it, which takes
 /// a minute and the network; where that cannot be done, the test is skipped.
 pub(crate) fn program(name: &str, version: &str) -> PathBuf {

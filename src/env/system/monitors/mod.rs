@@ -30,7 +30,7 @@ use tokio::task::JoinSet;
 pub(crate) use self::ask::AskError;
 pub(crate) use self::pause::Pause;
 use self::route::{Choice, Route};
-use crate::crypto::{Credentials, Role};
+use crate::crypto::Credentials;
 use crate::env::system::rpc::{ConnectError, Connection};
 use crate::types::Incarnation;
 use crate::wire::metadata::{Notice, Request};
@@ -271,13 +271,8 @@ impl Shared {
         let ping = encode(&Request::Ping);
         while self.is_known(&address, &retry_now) {
             let (credentials, incarnation) = (&self.credentials, self.incarnation());
-            let opened = Connection::open(
-                &address,
-                credentials,
-                Role::Monitor,
-                incarnation,
-                CONNECT_TIMEOUT,
-            );
+            let opened =
+                Connection::open_as_member(&address, credentials, incarnation, CONNECT_TIMEOUT);
             match opened.await {
                 Ok((connection, told)) => {
                     pause = Pause::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);

@@ -6,6 +6,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::fake::{FakeCluster, FakeMonitor, Mode};
 use super::*;
+use crate::crypto::Role;
 use crate::types::SessionId;
 use crate::wire::metadata::{Request, Response};
 

@@ -19,7 +19,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 
 use super::errors::{CallError, ConnectError, Target};
 use super::link::{Duplex, Link, ReceiveError, Stream, buffered, encrypted};
-use super::{hello, local, socket};
+use super::{clock_step, hello, local, socket};
 use crate::crypto::{Credentials, Invited, Role};
 use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 use crate::wire::frame::{FrameError, Kind};
@@ -60,8 +60,36 @@ impl Connection {
         timeout: Duration,
     ) -> Result<(Self, mpsc::UnboundedReceiver<Vec<u8>>), ConnectError> {
         let target = Target { address, expect, cluster: credentials.identity().cluster };
+        let stepped = clock_step::stepped(credentials.clone());
         let greeted = greet(target, credentials, incarnation);
-        Self::open_within(timeout, address, greeted).await
+        let (connection, notices) = Self::open_within(timeout, address, greeted).await?;
+        if credentials.identity().role != Role::Client {
+            let link = Arc::clone(&connection.0.link);
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = stepped => link.close(),
+                    () = link.closed() => {}
+                }
+            });
+        }
+        Ok((connection, notices))
+    }
+
+    /// Connects to a monitor for a connection that is kept. Fails while our certificate is not
+    /// valid: the monitor would treat the connection as a guest's, even after the renewal.
+    pub(crate) async fn open_as_member(
+        address: &str,
+        credentials: &Credentials,
+        incarnation: Incarnation,
+        timeout: Duration,
+    ) -> Result<(Self, mpsc::UnboundedReceiver<Vec<u8>>), ConnectError> {
+        let validity = credentials.validity();
+        let opened = Self::open(address, credentials, Role::Monitor, incarnation, timeout).await?;
+        if validity.contains(credentials.now()) {
+            return Ok(opened);
+        }
+        let reason = "our certificate has expired or is not valid yet".to_owned();
+        Err(ConnectError::CertificateOutOfDate { address: address.to_owned(), reason })
     }
 
     /// Connects to a monitor as somebody who has no certificate yet, to join its cluster.

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError};
 
 use crate::crypto::Role;
@@ -115,8 +116,8 @@ pub enum ConnectError {
     OtherCluster { address: String },
     /// Its certificate is of our authority but cannot be used.
     #[error(
-        "the certificate of {address} cannot be used: {reason}: check the clocks of both machines, or have \
-         the certificate issued anew"
+        "the certificate of {address} cannot be used: {reason}: check that the `tls` directory there \
+         is the one that was made for that process"
     )]
     BadCertificate {
         address: String,
@@ -125,8 +126,7 @@ pub enum ConnectError {
     },
     /// The other end does not take our certificate.
     #[error(
-        "{address} does not accept our certificate ({reason}): check that it was issued by the cluster there \
-         and has not expired"
+        "{address} does not accept our certificate ({reason}): check that it was issued by the cluster there"
     )]
     NotAccepted {
         address: String,
@@ -164,6 +164,17 @@ pub enum ConnectError {
         /// What its clock says.
         theirs: Timestamp,
     },
+    /// One end's certificate has expired, or is not valid yet, by the other end's clock.
+    #[error(
+        "cannot connect to {address}: {reason}: if the clock of either machine is wrong, set it (NTP does); \
+         the monitors then renew the certificate"
+    )]
+    CertificateOutOfDate {
+        /// As written.
+        address: String,
+        /// Whose certificate it is, and the times as far as they are known.
+        reason: String,
+    },
 }
 
 impl ConnectError {
@@ -175,8 +186,12 @@ impl ConnectError {
                 | Self::Refused { .. }
                 | Self::TimedOut { .. }
                 | Self::Broken { .. }
-                | Self::ClocksApart { .. }
-        )
+        ) || self.is_about_time()
+    }
+
+    /// Whether the other end answered, and only a clock or a certificate's dates are in the way.
+    pub(crate) fn is_about_time(&self) -> bool {
+        matches!(self, Self::ClocksApart { .. } | Self::CertificateOutOfDate { .. })
     }
 }
 
@@ -219,6 +234,10 @@ impl Target<'_> {
         let address = self.address.to_owned();
         match error {
             rustls::Error::InvalidCertificate(error) => self.certificate_failed(error),
+            rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
+                let reason = "by its clock, our certificate has expired or is not valid yet";
+                ConnectError::CertificateOutOfDate { address, reason: reason.to_owned() }
+            }
             rustls::Error::AlertReceived(alert) if is_about_certificates(*alert) => {
                 ConnectError::NotAccepted { address, reason: format!("{alert:?}") }
             }
@@ -238,6 +257,12 @@ impl Target<'_> {
                     None => ConnectError::OtherCluster { address },
                 }
             }
+            CertificateError::ExpiredContext { time, not_after } => {
+                out_of_date(address, "until", *not_after, *time)
+            }
+            CertificateError::NotValidYetContext { time, not_before } => {
+                out_of_date(address, "from", *not_before, *time)
+            }
             _ => ConnectError::BadCertificate { address, reason: error.to_string() },
         }
     }
@@ -254,6 +279,14 @@ impl Target<'_> {
     }
 }
 
+fn out_of_date(address: String, side: &str, limit: UnixTime, now: UnixTime) -> ConnectError {
+    let [limit, now] =
+        [limit, now].map(|time| Timestamp { seconds: time.as_secs().cast_signed(), nanos: 0 });
+    let reason =
+        format!("its certificate is valid {side} {limit}, and this machine's clock says {now}");
+    ConnectError::CertificateOutOfDate { address, reason }
+}
+
 fn is_about_certificates(alert: AlertDescription) -> bool {
     matches!(
         alert,
@@ -261,7 +294,6 @@ fn is_about_certificates(alert: AlertDescription) -> bool {
             | AlertDescription::BadCertificate
             | AlertDescription::UnsupportedCertificate
             | AlertDescription::CertificateRevoked
-            | AlertDescription::CertificateExpired
             | AlertDescription::CertificateUnknown
             | AlertDescription::CertificateRequired
             | AlertDescription::UnknownCA

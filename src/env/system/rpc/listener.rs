@@ -238,6 +238,7 @@ impl<S: Service> Port<S> {
         address: SocketAddr,
         mut shutdown: watch::Receiver<bool>,
     ) {
+        let stepped = super::clock_step::stepped(self.credentials.clone());
         let greeted = tokio::select! {
             greeted = tokio::time::timeout(HELLO_TIMEOUT, self.greet(socket)) => greeted,
             () = requested(&mut shutdown) => return,
@@ -276,6 +277,7 @@ impl<S: Service> Port<S> {
         tokio::select! {
             ended = self.receive_calls(&caller) => self.note_end(&caller, ended),
             () = caller.closed() => {}
+            () = stepped => self.limited_log.warn("this machine's clock was set: connections are opened again"),
             () = requested(&mut shutdown) => {}
         }
     }

@@ -27,6 +27,7 @@
 //! and one [`Welcome`](crate::wire::hello::Welcome), then calls from the end that connected, and answers and
 //! notices from the end that accepted. Between processes of one user on one host, TLS ends after the welcome (`local`).
 
+mod clock_step;
 mod connection;
 mod errors;
 mod hello;

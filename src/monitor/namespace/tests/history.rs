@@ -7,6 +7,7 @@ use super::super::txn::get;
 use super::compaction::{extents_of, kept, look, relocate, relocation, tidy_up};
 use super::model::{Run, STEPS};
 use super::*;
+use crate::env::steady::Aging;
 use crate::monitor::namespace::query::Shortage;
 use crate::wire::steps::{Named, Step};
 
@@ -270,7 +271,9 @@ fn a_volume_takes_its_history_along_unless_files_could_be_had_back() {
 
     assert_eq!(world.act(Action::SetHistory { directory: dir, days: 0 }), Outcome::Done);
     let now = Timestamp::default();
-    for (volume, name) in query::superfluous(&world.store, now, |_| None, |_| false).unwrap() {
+    for (volume, name) in
+        query::superfluous(&world.store, Aging::settled(now.seconds), |_| None, |_| false).unwrap()
+    {
         world.delete_snapshot(volume.directory(), &name);
     }
     assert_eq!(world.act(Action::SetHistory { directory: dir, days: 1 }), Outcome::Done);
@@ -317,7 +320,13 @@ fn what_nobody_touched_for_sixty_days_is_kept_for_thirty_after_its_removal() {
     let before = world.tree(None, &contents);
     let is_shown_after = |world: &mut World, days: i64| {
         world.idle_s += days * DAY;
-        for (_, name) in query::superfluous(&world.store, world.now(), |_| None, |_| false).unwrap()
+        for (_, name) in query::superfluous(
+            &world.store,
+            Aging::settled(world.now().seconds),
+            |_| None,
+            |_| false,
+        )
+        .unwrap()
         {
             world.delete_snapshot(Ino::ROOT, &name);
         }
@@ -350,7 +359,9 @@ fn histories_give_way_from_their_oldest_end_and_snapshots_that_were_asked_for_do
     let all = names(&world);
     let gone = |world: &World, seconds, shortage| -> Vec<String> {
         let now = Timestamp { seconds, nanos: 0 };
-        let gone = query::superfluous(&world.store, now, |_| shortage, |_| false).unwrap();
+        let gone =
+            query::superfluous(&world.store, Aging::settled(now.seconds), |_| shortage, |_| false)
+                .unwrap();
         gone.into_iter().map(|(_, name)| name).collect()
     };
     let now = world.now().seconds;
@@ -362,7 +373,9 @@ fn histories_give_way_from_their_oldest_end_and_snapshots_that_were_asked_for_do
     assert_eq!(gone(&world, later, Some(Shortage::Low)), all);
     let though_read = |shortage| {
         let now = Timestamp { seconds: later, nanos: 0 };
-        query::superfluous(&world.store, now, |_| shortage, |_| true).unwrap().len()
+        query::superfluous(&world.store, Aging::settled(now.seconds), |_| shortage, |_| true)
+            .unwrap()
+            .len()
     };
     assert_eq!([None, Some(Shortage::Low)].map(though_read), [0, 1]);
 

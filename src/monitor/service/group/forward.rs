@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::time::Instant;
 
-use crate::crypto::{Credentials, Identity, Role};
+use crate::crypto::{Credentials, Identity};
 use crate::env::system::rpc::{Caller, Connection, IN_FLIGHT_BYTES, call_cost};
 use crate::monitor::service::connections::{Connections, Leader};
 use crate::types::Incarnation;
@@ -163,14 +163,9 @@ impl Forwarding {
             return None;
         }
         let (address, credentials) = (&leader.address, &self.credentials);
-        let opened = Connection::open(
-            address,
-            credentials,
-            Role::Monitor,
-            self.incarnation,
-            CONNECT_TIMEOUT,
-        )
-        .await;
+        let opened =
+            Connection::open_as_member(address, credentials, self.incarnation, CONNECT_TIMEOUT)
+                .await;
         match opened {
             Ok((connection, told)) => {
                 let connections = Arc::clone(&self.connections);

@@ -18,7 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::crypto::{Credentials, Role};
+use crate::crypto::Credentials;
 use crate::env::system::rpc::{CallError, Connection};
 use crate::monitor::namespace::records::{Monitor, MonitorState};
 use crate::monitor::raft::{Transport, Unreached};
@@ -298,8 +298,7 @@ impl Inner {
 
     async fn open(&self, address: &str, timeout: Duration) -> Result<Connection, Unreached> {
         let incarnation = Incarnation(self.incarnation.load(Ordering::Relaxed));
-        let opened =
-            Connection::open(address, &self.credentials, Role::Monitor, incarnation, timeout);
+        let opened = Connection::open_as_member(address, &self.credentials, incarnation, timeout);
         match opened.await {
             Ok((connection, _)) => Ok(connection),
             Err(error) => Err(Unreached(error.to_string())),

@@ -63,7 +63,7 @@ impl Leadership {
         self.state.lock().servers.histories_hold(held);
         let shortage = |volume| short.get(&volume).copied();
         let is_read = self.state.lock().snapshot_reads.at(self.clock.monotonic());
-        let gone = query::superfluous(&*self.store, self.clock.now(), shortage, is_read)?;
+        let gone = query::superfluous(&*self.store, self.ages(), shortage, is_read)?;
         if !short.is_empty() && !gone.is_empty() {
             log::warn!("there is little room: history goes back less far");
         }

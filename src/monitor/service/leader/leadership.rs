@@ -21,6 +21,7 @@ use tokio::sync::{Notify, watch};
 use super::state::State;
 use super::wait_queues::WaitQueues;
 use crate::env::clock::Clock;
+use crate::env::steady::{Aging, Reading};
 use crate::env::system::rpc::LimitedLog;
 use crate::monitor::backup::Recorder;
 use crate::monitor::namespace::command::{Action, Outcome};
@@ -148,6 +149,12 @@ impl Leadership {
         let mut over = self.over.subscribe();
         // The sender is in `self`: this resolves only when it says so.
         drop(over.wait_for(|over| *over).await);
+    }
+
+    /// How old stored times are. Whatever deletes or gives up something by its age asks here.
+    pub(crate) fn ages(&self) -> Aging {
+        let now = Reading { wall: self.clock.now(), monotonic: self.clock.monotonic() };
+        self.member.steadiness.lock().observe(now)
     }
 
     /// The members of the group of monitors.

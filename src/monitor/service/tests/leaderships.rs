@@ -247,7 +247,8 @@ pub(super) fn monitor(
     let member = crate::monitor::service::member::Member {
         id: id_of(index),
         cluster: CLUSTER,
-        issuer: Issuer::new(cluster.dir.path(), credentials.clone()),
+        issuer: Arc::new(Issuer::new(cluster.dir.path(), credentials.clone())),
+        steadiness: Default::default(),
         vault: Arc::default(),
         short_of_room: AtomicBool::new(false),
         replace_after: None,

@@ -402,3 +402,19 @@ async fn guests_of_a_monitor_that_does_not_lead_are_answered_too() {
     group.elect(None);
     assert_eq!(renew(other, &namesake).await, NO_LEADER);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_made_while_the_clock_was_ahead_is_refused() {
+    let cluster = Cluster::founded();
+    let token = cluster.token(TokenRole::Client);
+    let (policy, monitor) = (ClientPolicy::default(), MonitorGrant::Never);
+    let grant = TokenGrant { role: token.role, name: None, policy, monitor };
+    let expires = Timestamp { seconds: now().seconds + MONTHS_S, nanos: 0 };
+    let mut first = founding::find(cluster.dir.path()).unwrap().unwrap();
+    first.token = Some((token.hash(), grant, expires));
+    founding::leave(cluster.dir.path(), &first).unwrap();
+    let monitor = cluster.start().await;
+    let refusal = join(&monitor, &token, &keys::<1>()).await.unwrap_err();
+    assert!(refusal.to_string().contains("check their clock"), "{refusal}");
+    monitor.stop().await;
+}

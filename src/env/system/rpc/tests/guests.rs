@@ -104,7 +104,7 @@ async fn an_expired_certificate_makes_a_guest_and_a_renewed_one_a_member() {
 
     clock.forward(60 * DAY_S);
     let error = open(served.address, &client, Role::Monitor).await.expect_err("the monitor's own");
-    assert!(matches!(error, ConnectError::BadCertificate { .. }), "{error}");
+    assert!(matches!(error, ConnectError::CertificateOutOfDate { .. }), "{error}");
     let request = crate::crypto::Request::from_der(&server.request().expect("a request"));
     let renewed = ca
         .sign(&request.expect("verified"), Role::Monitor, "member", later(made, 60 * DAY_S))
@@ -140,4 +140,62 @@ async fn clocks_that_are_too_far_apart_are_named() {
         assert!(text.contains(&at.to_string()), "{text}");
         assert!(text.contains(&later(at, apart).to_string()), "{text}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_certificate_that_is_not_valid_yet_is_due_and_makes_a_guest() {
+    let (ca, at) = (authority(1), now());
+    let clock = StoppedClock::at(at);
+    let early = dated(&ca, Role::Client, later(at, 60 * DAY_S), &clock);
+    assert!(early.validity().is_due(at));
+    let monitor = Served::start(dated(&ca, Role::Monitor, at, &clock), 1);
+    assert_eq!(say(&monitor.connect(&early).await).await.expect("answered"), "member says hello");
+
+    let address = monitor.address.to_string();
+    let kept = Connection::open_as_member(&address, &early, Incarnation(0), LONG).await;
+    assert!(kept.expect_err("it would stay a guest").may_pass());
+
+    let server = Served::start(dated(&ca, Role::Server, at, &clock), 1);
+    let error = open(server.address, &early, Role::Server).await.expect_err("it has no guests");
+    assert!(error.may_pass(), "{error}");
+    let forged = issued(&ca, &authority(1), Role::Client, later(at, 60 * DAY_S));
+    open(monitor.address, &forged, Role::Monitor).await.expect_err("another authority signed it");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clock_that_is_wrong_by_months_is_named_and_waited_for() {
+    let (ca, at) = (authority(1), now());
+    let served = Served::start(member(&ca, Role::Monitor), 1);
+    for wrong in [later(at, 60 * DAY_S), later(at, -60 * DAY_S)] {
+        let client = dated(&ca, Role::Client, at, &StoppedClock::at(wrong));
+        let error = open(served.address, &client, Role::Monitor).await.expect_err("refused");
+        assert!(error.may_pass() && error.to_string().contains(&wrong.to_string()), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_dates_of_the_authority_do_not_matter() {
+    for founded in [Timestamp::default(), later(now(), 20 * 365 * DAY_S)] {
+        let ca = Authority::create(ClusterId(1), founded).expect("an authority");
+        let served = Served::start(member(&ca, Role::Monitor), 1);
+        let connection = served.connect(&member(&ca, Role::Client)).await;
+        assert_eq!(say(&connection).await.expect("answered"), "hello");
+        let invited = Invited::by(ca.fingerprint().expect("readable"));
+        let address = served.address.to_string();
+        Connection::open_invited(&address, &invited, LONG).await.expect("let in");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_monitor_whose_clock_is_set_drops_its_connections() {
+    let (ca, at) = (authority(1), now());
+    let clock = StoppedClock::at(at);
+    let stepping = dated(&ca, Role::Monitor, at, &clock);
+    let served = Served::start(stepping.clone(), 1);
+    let other = Served::start(member(&ca, Role::Monitor), 1);
+    let incoming = served.connect(&member(&ca, Role::Client)).await;
+    let outgoing = other.connect(&stepping).await;
+    clock.forward(3600);
+    let both = async { tokio::join!(incoming.closed(), outgoing.closed()) };
+    tokio::time::timeout(LONG, both).await.expect("closed");
 }

@@ -45,12 +45,10 @@ async fn frames_that_announce_too_much_end_their_connection() {
 async fn the_wrong_other_end_is_told_apart() {
     let (ca, other, twin) = (authority(1), authority(2), authority(1));
     let client = member(&ca, Role::Client);
-    let old = Timestamp { seconds: 0, nanos: 0 };
     let cases = [
         (member(&other, Role::Monitor), "is of another cluster"),
         (member(&twin, Role::Monitor), "is of another cluster"),
         (member(&ca, Role::Server), "is a server, not a monitor"),
-        (issued(&ca, &ca, Role::Monitor, old), "certificate of 127.0.0.1"),
         (issued(&twin, &ca, Role::Monitor, now()), "does not accept our certificate"),
     ];
     for (credentials, sentence) in cases {

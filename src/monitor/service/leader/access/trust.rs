@@ -56,8 +56,10 @@ impl Leadership {
         let requests = requests.map_err(malformed)?;
         // Whoever cannot sign must not use up the token.
         let authority = self.authority()?;
+        let hash = TokenHash::of_secret(&join.secret);
+        self.refuse_token_from_the_future(hash)?;
         let action = TrustAction::Redeem {
-            hash: TokenHash::of_secret(&join.secret),
+            hash,
             name: Identity::name_like(&join.name),
             keys: requests.iter().map(crypto::Request::key_hash).collect(),
         };
@@ -86,6 +88,23 @@ impl Leadership {
             certificates: issued,
             monitors: self.monitors()?,
         }))
+    }
+
+    /// Refuses a token that would outlive the longest lifetime. Either it was made while the clock
+    /// was ahead, or the clock is behind now and would revive tokens that have expired.
+    fn refuse_token_from_the_future(&self, hash: TokenHash) -> Result<(), Refusal> {
+        let ages = self.ages();
+        let tokens = query::tokens(&*self.store)?;
+        let Some((_, token)) = tokens.iter().find(|(known, _)| *known == hash) else {
+            return Ok(());
+        };
+        if ages.is_future(token.expires.seconds.saturating_sub_unsigned(LIFETIME_MAX_S)) {
+            return Err(Refusal::Malformed(format!(
+                "this token was made under a clock far ahead of the monitors', which says {}: check their clock, then make another with `okapifs token new`",
+                ages.now
+            )));
+        }
+        Ok(())
     }
 
     /// A node that is a member is to run a monitor, too.

@@ -100,8 +100,8 @@ impl Leadership {
         let (after, now) = (self.member.rebuild_after, self.clock.monotonic());
         let mut silent = self.state.lock().servers.silent_for(after, now);
         if let Some(seconds) = self.seconds_away_max() {
-            silent
-                .extend(self.state.lock().servers.away_before(self.clock.now().seconds - seconds));
+            let ages = self.ages();
+            silent.extend(self.state.lock().servers.away_for(seconds, ages));
         }
         for (server, epoch) in silent {
             log::warn!(

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::Servers;
+use crate::env::steady::Aging;
 use crate::types::{Epoch, ServerDuty, ServerId, ServerState, StorageClass, Timestamp};
 
 impl Servers {
@@ -42,11 +43,15 @@ impl Servers {
         servers.any(|server| server.entry.class == StorageClass::LENT)
     }
 
-    /// Those that said goodbye at that second or before.
-    pub(crate) fn away_before(&self, seconds: i64) -> impl Iterator<Item = (ServerId, Epoch)> {
+    /// Those that said goodbye at least this many seconds ago.
+    pub(crate) fn away_for(
+        &self,
+        seconds: i64,
+        ages: Aging,
+    ) -> impl Iterator<Item = (ServerId, Epoch)> {
         let servers = self.servers.values();
-        let late =
-            servers.filter(move |server| server.goodbye.is_some_and(|at| at.seconds <= seconds));
+        let late = servers
+            .filter(move |server| server.goodbye.is_some_and(|at| ages.of(at.seconds) >= seconds));
         late.map(|server| (server.entry.id, server.entry.epoch))
     }
 }

@@ -1,6 +1,7 @@
 //! Servers come, fall silent, are missed and are full.
 
 use super::*;
+use crate::env::steady::Aging;
 use crate::monitor::namespace::query::Shortage;
 use crate::types::{
     Codec, OpSeq, Program, RoomKind, ShardHash, ShardIndex, ShardPlace, StripeId, TicketKey,
@@ -393,7 +394,10 @@ fn who_has_said_goodbye_is_down_and_not_missed_until_it_is_given_up() {
     assert_eq!(servers.state(ONE), ServerState::Down);
     assert_eq!(servers.silent_for(Some(at(900)), at(3600)), []);
     assert!(servers.absences().missed.is_empty() && !servers.hosts()[0].is_missed);
-    assert_eq!([999, 1000].map(|then| servers.away_before(then).count()), [0, 1]);
+    let overdue = |ages| servers.away_for(3000, ages).count();
+    assert_eq!([3999, 4000].map(|now| overdue(Aging::settled(now))), [0, 1]);
+    assert_eq!(overdue(Aging { steady_s: 5, ..Aging::settled(9_000_000) }), 0, "the clock jumped");
+    assert_eq!(overdue(Aging::settled(0)), 1, "the clock was ahead at the goodbye");
 
     servers.given_up(ONE, EPOCH);
     let Absences { missed, leaving, .. } = servers.absences();

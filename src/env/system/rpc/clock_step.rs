@@ -1,0 +1,25 @@
+//! Ends connections when this machine's clock is set.
+//!
+//! The two ends compare their clocks only when they connect. A monitor or server whose clock is set
+//! later would stay a member, and issue or refuse tickets by a time that no other member has. So it
+//! drops its connections, and the comparison is made again. A client's clock decides nothing for
+//! others, so a client keeps its connections.
+
+use std::time::Duration;
+
+use crate::crypto::Credentials;
+use crate::env::clock::{Clock, SleeplessClock};
+use crate::env::steady::Reading;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns a future that resolves once the clock of these credentials has been set.
+pub(super) fn stepped(credentials: Credentials) -> impl Future<Output = ()> {
+    let read = move || Reading { wall: credentials.now(), monotonic: SleeplessClock.monotonic() };
+    let first = read();
+    async move {
+        while !read().is_stepped_since(first) {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
