@@ -152,7 +152,8 @@ pub struct DiskSpace {
 
 /// The part of a disk that a monitor keeps for what makes room: one in so many bytes ...
 const MONITORS_SHARE: u64 = 8;
-/// ... but no more than this: its log and journals at their longest.
+/// ... but no more than this: its log and journals at their longest. (Its store holds the space
+/// for compactions itself: `monitor::store::headroom`.)
 const MONITORS_BYTES_MAX: u64 = 256 << 20;
 
 impl DiskSpace {

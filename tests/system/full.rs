@@ -6,7 +6,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::{Cluster, success};
+use okapifs::monitor::store::disk::DiskStore;
+use okapifs::monitor::store::{Read, Store};
+use rustix::fs::{XattrFlags, getxattr, setxattr};
+
+use crate::common::cluster::{Cluster, need_fuse, success, text};
 use crate::common::disks::SmallDisk;
 use crate::common::files::Random;
 use crate::common::runner::{Test, long};
@@ -28,6 +32,12 @@ pub(crate) const TESTS: &[Test] = &[
         "a_small_disk_that_has_everything_is_emptied_again",
         a_small_disk_that_has_everything_is_emptied_again,
     ),
+    (
+        "a_monitor_with_a_large_store_survives_a_full_disk",
+        a_monitor_with_a_large_store_survives_a_full_disk,
+    ),
+    ("unfinished_files_do_not_keep_a_monitor_down", unfinished_files_do_not_keep_a_monitor_down),
+    ("a_store_keeps_the_space_for_its_compactions", a_store_keeps_the_space_for_its_compactions),
 ];
 
 /// What histories hold gives way to what is written: nobody who has deleted enough is refused.
@@ -151,6 +161,101 @@ fn a_small_disk_that_has_everything_is_emptied_again() {
     cluster.down();
     // Else the directory under it would stay.
     drop(disk);
+}
+
+/// A cluster whose monitor has a disk of its own. The cluster is to be dropped first.
+fn with_small_monitor_disk(mib: u32) -> (SmallDisk, Cluster) {
+    let cluster = Cluster::new(3, 2, 1);
+    cluster.without_history();
+    cluster.down();
+    (SmallDisk::under(&cluster.root().join("monitor-1"), mib), cluster)
+}
+
+/// Each start adds a table, so a compaction becomes due that is larger than the free space.
+fn a_monitor_with_a_large_store_survives_a_full_disk() {
+    const FILES: u64 = 600;
+    let (disk, cluster) = with_small_monitor_disk(192);
+    cluster.up();
+    let path = |number: u64| cluster.mnt().join(number.to_string());
+    let value = |number: u64| Random::new(number).bytes(60_000);
+    for number in 0..FILES {
+        File::create(path(number)).expect("created");
+        setxattr(path(number), "user.large", &value(number), XattrFlags::empty()).expect("set");
+    }
+    cluster.down();
+    disk.leave(22 << 20);
+    let mut read = vec![0; 60_000];
+    for number in 0..5 {
+        cluster.up();
+        success(Command::new("timeout").args(["-s", "KILL", "30", "rm"]).arg(path(number)));
+        getxattr(path(FILES - 1 - number), "user.large", &mut read).expect("read");
+        assert!(read == value(FILES - 1 - number));
+        cluster.down();
+    }
+    cluster.up();
+    let log = || fs::read_to_string(cluster.root().join("logs/monitor-1.log")).expect("read");
+    assert!(log().contains("too full to compact") && !log().contains("No space left"), "{}", log());
+    disk.clear();
+    wait_for("it compacts", TO_NOTICE, || log().contains("has space to compact").then_some(()));
+    cluster.wait_healthy();
+    cluster.assert_clean();
+    cluster.down();
+}
+
+fn unfinished_files_do_not_keep_a_monitor_down() {
+    let (disk, cluster) = with_small_monitor_disk(128);
+    let monitor = cluster.root().join("monitor-1");
+    fs::create_dir(monitor.join("store/state.2")).expect("made");
+    let table = "store/state.1/keyspaces/1/tables/9999";
+    for leftover in ["store/state.2/0.jnl", table, "raft/state.spool"] {
+        disk.leave(0);
+        fs::rename(monitor.join("ballast"), monitor.join(leftover)).expect("renamed");
+        cluster.up();
+        fs::write(cluster.mnt().join("file"), leftover).expect("written");
+        cluster.down();
+    }
+}
+
+/// Another program takes all that a server would, and then the store is rewritten.
+fn a_store_keeps_the_space_for_its_compactions() {
+    const PAIRS: u64 = 400;
+    need_fuse();
+    let scratch = tempfile::tempdir().expect("temporary directory");
+    let dir = scratch.path().join("disk");
+    fs::create_dir(&dir).expect("made");
+    let disk = SmallDisk::under(&dir, 1024);
+    let value = |round: u64, number: u64| Random::new(round * PAIRS + number).bytes(100_000);
+    // In scattered order, so that all tables overlap.
+    let key = |number: u64| (number * 37 % PAIRS).to_be_bytes();
+    let write = |store: &DiskStore, round, number| {
+        let pair = (key(number).into(), Some(value(round, number).into()));
+        store.write(&[pair].into()).expect("written");
+        store.persist().expect("persisted");
+    };
+    let first = DiskStore::open(&dir).expect("opened");
+    (0..PAIRS).for_each(|number| write(&first, 0, number));
+    drop(first);
+    let store = DiskStore::open(&dir).expect("opened");
+    let tables = dir.join("state.1/keyspaces/1/tables");
+    wait_for("it holds as much as its tables take", TO_NOTICE, || {
+        let du = Command::new("du").arg("-sk").arg(&dir).output().expect("it can be run");
+        let named: u64 = text(&du).split_whitespace().next()?.parse().ok()?;
+        ((1024 << 20) - disk.free() > (named << 10) + (30 << 20)).then_some(())
+    });
+    let old = fs::read_dir(tables).expect("listed").map(|entry| entry.expect("listed").path());
+    let old: Vec<_> = old.collect();
+    disk.leave(160 << 20);
+    let mut rewritten = 0;
+    wait_for("the old tables are replaced", TO_COME_BACK, || {
+        let next = PAIRS.min(rewritten + 5);
+        (rewritten..next).for_each(|number| write(&store, 1, number));
+        rewritten = next;
+        old.iter().any(|table| !table.exists()).then_some(())
+    });
+    for number in 0..PAIRS {
+        let found = store.get(&key(number)).expect("read").expect("there");
+        assert!(*found == value(u64::from(number < rewritten), number), "pair {number} differs");
+    }
 }
 
 /// Files on a mount, and which of them were promised to be there.

@@ -64,6 +64,7 @@ use log::{Log, LogConfig};
 pub(crate) use membership::Group;
 use network::Network;
 pub(crate) use room::Gauge;
+pub(crate) use snapshot::remove_spool;
 use snapshot::{Receiver, Transfers};
 use state::StateMachine;
 pub(crate) use state::certain_voters;

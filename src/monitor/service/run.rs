@@ -30,7 +30,7 @@ use crate::env::system::rpc::Listener;
 use crate::monitor::backup::Recorder;
 use crate::monitor::namespace::{self, query};
 use crate::monitor::raft::batch::Batcher;
-use crate::monitor::raft::{Gauge, Raft, RaftConfig};
+use crate::monitor::raft::{self, Gauge, Raft, RaftConfig};
 use crate::monitor::store::Store;
 use crate::monitor::store::disk::DiskStore;
 use crate::types::{DiskRoom, MonitorId, Program};
@@ -69,6 +69,9 @@ async fn serve(
     let listener = Listener::bind(&config.listen)?;
     let address = listener.local_address();
     let gauge = Arc::new(Gauge::of(&config.dir));
+    if gauge.seen() != DiskRoom::Enough {
+        remove_leftovers(&config.dir);
+    }
     tokio::select! {
         () = wait_for_room(&config.dir, &gauge) => {}
         _ = shutdown.wait_for(|stop| *stop) => return Ok(()),
@@ -244,6 +247,17 @@ async fn stopped(raft: &Raft) -> String {
     let mut leadership = raft.status();
     let found = leadership.wait_for(|now| now.stopped.is_some()).await;
     found.ok().and_then(|now| now.stopped.clone()).unwrap_or_else(|| "its task ended".to_owned())
+}
+
+/// Removes the unfinished files of an earlier process, which may be all that fills the disk. If that
+/// fails, the monitor waits for space, and opening the store reports a fault that lasts.
+fn remove_leftovers(dir: &Path) {
+    if let Err(error) = raft::remove_spool(&dir.join("raft")) {
+        log::warn!("a half-received state stays in {}: {error}", dir.display());
+    }
+    if let Err(error) = DiskStore::remove_leftovers(&dir.join("store")) {
+        log::warn!("unfinished tables may stay in {}: {error}", dir.display());
+    }
 }
 
 /// Waits until there is room to begin in.

@@ -67,6 +67,14 @@ impl DiskStore {
         Ok(Self { dir: dir.to_owned(), small, state })
     }
 
+    /// Removes the unfinished states and tables that an earlier process left in `dir`. Works on a
+    /// full disk.
+    pub(crate) fn remove_leftovers(dir: &Path) -> Result<(), StoreError> {
+        let Some(number) = read_current(dir)? else { return Ok(()) };
+        remove_other_states(dir, number).map_err(|error| io_failed(dir, &error))?;
+        Tree::remove_leftovers(&dir.join(state_name(number)))
+    }
+
     fn state(&self) -> Arc<State> {
         self.state.read().clone()
     }
@@ -103,8 +111,9 @@ impl Store for DiskStore {
             std::fs::remove_dir_all(&dir).map_err(failed)?;
         }
         let tree = Tree::open(dir.clone(), self.small)?;
-        tree.fill(pairs)?;
-        tree.persist()?;
+        // Both states have to fit on the disk for a while.
+        let _loans = [self.state().tree.lend_headroom(), tree.lend_headroom()];
+        tree.fill(pairs).and_then(|()| tree.persist()).inspect_err(|_| tree.retire())?;
         switch(&self.dir, number).map_err(failed)?;
         let new = Arc::new(State { number, tree });
         let old = std::mem::replace(&mut *self.state.write(), new);

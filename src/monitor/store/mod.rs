@@ -5,6 +5,7 @@
 
 pub mod disk;
 mod gaps;
+mod headroom;
 mod journal;
 mod known;
 pub mod memory;

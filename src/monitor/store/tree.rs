@@ -16,19 +16,25 @@
 //! **Who scans does not pass over the same removals again and again.** [`Small`] has some tables without them, and [`Gaps`]
 //! remembers where in the others there was nothing else.
 //!
+//! **A full disk fails no write.** Tables are written only when they fit ([`Headroom`]).
+//!
 //! All pairs are in one keyspace: fjall keeps batches across keyspaces atomic only through its journal.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use fjall::config::{PartitioningPolicy, PinningPolicy};
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
+use fjall::{
+    AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot,
+};
 use parking_lot::{Mutex, RwLock};
 
 use super::gaps::Gaps;
+use super::headroom::{Headroom, Loan};
 use super::known::Known;
 use super::recent::{self, Recent};
 use super::small::Small;
@@ -65,6 +71,12 @@ const WORKERS: usize = 1;
 const SNAPSHOTS_PER_COLLECTION: usize = 10_000;
 /// Pairs written at a time when a whole state is written.
 const FILL_PAIRS: usize = 1024;
+/// How often the space held for compactions is adjusted, at least.
+const HEADROOM_INTERVAL: Duration = Duration::from_secs(1);
+/// fjall blocks writers when one more memtable than this waits to be written.
+const SEALED_MAX: usize = 3;
+/// A key that is never stored. Removing it is a write that changes nothing.
+const NO_KEY: &[u8] = b"\0not a key";
 
 /// Its directory goes with it once it is retired and nobody reads it any more.
 pub(super) struct Tree {
@@ -77,7 +89,7 @@ pub(super) struct Tree {
 /// What the thread has as well, and who reads.
 struct Shared {
     dir: PathBuf,
-    open: Option<(Database, Keyspace)>,
+    open: Option<Open>,
     changes: RwLock<Changes>,
     /// Of the state with the latest changes. Locked after them.
     gaps: Mutex<Gaps>,
@@ -85,6 +97,13 @@ struct Shared {
     /// One hands on at a time. Bytes written since the memtable was begun; what was written over and over counts more.
     in_memtable: Mutex<u64>,
     retired: AtomicBool,
+}
+
+/// An open database.
+struct Open {
+    database: Database,
+    keyspace: Keyspace,
+    headroom: Arc<Headroom>,
 }
 
 /// What fjall does not have yet.
@@ -113,26 +132,15 @@ impl Changes {
 impl Tree {
     /// Opens the database in `dir`, or makes an empty one there. Tables whose keys begin so are kept in memory.
     pub(super) fn open(dir: PathBuf, small: &'static [&'static str]) -> Result<Self, StoreError> {
-        journal::write_again(&dir).map_err(|error| io_failed(&dir, &error))?;
-        let found = match open_database(&dir) {
-            Err(fjall::Error::JournalRecovery(error)) => {
-                let cut = journal::mend(&dir).map_err(|error| io_failed(&dir, &error))?;
-                log::warn!(
-                    "{}: the journal's unsynced end was torn ({error}); cut off {cut} bytes, Raft has them",
-                    dir.display()
-                );
-                open_database(&dir)
-            }
-            other => other,
-        };
-        let (database, keyspace) = found.map_err(|error| explain(&dir, error))?;
+        let open = Open::recover(&dir, WORKERS)?;
         // What the journal had is all the versions of each key that came since the last table, and every scan would pass
         // over them: a monitor that is killed again and again would have ever more.
-        begin_table(&database, &keyspace)?;
-        let small = load(&database.snapshot(), &keyspace, small)?;
+        open.begin_table_if_it_fits()?;
+        open.headroom.save();
+        let small = load(&open.database.snapshot(), &open.keyspace, small)?;
         let shared = Arc::new(Shared {
             dir,
-            open: Some((database, keyspace)),
+            open: Some(open),
             changes: RwLock::new(Changes { small, ..Changes::default() }),
             gaps: Mutex::default(),
             known: Known::new(),
@@ -147,6 +155,16 @@ impl Tree {
             .spawn(move || hands_on.hand_on_when_due(&rings));
         let thread = thread.map_err(|error| io_failed(&shared.dir, &error))?;
         Ok(Self { due: Some(due), thread: Some(thread), shared })
+    }
+
+    /// Removes the tables that a process left unfinished in `dir`, and writes none.
+    pub(super) fn remove_leftovers(dir: &Path) -> Result<(), StoreError> {
+        Open::recover(dir, 0).map(drop)
+    }
+
+    /// Frees the space held for compactions, for as long as the loan lives.
+    pub(super) fn lend_headroom(&self) -> Loan {
+        self.shared.open().headroom.lend_all()
     }
 
     /// See [`Read::get`].
@@ -345,19 +363,25 @@ impl Read for Frozen {
 }
 
 impl Shared {
+    fn open(&self) -> &Open {
+        self.open.as_ref().expect("taken only when dropped")
+    }
+
     fn database(&self) -> &Database {
-        let (database, _) = self.open.as_ref().expect("taken only when dropped");
-        database
+        &self.open().database
     }
 
     fn keyspace(&self) -> &Keyspace {
-        let (_, keyspace) = self.open.as_ref().expect("taken only when dropped");
-        keyspace
+        &self.open().keyspace
     }
 
     fn hand_on_when_due(&self, rings: &Receiver<()>) {
         let mut unsynced = 0;
-        while rings.recv().is_ok() {
+        while rings.recv_timeout(HEADROOM_INTERVAL) != Err(RecvTimeoutError::Disconnected) {
+            if let Err(error) = self.restore_headroom() {
+                log::error!("{}: {error}", self.dir.display());
+                return;
+            }
             if self.changes.read().latest.bytes_changed() < LATEST_BYTES {
                 continue;
             }
@@ -377,6 +401,27 @@ impl Shared {
                 }
             }
         }
+    }
+
+    /// Takes back the space that compactions have used.
+    fn restore_headroom(&self) -> Result<(), StoreError> {
+        let open = self.open();
+        let Open { database, keyspace, headroom } = open;
+        let _no_other_writer = self.in_memtable.lock();
+        headroom.set_table_bytes(keyspace.disk_space());
+        let is_writing = database.active_compactions() + keyspace.sealed_memtable_count() > 0;
+        if is_writing && !headroom.is_waiting() {
+            return Ok(());
+        }
+        let has_compacted = headroom.take_compacted();
+        if !headroom.save() && has_compacted && open.has_space_for_table() {
+            // fjall removes the tables that a compaction has replaced only when it begins a new one
+            // after a later write. On a full disk neither may come by itself.
+            keyspace.remove(NO_KEY).map_err(failed)?;
+            open.begin_table()?;
+            headroom.save();
+        }
+        Ok(())
     }
 
     /// Gives fjall all changes that were written so far; says how many bytes they were.
@@ -422,9 +467,8 @@ impl Shared {
         *in_memtable += bytes.max(rewritten / (MEMTABLE_BYTES_MAX / full));
         // fjall lets its worker decide when a memtable is full, which it does when it has finished merging, and lets
         // writing wait only when there are many full ones. So that there is a bound, we decide.
-        if *in_memtable >= full {
+        if *in_memtable >= full && self.open().begin_table_if_it_fits()? {
             *in_memtable = 0;
-            begin_table(self.database(), keyspace)?;
         }
         Ok(bytes)
     }
@@ -445,13 +489,56 @@ impl Drop for Shared {
     }
 }
 
-/// Has the memtable written to a table, without the versions that nobody reads any more.
-///
-/// fjall wakes its worker first, and finds out afterwards which those are: a worker that is quicker keeps them all. The only way to
-/// have it find out before is to close snapshots, which takes a millisecond.
-fn begin_table(database: &Database, keyspace: &Keyspace) -> Result<(), StoreError> {
-    (0..SNAPSHOTS_PER_COLLECTION).for_each(|_| drop(database.snapshot()));
-    keyspace.rotate_memtable().map(drop).map_err(failed)
+impl Open {
+    /// Opens the database in `dir` with this many threads for writing tables.
+    fn recover(dir: &Path, workers: usize) -> Result<Self, StoreError> {
+        journal::write_again(dir).map_err(|error| io_failed(dir, &error))?;
+        let found = match open_database(dir, workers) {
+            Err(fjall::Error::JournalRecovery(error)) => {
+                let cut = journal::mend(dir).map_err(|error| io_failed(dir, &error))?;
+                log::warn!(
+                    "{}: the journal's unsynced end was torn ({error}); cut off {cut} bytes, Raft has them",
+                    dir.display()
+                );
+                open_database(dir, workers)
+            }
+            other => other,
+        };
+        found.map_err(|error| explain(dir, error))
+    }
+
+    /// Begins a table, unless the disk is too full for it. Returns whether it did.
+    fn begin_table_if_it_fits(&self) -> Result<bool, StoreError> {
+        let fits = !self.headroom.is_waiting() && self.has_space_for_table();
+        if fits {
+            self.begin_table()?;
+        }
+        Ok(fits)
+    }
+
+    /// Whether the memtable can become a table without failing or blocking writers for good.
+    fn has_space_for_table(&self) -> bool {
+        let would_block =
+            self.headroom.is_waiting() && self.keyspace.sealed_memtable_count() >= SEALED_MAX;
+        !would_block
+            && self.headroom.make_space_for_table(self.keyspace.tree.active_memtable().size())
+    }
+
+    /// Has the memtable written to a table, without the versions that nobody reads any more.
+    ///
+    /// fjall wakes its worker first, and finds out afterwards which those are: a worker that is quicker keeps them all. The only way to
+    /// have it find out before is to close snapshots, which takes a millisecond.
+    fn begin_table(&self) -> Result<(), StoreError> {
+        (0..SNAPSHOTS_PER_COLLECTION).for_each(|_| drop(self.database.snapshot()));
+        self.keyspace.rotate_memtable().map(drop).map_err(failed)
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        // The database waits for its worker.
+        self.headroom.close();
+    }
 }
 
 /// What there is of some tables.
@@ -471,12 +558,15 @@ fn load(
     Ok(small)
 }
 
-fn open_database(dir: &Path) -> Result<(Database, Keyspace), fjall::Error> {
+fn open_database(dir: &Path, workers: usize) -> Result<Open, fjall::Error> {
+    let headroom = Headroom::new(dir);
+    let gate = headroom.gate();
     let database = Database::builder(dir)
         .cache_size(CACHE_BYTES)
         .max_journaling_size(JOURNAL_BYTES)
         .manual_journal_persist(true)
-        .worker_threads(WORKERS)
+        .worker_threads_unchecked(workers)
+        .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&gate))))
         .open()?;
     let keyspace = database.keyspace("state", || {
         KeyspaceCreateOptions::default()
@@ -488,8 +578,10 @@ fn open_database(dir: &Path) -> Result<(Database, Keyspace), fjall::Error> {
             .filter_block_partitioning_policy(PartitioningPolicy::all(false))
             .index_block_pinning_policy(PinningPolicy::all(true))
             .index_block_partitioning_policy(PartitioningPolicy::all(false))
-    })?;
-    Ok((database, keyspace))
+    });
+    let keyspace = keyspace.inspect_err(|_| headroom.close())?;
+    headroom.set_table_bytes(keyspace.disk_space());
+    Ok(Open { database, keyspace, headroom })
 }
 
 fn failed(error: fjall::Error) -> StoreError {

@@ -46,6 +46,11 @@ const GROWTHS: u64 = 4;
 /// ... where a copy counts as no shorter than this.
 const SHORT_BYTES: u64 = 16 << 20;
 
+/// A monitor may share the disk, so a copy leaves this many eighths of a monitor's reserve free ...
+const COPY_EIGHTHS: u64 = 9;
+/// ... and a change this many: the backup has to follow the deletions that the reserve is for.
+const CHANGE_EIGHTHS: u64 = 4;
+
 /// The backup in a server's directory, for who writes it. All calls block.
 pub(super) struct Backup {
     disk: Arc<dyn Disk>,
@@ -87,7 +92,8 @@ impl Backup {
     /// What to ask the leader, as that server.
     pub(super) fn ask(&self, server: ServerId) -> Ask {
         let growth = GROWTH + server.0 % GROWTHS;
-        let whole = self.whole.as_ref().filter(|log| !log.is_bloated(growth));
+        let may_shorten = |log: &Log| leave_free(&*self.disk, log.copy_end, COPY_EIGHTHS).is_ok();
+        let whole = self.whole.as_ref().filter(|log| !(log.is_bloated(growth) && may_shorten(log)));
         let log = self.copying.as_ref().or(whole);
         Ask { server, is_holder: self.is_holder(), progress: log.map(|log| log.progress.clone()) }
     }
@@ -121,7 +127,10 @@ impl Backup {
             }
             Turn::Next(part) => match (self.copying.take(), &mut self.whole) {
                 (Some(log), _) => self.add_to_copy(log, part),
-                (None, Some(log)) => log.add_durably(part),
+                (None, Some(log)) => {
+                    leave_free(&*self.disk, 0, CHANGE_EIGHTHS)?;
+                    log.add_durably(part)
+                }
                 (None, None) => Ok(()),
             },
         }
@@ -130,7 +139,7 @@ impl Backup {
     /// A copy to which nothing can be added, because the disk is full, say, is given up.
     fn add_to_copy(&mut self, mut log: Log, part: Part) -> io::Result<()> {
         self.copying = None;
-        if let Err(error) = log.add(part) {
+        if let Err(error) = leave_free(&*self.disk, 0, COPY_EIGHTHS).and_then(|()| log.add(part)) {
             remove(&*self.disk, PATH_NEW)?;
             return Err(error);
         }
@@ -283,6 +292,18 @@ fn checksum(at: u64, payload: &[u8]) -> u32 {
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+}
+
+/// Fails unless this many bytes fit on the disk beside this many eighths of a monitor's reserve.
+fn leave_free(disk: &dyn Disk, bytes: u64, eighths: u64) -> io::Result<()> {
+    let space = disk.space()?;
+    if space.free_bytes >= bytes + space.monitors_bytes() / 8 * eighths {
+        return Ok(());
+    }
+    Err(io::Error::new(
+        io::ErrorKind::StorageFull,
+        "the disk is nearly full: free some space on it",
+    ))
 }
 
 fn remove(disk: &dyn Disk, path: &str) -> io::Result<()> {
@@ -440,6 +461,21 @@ mod tests {
         let ask = backup.ask(ServerId(8));
         assert_eq!((ask.progress, ask.is_holder), (None, true));
         assert!(backup.ask(ServerId(9)).progress.is_some(), "not all at the same time");
+    }
+
+    #[test]
+    fn a_backup_leaves_the_reserve_of_a_monitor() {
+        const RESERVE: u64 = 64 << 10;
+        let disk = SimDisk::new(8 * RESERVE);
+        let free = || disk.space().unwrap().free_bytes;
+        let mut backup = written(&disk, 0);
+        backup.take(Turn::First(part(3, Some("k")))).unwrap();
+        while backup.take(Turn::Next(part(3, Some("k")))).is_ok() {
+            assert!(free() > RESERVE);
+        }
+        assert!(!backup.is_copying() && backup.is_holder());
+        while backup.take(Turn::Next(part(4, None))).is_ok() {}
+        assert!((RESERVE / 4..RESERVE / 2).contains(&free()), "{}", free());
     }
 
     #[test]

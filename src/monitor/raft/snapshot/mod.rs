@@ -20,6 +20,7 @@ mod spool;
 mod tests;
 
 pub(super) use receive::Receiver;
+pub(crate) use receive::remove_spool;
 pub(super) use send::send;
 use spool::Spool;
 

@@ -37,14 +37,19 @@ enum Progress {
     Installing(watch::Receiver<Option<Result<Vote, String>>>),
 }
 
+/// Removes the state that an earlier process was receiving in `dir`, if there is one.
+pub(crate) fn remove_spool(dir: &Path) -> io::Result<()> {
+    match std::fs::remove_file(dir.join(SPOOL)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 impl Receiver {
     /// Spools into `dir`. What a process that ended left there is removed.
     pub(in super::super) fn new(dir: &Path, gauge: Arc<Gauge>) -> io::Result<Self> {
-        let path = dir.join(SPOOL);
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(Self { path, gauge, current: Mutex::new(None) }),
-        }
+        remove_spool(dir)?;
+        Ok(Self { path: dir.join(SPOOL), gauge, current: Mutex::new(None) })
     }
 
     /// Takes a chunk.
