@@ -2,28 +2,36 @@
 groups:
   - name: okapifs
     rules:
+      # An agent that was killed leaves its file behind, and node_exporter goes on serving it. The rules ignore such machines.
+      - record: okapifs:stale
+        expr: time() - node_textfile_mtime_seconds{file=~"(.*/)?okapifs[^/]*"} > 300
+      - alert: OkapiFSMetricsAreStale
+        expr: okapifs:stale
+        for: 2m
+        annotations:
+          summary: "The agent on {{ $labels.instance }} has stopped writing metrics: `systemctl status okapifs-agent` there says why"
       - alert: OkapiFSIsIll
-        expr: max without (instance, unit) (okapifs_health_status) == 2
+        expr: max without (instance, unit) (okapifs_health_status unless on (instance) okapifs:stale) == 2
         for: 2m
         annotations:
           summary: "Something cannot be read or written: `okapifs status` says what to do"
       - alert: OkapiFSNeedsAttention
-        expr: max without (instance, unit) (okapifs_health_status) == 1
+        expr: max without (instance, unit) (okapifs_health_status unless on (instance) okapifs:stale) == 1
         for: 30m
         annotations:
           summary: "It has not mended itself for half an hour: `okapifs status` says what is missing"
       - alert: OkapiFSHasNoLeader
-        expr: absent(okapifs_health_status)
+        expr: absent(okapifs_health_status unless on (instance) okapifs:stale)
         for: 5m
         annotations:
           summary: "No monitor leads, or nobody collects its figures: `okapifs status` tells which"
       - alert: OkapiFSServerIsDown
-        expr: max without (instance, unit) (okapifs_server_up{server!~"lent-.*"}) == 0
+        expr: max without (instance, unit) (okapifs_server_up{server!~"lent-.*"} unless on (instance) okapifs:stale) == 0
         for: 15m
         annotations:
           summary: "{{ $labels.server }} is down: start its machine, or `okapifs server remove {{ $labels.server }}` once its data are elsewhere"
       - alert: OkapiFSIsFillingUp
-        expr: sum without (instance, unit, server) (okapifs_server_used_bytes) > 0.85 * sum without (instance, unit, server) (okapifs_server_capacity_bytes)
+        expr: sum without (instance, unit, server) (okapifs_server_used_bytes unless on (instance) okapifs:stale) > 0.85 * sum without (instance, unit, server) (okapifs_server_capacity_bytes unless on (instance) okapifs:stale)
         for: 10m
         annotations:
           summary: "The servers are 85 % full: remove files, or add a disk (`okapifs server add`)"

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::figures::exporter;
 use super::node::dir::NodeDir;
 use super::node::stop;
 use super::text::print;
@@ -18,6 +19,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let _lock = dir.lock()?;
     let running = dir.running().len();
     let is_by_systemd = stop::node(&dir)?;
+    exporter::remove_left(&dir);
     match running {
         0 => print::line(format_args!("nothing runs in {}", dir.root().display())),
         _ => print::line(format_args!("stopped {running} processes of {}", dir.root().display())),

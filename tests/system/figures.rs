@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::Random;
 use crate::common::runner::Test;
 use crate::common::tools::need;
@@ -16,6 +16,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("what_programs_do_is_counted", what_programs_do_is_counted),
     ("rules_and_dashboard_name_what_there_is", rules_and_dashboard_name_what_there_is),
     ("a_file_is_kept_for_node_exporter", a_file_is_kept_for_node_exporter),
+    ("the_rules_do_not_believe_a_stale_file", the_rules_do_not_believe_a_stale_file),
 ];
 
 const SOON: Duration = Duration::from_secs(30);
@@ -111,4 +112,30 @@ fn a_file_is_kept_for_node_exporter() {
         let parts = ["okapifs_build_info{unit=\"server-1\"", "okapifs_health_status "];
         parts.iter().all(|part| page.contains(part)).then_some(())
     });
+
+    // A directory in the place of the temporary file makes writing fail.
+    let obstacle = file.with_extension("prom.tmp");
+    cluster.kill_agent();
+    fs::create_dir(&obstacle).expect("made");
+    cluster.up();
+    wait_for("a file that cannot be replaced is removed", SOON, || (!file.exists()).then_some(()));
+    fs::remove_dir(&obstacle).expect("removed");
+
+    cluster.kill_agent();
+    cluster.up();
+    wait_for("the file is back", SOON, || file.exists().then_some(()));
+    send(cluster.agent_pid(), libc::SIGTERM);
+    wait_for("an agent that ends removes it", SOON, || (!file.exists()).then_some(()));
+    cluster.down();
+    cluster.up();
+    wait_for("the file is back", SOON, || file.exists().then_some(()));
+    cluster.kill_agent();
+    cluster.down();
+    assert!(!file.exists(), "`down` leaves the file of a killed agent");
+}
+
+fn the_rules_do_not_believe_a_stale_file() {
+    need(&["promtool"]);
+    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/alerts.yml");
+    success(Command::new("promtool").args(["test", "rules"]).arg(cases));
 }

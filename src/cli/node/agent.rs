@@ -68,13 +68,18 @@ pub(crate) async fn serve(
     let _telling = tell(Some(&dir.run()), "agent".to_owned(), |_| {});
     // Ends with this function.
     let mut company = JoinSet::new();
-    if let Some(file) = metrics {
-        company.spawn(exporter::keep(dir.clone(), file));
-    }
     let announce = announce(Some(ready.to_owned()), 0);
-    agent::run(config, |address, _| announce(address), shutdown)
+    let is_ready = |address, _| {
+        // Not earlier: if another agent has the directory, the file is that agent's.
+        if let Some(file) = metrics {
+            company.spawn(exporter::keep(dir.clone(), file));
+        }
+        announce(address);
+    };
+    agent::run(config, is_ready, shutdown)
         .await
         .with_context(|| format!("the agent of {} cannot run", dir.root().display()))?;
+    company.shutdown().await;
     retract(Some(ready.to_owned()))
 }
 
