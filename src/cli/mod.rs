@@ -152,6 +152,8 @@ impl Command {
 
 /// Reads the arguments, does what they say, and reports what went wrong.
 pub fn main() -> ExitCode {
+    #[cfg(target_env = "gnu")]
+    crate::env::system::name_service::avoid_modules_if_static();
     let arguments = Arguments::parse();
     start_log(&arguments);
     let failure = match arguments.command {

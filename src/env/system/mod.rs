@@ -10,6 +10,8 @@ pub(crate) mod disk;
 pub(crate) mod files;
 pub(crate) mod lock;
 pub(crate) mod monitors;
+#[cfg(target_env = "gnu")]
+pub(crate) mod name_service;
 mod node;
 mod port;
 pub(crate) mod priority;
