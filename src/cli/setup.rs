@@ -18,13 +18,16 @@ use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
 const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
 const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");
 const SLEEP: &str = include_str!("../../mount-helpers/okapifs-sleep.service");
+const PRE_DOWN: &str = include_str!("../../mount-helpers/okapifs-pre-down");
+/// Where the Debian package has its program.
+const PACKAGED: &str = "usr/bin/okapifs";
 
 /// Install this program, with mount helpers, units for systemd, manual pages and completions.
 ///
-/// The helpers go to /sbin, all else to /usr/local. Nothing is started or stopped, and an older okapifs may be running.
+/// The helpers go to /sbin, a hook for sleep to /etc/NetworkManager, all else to /usr/local. Nothing is started or stopped, and an older okapifs may be running.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// Take them away again. Data and configuration stay.
+    /// Take them away again. Data and configuration stay, and so do the mount helpers if the Debian package is installed.
     #[arg(long)]
     remove: bool,
 
@@ -47,7 +50,13 @@ enum Content {
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let root = &arguments.root;
     let work = if arguments.remove { remove } else { install };
+    // /sbin is /usr/sbin on Debian, so the helpers there are the package's own.
+    let keeps_helpers = arguments.remove
+        && fs::symlink_metadata(root.join(PACKAGED)).is_ok_and(|program| program.is_file());
     for part in parts()? {
+        if keeps_helpers && part.path.starts_with("sbin/") {
+            continue;
+        }
         work(&root.join(&part.path), &part)
             .context("setup is incomplete; run it again, as root, when this is mended")?;
     }
@@ -57,6 +66,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let places =
         format!("{} and {}", root.join("usr/local").display(), root.join("sbin").display());
     print::line(match arguments.remove {
+        true if keeps_helpers => format!(
+            "removed from {}; the package's program and mount helpers, data and configuration stay",
+            root.join("usr/local").display()
+        ),
         true => format!("removed from {places}; data and configuration stay"),
         false => format!(
             "installed in {places}; next: okapifs up, init or join; where an older one runs, okapifs upgrade"
@@ -74,6 +87,12 @@ fn parts() -> anyhow::Result<Vec<Part>> {
         local(&format!("lib/systemd/system/{}", systemd::NAME), systemd::UNIT.into(), PUBLIC),
         local(&format!("lib/systemd/{generator}"), script.into(), EXECUTABLE),
         local("lib/systemd/system/okapifs-sleep.service", SLEEP.into(), PUBLIC),
+        // NetworkManager does not look below /usr/local.
+        file(
+            "etc/NetworkManager/dispatcher.d/pre-down.d/okapifs".to_owned(),
+            PRE_DOWN.into(),
+            EXECUTABLE,
+        ),
         Part {
             path: "usr/local/lib/systemd/system/sleep.target.wants/okapifs-sleep.service"
                 .to_owned(),

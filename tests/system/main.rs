@@ -25,6 +25,7 @@ mod janitor;
 mod leases;
 mod lending;
 mod locks;
+mod machines;
 mod mount;
 mod mounting;
 mod network;
@@ -74,6 +75,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("volumes", volumes::TESTS),
     ("snapshots", snapshots::TESTS),
     ("figures", figures::TESTS),
+    ("machines", machines::TESTS),
     ("cli", cli::TESTS),
     // Browsers take the processors, which tests with deadlines need.
     ("gui", gui::TESTS),

@@ -1,6 +1,8 @@
 //! Where the processes of a node listen: one host, and ports in a row.
 
+use std::io;
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
+use std::os::fd::AsRawFd;
 
 use anyhow::{Context, bail};
 
@@ -49,6 +51,9 @@ impl NodeAddress {
         let any = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         // Nothing is sent: the system only says from where it would be.
         let socket = UdpSocket::bind(any).and_then(|socket| {
+            if target.is_ipv6() {
+                prefer_stable_source(&socket)?;
+            }
             socket.connect(target)?;
             socket.local_addr()
         });
@@ -95,6 +100,23 @@ impl NodeAddress {
         let port = if self.port == 0 { 0 } else { self.port.saturating_add(after) };
         format!("{}:{port}", self.host)
     }
+}
+
+/// With IPv6 privacy extensions the kernel prefers a temporary source address, which is gone after
+/// a few days or a reboot. A node's address is written down for good.
+fn prefer_stable_source(socket: &UdpSocket) -> io::Result<()> {
+    let preference: libc::c_int = libc::IPV6_PREFER_SRC_PUBLIC;
+    // SAFETY: the socket is open, and the pointer and length describe `preference`.
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_IPV6,
+            libc::IPV6_ADDR_PREFERENCES,
+            (&raw const preference).cast(),
+            size_of_val(&preference) as libc::socklen_t,
+        )
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Whether a process that is to listen at `listen`, which may have a name, may say that it is at `address`.

@@ -13,7 +13,8 @@ pub(crate) const EXECUTABLE: u32 = 0o755;
 pub(crate) const SECRET: u32 = 0o600;
 
 /// Writes `bytes` to `path`, durably and atomically: to a temporary file beside it, which is synced and
-/// renamed, and then the directory is synced. The file never exists with another mode than `mode`.
+/// renamed, and then the directory is synced. The file never exists with another mode than `mode`,
+/// except on filesystems without permissions (exFAT, NTFS), where a secret causes a warning.
 ///
 /// One writer in a directory at a time, be it of another process: mounts with the same configuration learn the same at the
 /// same moment.
@@ -46,6 +47,12 @@ fn try_write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
     // One left over by a crash has its old mode, and the umask may have taken bits away.
     file.set_permissions(std::fs::Permissions::from_mode(mode))?;
+    if mode == SECRET && file.metadata()?.permissions().mode() & 0o077 != 0 {
+        log::warn!(
+            "other users can read the key {}, because its filesystem keeps no permissions: mount that with `-o umask=077`, or use ext4, XFS or btrfs",
+            path.display()
+        );
+    }
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(&temporary, path)?;
