@@ -156,6 +156,11 @@ pub fn main() -> ExitCode {
     crate::env::system::name_service::avoid_modules_if_static();
     let arguments = Arguments::parse();
     start_log(&arguments);
+    if arguments.command.is_daemon()
+        || matches!(arguments.command, Command::Up(_) | Command::Gui(_))
+    {
+        crate::env::system::panics::make_fatal();
+    }
     let failure = match arguments.command {
         Command::Mount(_) | Command::Umount(_) => mount::EXIT_FAILURE,
         _ => 1,

@@ -6,13 +6,13 @@
 //! happened in between is seen by that poll.
 
 use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use tokio::runtime::Handle;
 
 use super::reply::{Answer, Question};
+use crate::env::system::panics;
 use crate::types::Errno;
 
 /// Sends the value of a call through `$ok`, or its errno as the error.
@@ -36,14 +36,14 @@ pub(super) fn begin<R: Answer>(
     let mut call = Box::pin(call);
     let _runtime_of_this_thread = runtime.enter();
     let mut nobody = Context::from_waker(Waker::noop());
-    match catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(&mut nobody))) {
-        Ok(Poll::Ready(())) => {}
-        Ok(Poll::Pending) => {
+    match panics::contain(|| call.as_mut().poll(&mut nobody)) {
+        Some(Poll::Ready(())) => {}
+        Some(Poll::Pending) => {
             question.begin_to_wait();
-            drop(runtime.spawn(call));
+            drop(runtime.spawn(panics::contain_future(call)));
         }
         // The panic itself was logged.
-        Err(_) => {}
+        None => {}
     }
 }
 
@@ -54,13 +54,13 @@ pub(super) fn at_once<T>(
     call: impl FnOnce() -> Option<Result<T, Errno>>,
 ) -> Option<Result<T, Errno>> {
     let _runtime_of_this_thread = runtime.enter();
-    catch_unwind(AssertUnwindSafe(call)).unwrap_or(Some(Err(Errno::Io)))
+    panics::contain(call).unwrap_or(Some(Err(Errno::Io)))
 }
 
 /// Runs something on a FUSE thread. A panic ends nothing else: without its threads the mount would be gone.
 pub(super) fn contained(call: impl FnOnce()) {
     // The panic itself was logged.
-    drop(catch_unwind(AssertUnwindSafe(call)));
+    panics::contain(call);
 }
 
 #[cfg(test)]

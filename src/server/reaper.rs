@@ -5,13 +5,13 @@
 //! What is durably gone is reported with the next heartbeat.
 
 use std::collections::BTreeSet;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
 use super::shared::Shared;
+use crate::env::system::panics;
 use crate::wire::shards::ShardId;
 
 /// How many shards are deleted together, sharing syncs.
@@ -83,8 +83,8 @@ impl Inner {
                 continue;
             }
             let started = Instant::now();
-            let deleted = catch_unwind(AssertUnwindSafe(|| shared.store.delete(&batch)));
-            let deleted = deleted.unwrap_or_else(|_| {
+            let deleted = panics::contain(|| shared.store.delete(&batch));
+            let deleted = deleted.unwrap_or_else(|| {
                 log::error!(
                     "deleting panicked: {} shards stay until the monitors name them again",
                     batch.len()

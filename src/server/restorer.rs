@@ -21,6 +21,7 @@ use super::shared::Shared;
 use super::sources::Sources;
 use crate::codec::restore::{is_whole, restore, restore_damaged};
 use crate::crypto::Credentials;
+use crate::env::system::panics;
 use crate::types::{ServerId, ShardIndex};
 use crate::wire::servers::{Restore, Restores};
 use crate::wire::shards::{ShardId, Verdict};
@@ -284,5 +285,6 @@ impl Inner {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|panic| panic.to_string())
+    let done = tokio::task::spawn_blocking(|| panics::contain(work)).await;
+    done.ok().flatten().ok_or_else(|| "the server panicked; see its log".to_owned())
 }

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 
+use crate::env::system::panics::contain;
+
 /// A thread ends when it has had nothing to do for so long.
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -37,10 +39,7 @@ impl Workers {
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Panicked> {
         let runtime = self.runtime.as_ref().expect("taken only when dropped");
-        runtime.spawn_blocking(job).await.map_err(|error| {
-            log::error!("a job of the server's store failed: {error}");
-            Panicked
-        })
+        runtime.spawn_blocking(|| contain(job)).await.ok().flatten().ok_or(Panicked)
     }
 }
 

@@ -37,6 +37,7 @@ mod rebuild;
 mod released;
 mod rescue;
 mod snapshots;
+mod threads;
 mod upgrade;
 mod volumes;
 
@@ -60,6 +61,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("encryption", encryption::TESTS),
     ("nodes", nodes::TESTS),
     ("grow", grow::TESTS),
+    ("threads", threads::TESTS),
     ("upgrade", upgrade::TESTS),
     ("released", released::TESTS),
     ("races", races::TESTS),

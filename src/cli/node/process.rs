@@ -6,6 +6,7 @@ use anyhow::Context;
 use tokio::sync::watch;
 
 use crate::agent::processes::Running;
+use crate::env::system::panics;
 
 /// How a monitor or a server is run.
 #[derive(clap::Args, Debug)]
@@ -26,10 +27,10 @@ pub(crate) struct RunOptions {
 
 /// The runtime of a process that serves.
 pub(crate) fn serving_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("the runtime cannot be started")
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = runtime.context("the runtime cannot be started")?;
+    runtime.spawn(panics::keep_blocking_thread());
+    Ok(runtime)
 }
 
 /// Resolves when the process is asked to end, by Ctrl-C or SIGTERM.

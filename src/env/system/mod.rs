@@ -13,6 +13,7 @@ pub(crate) mod monitors;
 #[cfg(target_env = "gnu")]
 pub(crate) mod name_service;
 mod node;
+pub(crate) mod panics;
 mod port;
 pub(crate) mod priority;
 pub(crate) mod renewal;

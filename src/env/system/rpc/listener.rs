@@ -28,6 +28,7 @@ use super::{
     call_cost, hello, local, socket,
 };
 use crate::crypto::{Credentials, Identity, Peer, Role};
+use crate::env::system::panics;
 use crate::types::{Incarnation, Levels};
 use crate::wire::frame::{FrameError, Kind, Prefix};
 use crate::wire::hello::{Hello, Welcome, clocks_agree};
@@ -179,23 +180,24 @@ impl Listener {
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
-                biased;
-                () = requested(&mut shutdown) => break,
-                Some(_) = connections.join_next() => {}
-                accepted = accept(&socket, twin.as_ref()) => match accepted {
-                    Ok(_) if connections.len() >= CONNECTIONS_MAX => {
-                        port.limited_log.warn("a connection was refused: there are too many already");
-                    }
-                    Ok((stream, address)) => {
-                        let port = Arc::clone(&port);
-                        connections.spawn(port.connection(stream, address, shutdown.clone()));
-                    }
-                    Err(error) => {
-                        port.limited_log.warn(&format!("a connection could not be accepted: {error}"));
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
-                    }
-                }
-            }
+                           biased;
+                           () = requested(&mut shutdown) => break,
+                           Some(_) = connections.join_next() => {}
+                           accepted = accept(&socket, twin.as_ref()) => match accepted {
+                               Ok(_) if connections.len() >= CONNECTIONS_MAX => {
+                                   port.limited_log.warn("a connection was refused: there are too many already");
+                               }
+                               Ok((stream, address)) => {
+                                   let port = Arc::clone(&port);
+                                   let connection = port.connection(stream, address, shutdown.clone());
+            connections.spawn(panics::contain_future(connection));
+                               }
+                               Err(error) => {
+                                   port.limited_log.warn(&format!("a connection could not be accepted: {error}"));
+                                   tokio::time::sleep(ACCEPT_PAUSE).await;
+                               }
+                           }
+                       }
         }
         while connections.join_next().await.is_some() {}
         Ok(())
@@ -368,9 +370,10 @@ impl<S: Service> Port<S> {
             let service = Arc::clone(&self.service);
             let caller = Arc::clone(caller);
             tokio::spawn(async move {
-                let _end = CloseOnPanic(&caller.link);
-                let answer = service.call(Arc::clone(&caller), header, payload).await;
                 let link = &caller.link;
+                let call = service.call(Arc::clone(&caller), header, payload);
+                // After a panic, the caller must not wait for an answer.
+                let Some(answer) = panics::contain_future(call).await else { return link.close() };
                 link.send(Kind::Response, prefix.id, &answer.header, answer.payload);
                 drop(credit);
             });
@@ -427,19 +430,6 @@ impl<S: Service> Port<S> {
             )),
             Err(error) => log::debug!("the connection of {} ended: {error}", caller.identity),
             Ok(()) => {}
-        }
-    }
-}
-
-/// A call that panics has no answer. Its caller is not left to wait for one until its time is over: the connection
-/// is closed, which ends all calls of it.
-struct CloseOnPanic<'a>(&'a Link);
-
-impl Drop for CloseOnPanic<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            log::error!("a call panicked; its connection is closed");
-            self.0.close();
         }
     }
 }
