@@ -17,7 +17,7 @@ use crate::wire::admin::{Request, Response, SnapshotStatus};
 pub(super) enum Command {
     /// Make a snapshot of a volume.
     ///
-    /// It has all that was written before, by whichever machine.
+    /// It includes all earlier writes from every machine. If a mount is out of reach, the command names it in a warning.
     Create(Which),
     /// Delete a snapshot, and free what it alone has kept.
     Delete(Which),
@@ -44,15 +44,15 @@ pub(super) struct Which {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
-        Command::Create(Which { name, path }) => {
-            let directory = find::directory_of(path)?;
-            let request = Request::CreateSnapshot { directory, name: name.clone() };
-            change(path, cluster, &request, name)
-        }
+        Command::Create(Which { name, path }) => create(path, name, cluster),
         Command::Delete(Which { name, path }) => {
             let directory = find::directory_of(path)?;
             let request = Request::DeleteSnapshot { directory, name: name.clone() };
-            change(path, cluster, &request, name)?;
+            let cluster = find::cluster_of(path, cluster)?;
+            block_on(async {
+                let admin = Admin::connect_at(&cluster, LEVEL).await?;
+                admin.have_done(&request).await.with_context(|| path.display().to_string())
+            })?;
             print::line(format_args!("deleted snapshot {name} of {}", path.display()));
             Ok(())
         }
@@ -60,22 +60,24 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     }
 }
 
-/// Makes or deletes the snapshot of that name. The answer may be lost with a leader: the next one is asked again, and refuses what is
-/// done.
-fn change(path: &Path, cluster: Option<&str>, request: &Request, name: &str) -> anyhow::Result<()> {
+fn create(path: &Path, name: &str, cluster: Option<&str>) -> anyhow::Result<()> {
+    let directory = find::directory_of(path)?;
+    let request = Request::CreateSnapshot { directory, name: name.to_owned() };
     let cluster = find::cluster_of(path, cluster)?;
-    block_on(async {
+    let absent_mounts = block_on(async {
         let admin = Admin::connect_at(&cluster, LEVEL).await?;
-        let count = async || {
-            let snapshots = all(&admin).await?;
-            anyhow::Ok(snapshots.iter().filter(|snapshot| snapshot.name == name).count())
-        };
-        let before = count().await?;
-        match admin.have_done(request).await {
-            Err(_) if count().await? != before => Ok(()),
-            done => done.with_context(|| path.display().to_string()),
+        match admin.change(request).await.with_context(|| path.display().to_string())? {
+            Response::SnapshotCreated { absent_mounts } => Ok(absent_mounts),
+            Response::Done => Ok(Vec::new()),
+            _ => Err(unexpected()),
         }
-    })
+    })?;
+    for mount in absent_mounts {
+        print::note(format_args!(
+            "snapshot {name} may lack unsaved writes of the mount {mount}, which is out of reach; to include them, create another snapshot when that mount is back"
+        ));
+    }
+    Ok(())
 }
 
 async fn all(admin: &Admin) -> anyhow::Result<Vec<SnapshotStatus>> {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use super::cluster::admin::{Admin, block_on};
+use super::cluster::admin::{Admin, OutcomeUnknown, block_on};
 use super::cluster::find;
 use super::cluster::volumes::Volume;
 use super::text::{duration, print, size, words};
@@ -166,9 +166,11 @@ fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> a
                 encrypt(path, cluster, &request, readable(sealing))?;
             }
         }
-        set_history(change, directory, cluster).map(|()| directory)
+        set_history(change, directory, cluster)
+            .context("--history could not be applied to the new volume")
+            .map(|()| directory)
     });
-    if created.is_err()
+    if created.as_ref().is_err_and(|error| !error.is::<OutcomeUnknown>())
         && is_new
         && let Err(error) = fs::remove_dir(path)
     {

@@ -107,6 +107,7 @@ impl MemberTask {
             membership.report_lost(self.shared.store.take_lost());
             let (restored, unrestored) = self.restorer.take_done();
             membership.report_restores(restored, unrestored);
+            membership.list_if_idle(|| self.shared.late_puts.lock().take());
             let step = membership.next(self.shared.clock.monotonic());
             let done = tokio::select! {
                 done = self.step(step, &mut membership, &mut link) => done,
@@ -239,6 +240,9 @@ impl MemberTask {
             other => return Err(unexpected(&other)),
         };
         link.monitors.learn(&answer.monitors);
+        if let Some(ids) = answer.list {
+            self.shared.late_puts.lock().asked_for(ids);
+        }
         self.restorer.order(std::mem::take(&mut answer.restore));
         let was = membership.deletes();
         let garbage = membership.heartbeat_answered(sent, self.shared.clock.monotonic(), answer);

@@ -17,6 +17,7 @@
 mod admission;
 pub(crate) mod backup;
 mod inspect;
+mod late_puts;
 mod member;
 mod membership;
 pub(crate) mod meters;

@@ -144,6 +144,7 @@ impl Service {
         let shared = Arc::clone(&self.shared);
         let put = self.writers.run(move || shared.store.put_new(id, &image));
         let hash = put.await.map_err(|Panicked| Refusal::Disk)??;
+        self.shared.late_puts.lock().stored(id.stripe);
         Ok(Response::Stored { hash, epoch: standing.member.epoch })
     }
 
@@ -254,6 +255,7 @@ mod tests {
             standing: RwLock::new(standing),
             admission: Admission::default(),
             scrubbed: Mutex::default(),
+            late_puts: Mutex::default(),
             sharers: Arc::new(|| 1),
         };
         shared.admission.learn(ServerId(7), KEY);

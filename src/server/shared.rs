@@ -5,6 +5,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 
 use super::admission::Admission;
+use super::late_puts::LatePuts;
 use super::membership::Standing;
 use super::store::Store;
 use super::throttle::Throttle;
@@ -24,6 +25,7 @@ pub(super) struct Shared {
     /// What was found on the disk, as the monitors are told.
     pub(super) scrubbed: Mutex<Scrubbed>,
     pub(super) sharers: Sharers,
+    pub(super) late_puts: Mutex<LatePuts>,
 }
 
 impl Shared {

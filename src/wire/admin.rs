@@ -176,7 +176,15 @@ pub enum Response {
     /// See [`Request::Snapshots`]: volume by volume, the oldest first.
     Snapshots(Vec<SnapshotStatus>),
     MasterKey(Secret),
+    /// Answers a [`Request::CreateSnapshot`] that was sent with an id. Level 4.
+    SnapshotCreated {
+        /// Mounts that were out of reach, as `host:mountpoint`. The snapshot may lack their unsaved writes.
+        absent_mounts: Vec<String>,
+    },
 }
+
+/// From this level on, a change can be sent with an id and is then applied only once.
+pub(crate) const ONCE_LEVEL: u32 = 4;
 
 /// What can be spared, everything taken together that is away or may be at any moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]

@@ -133,6 +133,14 @@ pub enum Request {
     },
     /// From a lent server. Answered by [`Response::Done`], or by [`Response::ShardsLeft`] while it cannot end yet. Level 3.
     Lending(Lending),
+    /// [`Request::Admin`] for a change that may be sent again. It is applied once, and each
+    /// repetition gets the first outcome. Level 4.
+    AdminOnce {
+        /// Chosen at random for this change.
+        id: u128,
+        /// The change.
+        request: admin::Request,
+    },
 }
 
 /// Most mutations or queries in one request.

@@ -23,7 +23,7 @@ fn a_server_without_threads_is_restarted() {
     fs::write(cluster.mnt().join("file"), vec![7; 3 << 20]).expect("written");
     cluster.sync();
     cluster.down();
-    fs::remove_file(cluster.root().join("agent/mounts.toml")).expect("only root can mount");
+    fs::remove_file(cluster.root().join("mounts.toml")).expect("only root can mount");
     fs::set_permissions(cluster.scratch(), fs::Permissions::from_mode(0o755)).expect("changed");
     success(Command::new("chown").args(["-R", &NOBODY.to_string()]).arg(cluster.root()));
     let mut up = Command::new(cluster.scratch().join("okapifs"));

@@ -4,10 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use futures::TryFutureExt;
 
 use super::find::Cluster;
 use super::{machines, quorum, summary};
 use crate::crypto::{Credentials, Role};
+use crate::env::random::{Random, SystemRandom};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::{ConnectError, Connection};
@@ -26,6 +28,13 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// From this level on the monitors know what can be spared.
 const OUTLOOK_LEVEL: u32 = 3;
+
+/// Marks the error of a change that was sent but never answered.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it is unknown whether the change was made; check with `okapifs status` or the matching `list` command before you repeat it"
+)]
+pub(crate) struct OutcomeUnknown;
 
 /// The way to the monitors.
 pub(crate) struct Admin {
@@ -88,6 +97,32 @@ impl Admin {
             metadata::Response::Admin(answer) => Ok(answer),
             _ => Err(unexpected()),
         }
+    }
+
+    /// Asks for a change, which is made at most once. An error has [`OutcomeUnknown`] as its context
+    /// unless the change was certainly not made.
+    pub(crate) async fn change(&self, request: admin::Request) -> anyhow::Result<admin::Response> {
+        // Waits for a leader, so that a cluster without one gives a definite failure.
+        self.placement().await?;
+        let answer = if self.level() >= admin::ONCE_LEVEL {
+            self.repeat(&metadata::Request::AdminOnce { id: SystemRandom.u128(), request }).await
+        } else {
+            // Older monitors cannot recognize a repetition.
+            let request = metadata::Request::Admin(request);
+            self.monitors.ask_up_to(1, &request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await
+        };
+        match answer.context(OutcomeUnknown)? {
+            metadata::Response::Admin(answer) => Ok(answer),
+            metadata::Response::Refused(refusal) => Err(refusal.into()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Sends a change that the monitors recognize when it is repeated, until it is answered.
+    async fn repeat(&self, request: &metadata::Request) -> Result<metadata::Response, AskError> {
+        let ask = || self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT);
+        // A change can wait for a mount so long that the first round has no time left for an election.
+        ask().or_else(|_| ask()).await
     }
 
     /// Asks whichever monitor leads, waiting a little where there is none at the moment. A refusal is an error.
@@ -222,7 +257,10 @@ impl Admin {
         &self,
         question: trust::Request,
     ) -> anyhow::Result<trust::Response> {
-        match self.ask(&admin::Request::Trust(question)).await? {
+        let only_reads = matches!(question, trust::Request::Tokens | trust::Request::Clients);
+        let request = admin::Request::Trust(question);
+        let answer = if only_reads { self.ask(&request).await } else { self.change(request).await };
+        match answer? {
             admin::Response::Trust(answer) => Ok(answer),
             _ => Err(unexpected()),
         }
@@ -238,7 +276,7 @@ impl Admin {
 
     /// Has something done that is answered by no more than that it is.
     pub(crate) async fn have_done(&self, request: &admin::Request) -> anyhow::Result<()> {
-        match self.ask(request).await? {
+        match self.change(request.clone()).await? {
             admin::Response::Done => Ok(()),
             _ => Err(unexpected()),
         }
@@ -246,8 +284,11 @@ impl Admin {
 
     /// Asks for one more monitor or server.
     pub(crate) async fn enroll(&self, enroll: trust::Enroll) -> anyhow::Result<trust::Enrolled> {
-        match self.call(&metadata::Request::Enroll(enroll)).await? {
+        self.placement().await?;
+        // The monitors recognize a repetition by the new member's key.
+        match self.repeat(&metadata::Request::Enroll(enroll)).await.context(OutcomeUnknown)? {
             metadata::Response::Enrolled(enrolled) => Ok(enrolled),
+            metadata::Response::Refused(refusal) => Err(refusal.into()),
             _ => Err(unexpected()),
         }
     }

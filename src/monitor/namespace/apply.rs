@@ -9,8 +9,8 @@ use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Remembered, Txn, exists, get};
 use super::{
     attrs, caps, commit, encryption, events, history, incarnations, level, locks, monitors, moves,
-    orphans, quota, relocate, rename, servers, sessions, steps, stripes, tree, trust, usage,
-    volumes,
+    orphans, quota, receipts, relocate, rename, servers, sessions, steps, stripes, tree, trust,
+    usage, volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{
@@ -51,6 +51,9 @@ pub fn apply(read: &dyn Read, command: &Command) -> Result<Applied, StoreError> 
 /// One action, on top of what those before it in the batch did.
 fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreError> {
     match action {
+        Action::Once { id, action } => {
+            return receipts::once(txn, at.time, *id, |txn| perform(txn, at, action));
+        }
         Action::Bootstrap { cluster, incarnation, width, min_copies } => {
             let (id, incarnation) = (*cluster, *incarnation);
             let policy = VolumePolicy { min_copies: *min_copies, ..VolumePolicy::of_width(*width) };

@@ -11,6 +11,7 @@ use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, Sealing, ServerChanges, ServerId,
     SessionId, Slot, SlotSeq, TicketKey, Timestamp, VolumeChanges, VolumeId, Width,
 };
+use crate::wire::admin::ONCE_LEVEL;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
 use crate::wire::mutations::{Mutation, Reply};
@@ -280,9 +281,25 @@ pub enum Action {
         /// One for each, in order.
         removes: Vec<Removal>,
     },
+    /// An administrator's action. If one with this id was applied before, nothing changes and the
+    /// outcome is the earlier one.
+    Once {
+        /// Chosen at random by the command that asked.
+        id: u128,
+        /// The action.
+        action: Box<Self>,
+    },
 }
 
 impl Action {
+    /// Wraps this action in [`Self::Once`], if its request has an id.
+    pub(crate) fn once(self, id: Option<u128>) -> Self {
+        match id {
+            Some(id) => Self::Once { id, action: Box::new(self) },
+            None => self,
+        }
+    }
+
     /// A client's change, with what the leader has found that it removes and moves.
     pub fn mutate(
         session: SessionId,
@@ -336,6 +353,7 @@ impl Action {
             | Self::NewKey(_)
             | Self::ServerAway { .. }
             | Self::MutateMany { .. } => 3,
+            Self::Once { action, .. } => action.since().max(ONCE_LEVEL),
         }
     }
 }

@@ -27,6 +27,7 @@
 //! O/ session:8 ino:8          Orphan
 //! P/ ino:8 offset:8           Piece      one extent of a file
 //! Q/ session:8 slot:2         SlotReply
+//! QA/ id:16                   Receipt    the outcome of an administrator's command
 //! R/ server:8 stripe:8        Shard      what a server holds
 //! S/ stripe:8                 Stripe
 //! U/ volume:8                 Usage
@@ -57,8 +58,8 @@ use smallvec::SmallVec;
 use super::records::{
     Authority, Client, Cluster, Counter, Dead, DeadShard, Encryption, Entry, EventRecord, Evicted,
     Goodbye, Grant, History, Inode, LinkName, Locks, Master, Member, Monitor, Move, Old, Orphan,
-    Piece, Range, Record, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot,
-    Stripe, Token, Usage, Volume, Xattr,
+    Piece, Range, Receipt, Record, Reference, Reservation, Server, Session, Shard, SlotReply,
+    Snapshot, Stripe, Token, Usage, Volume, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -275,6 +276,7 @@ keyed! {
     Orphan "O/" -> (SessionId, Ino) = |f| Some((SessionId(f.u64()?), Ino(f.u64()?)));
     Piece "P/" -> (Ino, u64) = |f| Some((Ino(f.u64()?), f.u64()?));
     SlotReply "Q/" -> (SessionId, Slot) = |f| Some((SessionId(f.u64()?), Slot(f.u16()?)));
+    Receipt "QA/" -> u128 = |f| f.array().map(u128::from_be_bytes);
     Shard "R/" -> (ServerId, StripeId) = |f| Some((ServerId(f.u64()?), StripeId(f.u64()?)));
     Stripe "S/" -> StripeId = |f| f.u64().map(StripeId);
     Encryption "V/" -> VolumeId = |f| f.u64().map(VolumeId);
@@ -570,6 +572,14 @@ pub(super) fn event(number: u64) -> Key<EventRecord> {
 /// Events from that number on.
 pub(super) fn events_from(number: u64) -> Span<EventRecord> {
     all().starting_at(event(number))
+}
+
+pub(super) fn receipt(id: u128) -> Key<Receipt> {
+    key(&[&id.to_be_bytes()])
+}
+
+pub(super) fn receipts_from(id: u128) -> Span<Receipt> {
+    all().starting_at(receipt(id))
 }
 
 /// Where a shard is on its way to.

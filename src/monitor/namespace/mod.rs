@@ -69,6 +69,7 @@ mod orphans;
 pub mod past;
 pub mod query;
 mod quota;
+mod receipts;
 pub(crate) mod records;
 mod relocate;
 mod rename;

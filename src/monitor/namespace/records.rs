@@ -7,6 +7,7 @@
 use bincode::{Decode, Encode};
 use smallvec::SmallVec;
 
+use super::command::Outcome;
 use crate::monitor::store::{Slice, StoreError};
 use crate::types::{
     Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, HeldRanges,
@@ -306,6 +307,14 @@ records! {
         client: ClientInfo,
         /// When it went, by the leader's clock.
         at: Timestamp,
+    }
+
+    /// `QA`: the outcome of an administrator's command, in case it is sent again. Level 4.
+    Receipt {
+        /// What the command was answered.
+        outcome: Outcome,
+        /// When, by the leader's clock.
+        time: Timestamp,
     }
 
     /// `Q`: the last answer in a slot.

@@ -209,6 +209,11 @@ impl Membership {
         self.unrestored.waiting.extend(unrestored);
     }
 
+    /// Starts the listing that `wanted` returns, unless another one is in progress.
+    pub(crate) fn list_if_idle(&mut self, wanted: impl FnOnce() -> Option<Listing>) {
+        self.listing = self.listing.or_else(|| wanted().map(|ids| (ids.first(), ids.end())));
+    }
+
     /// There is something to tell that should not wait for a second.
     pub(crate) fn report_soon(&mut self) {
         self.next_call = self.next_call.min(self.heard + HEARTBEAT_INTERVAL_MIN);

@@ -14,7 +14,6 @@ mod state;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -22,6 +21,7 @@ use std::time::Duration;
 use self::pace::Pace;
 use self::state::ScrubState;
 use super::shared::Shared;
+use crate::env::system::panics;
 use crate::types::ShardIndex;
 use crate::wire::shards::{ShardId, Verdict};
 
@@ -73,10 +73,7 @@ impl Scrubber {
         let thread = std::thread::Builder::new().name("scrub".into());
         thread.spawn(move || {
             // A panic costs the shard that it was about: the walk is past it.
-            let mut go_on = || {
-                let went_on = catch_unwind(AssertUnwindSafe(|| scrub.go_on()));
-                went_on.unwrap_or(PANIC_DELAY)
-            };
+            let mut go_on = || panics::contain(|| scrub.go_on()).unwrap_or(PANIC_DELAY);
             while wanted.recv_timeout(go_on()) == Err(RecvTimeoutError::Timeout) {}
             scrub.note();
         })?;

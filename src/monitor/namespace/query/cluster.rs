@@ -70,6 +70,13 @@ pub(crate) fn evicted(read: &dyn Read) -> Result<Vec<(SessionId, Timestamp)>, St
     evicted.map(|found| found.map(|(session, evicted)| (session, evicted.at))).collect()
 }
 
+/// Returns the sessions of mounts among [`evicted`], and who they were.
+pub(crate) fn evicted_mounts(read: &dyn Read) -> Result<Vec<(SessionId, Evicted)>, StoreError> {
+    let mut evicted = table::<Evicted>(read)?;
+    evicted.retain(|(_, evicted)| evicted.client.is_mount());
+    Ok(evicted)
+}
+
 /// What an evicted session was answered, a reply for each of these operations that was done. `None` when it was
 /// not one of the process whose session `asker` is; nothing was done, or nothing is known any more, where its
 /// replies are gone.

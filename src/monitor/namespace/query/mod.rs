@@ -35,15 +35,17 @@ pub(crate) use super::encryption::{bares_name, encryption, master};
 pub(crate) use super::history::{
     Shortage, bytes_of_histories, days, history_since, superfluous, to_sweep,
 };
+pub(crate) use super::receipts::has_receipt;
 pub use cluster::doomed;
 pub(crate) use cluster::{
-    cluster, events, evicted, goodbye, is_orphan, monitors, old_replies, op_seq, orphans, server,
-    servers, session, sessions,
+    cluster, events, evicted, evicted_mounts, goodbye, is_orphan, monitors, old_replies, op_seq,
+    orphans, server, servers, session, sessions,
 };
 pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub use lacking::{Lost, still_lost};
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
+pub(crate) use shards::next_stripe;
 pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };

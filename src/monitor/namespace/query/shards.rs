@@ -59,8 +59,12 @@ pub fn is_deleting(read: &dyn Read, servers: &[ServerId]) -> Result<bool, StoreE
 /// Whether no session can commit a stripe of that id any more. An id that was never given out (a server from
 /// a later state may know it) is not closed.
 pub fn range_closed(read: &dyn Read, stripe: StripeId) -> Result<bool, StoreError> {
-    let next = get(read, &keys::next_id(IdKind::Stripes))?.map_or(0, |counter| counter.value);
-    Ok(stripe.0 < next && open_range(read, stripe)?.is_none())
+    Ok(stripe < next_stripe(read)? && open_range(read, stripe)?.is_none())
+}
+
+/// Returns the first stripe id that has never been leased.
+pub(crate) fn next_stripe(read: &dyn Read) -> Result<StripeId, StoreError> {
+    Ok(StripeId(get(read, &keys::next_id(IdKind::Stripes))?.map_or(0, |counter| counter.value)))
 }
 
 /// The ranges of stripe ids that are leased: the first id of each, and the first that may still be committed.

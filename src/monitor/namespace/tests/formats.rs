@@ -5,8 +5,8 @@ use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
     Authority, Client, Cluster, Counter, Dead, DeadShard, Encryption, Entry, EventRecord, Evicted,
     Goodbye, Grant, History, Inode, LinkName, Locks, Master, Member, Monitor, Move, Old, Orphan,
-    Piece, Range, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe,
-    Token, Usage, Volume, Xattr,
+    Piece, Range, Receipt, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot,
+    Stripe, Token, Usage, Volume, Xattr,
 };
 use crate::wire::formats::{check, formats};
 
@@ -39,6 +39,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Orphan,
         Piece,
         Range,
+        Receipt,
         Reference,
         Reservation,
         Server,

@@ -13,6 +13,7 @@ mod locks;
 mod model;
 mod monitors;
 mod moves;
+mod receipts;
 mod released;
 mod shadow;
 mod steps;

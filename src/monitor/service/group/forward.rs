@@ -283,6 +283,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::Inventory(_)
         | Call::Backup(_)
         | Call::Admin(_)
+        | Call::AdminOnce { .. }
         | Call::RenewCertificate { .. }
         | Call::Enroll(_)
         | Call::EnrollLent { .. }

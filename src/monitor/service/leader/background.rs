@@ -2,7 +2,6 @@
 //! nobody can reach any more is freed, a bounded command at a time. What servers have of stripes that nobody can commit
 //! any more is looked at, so that what a client that died had put there is not left.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,6 +12,7 @@ use super::storage::rebuild;
 use super::{Leadership, events, room, standby};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::{REPLIES_KEPT, query};
+use crate::monitor::store::{Read, StoreError};
 use crate::types::{StripeId, limits};
 use crate::wire::metadata::Refusal;
 use crate::wire::servers::Listing;
@@ -128,9 +128,9 @@ async fn forget_old(leader: &Leadership) -> Result<(), Refusal> {
 /// Has servers list what they have of ids that were closed since it last looked. (What was closed before this
 /// leadership is in the lists that a new leader asks for.)
 async fn list_closed(leader: &Leadership) {
-    let mut open = BTreeMap::new();
+    let mut open = Vec::new();
     loop {
-        match query::open_stripes(&*leader.store) {
+        match open_ids(&*leader.store) {
             Ok(now) => {
                 let closed = closed_since(&open, &now);
                 if !closed.is_empty() {
@@ -144,16 +144,31 @@ async fn list_closed(leader: &Leadership) {
     }
 }
 
-/// Ids that were open before and are not now. Both say of each range the first id that was still open.
-fn closed_since(
-    before: &BTreeMap<StripeId, StripeId>,
-    now: &BTreeMap<StripeId, StripeId>,
-) -> Vec<Listing> {
-    let closed = before.iter().map(|(start, from)| {
-        let end = StripeId(start.0 + limits::STRIPE_RANGE);
-        Listing { from: *from, to: now.get(start).copied().unwrap_or(end) }
-    });
-    closed.filter(|ids| ids.from < ids.to).collect()
+/// Returns the stripe ids that can still be committed, in ascending order. They include the ids that
+/// are not leased yet, because a range can be leased and closed between two looks.
+fn open_ids(read: &dyn Read) -> Result<Vec<Listing>, StoreError> {
+    // Read first, so that a range that is leased meanwhile counts as open.
+    let next = query::next_stripe(read)?;
+    let leased = query::open_stripes(read)?;
+    let leased = leased
+        .range(..next)
+        .map(|(start, from)| Listing { from: *from, to: StripeId(start.0 + limits::STRIPE_RANGE) });
+    Ok(leased.chain([Listing { from: next, ..Listing::ALL }]).collect())
+}
+
+/// Returns the ids that were open before and are not open now.
+fn closed_since(before: &[Listing], now: &[Listing]) -> Vec<Listing> {
+    let mut closed = Vec::new();
+    for &Listing { mut from, to } in before {
+        let first = now.partition_point(|open| open.to <= from);
+        for open in now[first..].iter().take_while(|open| open.from < to) {
+            closed.push(Listing { from, to: open.from });
+            from = open.to;
+        }
+        closed.push(Listing { from, to });
+    }
+    closed.retain(|ids| ids.from < ids.to);
+    closed
 }
 
 fn look_at_room(leader: &Leadership) {
@@ -221,13 +236,11 @@ mod tests {
 
     #[test]
     fn what_was_open_and_is_not_any_more_is_closed() {
-        const RANGE: u64 = limits::STRIPE_RANGE;
-        let open = |ranges: &[(u64, u64)]| {
-            ranges.iter().map(|(start, from)| (StripeId(*start), StripeId(*from))).collect()
-        };
-        let before = open(&[(0, 10), (RANGE, RANGE), (2 * RANGE, 2 * RANGE)]);
-        let now = open(&[(RANGE, RANGE + 7), (2 * RANGE, 2 * RANGE), (3 * RANGE, 3 * RANGE)]);
         let ids = |from, to| Listing { from: StripeId(from), to: StripeId(to) };
-        assert_eq!(closed_since(&before, &now), [ids(10, RANGE), ids(RANGE, RANGE + 7)]);
+        let before = [ids(10, 100), ids(100, 200), ids(200, 300), ids(300, u64::MAX)];
+        let now = [ids(107, 200), ids(200, 300), ids(400, 500), ids(600, u64::MAX)];
+        let closed = [ids(10, 100), ids(100, 107), ids(300, 400), ids(500, 600)];
+        assert_eq!(closed_since(&before, &now), closed);
+        assert_eq!(closed_since(&now, &now), []);
     }
 }

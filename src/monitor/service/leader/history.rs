@@ -68,7 +68,7 @@ impl Leadership {
             log::warn!("there is little room: history goes back less far");
         }
         for (volume, name) in gone {
-            match self.delete_snapshot(volume.directory(), name).await {
+            match self.delete_snapshot(None, volume.directory(), name).await {
                 // Somebody else has deleted it.
                 Ok(()) | Err(Refusal::Malformed(_)) => {}
                 Err(refusal) => return Err(refusal),

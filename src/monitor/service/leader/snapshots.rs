@@ -1,47 +1,76 @@
 //! Making snapshots of volumes.
 //!
 //! A snapshot shows what was committed. So that it has all that `write` had returned for before, whoever holds a file of the volume
-//! for writing gives it back once, and commits it by that.
+//! for writing gives it back once, and commits it by that. A mount that is cut off is evicted instead, and writes
+//! its data only when it returns, so the administrator is told its name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Leadership;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
-use crate::types::{FileKind, Ino, VolumeId};
+use crate::monitor::namespace::records::{Evicted, Session};
+use crate::types::{FileKind, Ino, SessionId, VolumeId};
 use crate::wire::metadata::Refusal;
 
 /// After each step of freeing, others have so many times as long.
 const REST: u32 = 4;
 
 impl Leadership {
-    /// Makes a snapshot of the volume with that directory.
+    /// Makes a snapshot of the volume with that directory. Returns the mounts whose unsaved writes it
+    /// may lack, as `host:mountpoint`.
     pub(super) async fn create_snapshot(
         &self,
+        id: Option<u128>,
         directory: Ino,
         name: String,
-    ) -> Result<(), Refusal> {
+    ) -> Result<Vec<String>, Refusal> {
+        let returned = self.returned_mounts()?;
         // Directories first: with them come files that nobody here knew of.
         for kind in [FileKind::Directory, FileKind::Regular] {
             self.recall_in(VolumeId::of(directory), kind).await?;
         }
-        self.submit_about(Action::CreateSnapshot { directory, name }).await
+        self.submit_about(Action::CreateSnapshot { directory, name }.once(id)).await?;
+        let evicted = query::evicted_mounts(&*self.store)?.into_iter();
+        let absent: BTreeSet<String> = evicted
+            .filter(|(session, _)| !returned.contains(session))
+            .map(|(_, Evicted { client, .. })| format!("{}:{}", client.host, client.mountpoint))
+            .collect();
+        Ok(absent.into_iter().collect())
+    }
+
+    /// Returns the evicted sessions whose mount has opened a newer session.
+    fn returned_mounts(&self) -> Result<BTreeSet<SessionId>, Refusal> {
+        let sessions = query::sessions(&*self.store)?;
+        let has_returned = |(evicted, Evicted { client, .. }): &(SessionId, Evicted)| {
+            sessions.iter().any(|(id, Session { client: now, .. })| {
+                id > evicted && now.node == client.node && now.mountpoint == client.mountpoint
+            })
+        };
+        let evicted = query::evicted_mounts(&*self.store)?.into_iter();
+        Ok(evicted.filter(has_returned).map(|(session, _)| session).collect())
     }
 
     /// Deletes a snapshot. What it alone has kept is freed in the background.
     pub(super) async fn delete_snapshot(
         &self,
+        id: Option<u128>,
         directory: Ino,
         name: String,
     ) -> Result<(), Refusal> {
-        self.submit_about(Action::DeleteSnapshot { directory, name }).await?;
+        self.submit_about(Action::DeleteSnapshot { directory, name }.once(id)).await?;
         self.orphaned.notify_one();
         Ok(())
     }
 
     /// Says for how many days a volume has a history. What is too much then goes at once.
-    pub(super) async fn set_history(&self, directory: Ino, days: u32) -> Result<(), Refusal> {
-        self.submit_about(Action::SetHistory { directory, days }).await?;
+    pub(super) async fn set_history(
+        &self,
+        id: Option<u128>,
+        directory: Ino,
+        days: u32,
+    ) -> Result<(), Refusal> {
+        self.submit_about(Action::SetHistory { directory, days }.once(id)).await?;
         self.thin(&BTreeMap::new()).await
     }
 

@@ -114,11 +114,11 @@ impl Group {
         }
     }
 
-    fn stall(&self) {
+    pub(super) fn stall(&self) {
         self.led.lock().is_stalled = true;
     }
 
-    async fn has_stalled(&self) {
+    pub(super) async fn has_stalled(&self) {
         // What has happened is written down whenever there is time.
         let is_wanted =
             |command: &Command| !matches!(command.actions[..], [Action::AddEvent { .. }]);

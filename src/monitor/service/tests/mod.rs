@@ -11,11 +11,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
+mod administration;
 mod attachments;
 mod crowds;
 mod doors;
 mod expulsion;
 mod held;
+mod janitors;
 mod leaderships;
 mod locks;
 mod losses;

@@ -63,7 +63,7 @@ impl Leadership {
             name: Identity::name_like(&join.name),
             keys: requests.iter().map(crypto::Request::key_hash).collect(),
         };
-        let (role, name, monitor) = match self.submit_trust(action).await? {
+        let (role, name, monitor) = match self.submit_trust(None, action).await? {
             TrustOutcome::Redeemed { role, name, monitor } => (role, name, monitor),
             TrustOutcome::Refused(refusal) => return Err(refusal.into()),
             other => return Err(unexpected(&other)),
@@ -132,7 +132,7 @@ impl Leadership {
         let request = crypto::Request::from_der(request).map_err(malformed)?;
         let authority = self.authority()?;
         let action = TrustAction::Enroll { what, name, key: request.key_hash() };
-        let name = match self.submit_trust(action).await? {
+        let name = match self.submit_trust(None, action).await? {
             TrustOutcome::Enrolled { name } => name,
             TrustOutcome::Unknown => return Err(not_wanted()),
             other => return Err(unexpected(&other)),
@@ -156,7 +156,7 @@ impl Leadership {
         let request = crypto::Request::from_der(request).map_err(malformed)?;
         let Identity { role, name, .. } = member;
         let key = MemberKey { role: *role, name: name.clone(), key: request.key_hash() };
-        match self.submit_trust(TrustAction::Renew(key)).await? {
+        match self.submit_trust(None, TrustAction::Renew(key)).await? {
             TrustOutcome::Done => {}
             TrustOutcome::Revoked => return Err(Refusal::Revoked),
             other => return Err(unexpected(&other)),
@@ -179,6 +179,7 @@ impl Leadership {
                 | Request::Attach(_)
                 | Request::Register(_)
                 | Request::Admin(_)
+                | Request::AdminOnce { .. }
                 | Request::Enroll(_)
                 | Request::EnrollLent { .. }
                 | Request::AgentHeartbeat(_)
@@ -234,6 +235,7 @@ impl Leadership {
     /// What administrators ask about tokens and clients.
     pub(crate) async fn administer_trust(
         &self,
+        id: Option<u128>,
         request: trust::Request,
     ) -> Result<trust::Response, Refusal> {
         let action = match request {
@@ -253,14 +255,14 @@ impl Leadership {
                 if !policy.admin {
                     self.refuse_the_only_administrator(&name)?;
                 }
-                return self.set_client(name, policy).await;
+                return self.set_client(id, name, policy).await;
             }
             trust::Request::RevokeClient { name } => {
                 self.refuse_the_only_administrator(&name)?;
-                return self.revoke_client(name).await;
+                return self.revoke_client(id, name).await;
             }
         };
-        match self.submit_trust(action).await? {
+        match self.submit_trust(id, action).await? {
             TrustOutcome::Done => Ok(trust::Response::Done),
             TrustOutcome::Token { expires } => Ok(trust::Response::TokenAdded { expires }),
             TrustOutcome::Unknown => Err(Refusal::Malformed("there is no such token".to_owned())),
@@ -297,11 +299,12 @@ impl Leadership {
 
     async fn set_client(
         &self,
+        id: Option<u128>,
         name: String,
         policy: ClientPolicy,
     ) -> Result<trust::Response, Refusal> {
         let action = TrustAction::SetClient { name: name.clone(), policy };
-        match self.submit_trust(action).await? {
+        match self.submit_trust(id, action).await? {
             TrustOutcome::Done => {}
             TrustOutcome::Unknown => return Err(no_client(&name)),
             other => return Err(unexpected(&other)),
@@ -311,13 +314,17 @@ impl Leadership {
     }
 
     /// A client that is revoked loses its sessions with everything that it has not committed.
-    async fn revoke_client(&self, name: String) -> Result<trust::Response, Refusal> {
+    async fn revoke_client(
+        &self,
+        id: Option<u128>,
+        name: String,
+    ) -> Result<trust::Response, Refusal> {
         let known = query::member(&*self.store, Role::Client, &name)?;
         if known.is_none() {
             return Err(no_client(&name));
         }
         let action = TrustAction::Revoke { role: Role::Client, name: name.clone() };
-        self.submit_trust(action).await?;
+        self.submit_trust(id, action).await?;
         for (session, _) in self.sessions_of_client(&name)? {
             log::warn!("session {session} is closed: client {name} was revoked");
             self.close_session(session, true).await?;
@@ -336,8 +343,12 @@ impl Leadership {
         Ok(())
     }
 
-    async fn submit_trust(&self, action: TrustAction) -> Result<TrustOutcome, Refusal> {
-        match self.submit(Action::Trust(action)).await? {
+    async fn submit_trust(
+        &self,
+        id: Option<u128>,
+        action: TrustAction,
+    ) -> Result<TrustOutcome, Refusal> {
+        match self.submit(Action::Trust(action).once(id)).await? {
             Outcome::Trust(outcome) => Ok(outcome),
             other => Err(Refusal::Malformed(format!(
                 "a command about members was answered with {other:?}"

@@ -126,10 +126,16 @@ impl Leadership {
     /// Says what a server is there for, unless too much would be missed then.
     pub(crate) async fn set_server(
         &self,
+        id: Option<u128>,
         name: String,
         changes: ServerChanges,
     ) -> Result<(), Refusal> {
         let _turn = self.duties.lock().await;
+        let action = Action::SetServer { name: name.clone(), changes }.once(id);
+        // The checks below do not apply to a change that was already made.
+        if query::has_receipt(&*self.store, id)? {
+            return self.submit_about(action).await;
+        }
         let server = self.server_named(&name)?;
         if changes
             .class
@@ -142,20 +148,28 @@ impl Leadership {
         if let Some(why) = self.objection_to(server, &name, changes).await? {
             return Err(Refusal::Malformed(why));
         }
-        self.submit_about(Action::SetServer { name, changes }).await?;
+        self.submit_about(action).await?;
         self.state.lock().servers.set(server, changes);
         Ok(())
     }
 
     /// Lets a server go for good, unless writes need it.
-    pub(crate) async fn remove_server(&self, name: String) -> Result<(), Refusal> {
+    pub(crate) async fn remove_server(
+        &self,
+        id: Option<u128>,
+        name: String,
+    ) -> Result<(), Refusal> {
         let _turn = self.duties.lock().await;
+        let action = Action::RemoveServer { name: name.clone() }.once(id);
+        if query::has_receipt(&*self.store, id)? {
+            return self.submit_about(action).await;
+        }
         let server = self.server_named(&name)?;
         let gone = ServerChanges { duty: Some(ServerDuty::Drain), ..ServerChanges::default() };
         if let Some(why) = self.objection_to(server, &name, gone).await? {
             return Err(Refusal::Malformed(why));
         }
-        self.submit_about(Action::RemoveServer { name }).await?;
+        self.submit_about(action).await?;
         self.state.lock().servers.removed(server);
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::crypto::Identity;
 use crate::crypto::volume::MasterKey;
+use crate::env::system::panics;
 use crate::monitor::namespace::check::{self, Checked};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
@@ -19,9 +20,12 @@ const CHECK_RECORDS: u64 = 5_000;
 const STRIPES_MAX: u32 = 1024;
 
 impl Leadership {
+    /// Answers a request. With an `id`, its change is applied once however often it is sent. The work
+    /// that follows the change is repeated, because the first leader may not have finished it.
     pub(crate) async fn administer(
         self: &Arc<Self>,
         by: &Identity,
+        id: Option<u128>,
         request: Request,
     ) -> Result<Response, Refusal> {
         // A majority whose disks are full confirms nothing, and that is when people ask how everything is. A leader
@@ -39,7 +43,9 @@ impl Leadership {
             Request::Status { node } => {
                 self.status(&node).await.map(|status| Response::Status(Box::new(status)))
             }
-            Request::Trust(request) => self.administer_trust(request).await.map(Response::Trust),
+            Request::Trust(request) => {
+                self.administer_trust(id, request).await.map(Response::Trust)
+            }
             Request::Placement => Ok(Response::Placement(self.state.lock().servers.placement())),
             Request::Tickets => Ok(Response::Tickets(self.tickets_to_read(by))),
             Request::Where { ino, offset } => {
@@ -66,16 +72,16 @@ impl Leadership {
                 .await
             }
             Request::RemoveMonitor { name, once_replaced } => {
-                match self.submit(Action::RemoveMonitor { name, once_replaced }).await? {
+                match self.submit(Action::RemoveMonitor { name, once_replaced }.once(id)).await? {
                     Outcome::Refused(why) => Err(Refusal::Malformed(why)),
                     _ => Ok(Response::Done),
                 }
             }
             Request::SetServer { name, changes } => {
-                self.set_server(name, changes).await.map(|()| Response::Done)
+                self.set_server(id, name, changes).await.map(|()| Response::Done)
             }
             Request::RemoveServer { name } => {
-                self.remove_server(name).await.map(|()| Response::Done)
+                self.remove_server(id, name).await.map(|()| Response::Done)
             }
             Request::AllowDeleting { name } => self.allow_deleting(&name).await,
             Request::Lost(stripes) => {
@@ -86,20 +92,22 @@ impl Leadership {
             Request::Outlook { without } => self.outlook(&without).await.map(Response::Outlook),
             Request::Losses { servers } => self.losses(&servers).await.map(Response::Losses),
             Request::CreateVolume { directory, changes } => {
-                self.begin_volume(directory, Action::CreateVolume { directory, changes }).await
+                self.begin_volume(directory, Action::CreateVolume { directory, changes }.once(id))
+                    .await
             }
             Request::CreateEncrypted { directory, changes, sealing } => {
                 self.begin_volume(
                     directory,
-                    Action::CreateEncrypted { directory, changes, sealing },
+                    Action::CreateEncrypted { directory, changes, sealing }.once(id),
                 )
                 .await
             }
             Request::Encrypt { directory } => {
-                self.begin_volume(directory, Action::Encrypt(VolumeId::of(directory))).await
+                self.begin_volume(directory, Action::Encrypt(VolumeId::of(directory)).once(id))
+                    .await
             }
             Request::NewKey { directory } => self
-                .submit_about(Action::NewKey(VolumeId::of(directory)))
+                .submit_about(Action::NewKey(VolumeId::of(directory)).once(id))
                 .await
                 .map(|()| Response::Done),
             Request::MasterKey => self.give_master_key(by).await.map(Response::MasterKey),
@@ -108,7 +116,7 @@ impl Leadership {
             }
             Request::SetVolume { directory, changes } => {
                 self.refuse_to_mix(VolumeId::of(directory), changes.class)?;
-                let set = self.submit(Action::SetVolume { directory, changes }).await?;
+                let set = self.submit(Action::SetVolume { directory, changes }.once(id)).await?;
                 let answer = self.volume_changed(set)?;
                 if let Some(Limit::AtMost(_)) = changes.files_max {
                     // Their holders count no files, and hold the directories that they make in them.
@@ -117,13 +125,15 @@ impl Leadership {
                 Ok(answer)
             }
             Request::CreateSnapshot { directory, name } => {
-                self.create_snapshot(directory, name).await.map(|()| Response::Done)
+                let absent_mounts = self.create_snapshot(id, directory, name).await?;
+                // Callers that send no id are too old to know the longer answer.
+                Ok(id.map_or(Response::Done, |_| Response::SnapshotCreated { absent_mounts }))
             }
             Request::DeleteSnapshot { directory, name } => {
-                self.delete_snapshot(directory, name).await.map(|()| Response::Done)
+                self.delete_snapshot(id, directory, name).await.map(|()| Response::Done)
             }
             Request::SetHistory { directory, days } => {
-                self.set_history(directory, days).await.map(|()| Response::Done)
+                self.set_history(id, directory, days).await.map(|()| Response::Done)
             }
             Request::Snapshots => {
                 self.in_background(|store| {
@@ -230,12 +240,7 @@ impl Leadership {
         work: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Refusal> {
         let store = Arc::clone(&self.store);
-        match tokio::task::spawn_blocking(move || work(&*store)).await {
-            Ok(result) => result.map_err(Refusal::from),
-            Err(error) => {
-                log::error!("a question of an administrator could not be answered: {error}");
-                Err(Refusal::NoLeader)
-            }
-        }
+        let done = tokio::task::spawn_blocking(move || panics::contain(|| work(&*store))).await;
+        Ok(done.ok().flatten().ok_or(Refusal::NoLeader)??)
     }
 }

@@ -86,9 +86,14 @@ impl State {
                 servers.said_goodbye(id, server.epoch, time);
             }
         }
-        let sessions = query::sessions(store)?.into_iter().map(|(id, _)| id);
+        let (mounts, janitors): (Vec<_>, Vec<_>) =
+            query::sessions(store)?.into_iter().partition(|(_, session)| session.client.is_mount());
+        let mut sessions = Sessions::recover(mounts.into_iter().map(|(id, _)| id), now);
+        for (id, _) in janitors {
+            sessions.opened(id, now);
+        }
         Ok(Self {
-            sessions: Sessions::recover(sessions, now),
+            sessions,
             pins: Pins::default(),
             leases: Leases::new(term),
             contended: Contended::default(),

@@ -9,7 +9,7 @@
 //!
 //! A leader that has just started knows from the replicated state which sessions there are, but not what
 //! they have open. Until every one of them has attached again, or was evicted, it is in **grace**: nothing
-//! that somebody may have open is freed.
+//! that somebody may have open is freed. Grace does not wait for janitors, which open and cache nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl Sessions {
         self.live.contains_key(&id)
     }
 
-    /// A session was opened.
+    /// A session was opened, or needs no grace because it cannot have anything open or cached.
     pub(crate) fn opened(&mut self, id: SessionId, now: Duration) {
         self.live.entry(id).or_insert_with(|| Live::new(now, true));
     }

@@ -42,7 +42,7 @@ impl Leadership {
         }
         let assign = async |duty| {
             let changes = ServerChanges { duty: Some(duty), ..ServerChanges::default() };
-            self.set_server(by.name.clone(), changes).await
+            self.set_server(None, by.name.clone(), changes).await
         };
         match (said, record.duty == ServerDuty::Drain) {
             (Lending::Goodbye(epoch), _) => {
@@ -63,7 +63,7 @@ impl Leadership {
                     .in_background(move |store| query::held_by(store, &[server].into()))
                     .await?
                 {
-                    0 => self.remove_server(record.name).await?,
+                    0 => self.remove_server(None, record.name).await?,
                     left => return Ok(Response::ShardsLeft(left)),
                 }
             }
