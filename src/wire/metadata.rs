@@ -45,8 +45,8 @@ pub enum Request {
         /// What is to be done, at most [`MUTATIONS_MAX`].
         mutations: Vec<Mutation>,
     },
-    /// What became of changes that this process has sent in a session that was evicted meanwhile? (Replies are
-    /// kept for ten minutes.) Answered by [`Response::OldReplies`].
+    /// What became of changes that this process has sent in a session that was evicted meanwhile? Answered by
+    /// [`Response::OldReplies`], or refused if the replies are no longer kept.
     OldReplies {
         session: SessionId,
         /// The session before.
@@ -141,6 +141,13 @@ pub enum Request {
         /// The change.
         request: admin::Request,
     },
+    /// Which other session has last taken a lock on each of these files? Answered by
+    /// [`Response::LastLockers`]. Level 4.
+    LastLockers {
+        session: SessionId,
+        /// At most [`MUTATIONS_MAX`].
+        inos: Vec<Ino>,
+    },
 }
 
 /// Most mutations or queries in one request.
@@ -187,6 +194,8 @@ pub enum Response {
     CommonMutated(Vec<Result<Reply, Errno>>, Aftermath, Vec<Ino>),
     /// See [`Request::Lending`].
     ShardsLeft(u64),
+    /// One for each file, in order; `None` if the leader does not know. Level 4.
+    LastLockers(Vec<Option<SessionId>>),
 }
 
 impl Response {

@@ -7,7 +7,7 @@
 //! written since could not be read.
 //!
 //! **Everybody** is who has a record here: the monitors, those that are away included; the servers; the
-//! sessions; and those that were evicted in the last ten minutes, which are about to come back. Each record says what its
+//! sessions; and evicted sessions, which may come back; those of an older release are kept for ten minutes. Each record says what its
 //! owner runs. Whoever comes later and can do less is refused with a sentence. So a state at level n has nobody in it
 //! who does not know n, and apply itself sees to that: whatever a leader believed when it proposed the raise.
 

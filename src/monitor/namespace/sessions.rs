@@ -7,7 +7,7 @@
 //! closed.
 //!
 //! A session may be evicted by mistake, its process alive behind a cut cable. That process opens another, and asks
-//! what became of what it had sent: so the slots of an evicted session are kept for [`REPLIES_KEPT`] (`J` says
+//! what became of what it had sent: so the slots of an evicted session are kept for at least [`REPLIES_KEPT`] (`J` says
 //! since when). What was answered then is not done twice, and what was not can never be done any more. Its inode numbers are kept
 //! as long: the process may have shown some to its programs, and makes those files again.
 
@@ -30,7 +30,7 @@ use crate::types::{Errno, Ino, SessionId, StripeId, limits};
 use crate::wire::metadata::ClientInfo;
 use crate::wire::mutations::{Op, Reply};
 
-/// How long the replies of an evicted session are kept.
+/// The shortest time for which the replies of an evicted session are kept.
 pub const REPLIES_KEPT: Duration = Duration::from_secs(600);
 
 /// Closing a session stops for breath after so many records; one of its steps touches at most a few

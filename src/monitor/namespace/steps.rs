@@ -12,13 +12,17 @@ use super::keys;
 use super::records::{Entry, Grant, Inode};
 use super::tree::Keepers;
 use super::txn::{Txn, get};
-use super::{attrs, caps, history, quota, rename, sessions, tree};
+use super::{attrs, caps, history, level, quota, rename, sessions, tree};
 use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
 use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
 use crate::wire::steps::{Named, STEPS_MAX, Step};
 
 /// What steps remove after they have changed so many records is freed by later commands: one file may take half of a command.
 const FREED_UP_TO: usize = limits::COMMAND_RECORDS_MAX / 4;
+
+/// From this level on, a replay fails if its effect is there already: the client never repeats a
+/// step that may have been applied, so that effect is another machine's work.
+const STRICT_REDO_LEVEL: u32 = 4;
 
 /// Gives a session the grant of a directory that nobody else holds. Where files are counted nothing is held.
 pub(super) fn hold(txn: &mut Txn<'_>, at: At, session: SessionId, dir: Ino) -> Result<Reply, Fail> {
@@ -135,6 +139,7 @@ pub(super) fn redo(
     };
     let parent = step.parent().ok_or(Errno::Invalid)?;
     let (ctime, at) = (time_of(txn, step.ino())?, At { time: time_of(txn, parent)?, ..at });
+    let is_strict = level::level(txn)? >= STRICT_REDO_LEVEL;
     match step {
         Step::Make { create, time } => remake(txn, at, keepers.author, (create, *time))?,
         Step::Set(_) => unreachable!("it has no parent"),
@@ -149,12 +154,13 @@ pub(super) fn redo(
                     history::keep_inodes(txn, at, [entry.ino])?;
                     remove(txn, at, (name, &entry), *pin, keepers)?;
                 }
+                None if is_strict => return Err(Errno::NotFound.into()),
                 None => {}
             }
         }
         Step::Rename { entry, new_name, .. } => {
-            // Else it was done, and the answer is forgotten.
-            if found(txn, &Named { name: new_name.clone(), ..entry.clone() })?.is_none() {
+            let renamed = Named { name: new_name.clone(), ..entry.clone() };
+            if is_strict || found(txn, &renamed)?.is_none() {
                 give_name(txn, at, keepers.author, entry, new_name)?;
                 // By that its holder tells whether others have touched it.
                 txn.put(&keys::inode(entry.ino), &Inode { ctime, ..live(txn, entry.ino)? });

@@ -64,10 +64,9 @@ pub(crate) fn session(read: &dyn Read, id: SessionId) -> Result<Option<Session>,
     get(read, &keys::session(id))
 }
 
-/// Evicted sessions whose replies are kept still, and when they went.
-pub(crate) fn evicted(read: &dyn Read) -> Result<Vec<(SessionId, Timestamp)>, StoreError> {
-    let evicted = scan(read, &keys::all::<Evicted>());
-    evicted.map(|found| found.map(|(session, evicted)| (session, evicted.at))).collect()
+/// Evicted sessions whose replies are still kept, the oldest first.
+pub(crate) fn evicted(read: &dyn Read) -> Result<Vec<(SessionId, Evicted)>, StoreError> {
+    scan(read, &keys::all::<Evicted>()).collect()
 }
 
 /// Returns the sessions of mounts among [`evicted`], and who they were.
@@ -77,26 +76,28 @@ pub(crate) fn evicted_mounts(read: &dyn Read) -> Result<Vec<(SessionId, Evicted)
     Ok(evicted)
 }
 
-/// What an evicted session was answered, a reply for each of these operations that was done. `None` when it was
-/// not one of the process whose session `asker` is; nothing was done, or nothing is known any more, where its
-/// replies are gone.
+/// The replies that an ended session got: one for each of these operations that was applied.
+/// Returns `None` if its replies are gone, or if it belonged to another process than `asker`.
 pub(crate) fn old_replies(
     read: &dyn Read,
     session: SessionId,
     asker: &Session,
     operations: &[(Slot, SlotSeq)],
 ) -> Result<Option<Vec<OldReply>>, StoreError> {
-    let evicted = get(read, &keys::evicted(session))?;
-    let of_asker =
-        |evicted: &Evicted| (&evicted.owner, &evicted.client) == (&asker.owner, &asker.client);
-    if evicted.is_some_and(|evicted| !of_asker(&evicted)) {
-        return Ok(None);
-    }
     let reply = |(slot, seq): &(Slot, SlotSeq)| {
         let last = get(read, &keys::slot(session, *slot))?;
         Ok(last.filter(|last| last.seq == *seq).map(|last| last.reply))
     };
-    operations.iter().map(reply).collect::<Result<_, _>>().map(Some)
+    let replies = operations.iter().map(reply).collect::<Result<_, _>>()?;
+    // The store changes between these reads, and a session's records go in this order. So if one
+    // of them is still there, the replies were there when they were read.
+    let process = match get(read, &keys::session(session))? {
+        Some(closing) => Some((closing.owner, closing.client)),
+        None => get(read, &keys::evicted(session))?.map(|evicted| (evicted.owner, evicted.client)),
+    };
+    let is_askers =
+        process.is_some_and(|(owner, client)| owner == asker.owner && client == asker.client);
+    Ok(is_askers.then_some(replies))
 }
 
 /// The inodes without a name that a session keeps.

@@ -387,7 +387,7 @@ fn an_evicted_session_can_learn_what_it_was_answered_and_one_that_ended_leaves_n
     assert_eq!(replies(&world, &thief), None, "it says the same of itself");
     assert_eq!(query::evicted(&world.store).unwrap().len(), 1);
     world.act(Action::ForgetSession { session: evicted });
-    assert_eq!(replies(&world, &asker), Some(vec![None, None, None]));
+    assert_eq!(replies(&world, &asker), None, "forgotten is not the same as not applied");
     assert_eq!(slots(&world, evicted), 0);
     world.verify();
 }

@@ -197,3 +197,19 @@ fn a_step_that_is_done_again_harms_nothing_of_others() {
     assert!(world.stat(dir).ctime > TIME && world.stat(free.ino).ctime == TIME);
     world.verify();
 }
+
+#[test]
+fn a_replay_loses_if_another_session_has_made_the_same_change() {
+    let (mut world, files) = holding_old(&["claimed", "removed"]);
+    let [claimed, removed] = &files[..] else { panic!() };
+    world.act(Action::RaiseFeatureLevel(4));
+    let steps = [renaming(claimed, "claimed.taken"), removing(&world, removed, None)];
+    let session = world.session(0);
+    assert_eq!(world.act(Action::CloseSession { session, evicted: true }), Outcome::Done);
+    world.clients[0] = world.open_session();
+    for step in steps {
+        assert_eq!(world.op(1, Op::Redo(step.clone())), Ok(Reply::Done));
+        assert_eq!(world.op(0, Op::Redo(step)), Err(Errno::NotFound));
+    }
+    world.verify();
+}

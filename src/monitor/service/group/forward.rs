@@ -278,6 +278,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::OldReplies { .. }
         | Call::Query { .. }
         | Call::AwaitLocks { .. }
+        | Call::LastLockers { .. }
         | Call::SessionsOfNode { .. }
         | Call::Compaction
         | Call::Inventory(_)

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
+use super::state::evicted;
 use super::storage::rebuild;
 use super::{Leadership, events, room, standby};
 use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::{REPLIES_KEPT, query};
+use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{StripeId, limits};
 use crate::wire::metadata::Refusal;
@@ -115,12 +116,8 @@ async fn forget_evicted(leader: &Leadership) {
 }
 
 async fn forget_old(leader: &Leadership) -> Result<(), Refusal> {
-    let now = leader.clock.now();
-    for (session, at) in query::evicted(&*leader.store)? {
-        let age = now.seconds.saturating_sub(at.seconds);
-        if age >= REPLIES_KEPT.as_secs() as i64 {
-            leader.submit(Action::ForgetSession { session }).await?;
-        }
+    for session in evicted::to_forget(&query::evicted(&*leader.store)?, leader.clock.now()) {
+        leader.submit(Action::ForgetSession { session }).await?;
     }
     Ok(())
 }

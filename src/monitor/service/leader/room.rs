@@ -10,7 +10,6 @@ use std::time::Duration;
 use crate::monitor::raft::Group;
 use crate::types::{DiskRoom, MonitorId};
 use crate::wire::mutations::Op;
-use crate::wire::steps::Step;
 
 /// A voter that has been silent for so long is not counted on.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,11 +32,10 @@ pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
 }
 
 /// Whether an operation adds names, attributes or extents. (A rename takes as much as it gives; what punches
-/// or truncates may cut an extent in two, and frees; locks are few and go. Steps were promised: their directories are recalled.)
+/// or truncates may cut an extent in two, and frees; locks are few and go. Steps and their replays were promised to programs: their directories are recalled.)
 pub(crate) fn grows(op: &Op) -> bool {
     match op {
         Op::Create(_)
-        | Op::Redo(Step::Make { .. })
         | Op::TmpFile(_)
         | Op::Link { .. }
         | Op::Clone(_)

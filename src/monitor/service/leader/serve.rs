@@ -88,6 +88,11 @@ impl Leadership {
                 self.locks_looked_at(session, doubt);
                 Ok(Response::Done)
             }
+            Request::LastLockers { session, inos } => {
+                self.check_attached(caller, session).await?;
+                check_batch(inos.len())?;
+                self.last_lockers(session, &inos).await
+            }
             Request::SessionsOfNode { node } => self.sessions_of_node(caller, &node).await,
             Request::EvictDead { session, node } => self.evict_dead(caller, session, &node).await,
             Request::Compaction => self.find_compaction(caller).await,

@@ -93,6 +93,9 @@ impl Leadership {
         let ino = lock.request.ino;
         {
             let mut state = self.state.lock();
+            if is_done && lock.request.mode.is_some() {
+                state.last_lockers.locked(ino, session);
+            }
             if let Some(ticket) = lock.ticket {
                 state.lock_queues.tried(session, ino, ticket, is_done);
             }
@@ -101,6 +104,17 @@ impl Leadership {
             }
         }
         self.wake_or_complain(&[ino]);
+    }
+
+    /// Answers which session apart from `asker` has last taken a lock on each of these files.
+    pub(crate) async fn last_lockers(
+        &self,
+        asker: SessionId,
+        inos: &[Ino],
+    ) -> Result<Response, Refusal> {
+        self.confirm_leadership().await?;
+        let lockers = &self.state.lock().last_lockers;
+        Ok(Response::LastLockers(inos.iter().map(|ino| lockers.other_than(*ino, asker)).collect()))
     }
 
     /// A session is gone, and its locks with it.

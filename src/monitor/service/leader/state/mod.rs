@@ -5,7 +5,9 @@ pub(crate) mod backups;
 pub(crate) mod compaction;
 pub(crate) mod contended;
 pub(crate) mod events;
+pub(crate) mod evicted;
 pub(crate) mod grant_queues;
+pub(crate) mod last_lockers;
 pub(crate) mod lock_checks;
 pub(crate) mod lock_queues;
 pub(crate) mod pins;
@@ -26,6 +28,7 @@ use self::compaction::Compaction;
 use self::contended::Contended;
 use self::events::EventLog;
 use self::grant_queues::GrantQueues;
+use self::last_lockers::LastLockers;
 use self::lock_checks::LockChecks;
 use self::lock_queues::LockQueues;
 use self::pins::Pins;
@@ -48,6 +51,7 @@ pub(crate) struct State {
     pub(crate) contended: Contended,
     pub(crate) lock_queues: LockQueues,
     pub(crate) lock_checks: LockChecks,
+    pub(crate) last_lockers: LastLockers,
     pub(crate) grant_queues: GrantQueues,
     pub(crate) servers: Servers,
     pub(crate) rebuild: Plan,
@@ -99,6 +103,7 @@ impl State {
             contended: Contended::default(),
             lock_queues: LockQueues::default(),
             lock_checks: LockChecks::default(),
+            last_lockers: LastLockers::default(),
             grant_queues: GrantQueues::default(),
             servers,
             rebuild: Plan::default(),
