@@ -19,18 +19,19 @@ use super::net::monitors::MonitorLink;
 use super::net::servers::ServerLinks;
 use super::read::blocks::{Blocks, CACHE_BYTES};
 use super::read::reader::Reader;
-use super::session::{Session, SessionLost};
+use super::recovery::{self, Recovery};
+use super::session::Session;
 use super::vital;
 use super::write::flusher::Flusher;
 use super::write::lost_found::LostFound;
 use super::write::pipeline;
 use super::write::placer::Placer;
-use super::write_back::{self, WriteBack};
+use super::write_back;
 use crate::env::clock::{Clock, SleeplessClock};
 use crate::env::system::lock::RunLock;
 use crate::env::system::node;
 use crate::env::system::renewal::Renewal;
-use crate::types::{Errno, FileKind, Ino, Program};
+use crate::types::{Errno, FileKind, Ino, Program, SessionId};
 use crate::wire::metadata::{ClientInfo, Notice, Request, Response};
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
@@ -88,7 +89,7 @@ impl Fs {
             () = self.is_stalled() => {
                 let unsaved = self.session.steps().lock().stop();
                 for unsaved in unsaved.iter().filter(|unsaved| unsaved.step.parent().is_some()) {
-                    log::error!("{} may be lost", write_back::described(&unsaved.step));
+                    log::error!("{} may be lost", recovery::described(&unsaved.step));
                 }
                 let trouble = self.grants.keep_all(self.files.all()).await;
                 log::error!("{trouble}");
@@ -112,7 +113,7 @@ impl Fs {
             let directories = self.session.steps().lock().take_idle(Duration::MAX);
             let releases = directories.into_iter().map(|ino| Op::Release { ino }).collect();
             // What is refused is gone with its session.
-            self.session.mutate_all(releases).await;
+            self.session.mutate_all(self.session.id(), releases).await;
             let mut held = self.files.all();
             held.retain(|file| !file.state.lock().grant.is_unheld());
             self.grants
@@ -167,15 +168,15 @@ impl Fs {
         session: Arc<Session>,
         (shards, counts): (Arc<dyn Shards>, Arc<Counts>),
         notices: mpsc::UnboundedReceiver<Notice>,
-        lost: mpsc::UnboundedReceiver<SessionLost>,
+        lost: mpsc::UnboundedReceiver<SessionId>,
     ) -> Arc<Self> {
         shards.update(&session.placement());
         let avoided = Avoided::new(Arc::clone(&shards));
         let placer = Placer::new(Arc::clone(&session), Arc::clone(&shards), Arc::clone(&avoided));
-        let (flusher, lanes, clean) = Flusher::new(Arc::clone(&session), placer);
+        let (flusher, lanes, clean) =
+            Flusher::new(Arc::clone(&session), placer, LostFound::new(&config));
         vital::spawn(pipeline::run_all(Arc::clone(&flusher), lanes));
-        let lost_found = LostFound::new(&config);
-        let grants = Grants::new(Arc::clone(&session), Arc::clone(&flusher), lost_found);
+        let grants = Grants::new(Arc::clone(&session), Arc::clone(&flusher));
         let blocks = Blocks::new(Arc::clone(&session), Arc::clone(&shards), avoided, CACHE_BYTES);
         vital::spawn(Arc::clone(&blocks).give_back_idle());
         let reader = Reader::new(Arc::clone(&session), blocks);
@@ -187,12 +188,6 @@ impl Fs {
         vital::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
         vital::spawn(keep_snapshots(Arc::clone(&session)));
         vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
-        let sender = WriteBack {
-            session: Arc::clone(&session),
-            files: Arc::clone(&files),
-            flusher: Arc::clone(&flusher),
-        };
-        vital::spawn(sender.run());
         vital::spawn(write_back::release_idle(Arc::clone(&session)));
         let leases = session.leases();
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
@@ -201,14 +196,15 @@ impl Fs {
         vital::spawn(Arc::clone(&locks).keep_waits());
         let held = (Arc::clone(&files), Arc::clone(&grants), Arc::clone(&locks));
         vital::spawn(handle_notices(notices, Arc::clone(&session), held));
-        let holders = Holders {
+        let recovery = Arc::new(Recovery {
+            session: Arc::clone(&session),
             files: Arc::clone(&files),
             flusher: Arc::clone(&flusher),
             grants: Arc::clone(&grants),
             locks: Arc::clone(&locks),
-        };
-        let lost_sessions = on_session_lost(lost, Arc::clone(&session), holders);
-        vital::spawn(lost_sessions);
+        });
+        vital::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
+        vital::spawn(write_back::run(recovery));
         Self::from_parts(Parts { config, session, flusher, grants, reader, files, counts, locks })
     }
 
@@ -345,62 +341,5 @@ async fn handle_notices(
             // The link has obeyed those already.
             Notice::Leader { .. } | Notice::Monitors(_) => {}
         }
-    }
-}
-
-/// Who holds what ends with a session.
-struct Holders {
-    files: Arc<Files>,
-    flusher: Arc<Flusher>,
-    grants: Arc<Grants>,
-    locks: Arc<Locks>,
-}
-
-/// The monitors have ended our session: nothing is held any more, and what was not committed is to be replayed.
-async fn on_session_lost(
-    mut lost: mpsc::UnboundedReceiver<SessionLost>,
-    session: Arc<Session>,
-    Holders { files, flusher, grants, locks }: Holders,
-) {
-    while let Some(SessionLost { session: closed, cleaned_up }) = lost.recv().await {
-        session.leases().clear(&files, session.monotonic()).await;
-        locks.lost(closed);
-        let (mut open, mut to_replay) = (Vec::new(), Vec::new());
-        for file in files.all() {
-            let mut state = file.state.lock();
-            if state.session == closed {
-                if !state.is_clean() {
-                    flusher.set_aside(&file, &mut state);
-                    to_replay.push(Arc::clone(&file));
-                } else if state.grant.is_held() {
-                    state.grant.revoked();
-                }
-                state.map.forget();
-            }
-            if state.grant.is_unheld() && state.is_clean() {
-                // These monitors may be of the past: what is younger than all that they know would be waited for in vain.
-                state.forget();
-            }
-            if state.is_used() {
-                let generation = files.generation();
-                (state.pin, state.is_pinned) = (Some(generation), false);
-                open.push(Query::Open { ino: file.ino, generation });
-            }
-            drop(state);
-            file.changed.notify_waiters();
-        }
-        // Nobody waits any more only while the mount ends.
-        cleaned_up.send(()).ok();
-        for file in to_replay {
-            vital::spawn(Arc::clone(&grants).reacquire(file));
-        }
-        // Not here: if this session is lost, too, the questions wait until that was heard here.
-        let session = Arc::clone(&session);
-        vital::spawn(async move {
-            for portion in open.chunks(64) {
-                // Those that are gone will say so when they are used.
-                drop(session.query_all(portion.to_vec()).await);
-            }
-        });
     }
 }

@@ -14,10 +14,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::core::block_start;
+use super::core::contact::Lease;
 use super::core::extent_map::FileMap;
 use super::core::grant::{Grant, Privileges};
 use super::core::layers::{Layers, Source};
 use super::core::{BLOCK64, shared};
+use super::session::Session;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
 use crate::types::{Attr, DataVersion, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
@@ -44,7 +46,7 @@ pub(crate) struct FileState {
     pub(crate) grant: Grant,
     /// The session that the grant was last given to: what is dirty or frozen belongs to it.
     pub(crate) session: SessionId,
-    /// Operations under way that rely on the grant. They may outlive it, if the session is lost.
+    /// Operations under way that rely on the grant of that session.
     pub(crate) users: u32,
     /// Attributes as the monitors last told them, and as our commits have changed them since.
     pub(crate) base: Option<Attr>,
@@ -85,6 +87,10 @@ pub(crate) struct FileState {
     pub(crate) failures: u64,
     /// How many there were when somebody last asked for all files.
     failures_told: u64,
+    /// How often a replay has lost data, attributes or the name of this file.
+    pub(crate) replay_losses: u64,
+    /// When its data was last replayed, and the value of `replay_losses` then.
+    pub(crate) replayed: Option<(Duration, u64)>,
     pub(crate) used: Duration,
 }
 
@@ -147,6 +153,25 @@ impl File {
                 return value;
             }
             changed.await;
+        }
+    }
+
+    /// Answers from the state of a file whose grant this mount holds, or returns `None` if it does
+    /// not. The lease and the grant are checked together with the answer, after any wait.
+    pub(crate) async fn if_held<T>(
+        &self,
+        session: &Session,
+        answer: impl Fn(&FileState, &Lease) -> T,
+    ) -> Option<T> {
+        loop {
+            let look = |state: &FileState| session.lease().map(|lease| answer(state, &lease));
+            let held = self.when(|state| {
+                state.grant.is_settled().then(|| state.grant.is_held().then(|| look(state)))
+            });
+            if let Some(answer) = held.await? {
+                return Some(answer);
+            }
+            session.wait_for_lease().await;
         }
     }
 
@@ -260,6 +285,30 @@ impl FileState {
             && self.buffer.oldest().is_none_or(|oldest| oldest > moment)
     }
 
+    /// When the oldest byte that is not committed was written.
+    pub(crate) fn oldest_unsaved(&self) -> Option<Duration> {
+        let frozen = self.frozen.iter().map(|part| part.born);
+        frozen
+            .chain(self.buffer.oldest())
+            .chain(self.grant.replay().map(|replay| replay.born))
+            .min()
+    }
+
+    /// Whether a frozen part may contain bytes that were replayed.
+    pub(crate) fn is_replayed(&self, part: &FrozenPart) -> bool {
+        self.replayed.is_some_and(|(at, _)| part.born <= at)
+    }
+
+    /// Whether the cluster has refused data of the last replay.
+    pub(crate) fn has_lost_replay(&self) -> bool {
+        self.replayed.is_some_and(|(_, losses)| losses < self.replay_losses)
+    }
+
+    /// Whether the file is held under the grant of that session.
+    pub(crate) fn is_held_in(&self, session: SessionId) -> bool {
+        self.grant.is_held() && self.session == session
+    }
+
     /// Whether the file may be used under the grant right now.
     pub(crate) fn may_use(&self) -> bool {
         self.grant.is_held() && !self.grant.is_recalled()
@@ -367,7 +416,10 @@ impl FileState {
     pub(crate) fn granted(&mut self, attr: Attr, session: SessionId) {
         self.grant.granted(attr.size);
         self.leased = false;
-        self.session = session;
+        if self.session != session {
+            // Operations of an earlier session may still be waiting, but they can no longer use the file.
+            (self.session, self.users) = (session, 0);
+        }
         self.map.at_version(attr.dv);
         // Behind the end there is nothing, whether anybody has told so or not.
         self.map.punch(&(attr.size.next_multiple_of(BLOCK64)..u64::MAX));
@@ -401,7 +453,7 @@ impl FileState {
     }
 
     /// Under the grant: attributes with what we know better than the monitors.
-    pub(crate) fn overlay(&self) -> Option<Attr> {
+    pub(crate) fn overlay(&self, _: &Lease) -> Option<Attr> {
         let mut attr = self.base_as_set()?;
         attr.size = self.size();
         let dirty = self.buffer.weight().bytes;
@@ -437,11 +489,10 @@ impl FileState {
         told < self.failures && self.unreported().is_some()
     }
 
-    /// The failure, if the handle that has `seen` so many has not reported it yet.
-    pub(crate) fn take_failure(&mut self, seen: &AtomicU64) -> Result<(), Errno> {
-        let before = seen.swap(self.failures, std::sync::atomic::Ordering::Relaxed);
+    /// Fails if there have been more failures than a handle has `seen`. That counts as a report.
+    pub(crate) fn report_failure(&mut self, seen: u64) -> Result<(), Errno> {
         match &mut self.failure {
-            Some(failure) if before < self.failures => {
+            Some(failure) if seen < self.failures => {
                 failure.reported = true;
                 Err(failure.errno)
             }

@@ -18,6 +18,7 @@ use super::read::core::readahead::ReadAhead;
 use super::session::Session;
 use crate::types::{Errno, Ino, SessionId};
 use crate::wire::metadata::{Attach, MUTATIONS_MAX, PINS_MAX, Request};
+use crate::wire::steps::Step;
 
 /// A file that is not open, and of which nothing is held, is forgotten after this time, unless there is a lease under
 /// which its map stays true. Until then an answer that is older than what we know of it can be told from a new one.
@@ -36,8 +37,11 @@ pub(crate) struct OpenFile {
     pub(crate) file: Arc<File>,
     pub(crate) mode: OpenMode,
     pub(crate) ahead: Mutex<ReadAhead>,
-    /// How many of the file's failures it has reported.
+    /// How many of the file's failures an fsync through this handle has reported.
     pub(crate) seen: AtomicU64,
+    /// The value of [`FileState::replay_losses`] when it was opened, or when a write last failed
+    /// because of one.
+    replay_losses_seen: AtomicU64,
     /// A lock that was taken through it is lost: its program may not go on as if it had it.
     pub(crate) is_lost: AtomicBool,
     /// How many reads were begun, and how many of them were answered.
@@ -63,6 +67,18 @@ impl Drop for Reading {
 }
 
 impl OpenFile {
+    /// Whether a replay has lost something of the file that no write through this handle has reported.
+    pub(crate) fn has_missed_loss(&self, state: &FileState) -> bool {
+        self.replay_losses_seen.load(Ordering::Relaxed) < state.replay_losses
+    }
+
+    /// Fails once after each such loss, so that a program does not go on writing behind a gap.
+    pub(crate) fn take_missed_loss(&self) -> Result<(), Errno> {
+        let losses = self.file.state.lock().replay_losses;
+        let seen = self.replay_losses_seen.fetch_max(losses, Ordering::Relaxed);
+        if seen < losses { Err(Errno::Io) } else { Ok(()) }
+    }
+
     pub(crate) fn reads_ended(&self) -> u64 {
         self.reads[1].load(Ordering::SeqCst)
     }
@@ -170,19 +186,20 @@ impl Files {
         pin: Option<u64>,
         snapshot: Option<SnapshotHold>,
     ) -> Handle {
-        let seen = {
+        let (seen, replay_losses) = {
             let mut state = file.state.lock();
             state.handles += 1;
             state.readers += u32::from(mode.read);
             state.pin = state.pin.max(pin);
             state.is_pinned |= pin.is_some();
-            state.seen_by_new_handle()
+            (state.seen_by_new_handle(), state.replay_losses)
         };
         let open = OpenFile {
             file: Arc::clone(file),
             mode,
             ahead: Mutex::default(),
             seen: AtomicU64::new(seen),
+            replay_losses_seen: AtomicU64::new(replay_losses),
             is_lost: AtomicBool::new(false),
             reads: Default::default(),
             _snapshot: snapshot,
@@ -240,6 +257,19 @@ impl Files {
     pub(crate) fn pins_of(&self, inos: &[Ino]) -> Vec<(Ino, u64)> {
         let files = inos.iter().filter_map(|ino| self.find(*ino));
         files.filter_map(|file| self.pin_of(&file)).collect()
+    }
+
+    /// Asks the monitors to keep the file that a step removes, if the kernel still uses it: through
+    /// a bind mount, for example.
+    pub(crate) fn pin_if_used(&self, step: &mut Step) {
+        if let Step::Remove { entry, pin, .. } = step {
+            *pin = self.pins_of(&[entry.ino]).pop().map(|(_, generation)| generation);
+        }
+    }
+
+    /// When the oldest byte that is not committed was written.
+    pub(crate) fn oldest_unsaved(&self) -> Option<Duration> {
+        self.all().iter().filter_map(|file| file.state.lock().oldest_unsaved()).min()
     }
 
     /// The pin of a file, if it is open; a new one if it was opened under a shared lease.

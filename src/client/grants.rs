@@ -11,9 +11,6 @@
 //! mapping.)
 //!
 //! [`leases`]: super::leases
-//!
-//! A file that has something to replay is acquired again ([`Grants::reacquire`]): with the grant comes its version, which
-//! decides whether the replay may be written ([`super::write::core::replay`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,7 +26,6 @@ use super::session::Session;
 use super::vital;
 use super::write::core::replay::Replay;
 use super::write::flusher::Flusher;
-use super::write::lost_found::{LostFound, Reason};
 use crate::types::{Attr, Errno, Ino, SessionId};
 use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::Query;
@@ -45,18 +41,17 @@ const LEASE_RETRY_DELAY: Duration = Duration::from_millis(5);
 pub(crate) struct Grants {
     session: Arc<Session>,
     flusher: Arc<Flusher>,
-    lost_found: LostFound,
     early: Mutex<HashMap<Ino, Duration>>,
 }
 
 /// The exclusive grant of a file is ours for as long as this lives.
 #[derive(Debug)]
-pub(crate) struct Use(Arc<File>);
+pub(crate) struct Use(Arc<File>, SessionId);
 
 impl Drop for Use {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        state.users -= 1;
+        state.users -= u32::from(state.session == self.1);
         let awaited = state.users == 0;
         drop(state);
         if awaited {
@@ -69,6 +64,7 @@ impl Drop for Use {
 enum Next {
     Go(Use),
     Acquire,
+    SessionEnded,
 }
 
 /// Why a grant that somebody else wants cannot be released yet.
@@ -80,19 +76,22 @@ enum Kept {
 }
 
 impl Grants {
-    pub(crate) fn new(
-        session: Arc<Session>,
-        flusher: Arc<Flusher>,
-        lost_found: LostFound,
-    ) -> Arc<Self> {
-        Arc::new(Self { session, flusher, lost_found, early: Mutex::default() })
+    pub(crate) fn new(session: Arc<Session>, flusher: Arc<Flusher>) -> Arc<Self> {
+        Arc::new(Self { session, flusher, early: Mutex::default() })
     }
 
-    /// Takes the exclusive grant, unless it is held already, and keeps it while the result lives. Waits for
-    /// other sessions to give it up.
-    pub(crate) async fn hold(self: &Arc<Self>, file: &Arc<File>) -> Result<Use, Errno> {
+    /// Takes the exclusive grant, unless `session` has it already, and keeps it while the result
+    /// lives. Waits for other sessions to give it up. Fails with [`Errno::Stale`] if `session` ends.
+    pub(crate) async fn hold(
+        self: &Arc<Self>,
+        session: SessionId,
+        file: &Arc<File>,
+    ) -> Result<Use, Errno> {
         self.session.wait_for_lease().await;
         let next = file.when(|state| {
+            if self.session.id() != session {
+                return Some(Next::SessionEnded);
+            }
             if state.may_use() {
                 return Some(Next::Go(begin_use(file, state)));
             }
@@ -100,7 +99,8 @@ impl Grants {
         });
         match next.await {
             Next::Go(held) => Ok(held),
-            Next::Acquire => self.acquire(file).await,
+            Next::Acquire => self.acquire(session, file).await,
+            Next::SessionEnded => Err(Errno::Stale),
         }
     }
 
@@ -113,17 +113,19 @@ impl Grants {
             return;
         }
         state.map = FileMap::empty(attr.dv);
-        state.granted(attr, creator);
-        self.check_early_recall(file, &mut state);
+        self.granted(file, &mut state, attr, creator);
     }
 
-    /// Takes a file of which something is to be replayed.
-    pub(crate) async fn reacquire(self: Arc<Self>, file: Arc<File>) {
-        // If it is refused, the replay is settled, too.
-        drop(self.hold(&file).await);
-        if file.state.lock().may_release() {
-            self.flusher.release_later(&file);
-        }
+    /// The monitors have given the grant to `session`. Called with the file's state locked.
+    pub(crate) fn granted(
+        self: &Arc<Self>,
+        file: &Arc<File>,
+        state: &mut FileState,
+        attr: Attr,
+        session: SessionId,
+    ) {
+        state.granted(attr, session);
+        self.check_early_recall(file, state);
     }
 
     /// Somebody else wants these: everything that is buffered is committed, and they are released.
@@ -153,11 +155,12 @@ impl Grants {
     }
 
     pub(crate) async fn release(&self, files: Vec<Arc<File>>) {
+        let session = self.session.id();
         let releasing: Vec<Arc<File>> = files
             .into_iter()
             .filter(|file| {
                 let mut state = file.state.lock();
-                let may = state.may_release();
+                let may = state.may_release() && state.session == session;
                 if may {
                     state.grant.release();
                 }
@@ -172,7 +175,7 @@ impl Grants {
         let mut ops: Vec<Op> = attrs.map(|set| Op::SetHeld(vec![set])).collect();
         let sets = ops.len();
         ops.extend(releasing.iter().map(|file| Op::Release { ino: file.ino }));
-        let mut replies = self.session.mutate_all(ops).await;
+        let mut replies = self.session.mutate_all(session, ops).await;
         for errno in replies.drain(..sets).filter_map(Result::err) {
             log::error!("attributes of a file are lost together with its data: {errno}");
         }
@@ -186,47 +189,24 @@ impl Grants {
         }
     }
 
-    async fn acquire(self: &Arc<Self>, file: &Arc<File>) -> Result<Use, Errno> {
+    async fn acquire(self: &Arc<Self>, session: SessionId, file: &Arc<File>) -> Result<Use, Errno> {
         let (done, result) = oneshot::channel();
         let (grants, file) = (Arc::clone(self), Arc::clone(file));
         // By itself, so that it is carried through even if the caller stops waiting.
         vital::spawn(async move {
-            let (reply, holder, mut state) = loop {
-                if file.state.lock().grant.replay().is_some() {
-                    // Commits that were on their way say first whether they were done.
-                    file.when_settled().await;
-                }
-                let holder = grants.session.id();
-                let reply = grants.session.mutate(Op::Acquire { ino: file.ino }).await;
-                if grants.session.id() == holder {
-                    grants.keep_conflict(&file, &reply).await;
-                }
-                let state = file.state.lock();
-                if grants.session.id() == holder {
-                    break (reply, holder, state);
-                }
-                // The session was lost meanwhile: what the answer says is of the past.
-            };
+            let reply = grants.session.mutate(session, Op::Acquire { ino: file.ino }).await;
+            let mut state = file.state.lock();
             let result = match reply {
+                // Whatever the reply says, the grant has ended with its session.
+                _ if grants.session.id() != session => Err(Errno::Stale),
                 Ok(Reply::Inode(attr)) => {
-                    let replay = grants.flusher.take_replay(&mut state);
-                    state.granted(attr, holder);
-                    if let Some(replay) = replay.filter(|replay| !replay.is_empty()) {
-                        let (ino, bytes) = (file.ino, replay.bytes());
-                        log::warn!(
-                            "inode {ino}: {bytes} bytes that were written before are written again"
-                        );
-                        grants.flusher.restore(&file, &mut state, &replay);
-                    }
-                    let held = begin_use(&file, &mut state);
-                    grants.check_early_recall(&file, &mut state);
-                    Ok(held)
+                    grants.granted(&file, &mut state, attr, session);
+                    Ok(begin_use(&file, &mut state))
                 }
                 Ok(_) => Err(Errno::Io),
                 Err(errno) => Err(errno),
             };
             if result.is_err() {
-                drop(grants.flusher.take_replay(&mut state));
                 state.grant.refused();
             }
             drop(state);
@@ -237,40 +217,18 @@ impl Grants {
         result.await.unwrap_or(Err(Errno::Io))
     }
 
-    /// What cannot be replayed, because others have changed the file or it cannot be had, is kept for people, and the
-    /// file's programs are told. Nobody wants what was written to a file without a name.
-    async fn keep_conflict(&self, file: &Arc<File>, reply: &Result<Reply, Errno>) {
-        let version = match reply {
-            Ok(Reply::Inode(attr)) => Some(attr.dv),
-            _ => None,
-        };
-        let (overtaken, is_gone) = {
-            let mut state = file.state.lock();
-            let is_gone = state.gone;
-            let Some(replay) = state.grant.replay_mut() else { return };
-            let may_follow = version.is_some_and(|version| replay.is_based_on(version));
-            if may_follow || replay.is_empty() {
-                return;
-            }
-            (replay.take(), is_gone)
-        };
-        if !is_gone {
-            self.lost_found.keep(file.ino, overtaken, Reason::Overtaken).await;
-        }
-        self.flusher.fail(&mut file.state.lock(), Errno::Io);
-    }
-
     /// The mount ends, and the cluster takes nothing: what it has not taken is kept for people. A sentence that says so.
     pub(crate) async fn keep_all(&self, files: Vec<Arc<File>>) -> String {
         for file in files {
             if let Some(unsaved) = self.take_unsaved(&file) {
-                self.lost_found.keep(file.ino, unsaved, Reason::Ended).await;
+                let why = "the mount has ended while the cluster could not be reached";
+                self.flusher.lost_found.keep(file.ino, unsaved, why.to_owned()).await;
             }
         }
         format!(
             "the cluster cannot be reached, so what was written last is not in it: it is kept in {}, and the mount's log \
              tells of which files it is",
-            self.lost_found.dir().display()
+            self.flusher.lost_found.dir().display()
         )
     }
 
@@ -341,5 +299,5 @@ impl Grants {
 
 fn begin_use(file: &Arc<File>, state: &mut FileState) -> Use {
     state.users += 1;
-    Use(Arc::clone(file))
+    Use(Arc::clone(file), state.session)
 }

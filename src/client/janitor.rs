@@ -336,7 +336,7 @@ impl Rewriter {
         let stripe = StripeRecord::clone(&placed.record);
         let id = stripe.id;
         let moves = Relocate { stripe, epochs: placed.epochs, pieces };
-        let moved = self.session.mutate(Op::Relocate(moves)).await;
+        let moved = self.session.mutate(self.session.id(), Op::Relocate(moves)).await;
         self.session.stripe_done(id);
         match moved {
             Ok(Reply::Relocated { pieces }) => {

@@ -6,7 +6,7 @@
 //! Leases are worth nothing to another leader, and all are given up before the session is attached to one: so a new
 //! leader need not be told of them, and how long a failover takes does not depend on how many files anybody has looked
 //! at. The price is that they are asked for again. They are suspended, and not lost, while the monitors cannot be
-//! reached: whoever asks [`Session::lease_holds`](super::session::Session::lease_holds) first sees to that.
+//! reached: every lookup in the cache needs a [`Lease`].
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::core::contact::Lease;
 use super::core::metadata_cache::{
     ChangeEffects, FillToken, Invalidation, KERNEL_TIMEOUT, MetadataCache,
 };
@@ -100,8 +101,8 @@ impl Leases {
         Asking { leases: self, token: self.cache.lock().begin_fill(), is_answered: false }
     }
 
-    /// The answer to a question, if it is known. To be asked only while the session's lease holds.
-    pub(crate) fn answer(&self, query: &Query) -> Option<Result<Answer, Errno>> {
+    /// The answer to a question, if it is known.
+    pub(crate) fn answer(&self, query: &Query, _: &Lease) -> Option<Result<Answer, Errno>> {
         self.cache.lock().get(query)
     }
 
@@ -109,12 +110,12 @@ impl Leases {
         self.cache.lock().contains(ino)
     }
 
-    pub(crate) fn attr(&self, ino: Ino) -> Option<Attr> {
+    pub(crate) fn attr(&self, ino: Ino, _: &Lease) -> Option<Attr> {
         self.cache.lock().attr(ino).cloned()
     }
 
     /// How full the root volume was when our session was renewed last, if nothing of ours has changed that.
-    pub(crate) fn space(&self) -> Option<Space> {
+    pub(crate) fn space(&self, _: &Lease) -> Option<Space> {
         *self.space.lock()
     }
 

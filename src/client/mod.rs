@@ -11,7 +11,7 @@
 //! | how the exclusive grant is taken and given back | `grants` |
 //! | what is answered without asking the monitors | `core::metadata_cache`, drawn; `leases`, and `recalls` |
 //! | what is changed without waiting for them | `core::steps`; `steps`, and `write_back`, which sends them |
-//! | what happens when the session is lost | `session`, `connect::on_session_lost`, `write::core::replay` |
+//! | what happens when the session is lost | `core::contact`, drawn; `session`, `recovery` |
 //! | how locks of programs work | `locks` |
 //! | who is connected to whom | `net` |
 //! | what rewrites badly stored data | [`janitor`], a client without a mount |
@@ -33,6 +33,7 @@ mod net;
 mod past;
 mod read;
 mod recalls;
+mod recovery;
 mod session;
 mod steps;
 mod vital;

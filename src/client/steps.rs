@@ -6,7 +6,6 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
-use super::core::lost_names::LostNames;
 use super::core::steps::{StepSeq, Steps};
 use crate::wire::steps::STEPS_MAX;
 
@@ -21,10 +20,6 @@ pub(crate) struct StepList {
     /// The last step that somebody waits for.
     awaited: AtomicU64,
     kick: Notify,
-    /// How many steps were lost, and of how many `okapifs sync` has told.
-    losses: AtomicU64,
-    losses_told: AtomicU64,
-    pub(crate) lost_names: Mutex<LostNames>,
 }
 
 impl StepList {
@@ -69,19 +64,5 @@ impl StepList {
     pub(crate) fn settle(&self, count: usize) {
         let saved = self.lock().settle(count);
         self.saved.send_replace(saved);
-    }
-
-    pub(crate) fn note_loss(&self) {
-        self.losses.fetch_add(1, Ordering::SeqCst);
-    }
-
-    pub(crate) fn losses(&self) -> u64 {
-        self.losses.load(Ordering::SeqCst)
-    }
-
-    /// Whether steps were lost. Says so once.
-    pub(crate) fn take_losses(&self) -> bool {
-        let losses = self.losses();
-        self.losses_told.fetch_max(losses, Ordering::SeqCst) < losses
     }
 }

@@ -1,7 +1,8 @@
 //! Requests about attributes, extended ones too, and about how full the filesystem is.
 
 use fuser::{
-    INodeNo, ReplyAttr, ReplyEmpty, ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxAttr,
+    FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyStatfs, ReplyStatx, ReplyXattr, Request,
+    StatxAttr,
 };
 
 use super::adapter::Adapter;
@@ -11,7 +12,7 @@ use super::privileges::{self, Author};
 use super::reply::Reply;
 use super::shared::Shared;
 use super::translate;
-use crate::client::fs::SetAttr;
+use crate::client::fs::{Handle, SetAttr};
 use crate::types::{Errno, Ino, limits};
 use crate::wire::queries::Space;
 
@@ -54,14 +55,21 @@ pub(super) fn statx(on: &Adapter, by: &Request, node: INodeNo, reply: ReplyStatx
 pub(super) fn setattr(
     on: &Adapter,
     by: &Request,
-    node: INodeNo,
+    (node, handle): (INodeNo, Option<FileHandle>),
     changes: SetAttr,
     author: Author,
     reply: ReplyAttr,
 ) {
     let ino = on.ino(node);
     on.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
-        answer!(reply, my.setattr(ino, changes, author).await, |attr| match changes.size {
+        let changed = async {
+            // Only ftruncate names its descriptor.
+            if let Some(FileHandle(handle)) = handle.filter(|_| changes.size.is_some()) {
+                my.fs.check_handle(Handle(handle))?;
+            }
+            my.setattr(ino, changes, author).await
+        };
+        answer!(reply, changed.await, |attr| match changes.size {
             Some(_) => my.send_resized(reply, &attr),
             None => my.send_attr(reply, &attr),
         });

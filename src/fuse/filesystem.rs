@@ -75,7 +75,7 @@ impl Filesystem for Adapter {
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
         _ctime: Option<SystemTime>,
-        _: Option<FileHandle>,
+        handle: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
@@ -89,7 +89,7 @@ impl Filesystem for Adapter {
             Some(_) => Author::of(by, takes_set_ids),
             None => Author::by_user(by),
         };
-        attributes::setattr(self, by, node, changes, author, reply);
+        attributes::setattr(self, by, (node, handle), changes, author, reply);
     }
 
     fn readlink(&self, by: &Request, node: INodeNo, reply: ReplyData) {

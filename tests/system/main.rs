@@ -11,6 +11,7 @@ mod cli;
 mod clocks;
 mod cluster;
 mod common;
+mod cut_off;
 mod damage;
 mod emptied;
 mod encryption;
@@ -52,6 +53,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("rebuild", rebuild::TESTS),
     ("leases", leases::TESTS),
     ("held", held::TESTS),
+    ("cut_off", cut_off::TESTS),
     ("emptied", emptied::TESTS),
     ("programs", programs::TESTS),
     ("cluster", cluster::TESTS),

@@ -10,7 +10,7 @@
 //! Whatever else changes attributes, or could take the written data away, sends them first (`fs::held`). If the data is
 //! lost, they go with the next fsync or with the release of the grant.
 
-use crate::types::Attr;
+use crate::types::{Attr, FileKind};
 use crate::wire::mutations::{AttrChanges, HeldAttrs};
 
 /// setuid, setgid and sticky. They never wait: they mean something else when a replay finds another owner.
@@ -30,7 +30,7 @@ pub(crate) fn merged(older: Option<&HeldAttrs>, newer: HeldAttrs) -> HeldAttrs {
 }
 
 /// What was set when the session was lost.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LostAttrs {
     pub(crate) set: HeldAttrs,
     /// What the monitors had then.
@@ -52,5 +52,15 @@ impl LostAttrs {
             mtime: ours.mtime.filter(|_| was.mtime == is.mtime),
         };
         HeldAttrs { changes, ..self.set }
+    }
+
+    /// Whether the inode has every attribute that was set here once the replay is done. Times that
+    /// ordinary use changes do not count: the atime, and the mtime of a directory.
+    pub(crate) fn survive_over(&self, is: &Attr) -> bool {
+        let (mut wanted, mut replayed) = (is.clone(), is.clone());
+        self.set.changes.apply_to(&mut wanted);
+        self.replayed_over(is).changes.apply_to(&mut replayed);
+        (wanted.mode, wanted.uid, wanted.gid) == (replayed.mode, replayed.uid, replayed.gid)
+            && (wanted.mtime == replayed.mtime || is.kind == FileKind::Directory)
     }
 }

@@ -7,8 +7,8 @@
 //!    └────────────────┘                │  └───────────────────────┤
 //!                                      │ session lost, and not all committed
 //!                                      └───────────▶ Lost ◀───────┘
-//!   Acquiring, to replay ◀── ask ─────────────────────┘
 //!
+//!   Lost ── replayed ──▶ Held;  Lost ── parked ──▶ None
 //!   Held, Releasing ── revoked ──▶ None
 //! ```
 //!
@@ -24,8 +24,7 @@ use crate::wire::mutations::HeldAttrs;
 pub(crate) enum Grant {
     #[default]
     None,
-    /// The monitors were asked for it. With it comes what decides whether the replay may be written.
-    Acquiring(Option<Replay>),
+    Acquiring,
     Held(Holding),
     Releasing(Holding),
     /// The session ended before everything was committed.
@@ -61,13 +60,11 @@ pub(crate) enum Privileges {
 impl Grant {
     /// Whether the caller is to ask the monitors for it: nobody else does, and it is not held.
     pub(crate) fn ask(&mut self) -> bool {
-        let replay = match self {
-            Self::None => None,
-            Self::Lost(_) => self.take_replay(),
-            Self::Acquiring(_) | Self::Held(_) | Self::Releasing(_) => return false,
-        };
-        *self = Self::Acquiring(replay);
-        true
+        let asks = matches!(self, Self::None);
+        if asks {
+            *self = Self::Acquiring;
+        }
+        asks
     }
 
     /// The monitors have given it. What there was to replay must have been taken.
@@ -77,7 +74,7 @@ impl Grant {
     }
 
     pub(crate) fn refused(&mut self) {
-        if matches!(self, Self::Acquiring(_)) {
+        if matches!(self, Self::Acquiring) {
             *self = Self::None;
         }
     }
@@ -122,20 +119,13 @@ impl Grant {
 
     /// The session that it was given to is lost, and this was not committed.
     pub(crate) fn lost(&mut self, replay: Replay) {
-        *self = match self {
-            Self::Acquiring(_) => Self::Acquiring(Some(replay)),
-            _ => Self::Lost(replay),
-        };
+        *self = Self::Lost(replay);
     }
 
     /// Takes what is to be replayed: it is written again, or nobody wants it.
     pub(crate) fn take_replay(&mut self) -> Option<Replay> {
         match std::mem::take(self) {
             Self::Lost(replay) => Some(replay),
-            Self::Acquiring(replay) => {
-                *self = Self::Acquiring(None);
-                replay
-            }
             other => {
                 *self = other;
                 None
@@ -145,21 +135,21 @@ impl Grant {
 
     pub(crate) fn replay(&self) -> Option<&Replay> {
         match self {
-            Self::Lost(replay) | Self::Acquiring(Some(replay)) => Some(replay),
+            Self::Lost(replay) => Some(replay),
             _ => None,
         }
     }
 
     pub(crate) fn replay_mut(&mut self) -> Option<&mut Replay> {
         match self {
-            Self::Lost(replay) | Self::Acquiring(Some(replay)) => Some(replay),
+            Self::Lost(replay) => Some(replay),
             _ => None,
         }
     }
 
     /// Whether the file is what the monitors say: nothing is known better here.
     pub(crate) fn is_unheld(&self) -> bool {
-        matches!(self, Self::None | Self::Acquiring(None))
+        matches!(self, Self::None | Self::Acquiring)
     }
 
     /// Whether anybody knows what the file is: we, or the monitors.
@@ -239,11 +229,8 @@ mod tests {
             grant.released();
             grant.not_released();
             assert!(matches!(grant, Grant::Lost(_)) && !grant.is_unheld());
-            assert!(grant.ask());
-            assert!(grant.replay().is_some() && !grant.is_unheld());
+            assert!(!grant.ask(), "only the replay takes such a file");
             assert!(grant.take_replay().is_some() && grant.take_replay().is_none());
-            assert!(matches!(grant, Grant::Acquiring(None)));
-            grant.refused();
             assert!(matches!(grant, Grant::None));
         }
     }
@@ -254,7 +241,8 @@ mod tests {
         grant.ask();
         grant.lost(replay());
         grant.revoked();
-        assert!(!grant.ask() && grant.replay().is_some(), "whoever asks goes on");
+        grant.refused();
+        assert!(grant.replay().is_some());
         grant.take_replay();
         grant.granted(0);
         grant.revoked();

@@ -119,9 +119,9 @@ impl OwnLocks {
         handles
     }
 
-    /// Whether locks of that owner ended with a session before this one.
-    pub(crate) fn has_lost(&self, request: &LockRequest, session: SessionId) -> bool {
-        self.held(request).is_some_and(|held| held.session != session)
+    /// Whether any lock belongs to that session.
+    pub(crate) fn has_any_of(&self, session: SessionId) -> bool {
+        self.holders.values().any(|held| held.session == session)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -204,7 +204,7 @@ mod tests {
         let mut own = OwnLocks::default();
         let lock = posix(0, 0, Some(LockMode::Shared));
         own.done(&lock, HANDLE, SESSION);
-        assert!(own.has_lost(&lock, SessionId(2)) && !own.has_lost(&lock, SESSION));
+        assert!(own.has_any_of(SESSION) && !own.has_any_of(SessionId(2)));
         assert!(own.lost(SessionId(2)).is_empty());
         assert_eq!(own.lost(SESSION), BTreeSet::from([HANDLE]));
         assert!(own.is_empty());

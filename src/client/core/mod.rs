@@ -6,12 +6,14 @@
 //!
 //! * [`metadata_cache`]: attributes, names and listings under shared leases.
 //! * [`grant`]: what is held of a file, drawn.
+//! * [`contact`], [`replay_plan`], [`losses`]: the recovery from a lost session.
 //! * [`extent_map`], [`layers`]: where the bytes of a file are.
 //! * [`slots`], [`ids`], [`credits`]: what a session counts with; [`id_map`]: the cluster's user ids and ours.
 //! * [`latency`], [`pace`]: whether a server is late.
 //! * [`locks`]: the locks of this mount's programs.
 //! * [`repack`]: how the janitor lays scattered extents side by side.
 
+pub(crate) mod contact;
 pub(crate) mod credits;
 pub(crate) mod dirty_attrs;
 pub(crate) mod extent_map;
@@ -21,12 +23,14 @@ pub(crate) mod id_map;
 pub(crate) mod ids;
 pub(crate) mod latency;
 pub(crate) mod layers;
+pub(crate) mod lock_history;
 pub(crate) mod locks;
-pub(crate) mod lost_names;
+pub(crate) mod losses;
 pub(crate) mod metadata_cache;
 pub(crate) mod misses;
 pub(crate) mod pace;
 pub(crate) mod repack;
+pub(crate) mod replay_plan;
 pub(crate) mod slots;
 pub(crate) mod steps;
 pub(crate) mod walk;

@@ -103,8 +103,8 @@ pub struct Unsaved {
     pub(crate) before: Option<Box<Attr>>,
     pub(crate) session: SessionId,
     /// Whoever asks about one of these may be told of it.
-    shown_by: [Ino; 3],
-    taken: Duration,
+    pub(crate) shown_by: [Ino; 3],
+    pub(crate) taken: Duration,
 }
 
 impl Steps {
@@ -220,7 +220,8 @@ impl Steps {
             }
             _ => {}
         }
-        self.last()
+        // Steps of an earlier session belong to the replay, whose own requests must not wait for them.
+        self.last_that(|unsaved| unsaved.session == session)
     }
 
     /// The change was answered.

@@ -45,7 +45,8 @@ impl Accesses {
             return;
         }
         let op = |(file, time): &(Arc<File>, _)| Op::Accessed { ino: file.ino, time: *time };
-        let replies = self.session.mutate_all(reads.iter().map(op).collect()).await;
+        let replies =
+            self.session.mutate_all(self.session.id(), reads.iter().map(op).collect()).await;
         for ((file, _), told) in reads.iter().zip(replies) {
             match told {
                 Ok(Reply::Inode(attr)) => file.accessed(Some(attr.atime)),

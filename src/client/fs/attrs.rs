@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 use super::{Fs, SetAttr};
 use crate::client::core::grant::Privileges;
-use crate::client::file::File;
+use crate::client::core::losses::{Effect, Name};
+use crate::client::file::{File, FileState};
 use crate::client::grants::Use;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use crate::wire::mutations::{AttrChanges, Op, Reply};
@@ -61,21 +62,22 @@ impl Fs {
                 }
                 return answer;
             }
-            let last = seen.lock().clone().filter(|_| !self.session.lease_holds());
+            let last = seen.lock().clone().filter(|_| self.session.lease().is_none());
             if let Some(last) = last {
                 return Ok(last);
             }
         }
     }
 
-    async fn attr(&self, ino: Ino) -> Result<Attr, Errno> {
+    pub(super) async fn attr(&self, ino: Ino) -> Result<Attr, Errno> {
         if let Some(file) = self.files.find(ino)
             && let Some(attr) = self.held_attr(&file).await
         {
             return Ok(attr);
         }
+        let session = self.session.id();
         match self.learn_attr(Query::Attr { ino }).await {
-            Ok(attr) => self.freshen(attr).await,
+            Ok(attr) => self.freshen(attr, session).await,
             Err(Errno::Stale) => self.last_of(ino).await.ok_or(Errno::Stale),
             Err(errno) => Err(errno),
         }
@@ -116,7 +118,8 @@ impl Fs {
     /// Of the root volume it comes with each renewal.
     async fn space_now(&self, ino: Ino) -> Result<Space, Errno> {
         if self.session.cached_attr(ino).is_some_and(|attr| attr.volume == VolumeId::ROOT)
-            && let Some(space) = self.session.leases().space()
+            && let Some(space) =
+                self.session.lease().and_then(|lease| self.session.leases().space(&lease))
         {
             return Ok(space);
         }
@@ -126,41 +129,43 @@ impl Fs {
         }
     }
 
-    /// Attributes that the monitors told a moment ago, and what we know better.
-    pub(super) async fn freshen(&self, mut attr: Attr) -> Result<Attr, Errno> {
-        if attr.kind != FileKind::Regular {
-            return Ok(attr);
-        }
-        let Some(file) = self.files.find(attr.ino) else {
-            return Ok(attr);
-        };
+    /// Brings attributes up to date that the monitors gave in the session `told_in`, by adding what
+    /// this mount knows better.
+    pub(super) async fn freshen(
+        &self,
+        mut attr: Attr,
+        mut told_in: SessionId,
+    ) -> Result<Attr, Errno> {
+        let file = Some(attr.ino).filter(|_| attr.kind == FileKind::Regular);
+        let file = file.and_then(|ino| self.files.find(ino));
         loop {
-            if let Some(held) = self.held_attr(&file).await {
-                return Ok(held);
-            }
-            let (dv, accessed) = {
+            let (mut dv, mut accessed) = (attr.dv, None);
+            if let Some(file) = &file {
+                if let Some(held) = self.held_attr(file).await {
+                    return Ok(held);
+                }
                 let state = file.state.lock();
-                (state.map.dv(), state.accessed)
-            };
-            if attr.dv >= dv {
+                (dv, accessed) = (state.map.dv(), state.accessed);
+            }
+            let session = self.session.id();
+            if attr.dv >= dv && told_in == session {
                 attr.atime = accessed.map_or(attr.atime, |read| attr.atime.max(read));
                 return Ok(attr);
             }
-            // A commit of ours was applied after the monitors said this.
-            attr = self.ask_attr(Query::Attr { ino: file.ino }).await?;
+            // The answer is older than a commit of ours, or than the end of its session.
+            (attr, told_in) = (self.ask_attr(Query::Attr { ino: attr.ino }).await?, session);
         }
     }
 
-    /// Attributes of a file that is held. Waits for a release to be answered, and for what is to be replayed.
+    /// The attributes to show after a change that was applied. It stays applied even if another
+    /// mount has removed the inode since.
+    pub(super) async fn attr_after_change(&self, attr: Attr, told_in: SessionId) -> Attr {
+        self.freshen(attr.clone(), told_in).await.unwrap_or(attr)
+    }
+
+    /// Attributes of a file that is held. Waits for a release to be answered, and for a replay.
     pub(super) async fn held_attr(&self, file: &Arc<File>) -> Option<Attr> {
-        let attr = file
-            .when(|state| {
-                let is_held = state.grant.is_held();
-                state.grant.is_settled().then(|| if is_held { state.overlay() } else { None })
-            })
-            .await?;
-        self.session.wait_for_lease().await;
-        Some(attr)
+        file.if_held(&self.session, FileState::overlay).await.flatten()
     }
 
     /// The attributes that are the answer to a question, asked only if they are not known.
@@ -178,36 +183,37 @@ impl Fs {
         }
     }
 
-    /// A change that is answered with the inode as it is afterwards.
-    pub(super) async fn change_inode(&self, ino: Ino, op: Op) -> Result<Attr, Errno> {
+    /// Makes a change that is answered with the inode as it is afterwards, and creates `names`.
+    pub(super) async fn change_inode(
+        &self,
+        ino: Ino,
+        names: &[Name<'_>],
+        op: &Op,
+    ) -> Result<Attr, Errno> {
+        self.session
+            .change(Effect::Adds(names), |session| self.change_inode_in(session, ino, op))
+            .await
+    }
+
+    async fn change_inode_in(&self, session: SessionId, ino: Ino, op: &Op) -> Result<Attr, Errno> {
         if let Some(file) = self.files.find(ino) {
             self.save_held(&file).await?;
         }
-        let sets_mtime = matches!(&op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
-        let changed = loop {
-            let session = self.session.id();
-            let changed = self.session.mutate(op.clone()).await;
-            if !self.is_undone(session, &changed) {
-                break changed?;
-            }
-        };
-        let Reply::Inode(attr) = changed else {
+        let sets_mtime = matches!(op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
+        let Reply::Inode(attr) = self.session.mutate(session, op.clone()).await? else {
             return Err(Errno::Io);
         };
-        self.told(&attr, if sets_mtime { Changed::Mtime } else { Changed::Others });
-        self.freshen(attr).await
+        self.told(session, &attr, if sets_mtime { Changed::Mtime } else { Changed::Others });
+        Ok(self.attr_after_change(attr, session).await)
     }
 
-    /// Whether something is to be done anew: the session was lost before it was done. Then it can never be done any more under
-    /// that one, and the program did nothing wrong.
-    pub(super) fn is_undone<T>(&self, under: SessionId, outcome: &Result<T, Errno>) -> bool {
-        matches!(outcome, Err(Errno::Stale)) && self.session.id() != under
-    }
-
-    /// The monitors told, with the answer to a change of ours, what an inode is now.
-    pub(in crate::client) fn told(&self, attr: &Attr, changed: Changed) {
+    /// The monitors have answered a change in `session` with the inode as it is afterwards.
+    pub(in crate::client) fn told(&self, session: SessionId, attr: &Attr, changed: Changed) {
         if let Some(file) = self.files.find(attr.ino) {
             let (mut state, mut attr) = (file.state.lock(), attr.clone());
+            if self.session.id() != session {
+                return;
+            }
             if changed == Changed::Names
                 && state.grant.holding().is_some()
                 && let Some(base) = &state.base
@@ -237,14 +243,16 @@ impl Fs {
     /// Takes the exclusive grant of a file: as long as the result lives, nobody else changes its content or attributes.
     pub async fn hold(&self, ino: Ino) -> Result<Held, Errno> {
         self.must_be_writable()?;
-        Ok(Held { _use: self.grants.hold(&self.files.get(ino)).await? })
+        let file = self.files.get(ino);
+        let hold = |session| self.grants.hold(session, &file);
+        Ok(Held { _use: self.session.change(Effect::Adds(&[]), hold).await? })
     }
 
     /// Whether a file is held of which is known that it has neither setuid nor setgid nor capabilities.
     pub fn has_no_privileges(&self, ino: Ino) -> bool {
         self.files.find(ino).is_some_and(|file| {
             let state = file.state.lock();
-            state.may_use() && state.privileges() == Privileges::None
+            state.may_use() && state.privileges() == Privileges::None && self.session.is_working()
         })
     }
 
@@ -266,9 +274,19 @@ impl Fs {
         if let Some(attr) = self.set_held(ino, changes) {
             return Ok(attr);
         }
+        let attempt = |session| self.change_attrs_in(session, ino, changes);
+        self.session.change(Effect::Adds(&[]), attempt).await
+    }
+
+    async fn change_attrs_in(
+        &self,
+        session: SessionId,
+        ino: Ino,
+        changes: AttrChanges,
+    ) -> Result<Attr, Errno> {
         let op = Op::SetAttr { ino, changes };
         let Some(file) = self.files.find(ino) else {
-            return self.change_inode(ino, op).await;
+            return self.change_inode_in(session, ino, &op).await;
         };
         if changes.atime.is_some() {
             // Later than every read before it.
@@ -276,7 +294,7 @@ impl Fs {
             file.when(|state| state.accessed.is_none().then_some(())).await;
         }
         if changes.mtime.is_none() {
-            return self.change_inode(ino, op).await;
+            return self.change_inode_in(session, ino, &op).await;
         }
         // Commits that are on their way, and replays, have the times of earlier writes.
         let _order = file.order.lock().await;
@@ -284,6 +302,6 @@ impl Fs {
             (!state.is_committing() && state.grant.is_settled()).then(|| state.forget_write_times())
         })
         .await;
-        self.change_inode(ino, op).await
+        self.change_inode_in(session, ino, &op).await
     }
 }

@@ -1,14 +1,15 @@
 //! Opening, reading, syncing, closing.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
 use crate::client::core::grant::Grant;
 use crate::client::core::steps::Steps;
-use crate::client::file::File;
-use crate::client::files::Reading;
+use crate::client::file::{File, FileState};
+use crate::client::files::{OpenFile, Reading};
 use crate::types::{Attr, Errno, Ino};
 use crate::wire::queries::{Answer, Query};
 
@@ -62,6 +63,7 @@ impl Fs {
         self.fetch_next_files(open.file.ino, offset);
         self.map_ahead(open.file.ino).await;
         let read = self.reader.read(&open.file, range, Some(&open.ahead)).await;
+        self.check_handle(handle)?;
         if read.is_ok() {
             self.accesses.note(&open);
         }
@@ -98,8 +100,43 @@ impl Fs {
             // Many programs save a file like that. A crash is not to find it empty: the old content is gone already.
             self.flusher.start_flush(&open.file);
         }
+        if !open.mode.write {
+            // Most readers ignore the result of `close`, so they must not use up the report.
+            return Ok(());
+        }
+        // Every close fails until an fsync has: a child process closes its copy and ignores the result.
+        self.report_failure(handle, &open, |_| open.seen.load(Ordering::Relaxed))
+    }
+
+    /// The result of an fsync, or of a synchronous write. It reports each failure once.
+    pub(super) fn report_synced(&self, handle: Handle, open: &OpenFile) -> Result<(), Errno> {
+        let seen = |state: &FileState| open.seen.swap(state.failures, Ordering::Relaxed);
+        // The program knows now, so its next write need not fail too.
+        self.report_failure(handle, open, seen).inspect_err(|_| {
+            open.take_missed_loss().ok();
+        })
+    }
+
+    /// Fails if the file has had more failures than `seen` returns, or if the handle has lost a lock.
+    fn report_failure(
+        &self,
+        handle: Handle,
+        open: &OpenFile,
+        seen: impl FnOnce(&FileState) -> u64,
+    ) -> Result<(), Errno> {
         let mut state = open.file.state.lock();
-        state.take_failure(&open.seen)
+        let seen = seen(&state);
+        let failure = state.report_failure(seen);
+        drop(state);
+        if failure.is_err() {
+            self.session.losses().reported(open.file.ino);
+        }
+        failure.and(self.check_handle(handle))
+    }
+
+    /// Fails with [`Errno::Io`] if a lock that was taken through the handle has ended with its session.
+    pub(crate) fn check_handle(&self, handle: Handle) -> Result<(), Errno> {
+        self.files.handle(handle).map(drop)
     }
 
     /// Everything written to the file by anybody is durable.
@@ -109,12 +146,14 @@ impl Fs {
         self.flusher.flush(&open.file).await;
         self.save_steps_of(open.file.ino).await;
         let mut asked = self.save_held(&open.file).await;
+        // The grant and the handle's locks may have ended without this mount knowing.
+        self.session.when_recovered().await;
         if matches!(open.file.state.lock().grant, Grant::None) {
             // Whoever holds the file commits before the monitors answer this; nobody does if it is known.
             asked = self.session.query_cached(Query::Attr { ino: open.file.ino }).await.map(drop);
         }
         // What was lost here is the worse news.
-        open.file.state.lock().take_failure(&open.seen)?;
+        self.report_synced(handle, &open)?;
         asked
     }
 
@@ -186,24 +225,26 @@ impl Fs {
         let failures = |file: &Arc<File>| file.state.lock().failures;
         let files = self.files.all();
         let before: Vec<u64> = files.iter().map(failures).collect();
-        let losses = self.session.steps().losses();
+        let losses = self.session.losses().count();
         self.flusher.flush_all(&files).await;
         self.session.steps().save(Steps::last).await;
+        self.session.when(|contact| contact.recovering_since().is_none()).await;
         let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
-        if failed || self.session.steps().losses() > losses { Err(Errno::Io) } else { Ok(()) }
+        if failed || self.session.losses().count() > losses { Err(Errno::Io) } else { Ok(()) }
     }
 
-    /// [`Self::sync_all`], which fails once besides if a name in that directory was lost.
+    /// [`Self::sync_all`], which also fails once if a replay has lost a name in that directory, or
+    /// anything that no call has reported yet.
     pub async fn sync_directory(&self, dir: Ino) -> Result<(), Errno> {
         let synced = self.sync_all().await;
-        if self.session.steps().lost_names.lock().take_of(dir) { Err(Errno::Io) } else { synced }
+        if self.session.losses().take_for_directory(dir) { Err(Errno::Io) } else { synced }
     }
 
     /// Whether nothing was lost before that was reported to nobody; it counts as told then.
     pub fn tell_losses(&self) -> Result<(), Errno> {
         let files = self.files.all();
         let lost = files.iter().filter(|file| file.state.lock().has_untold_failure()).count();
-        if self.session.steps().take_losses() || lost > 0 { Err(Errno::Io) } else { Ok(()) }
+        if self.session.losses().take_all() || lost > 0 { Err(Errno::Io) } else { Ok(()) }
     }
 
     /// Commits what is dirty of a file; its failure is reported here, and again by its handles.

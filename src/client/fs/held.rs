@@ -90,17 +90,18 @@ impl Fs {
             let may = self.session.may_write_back() && !self.session.read_only();
             let attr = self.session.leases().cache.lock().named_once(parent, name);
             attr.filter(|attr| {
-                may && is_fit(attr) && !list.lost_names.lock().contains(parent, name)
+                may && is_fit(attr) && !self.session.losses().protects((parent, name))
             })
         };
-        let (attr, dir) = (fit()?, self.session.leases().attr(parent)?);
+        let (attr, dir) = (fit()?, self.session.cached_attr(parent)?);
         if !list.lock().asks_for(&dir, session, self.session.monotonic()) {
             return list.lock().holds(parent, session).then_some(attr);
         }
         let mut asked = self.hold_ahead(session);
         asked.push(parent);
         // The list hears the answers.
-        drop(self.session.mutate_all(asked.iter().map(|&dir| Op::Hold { dir }).collect()).await);
+        let holds = asked.iter().map(|&dir| Op::Hold { dir }).collect();
+        drop(self.session.mutate_all(session, holds).await);
         let mut steps = list.lock();
         asked.retain(|dir| !steps.holds(*dir, session) && steps.recall(*dir));
         write_back::release(&self.session, asked);
@@ -165,6 +166,7 @@ impl Fs {
 
     fn set_with_commit(&self, file: &File, changes: AttrChanges) -> Option<Attr> {
         let mut state = file.state.lock();
+        let lease = self.session.lease()?;
         let base = state.base.as_ref()?;
         let is_due = state.may_use() && base.size == 0 && !state.is_clean() && is_quiet(&state);
         // A read that the monitors hear of later would come over it.
@@ -178,7 +180,7 @@ impl Fs {
         if changes.mtime.is_some() {
             state.forget_write_times();
         }
-        state.overlay()
+        state.overlay(&lease)
     }
 
     /// Returns when the monitors have what was [set here](Self::set_held), and no copy of it is on its way that could overtake
@@ -188,14 +190,14 @@ impl Fs {
             return Ok(());
         }
         loop {
-            let session = self.session.id();
             self.session.wait_for_lease().await;
             let next = file.when(|state| {
-                (state.grant.is_settled() && is_quiet(state)).then(|| state.dirty_attrs())
+                let is_ready = state.grant.is_settled() && is_quiet(state);
+                is_ready.then(|| (state.session, state.dirty_attrs()))
             });
-            let Some(set) = next.await else { return Ok(()) };
+            let (session, Some(set)) = next.await else { return Ok(()) };
             let _changing = file.change();
-            let saved = self.session.mutate(Op::SetHeld(vec![set])).await;
+            let saved = self.session.mutate(session, Op::SetHeld(vec![set])).await;
             // Else they are replayed with the content.
             if self.session.id() == session {
                 saved?;

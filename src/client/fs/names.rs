@@ -1,6 +1,7 @@
 //! Names: finding, making, removing, renaming, listing.
 
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
+use crate::client::core::losses::{Effect, Name};
 use crate::client::files::{CREATION, Unlinking};
 use crate::client::past;
 use crate::types::limits::NAME_MAX;
@@ -22,10 +23,11 @@ impl Fs {
         if self.session.cached(&lookup).is_none() {
             self.list_ahead(parent).await;
         }
+        let session = self.session.id();
         let found = self.learn_attr(lookup).await;
         match self.found_in(parent, found).await {
             Err(Errno::NotFound) if name == past::NAME => self.snapshots_of(parent).await,
-            found => self.freshen(found?).await,
+            found => self.freshen(found?, session).await,
         }
     }
 
@@ -38,10 +40,13 @@ impl Fs {
         new: NewInode,
     ) -> Result<Attr, Errno> {
         self.must_be_writable()?;
-        let creator = self.session.id();
-        let ino = self.session.next_inode().await;
-        let hold = new.kind == FileKind::Directory && self.session.may_write_back();
-        let made = self.new_inode(creation(caller, parent, name, (ino, new), hold), creator).await;
+        let new = &new;
+        let attempt = |session| async move {
+            let ino = self.session.next_inode().await;
+            let hold = new.kind == FileKind::Directory && self.session.may_write_back();
+            self.new_inode(session, creation(caller, parent, name, (ino, new.clone()), hold)).await
+        };
+        let made = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;
         self.found_in(parent, made).await
     }
 
@@ -56,8 +61,9 @@ impl Fs {
     ) -> Result<(Attr, Handle), Errno> {
         self.must_be_writable()?;
         let new = NewInode { kind: FileKind::Regular, mode, rdev: 0, target: Vec::new() };
-        let op = |ino| creation(caller, parent, name, (ino, new), true);
-        let created = self.create_open(op, open).await;
+        let op = |ino| creation(caller, parent, name, (ino, new.clone()), true);
+        let attempt = |session| self.create_open(session, &op, open);
+        let created = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;
         self.found_in(parent, created).await
     }
 
@@ -74,7 +80,8 @@ impl Fs {
         self.must_be_writable()?;
         let Caller { uid, gid, umask } = caller;
         let op = |ino| Op::TmpFile(TmpFile { parent: dir, ino, mode, umask, uid, gid, linkable });
-        let (attr, handle) = self.create_open(op, open).await?;
+        let attempt = |session| self.create_open(session, &op, open);
+        let (attr, handle) = self.session.change(Effect::Adds(&[]), attempt).await?;
         // What is dirty when it is closed need not be written, unless it has a name by then.
         self.file_of(handle)?.0.state.lock().gone = true;
         Ok((attr, handle))
@@ -82,26 +89,30 @@ impl Fs {
 
     async fn create_open(
         &self,
-        op: impl FnOnce(Ino) -> Op,
+        session: SessionId,
+        op: &impl Fn(Ino) -> Op,
         open: OpenMode,
     ) -> Result<(Attr, Handle), Errno> {
-        let creator = self.session.id();
         let ino = self.session.next_inode().await;
         let file = self.files.get(ino);
         file.state.lock().pinning = Some(CREATION);
-        let created = self.new_inode(op(ino), creator).await;
+        let created = self.new_inode(session, op(ino)).await;
         file.state.lock().pinning = None;
         let attr = created?;
         let handle = self.files.open(&file, open, Some(CREATION), None);
-        if self.session.id() != creator {
-            // The session was lost meanwhile, and with it the pin that came with the file.
-            if let Err(errno) = self.pin(&file).await {
-                self.release(handle).await;
-                return Err(errno);
-            }
+        self.grants.created(&file, attr.clone(), session);
+        if self.session.id() == session {
+            return Ok((attr, handle));
         }
-        self.grants.created(&file, attr.clone(), creator);
-        Ok((attr, handle))
+        // The pin that came with the file has ended with the session.
+        if let Err(errno) = self.pin(&file).await {
+            self.release(handle).await;
+            // A file without a name has left no trace and can be created again. A named one was
+            // there for other mounts to see.
+            let was_seen = errno == Errno::Stale && attr.nlink > 0;
+            return Err(if was_seen { Errno::Io } else { errno });
+        }
+        Ok((self.attr_after_change(attr, session).await, handle))
     }
 
     /// One more name.
@@ -112,35 +123,39 @@ impl Fs {
             file.state.lock().gone = false;
         }
         let op = Op::Link { ino, parent, name: name.to_vec() };
-        self.change_inode(ino, op).await
+        self.change_inode(ino, &[(parent, name)], &op).await
     }
 
     /// Remove a name of something that is not a directory.
     pub async fn unlink(&self, parent: Ino, name: &[u8]) -> Result<(), Errno> {
         self.must_be_writable()?;
-        let _losing = self.keep_what_is_open(parent, name).await?;
-        match self.session.mutate(Op::Unlink { parent, name: name.to_vec() }).await? {
-            Reply::Removed(removed) => {
-                self.unlinked(removed);
-                Ok(())
-            }
-            _ => Err(Errno::Io),
-        }
+        let attempt = |session| async move {
+            let _losing = self.keep_what_is_open(parent, name).await?;
+            let op = Op::Unlink { parent, name: name.to_vec() };
+            let Reply::Removed(removed) = self.session.mutate(session, op).await? else {
+                return Err(Errno::Io);
+            };
+            self.unlinked(session, removed);
+            Ok(())
+        };
+        self.session.change(Effect::Destroys(&[(parent, name)]), attempt).await
     }
 
     /// Remove an empty directory.
     pub async fn rmdir(&self, parent: Ino, name: &[u8]) -> Result<(), Errno> {
         self.must_be_writable()?;
-        if self.remove_held(parent, name, true).await.is_some() {
-            return Ok(());
-        }
-        match self.session.mutate(Op::Rmdir { parent, name: name.to_vec() }).await? {
-            Reply::Removed(removed) => {
-                self.removed.remember(removed.attr);
-                Ok(())
+        let attempt = |session| async move {
+            if self.remove_held(parent, name, true).await.is_some() {
+                return Ok(());
             }
-            _ => Err(Errno::Io),
-        }
+            let op = Op::Rmdir { parent, name: name.to_vec() };
+            let Reply::Removed(removed) = self.session.mutate(session, op).await? else {
+                return Err(Errno::Io);
+            };
+            self.removed.remember(removed.attr);
+            Ok(())
+        };
+        self.session.change(Effect::Destroys(&[(parent, name)]), attempt).await
     }
 
     /// Rename. Where it replaces a file, the new file's data is committed first: after a crash there is the old
@@ -154,6 +169,17 @@ impl Fs {
         mode: RenameMode,
     ) -> Result<(), Errno> {
         self.must_be_writable()?;
+        let names = [(parent, name), (new_parent, new_name)];
+        let attempt = |session| self.rename_in(session, names, mode);
+        self.session.change(Effect::Destroys(&names), attempt).await
+    }
+
+    async fn rename_in(
+        &self,
+        session: SessionId,
+        [(parent, name), (new_parent, new_name)]: [Name<'_>; 2],
+        mode: RenameMode,
+    ) -> Result<(), Errno> {
         let is_plain = parent == new_parent && mode != RenameMode::Exchange;
         if is_plain && self.rename_held(parent, name, new_name).await.is_some() {
             return Ok(());
@@ -168,13 +194,14 @@ impl Fs {
         };
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let rename = Rename { parent, name, new_parent, new_name, mode };
-        let Reply::Renamed { moved, replaced } = self.session.mutate(Op::Rename(rename)).await?
+        let Reply::Renamed { moved, replaced } =
+            self.session.mutate(session, Op::Rename(rename)).await?
         else {
             return Err(Errno::Io);
         };
-        moved.iter().for_each(|attr| self.told(attr, Changed::Names));
+        moved.iter().for_each(|attr| self.told(session, attr, Changed::Names));
         if let Some(removed) = replaced {
-            self.unlinked(removed);
+            self.unlinked(session, removed);
         }
         Ok(())
     }
@@ -191,6 +218,7 @@ impl Fs {
         if let Some(dir) = self.session.past().listed(dir) {
             return self.list_snapshots(dir, after).await;
         }
+        let session = self.session.id();
         let answer = self.session.query_cached(Query::ReadDir { dir, after, limit, attrs }).await;
         let answer = self.found_in(dir, answer).await?;
         let Answer::Entries { parent, mut entries, end } = answer else {
@@ -203,7 +231,7 @@ impl Fs {
         for entry in &mut entries {
             if let Some(attr) = entry.attr.take() {
                 // One that was removed meanwhile is listed without attributes.
-                entry.attr = self.freshen(attr).await.ok();
+                entry.attr = self.freshen(attr, session).await.ok();
             }
         }
         Ok(Listing { parent, entries, end })
@@ -240,27 +268,22 @@ impl Fs {
         found
     }
 
-    async fn new_inode(&self, op: Op, creator: SessionId) -> Result<Attr, Errno> {
+    async fn new_inode(&self, session: SessionId, op: Op) -> Result<Attr, Errno> {
         if let Op::Create(create) = &op
-            && let Some(attr) = self.make_held(create, creator)
+            && let Some(attr) = self.make_held(create, session)
         {
             return Ok(attr);
         }
-        let made = match self.session.mutate(op).await {
-            // The session was lost meanwhile, of which its number is. The kernel asks again.
-            Err(Errno::Invalid) if self.session.id() != creator => Err(Errno::Stale),
-            made => made,
-        };
-        match made? {
+        match self.session.mutate(session, op).await? {
             Reply::Inode(attr) | Reply::HeldDirectory(attr) => Ok(attr),
             _ => Err(Errno::Io),
         }
     }
 
     /// A name of a file is gone. With the last one, dirty data of a file that is open nowhere is gone too.
-    fn unlinked(&self, removed: Removed) {
+    fn unlinked(&self, session: SessionId, removed: Removed) {
         let Removed { attr, open_elsewhere } = removed;
-        self.told(&attr, Changed::Names);
+        self.told(session, &attr, Changed::Names);
         let (ino, has_no_name) = (attr.ino, attr.nlink == 0);
         if has_no_name {
             self.removed.remember(attr);

@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use super::{Allocate, Fs, Handle, Seek};
 use crate::client::core::layers::Source;
+use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::types::limits::FILE_BYTES_MAX;
-use crate::types::{Attr, Errno, Ino, Timestamp};
+use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
 use crate::wire::mutations::{CloneRange, Op, Reply};
 
 /// How much of a map is looked at first for data or a hole, in bytes of the file; then ever more.
@@ -27,46 +28,62 @@ impl Fs {
         what: Allocate,
     ) -> Result<(), Errno> {
         self.must_be_writable()?;
-        let (file, _) = self.file_of(handle)?;
         let end = offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or(Errno::FileTooBig)?;
-        let _order = file.order.lock().await;
-        self.save_held(&file).await?;
-        loop {
-            let session = self.session.id();
-            let done = self.allocate(&file, range.clone(), what).await;
-            if !self.is_undone(session, &done) {
-                return done;
+        let attempt = |session| self.allocate(session, handle, range.clone(), what);
+        match what {
+            Allocate::Reserve { .. } => self.session.change(Effect::Adds(&[]), attempt).await,
+            Allocate::Punch | Allocate::Zero { .. } => {
+                self.cut(&self.file_of(handle)?.0, attempt).await
             }
         }
     }
 
+    /// Runs a change that discards content of a file.
+    async fn cut<T, Attempt: Future<Output = Result<T, Errno>>>(
+        &self,
+        file: &File,
+        attempt: impl Fn(SessionId) -> Attempt,
+    ) -> Result<T, Errno> {
+        let (session, was_dirty) = (self.session.id(), !file.state.lock().is_clean());
+        let outcome = self.session.change(Effect::Destroys(&[(file.ino, b"")]), attempt).await;
+        if outcome.is_err() && was_dirty && self.session.id() != session {
+            // An attempt drops buffered bytes before it asks the monitors, and no later one succeeded.
+            self.flusher.fail(&mut file.state.lock(), Errno::Io);
+        }
+        outcome
+    }
+
     async fn allocate(
         &self,
-        file: &Arc<File>,
+        session: SessionId,
+        handle: Handle,
         range: Range<u64>,
         what: Allocate,
     ) -> Result<(), Errno> {
-        let _held = self.grants.hold(file).await?;
+        let (file, _) = &self.file_of(handle)?;
+        let _order = file.order.lock().await;
+        self.save_held(file).await?;
+        let _held = self.grants.hold(session, file).await?;
         if !matches!(what, Allocate::Punch) {
             self.check_room(file, &range).await?;
         }
         if matches!(what, Allocate::Punch | Allocate::Zero { .. }) {
-            self.punch(file, range.clone()).await?;
+            self.punch(session, file, range.clone()).await?;
         }
         let grow = match what {
             Allocate::Reserve { keep_size } | Allocate::Zero { keep_size } => !keep_size,
             Allocate::Punch => false,
         };
         if grow && range.end > file.state.lock().held_size()? {
-            self.set_size(file, range.end, Some(self.session.now())).await?;
+            self.set_size(session, file, range.end, Some(self.session.now())).await?;
         }
         Ok(())
     }
 
     /// Refuses what the servers have no room for. Nothing is set aside: until it is written, others may take it.
     async fn check_room(&self, file: &Arc<File>, range: &Range<u64>) -> Result<(), Errno> {
-        let attr = file.state.lock().overlay();
+        let attr = self.held_attr(file).await;
         let (size, stored) = attr.map_or((0, 0), |attr| (attr.size, attr.stored));
         let behind = range.end - size.clamp(range.start, range.end);
         // Of what lies before the end, so much may be there already.
@@ -118,24 +135,22 @@ impl Fs {
         length: u64,
     ) -> Result<u64, Errno> {
         self.must_be_writable()?;
-        let ((from, from_ino), (to, to_ino)) = (self.file_of(from)?, self.file_of(to)?);
-        let mtime = Timestamp::default();
-        let range =
-            CloneRange { from: from_ino, from_offset, to: to_ino, to_offset, length, mtime };
-        loop {
-            let session = self.session.id();
-            let copied = match from_ino.is_past() {
-                true => self.copy_from_past(&to, range).await,
-                false => self.copy_between(&from, &to, range).await,
-            };
-            if !self.is_undone(session, &copied) {
-                return copied;
+        let attempt = |session| async move {
+            let ((from, from_ino), (to, to_ino)) = (self.file_of(from)?, self.file_of(to)?);
+            let mtime = Timestamp::default();
+            let range =
+                CloneRange { from: from_ino, from_offset, to: to_ino, to_offset, length, mtime };
+            match from_ino.is_past() {
+                true => self.copy_from_past(session, &to, range).await,
+                false => self.copy_between(session, &from, &to, range).await,
             }
-        }
+        };
+        self.session.change(Effect::Adds(&[]), attempt).await
     }
 
     async fn copy_between(
         &self,
+        session: SessionId,
         from: &Arc<File>,
         to: &Arc<File>,
         range: CloneRange,
@@ -145,11 +160,12 @@ impl Fs {
         let is_one = range.from == range.to;
         let _second_order = if is_one { None } else { Some(second.order.lock().await) };
         // Whoever holds one of them may take long to give it up, and nobody is to wait for the other meanwhile.
-        drop(self.grants.hold(first).await?);
-        drop(self.grants.hold(second).await?);
-        let _first_held = self.grants.hold(first).await?;
+        drop(self.grants.hold(session, first).await?);
+        drop(self.grants.hold(session, second).await?);
+        let _first_held = self.grants.hold(session, first).await?;
         // Not twice of one file: a recall that comes in between lets nobody in and waits until the first ends.
-        let _second_held = if is_one { None } else { Some(self.grants.hold(second).await?) };
+        let _second_held =
+            if is_one { None } else { Some(self.grants.hold(session, second).await?) };
         // One after the other: it may be one file, with one lock.
         let volume = from.state.lock().volume();
         if to.state.lock().volume() != volume {
@@ -161,28 +177,34 @@ impl Fs {
         if range.length > 0 {
             self.flush_or_fail(from).await?;
         }
-        self.share(to, range, Op::Clone).await
+        self.share(session, to, range, Op::Clone).await
     }
 
     /// The same from a file that a snapshot shows.
-    async fn copy_from_past(&self, to: &Arc<File>, range: CloneRange) -> Result<u64, Errno> {
+    async fn copy_from_past(
+        &self,
+        session: SessionId,
+        to: &Arc<File>,
+        range: CloneRange,
+    ) -> Result<u64, Errno> {
         let past = self.session.past();
         let (attr, origin) = (past.attr(range.from), past.origin(range.from));
         let (from_size, (snapshot, from)) =
             attr.map(|attr| attr.size).zip(origin).ok_or(Errno::Stale)?;
         let _order = to.order.lock().await;
-        let _held = self.grants.hold(to).await?;
+        let _held = self.grants.hold(session, to).await?;
         if to.state.lock().volume() != snapshot.volume {
             return Err(Errno::CrossVolume);
         }
         let to_size = to.state.lock().held_size()?;
         let range = CloneRange { from, ..clonable(range, from_size, to_size)? };
-        self.share(to, range, |range| Op::CloneAsOf { snapshot, range }).await
+        self.share(session, to, range, |range| Op::CloneAsOf { snapshot, range }).await
     }
 
     /// Has the monitors share what lies in a range; how many bytes that was. The caller holds the file's order and grant.
     async fn share(
         &self,
+        session: SessionId,
         to: &Arc<File>,
         mut range: CloneRange,
         op: impl Fn(CloneRange) -> Op,
@@ -192,22 +214,22 @@ impl Fs {
         }
         self.flush_or_fail(to).await?;
         range.mtime = self.session.now();
-        let attr = loop {
-            match self.content_op(to, op(range)).await {
+        let cloned = |state: &mut FileState, attr: Attr| {
+            state.set_size(attr.size);
+            state.set_mtime(None);
+            state.map.at_version(attr.dv);
+            state.map.forget();
+            state.rebase(attr);
+        };
+        loop {
+            match self.content_op(session, to, op(range), cloned).await {
                 // Too many extents for one command: a shorter part. The caller asks for the rest.
                 Err(Errno::TooBig) if range.length > BLOCK64 => {
                     range.length = block_start(range.length / 2).max(BLOCK64);
                 }
-                answer => break answer?,
+                answer => return answer.map(|_| range.length),
             }
-        };
-        let mut state = to.state.lock();
-        state.set_size(attr.size);
-        state.set_mtime(None);
-        state.map.at_version(attr.dv);
-        state.map.forget();
-        state.rebase(attr);
-        Ok(range.length)
+        }
     }
 
     pub(super) async fn truncate(
@@ -219,35 +241,37 @@ impl Fs {
         if size > FILE_BYTES_MAX {
             return Err(Errno::FileTooBig);
         }
-        let file = self.files.get(ino);
-        let _order = file.order.lock().await;
-        self.save_held(&file).await?;
-        let attr = loop {
-            let session = self.session.id();
-            let held = self.grants.hold(&file).await?;
-            let attr = self.set_size(&file, size, mtime).await;
+        let file = &self.files.get(ino);
+        let attempt = |session| async move {
+            let _order = file.order.lock().await;
+            self.save_held(file).await?;
+            let held = self.grants.hold(session, file).await?;
+            let attr = self.set_size(session, file, size, mtime).await;
             drop(held);
-            if !self.is_undone(session, &attr) {
-                break attr;
+            let state = file.state.lock();
+            if state.handles == 0 && state.may_release() {
+                // Truncated by name: nobody will close it.
+                self.flusher.release_later(file);
             }
+            Ok((attr?, session))
         };
-        let state = file.state.lock();
-        if state.handles == 0 && state.may_release() {
-            // Truncated by name: nobody will close it.
-            self.flusher.release_later(&file);
-        }
-        attr
+        let (attr, session) = self.cut(file, attempt).await?;
+        Ok(self.attr_after_change(attr, session).await)
     }
 
     /// Sets the size; the caller holds the file's order and grant.
     async fn set_size(
         &self,
+        session: SessionId,
         file: &Arc<File>,
         size: u64,
         mtime: Option<Timestamp>,
     ) -> Result<Attr, Errno> {
         let before = {
             let mut state = file.state.lock();
+            if !state.is_held_in(session) {
+                return Err(Errno::Stale);
+            }
             let (before, size_before) = (state.buffer.weight(), state.size());
             // At once, for readers: what lay under what is dropped is older.
             if size < size_before {
@@ -257,28 +281,33 @@ impl Fs {
             size_before
         };
         self.settle(file).await;
+        let truncated = |state: &mut FileState, attr: Attr| {
+            state.truncate(size);
+            state.emptied |= size == 0 && before > 0;
+            state.map.advance(attr.dv);
+            if mtime.is_some() {
+                state.set_mtime(None);
+            }
+            state.rebase(attr);
+        };
         let op = Op::Truncate { ino: file.ino, size, mtime };
-        let attr = self.content_op(file, op).await.inspect_err(|errno| {
+        self.content_op(session, file, op, truncated).await.inspect_err(|errno| {
             let mut state = file.state.lock();
-            let size = state.size().max(before);
-            state.set_size(size);
+            if state.is_held_in(session) {
+                let size = state.size().max(before);
+                state.set_size(size);
+            }
             self.not_changed(&mut state, *errno);
-        })?;
-        let mut state = file.state.lock();
-        state.truncate(size);
-        state.emptied |= size == 0 && before > 0;
-        state.map.advance(attr.dv);
-        if mtime.is_some() {
-            state.set_mtime(None);
-        }
-        state.rebase(attr);
-        drop(state);
-        file.changed.notify_waiters();
-        file.state.lock().overlay().ok_or(Errno::Io)
+        })
     }
 
     /// Makes a hole; the caller holds the file's order and grant.
-    async fn punch(&self, file: &Arc<File>, range: Range<u64>) -> Result<(), Errno> {
+    async fn punch(
+        &self,
+        session: SessionId,
+        file: &Arc<File>,
+        range: Range<u64>,
+    ) -> Result<(), Errno> {
         let size = file.state.lock().held_size()?;
         let end = range.end.min(size);
         if range.start >= end {
@@ -288,32 +317,25 @@ impl Fs {
         // The last block of the file is whole, however short it is.
         let last = if end == size { end.next_multiple_of(BLOCK64) } else { block_start(end) };
         if first >= last {
-            return self.write_zeros(file, range.start..end).await;
+            return self.write_zeros(session, file, range.start..end).await;
         }
-        self.write_zeros(file, range.start..first).await?;
+        self.write_zeros(session, file, range.start..first).await?;
         if last < end {
-            self.write_zeros(file, last..end).await?;
+            self.write_zeros(session, file, last..end).await?;
         }
-        let session = {
+        {
             let mut state = file.state.lock();
+            if !state.is_held_in(session) {
+                return Err(Errno::Stale);
+            }
             let before = state.buffer.weight();
             state.buffer.punch(&(first..last));
             // At once, for readers: what lay under what is dropped is older.
             state.map.punch(&(first..last));
             self.flusher.note(file, &mut state, before);
-            state.session
-        };
-        self.settle(file).await;
-        let not_done = |errno| self.not_changed(&mut file.state.lock(), errno);
-        let is_same = {
-            let state = file.state.lock();
-            state.grant.is_held() && state.session == session
-        };
-        if !is_same {
-            // What was on its way is written again, and would fill the hole.
-            not_done(Errno::Stale);
-            return Err(Errno::Stale);
         }
+        self.settle(file).await;
+        let not_done = |errno: &Errno| self.not_changed(&mut file.state.lock(), *errno);
         // The end of the file may have been in what was just forgotten.
         let size = {
             let state = file.state.lock();
@@ -322,19 +344,18 @@ impl Fs {
         };
         if let Some(size) = size {
             let op = Op::Truncate { ino: file.ino, size, mtime: None };
-            let sized = self.content_op(file, op).await;
-            sized.inspect_err(|errno| not_done(*errno))?;
+            let resized = |state: &mut FileState, attr: Attr| state.map.advance(attr.dv);
+            self.content_op(session, file, op, resized).await.inspect_err(not_done)?;
         }
         let mtime = self.session.now();
-        let (offset, length) = (first, last - first);
-        let punched = self.content_op(file, Op::Punch { ino: file.ino, offset, length, mtime });
-        let attr = punched.await.inspect_err(|errno| not_done(*errno))?;
-        let mut state = file.state.lock();
-        state.map.punch(&(first..last));
-        state.map.advance(attr.dv);
-        state.set_mtime(Some(mtime));
-        state.rebase(attr);
-        Ok(())
+        let punched = |state: &mut FileState, attr: Attr| {
+            state.map.punch(&(first..last));
+            state.map.advance(attr.dv);
+            state.set_mtime(Some(mtime));
+            state.rebase(attr);
+        };
+        let op = Op::Punch { ino: file.ino, offset: first, length: last - first, mtime };
+        self.content_op(session, file, op, punched).await.inspect_err(not_done).map(drop)
     }
 
     /// Waits until every command about the file was answered.
@@ -345,13 +366,25 @@ impl Fs {
         }
     }
 
-    /// A command that changes the content of a file beside commits.
-    async fn content_op(&self, file: &File, op: Op) -> Result<Attr, Errno> {
+    /// Sends a command that changes the content of a file beside commits. `applied` updates the
+    /// file's state, unless the grant has ended: other mounts may have changed the file by then.
+    async fn content_op(
+        &self,
+        session: SessionId,
+        file: &File,
+        op: Op,
+        applied: impl FnOnce(&mut FileState, Attr),
+    ) -> Result<Attr, Errno> {
         let _changing = file.change();
-        let Reply::Inode(attr) = self.session.mutate(op).await? else { return Err(Errno::Io) };
-        if let Some(replay) = file.state.lock().grant.replay_mut() {
-            // The session was lost meanwhile, and this was done before: nobody else has changed the file.
+        let Reply::Inode(attr) = self.session.mutate(session, op).await? else {
+            return Err(Errno::Io);
+        };
+        let mut state = file.state.lock();
+        if let Some(replay) = state.grant.replay_mut() {
+            // The monitors applied this before the session ended, so the new version is our own.
             replay.committed(attr.dv);
+        } else if state.is_held_in(session) {
+            applied(&mut state, attr.clone());
         }
         Ok(attr)
     }

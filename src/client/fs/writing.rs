@@ -7,12 +7,13 @@ use bytes::Bytes;
 
 use super::{Fs, Handle, Place};
 use crate::client::core::layers::{Segment, Source};
+use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::files::OpenFile;
 use crate::client::write::admission::{Admission, Claim, Growth};
-use crate::types::Errno;
 use crate::types::limits::FILE_BYTES_MAX;
+use crate::types::{Errno, SessionId};
 
 impl Fs {
     /// Write all of `data`; at which offset. It is buffered when this returns; durable, if the handle or the write is `sync`.
@@ -27,10 +28,20 @@ impl Fs {
         if !open.mode.write {
             return Err(Errno::BadHandle);
         }
-        let at = self.write_content(&open.file, place, &data).await?;
+        let (file, data) = (&open.file, &data);
+        let attempt = |session| async move {
+            let _order = file.order.lock().await;
+            self.files.handle(handle)?.take_missed_loss()?;
+            let _held = self.grants.hold(session, file).await?;
+            self.write_held(session, file, place, data).await
+        };
+        let written = self.session.change(Effect::Adds(&[]), attempt).await;
+        // One failure reports a loss, whichever check has found it.
+        let at = written.map_err(|errno| open.take_missed_loss().err().unwrap_or(errno))?;
         if sync || open.mode.sync {
-            self.flusher.flush(&open.file).await;
-            open.file.state.lock().take_failure(&open.seen)?;
+            self.flusher.flush(file).await;
+            self.save_steps_of(file.ino).await;
+            self.report_synced(handle, &open)?;
         }
         Ok(at)
     }
@@ -44,7 +55,7 @@ impl Fs {
     ) -> Option<Result<u64, Errno>> {
         let open = self.files.handle(handle).ok()?;
         let OpenFile { file, mode, .. } = &*open;
-        if mode.sync || !mode.write || !self.session.lease_holds() {
+        if mode.sync || !mode.write || !self.session.is_working() {
             return None;
         }
         let _order = file.order.try_lock().ok()?;
@@ -52,7 +63,7 @@ impl Fs {
         let offset = place.offset(state.size());
         let range = range(offset, data).ok()?;
         let ready = state.may_use() && state.buffer.missing(&range, state.size()).next().is_none();
-        if !ready {
+        if !ready || open.has_missed_loss(&state) {
             return None;
         }
         let admission = self.flusher.admit(state.volume(), blocks_of(&range), Growth::All);
@@ -61,34 +72,15 @@ impl Fs {
         Some(Ok(offset))
     }
 
-    /// Writes there; at which offset.
-    pub(super) async fn write_content(
+    /// Writes into the buffer and returns the offset. The caller holds the file's order and grant.
+    /// Fails with [`Errno::Stale`] if the grant ends with its session.
+    async fn write_held(
         &self,
+        session: SessionId,
         file: &Arc<File>,
         place: Place,
         data: &[u8],
     ) -> Result<u64, Errno> {
-        let _order = file.order.lock().await;
-        loop {
-            let _held = self.grants.hold(file).await?;
-            let holder = file.state.lock().session;
-            match self.write_held(file, place, data).await {
-                // The grant went with the session while this waited: again, under another.
-                Err(Errno::Stale) if self.session.id() != holder => {}
-                written => return written,
-            }
-        }
-    }
-
-    /// [`Self::write_content`] for a caller that holds the file's order and grant. [`Errno::Stale`] when the grant
-    /// was lost with the session.
-    pub(super) async fn write_held(
-        &self,
-        file: &Arc<File>,
-        place: Place,
-        data: &[u8],
-    ) -> Result<u64, Errno> {
-        let holder = file.state.lock().session;
         let offset = place.offset(file.state.lock().size());
         let range = range(offset, data)?;
         let _claim = self.claim(file, &range).await?;
@@ -98,7 +90,7 @@ impl Fs {
         loop {
             let unread: Vec<u64> = {
                 let mut state = file.state.lock();
-                if !state.grant.is_held() || state.session != holder {
+                if !state.is_held_in(session) || self.session.id() != session {
                     return Err(Errno::Stale);
                 }
                 let is_read = |block: &u64| blocks.iter().any(|(read, _)| read == block);
@@ -139,6 +131,7 @@ impl Fs {
 
     pub(super) async fn write_zeros(
         &self,
+        session: SessionId,
         file: &Arc<File>,
         range: Range<u64>,
     ) -> Result<(), Errno> {
@@ -147,7 +140,7 @@ impl Fs {
         while at < range.end {
             let count = (range.end - at).min(PORTION);
             let zeros = vec![0; usize::try_from(count).expect("at most a portion")];
-            self.write_held(file, Place::At(at), &zeros).await?;
+            self.write_held(session, file, Place::At(at), &zeros).await?;
             at += count;
         }
         Ok(())

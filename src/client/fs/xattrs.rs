@@ -78,7 +78,7 @@ impl Fs {
             return Ok(());
         }
         let (name, value) = (name.to_vec(), value.to_vec());
-        self.change_inode(ino, Op::SetXattr { ino, name, value, mode, takes_setgid })
+        self.change_inode(ino, &[], &Op::SetXattr { ino, name, value, mode, takes_setgid })
             .await
             .map(drop)
     }
@@ -86,7 +86,7 @@ impl Fs {
     /// Remove an extended attribute.
     pub async fn removexattr(&self, ino: Ino, name: &[u8]) -> Result<(), Errno> {
         self.may_change(name)?;
-        self.change_inode(ino, Op::RemoveXattr { ino, name: name.to_vec() }).await.map(drop)
+        self.change_inode(ino, &[], &Op::RemoveXattr { ino, name: name.to_vec() }).await.map(drop)
     }
 
     fn may_change(&self, name: &[u8]) -> Result<(), Errno> {
@@ -156,7 +156,9 @@ impl Fs {
 
     /// The next to ask need not compute it again.
     async fn store_md5(&self, ino: Ino, dv: DataVersion, md5: [u8; 16]) {
-        if let Err(errno) = self.session.mutate(Op::SetMd5 { ino, dv, md5 }).await {
+        if let Err(errno) =
+            self.session.mutate(self.session.id(), Op::SetMd5 { ino, dv, md5 }).await
+        {
             log::debug!("inode {ino}: its MD5 was not stored: {errno}");
         }
         let Some(file) = self.files.find(ino) else {

@@ -32,11 +32,12 @@ use super::files::Files;
 use super::fs::args::Handle;
 use super::session::Session;
 use super::vital;
+use crate::client::core::lock_history::{LockHistory, WasHeld};
 use crate::client::core::locks::OwnLocks;
 use crate::types::{Errno, Ino, LockKind, LockOwner, LockRange, LockRequest, SessionId};
 use crate::wire::locks::SetLock;
 use crate::wire::metadata::Request;
-use crate::wire::mutations::{Op, Reply};
+use crate::wire::mutations::Op;
 
 /// How long closing a file waits until its locks are given up.
 const UNLOCK_TIMEOUT: Duration = Duration::from_millis(400);
@@ -47,6 +48,8 @@ pub(crate) struct Locks {
     waits: Arc<Waits>,
     /// Files on which somebody here holds or wants a lock.
     table: Mutex<HashMap<Ino, Arc<FileLocks>>>,
+    /// Locked after a file's own locks, and before the table of files.
+    history: Mutex<LockHistory>,
     runtime: runtime::Handle,
 }
 
@@ -73,6 +76,7 @@ impl Locks {
             session,
             files,
             table: Mutex::default(),
+            history: Mutex::default(),
             runtime: runtime::Handle::current(),
         })
     }
@@ -188,7 +192,11 @@ impl Locks {
         let files: Vec<_> =
             self.table.lock().iter().map(|(ino, file)| (*ino, Arc::clone(file))).collect();
         for (ino, file) in files {
-            for handle in file.own.lock().lost(session) {
+            let mut own = file.own.lock();
+            if own.has_any_of(session) {
+                self.history.lock().ended(ino, session, self.session.monotonic());
+            }
+            for handle in own.lost(session) {
                 log::error!(
                     "inode {ino}: a program's lock is lost with the session; it is told EIO"
                 );
@@ -199,91 +207,105 @@ impl Locks {
         self.waits.all_try();
     }
 
+    /// The files on which this mount held a lock at or after that time, and no longer does.
+    pub(crate) fn held_since(&self, time: Duration) -> Vec<(Ino, WasHeld)> {
+        self.history.lock().since(time)
+    }
+
+    /// Tries for a lock once. A try that a lost session interrupts has no effect, and is repeated.
     async fn attempt(
         self: &Arc<Self>,
         handle: Handle,
         request: LockRequest,
         ticket: Option<u64>,
     ) -> Result<Granted, Errno> {
+        loop {
+            let session = self.session.when_recovered().await;
+            let outcome = self.attempt_in(session, handle, request, ticket).await;
+            if !self.session.was_not_applied(session, &outcome) {
+                return outcome;
+            }
+        }
+    }
+
+    async fn attempt_in(
+        self: &Arc<Self>,
+        session: SessionId,
+        handle: Handle,
+        request: LockRequest,
+        ticket: Option<u64>,
+    ) -> Result<Granted, Errno> {
         let file = self.of(request.ino);
         let turn = Arc::clone(&file.order).lock_owned().await;
+        if file.own.lock().is_met(&request) {
+            // This answer comes from memory, so the lock must still be ours.
+            self.session.wait_for_lease().await;
+        }
         self.files.handle(handle)?;
-        let session = self.session.id();
-        if file.own.lock().has_lost(&request, session) {
-            return Err(Errno::Io);
+        if self.session.id() != session {
+            return Err(Errno::Stale);
         }
         if file.own.lock().is_met(&request) {
             let (locks, turn, undo) = (Arc::clone(self), Some(turn), Vec::new());
             return Ok(Granted { locks, file, turn, handle, session, undo });
         }
         let (tell, told) = oneshot::channel();
-        let change = Arc::clone(self).change(file, turn, handle, request, ticket);
+        let locks = Arc::clone(self);
         // By itself, so that it is carried through when the caller stops waiting. Then what was granted is
         // dropped unused, here or on the way.
-        vital::spawn(async move { drop(tell.send(change.await)) });
+        vital::spawn(async move {
+            let (steps, undo) = {
+                let own = file.own.lock();
+                (own.steps(&request), request.mode.map_or(Vec::new(), |_| own.undo(&request)))
+            };
+            let changed = locks.change(&file, (session, handle), &steps, ticket).await;
+            let turn = Some(turn);
+            drop(tell.send(changed.map(|()| Granted { locks, file, turn, handle, session, undo })));
+        });
         told.await.unwrap_or(Err(Errno::Io))
     }
 
-    /// Asks the monitors, and remembers what they have done.
+    /// Asks the monitors for these changes and remembers those that they made. Returns the outcome
+    /// of the last one, or [`Errno::Stale`] if the session has ended, and all its locks with it.
     async fn change(
-        self: Arc<Self>,
-        file: Arc<FileLocks>,
-        turn: Turn,
-        handle: Handle,
-        request: LockRequest,
-        ticket: Option<u64>,
-    ) -> Result<Granted, Errno> {
-        let (steps, undo) = {
-            let own = file.own.lock();
-            (own.steps(&request), own.undo(&request))
-        };
-        let session = self.session.id();
-        let replies = self.ask(session, &steps, ticket).await.ok_or(Errno::Io)?;
-        for (step, reply) in steps.iter().zip(&replies) {
-            if is_done(step, reply) {
-                file.own.lock().done(step, handle, session);
-            }
-        }
-        match replies.last() {
-            Some(reply) if is_done(&request, reply) => {}
-            Some(Err(errno)) => return Err(*errno),
-            _ => return Err(Errno::Io),
-        }
-        let undo = if request.mode.is_some() { undo } else { Vec::new() };
-        Ok(Granted { locks: self, file, turn: Some(turn), handle, session, undo })
-    }
-
-    /// Has the monitors do that in this session. `None` when it is over: then nothing is held.
-    async fn ask(
         &self,
-        session: SessionId,
+        file: &FileLocks,
+        (session, handle): (SessionId, Handle),
         steps: &[LockRequest],
         ticket: Option<u64>,
-    ) -> Option<Vec<Result<Reply, Errno>>> {
-        if self.session.id() != session {
-            return None;
-        }
-        let replies = self.mutate(steps, ticket).await;
-        if self.session.id() == session {
-            return Some(replies);
-        }
-        // In which session it was done is not known: it must be in none.
-        let unlocks: Vec<LockRequest> =
-            steps.iter().map(|step| LockRequest { mode: None, ..*step }).collect();
-        self.mutate(&unlocks, None).await;
-        None
-    }
-
-    async fn mutate(
-        &self,
-        steps: &[LockRequest],
-        ticket: Option<u64>,
-    ) -> Vec<Result<Reply, Errno>> {
+    ) -> Result<(), Errno> {
         let set = |request: &LockRequest| {
             let ticket = ticket.filter(|_| request.mode.is_some());
             Op::Lock(SetLock { request: *request, ticket })
         };
-        self.session.mutate_all(steps.iter().map(set).collect()).await
+        let replies = self.session.mutate_all(session, steps.iter().map(set).collect()).await;
+        // Under this lock, so that `lost` either sees the change or has replaced the session already.
+        let mut own = file.own.lock();
+        if self.session.id() != session {
+            return Err(Errno::Stale);
+        }
+        let mut outcome = Ok(());
+        for (step, reply) in steps.iter().zip(replies) {
+            outcome = match reply {
+                // The locks of a file go with the file.
+                Err(Errno::Stale) if step.mode.is_none() => Ok(()),
+                reply => reply.map(drop),
+            };
+            if outcome.is_ok() {
+                own.done(step, handle, session);
+                self.note_change(step.ino, session);
+            }
+        }
+        outcome
+    }
+
+    /// Any change may end a lock, because a weaker one can replace it.
+    fn note_change(&self, ino: Ino, session: SessionId) {
+        let (mut history, now) = (self.history.lock(), self.session.monotonic());
+        history.ended(ino, session, now);
+        if history.is_long() {
+            history.prune(self.files.oldest_unsaved().unwrap_or(now));
+        }
     }
 
     /// Gives up everything of those that `whose` names when it is their turn.
@@ -303,14 +325,18 @@ impl Locks {
         file.closing.send_modify(|closing| *closing += 1);
         let work = vital::spawn(async move {
             let turn = turn.await;
+            // The locks of a lost session are dropped first. They must not be released in the next.
+            let session = locks.session.when(|contact| !contact.is_forgetting()).await.session();
             let unlock = |(kind, owner)| {
                 let (pid, range, mode) = (0, LockRange::WHOLE, None);
                 LockRequest { ino, kind, owner, pid, range, mode }
             };
             let steps: Vec<LockRequest> =
                 whose(&mut file.own.lock()).into_iter().map(unlock).collect();
-            if !steps.is_empty() {
-                locks.unlock(&file, &steps).await;
+            if !steps.is_empty()
+                && let Err(errno) = locks.change(&file, (session, Handle(0)), &steps, None).await
+            {
+                log::debug!("inode {ino}: a lock was not given up: {errno}");
             }
             file.closing.send_modify(|closing| *closing -= 1);
             drop((turn, file));
@@ -318,18 +344,6 @@ impl Locks {
         });
         // Longer than that nobody waits; the work goes on.
         drop(tokio::time::timeout(UNLOCK_TIMEOUT, work).await);
-    }
-
-    async fn unlock(&self, file: &FileLocks, steps: &[LockRequest]) {
-        let session = self.session.id();
-        let replies = self.ask(session, steps, None).await.into_iter().flatten();
-        for (step, reply) in steps.iter().zip(replies) {
-            if let Err(errno) = &reply {
-                // The file is gone, or the session: so is the lock.
-                log::debug!("inode {}: a lock was not given up: {errno}", step.ino);
-            }
-            file.own.lock().done(step, Handle(0), session);
-        }
     }
 
     fn of(&self, ino: Ino) -> Arc<FileLocks> {
@@ -350,14 +364,6 @@ impl Locks {
         if is_idle {
             table.remove(&ino);
         }
-    }
-}
-
-/// Whether a step was done: what is to be given up on a file that is gone is.
-fn is_done(step: &LockRequest, reply: &Result<Reply, Errno>) -> bool {
-    match reply {
-        Ok(_) => true,
-        Err(errno) => step.mode.is_none() && *errno == Errno::Stale,
     }
 }
 
@@ -389,9 +395,8 @@ impl Drop for Granted {
         let (locks, file) = (Arc::clone(&self.locks), Arc::clone(&self.file));
         let (turn, handle, session) = (self.turn.take(), self.handle, self.session);
         self.locks.runtime.spawn(async move {
-            let replies = locks.ask(session, &undo, None).await.into_iter().flatten();
-            for (step, _) in undo.iter().zip(replies).filter(|(step, reply)| is_done(step, reply)) {
-                file.own.lock().done(step, handle, session);
+            if let Err(errno) = locks.change(&file, (session, handle), &undo, None).await {
+                log::debug!("an unwanted lock has gone with its file or its session: {errno}");
             }
             drop(turn);
         });

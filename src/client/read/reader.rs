@@ -20,6 +20,7 @@ use super::blocks::{Blocks, Unit};
 use super::core::neighbours::{Neighbours, SMALL_FILE_MAX};
 use super::core::readahead::ReadAhead;
 use super::fetcher::Unreadable;
+use crate::client::core::contact::Lease;
 use crate::client::core::layers::{Segment, Source};
 use crate::client::file::{File, FileState, PageInvalidation};
 use crate::client::session::Session;
@@ -48,15 +49,6 @@ pub(crate) struct View {
     /// Its parts up to the end of the file.
     pub(crate) segments: Vec<Segment>,
     pub(crate) size: u64,
-}
-
-/// What can be said about a range without asking.
-enum Local {
-    View(View),
-    /// The grant is held, but the map is not known from here on.
-    Unknown(u64),
-    /// The monitors have to be asked.
-    NotHeld,
 }
 
 impl Reader {
@@ -133,20 +125,17 @@ impl Reader {
         range: &Range<u64>,
         ahead: &Mutex<ReadAhead>,
     ) -> Option<Vec<Bytes>> {
-        if !self.session.lease_holds() {
-            return None;
-        }
-        let here = {
+        let lease = self.session.lease()?;
+        let held = {
             let state = file.state.lock();
             if state.invalidation != PageInvalidation::No || !state.grant.is_settled() {
                 return None;
             }
-            local(&state, range)
+            state.grant.is_held().then(|| held(&state, range, &lease))
         };
-        let view = match here {
-            Local::View(view) => view,
-            Local::Unknown(_) => return None,
-            Local::NotHeld => self.cached_view(file, range)?,
+        let view = match held {
+            Some(view) => view.ok()?,
+            None => self.cached_view(file, range)?,
         };
         let mut parts = Vec::with_capacity(view.segments.len());
         for segment in view.segments {
@@ -167,12 +156,10 @@ impl Reader {
         // (In which the machine is awake.)
         let since = Instant::now();
         loop {
-            let here = file.when(|state| state.grant.is_settled().then(|| local(state, &range)));
-            match here.await {
-                Local::View(view) if self.session.lease_holds() => return Ok(view),
-                Local::View(_) => self.session.wait_for_lease().await,
-                Local::Unknown(from) => self.load(file, from).await?,
-                Local::NotHeld => {
+            match file.if_held(&self.session, |state, lease| held(state, &range, lease)).await {
+                Some(Ok(view)) => return Ok(view),
+                Some(Err(unknown)) => self.load(file, unknown).await?,
+                None => {
                     if let Some(view) = self.cached_view(file, &range) {
                         return Ok(view);
                     }
@@ -355,14 +342,9 @@ fn stripes_of(segments: &[Segment]) -> Vec<StripeId> {
     segments.iter().filter_map(stripe).collect()
 }
 
-fn local(state: &FileState, range: &Range<u64>) -> Local {
-    if !state.grant.is_held() {
-        return Local::NotHeld;
-    }
-    match compose(state, range, state.size()) {
-        Ok(view) => Local::View(view),
-        Err(unknown) => Local::Unknown(unknown),
-    }
+/// What a range of a held file reads as. `Err` is the first byte of which the map is not known.
+fn held(state: &FileState, range: &Range<u64>, _: &Lease) -> Result<View, u64> {
+    compose(state, range, state.size())
 }
 
 fn unheld(state: &FileState, range: &Range<u64>) -> Option<View> {

@@ -1,13 +1,14 @@
-//! The session: what makes a client one client in the eyes of the monitors, however often connections break.
+//! The session, by which the monitors know a client however often its connections break.
 //!
-//! It is renewed every 2 s. Each answer extends the lease, counted from when the renewal was sent (unless the client has
-//! kept others waiting for too long), and only under the lease is served what the client holds or has cached. While the
-//! monitors are away calls wait. A session that they have ended meanwhile is replaced by a new one, and whoever holds
-//! something under the old one hears of it ([`SessionLost`]).
+//! The client renews it every 2 s. Each answer extends the lease, counted from the moment when the
+//! renewal was sent, unless the client has kept others waiting for too long. Calls wait while the
+//! monitors are unreachable. If the monitors have ended the session meanwhile, the client opens a
+//! new one; [`contact`](super::core::contact) draws the states that it goes through then.
 //!
-//! Changes go through numbered slots, so that one whose answer was lost can be sent again and is done once. Numbers for
-//! new inodes and stripes are leased ahead; the tickets that the servers want to see come with renewals.
+//! This file also sends queries, and leases numbers for new inodes and stripes ahead of need.
+//! [`changes`] sends mutations.
 
+mod changes;
 mod keys;
 mod sealed_names;
 
@@ -15,18 +16,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, mpsc, watch};
 
+use super::core::contact::{Contact, Lease};
 use super::core::credits::{Credits, Spent};
 use super::core::full::Full;
 use super::core::id_map::IdMap;
 use super::core::ids::{LeasedIds, OpenStripes};
-use super::core::slots::{self, Slots, Taken};
+use super::core::losses::Losses;
+use super::core::slots::Slots;
 use super::leases::{Asking, Leases};
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
-use super::past::{self, Past};
+use super::past::Past;
 use super::steps::StepList;
 use super::vital;
 use crate::env::clock::Clock;
@@ -38,11 +41,11 @@ use crate::types::{
 };
 use crate::wire::admin;
 use crate::wire::leases::Leased;
-use crate::wire::locks::{Awaited, LockWait};
+use crate::wire::locks::{self, Awaited, LockWait};
 use crate::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
 };
-use crate::wire::mutations::{Mutation, Op, Reply};
+use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::{Answer, Query, SnapshotEntry};
 
 /// Monitors of a lower level know no snapshots.
@@ -65,8 +68,10 @@ pub(crate) struct Session {
     state: Mutex<State>,
     slots_freed: Notify,
     ids_leased: Notify,
-    /// When the lease ends, in milliseconds of the monotonic clock.
-    lease_end_ms: watch::Sender<u64>,
+    /// Locked after `state`.
+    contact: watch::Sender<Contact>,
+    /// Nothing else is locked while this is.
+    losses: Mutex<Losses>,
     placement: watch::Sender<Arc<PlacementMap>>,
     stalled: Mutex<Vec<ServerId>>,
     tickets: Arc<Tickets>,
@@ -77,19 +82,8 @@ pub(crate) struct Session {
     full: Mutex<Full>,
     /// One reopening at a time.
     reopening: tokio::sync::Mutex<()>,
-    /// What the last session held is still being given up: no lease holds.
-    is_cleaning_up: AtomicBool,
     is_read_only: AtomicBool,
-    lost: mpsc::UnboundedSender<SessionLost>,
-}
-
-/// A session that the monitors have given up. Nothing is served under the new one until `cleaned_up` is told, or
-/// dropped: what the old one held must be forgotten before.
-#[derive(Debug)]
-pub(crate) struct SessionLost {
-    pub(crate) session: SessionId,
-    /// To be told when nothing is held by it any more.
-    pub(crate) cleaned_up: oneshot::Sender<()>,
+    lost: mpsc::UnboundedSender<SessionId>,
 }
 
 struct State {
@@ -97,7 +91,7 @@ struct State {
     inodes: LeasedIds,
     stripes: LeasedIds,
     open_stripes: OpenStripes,
-    lease_ms: u64,
+    lease: Duration,
 }
 
 #[derive(Clone, Copy)]
@@ -107,12 +101,14 @@ enum Kind {
 }
 
 impl Session {
-    /// Opens a session. The receiver tells of sessions that were lost (a new one is open by then).
+    /// Opens a session. The receiver gets each session that the monitors end, once a new one is open.
+    /// Its owner must then call [`Self::forgotten`] and [`Self::replayed`]. A client that caches and
+    /// buffers nothing drops the receiver.
     pub(crate) async fn open(
         monitors: Arc<dyn Monitors>,
         clock: Arc<dyn Clock>,
         client: ClientInfo,
-    ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<SessionLost>), Refusal> {
+    ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<SessionId>), Refusal> {
         let sent = clock.monotonic();
         let opened = call_open(&*monitors, &client).await?;
         let (lost, lost_events) = mpsc::unbounded_channel();
@@ -127,11 +123,12 @@ impl Session {
                 inodes: LeasedIds::new(INODE_RANGE),
                 stripes: LeasedIds::new(STRIPE_RANGE / 2),
                 open_stripes: OpenStripes::default(),
-                lease_ms: opened.lease_ms,
+                lease: Duration::ZERO,
             }),
             slots_freed: Notify::new(),
             ids_leased: Notify::new(),
-            lease_end_ms: watch::Sender::new(0),
+            contact: watch::Sender::new(Contact::new(opened.session)),
+            losses: Mutex::default(),
             placement: watch::Sender::new(Arc::new(opened.placement.clone())),
             stalled: Mutex::default(),
             tickets: Arc::default(),
@@ -141,7 +138,6 @@ impl Session {
             steps: StepList::default(),
             full: Mutex::default(),
             reopening: tokio::sync::Mutex::default(),
-            is_cleaning_up: AtomicBool::new(false),
             is_read_only: AtomicBool::new(false),
             lost,
             monitors,
@@ -151,7 +147,7 @@ impl Session {
     }
 
     pub(crate) fn id(&self) -> SessionId {
-        self.state.lock().slots.session()
+        self.contact.borrow().session()
     }
 
     /// Whether the cluster lets this client change nothing.
@@ -210,14 +206,47 @@ impl Session {
         }
     }
 
-    /// Whether what the session holds may be served without asking.
-    pub(crate) fn lease_holds(&self) -> bool {
-        millis(self.clock.monotonic()) < *self.lease_end_ms.borrow()
+    /// Permission to answer from the caches, if the lease holds right now.
+    pub(crate) fn lease(&self) -> Option<Lease> {
+        self.contact.borrow().lease(self.clock.monotonic())
     }
 
-    /// When [`Self::lease_holds`] ends unless it is renewed, by the client's own clock.
+    /// When the lease ends unless it is renewed, by the client's own clock.
     pub(crate) fn lease_end(&self) -> Duration {
-        Duration::from_millis(*self.lease_end_ms.borrow())
+        self.contact.borrow().lease_end()
+    }
+
+    /// Whether the mount may accept a change right now without asking the monitors.
+    pub(crate) fn is_working(&self) -> bool {
+        let contact = self.contact.borrow();
+        contact.recovering_since().is_none() && contact.lease(self.clock.monotonic()).is_some()
+    }
+
+    fn is_recovering(&self) -> bool {
+        self.contact.borrow().recovering_since().is_some()
+    }
+
+    /// Waits until the state of the session meets a condition, and returns that state.
+    pub(crate) async fn when(&self, condition: impl FnMut(&Contact) -> bool) -> Contact {
+        *self.contact.subscribe().wait_for(condition).await.expect("the sender is in `self`")
+    }
+
+    pub(crate) async fn wait_for_lease(&self) {
+        self.when(|contact| contact.lease(self.clock.monotonic()).is_some()).await;
+    }
+
+    /// See [`Contact::forgotten`].
+    pub(crate) fn forgotten(&self, session: SessionId) {
+        self.contact.send_modify(|contact| contact.forgotten(session));
+    }
+
+    /// See [`Contact::replayed`].
+    pub(crate) fn replayed(&self, session: SessionId) {
+        self.contact.send_modify(|contact| contact.replayed(session));
+    }
+
+    pub(crate) fn losses(&self) -> MutexGuard<'_, Losses> {
+        self.losses.lock()
     }
 
     /// An inode's attributes, as far as they are known without asking.
@@ -225,7 +254,7 @@ impl Session {
         if ino.is_past() {
             return self.past.attr(ino);
         }
-        if self.lease_holds() { self.leases.attr(ino) } else { None }
+        self.leases.attr(ino, &self.lease()?)
     }
 
     /// What snapshots show.
@@ -240,7 +269,7 @@ impl Session {
     /// Whether the monitors will take changes as they are shown here: nothing is translated or may be refused.
     pub(crate) fn may_write_back(&self) -> bool {
         let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
-        is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.lease_holds()
+        is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.is_working()
     }
 
     /// Whether a listing leaves files with the mounts that hold them.
@@ -279,15 +308,6 @@ impl Session {
         self.full.lock().found_room();
     }
 
-    pub(crate) async fn wait_for_lease(&self) {
-        let mut ends = self.lease_end_ms.subscribe();
-        while !self.lease_holds() {
-            if ends.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// Raw bytes that may be buffered and not committed, for volumes that need such room.
     pub(crate) fn credit(&self, kind: RoomKind) -> u64 {
         self.credits.lock().of(kind)
@@ -307,7 +327,7 @@ impl Session {
         {
             return Some(Ok(Answer::Attr(attr)));
         }
-        if self.lease_holds() { self.leases.answer(query) } else { None }
+        self.leases.answer(query, &self.lease()?)
     }
 
     /// The answer to a question: the monitors are asked only if it is not known.
@@ -394,35 +414,6 @@ impl Session {
         }
     }
 
-    pub(crate) async fn mutate(self: &Arc<Self>, op: Op) -> Result<Reply, Errno> {
-        let mut replies = self.mutate_all(vec![op]).await;
-        replies.pop().unwrap_or(Err(Errno::Io))
-    }
-
-    /// Makes several changes in order, each by itself; a reply each. Once begun they are carried through even
-    /// if the caller stops waiting. [`Errno::Stale`] when the session was lost before they were done.
-    pub(crate) async fn mutate_all(
-        self: &Arc<Self>,
-        mut ops: Vec<Op>,
-    ) -> Vec<Result<Reply, Errno>> {
-        let count = ops.len();
-        if ops.iter().any(past::is_changed_by) {
-            return vec![Err(Errno::ReadOnly); count];
-        }
-        self.id_map.outgoing(&mut ops);
-        let session = Arc::clone(self);
-        let work = async move {
-            let mut replies = Vec::with_capacity(ops.len());
-            let mut ops = ops.into_iter().peekable();
-            while ops.peek().is_some() {
-                let portion: Vec<Op> = ops.by_ref().take(slots::BATCH_MAX).collect();
-                replies.extend(session.mutate_portion(portion).await);
-            }
-            session.id_map.replies(replies)
-        };
-        vital::spawn(work).await.unwrap_or_else(|_| vec![Err(Errno::Io); count])
-    }
-
     /// Tells the monitors something that is answered with `Done`.
     pub(crate) async fn tell(&self, request: &Request) {
         match self.monitors.call(request).await {
@@ -458,6 +449,23 @@ impl Session {
         }
     }
 
+    /// Returns, for each file, the last other session that took a lock on it, if the leader knows.
+    pub(crate) async fn last_lockers(
+        &self,
+        session: SessionId,
+        inos: Vec<Ino>,
+    ) -> Vec<Option<SessionId>> {
+        let count = inos.len();
+        if self.monitors.level() >= locks::LAST_LOCKERS_LEVEL {
+            match self.monitors.call(&Request::LastLockers { session, inos }).await {
+                Response::LastLockers(lockers) if lockers.len() == count => return lockers,
+                Response::Refused(Refusal::SessionClosed) => self.reopen(session).await,
+                other => drop(unexpected(&other)),
+            }
+        }
+        vec![None; count]
+    }
+
     pub(crate) async fn next_inode(self: &Arc<Self>) -> Ino {
         Ino(self.next_id(Kind::Inodes).await)
     }
@@ -479,13 +487,13 @@ impl Session {
 
     /// Says which ids are done with, if servers have something to clean up because of that.
     async fn clean_up(self: &Arc<Self>) {
-        let done_below = {
+        let (session, done_below) = {
             let mut state = self.state.lock();
             let next = state.stripes.peek();
-            state.open_stripes.take_garbage(next)
+            (state.slots.session(), state.open_stripes.take_garbage(next))
         };
         if let Some(done_below) = done_below.map(StripeId)
-            && let Err(errno) = self.mutate(Op::CloseStripes { done_below }).await
+            && let Err(errno) = self.mutate(session, Op::CloseStripes { done_below }).await
         {
             log::debug!("servers clean up later: {errno}");
         }
@@ -520,7 +528,7 @@ impl Session {
         let (sent, spent) = (self.clock.monotonic(), self.credits.lock().spent());
         let request = Request::Renew(Renew { session, placement_version, stalled, tickets });
         match self.monitors.call(&request).await {
-            Response::Renewed(renewed) => self.renewed(renewed, sent, &spent),
+            Response::Renewed(renewed) => self.renewed(session, renewed, sent, &spent),
             Response::Refused(Refusal::SessionClosed) => self.reopen(session).await,
             other => {
                 unexpected(&other);
@@ -533,7 +541,7 @@ impl Session {
         self.tell(&Request::CloseSession(self.id())).await;
     }
 
-    fn renewed(&self, renewed: Renewed, sent: Duration, spent: &Spent) {
+    fn renewed(&self, session: SessionId, renewed: Renewed, sent: Duration, spent: &Spent) {
         // Before anybody goes to a server that is new in the map.
         if let Some(tickets) = renewed.tickets {
             self.tickets.received(tickets, sent);
@@ -544,32 +552,34 @@ impl Session {
         self.leases.set_space(renewed.space);
         self.credits.lock().told(&renewed.credits, spent);
         if renewed.prolonged {
-            self.extend_lease(sent);
+            self.extend_lease(session, sent);
         }
     }
 
-    fn extend_lease(&self, sent: Duration) {
-        let end = millis(sent) + self.state.lock().lease_ms;
-        self.lease_end_ms.send_if_modified(|now| {
-            let holds = !self.is_cleaning_up.load(Ordering::SeqCst);
-            if holds {
-                *now = end;
-            }
-            holds
-        });
+    fn extend_lease(&self, session: SessionId, sent: Duration) {
+        let end = sent + self.state.lock().lease;
+        self.contact.send_modify(|contact| contact.renewed(session, end));
     }
 
     fn begin(&self, opened: &SessionOpened, sent: Duration) {
-        self.state.lock().lease_ms = opened.lease_ms;
+        self.state.lock().lease = Duration::from_millis(opened.lease_ms);
         self.set_policy(&opened.policy);
         self.credits.lock().told(&opened.credits, &Spent::new());
         self.tickets.received(opened.tickets.clone(), sent);
         self.placement.send_replace(Arc::new(opened.placement.clone()));
-        self.extend_lease(sent);
+        self.extend_lease(opened.session, sent);
     }
 
-    /// The monitors do not know `closed` any more: opens a new session, unless another task just did.
+    /// The monitors have ended `closed`. Returns when the mount has a new session and has forgotten
+    /// the old one, or when the monitors refuse to open one.
     async fn reopen(&self, closed: SessionId) {
+        self.replace(closed).await;
+        self.when(|contact| !contact.is_forgetting()).await;
+    }
+
+    /// Opens a new session, unless another task just did. The caller may be cancelled at any wait,
+    /// so nothing waits once the state begins to change.
+    async fn replace(&self, closed: SessionId) {
         let _one = self.reopening.lock().await;
         if self.id() != closed {
             return;
@@ -585,10 +595,12 @@ impl Session {
             }
         };
         self.doubt_keys();
-        self.is_cleaning_up.store(true, Ordering::SeqCst);
-        self.lease_end_ms.send_replace(0);
+        if !self.is_recovering() {
+            self.losses().recovery_begins();
+        }
         {
             let mut state = self.state.lock();
+            self.contact.send_modify(|contact| contact.replaced(opened.session, self.monotonic()));
             state.slots = Slots::new(opened.session);
             state.inodes.reset();
             state.stripes.reset();
@@ -596,109 +608,10 @@ impl Session {
         }
         self.slots_freed.notify_waiters();
         self.ids_leased.notify_waiters();
-        let (cleaned_up, is_cleaned_up) = oneshot::channel();
-        let session = closed;
-        // Nobody listens any more only while the mount ends.
-        if self.lost.send(SessionLost { session, cleaned_up }).is_ok() {
-            is_cleaned_up.await.ok();
-        }
-        self.is_cleaning_up.store(false, Ordering::SeqCst);
         self.begin(&opened, sent);
-    }
-
-    async fn mutate_portion(&self, ops: Vec<Op>) -> Vec<Result<Reply, Errno>> {
-        let (session, now) = (self.id(), self.monotonic());
-        let last = ops.iter().map(|op| self.steps.lock().begin(op, session, now)).fold(0, Ord::max);
-        self.steps.save(|_| last).await;
-        let (ops, replies) = if ops.iter().any(|op| self.steps.lost_names.lock().refuses(op)) {
-            log::error!("refused once, for that name was lost and may be another host's: {ops:?}");
-            let replies = vec![Err(Errno::Io); ops.len()];
-            (ops, replies)
-        } else {
-            self.send(ops, Some(self.leases.ask())).await
-        };
-        let (mut steps, now) = (self.steps.lock(), self.monotonic());
-        ops.iter().zip(&replies).for_each(|(op, reply)| steps.end(op, reply, now));
-        replies
-    }
-
-    /// Sends changes at once, whatever steps are unsaved, and gives them back with their replies. What they leave is cached by
-    /// `asking`. To be awaited to its end.
-    pub(crate) async fn send(
-        &self,
-        ops: Vec<Op>,
-        asking: Option<Asking<'_>>,
-    ) -> (Vec<Op>, Vec<Result<Reply, Errno>>) {
-        let count = ops.len();
-        let sealed = match self.seal_names(&ops).await {
-            Ok(sealed) => sealed,
-            Err(errno) => return (ops, vec![Err(errno); count]),
-        };
-        let (ops, plain) = match sealed {
-            Some(sealed) => (sealed, Some(ops)),
-            None => (ops, None),
-        };
-        // (Without numbers for stripes there is no commit.)
-        let gives_back = |op: &Op| op.gives_back() || matches!(op, Op::LeaseStripes { .. });
-        let taken = self.take_slots(count, ops.iter().any(gives_back)).await;
-        let session = taken[0].session;
-        let mutation =
-            |(op, taken): (Op, &Taken)| Mutation { slot: taken.slot, seq: taken.seq, op };
-        let mutations = ops.into_iter().zip(&taken).map(mutation).collect();
-        let request = Request::Mutate { session, mutations };
-        let response = self.monitors.call(&request).await.in_full();
-        let Request::Mutate { mutations, .. } = request else { unreachable!("made above") };
-        let ops =
-            plain.unwrap_or_else(|| mutations.into_iter().map(|mutation| mutation.op).collect());
-        let replies = match response {
-            Response::CommonMutated(replies, mut after, common) if replies.len() == count => {
-                after.attrs = self.id_map.attrs(after.attrs);
-                if let Some(asking) = asking {
-                    let now = self.clock.monotonic();
-                    asking.changed(&ops, &replies, (&after, &common), now);
-                }
-                self.state.lock().slots.give_back(&taken);
-                self.slots_freed.notify_waiters();
-                replies
-            }
-            Response::Refused(Refusal::SessionClosed) => {
-                self.reopen(session).await;
-                self.replies_of(session, &taken).await
-            }
-            other => {
-                // Refused as a whole: nothing was done, so the slots keep their numbers' order by being
-                // left alone. They come back with the next session.
-                vec![Err(unexpected(&other)); count]
-            }
-        };
-        (ops, replies)
-    }
-
-    /// What became of changes that were under way when their session was lost. Those that were not done by then
-    /// never will be.
-    async fn replies_of(&self, evicted: SessionId, taken: &[Taken]) -> Vec<Result<Reply, Errno>> {
-        let operations: Vec<_> = taken.iter().map(|taken| (taken.slot, taken.seq)).collect();
-        let request = Request::OldReplies { session: self.id(), evicted, operations };
-        match self.monitors.call(&request).await {
-            Response::OldReplies(replies) if replies.len() == taken.len() => {
-                replies.into_iter().map(|reply| reply.unwrap_or(Err(Errno::Stale))).collect()
-            }
-            other => {
-                log::warn!("what was done in session {evicted} cannot be learnt: {other:?}");
-                vec![Err(Errno::Stale); taken.len()]
-            }
-        }
-    }
-
-    async fn take_slots(&self, count: usize, gives_back: bool) -> Vec<Taken> {
-        loop {
-            let freed = self.slots_freed.notified();
-            tokio::pin!(freed);
-            freed.as_mut().enable();
-            if let Some(taken) = self.state.lock().slots.take(count, gives_back) {
-                return taken;
-            }
-            freed.await;
+        if self.lost.send(closed).is_err() {
+            self.forgotten(closed);
+            self.replayed(opened.session);
         }
     }
 
@@ -739,7 +652,8 @@ impl Session {
         };
         let is_quick = matches!(kind, Kind::Inodes) && self.steps.lock().unsaved() > 0;
         let mut ranges = Vec::new();
-        for reply in self.mutate_all(vec![op; if is_quick { RANGES_AHEAD } else { 1 }]).await {
+        let ops = vec![op; if is_quick { RANGES_AHEAD } else { 1 }];
+        for reply in self.mutate_all(session, ops).await {
             match reply {
                 Ok(Reply::Range { first, count }) => {
                     ranges.push(first..first.saturating_add(count));
@@ -787,8 +701,4 @@ async fn call_open(monitors: &dyn Monitors, client: &ClientInfo) -> Result<Sessi
 fn unexpected(response: &Response) -> Errno {
     log::error!("unexpected answer of a monitor: {response:?}");
     Errno::Io
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,11 +1,10 @@
 //! Attributes that go with a file's first commit.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::whole::{Mounted, mounted};
 use crate::client::fs::{Changed, Handle, SetAttr};
-use crate::types::{Attr, Ino, Timestamp};
+use crate::types::{Attr, Errno, Ino, Timestamp};
 
 const LONG_AGO: Timestamp = Timestamp { seconds: 1000, nanos: 7 };
 
@@ -53,7 +52,7 @@ async fn what_another_has_set_while_the_session_was_lost_stays() {
     let (ino, handle, _) = unpacked(&mounted).await;
     mounted.monitors.evict();
     mounted.monitors.set_by_another(ino, |attr| attr.uid = 8);
-    mounted.fs.fsync(handle).await.unwrap();
+    assert_eq!(mounted.fs.fsync(handle).await, Err(Errno::Io), "our owner is lost");
     assert_eq!(set(&mounted.monitors.attr(ino)), (0o400, 8, LONG_AGO));
 }
 
@@ -65,7 +64,7 @@ async fn a_replay_opens_nothing_and_gives_no_setuid_file_away() {
         mounted.fs.setattr(ino, chmod(0o666)).await.unwrap();
         mounted.monitors.evict();
         mounted.monitors.set_by_another(ino, |attr| attr.mode = mode);
-        mounted.fs.fsync(handle).await.unwrap();
+        assert_eq!(mounted.fs.fsync(handle).await, Err(Errno::Io), "our mode is lost");
         let there = mounted.monitors.attr(ino);
         assert_eq!((there.mode, there.uid == 7), (mode, mode == 0o644));
     }
@@ -93,11 +92,10 @@ async fn a_time_that_is_set_during_a_replay_stays() {
     let mounted = mounted().await;
     let (ino, handle) = mounted.create("a").await;
     mounted.write(handle, 0, b"content").await;
-    let file = mounted.fs.files.get(ino);
-    mounted.monitors.revoke(ino);
-    mounted.fs.flusher.set_aside(&file, &mut file.state.lock());
-    let setting = mounted.fs.setattr(ino, SetAttr { mtime: Some(LONG_AGO), ..SetAttr::default() });
-    tokio::join!(setting, Arc::clone(&mounted.fs.grants).reacquire(file)).0.unwrap();
+    mounted.monitors.evict();
+    let dated = SetAttr { mtime: Some(LONG_AGO), ..SetAttr::default() };
+    let (_, set) = tokio::join!(mounted.fs.session.renew(), mounted.fs.setattr(ino, dated));
+    set.unwrap();
     mounted.fs.fsync(handle).await.unwrap();
     assert_eq!(mounted.monitors.attr(ino).mtime, LONG_AGO);
 }
@@ -128,7 +126,7 @@ async fn a_late_answer_to_a_rename_does_not_bring_the_old_ones_back() {
     let (ino, handle, shown) = unpacked(&mounted).await;
     let answer = mounted.monitors.attr(ino);
     mounted.fs.fsync(handle).await.unwrap();
-    mounted.fs.told(&answer, Changed::Names);
+    mounted.fs.told(mounted.fs.session.id(), &answer, Changed::Names);
     assert_eq!(set(&mounted.fs.getattr(ino).await.unwrap()), set(&shown));
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -66,6 +66,12 @@ pub(super) struct FakeMonitors {
     pub(super) evict_openers: AtomicU32,
     /// The session is evicted when it commits, so many times, after that was done and before it is answered.
     pub(super) evict_committers: AtomicU32,
+    /// The same for truncations.
+    pub(super) evict_truncators: AtomicU32,
+    /// The session is evicted when it asks for old replies, this many times.
+    pub(super) evict_askers: AtomicU32,
+    /// The replies of evicted sessions are no longer kept.
+    pub(super) has_forgotten: AtomicBool,
     /// The root volume is encrypted with it.
     pub(super) key: Mutex<Option<Lent>>,
     /// Sessions that were evicted.
@@ -247,6 +253,13 @@ impl FakeMonitors {
                 policy: ClientPolicy::default(),
                 tickets: vec![],
             }),
+            Request::OldReplies { .. } if take_one(&self.evict_askers) => {
+                self.evict();
+                Response::Refused(metadata::Refusal::SessionClosed)
+            }
+            Request::OldReplies { .. } if self.has_forgotten.load(Ordering::Relaxed) => {
+                Response::Refused(metadata::Refusal::Forbidden)
+            }
             Request::OldReplies { operations, .. } => {
                 let unheard = std::mem::take(&mut self.state.lock().unheard);
                 let reply = |(slot, _): &(Slot, _)| unheard.get(slot).cloned();
@@ -266,7 +279,10 @@ impl FakeMonitors {
                     mutations.iter().map(|mutation| (mutation.slot, self.mutate(&mutation.op)));
                 let replies: Vec<_> = done.collect();
                 let commits = mutations.iter().any(|mutation| matches!(mutation.op, Op::Commit(_)));
-                if commits && take_one(&self.evict_committers) {
+                let truncates = mutations.iter().any(|one| matches!(one.op, Op::Truncate { .. }));
+                if commits && take_one(&self.evict_committers)
+                    || truncates && take_one(&self.evict_truncators)
+                {
                     self.evict();
                     self.state.lock().unheard.extend(replies);
                     return Response::Refused(metadata::Refusal::SessionClosed);

@@ -8,6 +8,7 @@ mod janitor;
 mod links;
 mod locks;
 mod reading;
+mod recovery;
 mod sealed;
 mod tickets;
 mod whole;

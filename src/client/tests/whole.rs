@@ -45,7 +45,7 @@ pub(super) async fn mounted_with(config: Config) -> Mounted {
     mounted_at(config, Arc::new(SystemClock::new())).await
 }
 
-async fn mounted_at(config: Config, clock: Arc<dyn Clock>) -> Mounted {
+pub(super) async fn mounted_at(config: Config, clock: Arc<dyn Clock>) -> Mounted {
     let monitors = Arc::new(FakeMonitors::default());
     let shards = Arc::new(FakeShards::default());
     let asked = Arc::clone(&monitors) as Arc<dyn Monitors>;
@@ -440,7 +440,11 @@ async fn a_change_of_the_mode_that_crosses_a_commit_is_seen() {
     let before = mounted.monitors.attr(ino);
     mounted.fs.fsync(handle).await.expect("committed");
     // The answer is from before that commit, and comes after it.
-    mounted.fs.told(&Attr { mode: 0o600, xattrs: 1, ..before }, Changed::Others);
+    mounted.fs.told(
+        mounted.fs.session.id(),
+        &Attr { mode: 0o600, xattrs: 1, ..before },
+        Changed::Others,
+    );
     let attr = mounted.fs.getattr(ino).await.expect("there");
     assert_eq!((attr.mode, attr.xattrs, attr.size), (0o600, 1, 7));
 }
@@ -590,10 +594,7 @@ async fn what_can_be_committed_only_after_its_session_was_evicted_is_written_aga
     }
     let waits = mounted.fs.fsync(files[0].1);
     tokio::time::timeout(Duration::from_millis(300), waits).await.expect_err("there is no server");
-    let (asked, mut pages) = mpsc::unbounded_channel();
-    let (drained, is_drained) = oneshot::channel();
-    let kernel = BusyKernel { asked, drained: Mutex::new(Some(is_drained)) };
-    mounted.fs.kernel_is(Arc::new(kernel));
+    let (mut pages, drained) = mounted.with_busy_kernel();
     mounted.monitors.evict();
     let lookup = tokio::spawn({
         let fs = Arc::clone(&mounted.fs);
@@ -735,6 +736,7 @@ async fn a_file_whose_last_commit_fails_for_good_can_be_used_again() {
     let again = async {
         let handle = mounted.fs.open(ino, BOTH).await.expect("opened");
         mounted.fs.flush(handle, false).await.expect_err("it says so");
+        mounted.fs.fsync(handle).await.expect_err("that close may have been a child's");
         mounted.write(handle, 0, b"again").await;
         mounted.fs.fsync(handle).await.expect("durable");
         mounted.close(ino, handle).await;
@@ -746,6 +748,18 @@ async fn a_file_whose_last_commit_fails_for_good_can_be_used_again() {
 struct BusyKernel {
     asked: mpsc::UnboundedSender<Range<u64>>,
     drained: Mutex<Option<oneshot::Receiver<()>>>,
+}
+
+impl Mounted {
+    /// Returns the pages that the kernel is asked to drop, and the switch that lets it drop them.
+    pub(super) fn with_busy_kernel(
+        &self,
+    ) -> (mpsc::UnboundedReceiver<Range<u64>>, oneshot::Sender<()>) {
+        let (asked, pages) = mpsc::unbounded_channel();
+        let (drained, is_drained) = oneshot::channel();
+        self.fs.kernel_is(Arc::new(BusyKernel { asked, drained: Mutex::new(Some(is_drained)) }));
+        (pages, drained)
+    }
 }
 
 impl Kernel for BusyKernel {

@@ -175,7 +175,12 @@ impl Flusher {
     ) -> Result<bool, Errno> {
         let session = self.session.id();
         let op = Op::Reserve(Reserve { volume, bytes: asked.bytes, ahead });
-        match self.session.mutate(op).await? {
+        let reply = self.session.mutate(session, op).await;
+        if self.session.id() != session {
+            // Whatever the reply says, the reservation has ended with its session.
+            return Err(Errno::Stale);
+        }
+        match reply? {
             Reply::Reserved { bytes } => {
                 Ok(self.budgets.lock().granted(volume, session, asked, bytes))
             }

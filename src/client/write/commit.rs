@@ -4,7 +4,7 @@
 //! refused as a whole (a server restarted after it acknowledged its shard, say) is placed again under another
 //! stripe id; whatever newer data was accepted meanwhile is cut out of it first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -48,7 +48,7 @@ pub(crate) async fn send(
     let attrs: Vec<_> = batch.iter().filter_map(dirty_attrs).collect();
     let ops = attrs.iter().map(|(_, files)| Op::SetHeld(files.clone()));
     let ops = ops.chain(commits.iter().cloned().map(Op::Commit)).collect();
-    let mut replies = session.mutate_all(ops).await;
+    let mut replies = session.mutate_all(asker, ops).await;
     let session_lost = session.id() != asker;
     for ((frozen, files), reply) in attrs.iter().zip(replies.drain(..attrs.len())) {
         // Else they go again with the content, which is refused for the same reason.
@@ -67,7 +67,7 @@ pub(crate) async fn send(
             }
             Ok(_) => CommitOutcome::Lost(Errno::Io),
             // The monitors have no room for it: no other stripe would be taken either.
-            Err(Errno::NoSpace) => CommitOutcome::Lost(Errno::NoSpace),
+            Err(Errno::NoSpace) if !session_lost => CommitOutcome::Lost(Errno::NoSpace),
             Err(_) if session_lost => match cut(ready, &newer).is_empty() {
                 true => CommitOutcome::Overwritten,
                 false => CommitOutcome::SessionLost,
@@ -80,6 +80,8 @@ pub(crate) async fn send(
         session.stripe_done(ready.placed.record.id);
         match result {
             CommitOutcome::Accepted(outcomes) => {
+                let refused = over_quota(ready, commit, &outcomes);
+                flusher.park_replayed(&ready.frozen, refused.into_iter(), Errno::OverQuota).await;
                 accept(flusher, ready, commit, &outcomes);
                 let record = &ready.placed.record;
                 let raw = u64::from(record.width.shard_bytes(record.length));
@@ -100,7 +102,7 @@ pub(crate) async fn send(
                 let id = ready.placed.record.id;
                 log::error!("the commit of stripe {id} failed: {errno}");
                 let told = if errno == Errno::NoSpace { errno } else { Errno::Io };
-                flusher.lose(&ready.frozen, told);
+                flusher.lose(&ready.frozen, told).await;
                 flusher.frozen_done(&ready.frozen);
             }
         }
@@ -207,6 +209,18 @@ fn accept(flusher: &Flusher, ready: &Ready, commit: &Commit, outcomes: &[PieceOu
         at += same;
     }
     forget_frozen(flusher, ready);
+}
+
+/// The files of which the quota has refused a piece.
+fn over_quota<'a>(
+    ready: &'a Ready,
+    commit: &Commit,
+    outcomes: &[PieceOutcome],
+) -> Vec<&'a Arc<File>> {
+    let pieces = commit.pieces.iter().zip(outcomes);
+    let refused = pieces.filter(|(_, outcome)| **outcome == PieceOutcome::OverQuota);
+    let inos: BTreeSet<Ino> = refused.map(|(piece, _)| piece.piece.ino).collect();
+    inos.iter().filter_map(|ino| ready.frozen.files.get(ino)).collect()
 }
 
 fn accepted(commit: &Commit, outcomes: &[PieceOutcome]) -> u64 {

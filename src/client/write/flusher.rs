@@ -23,6 +23,7 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use super::core::budget::Budgets;
 use super::core::buffer::Weight;
 use super::freeze::{Frozen, Which};
+use super::lost_found::LostFound;
 use super::placer::Placer;
 use crate::client::file::{File, FileState};
 use crate::client::session::Session;
@@ -40,6 +41,7 @@ const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(crate) struct Flusher {
     pub(crate) session: Arc<Session>,
     pub(crate) placer: Placer,
+    pub(crate) lost_found: LostFound,
     lanes: Mutex<BTreeMap<VolumeId, Arc<Lane>>>,
     new_lanes: mpsc::UnboundedSender<Arc<Lane>>,
     /// Files that have something to replay.
@@ -84,12 +86,14 @@ impl Flusher {
     pub(crate) fn new(
         session: Arc<Session>,
         placer: Placer,
+        lost_found: LostFound,
     ) -> (Arc<Self>, UnboundedReceiver<Arc<Lane>>, UnboundedReceiver<Arc<File>>) {
         let (clean_files, became_clean) = mpsc::unbounded_channel();
         let (new_lanes, lanes) = mpsc::unbounded_channel();
         let flusher = Arc::new(Self {
             session,
             placer,
+            lost_found,
             lanes: Mutex::default(),
             new_lanes,
             replays: AtomicU64::new(0),

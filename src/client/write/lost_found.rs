@@ -19,15 +19,6 @@ const VOLATILE: &str = "/run";
 /// Where things are kept instead: a machine that is switched off is when they are needed most.
 const LASTING: &str = "/var/spool/okapifs";
 
-/// Why something has no place in its file.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Reason {
-    /// Others have changed the file.
-    Overtaken,
-    /// The mount ends, and the cluster does not take it.
-    Ended,
-}
-
 #[derive(Debug)]
 pub(crate) struct LostFound {
     dir: PathBuf,
@@ -46,14 +37,11 @@ impl LostFound {
         &self.dir
     }
 
-    pub(crate) async fn keep(&self, ino: Ino, replay: Replay, reason: Reason) {
+    /// Parks the bytes and logs where they are. `reason` says why they are not in their file.
+    pub(crate) async fn keep(&self, ino: Ino, replay: Replay, reason: String) {
         let (dir, bytes) = (self.dir.clone(), replay.bytes());
         let written = tokio::task::spawn_blocking(move || write(&dir, ino, &replay)).await;
         let mountpoint = &self.mountpoint;
-        let reason = match reason {
-            Reason::Overtaken => "others have changed this file while this machine was cut off",
-            Reason::Ended => "the mount has ended while the cluster could not be reached",
-        };
         match written.map_err(io::Error::other).flatten() {
             Ok(path) => log::error!(
                 "inode {ino}: {reason}, so {bytes} bytes that programs had written here are not in it. They are kept in \
@@ -83,6 +71,7 @@ fn write(dir: &Path, ino: Ino, replay: &Replay) -> io::Result<PathBuf> {
         writeln!(ranges, "{} {}", range.start, range.end - range.start)?;
     }
     ranges.sync_all()?;
+    File::open(dir)?.sync_all()?;
     Ok(path)
 }
 

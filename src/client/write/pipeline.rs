@@ -12,7 +12,6 @@ use super::core::commit_queue::{CommitQueue, FreezeSeq};
 use super::flusher::{Flusher, Lane, STRIPE};
 use super::freeze::{Frozen, StripeBuilder, Which};
 use crate::client::vital;
-use crate::types::Errno;
 
 /// Dirty data is frozen when it is this old.
 const DIRTY_AGE_MAX: Duration = Duration::from_millis(800);
@@ -21,7 +20,7 @@ const CONCURRENT_STRIPES: usize = 4;
 const CONCURRENT_STRIPES_URGENT: usize = 8;
 
 enum Event {
-    Placed(Arc<Frozen>, Result<Ready, Errno>),
+    Placed(Arc<Frozen>, Option<Ready>),
     Answered(Vec<Refused>),
 }
 
@@ -172,8 +171,12 @@ impl Pipeline {
             let pieces = frozen.pieces();
             let placing = flusher.placer.place(frozen.volume, &frozen.payload, &pieces);
             let (placed, md5s) = tokio::join!(placing, frozen.md5s());
+            if let Err(errno) = placed {
+                flusher.lose(&frozen, errno).await;
+            }
             let frozen_too = Arc::clone(&frozen);
-            let ready = placed.map(|placed| Ready { frozen: frozen_too, placed, pieces, md5s });
+            let ready =
+                placed.ok().map(|placed| Ready { frozen: frozen_too, placed, pieces, md5s });
             // The pipeline ends only with the process.
             events.send(Event::Placed(frozen, ready)).ok();
         });
@@ -197,14 +200,13 @@ impl Pipeline {
     fn on(&mut self, event: Event) {
         let now = self.flusher.session.monotonic();
         match event {
-            Event::Placed(frozen, Ok(ready)) => {
+            Event::Placed(frozen, Some(ready)) => {
                 self.placing -= 1;
                 self.queue.ready(frozen.seq, now, ready);
             }
-            Event::Placed(frozen, Err(errno)) => {
+            Event::Placed(frozen, None) => {
                 self.placing -= 1;
                 self.queue.drop_entry(frozen.seq);
-                self.flusher.lose(&frozen, errno);
                 self.flusher.frozen_done(&frozen);
             }
             Event::Answered(refused) => {

@@ -10,15 +10,14 @@ use super::flusher::Flusher;
 use super::freeze::Frozen;
 use crate::client::core::dirty_attrs::LostAttrs;
 use crate::client::file::{File, FileState};
-use crate::types::Errno;
+use crate::types::{Errno, Ino};
 
 impl Flusher {
     /// The session is lost: what is not committed is set aside, but for what is on its way. Called with the file's
     /// state locked.
     pub(crate) fn set_aside(&self, file: &Arc<File>, state: &mut FileState) {
         let before = state.buffer.weight();
-        let frozen = state.frozen.iter().map(|part| part.born);
-        let born = frozen.chain(state.buffer.oldest()).min().unwrap_or_default();
+        let born = state.oldest_unsaved().unwrap_or_default();
         let mut replay = self
             .take_replay(state)
             .unwrap_or_else(|| Replay::new(state.map.dv(), state.size(), state.mtime(), born));
@@ -45,6 +44,7 @@ impl Flusher {
     /// locked.
     pub(crate) fn restore(&self, file: &Arc<File>, state: &mut FileState, replay: &Replay) {
         let before = state.buffer.weight();
+        state.replayed = Some((self.session.monotonic(), state.replay_losses));
         for (offset, bytes) in replay.pieces() {
             state.buffer.write(offset, bytes, replay.born);
         }
@@ -83,7 +83,35 @@ impl Flusher {
         }
     }
 
-    pub(crate) fn lose(&self, frozen: &Frozen, errno: Errno) {
+    /// The cluster has refused the bytes that a stripe has of these files. Those that were replayed
+    /// are parked: their programs were promised space by a session that no longer exists.
+    pub(super) async fn park_replayed<'a>(
+        &self,
+        frozen: &Frozen,
+        files: impl Iterator<Item = &'a Arc<File>>,
+        errno: Errno,
+    ) {
+        for file in files {
+            let refused = {
+                let state = file.state.lock();
+                let part = state.frozen.iter().find(|part| part.seq == frozen.seq);
+                part.filter(|part| state.is_replayed(part)).map(|part| {
+                    let mut refused = Replay::new(state.map.dv(), state.size(), None, part.born);
+                    refused.add(part.seq, part.pieces.clone());
+                    refused
+                })
+            };
+            if let Some(refused) = refused {
+                let why = format!("the cluster has refused the replay ({errno})");
+                self.lost_found.keep(file.ino, refused, why).await;
+                self.fail_replay(file.ino, &mut file.state.lock(), errno);
+            }
+        }
+    }
+
+    /// A stripe will never be committed.
+    pub(crate) async fn lose(&self, frozen: &Frozen, errno: Errno) {
+        self.park_replayed(frozen, frozen.files.values(), errno).await;
         let count = frozen.files.len();
         log::error!("{} written bytes of {count} files are lost: {errno}", frozen.bytes);
         for file in frozen.files.values() {
@@ -105,6 +133,15 @@ impl Flusher {
     pub(crate) fn fail(&self, state: &mut FileState, errno: Errno) {
         self.has_lost_writes.store(true, Ordering::Relaxed);
         state.fail(errno);
+    }
+
+    /// A replay has lost data, attributes or the name of a file.
+    pub(crate) fn fail_replay(&self, ino: Ino, state: &mut FileState, errno: Errno) {
+        self.session.losses().note_file(ino);
+        state.replay_losses += 1;
+        // The file's entry outlives its last use, so that a later open still reports the failure.
+        state.used = self.session.monotonic();
+        self.fail(state, errno);
     }
 
     pub(crate) fn has_lost_writes(&self) -> bool {

@@ -1,0 +1,151 @@
+//! The state of a mount's session: whether the mount may use its caches and accept changes.
+//!
+//! ```text
+//!              12 s without a renewal
+//!    working ──────────────────────────▶ lapsed
+//!     ▲   │  ◀──────── renewal ─────────   │
+//!     │   └─────────┬──────────────────────┘
+//!     │             │ the monitors have ended the session, and opened a new one
+//!     │             ▼
+//!     │        forgetting ◀───────────────────┐
+//!     │             │ nothing of the old      │ the new session
+//!     │             ▼ session is left         │ has ended too
+//!     └──────── replaying ────────────────────┘
+//! ```
+//!
+//! Working and lapsed differ only in the time, so they share one [`Stage`]. `docs/design.md` says
+//! what happens to each kind of call in each state.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use crate::types::SessionId;
+
+/// Proof that the session's lease held a moment ago. Every function that answers from a cache
+/// takes one.
+///
+/// It is not `Send`, so a task that keeps it across an `await` does not compile.
+pub(crate) struct Lease(PhantomData<*const ()>);
+
+/// The current session, and how far the mount has recovered from losing the previous one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Contact {
+    session: SessionId,
+    lease_end: Duration,
+    stage: Stage,
+}
+
+/// `since` is the time at which the mount learned that it had lost the last session in which it
+/// was working.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    Working,
+    Forgetting { ended: SessionId, since: Duration },
+    Replaying { since: Duration },
+}
+
+impl Contact {
+    /// The first session of a mount. It has no lease until it is [renewed](Self::renewed).
+    pub(crate) fn new(session: SessionId) -> Self {
+        Self { session, lease_end: Duration::ZERO, stage: Stage::Working }
+    }
+
+    pub(crate) fn session(&self) -> SessionId {
+        self.session
+    }
+
+    /// The time until which the caches may be used.
+    pub(crate) fn lease_end(&self) -> Duration {
+        if self.is_forgetting() { Duration::ZERO } else { self.lease_end }
+    }
+
+    pub(crate) fn lease(&self, now: Duration) -> Option<Lease> {
+        (now < self.lease_end()).then_some(Lease(PhantomData))
+    }
+
+    pub(crate) fn is_forgetting(&self) -> bool {
+        matches!(self.stage, Stage::Forgetting { .. })
+    }
+
+    pub(crate) fn is_replaying(&self) -> bool {
+        matches!(self.stage, Stage::Replaying { .. })
+    }
+
+    /// When the mount learned of the loss that it is recovering from, if it is recovering.
+    pub(crate) fn recovering_since(&self) -> Option<Duration> {
+        match self.stage {
+            Stage::Working => None,
+            Stage::Forgetting { since, .. } | Stage::Replaying { since } => Some(since),
+        }
+    }
+
+    /// The monitors have extended the lease of `session`. A late answer for an earlier session is
+    /// ignored.
+    pub(crate) fn renewed(&mut self, session: SessionId, lease_end: Duration) {
+        if session == self.session {
+            self.lease_end = self.lease_end.max(lease_end);
+        }
+    }
+
+    /// The monitors have ended the current session and opened `next`.
+    pub(crate) fn replaced(&mut self, next: SessionId, now: Duration) {
+        let since = self.recovering_since().unwrap_or(now);
+        *self = Self { stage: Stage::Forgetting { ended: self.session, since }, ..Self::new(next) };
+    }
+
+    /// Everything that `session` held has been dropped or set aside.
+    pub(crate) fn forgotten(&mut self, session: SessionId) {
+        if let Stage::Forgetting { ended, since } = self.stage
+            && ended == session
+        {
+            self.stage = Stage::Replaying { since };
+        }
+    }
+
+    /// The replay has finished in `session`.
+    pub(crate) fn replayed(&mut self, session: SessionId) {
+        if self.is_replaying() && session == self.session {
+            self.stage = Stage::Working;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: SessionId = SessionId(1);
+    const SECOND: SessionId = SessionId(2);
+    const THIRD: SessionId = SessionId(3);
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn no_lease_holds_until_the_old_session_is_forgotten() {
+        let mut contact = Contact::new(FIRST);
+        contact.renewed(FIRST, at(12));
+        assert!(contact.lease(at(11)).is_some() && contact.lease(at(12)).is_none());
+        contact.replaced(SECOND, at(20));
+        contact.renewed(SECOND, at(32));
+        assert!(contact.lease(at(20)).is_none());
+        contact.forgotten(FIRST);
+        contact.renewed(FIRST, at(99));
+        assert!(contact.lease(at(31)).is_some() && contact.lease(at(32)).is_none());
+    }
+
+    #[test]
+    fn a_second_loss_restarts_the_recovery() {
+        let mut contact = Contact::new(FIRST);
+        contact.replaced(SECOND, at(20));
+        contact.replaced(THIRD, at(40));
+        contact.forgotten(FIRST);
+        assert!(contact.is_forgetting());
+        contact.forgotten(SECOND);
+        contact.replayed(SECOND);
+        assert_eq!(contact.recovering_since(), Some(at(20)));
+        contact.replayed(THIRD);
+        assert_eq!(contact.recovering_since(), None);
+    }
+}

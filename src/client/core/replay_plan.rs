@@ -1,0 +1,257 @@
+//! The order in which a replay applies unsaved changes, and the changes that it must skip.
+//!
+//! The order is the one in which programs made the changes, so that a change is never applied
+//! before one that it could depend on. There is one exception. A file's data and attributes come
+//! after the last change of its name, because a lost rename means that the file is not ours.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::time::Duration;
+
+use super::dirty_attrs::{LostAttrs, merged};
+use super::steps::Unsaved;
+use crate::types::{Ino, SessionId};
+use crate::wire::steps::Step;
+
+#[derive(Clone, Debug)]
+pub(crate) enum Change {
+    /// A creation, rename or removal, and the session in which it was made.
+    Name(Step, SessionId),
+    /// All attributes that steps have set on one inode.
+    Attrs(Box<LostAttrs>),
+    /// All unsaved data of one file.
+    Data(Ino),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Item {
+    pub(crate) change: Change,
+    /// When the oldest part of the change was made.
+    made: Duration,
+    /// Its place in the order.
+    due: Duration,
+}
+
+/// Why a change is not applied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(crate) enum Skip {
+    #[error("this mount held a lock at the time, and another machine may have taken it since")]
+    LockTaken,
+    #[error("an earlier change was lost, and this one may depend on it")]
+    EarlierLoss,
+    #[error("the monitors no longer know whether they applied it")]
+    InDoubt,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Plan {
+    items: VecDeque<Item>,
+    /// The time of the last step that changes each inode or a name in it.
+    last_step: HashMap<Ino, Duration>,
+    /// Changes up to this time were made under a lock that another session may have taken.
+    lock_taken_until: Option<Duration>,
+    /// When the first lost change was made.
+    first_loss: Option<Duration>,
+    /// When the first change of a name was made that the monitors refused.
+    first_refused_name: Option<Duration>,
+    lost_inodes: HashSet<Ino>,
+    are_steps_in_doubt: bool,
+}
+
+impl Plan {
+    /// If `are_steps_in_doubt`, the monitors may have applied the steps already, so none is repeated.
+    pub(crate) fn new(steps: &[Unsaved], are_steps_in_doubt: bool) -> Self {
+        let first_refused_name =
+            steps.first().filter(|_| are_steps_in_doubt).map(|first| first.taken);
+        let mut plan = Self { are_steps_in_doubt, first_refused_name, ..Self::default() };
+        let mut attrs = BTreeMap::<Ino, (Duration, LostAttrs)>::new();
+        for Unsaved { step, before, session, taken, .. } in steps {
+            for ino in step.parent().into_iter().chain([step.ino()]) {
+                plan.last_step.insert(ino, *taken);
+            }
+            if let Step::Set(set) = step {
+                let base = before.as_deref().expect("steps set attributes of known inodes").clone();
+                let (_, lost) =
+                    attrs.entry(set.ino).or_insert((*taken, LostAttrs { set: *set, base }));
+                lost.set = merged(Some(&lost.set), *set);
+                continue;
+            }
+            // The replay of this step changes times, which must not look like another mount's work.
+            let time = step.time();
+            if let Some((_, lost)) = step.parent().and_then(|parent| attrs.get_mut(&parent)) {
+                (lost.base.mtime, lost.base.ctime) = (time, time);
+                lost.set.changes.mtime = None;
+            }
+            attrs.entry(step.ino()).and_modify(|(_, lost)| lost.base.ctime = time);
+            let change = Change::Name(step.clone(), *session);
+            plan.items.push_back(Item { change, made: *taken, due: *taken });
+        }
+        let attrs = attrs.into_iter();
+        plan.add(attrs.map(|(ino, (made, lost))| (ino, made, Change::Attrs(Box::new(lost)))));
+        plan
+    }
+
+    /// Adds files with unsaved data, each with the time of its oldest byte. Files that are in the
+    /// plan already keep their place.
+    pub(crate) fn add_data(&mut self, files: impl IntoIterator<Item = (Ino, Duration)>) {
+        let planned: HashSet<Ino> = self.items.iter().filter_map(Item::data).collect();
+        let new = files.into_iter().filter(|(ino, _)| !planned.contains(ino));
+        self.add(new.map(|(ino, made)| (ino, made, Change::Data(ino))));
+    }
+
+    fn add(&mut self, changes: impl Iterator<Item = (Ino, Duration, Change)>) {
+        for (ino, made, change) in changes {
+            let due = self.last_step.get(&ino).map_or(made, |last| made.max(*last));
+            self.items.push_back(Item { change, made, due });
+        }
+        self.items.make_contiguous().sort_by_key(|item| item.due);
+    }
+
+    /// When the oldest remaining change was made.
+    pub(crate) fn oldest(&self) -> Option<Duration> {
+        self.items.iter().map(|item| item.made).min()
+    }
+
+    /// Another session may have taken a lock that this mount held until that time.
+    pub(crate) fn lock_taken(&mut self, held_until: Duration) {
+        self.lock_taken_until = self.lock_taken_until.max(Some(held_until));
+    }
+
+    /// The next changes, which can be replayed concurrently: one change of a name or of attributes,
+    /// or the data of several files. They stay in the plan until [`Self::advance`].
+    pub(crate) fn next(&self) -> Vec<Item> {
+        let files = self.items.iter().take_while(|item| item.data().is_some()).count();
+        self.items.iter().take(files.max(1)).cloned().collect()
+    }
+
+    pub(crate) fn advance(&mut self, count: usize) {
+        self.items.drain(..count);
+    }
+
+    /// Returns the reason to skip a change, if there is one.
+    pub(crate) fn skips(&self, item: &Item) -> Option<Skip> {
+        if self.are_steps_in_doubt && item.data().is_none() {
+            return Some(Skip::InDoubt);
+        }
+        if self.lock_taken_until.is_some_and(|until| item.made <= until) {
+            return Some(Skip::LockTaken);
+        }
+        let follows = |loss: Option<Duration>| loss.is_some_and(|loss| loss <= item.made);
+        let may_depend = match &item.change {
+            Change::Name(..) => self.first_loss.is_some(),
+            Change::Attrs(_) => follows(self.first_loss),
+            Change::Data(ino) => follows(self.first_refused_name) || self.lost_inodes.contains(ino),
+        };
+        may_depend.then_some(Skip::EarlierLoss)
+    }
+
+    /// A change was skipped or refused, or its outcome is unknown.
+    pub(crate) fn lost(&mut self, item: &Item) {
+        let (ino, is_name) = match &item.change {
+            Change::Name(step, _) => (step.ino(), true),
+            Change::Attrs(lost) => (lost.set.ino, false),
+            Change::Data(ino) => (*ino, false),
+        };
+        if is_name && self.skips(item).is_none() {
+            self.first_refused_name = Some(item.made);
+        }
+        self.lost_inodes.insert(ino);
+        self.first_loss = Some(self.first_loss.map_or(item.made, |first| first.min(item.made)));
+    }
+}
+
+impl Item {
+    pub(crate) fn is_removal(&self) -> bool {
+        matches!(self.change, Change::Name(Step::Remove { .. }, _))
+    }
+
+    fn data(&self) -> Option<Ino> {
+        match self.change {
+            Change::Data(ino) => Some(ino),
+            Change::Name(..) | Change::Attrs(_) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{DataVersion, Timestamp};
+    use crate::wire::steps::Named;
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn entry(ino: u64) -> Named {
+        Named { parent: Ino::ROOT, name: b"x".to_vec(), ino: Ino(ino) }
+    }
+
+    fn unsaved(step: Step, seconds: u64) -> Unsaved {
+        let (session, shown_by) = (SessionId(1), [Ino::ROOT; 3]);
+        Unsaved { step, before: None, session, shown_by, taken: at(seconds) }
+    }
+
+    /// File 10 is written at 1 s, file 11 at 2 s and renamed at 3 s, file 12 is removed at 4 s,
+    /// and file 13 is written at 5 s.
+    fn plan() -> Plan {
+        plan_with_doubt(false)
+    }
+
+    fn plan_with_doubt(are_steps_in_doubt: bool) -> Plan {
+        let time = Timestamp::default();
+        let rename = Step::Rename { entry: entry(11), new_name: b"y".to_vec(), time };
+        let remove = Step::Remove { entry: entry(12), dv: DataVersion(0), pin: None, time };
+        let mut plan = Plan::new(&[unsaved(rename, 3), unsaved(remove, 4)], are_steps_in_doubt);
+        plan.add_data([(Ino(13), at(5)), (Ino(11), at(2)), (Ino(10), at(1))]);
+        plan
+    }
+
+    /// Replays a plan in which the monitors refuse one change. Returns the changes that they apply.
+    fn applied(mut plan: Plan, refused: &str) -> Vec<String> {
+        let mut applied = Vec::new();
+        while let Some(item) = plan.next().first() {
+            let name = match &item.change {
+                Change::Name(step, _) => format!("name {}", step.ino()),
+                Change::Attrs(lost) => format!("attrs {}", lost.set.ino),
+                Change::Data(ino) => format!("data {ino}"),
+            };
+            if name == refused || plan.skips(item).is_some() {
+                plan.lost(item);
+            } else {
+                applied.push(name);
+            }
+            plan.advance(1);
+        }
+        applied
+    }
+
+    #[test]
+    fn changes_keep_their_order_and_data_follows_the_rename_of_its_file() {
+        let mut plan = plan();
+        plan.add_data([(Ino(10), at(1))]);
+        assert_eq!(applied(plan, ""), ["data 10", "name 11", "data 11", "name 12", "data 13"]);
+    }
+
+    #[test]
+    fn lost_data_stops_later_names_but_not_the_data_of_other_files() {
+        assert_eq!(applied(plan(), "data 10"), ["data 13"]);
+        assert_eq!(applied(plan(), "data 11"), ["data 10", "name 11", "data 13"]);
+    }
+
+    #[test]
+    fn a_refused_name_stops_everything_after_it() {
+        assert_eq!(applied(plan(), "name 11"), ["data 10"]);
+    }
+
+    #[test]
+    fn steps_with_an_unknown_outcome_are_not_repeated() {
+        assert_eq!(applied(plan_with_doubt(true), ""), ["data 10"]);
+    }
+
+    #[test]
+    fn data_written_after_a_lock_was_released_does_not_depend_on_it() {
+        let mut plan = plan();
+        plan.lock_taken(at(2));
+        assert_eq!(applied(plan, ""), ["data 13"]);
+    }
+}

@@ -1,0 +1,106 @@
+//! Replays the data of one file: it becomes dirty again, or is parked on this machine.
+//!
+//! [`replay`](crate::client::write::core::replay) draws the way of the bytes.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use super::metadata::OVERTAKEN;
+use super::{Outcome, Recovery};
+use crate::client::core::replay_plan::Skip;
+use crate::client::file::File;
+use crate::client::write::core::replay::Replay;
+use crate::types::{Attr, Errno, Ino, OpSeq, SessionId};
+use crate::wire::mutations::{Op, Reply};
+
+const CHANGED: &str = "another machine has changed this file while this one was cut off";
+
+impl Recovery {
+    pub(super) async fn replay_data(
+        &self,
+        session: SessionId,
+        ino: Ino,
+        skip: Option<Skip>,
+    ) -> Outcome {
+        let Some(file) = self.files.find(ino) else { return Outcome::Applied };
+        // Commits that were in flight first report whether they were applied.
+        file.when_settled().await;
+        if file.state.lock().grant.replay().is_none_or(Replay::is_empty) {
+            self.drop_replay(&file);
+            return Outcome::Applied;
+        }
+        if let Some(skip) = skip {
+            return self.park(&file, skip).await;
+        }
+        let incarnation = |session: SessionId| OpSeq(session.0).incarnation();
+        if incarnation(file.state.lock().session) != incarnation(session) {
+            // The same version may stand for other content now.
+            return self.park(&file, "the monitors have been restored from an old copy").await;
+        }
+        let reply = self.session.mutate(session, Op::Acquire { ino }).await;
+        if self.session.id() != session {
+            return Outcome::Interrupted;
+        }
+        match reply {
+            Ok(Reply::Inode(attr)) => {
+                if let Some(outcome) = self.restore(session, &file, attr) {
+                    return outcome;
+                }
+                if let Err(errno) = self.session.mutate(session, Op::Release { ino }).await {
+                    log::debug!("inode {ino}: its grant has gone already: {errno}");
+                }
+                self.park(&file, CHANGED).await
+            }
+            Err(Errno::Stale) => self.park(&file, "this file has been removed").await,
+            other => self.park(&file, format!("the monitors answer {other:?}")).await,
+        }
+    }
+
+    /// Makes the data dirty again under the new grant. Returns `None` if the content has changed.
+    fn restore(&self, session: SessionId, file: &Arc<File>, attr: Attr) -> Option<Outcome> {
+        let mut state = file.state.lock();
+        if self.session.id() != session {
+            return Some(Outcome::Interrupted);
+        }
+        state.grant.replay().filter(|replay| replay.is_based_on(attr.dv))?;
+        let replay = self.flusher.take_replay(&mut state)?;
+        let overtaken = replay.attrs.as_ref().filter(|attrs| !attrs.survive_over(&attr));
+        log::warn!("inode {}: replaying {} unsaved bytes", file.ino, replay.bytes());
+        self.grants.granted(file, &mut state, attr, session);
+        self.flusher.restore(file, &mut state, &replay);
+        drop(state);
+        let outcome = overtaken.map_or(Outcome::Applied, |attrs| self.lose_attrs(attrs, OVERTAKEN));
+        file.changed.notify_waiters();
+        Some(outcome)
+    }
+
+    /// Keeps the data on this machine, and then tells the file's programs.
+    async fn park(&self, file: &Arc<File>, why: impl Display) -> Outcome {
+        let replay = {
+            let mut state = file.state.lock();
+            // No program can read a closed file that this mount has removed.
+            let is_wanted = !state.gone || state.is_used();
+            state.grant.replay_mut().filter(|_| is_wanted).map(Replay::take)
+        };
+        let outcome = if let Some(replay) = replay {
+            self.flusher.lost_found.keep(file.ino, replay, why.to_string()).await;
+            self.flusher.fail_replay(file.ino, &mut file.state.lock(), Errno::Io);
+            Outcome::Lost
+        } else {
+            Outcome::Applied
+        };
+        self.drop_replay(file);
+        outcome
+    }
+
+    /// Lets programs use the file again, as the monitors have it.
+    fn drop_replay(&self, file: &File) {
+        let mut state = file.state.lock();
+        if self.flusher.take_replay(&mut state).is_some() {
+            state.forget();
+            state.replayed = None;
+        }
+        drop(state);
+        file.changed.notify_waiters();
+    }
+}

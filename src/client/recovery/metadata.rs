@@ -1,0 +1,126 @@
+//! Replays changes of names and attributes, one request at a time.
+//!
+//! Each keeps its inode number and its time. The monitors refuse a change of a name that would undo
+//! another machine's work, or that another machine has made already.
+
+use std::fmt::Display;
+
+use super::{Outcome, Recovery};
+use crate::client::core::dirty_attrs::LostAttrs;
+use crate::client::core::replay_plan::Skip;
+use crate::types::{Errno, FileKind, Ino, SessionId};
+use crate::wire::mutations::{HeldAttrs, Op, Reply};
+use crate::wire::queries::{Answer, Query};
+use crate::wire::steps::Step;
+
+impl Recovery {
+    pub(super) async fn replay_name(
+        &self,
+        session: SessionId,
+        step: &Step,
+        made_in: SessionId,
+        skip: Option<Skip>,
+    ) -> Outcome {
+        if let Some(skip) = skip {
+            return self.lose_name(step, skip);
+        }
+        let mut step = step.clone();
+        if let Step::Make { create, .. } = &mut step {
+            // A file from an earlier session gets its grant when its data is replayed.
+            create.open &= made_in == session;
+        }
+        self.files.pin_if_used(&mut step);
+        match self.send(session, Op::Redo(step.clone())).await {
+            None => Outcome::Interrupted,
+            Some(Ok(_)) => Outcome::Applied,
+            Some(Err(Errno::Busy)) => {
+                self.lose_name(&step, "another machine has written to the file or has it open")
+            }
+            Some(Err(Errno::Io)) => self.lose_name(&step, Skip::InDoubt),
+            Some(Err(errno)) => self.lose_name(&step, errno),
+        }
+    }
+
+    pub(super) async fn replay_attrs(
+        &self,
+        session: SessionId,
+        lost: &LostAttrs,
+        skip: Option<Skip>,
+    ) -> Outcome {
+        if let Some(skip) = skip {
+            return self.lose_attrs(lost, skip);
+        }
+        let ino = lost.set.ino;
+        let is = match self.session.ask_all(vec![Query::Attr { ino }], None).await.pop() {
+            Some(Ok(Answer::Attr(is))) => is,
+            // A removed inode needs no attributes.
+            Some(Err(Errno::Stale)) => return Outcome::Applied,
+            other => return self.lose_attrs(lost, format_args!("the monitors answer {other:?}")),
+        };
+        let changes = lost.replayed_over(&is).changes;
+        match self.send(session, Op::SetAttr { ino, changes }).await {
+            None => return Outcome::Interrupted,
+            Some(Err(errno)) => return self.lose_attrs(lost, errno),
+            Some(Ok(Reply::Inode(attr))) if is.ctime == lost.base.ctime => {
+                // More attributes may follow with the data, and this ctime is our own work.
+                if let Some(file) = self.files.find(ino)
+                    && let Some(replay) = file.state.lock().grant.replay_mut()
+                    && let Some(later) = &mut replay.attrs
+                {
+                    later.base.ctime = attr.ctime;
+                }
+            }
+            Some(Ok(_)) => {}
+        }
+        if lost.survive_over(&is) { Outcome::Applied } else { self.lose_attrs(lost, OVERTAKEN) }
+    }
+
+    /// Returns the reply, or `None` if the session ended before the monitors applied the change.
+    async fn send(&self, session: SessionId, op: Op) -> Option<Result<Reply, Errno>> {
+        let (_, mut replies) = self.session.send(session, vec![op], None).await;
+        replies.pop().filter(|reply| !self.session.was_not_applied(session, reply))
+    }
+
+    fn lose_name(&self, step: &Step, why: impl Display) -> Outcome {
+        log::error!("{} is lost ({why}): check it, and do it again", described(step));
+        self.session.losses().note_step(step);
+        let is_file = step.made().is_none_or(|create| create.kind == FileKind::Regular);
+        if is_file && step.new_name().is_some() {
+            self.fail_file(step.ino());
+        }
+        Outcome::Lost
+    }
+
+    pub(super) fn lose_attrs(&self, lost: &LostAttrs, why: impl Display) -> Outcome {
+        let HeldAttrs { ino, changes, .. } = lost.set;
+        log::error!("attributes of inode {ino} are lost ({why}): set them again: {changes:?}");
+        match lost.base.kind {
+            FileKind::Regular => self.fail_file(ino),
+            _ => self.session.losses().note_directory(ino),
+        }
+        Outcome::Lost
+    }
+
+    /// Makes the next fsync of a file fail, even if no program has opened the file yet.
+    fn fail_file(&self, ino: Ino) {
+        let file = self.files.get(ino);
+        self.flusher.fail_replay(ino, &mut file.state.lock(), Errno::Io);
+    }
+}
+
+/// Why attributes are lost that another machine has set too.
+pub(super) const OVERTAKEN: &str = "another machine has changed them meanwhile";
+
+/// Describes a step for the log. It names the inode, because parked data is stored under that number.
+pub(crate) fn described(step: &Step) -> String {
+    let (ino, text) = (step.ino(), String::from_utf8_lossy);
+    let (deed, name, parent) = match step {
+        Step::Set(_) => return format!("setting attributes of inode {ino}"),
+        Step::Make { create, .. } => ("making".to_owned(), &create.name, create.parent),
+        Step::Remove { entry, .. } => ("removing".to_owned(), &entry.name, entry.parent),
+        Step::Rename { entry, new_name, .. } => {
+            (format!("giving the name {:?} to", text(new_name)), &entry.name, entry.parent)
+        }
+    };
+    format!("{deed} inode {ino}, {:?} in directory {parent},", text(name))
+}

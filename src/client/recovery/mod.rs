@@ -1,0 +1,208 @@
+//! Recovery from a lost session: the forgetting and replaying states of
+//! [`contact`](super::core::contact).
+//!
+//! A mount that was cut off or asleep has told its programs of changes that the monitors never got.
+//! Other machines may have used the same files since. The mount first drops everything that the old
+//! session held and sets the unsaved data aside ([`Recovery::forget_lost_sessions`]). It then works
+//! through a [`Plan`] ([`Recovery::replay`]), while programs' new changes wait.
+//!
+//! Each change is either applied, or recorded in [`losses`](super::core::losses) and logged.
+//! [`locks`] decides which changes were made under a lock that is no longer ours. [`metadata`]
+//! replays names and attributes, and [`data`] replays the content of files.
+
+mod data;
+mod locks;
+mod metadata;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::sync::mpsc;
+
+use super::core::replay_plan::{Change, Item, Plan, Skip};
+use super::core::steps::Unsaved;
+use super::file::File;
+use super::files::Files;
+use super::grants::Grants;
+use super::locks::Locks;
+use super::session::Session;
+use super::vital;
+use super::write::flusher::Flusher;
+use crate::types::SessionId;
+use crate::wire::queries::Query;
+
+pub(crate) use self::metadata::described;
+
+/// How long a replay waits for its data to be committed. Servers may be down for hours, and all
+/// changes on the mount wait for the replay.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long changes are still refused after a replay that has lost something. A system call that was
+/// waiting in a lookup needs a moment to arrive with its change.
+const REFUSAL_GRACE: Duration = Duration::from_secs(1);
+/// The number of open files that one request pins.
+const PINS_PER_REQUEST: usize = 64;
+
+pub(crate) struct Recovery {
+    pub(crate) session: Arc<Session>,
+    pub(crate) files: Arc<Files>,
+    pub(crate) flusher: Arc<Flusher>,
+    pub(crate) grants: Arc<Grants>,
+    pub(crate) locks: Arc<Locks>,
+}
+
+/// What became of one change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Outcome {
+    Applied,
+    Lost,
+    /// The new session ended first. The change stays in the plan.
+    Interrupted,
+}
+
+impl Recovery {
+    /// Drops the caches, grants and locks of each session that ends. Runs for ever.
+    pub(crate) async fn forget_lost_sessions(
+        self: Arc<Self>,
+        mut lost: mpsc::UnboundedReceiver<SessionId>,
+    ) {
+        while let Some(ended) = lost.recv().await {
+            self.clear_cache().await;
+            self.locks.lost(ended);
+            let files = self.files.all();
+            let pins: Vec<Query> =
+                files.iter().filter_map(|file| self.forget(file, ended)).collect();
+            self.session.forgotten(ended);
+            // In another task: if the new session ends too, these queries wait for this loop.
+            let session = Arc::clone(&self.session);
+            vital::spawn(async move {
+                for portion in pins.chunks(PINS_PER_REQUEST) {
+                    // A file that is gone fails when a program next uses it.
+                    drop(session.query_all(portion.to_vec()).await);
+                }
+            });
+        }
+    }
+
+    /// Drops what a session held of a file. Returns the query that pins the file again if it is open.
+    fn forget(&self, file: &Arc<File>, ended: SessionId) -> Option<Query> {
+        let mut state = file.state.lock();
+        if state.session == ended {
+            if !state.is_clean() {
+                self.flusher.set_aside(file, &mut state);
+            } else if state.grant.is_held() {
+                state.grant.revoked();
+            }
+            state.map.forget();
+        }
+        if state.grant.is_unheld() && state.is_clean() {
+            // The monitors may have been restored from a copy, and never reach the version known here.
+            state.forget();
+        }
+        let pin = state.is_used().then(|| {
+            let generation = self.files.generation();
+            (state.pin, state.is_pinned) = (Some(generation), false);
+            Query::Open { ino: file.ino, generation }
+        });
+        drop(state);
+        file.changed.notify_waiters();
+        pin
+    }
+
+    /// Replays these steps and all data that was set aside, and returns the session in which the
+    /// replay finished. If `are_in_doubt`, the monitors may have applied the first steps already.
+    pub(crate) async fn replay(&self, steps: &[Unsaved], are_in_doubt: bool) -> SessionId {
+        let mut plan = Plan::new(steps, are_in_doubt);
+        if !steps.is_empty() {
+            self.clear_cache().await;
+        }
+        let session = loop {
+            let contact = self.session.when(|contact| !contact.is_forgetting()).await;
+            let session = contact.session();
+            let unsaved =
+                |file: &Arc<File>| Some((file.ino, file.state.lock().grant.replay()?.born));
+            plan.add_data(self.files.all().iter().filter_map(unsaved));
+            let borrowed = match contact.recovering_since() {
+                Some(since) => self.borrow_locks(session, since, &mut plan).await,
+                None => Vec::new(),
+            };
+            self.work_through(session, &mut plan).await;
+            self.return_locks(session, borrowed).await;
+            if self.session.id() == session {
+                break session;
+            }
+        };
+        if !steps.is_empty() {
+            // A lookup by another path may have cached an inode halfway through the replay.
+            self.clear_cache().await;
+        }
+        session
+    }
+
+    /// Lets programs change things again, unless `session` has ended too.
+    pub(crate) async fn finish(&self, session: SessionId) {
+        let has_lost = {
+            let losses = self.session.losses();
+            losses.count() > losses.count_before_recovery()
+        };
+        if has_lost {
+            tokio::time::sleep(REFUSAL_GRACE).await;
+        }
+        self.session.replayed(session);
+    }
+
+    /// Returns when the plan is empty or the session has ended.
+    async fn work_through(&self, session: SessionId, plan: &mut Plan) {
+        let mut uncommitted: Vec<(Arc<File>, Item)> = Vec::new();
+        loop {
+            let items = plan.next();
+            if items.first().is_none_or(Item::is_removal) {
+                self.commit(std::mem::take(&mut uncommitted), plan).await;
+            }
+            if items.is_empty() || self.session.id() != session {
+                return;
+            }
+            let replays =
+                items.iter().map(|item| self.replay_one(session, &item.change, plan.skips(item)));
+            let outcomes = join_all(replays).await;
+            for (item, outcome) in items.iter().zip(&outcomes) {
+                match (outcome, &item.change) {
+                    (Outcome::Lost, _) => plan.lost(item),
+                    (Outcome::Applied, Change::Data(ino)) => {
+                        uncommitted.extend(self.files.find(*ino).map(|file| (file, item.clone())));
+                    }
+                    _ => {}
+                }
+            }
+            if outcomes.contains(&Outcome::Interrupted) {
+                return;
+            }
+            plan.advance(items.len());
+        }
+    }
+
+    async fn replay_one(&self, session: SessionId, change: &Change, skip: Option<Skip>) -> Outcome {
+        match change {
+            Change::Name(step, made_in) => self.replay_name(session, step, *made_in, skip).await,
+            Change::Attrs(lost) => self.replay_attrs(session, lost, skip).await,
+            Change::Data(ino) => self.replay_data(session, *ino, skip).await,
+        }
+    }
+
+    /// Waits for replayed data to be committed, because a quota or a full disk can still refuse it.
+    async fn commit(&self, replayed: Vec<(Arc<File>, Item)>, plan: &mut Plan) {
+        let files: Vec<Arc<File>> = replayed.iter().map(|(file, _)| Arc::clone(file)).collect();
+        if tokio::time::timeout(COMMIT_TIMEOUT, self.flusher.flush_all(&files)).await.is_err() {
+            log::warn!("replayed data is still waiting for servers; see `okapifs status`");
+        }
+        for (file, item) in replayed {
+            if file.state.lock().has_lost_replay() {
+                plan.lost(&item);
+            }
+        }
+    }
+
+    async fn clear_cache(&self) {
+        self.session.leases().clear(&self.files, self.session.monotonic()).await;
+    }
+}

@@ -1,0 +1,249 @@
+//! Sending mutations exactly once, and running programs' changes across the loss of a session.
+//!
+//! A mutation is prepared for one session, with its grants and its leased numbers, and is never sent
+//! in another. It travels in a numbered slot, so the monitors recognize it when it is sent again.
+//! If the session ends first, the monitors are asked what became of it:
+//!
+//! | the mutation | its reply |
+//! |---|---|
+//! | was applied or refused | the reply that the monitors stored |
+//! | was not applied, and never will be | [`Errno::Stale`]; see [`Session::was_not_applied`] |
+//! | may or may not have been applied | [`Errno::Io`] |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Session, unexpected};
+use crate::client::core::losses::Effect;
+use crate::client::core::slots::{self, Taken};
+use crate::client::leases::Asking;
+use crate::client::{past, vital};
+use crate::types::{Errno, SessionId};
+use crate::wire::metadata::{Refusal, Request, Response};
+use crate::wire::mutations::{Mutation, Op, Reply};
+
+/// Below this level, a leader that has forgotten a session's replies answers "not applied".
+const FORGOTTEN_REPLIES_LEVEL: u32 = 4;
+/// Such a leader keeps them for ten minutes. This leaves a margin for clocks.
+const OLD_REPLIES_TRUSTED: Duration = Duration::from_secs(9 * 60);
+
+type Replies = Vec<Result<Reply, Errno>>;
+
+impl Session {
+    /// Runs a program's call that changes something. `attempt` prepares and makes the change in the
+    /// session that it is given, and runs again if that session ends before the change is applied.
+    ///
+    /// No attempt begins while the mount recovers from a lost session. The call fails with
+    /// [`Errno::Io`] if it could depend on something that the recovery has lost.
+    pub(crate) async fn change<T, Attempt: Future<Output = Result<T, Errno>>>(
+        &self,
+        effect: Effect<'_>,
+        attempt: impl Fn(SessionId) -> Attempt,
+    ) -> Result<T, Errno> {
+        let losses_before = match self.is_recovering() {
+            true => self.losses().count_before_recovery(),
+            false => self.losses().count(),
+        };
+        loop {
+            let session = self.when_recovered().await;
+            if self.losses().take_refusal(effect, losses_before, self.monotonic()) {
+                return Err(refused_after_loss());
+            }
+            let outcome = attempt(session).await;
+            if !self.was_not_applied(session, &outcome) {
+                return outcome;
+            }
+        }
+    }
+
+    /// Waits for the end of a recovery, if the mount needs one, and returns the current session.
+    pub(crate) async fn when_recovered(&self) -> SessionId {
+        if self.lease().is_none() {
+            // A change that was sent in a session which ended long ago would have an unknown outcome.
+            self.renew().await;
+        }
+        self.when(|contact| contact.recovering_since().is_none()).await.session()
+    }
+
+    /// Whether a change failed only because `session` ended first, so that it may be tried again.
+    pub(crate) fn was_not_applied<T>(
+        &self,
+        session: SessionId,
+        outcome: &Result<T, Errno>,
+    ) -> bool {
+        matches!(outcome, Err(Errno::Stale)) && self.id() != session
+    }
+
+    pub(crate) async fn mutate(
+        self: &Arc<Self>,
+        session: SessionId,
+        op: Op,
+    ) -> Result<Reply, Errno> {
+        let mut replies = self.mutate_all(session, vec![op]).await;
+        replies.pop().unwrap_or(Err(Errno::Io))
+    }
+
+    /// Applies several independent mutations in order, after the unsaved steps. Once begun they are
+    /// carried through even if the caller stops waiting.
+    pub(crate) async fn mutate_all(
+        self: &Arc<Self>,
+        session: SessionId,
+        mut ops: Vec<Op>,
+    ) -> Replies {
+        let count = ops.len();
+        if ops.iter().any(past::is_changed_by) {
+            return vec![Err(Errno::ReadOnly); count];
+        }
+        self.id_map.outgoing(&mut ops);
+        let this = Arc::clone(self);
+        let work = async move {
+            let mut replies = Vec::with_capacity(ops.len());
+            let mut ops = ops.into_iter().peekable();
+            while ops.peek().is_some() {
+                let portion: Vec<Op> = ops.by_ref().take(slots::BATCH_MAX).collect();
+                replies.extend(this.mutate_portion(session, portion).await);
+            }
+            this.id_map.replies(replies)
+        };
+        vital::spawn(work).await.unwrap_or_else(|_| vec![Err(Errno::Io); count])
+    }
+
+    async fn mutate_portion(&self, session: SessionId, ops: Vec<Op>) -> Replies {
+        let (now, losses_before) = (self.monotonic(), self.losses().count());
+        let last = ops.iter().map(|op| self.steps.lock().begin(op, session, now)).fold(0, Ord::max);
+        tokio::select! {
+            biased;
+            () = self.steps.save(|_| last) => {}
+            _ = self.when(|contact| contact.session() != session) => {}
+        }
+        // The monitors can also refuse steps in a session that goes on.
+        let follows_loss = self.losses().count() > losses_before && self.id() == session;
+        let (ops, replies) = if follows_loss && !ops.iter().all(Op::gives_back) {
+            let replies = vec![Err(refused_after_loss()); ops.len()];
+            (ops, replies)
+        } else {
+            self.send(session, ops, Some(self.leases.ask())).await
+        };
+        let (mut steps, now) = (self.steps.lock(), self.monotonic());
+        ops.iter().zip(&replies).for_each(|(op, reply)| steps.end(op, reply, now));
+        replies
+    }
+
+    /// Sends mutations without waiting for unsaved steps, and returns them with their replies.
+    /// `asking` caches the inodes that they leave behind. The caller must not cancel this.
+    pub(crate) async fn send(
+        &self,
+        session: SessionId,
+        ops: Vec<Op>,
+        asking: Option<Asking<'_>>,
+    ) -> (Vec<Op>, Replies) {
+        let count = ops.len();
+        let sealed = match self.seal_names(&ops).await {
+            Ok(sealed) => sealed,
+            Err(errno) => return (ops, vec![Err(errno); count]),
+        };
+        // Without numbers for stripes there is no commit.
+        let gives_back = |op: &Op| op.gives_back() || matches!(op, Op::LeaseStripes { .. });
+        let Some(taken) = self.take_slots(session, count, ops.iter().any(gives_back)).await else {
+            self.when(|contact| !contact.is_forgetting()).await;
+            return (ops, vec![Err(Errno::Stale); count]);
+        };
+        let (ops, plain) = match sealed {
+            Some(sealed) => (sealed, Some(ops)),
+            None => (ops, None),
+        };
+        let mutation =
+            |(op, taken): (Op, &Taken)| Mutation { slot: taken.slot, seq: taken.seq, op };
+        let mutations = ops.into_iter().zip(&taken).map(mutation).collect();
+        let (request, sent) = (Request::Mutate { session, mutations }, self.monotonic());
+        let response = self.monitors.call(&request).await.in_full();
+        let Request::Mutate { mutations, .. } = request else { unreachable!("made above") };
+        let ops =
+            plain.unwrap_or_else(|| mutations.into_iter().map(|mutation| mutation.op).collect());
+        let replies = match response {
+            Response::CommonMutated(replies, mut after, common) if replies.len() == count => {
+                after.attrs = self.id_map.attrs(after.attrs);
+                if let Some(asking) = asking {
+                    let now = self.clock.monotonic();
+                    asking.changed(&ops, &replies, (&after, &common), now);
+                }
+                self.state.lock().slots.give_back(&taken);
+                self.slots_freed.notify_waiters();
+                replies
+            }
+            Response::Refused(Refusal::SessionClosed) => {
+                self.old_replies(session, &taken, sent).await.unwrap_or_else(|| {
+                    log::error!(
+                        "the monitors no longer know whether {count} changes of session {session} \
+                         were applied; they fail with EIO, so check their files"
+                    );
+                    vec![Err(Errno::Io); count]
+                })
+            }
+            other => {
+                // The request was refused as a whole, so the next number of each slot is uncertain.
+                // The slots come back with the next session.
+                vec![Err(unexpected(&other)); count]
+            }
+        };
+        (ops, replies)
+    }
+
+    /// Asks for the replies to mutations that were in flight when their session ended. Returns
+    /// `None` if their outcome is unknown.
+    async fn old_replies(
+        &self,
+        evicted: SessionId,
+        taken: &[Taken],
+        sent: Duration,
+    ) -> Option<Replies> {
+        let operations: Vec<_> = taken.iter().map(|taken| (taken.slot, taken.seq)).collect();
+        let mut session = evicted;
+        let replies = loop {
+            self.reopen(session).await;
+            session = Some(self.id()).filter(|next| *next != session)?;
+            let request = Request::OldReplies { session, evicted, operations: operations.clone() };
+            match self.monitors.call(&request).await {
+                Response::OldReplies(replies) if replies.len() == taken.len() => break replies,
+                Response::Refused(Refusal::SessionClosed) => {}
+                _ => return None,
+            }
+        };
+        let are_complete = self.monitors.level() >= FORGOTTEN_REPLIES_LEVEL
+            || self.monotonic() < sent + OLD_REPLIES_TRUSTED;
+        let not_applied = are_complete.then_some(Err(Errno::Stale));
+        replies.into_iter().map(|reply| reply.or_else(|| not_applied.clone())).collect()
+    }
+
+    /// Waits for free slots. Returns `None` if the session ends first.
+    async fn take_slots(
+        &self,
+        session: SessionId,
+        count: usize,
+        gives_back: bool,
+    ) -> Option<Vec<Taken>> {
+        loop {
+            let freed = self.slots_freed.notified();
+            tokio::pin!(freed);
+            freed.as_mut().enable();
+            {
+                let slots = &mut self.state.lock().slots;
+                if slots.session() != session {
+                    return None;
+                }
+                if let Some(taken) = slots.take(count, gives_back) {
+                    return Some(taken);
+                }
+            }
+            freed.await;
+        }
+    }
+}
+
+fn refused_after_loss() -> Errno {
+    log::error!(
+        "a change fails with EIO, because it may depend on a change or a lock that this mount has \
+         lost; check the earlier errors in this log, then try again"
+    );
+    Errno::Io
+}

@@ -1,0 +1,272 @@
+//! A mount is cut off until it loses its session, while another mount goes on working.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Seek, SeekFrom, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use crate::common::cluster::text;
+use crate::common::hosts::{CLIENT, Hosts};
+use crate::common::runner::Test;
+
+pub(crate) const TESTS: &[Test] = &[
+    ("waiting_calls_succeed_and_see_the_present", waiting_calls_succeed_and_see_the_present),
+    ("data_is_not_replayed_under_a_lost_lock", data_is_not_replayed_under_a_lost_lock),
+    ("a_released_lock_still_protects_unsaved_data", a_released_lock_still_protects_unsaved_data),
+    ("a_job_is_claimed_by_one_machine_only", a_job_is_claimed_by_one_machine_only),
+    ("originals_stay_when_their_copies_are_lost", originals_stay_when_their_copies_are_lost),
+    ("data_that_the_quota_refuses_is_parked", data_that_the_quota_refuses_is_parked),
+];
+
+const HANGS: Duration = Duration::from_secs(60);
+
+/// A cluster, the mount that is going to be cut off, and the mount that stays.
+fn start() -> (Hosts, PathBuf, PathBuf) {
+    let mut hosts = Hosts::of(CLIENT, 3);
+    let (here, there) = (hosts.mnt(), hosts.mount(4));
+    (hosts, here, there)
+}
+
+fn open(path: &Path) -> File {
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(false).open(path).expect("opened")
+}
+
+fn synced(path: &Path, content: &str) -> File {
+    let file = open(path);
+    file.write_all_at(content.as_bytes(), 0).and_then(|()| file.sync_all()).expect("written");
+    file
+}
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).expect("read")
+}
+
+fn errno<T>(outcome: io::Result<T>) -> Option<i32> {
+    outcome.err().map(|error| error.raw_os_error().expect("a system call has failed"))
+}
+
+fn parked(hosts: &Hosts, ino: u64) -> String {
+    read(&hosts.parked().join(format!("inode-{ino}-0")))
+}
+
+fn ino(file: &File) -> u64 {
+    file.metadata().expect("there").ino()
+}
+
+/// Makes changes that the mount accepts but cannot send, in a new directory that `prepare` has
+/// filled, and returns that directory's name. The mount is cut off afterwards.
+///
+/// A mount defers changes of names only while they follow one another closely. So the program keeps
+/// busy until the cable is out, and starts again if it was held up and had to wait for the monitors.
+fn change_while_cut_off(
+    hosts: &Hosts,
+    prepare: impl Fn(&Path) + Sync,
+    change: impl Fn(&Path) + Sync,
+) -> String {
+    let attempt = |number: u32| {
+        let name = format!("attempt-{number}");
+        let (dir, is_cut) = (hosts.mnt().join(&name), AtomicBool::new(false));
+        let (progress, told) = mpsc::channel();
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                fs::create_dir(&dir).expect("made");
+                prepare(&dir);
+                File::open(&dir).and_then(|dir| dir.sync_all()).expect("synced");
+                let mut busy =
+                    (0..).map(|number| fs::create_dir(dir.join(format!("busy-{number}"))));
+                busy.next().expect("endless").expect("made");
+                progress.send(()).expect("the test listens");
+                while !is_cut.load(Ordering::SeqCst) {
+                    busy.next().expect("endless").expect("made");
+                    // Slowly, because a mount defers only so many changes.
+                    thread::sleep(Duration::from_millis(2));
+                }
+                change(&dir);
+                progress.send(()).expect("the test listens");
+            });
+            told.recv_timeout(HANGS).expect("the directory is prepared");
+            hosts.net.cut(CLIENT);
+            is_cut.store(true, Ordering::SeqCst);
+            let is_deferred = told.recv_timeout(Duration::from_secs(2)).is_ok();
+            if !is_deferred {
+                hosts.net.heal();
+            }
+            is_deferred.then_some(name)
+        })
+    };
+    (0..10).find_map(attempt).expect("the mount defers changes")
+}
+
+fn waiting_calls_succeed_and_see_the_present() {
+    type Call = fn(&Path) -> io::Result<()>;
+    let calls: [(&str, Call); 9] = [
+        ("unlink", |dir| fs::remove_file(dir.join("f"))),
+        ("replace", |dir| fs::rename(dir.join("g"), dir.join("f"))),
+        ("mkdir", |dir| fs::create_dir(dir.join("new"))),
+        ("rmdir", |dir| fs::remove_dir(dir.join("empty"))),
+        ("create", |dir| fs::write(dir.join("new"), "new")),
+        ("chmod", |dir| fs::set_permissions(dir.join("f"), Permissions::from_mode(0o600))),
+        ("link", |dir| fs::hard_link(dir.join("f"), dir.join("new"))),
+        ("truncate", |dir| File::create(dir.join("f")).map(drop)),
+        ("flock", |dir| File::open(dir.join("f"))?.lock()),
+    ];
+    let (hosts, here, there) = start();
+    // Made elsewhere, so that the mount under test holds none of these directories.
+    for (name, _) in calls {
+        fs::create_dir_all(there.join(name).join("empty")).expect("made");
+        for file in ["f", "g"] {
+            synced(&there.join(name).join(file), "old");
+            assert_eq!(read(&here.join(name).join(file)), "old");
+        }
+    }
+    let (mut log, lock) = (synced(&here.join("log"), "first"), open(&here.join("lock")));
+    let guarded = synced(&here.join("guarded"), "old");
+    lock.lock().expect("locked");
+
+    hosts.net.cut(CLIENT);
+    guarded.write_all_at(b"new", 0).expect("buffered");
+    let begin = |(name, call): (&'static str, Call)| {
+        let dir = here.join(name);
+        (name, thread::spawn(move || call(&dir)))
+    };
+    let waiting = calls.map(begin);
+    // This waits until the session has ended.
+    let mut appending = File::options().append(true).open(there.join("log")).expect("opened");
+    appending.write_all(b" second").and_then(|()| appending.sync_all()).expect("appended");
+    let (began, has_begun) = mpsc::channel();
+    let at_end: JoinHandle<io::Result<()>> = thread::spawn(move || {
+        began.send(()).expect("the test listens");
+        log.seek(SeekFrom::End(0))?;
+        log.write_all(b" third").and_then(|()| log.sync_all())
+    });
+    has_begun.recv().expect("it begins");
+    hosts.net.heal();
+
+    at_end.join().expect("no panic").expect("appended");
+    assert_eq!(read(&there.join("log")), "first second third");
+    for (name, call) in waiting {
+        assert_eq!(errno(call.join().expect("no panic")), None, "{name}");
+    }
+    guarded.sync_all().expect("no other machine has taken the lock");
+    assert_eq!(read(&there.join("guarded")), "new");
+    assert_eq!(errno(lock.set_len(0)), Some(libc::EIO), "the lock has ended all the same");
+}
+
+fn data_is_not_replayed_under_a_lost_lock() {
+    let (hosts, here, there) = start();
+    let [locked, beside] = ["locked", "beside"].map(|name| synced(&here.join(name), "5"));
+    let inos = [&locked, &beside].map(ino);
+    synced(&here.join("draft"), "draft");
+    locked.lock().expect("locked");
+    hosts.net.cut(CLIENT);
+    [&locked, &beside].iter().for_each(|file| file.write_all_at(b"6", 0).expect("buffered"));
+    let syncing = [locked, beside].map(|file| thread::spawn(move || errno(file.sync_all())));
+    let publishing =
+        thread::spawn(move || errno(fs::hard_link(here.join("draft"), here.join("final"))));
+
+    let theirs = open(&there.join("locked"));
+    theirs.lock().expect("it is free once the session has ended");
+    hosts.net.heal();
+    assert_eq!(syncing.map(|call| call.join().expect("no panic")), [Some(libc::EIO); 2]);
+    assert_eq!(publishing.join().expect("no panic"), Some(libc::EIO));
+    assert_eq!(["locked", "beside"].map(|name| read(&there.join(name))), ["5"; 2]);
+    assert_eq!(inos.map(|ino| parked(&hosts, ino)), ["6"; 2]);
+    assert!(!there.join("final").exists());
+}
+
+fn a_released_lock_still_protects_unsaved_data() {
+    let (hosts, here, there) = start();
+    let [count, later] = ["count", "later"].map(|name| synced(&here.join(name), "5"));
+    let lock = open(&here.join("lock"));
+    let attempt = |_| {
+        lock.lock().expect("locked");
+        count.write_all_at(b"6", 0).expect("buffered");
+        lock.unlock().expect("unlocked");
+        hosts.net.cut(CLIENT);
+        later.write_all_at(b"7", 0).expect("buffered");
+        let theirs = open(&there.join("lock"));
+        theirs.lock().expect("it is free");
+        let seen = read(&there.join("count"));
+        hosts.net.heal();
+        if seen == "5" {
+            return Some(theirs);
+        }
+        // The data was committed before the cable came out.
+        count.write_all_at(b"5", 0).and_then(|()| count.sync_all()).expect("written");
+        None
+    };
+    let _theirs = (0..5).find_map(attempt).expect("the data is unsaved at the cut");
+    assert_eq!(errno(count.sync_all()), Some(libc::EIO));
+    later.sync_all().expect("it was written without a lock");
+    assert_eq!(["count", "later"].map(|name| read(&there.join(name))), ["5", "7"]);
+}
+
+fn a_job_is_claimed_by_one_machine_only() {
+    let (hosts, here, there) = start();
+    let prepare = |dir: &Path| drop(open(&dir.join("job")));
+    let claim = |dir: &Path| fs::rename(dir.join("job"), dir.join("job.taken")).expect("claimed");
+    let name = change_while_cut_off(&hosts, prepare, |dir| {
+        claim(dir);
+        fs::write(dir.join("result"), "done").expect("written");
+    });
+    claim(&there.join(&name));
+    hosts.net.heal();
+    let job = here.join(&name).join("job.taken");
+    assert_eq!(read(&job), "", "a reader does not use up the error");
+    assert_eq!(errno(File::open(job).and_then(|job| job.sync_all())), Some(libc::EIO));
+    assert!(!there.join(&name).join("result").exists(), "it has followed a lost claim");
+}
+
+fn originals_stay_when_their_copies_are_lost() {
+    let (hosts, here, there) = start();
+    let originals = ["a", "b", "c"];
+    for name in originals {
+        synced(&there.join(name), name);
+        assert_eq!(read(&here.join(name)), name);
+    }
+    let copy = |dir: &Path| {
+        fs::create_dir(dir.join("copies")).expect("made");
+        for name in originals {
+            fs::write(dir.join("copies").join(name), name).expect("copied");
+        }
+    };
+    let name = change_while_cut_off(&hosts, |_| {}, copy);
+    let removing =
+        thread::spawn(move || originals.map(|name| errno(fs::remove_file(here.join(name)))));
+    fs::create_dir(there.join(name).join("copies")).expect("the name is free");
+    hosts.net.heal();
+    assert_eq!(removing.join().expect("no panic"), [Some(libc::EIO); 3]);
+    assert_eq!(originals.map(|name| read(&there.join(name))), originals);
+}
+
+fn data_that_the_quota_refuses_is_parked() {
+    let (hosts, here, there) = start();
+    let volume = there.join("volume");
+    let created =
+        hosts.okapifs(&["volume", "create", volume.to_str().expect("text"), "--quota", "2M"]);
+    assert!(created.status.success(), "{}", text(&created));
+    let (file, content) = (open(&here.join("volume/ours")), "new".repeat(100_000));
+    let ino = ino(&file);
+    let attempt = |_| {
+        file.set_len(0).and_then(|()| file.write_all_at(content.as_bytes(), 0)).expect("buffered");
+        hosts.net.cut(CLIENT);
+        // This waits until the session has ended.
+        let is_unsaved = read(&volume.join("ours")).is_empty();
+        if !is_unsaved {
+            hosts.net.heal();
+        }
+        is_unsaved
+    };
+    assert!((0..5).any(attempt), "the data is always committed before the cut");
+    let mut theirs = open(&volume.join("theirs"));
+    while theirs.write_all(&[7; 65_536]).is_ok() {}
+    theirs.sync_all().expect("it fits");
+    hosts.net.heal();
+    assert_eq!(errno(file.sync_all()), Some(libc::EDQUOT));
+    assert!(parked(&hosts, ino) == content, "other bytes are parked");
+}
