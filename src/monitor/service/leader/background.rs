@@ -116,7 +116,8 @@ async fn forget_evicted(leader: &Leadership) {
 }
 
 async fn forget_old(leader: &Leadership) -> Result<(), Refusal> {
-    for session in evicted::to_forget(&query::evicted(&*leader.store)?, leader.clock.now()) {
+    let (gone, open) = (query::evicted(&*leader.store)?, query::sessions(&*leader.store)?);
+    for session in evicted::to_forget(&gone, &open, leader.clock.now()) {
         leader.submit(Action::ForgetSession { session }).await?;
     }
     Ok(())

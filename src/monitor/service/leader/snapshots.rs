@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Leadership;
+use super::state::evicted::replaces;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::{Evicted, Session};
+use crate::monitor::namespace::records::Evicted;
 use crate::types::{FileKind, Ino, SessionId, VolumeId};
 use crate::wire::metadata::Refusal;
 
@@ -42,11 +43,8 @@ impl Leadership {
     /// Returns the evicted sessions whose mount has opened a newer session.
     fn returned_mounts(&self) -> Result<BTreeSet<SessionId>, Refusal> {
         let sessions = query::sessions(&*self.store)?;
-        let has_returned = |(evicted, Evicted { client, .. }): &(SessionId, Evicted)| {
-            sessions.iter().any(|(id, Session { client: now, .. })| {
-                id > evicted && now.node == client.node && now.mountpoint == client.mountpoint
-            })
-        };
+        let has_returned =
+            |old: &(SessionId, Evicted)| sessions.iter().any(|new| replaces(new, old));
         let evicted = query::evicted_mounts(&*self.store)?.into_iter();
         Ok(evicted.filter(has_returned).map(|(session, _)| session).collect())
     }

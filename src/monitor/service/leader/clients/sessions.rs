@@ -2,6 +2,7 @@
 
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::{query, records};
+use crate::monitor::service::leader::state::evicted;
 use crate::monitor::service::leader::state::sessions::{LEASE, Renewal, Wanted};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
@@ -193,7 +194,14 @@ impl Leadership {
         session: SessionId,
     ) -> Result<Response, Refusal> {
         self.check_attached(caller, session).await?;
+        let closing = self.open(session)?.map(|record| (session, record));
         self.close_session(session, false).await?;
+        // A mount that ends in good order has recovered from its earlier sessions.
+        for old in query::evicted_mounts(&*self.store)? {
+            if closing.as_ref().is_some_and(|new| evicted::replaces(new, &old)) {
+                self.submit(Action::ForgetSession { session: old.0 }).await?;
+            }
+        }
         Ok(Response::Done)
     }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::monitor::namespace::REPLIES_KEPT;
-use crate::monitor::namespace::records::Evicted;
+use crate::monitor::namespace::records::{Evicted, Session};
 use crate::types::{Levels, SessionId, Timestamp};
 
 const KEPT_FOR_MOUNTS: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -14,16 +14,36 @@ const KEPT_FOR_MOUNTS: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 const MOUNTS_MAX: usize = 1000;
 
 /// Returns the sessions to forget now. `evicted` lists the oldest first.
-pub(crate) fn to_forget(evicted: &[(SessionId, Evicted)], now: Timestamp) -> Vec<SessionId> {
+pub(crate) fn to_forget(
+    evicted: &[(SessionId, Evicted)],
+    open: &[(SessionId, Session)],
+    now: Timestamp,
+) -> Vec<SessionId> {
+    let has_passed = |time: Duration, since: Timestamp| {
+        u64::try_from(now.seconds.saturating_sub(since.seconds))
+            .is_ok_and(|age| age >= time.as_secs())
+    };
     let surplus = evicted.len().saturating_sub(MOUNTS_MAX);
-    let is_due = |(place, (_, Evicted { client, at, .. })): &(usize, &(SessionId, Evicted))| {
+    let is_due = |(place, old): &(usize, &(SessionId, Evicted))| {
+        let Evicted { client, at, .. } = &old.1;
         // The record of an older release keeps the cluster's level from rising.
         let is_current = client.program.level >= Levels::OURS.newest;
-        let is_kept_long = client.is_mount() && is_current && *place >= surplus;
-        let kept = if is_kept_long { KEPT_FOR_MOUNTS } else { REPLIES_KEPT };
-        u64::try_from(now.seconds.saturating_sub(at.seconds)).is_ok_and(|age| age >= kept.as_secs())
+        let has_recovered =
+            open.iter().any(|new| replaces(new, old) && has_passed(REPLIES_KEPT, new.1.opened));
+        let may_return = client.is_mount() && is_current && *place >= surplus && !has_recovered;
+        has_passed(if may_return { KEPT_FOR_MOUNTS } else { REPLIES_KEPT }, *at)
     };
     evicted.iter().enumerate().filter(is_due).map(|(_, (session, _))| *session).collect()
+}
+
+/// Whether a session serves the mount that an evicted session served before.
+pub(crate) fn replaces(
+    (new_id, new): &(SessionId, Session),
+    (old_id, old): &(SessionId, Evicted),
+) -> bool {
+    new_id > old_id
+        && (&new.owner, &new.client.node, &new.client.mountpoint)
+            == (&old.owner, &old.client.node, &old.client.mountpoint)
 }
 
 #[cfg(test)]
@@ -49,14 +69,26 @@ mod tests {
     #[test]
     fn replies_are_kept_for_a_month_unless_they_block_an_upgrade() {
         let evicted = [mount(1, u32::MAX), mount(2, Levels::OURS.newest - 1)];
-        assert_eq!(to_forget(&evicted, after(599)), []);
-        assert_eq!(to_forget(&evicted, after(29 * DAY)), [SessionId(2)]);
-        assert_eq!(to_forget(&evicted, after(30 * DAY)), [SessionId(1), SessionId(2)]);
+        assert_eq!(to_forget(&evicted, &[], after(599)), []);
+        assert_eq!(to_forget(&evicted, &[], after(29 * DAY)), [SessionId(2)]);
+        assert_eq!(to_forget(&evicted, &[], after(30 * DAY)), [SessionId(1), SessionId(2)]);
+    }
+
+    #[test]
+    fn replies_go_ten_minutes_after_the_mount_has_returned() {
+        let evicted = [mount(1, u32::MAX)];
+        let Evicted { owner, client, .. } = evicted[0].1.clone();
+        let open = [(
+            SessionId(2),
+            Session { owner, client, nonce: 0, opened: after(DAY), closing: None },
+        )];
+        assert_eq!(to_forget(&evicted, &open, after(DAY + 599)), []);
+        assert_eq!(to_forget(&evicted, &open, after(DAY + 600)), [SessionId(1)]);
     }
 
     #[test]
     fn the_oldest_of_too_many_go_after_ten_minutes() {
         let evicted: Vec<_> = (0..=MOUNTS_MAX as u64).map(|id| mount(id, u32::MAX)).collect();
-        assert_eq!(to_forget(&evicted, after(600)), [SessionId(0)]);
+        assert_eq!(to_forget(&evicted, &[], after(600)), [SessionId(0)]);
     }
 }
