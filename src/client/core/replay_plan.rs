@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::dirty_attrs::{LostAttrs, merged};
 use super::steps::Unsaved;
-use crate::types::{Ino, SessionId};
+use crate::types::{DataVersion, Ino, SessionId};
 use crate::wire::steps::Step;
 
 #[derive(Clone, Debug)]
@@ -49,8 +49,8 @@ pub(crate) struct Plan {
     last_step: HashMap<Ino, Duration>,
     /// Changes up to this time were made under a lock that another session may have taken.
     lock_taken_until: Option<Duration>,
-    /// When the first lost change was made.
-    first_loss: Option<Duration>,
+    /// When the first lost change of a name was made.
+    first_lost_name: Option<Duration>,
     /// When the first change of a name was made that the monitors refused.
     first_refused_name: Option<Duration>,
     lost_inodes: HashSet<Ino>,
@@ -137,8 +137,9 @@ impl Plan {
         }
         let follows = |loss: Option<Duration>| loss.is_some_and(|loss| loss <= item.made);
         let may_depend = match &item.change {
-            Change::Name(..) => self.first_loss.is_some(),
-            Change::Attrs(_) => follows(self.first_loss),
+            Change::Name(..) if item.removes_content() => !self.lost_inodes.is_empty(),
+            Change::Name(..) => self.first_lost_name.is_some(),
+            Change::Attrs(_) => follows(self.first_lost_name),
             Change::Data(ino) => follows(self.first_refused_name) || self.lost_inodes.contains(ino),
         };
         may_depend.then_some(Skip::EarlierLoss)
@@ -154,14 +155,17 @@ impl Plan {
         if is_name && self.skips(item).is_none() {
             self.first_refused_name = Some(item.made);
         }
+        if is_name {
+            self.first_lost_name.get_or_insert(item.made);
+        }
         self.lost_inodes.insert(ino);
-        self.first_loss = Some(self.first_loss.map_or(item.made, |first| first.min(item.made)));
     }
 }
 
 impl Item {
-    pub(crate) fn is_removal(&self) -> bool {
-        matches!(self.change, Change::Name(Step::Remove { .. }, _))
+    /// Whether it removes a file that has been written to, which may be the original of a copy.
+    pub(crate) fn removes_content(&self) -> bool {
+        matches!(self.change, Change::Name(Step::Remove { dv, .. }, _) if dv != DataVersion(0))
     }
 
     fn data(&self) -> Option<Ino> {
@@ -175,7 +179,7 @@ impl Item {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{DataVersion, Timestamp};
+    use crate::types::Timestamp;
     use crate::wire::steps::Named;
 
     fn at(seconds: u64) -> Duration {
@@ -200,7 +204,7 @@ mod tests {
     fn plan_with_doubt(are_steps_in_doubt: bool) -> Plan {
         let time = Timestamp::default();
         let rename = Step::Rename { entry: entry(11), new_name: b"y".to_vec(), time };
-        let remove = Step::Remove { entry: entry(12), dv: DataVersion(0), pin: None, time };
+        let remove = Step::Remove { entry: entry(12), dv: DataVersion(1), pin: None, time };
         let mut plan = Plan::new(&[unsaved(rename, 3), unsaved(remove, 4)], are_steps_in_doubt);
         plan.add_data([(Ino(13), at(5)), (Ino(11), at(2)), (Ino(10), at(1))]);
         plan
@@ -233,8 +237,8 @@ mod tests {
     }
 
     #[test]
-    fn lost_data_stops_later_names_but_not_the_data_of_other_files() {
-        assert_eq!(applied(plan(), "data 10"), ["data 13"]);
+    fn lost_data_stops_only_the_removal_of_content() {
+        assert_eq!(applied(plan(), "data 10"), ["name 11", "data 11", "data 13"]);
         assert_eq!(applied(plan(), "data 11"), ["data 10", "name 11", "data 13"]);
     }
 
@@ -252,6 +256,6 @@ mod tests {
     fn data_written_after_a_lock_was_released_does_not_depend_on_it() {
         let mut plan = plan();
         plan.lock_taken(at(2));
-        assert_eq!(applied(plan, ""), ["data 13"]);
+        assert_eq!(applied(plan, ""), ["name 11", "data 13"]);
     }
 }

@@ -156,7 +156,7 @@ impl Recovery {
         let mut uncommitted: Vec<(Arc<File>, Item)> = Vec::new();
         loop {
             let items = plan.next();
-            if items.first().is_none_or(Item::is_removal) {
+            if items.first().is_none_or(Item::removes_content) {
                 self.commit(std::mem::take(&mut uncommitted), plan).await;
             }
             if items.is_empty() || self.session.id() != session {

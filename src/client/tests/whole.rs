@@ -167,7 +167,8 @@ async fn a_stream_comes_back_as_it_was_written() {
 
 #[tokio::test]
 async fn many_small_files_share_a_stripe_and_bring_their_md5() {
-    let mounted = mounted().await;
+    // Time stands still, or a busy machine would send some files early because of their age.
+    let mounted = mounted_at(config(), Arc::new(ManualClock::new(Timestamp::default()))).await;
     let mut files = Vec::new();
     for at in 0..300 {
         let (ino, handle) = mounted.create(&format!("f{at}")).await;
