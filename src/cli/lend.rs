@@ -174,5 +174,6 @@ async fn take_away(dir: &LentDir) -> anyhow::Result<()> {
         dir.path().display()
     );
     ensure!(dir.has_ended().await, "its server does not end: see {}", there.join("log").display());
-    fs::remove_dir_all(&there).and_then(|()| fs::remove_file(dir.path())).with_context(failed)
+    // The link goes first: a server that has just ended may still write its configuration through it.
+    fs::remove_file(dir.path()).and_then(|()| fs::remove_dir_all(&there)).with_context(failed)
 }
