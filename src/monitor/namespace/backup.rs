@@ -127,6 +127,7 @@ mod tests {
         ("M/", "the monitors, which are gone"),
         ("O/", "files without a name"),
         ("Q/", "replies to sessions"),
+        ("QA/", "receipts of commands, which only the monitors that applied them can be asked for"),
         ("R/", "where shards are: seen on the disks"),
         ("S/", "stripes: their shards say it all themselves"),
         ("U/", "a recount"),
