@@ -63,8 +63,7 @@ pub(super) fn unlink(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
         reply,
         vec![(dir, Some(name.clone()))],
         move |my, reply| async move {
-            let removed = my.unlink((thread, dir, name)).await;
-            answer!(reply, my.unless_removed(&[dir], removed).await, |()| reply.ok());
+            answer!(reply, my.unlink((thread, dir, name)).await, |()| reply.ok());
         },
     );
 }

@@ -78,7 +78,7 @@ impl Shared {
         let (_, dir, name) = &removal;
         let Some(ino) = self.fs.remove_held(*dir, name, false).await else {
             self.keep_referred(removal.clone()).await?;
-            return self.fs.unlink(*dir, name).await;
+            return self.unless_removed(&[*dir], self.fs.unlink(*dir, name).await).await;
         };
         self.removals.steps.lock().remove(&removal);
         // Its program was killed meanwhile.
