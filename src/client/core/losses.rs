@@ -32,8 +32,8 @@ pub(crate) struct Losses {
     count: u64,
     /// The count when the latest recovery began.
     count_before_recovery: u64,
-    /// The count that `okapifs sync` has last reported.
-    count_reported: u64,
+    /// Whether a directory has lost something since the last `okapifs sync`.
+    has_directory_loss: bool,
     /// Inodes with a loss that no call has reported yet.
     unreported: HashSet<Ino>,
     /// The removals that were refused because of those, if any were.
@@ -81,6 +81,7 @@ impl Losses {
     pub(crate) fn note_directory(&mut self, dir: Ino) {
         self.note_file(dir);
         self.directories.insert(dir);
+        self.has_directory_loss = true;
     }
 
     /// A change of a name is lost.
@@ -89,6 +90,7 @@ impl Losses {
         let Some(parent) = step.parent() else { return };
         self.names.extend(step.new_name().map(|name| (parent, name.to_vec())));
         self.directories.insert(parent);
+        self.has_directory_loss = true;
         let directory = step.made().filter(|new| new.kind == FileKind::Directory);
         self.directories.extend(directory.map(|new| new.ino));
     }
@@ -133,8 +135,7 @@ impl Losses {
 
     /// Decides whether `okapifs sync` fails. The failure counts as a report.
     pub(crate) fn take_all(&mut self) -> bool {
-        self.take_unreported();
-        std::mem::replace(&mut self.count_reported, self.count) < self.count
+        self.take_unreported() | std::mem::take(&mut self.has_directory_loss)
     }
 
     fn take_guarded(&mut self, names: &[Name<'_>], now: Duration) -> bool {
@@ -206,6 +207,16 @@ mod tests {
         assert!(refuses(&mut losses, "a", 500) && refuses(&mut losses, "b", 509));
         assert!(!refuses(&mut losses, "a", 509), "its program has seen the error");
         assert!(!refuses(&mut losses, "c", 510));
+    }
+
+    #[test]
+    fn a_sync_of_the_mount_does_not_repeat_what_fsync_has_reported() {
+        let mut losses = Losses::default();
+        losses.note_file(FILE);
+        losses.reported(FILE);
+        assert!(!losses.take_all());
+        let mut losses = lost_claim();
+        assert_eq!([(); 2].map(|()| losses.take_all()), [true, false]);
     }
 
     #[test]
