@@ -83,7 +83,7 @@ fn change_while_cut_off(
                 progress.send(()).expect("the test listens");
                 while !is_cut.load(Ordering::SeqCst) {
                     busy.next().expect("endless").expect("made");
-                    // Slowly, because a mount defers only so many changes.
+                    // This paces the loop, because a mount defers at most 1,024 changes.
                     thread::sleep(Duration::from_millis(2));
                 }
                 change(&dir);

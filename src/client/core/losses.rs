@@ -18,7 +18,7 @@ const GUARD_DURATION: Duration = Duration::from_secs(10);
 /// A name in a directory. The empty name stands for the content of a file.
 pub(crate) type Name<'a> = (Ino, &'a [u8]);
 
-/// What a call does to files and names that exist already.
+/// The effect of a call on existing files and names.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effect<'a> {
     /// It writes, sets attributes, or creates these names.

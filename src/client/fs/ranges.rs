@@ -250,7 +250,7 @@ impl Fs {
             drop(held);
             let state = file.state.lock();
             if state.handles == 0 && state.may_release() {
-                // Truncated by name: nobody will close it.
+                // The file was truncated by name, so no close will release its grant.
                 self.flusher.release_later(file);
             }
             Ok((attr?, session))

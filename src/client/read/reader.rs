@@ -342,7 +342,7 @@ fn stripes_of(segments: &[Segment]) -> Vec<StripeId> {
     segments.iter().filter_map(stripe).collect()
 }
 
-/// What a range of a held file reads as. `Err` is the first byte of which the map is not known.
+/// Returns a view of a range of a held file, or the first offset that its map does not cover.
 fn held(state: &FileState, range: &Range<u64>, _: &Lease) -> Result<View, u64> {
     compose(state, range, state.size())
 }

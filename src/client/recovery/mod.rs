@@ -51,7 +51,7 @@ pub(crate) struct Recovery {
     pub(crate) locks: Arc<Locks>,
 }
 
-/// What became of one change.
+/// The result of replaying one change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Outcome {
     Applied,
