@@ -71,7 +71,7 @@ impl Fs {
         close_dead_sessions(&*monitors, &client).await;
         let clock: Arc<dyn Clock> = Arc::new(SleeplessClock);
         let (session, lost) = Session::open(Arc::clone(&monitors), clock, client).await?;
-        let servers = ServerLinks::new(credentials, monitors, session.tickets());
+        let servers = ServerLinks::new(credentials, monitors, Arc::clone(&session.tickets));
         let shards = Counted::<dyn Shards>::new(Arc::new(servers), &counts);
         let fs = Self::assemble(config, session, (shards, counts), notices, lost);
         let (session, files) = (Arc::clone(&fs.session), Arc::clone(&fs.files));
@@ -83,7 +83,7 @@ impl Fs {
             session.doubt_keys();
             let (session, files) = (Arc::clone(&session), Arc::clone(&files));
             async move {
-                session.leases().clear(&files, session.monotonic()).await;
+                session.leases.clear(&files, session.monotonic()).await;
                 files.attach(&session)
             }
             .boxed()
@@ -104,7 +104,7 @@ impl Fs {
         let synced = tokio::select! {
             synced = self.sync_all() => synced,
             () = self.is_stalled() => {
-                let unsaved = self.session.steps().lock().stop();
+                let unsaved = self.session.steps.lock().stop();
                 for unsaved in unsaved.iter().filter(|unsaved| unsaved.step.parent().is_some()) {
                     log::error!("{} may be lost", recovery::described(&unsaved.step));
                 }
@@ -130,7 +130,7 @@ impl Fs {
     /// not wait for this one. File locks are kept.
     pub async fn suspend(&self) {
         let releasing = async {
-            let directories = self.session.steps().lock().take_idle(Duration::MAX);
+            let directories = self.session.steps.lock().take_idle(Duration::MAX);
             let releases = directories.into_iter().map(|ino| Op::Release { ino }).collect();
             // If a release is refused, the delegation has already ended with its session.
             self.session.mutate_all(self.session.id(), releases).await;
@@ -149,7 +149,7 @@ impl Fs {
         // A separate task, because leases that have left the cache must reach the monitors, however
         // late.
         let leases =
-            vital::spawn(async move { session.leases().give_all_back(&session, &files).await });
+            vital::spawn(async move { session.leases.give_all_back(&session, &files).await });
         if grants.and(tokio::time::timeout(CLOSE_TIMEOUT / 2, leases).await).is_err() {
             log::warn!(
                 "not all leases were released: other mounts may wait for this one while it sleeps"
@@ -178,8 +178,7 @@ impl Fs {
         let held = self.files.all();
         for file in &held {
             let mut state = file.state.lock();
-            // No lease is needed, because the kernel drops its caches when the mount ends.
-            state.leased = true;
+            state.lease.waive();
             state.grant.recall();
         }
         self.grants.release(held).await;
@@ -213,7 +212,7 @@ impl Fs {
         vital::spawn(keep_snapshots(Arc::clone(&session)));
         vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
         vital::spawn(write_back::release_idle(Arc::clone(&session)));
-        let leases = session.leases();
+        let leases = &session.leases;
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
         vital::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
         let locks = Locks::new(Arc::clone(&session), Arc::clone(&files));
@@ -347,14 +346,14 @@ async fn handle_notices(
     while let Some(notice) = notices.recv().await {
         match notice {
             Notice::Recall(mut inos) => {
-                let directories = inos.extract_if(.., |ino| session.steps().lock().recall(*ino));
+                let directories = inos.extract_if(.., |ino| session.steps.lock().recall(*ino));
                 write_back::release(&session, directories.collect());
                 if !inos.is_empty() {
                     grants.recall(inos.into_iter().map(|ino| (ino, files.find(ino))).collect());
                 }
             }
             Notice::Invalidate { stamp, inos } => {
-                session.leases().recalled(inos, stamp, &files, session.monotonic());
+                session.leases.recalled(inos, stamp, &files, session.monotonic());
             }
             Notice::LocksFree(tickets) => locks.free(&tickets),
             Notice::LocksDoubted { ino, doubt } => locks.doubted(ino, doubt),

@@ -1,6 +1,6 @@
 //! The client's state for one file: its grant, its map, and its uncommitted data.
 //!
-//! [`Grant`] has a diagram of the grant's states.
+//! [`Grant`], [`Pin`] and [`PageLease`] are independent state machines, each with a diagram.
 //!
 //! The state lock is held only briefly, and never across a wait. Use [`File::when`] to wait.
 
@@ -13,16 +13,19 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::core::block_start;
 use super::core::contact::Lease;
 use super::core::extent_map::FileMap;
+use super::core::failures::Failures;
 use super::core::grant::{Grant, Privileges};
 use super::core::layers::{Layers, Source};
-use super::core::{BLOCK64, shared};
+use super::core::page_lease::PageLease;
+use super::core::pin::Pin;
+use super::core::{BLOCK64, block_start, shared};
 use super::session::Session;
+use super::wait;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
-use crate::types::{Attr, DataVersion, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
+use crate::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
 use crate::wire::mutations::HeldAttrs;
 use crate::wire::queries::MapSlice;
 
@@ -68,49 +71,16 @@ pub(crate) struct FileState {
     pub(crate) is_referred: bool,
     /// The number of handles open for reading. The kernel caches the pages read through them.
     pub(crate) readers: u32,
-    /// The monitors have recorded a shared lease in addition to the grant. They recall it before
-    /// another mount changes data that the kernel has cached.
-    pub(crate) leased: bool,
-    /// The generation of the file's pin at the monitors, if there is one.
-    pub(crate) pin: Option<u64>,
-    /// Whether the monitors have confirmed the pin.
-    pub(crate) is_pinned: bool,
-    /// The generation of a pin request that is still in flight. A new leader must be told about
-    /// this pin too, because the reply may come from the previous leader.
-    pub(crate) pinning: Option<u64>,
-    /// The state of a running recall of the shared lease. `recalls` counts the recalls so far.
-    pub(crate) invalidation: PageInvalidation,
-    pub(crate) recalls: u64,
+    pub(crate) lease: PageLease,
+    pub(crate) pin: Pin,
     /// The file's last name was removed, so nothing needs to be committed once it is closed.
     pub(crate) gone: bool,
-    /// The latest write error. Each handle reports it once.
-    pub(crate) failure: Option<Failure>,
-    pub(crate) failures: u64,
-    /// The value of `failures` when the errors of all files were last collected.
-    failures_told: u64,
+    pub(crate) failures: Failures,
     /// How often a replay has lost data, attributes or the name of this file.
     pub(crate) replay_losses: u64,
     /// When its data was last replayed, and the value of `replay_losses` then.
     pub(crate) replayed: Option<(Duration, u64)>,
     pub(crate) used: Duration,
-}
-
-/// The progress of dropping an open file's pages after its shared lease was recalled (K3).
-///
-/// Reads fill the page cache. When the lease is returned, no pages may be cached and none may still
-/// arrive.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) enum PageInvalidation {
-    #[default]
-    No,
-    /// The kernel is dropping all pages. It waits for pages that are being read, so reads continue
-    /// and record their range here. They return the content from before the change that caused the
-    /// recall.
-    Draining(Range<u64>),
-    /// The kernel is dropping the recorded pages. New reads wait until the lease is returned, and
-    /// then request it again. A waiting read keeps its pages locked, which would block the
-    /// invalidation. Those pages hold no data yet, so their ranges are recorded here and skipped.
-    Holding(Vec<Range<u64>>),
 }
 
 /// The bytes of a file that are in one frozen stripe.
@@ -124,16 +94,6 @@ pub(crate) struct FrozenPart {
     /// The mtime of the writes, or `None` if a program has set the mtime since.
     pub(crate) mtime: Option<Timestamp>,
     pub(crate) sent: bool,
-}
-
-/// A write that was lost.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Failure {
-    pub(crate) errno: Errno,
-    pub(crate) reported: bool,
-    /// The latest content version that lacks the lost data, which is our own. A later version
-    /// written by another mount is complete.
-    pub(crate) dv: DataVersion,
 }
 
 impl File {
@@ -150,15 +110,7 @@ impl File {
 
     /// Waits until `ready` returns a value. It is called at once and after every state change.
     pub(crate) async fn when<T>(&self, mut ready: impl FnMut(&mut FileState) -> Option<T>) -> T {
-        loop {
-            let changed = self.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            if let Some(value) = ready(&mut self.state.lock()) {
-                return value;
-            }
-            changed.await;
-        }
+        wait::until(&self.changed, || ready(&mut self.state.lock())).await
     }
 
     /// Answers from the state of a file whose grant this mount holds, or returns `None` if it does
@@ -207,55 +159,19 @@ impl Drop for Changing<'_> {
 }
 
 impl FileState {
+    /// Checks, in debug builds, the rules that span several fields. Call this at the end of a
+    /// change to the file's handles, references or pin.
+    pub(crate) fn check_invariants(&self) {
+        debug_assert!(self.readers <= self.handles);
+        debug_assert!(self.is_used() || self.pin.generation().is_none(), "a pin has leaked");
+        debug_assert!(self.replayed.is_none_or(|(_, losses)| losses <= self.replay_losses));
+        debug_assert!(self.replay_losses <= self.failures.count(), "each loss is a failure");
+    }
+
     /// Returns the file's volume. If the attributes are unknown, this is the root volume; the file
     /// then has no dirty data.
     pub(crate) fn volume(&self) -> VolumeId {
         self.base.as_ref().map_or(VolumeId::ROOT, |attr| attr.volume)
-    }
-
-    /// Registers a read into the page cache. Returns `None` if the read must wait.
-    pub(crate) fn begin_caching(&mut self, range: &Range<u64>) -> Option<()> {
-        match &mut self.invalidation {
-            PageInvalidation::No => Some(()),
-            PageInvalidation::Draining(read) if read.is_empty() => {
-                *read = range.clone();
-                Some(())
-            }
-            PageInvalidation::Draining(read) => {
-                *read = read.start.min(range.start)..read.end.max(range.end);
-                Some(())
-            }
-            PageInvalidation::Holding(waiting) => {
-                if !waiting.contains(range) {
-                    waiting.push(range.clone());
-                }
-                None
-            }
-        }
-    }
-
-    /// Returns the number of the running recall of the shared lease, if any. While the number stays
-    /// the same, the monitors' view of the file cannot change, because any writer is waiting for
-    /// this mount.
-    pub(crate) fn recall(&self) -> Option<u64> {
-        (self.invalidation != PageInvalidation::No).then_some(self.recalls)
-    }
-
-    /// If waiting reads have locked some of these pages, returns the ranges that remain to be
-    /// dropped.
-    pub(crate) fn without_waiting(&self, pages: &Range<u64>) -> Option<Vec<Range<u64>>> {
-        let PageInvalidation::Holding(waiting) = &self.invalidation else { return None };
-        let is_among = |read: &Range<u64>| read.start < pages.end && pages.start < read.end;
-        let mut waiting = waiting.iter().filter(|read| is_among(read)).peekable();
-        waiting.peek()?;
-        let mut left = vec![pages.clone()];
-        for read in waiting {
-            let beside = |part: Range<u64>| {
-                [part.start..part.end.min(read.start), part.start.max(read.end)..part.end]
-            };
-            left = left.into_iter().flat_map(beside).filter(|part| !part.is_empty()).collect();
-        }
-        Some(left)
     }
 
     /// Returns true if a local program has the file open or may still read it, even without a name.
@@ -266,17 +182,15 @@ impl FileState {
     /// Removes and returns the pin if the file is no longer in use, so that the monitors can drop
     /// it.
     pub(crate) fn take_pin(&mut self) -> Option<u64> {
-        if self.is_used() {
-            return None;
-        }
-        self.is_pinned = false;
-        self.pin.take()
+        let pin = if self.is_used() { None } else { self.pin.take() };
+        self.check_invariants();
+        pin
     }
 
     /// Returns true if the file is open but the monitors may not know, because it was opened under
     /// a shared lease.
     pub(crate) fn is_open_unpinned(&self) -> bool {
-        self.is_used() && !self.is_pinned
+        self.is_used() && !self.pin.is_confirmed()
     }
 
     /// Returns true, once, if dirty data has replaced the file's whole content after a truncation.
@@ -403,17 +317,10 @@ impl FileState {
         }
     }
 
-    /// Records that the monitors have given us a shared lease, unless it is being recalled. Returns
-    /// true if the file is now leased.
-    pub(crate) fn mark_leased(&mut self) -> bool {
-        self.leased = self.invalidation == PageInvalidation::No;
-        self.leased
-    }
-
     /// Returns true if the kernel may have pages of the file even without a lease in the metadata
     /// cache.
     pub(crate) fn may_have_pages(&self) -> bool {
-        self.grant.holding().is_some() || self.leased || self.invalidation != PageInvalidation::No
+        self.grant.holding().is_some() || self.lease.covers_pages() || self.lease.recall().is_some()
     }
 
     pub(crate) fn may_release(&self) -> bool {
@@ -423,13 +330,13 @@ impl FileState {
     /// Returns true if the grant is held and either the file is closed, or the grant was recalled
     /// and any pages read under it are covered by a shared lease.
     pub(crate) fn may_let_go(&self) -> bool {
-        let is_recalled = self.grant.is_recalled() && (self.readers == 0 || self.leased);
-        self.grant.is_held() && (self.handles == 0 || is_recalled)
+        let is_covered = self.readers == 0 || self.lease.covers_pages();
+        self.grant.is_held() && (self.handles == 0 || self.grant.is_recalled() && is_covered)
     }
 
     pub(crate) fn granted(&mut self, attr: Attr, session: SessionId) {
         self.grant.granted(attr.size);
-        self.leased = false;
+        self.lease.granted();
         if self.session != session {
             // Operations of an earlier session may still be waiting, but they can no longer use the file.
             (self.session, self.users) = (session, 0);
@@ -489,40 +396,6 @@ impl FileState {
         Some(attr)
     }
 
-    pub(crate) fn fail(&mut self, errno: Errno) {
-        self.failures += 1;
-        self.failure = Some(Failure { errno, reported: false, dv: self.map.dv() });
-    }
-
-    /// Returns the last failure if no handle has reported it, so that no program knows of the loss.
-    pub(crate) fn unreported(&self) -> Option<Failure> {
-        self.failure.filter(|failure| !failure.reported)
-    }
-
-    /// Returns true if there is a failure that neither a handle nor an earlier call of this method
-    /// has reported.
-    pub(crate) fn take_unreported_failure(&mut self) -> bool {
-        let told = std::mem::replace(&mut self.failures_told, self.failures);
-        told < self.failures && self.unreported().is_some()
-    }
-
-    /// Fails if there have been more failures than a handle has `seen`. That counts as a report.
-    pub(crate) fn report_failure(&mut self, seen: u64) -> Result<(), Errno> {
-        match &mut self.failure {
-            Some(failure) if seen < self.failures => {
-                failure.reported = true;
-                Err(failure.errno)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns the failure count that a new handle starts with. It omits the last failure if that
-    /// is still unreported.
-    pub(crate) fn seen_by_new_handle(&self) -> u64 {
-        self.failures - u64::from(self.unreported().is_some())
-    }
-
     /// Layers the buffer, the frozen data and the map for a read of `range`. Requires the grant.
     /// Fails with the offset of the first byte that has no local data and is unknown in the map.
     pub(crate) fn compose(&self, range: Range<u64>) -> Result<Layers, u64> {
@@ -546,7 +419,7 @@ impl FileState {
         self.set_size(size);
         if size == 0 {
             // An earlier loss no longer matters, because the content was discarded.
-            self.failure = None;
+            self.failures.last = None;
         }
     }
 }

@@ -17,6 +17,7 @@ use super::fs::args::{Handle, OpenMode};
 use super::read::core::readahead::ReadAhead;
 use super::session::Session;
 use super::snapshot_dir::SnapshotHold;
+use super::wait;
 use crate::types::{Errno, Ino, SessionId};
 use crate::wire::metadata::{Attach, MUTATIONS_MAX, PINS_MAX, Request};
 use crate::wire::steps::Step;
@@ -195,9 +196,11 @@ impl Files {
             let mut state = file.state.lock();
             state.handles += 1;
             state.readers += u32::from(mode.read);
-            state.pin = state.pin.max(pin);
-            state.is_pinned |= pin.is_some();
-            (state.seen_by_new_handle(), state.replay_losses)
+            if let Some(generation) = pin {
+                state.pin.confirmed(generation);
+            }
+            state.check_invariants();
+            (state.failures.seen_by_new_handle(), state.replay_losses)
         };
         let open = OpenFile {
             file: Arc::clone(file),
@@ -280,10 +283,10 @@ impl Files {
     /// Returns the pin of an open file. Creates one if the file was opened under a shared lease.
     fn pin_of(&self, file: &File) -> Option<(Ino, u64)> {
         let mut state = file.state.lock();
-        if state.is_used() && state.pin.max(state.pinning).is_none() {
-            state.pin = Some(self.generation());
+        if state.is_used() && state.pin.latest().is_none() {
+            state.pin.reported(self.generation());
         }
-        state.pin.max(state.pinning).map(|pin| (file.ino, pin))
+        state.pin.latest().map(|pin| (file.ino, pin))
     }
 
     /// Forgets a removed file at once unless it is still needed, because `rm -r` removes many per
@@ -300,7 +303,7 @@ impl Files {
     pub(crate) async fn sweep(self: Arc<Self>, session: Arc<Session>) {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
-            self.forget_idle(session.monotonic(), |ino| session.leases().knows(ino));
+            self.forget_idle(session.monotonic(), |ino| session.leases.knows(ino));
         }
     }
 
@@ -324,14 +327,9 @@ impl Files {
         session: Arc<Session>,
         mut unpinned: mpsc::UnboundedReceiver<(Ino, u64)>,
     ) {
-        while let Some(first) = unpinned.recv().await {
-            tokio::time::sleep(UNPIN_BATCH_DELAY).await;
-            let mut pins = vec![first];
-            while let Ok(pin) = unpinned.try_recv() {
-                pins.push(pin);
-            }
+        while let Some(pins) = wait::batch(&mut unpinned, UNPIN_BATCH_DELAY).await {
             // A pin in a deferred operation would never be dropped if it arrived after the unpin.
-            session.steps().save(Steps::last).await;
+            session.steps.save(Steps::last).await;
             for pins in pins.chunks(MUTATIONS_MAX) {
                 session.tell(&Request::Unpin { session: session.id(), pins: pins.to_vec() }).await;
             }
@@ -354,7 +352,7 @@ fn idle_since(file: &Arc<File>, now: Duration) -> Option<Duration> {
     if is_needed(file, &state) {
         state.used = now;
     }
-    let after = if state.unreported().is_some() { LOSS_TIMEOUT } else { IDLE_TIMEOUT };
+    let after = if state.failures.unreported().is_some() { LOSS_TIMEOUT } else { IDLE_TIMEOUT };
     (now >= state.used + after).then_some(state.used)
 }
 

@@ -26,9 +26,9 @@ use super::core::extent_map::FileMap;
 use super::core::grant::Grant;
 use super::file::{File, FileState};
 use super::session::{Session, wrong_reply};
-use super::vital;
 use super::write::core::replay::Replay;
 use super::write::flusher::Flusher;
+use super::{vital, wait};
 use crate::types::{Attr, Errno, Ino, SessionId};
 use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::Query;
@@ -148,12 +148,7 @@ impl Grants {
         self: Arc<Self>,
         mut clean: mpsc::UnboundedReceiver<Arc<File>>,
     ) {
-        while let Some(first) = clean.recv().await {
-            tokio::time::sleep(RELEASE_BATCH_DELAY).await;
-            let mut files = vec![first];
-            while let Ok(file) = clean.try_recv() {
-                files.push(file);
-            }
+        while let Some(files) = wait::batch(&mut clean, RELEASE_BATCH_DELAY).await {
             self.release(files).await;
         }
     }
@@ -291,7 +286,7 @@ impl Grants {
             let asked = self.session.query(Query::Attr { ino: file.ino }).await;
             // A recall may overtake the reply. The attributes are then not cached, and the lease is
             // not recorded until that recall has finished.
-            if self.session.cached_attr(file.ino).is_some() && file.state.lock().mark_leased() {
+            if self.session.cached_attr(file.ino).is_some() && file.state.lock().lease.obtained() {
                 return;
             }
             if asked.is_err() {
@@ -300,7 +295,7 @@ impl Grants {
             tokio::time::sleep(LEASE_RETRY_DELAY).await;
         }
         // Continue without a lease, because other mounts are waiting.
-        file.when(|state| state.mark_leased().then_some(())).await;
+        file.when(|state| state.lease.obtained().then_some(())).await;
     }
 }
 

@@ -197,7 +197,8 @@ impl Janitor {
         // The janitor has nothing to recover when it loses a session.
         let (session, _) = Session::open(Arc::clone(&monitors), clock, self.client.clone()).await?;
         *self.session.lock() = Some(Arc::clone(&session));
-        let servers = ServerLinks::new(self.credentials.clone(), monitors, session.tickets());
+        let servers =
+            ServerLinks::new(self.credentials.clone(), monitors, Arc::clone(&session.tickets));
         let servers: Arc<dyn Shards> = Arc::new(servers);
         let avoided = self.avoided.get_or_insert_with(|| Avoided::new(Arc::clone(&servers)));
         avoided.ask_over(Arc::clone(&servers));
@@ -344,7 +345,7 @@ impl Rewriter {
         let id = stripe.id;
         let moves = Relocate { stripe, epochs: placed.epochs, pieces };
         let moved = self.session.mutate(self.session.id(), Op::Relocate(moves)).await;
-        self.session.stripe_done(id);
+        self.session.ids.stripe_done(id);
         match moved {
             Ok(Reply::Relocated { pieces }) => {
                 log::debug!("stripe {id} has taken over {pieces} of {} pieces", hints.len());

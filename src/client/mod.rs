@@ -8,7 +8,7 @@
 //! | filesystem operations | [`fs`], with a file each for names, attributes, handles, writing and ranges |
 //! | the write path | `write` (diagram in its `mod.rs`) |
 //! | the read path | `read` |
-//! | the state of a file | `core::grant` (diagram), `file`, and the table of files in `files` |
+//! | the state of a file | `file`, with diagrams in `core::{grant, pin, page_lease}`; the table in `files` |
 //! | acquiring and releasing exclusive grants | `grants` |
 //! | the metadata cache | `core::metadata_cache` (diagram), `leases`, `recalls` |
 //! | deferred metadata operations | `core::steps`, `steps`, and `write_back`, which sends them |
@@ -33,7 +33,7 @@
 //! File::state → Grants::early
 //! File::state → Flusher::budgets
 //! File::state → Flusher::lanes → Lane::lists
-//! Session::state → Session::contact
+//! Session::slots → Ids::pools → Session::contact
 //! ```
 //!
 //! No other lock is taken while `Session::losses` is held.
@@ -59,6 +59,7 @@ mod session;
 mod snapshot_dir;
 mod steps;
 mod vital;
+mod wait;
 mod write;
 mod write_back;
 

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 
 use super::core::metadata_cache::Invalidation;
-use super::file::{File, PageInvalidation};
+use super::file::File;
 use super::files::Files;
 use super::leases::{Leases, PAGE_INVALIDATION_TIMEOUT, Returns, Stale};
 use super::session::Session;
@@ -111,7 +111,7 @@ impl Leases {
     }
 
     /// Invalidates the metadata in the kernel, and drops the pages of open files in two stages (see
-    /// [`PageInvalidation`]).
+    /// [`page_lease`](super::core::page_lease)).
     async fn invalidate(&self, invalid: Vec<Invalidation>, open: &[Arc<File>], now: Duration) {
         let whole = open.iter().map(|file| Stale::all_pages(file.ino));
         self.forget_in_kernel(invalid, whole.collect(), now).await;
@@ -120,10 +120,7 @@ impl Leases {
 
     /// The second stage: drops the pages that were read during the first.
     async fn invalidate_read_meanwhile(&self, file: &File) {
-        let holding = PageInvalidation::Holding(Vec::new());
-        let invalidation = std::mem::replace(&mut file.state.lock().invalidation, holding);
-        let PageInvalidation::Draining(read) = invalidation else { return };
-        let mut left = if read.is_empty() { Vec::new() } else { vec![read] };
+        let mut left = Vec::from_iter(file.state.lock().lease.block_reads());
         let begun = Instant::now();
         while let Some(pages) = left.pop() {
             if begun.elapsed() >= PAGE_INVALIDATION_TIMEOUT {
@@ -135,7 +132,7 @@ impl Leases {
             tokio::select! {
                 biased;
                 () = self.forget_changed(vec![Stale::pages(file.ino, vec![pages.clone()])]) => {}
-                rest = file.when(|state| state.without_waiting(&pages)) => left.extend(rest),
+                rest = file.when(|state| state.lease.without_waiting(&pages)) => left.extend(rest),
             }
         }
     }
@@ -204,20 +201,18 @@ enum PageRecall {
 
 fn begin_invalidation(file: Arc<File>, is_cached: bool) -> PageRecall {
     let mut state = file.state.lock();
-    if state.invalidation != PageInvalidation::No {
+    if state.lease.recall().is_some() {
         return PageRecall::Already;
     }
     if state.handles == 0 || !(state.may_have_pages() || is_cached) {
         return PageRecall::None;
     }
-    state.recalls += 1;
-    state.invalidation = PageInvalidation::Draining(0..0);
-    state.leased = false;
+    state.lease.begin_recall();
     drop(state);
     PageRecall::Begins(file)
 }
 
 fn end_invalidation(file: &File) {
-    file.state.lock().invalidation = PageInvalidation::No;
+    file.state.lock().lease.end_recall();
     file.changed.notify_waiters();
 }

@@ -19,7 +19,7 @@ use crate::wire::steps::Step;
 /// Sends deferred operations in order, one request at a time. Never returns.
 pub(crate) async fn run(recovery: Arc<Recovery>) {
     let Recovery { session, files, .. } = &*recovery;
-    let list = session.steps();
+    let list = &session.steps;
     loop {
         let mut batch = tokio::select! {
             biased;
@@ -33,7 +33,7 @@ pub(crate) async fn run(recovery: Arc<Recovery>) {
                 files.pin_if_used(step);
             }
             let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
-            let (_, replies) = session.send(made_in, vec![op], Some(session.leases().ask())).await;
+            let (_, replies) = session.send(made_in, vec![op], Some(session.leases.ask())).await;
             let [Err(errno)] = replies[..] else {
                 list.settle(batch.len());
                 continue;
@@ -68,7 +68,7 @@ fn release_if_closed(files: &Files, step: &mut Step) {
 pub(crate) async fn release_idle(session: Arc<Session>) {
     loop {
         tokio::time::sleep(IDLE / 2).await;
-        let idle = session.steps().lock().take_idle(session.monotonic());
+        let idle = session.steps.lock().take_idle(session.monotonic());
         release(&session, idle);
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! * [`metadata_cache`]: attributes, names and listings under shared leases.
 //! * [`grant`]: the states of a file's exclusive grant, with a diagram.
+//! * [`pin`], [`page_lease`], [`failures`]: the other state machines of a file.
 //! * [`contact`], [`replay_plan`], [`losses`]: recovery from a lost session.
 //! * [`extent_map`], [`layers`]: the location of a file's bytes.
 //! * [`slots`], [`ids`], [`credits`]: a session's request slots, leased IDs and space credits.
@@ -19,6 +20,7 @@ pub(crate) mod contact;
 pub(crate) mod credits;
 pub(crate) mod dirty_attrs;
 pub(crate) mod extent_map;
+pub(crate) mod failures;
 pub(crate) mod full;
 pub(crate) mod grant;
 pub(crate) mod id_map;
@@ -31,6 +33,8 @@ pub(crate) mod losses;
 pub(crate) mod metadata_cache;
 pub(crate) mod misses;
 pub(crate) mod pace;
+pub(crate) mod page_lease;
+pub(crate) mod pin;
 pub(crate) mod repack;
 pub(crate) mod replay_plan;
 pub(crate) mod slots;

@@ -44,7 +44,7 @@ impl Fs {
     /// would wait for the monitors' disks every time.
     pub(super) fn hold_ahead(&self, session: SessionId) -> Vec<Ino> {
         let (mut walk, now) = (self.ahead.walk.lock(), self.session.monotonic());
-        let mut steps = self.session.steps().lock();
+        let mut steps = self.session.steps.lock();
         walk.take(HELD_AHEAD_MAX, |parent, dir| {
             // Only directories under a lease, because no other mount has those delegated.
             steps.is_in_removed_tree(parent)
@@ -58,7 +58,7 @@ impl Fs {
     pub(super) async fn list_ahead(&self, dir: Ino) {
         let now = self.session.monotonic();
         // Entries that other mounts are changing would only be recalled again.
-        let is_kept = !dir.is_past() && !self.session.leases().cache.lock().is_contended(dir, now);
+        let is_kept = !dir.is_past() && !self.session.leases.cache.lock().is_contended(dir, now);
         if !is_kept || !self.session.lists_without_recalls() {
             return;
         }

@@ -30,7 +30,7 @@ impl Fs {
         let handle = self.files.open(&file, open, None, self.hold_snapshot(ino));
         // Under a shared lease no pin is needed, because the monitors recall the lease before they
         // free the file. They do not recall it from the mount that removes the file.
-        if file.state.lock().pin.is_none()
+        if file.state.lock().pin.generation().is_none()
             && (self.session.cached_attr(ino).is_none() || self.files.may_be_unlinking(ino))
             && let Err(errno) = self.pin(&file).await
         {
@@ -45,10 +45,10 @@ impl Fs {
     pub async fn begin_caching(&self, handle: Handle, offset: u64, size: u32) {
         let Ok(open) = self.files.handle(handle) else { return };
         let range = offset..offset.saturating_add(u64::from(size));
-        if open.file.state.lock().begin_caching(&range).is_none() {
+        if open.file.state.lock().lease.begin_caching(&range).is_none() {
             // Wake the invalidation, which must not wait for the pages that this read has locked.
             open.file.changed.notify_waiters();
-            open.file.when(|state| state.begin_caching(&range)).await;
+            open.file.when(|state| state.lease.begin_caching(&range)).await;
         }
     }
 
@@ -114,7 +114,7 @@ impl Fs {
 
     /// The result of an fsync, or of a synchronous write. It reports each failure once.
     pub(super) fn report_synced(&self, handle: Handle, open: &OpenFile) -> Result<(), Errno> {
-        let seen = |state: &FileState| open.seen.swap(state.failures, Ordering::Relaxed);
+        let seen = |state: &FileState| open.seen.swap(state.failures.count(), Ordering::Relaxed);
         // The program knows now, so its next write need not fail too.
         self.report_failure(handle, open, seen).inspect_err(|_| {
             open.take_missed_loss().ok();
@@ -130,7 +130,7 @@ impl Fs {
     ) -> Result<(), Errno> {
         let mut state = open.file.state.lock();
         let seen = seen(&state);
-        let failure = state.report_failure(seen);
+        let failure = state.failures.report(seen);
         drop(state);
         if failure.is_err() {
             self.session.losses().reported(open.file.ino);
@@ -164,7 +164,7 @@ impl Fs {
 
     /// Waits until the monitors have an inode and all deferred operations on it.
     pub(super) async fn save_steps_of(&self, ino: Ino) {
-        self.session.steps().save(|steps| steps.last_of(ino)).await;
+        self.session.steps.save(|steps| steps.last_of(ino)).await;
     }
 
     /// Closes a handle.
@@ -183,7 +183,7 @@ impl Fs {
             self.flusher.release_later(&file);
         }
         file.changed.notify_waiters();
-        if let Some(failure) = state.unreported() {
+        if let Some(failure) = state.failures.unreported() {
             log::error!("inode {}: closed although writes were lost: {}", file.ino, failure.errno);
         }
     }
@@ -214,7 +214,7 @@ impl Fs {
     /// Called when the kernel has forgotten an inode.
     pub fn forget(&self, ino: Ino) {
         let was_removed = self.removed.forget(ino);
-        self.session.past().forget(ino);
+        self.session.past.forget(ino);
         let Some(file) = self.files.find(ino) else { return };
         self.files.not_referred(&file);
         let mut state = file.state.lock();
@@ -230,12 +230,12 @@ impl Fs {
     /// Waits until everything that this mount has buffered is durable.
     pub async fn sync_all(&self) -> Result<(), Errno> {
         self.accesses.hurry();
-        let failures = |file: &Arc<File>| file.state.lock().failures;
+        let failures = |file: &Arc<File>| file.state.lock().failures.count();
         let files = self.files.all();
         let before: Vec<u64> = files.iter().map(failures).collect();
         let losses = self.session.losses().count();
         self.flusher.flush_all(&files).await;
-        self.session.steps().save(Steps::last).await;
+        self.session.steps.save(Steps::last).await;
         self.session.when(|contact| contact.recovering_since().is_none()).await;
         let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
         if failed || self.session.losses().count() > losses { Err(Errno::Io) } else { Ok(()) }
@@ -251,31 +251,27 @@ impl Fs {
     /// Fails if there is an earlier loss that has not been reported, and marks it as reported.
     pub fn tell_losses(&self) -> Result<(), Errno> {
         let files = self.files.all();
-        let lost = files.iter().filter(|file| file.state.lock().take_unreported_failure()).count();
+        let lost = files.iter().filter(|file| file.state.lock().failures.collect()).count();
         if self.session.losses().take_all() || lost > 0 { Err(Errno::Io) } else { Ok(()) }
     }
 
     /// Commits a file's dirty data. A failure is reported here, and again through the file's
     /// handles.
     pub(super) async fn flush_or_fail(&self, file: &Arc<File>) -> Result<(), Errno> {
-        let before = file.state.lock().failures;
+        let before = file.state.lock().failures.count();
         self.flusher.flush(file).await;
-        let state = file.state.lock();
-        match state.failure {
-            Some(failure) if state.failures > before => Err(failure.errno),
-            _ => Ok(()),
-        }
+        file.state.lock().failures.since(before)
     }
 
     /// Makes the monitors keep the file even if its last name is removed. The reply includes the
     /// start of its map.
     pub(super) async fn pin(&self, file: &Arc<File>) -> Result<(), Errno> {
         let generation = self.files.generation();
-        file.state.lock().pinning = Some(generation);
+        file.state.lock().pin.requested = Some(generation);
         let answer = self.session.query(Query::Open { ino: file.ino, generation }).await;
         let mut state = file.state.lock();
         // Leave it set if another open has sent its own request meanwhile.
-        state.pinning.take_if(|asked| *asked == generation);
+        state.pin.requested.take_if(|asked| *asked == generation);
         let Answer::Map(told) = answer? else {
             return Err(wrong_reply());
         };
@@ -283,10 +279,10 @@ impl Fs {
             // The file was closed meanwhile, and the close did not know about this pin.
             self.files.unpin_later(file.ino, generation);
         } else {
-            state.pin = state.pin.max(Some(generation));
-            state.is_pinned = true;
+            state.pin.confirmed(generation);
         }
         state.learn_map(told);
+        state.check_invariants();
         Ok(())
     }
 }

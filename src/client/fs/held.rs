@@ -20,17 +20,17 @@ impl Fs {
     /// Creates an inode locally, if its directory is delegated. Its number must be leased by
     /// `session`.
     pub(super) fn make_held(&self, create: &Create, session: SessionId) -> Option<Attr> {
-        let (list, now) = (self.session.steps(), self.session.monotonic());
+        let (list, now) = (&self.session.steps, self.session.monotonic());
         let is_held = create.open || create.kind != FileKind::Directory;
         if !is_held || !self.session.may_write_back() || self.session.id() != session {
             return None;
         }
         let mut steps =
             Some(list.lock()).filter(|steps| steps.may_change(create.parent, session, now))?;
-        let attr = self.session.leases().cache.lock().make(create, self.session.now(), now)?;
+        let attr = self.session.leases.cache.lock().make(create, self.session.now(), now)?;
         steps.push(Step::Make { create: create.clone(), time: attr.crtime }, None, session, now);
         list.grown(&steps);
-        self.session.leases().forget_space();
+        self.session.leases.forget_space();
         Some(attr)
     }
 
@@ -40,12 +40,12 @@ impl Fs {
     pub async fn remove_held(&self, parent: Ino, name: &[u8], is_directory: bool) -> Option<Ino> {
         let is_fit = |attr: &Attr| match attr.kind {
             FileKind::Directory => {
-                is_directory && self.session.steps().lock().holds(attr.ino, self.session.id())
+                is_directory && self.session.steps.lock().holds(attr.ino, self.session.id())
             }
             _ => !is_directory && self.is_file_state(attr.ino, is_closed_and_saved),
         };
         let attr = self.hold_around(parent, name, is_fit).await?;
-        let (ino, mut steps) = (attr.ino, self.session.steps().lock());
+        let (ino, mut steps) = (attr.ino, self.session.steps.lock());
         let ctime = self.unname(&mut steps, (parent, name, ino), |cache, entry| {
             cache.remove(entry, self.session.now(), self.session.monotonic())
         })?;
@@ -55,7 +55,7 @@ impl Fs {
         }
         drop(steps);
         self.removed.remember(Attr { ctime, ..attr });
-        self.session.leases().forget_space();
+        self.session.leases.forget_space();
         Some(ino)
     }
 
@@ -75,7 +75,7 @@ impl Fs {
         };
         let ino = self.hold_around(parent, name, is_fit).await?.ino;
         let time =
-            self.unname(&mut self.session.steps().lock(), (parent, name, ino), |cache, entry| {
+            self.unname(&mut self.session.steps.lock(), (parent, name, ino), |cache, entry| {
                 cache.rename(entry, new_name, self.session.now(), self.session.monotonic())
             })?;
         if let Some(file) = self.files.find(ino) {
@@ -92,10 +92,10 @@ impl Fs {
         name: &[u8],
         is_fit: impl Fn(&Attr) -> bool,
     ) -> Option<Attr> {
-        let (list, session) = (self.session.steps(), self.session.id());
+        let (list, session) = (&self.session.steps, self.session.id());
         let fit = || {
             let may = self.session.may_write_back() && !self.session.read_only();
-            let attr = self.session.leases().cache.lock().named_once(parent, name);
+            let attr = self.session.leases.cache.lock().named_once(parent, name);
             attr.filter(|attr| {
                 may && is_fit(attr) && !self.session.losses().protects((parent, name))
             })
@@ -125,7 +125,7 @@ impl Fs {
         take: impl FnOnce(&mut MetadataCache, Named) -> Option<Step>,
     ) -> Option<Timestamp> {
         let (session, now) = (self.session.id(), self.session.monotonic());
-        let mut cache = self.session.leases().cache.lock();
+        let mut cache = self.session.leases.cache.lock();
         let attr = cache.named_once(parent, name).filter(|attr| attr.ino == ino)?;
         if !steps.may_unname(parent, &attr, session, now) {
             return None;
@@ -133,7 +133,7 @@ impl Fs {
         let step = take(&mut cache, Named { parent, name: name.to_vec(), ino })?;
         let time = step.time();
         steps.push(step, None, session, now);
-        self.session.steps().grown(steps);
+        self.session.steps.grown(steps);
         Some(time)
     }
 
@@ -163,9 +163,9 @@ impl Fs {
 
     fn set_by_step(&self, ino: Ino, changes: AttrChanges) -> Option<(HeldAttrs, Attr)> {
         let (list, session, now) =
-            (self.session.steps(), self.session.id(), self.session.monotonic());
+            (&self.session.steps, self.session.id(), self.session.monotonic());
         let mut steps = Some(list.lock()).filter(|steps| steps.may_change(ino, session, now))?;
-        let mut cache = self.session.leases().cache.lock();
+        let mut cache = self.session.leases.cache.lock();
         let before = cache.attr(ino).filter(|attr| is_plain(attr, changes))?.clone();
         let set = HeldAttrs { ino, changes, ctime: self.session.now().max(before.ctime.next()) };
         cache.set(&set);
@@ -242,7 +242,7 @@ fn is_closed_and_saved(state: &FileState) -> bool {
         && is_quiet(state)
         && state.grant.is_settled()
         && !state.grant.has_dirty_attrs()
-        && state.failure.is_none()
+        && state.failures.last.is_none()
 }
 
 /// Returns true if no command about the file is in flight.

@@ -16,7 +16,7 @@ impl Fs {
         if name.len() > NAME_MAX {
             return Err(Errno::NameTooLong);
         }
-        if let Some(dir) = self.session.past().listed(parent) {
+        if let Some(dir) = self.session.past.listed(parent) {
             return self.shown(dir, name).await;
         }
         let lookup = Query::Lookup { parent, name: name.to_vec() };
@@ -97,9 +97,9 @@ impl Fs {
     ) -> Result<(Attr, Handle), Errno> {
         let ino = self.session.next_inode().await;
         let file = self.files.get(ino);
-        file.state.lock().pinning = Some(CREATION);
+        file.state.lock().pin.requested = Some(CREATION);
         let created = self.new_inode(session, op(ino)).await;
-        file.state.lock().pinning = None;
+        file.state.lock().pin.requested = None;
         let attr = created?;
         let handle = self.files.open(&file, open, Some(CREATION), None);
         self.grants.created(&file, attr.clone(), session);
@@ -219,7 +219,7 @@ impl Fs {
         limit: u32,
         attrs: bool,
     ) -> Result<Listing, Errno> {
-        if let Some(dir) = self.session.past().listed(dir) {
+        if let Some(dir) = self.session.past.listed(dir) {
             return self.list_snapshots(dir, after).await;
         }
         let session = self.session.id();
@@ -303,7 +303,7 @@ impl Fs {
             if !state.is_used() {
                 self.flusher.discard(&file, &mut state);
                 state.grant.revoked();
-                state.failure = None;
+                state.failures.last = None;
             }
         }
         drop(state);
@@ -369,7 +369,7 @@ impl Fs {
         let Some(file) = self.files.find(source.ino) else { return Ok(()) };
         self.flush_or_fail(&file).await?;
         // Also fail for an earlier loss that the writer has not been told about.
-        match file.state.lock().unreported() {
+        match file.state.lock().failures.unreported() {
             Some(failure) if source.dv <= failure.dv => Err(failure.errno),
             _ => Ok(()),
         }

@@ -193,7 +193,7 @@ impl Fs {
         to: &Arc<File>,
         range: CloneRange,
     ) -> Result<u64, Errno> {
-        let past = self.session.past();
+        let past = &self.session.past;
         let (attr, origin) = (past.attr(range.from), past.origin(range.from));
         let (from_size, (snapshot, from)) =
             attr.map(|attr| attr.size).zip(origin).ok_or(Errno::Stale)?;

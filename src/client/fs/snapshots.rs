@@ -18,7 +18,7 @@ const FIRST: u64 = 3;
 pub(crate) async fn keep_snapshots(session: Arc<Session>) {
     loop {
         tokio::time::sleep(OPEN_SNAPSHOT_INTERVAL).await;
-        for reminder in session.past().reminders() {
+        for reminder in session.past.reminders() {
             // Ignore errors, because a deleted snapshot fails when it is next read.
             drop(session.query(reminder).await);
         }
@@ -28,7 +28,7 @@ pub(crate) async fn keep_snapshots(session: Arc<Session>) {
 impl Fs {
     /// Holds the snapshot that contains an inode, if any. Call this when opening the inode.
     pub fn hold_snapshot(&self, ino: Ino) -> Option<SnapshotHold> {
-        self.session.past().hold(ino)
+        self.session.past.hold(ino)
     }
 
     /// Returns the attributes of the `.snapshot` directory of `dir`.
@@ -40,7 +40,7 @@ impl Fs {
         let Answer::Attr(attr) = self.session.query_cached(Query::Attr { ino: dir }).await? else {
             return Err(wrong_reply());
         };
-        Ok(self.session.past().list(&attr, &snapshots))
+        Ok(self.session.past.list(&attr, &snapshots))
     }
 
     /// Returns the attributes of a directory in the snapshot of that name.
@@ -63,7 +63,7 @@ impl Fs {
 
     /// Returns true if this is a `.snapshot` directory.
     pub(crate) fn lists_snapshots(&self, dir: Ino) -> bool {
-        self.session.past().listed(dir).is_some()
+        self.session.past.listed(dir).is_some()
     }
 
     /// Returns the gates of an inode in a snapshot, once for each path by which it was found. The
@@ -72,7 +72,7 @@ impl Fs {
         if !self.session.knows_gates() || self.lists_snapshots(ino) {
             return Ok(vec![Gates::default()]);
         }
-        let queries = self.session.past().gates(ino);
+        let queries = self.session.past.gates(ino);
         if queries.is_empty() {
             return Err(Errno::Stale);
         }
@@ -87,7 +87,7 @@ impl Fs {
     fn attr_shown(&self, shown: Shown, answer: Result<Answer, Errno>) -> Result<Attr, Errno> {
         match answer {
             Ok(Answer::Attr(mut attr)) => {
-                self.session.past().told(shown, &mut attr);
+                self.session.past.told(shown, &mut attr);
                 Ok(attr)
             }
             Ok(_) => Err(wrong_reply()),

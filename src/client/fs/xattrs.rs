@@ -115,15 +115,15 @@ impl Fs {
                 self.save_steps_of(ino).await;
                 Ok(ino.to_string().into_bytes())
             }
-            b"cluster" => Ok(self.session.cluster().to_string().into_bytes()),
+            b"cluster" => Ok(self.session.cluster.to_string().into_bytes()),
             b"made" => {
-                let made = self.session.past().made(ino).ok_or(Errno::NoAttribute)?;
+                let made = self.session.past.made(ino).ok_or(Errno::NoAttribute)?;
                 Ok(made.seconds.to_string().into_bytes())
             }
             b"snapdir" => Ok(self.snapdir().to_vec()),
             b"version" => {
                 let attr = self.committed(ino).await?;
-                let real = self.session.past().origin(ino).map_or(ino, |(_, real)| real);
+                let real = self.session.past.origin(ino).map_or(ino, |(_, real)| real);
                 Ok(format!("{real}.{}", attr.dv.0).into_bytes())
             }
             b"extents" => Ok(hex(&self.extents_hash(ino).await?)),

@@ -190,7 +190,7 @@ impl Locks {
             let handles = file.own.lock().handles();
             let open = handles.into_iter().filter_map(|handle| self.files.handle(handle).ok());
             let open: Vec<_> = open.map(|open| (open.reads_ended(), open)).collect();
-            self.session.leases().hear_kernel_out().await;
+            self.session.leases.hear_kernel_out().await;
             for (_, open) in &open {
                 open.when_read().await;
             }

@@ -20,7 +20,7 @@ use super::opener::Opener;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::link::Shards;
 use crate::client::session::Session;
-use crate::client::vital;
+use crate::client::{vital, wait};
 use crate::types::limits::BLOCK;
 use crate::types::{StripeId, StripeRecord};
 
@@ -185,16 +185,8 @@ impl Blocks {
 
     /// Returns the cached and missing parts of a block range, after waiting for any prefetch of it.
     async fn parts(&self, shard: Shard, blocks: &Range<u32>) -> Vec<Part> {
-        loop {
-            let prefetched = self.prefetched.notified();
-            tokio::pin!(prefetched);
-            prefetched.as_mut().enable();
-            let parts = self.cache.lock().parts(shard, blocks);
-            if !parts.contains(&Part::Coming) {
-                return parts;
-            }
-            prefetched.await;
-        }
+        let parts = || Some(self.cache.lock().parts(shard, blocks));
+        wait::until(&self.prefetched, || parts().filter(|it| !it.contains(&Part::Coming))).await
     }
 
     async fn fetch(

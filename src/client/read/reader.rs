@@ -27,7 +27,7 @@ use super::core::readahead::ReadAhead;
 use super::fetcher::Unreadable;
 use crate::client::core::contact::Lease;
 use crate::client::core::layers::{Segment, Source};
-use crate::client::file::{File, FileState, PageInvalidation};
+use crate::client::file::{File, FileState};
 use crate::client::session::{Session, wrong_reply};
 use crate::types::{DataVersion, Errno, StripeId};
 use crate::wire::queries::{Answer, MapSlice, Query};
@@ -136,7 +136,7 @@ impl Reader {
         let lease = self.session.lease()?;
         let held = {
             let state = file.state.lock();
-            if state.invalidation != PageInvalidation::No || !state.grant.is_settled() {
+            if state.lease.recall().is_some() || !state.grant.is_settled() {
                 return None;
             }
             state.grant.is_held().then(|| held(&state, range, &lease))
@@ -171,7 +171,7 @@ impl Reader {
                     if let Some(view) = self.cached_view(file, &range) {
                         return Ok(view);
                     }
-                    let recall = || file.state.lock().recall();
+                    let recall = || file.state.lock().lease.recall();
                     let asked_in = recall();
                     if let Some(view) = self.confirm(file, &range).await? {
                         // The kernel caches the data that it reads, and could serve it long after

@@ -102,9 +102,10 @@ impl Recovery {
         }
         let pin = state.is_used().then(|| {
             let generation = self.files.generation();
-            (state.pin, state.is_pinned) = (Some(generation), false);
+            state.pin.reported(generation);
             Query::Open { ino: file.ino, generation }
         });
+        state.check_invariants();
         drop(state);
         file.changed.notify_waiters();
         pin
@@ -205,6 +206,6 @@ impl Recovery {
     }
 
     async fn clear_cache(&self) {
-        self.session.leases().clear(&self.files, self.session.monotonic()).await;
+        self.session.leases.clear(&self.files, self.session.monotonic()).await;
     }
 }

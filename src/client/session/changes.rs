@@ -17,7 +17,7 @@ use super::{Session, unexpected};
 use crate::client::core::losses::Effect;
 use crate::client::core::slots::{self, Taken};
 use crate::client::leases::Asking;
-use crate::client::{snapshot_dir, vital};
+use crate::client::{snapshot_dir, vital, wait};
 use crate::types::{Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::mutations::{Mutation, Op, Reply};
@@ -167,7 +167,7 @@ impl Session {
                     let now = self.clock.monotonic();
                     asking.changed(&ops, &replies, (&after, &common), now);
                 }
-                self.state.lock().slots.give_back(&taken);
+                self.slots.lock().give_back(&taken);
                 self.slots_freed.notify_waiters();
                 replies
             }
@@ -222,21 +222,11 @@ impl Session {
         count: usize,
         gives_back: bool,
     ) -> Option<Vec<Taken>> {
-        loop {
-            let freed = self.slots_freed.notified();
-            tokio::pin!(freed);
-            freed.as_mut().enable();
-            {
-                let slots = &mut self.state.lock().slots;
-                if slots.session() != session {
-                    return None;
-                }
-                if let Some(taken) = slots.take(count, gives_back) {
-                    return Some(taken);
-                }
-            }
-            freed.await;
-        }
+        let take = || match &mut *self.slots.lock() {
+            slots if slots.session() != session => Some(None),
+            slots => slots.take(count, gives_back).map(Some),
+        };
+        wait::until(&self.slots_freed, take).await
     }
 }
 

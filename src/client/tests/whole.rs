@@ -650,7 +650,7 @@ async fn what_was_lost_in_the_background_replaces_nothing() {
     mounted.monitors.refuse_commits.store(9, Ordering::Relaxed);
     mounted.fs.release(handle).await;
     let file = mounted.fs.files.find(ino).expect("it is dirty");
-    file.when(|state| state.failure.is_some().then_some(())).await;
+    file.when(|state| state.failures.last.is_some().then_some(())).await;
     let replace = || mounted.fs.rename(Ino::ROOT, b"new", Ino::ROOT, b"good", RenameMode::Replace);
     assert_eq!(replace().await, Err(Errno::Io));
     mounted.fs.sync_all().await.expect("nothing is lost now");

@@ -116,7 +116,7 @@ impl Flusher {
                 Admission::Go(claim) => return Ok(claim),
                 Admission::NoSpace => {
                     let waiting = *full_since.get_or_insert(self.session.monotonic());
-                    let is_freeing = self.session.is_freeing(volume, waiting).await;
+                    let is_freeing = self.placer.is_freeing(volume, waiting).await;
                     // Renew after that query, because the credit may have grown since the last
                     // renewal.
                     self.session.renew().await;

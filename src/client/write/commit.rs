@@ -80,7 +80,7 @@ pub(crate) async fn send(
     }
     let mut refused = Vec::new();
     for ((ready, commit), result) in batch.iter().zip(&commits).zip(results.into_iter().rev()) {
-        session.stripe_done(ready.placed.record.id);
+        session.ids.stripe_done(ready.placed.record.id);
         match result {
             CommitOutcome::Accepted(outcomes) => {
                 let refused = over_quota(ready, commit, &outcomes);
@@ -138,7 +138,7 @@ fn without_lost(
         };
         ready.pieces.retain(|piece| !lost(piece));
         if ready.pieces.is_empty() {
-            session.stripe_done(ready.placed.record.id);
+            session.ids.stripe_done(ready.placed.record.id);
             flusher.frozen_done(&ready.frozen);
         }
         !ready.pieces.is_empty()
@@ -264,7 +264,7 @@ fn settle(
             let added = state.map.holes(&range);
             state.map.commit(&piece.piece, record);
             state.map.advance(dv);
-            if let Some(failure) = &mut state.failure {
+            if let Some(failure) = &mut state.failures.last {
                 failure.dv = failure.dv.max(dv);
             }
             if let Some(replay) = state.grant.replay_mut() {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::core::full_servers::FullServers;
 use super::core::placement::{self, Choice, Without};
 use super::core::stripe_write::{Cluster, Event, Step, StripeWrite};
+use crate::client::core::full::Full;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::in_flight::InFlight;
 use crate::client::net::link::{ShardError, Shards};
@@ -26,6 +27,7 @@ use crate::types::{
     Codec, Epoch, Errno, PlacementMap, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
     StripePiece, StripeRecord, VolumeId, Width, sealed,
 };
+use crate::wire::queries::{Answer, Query};
 use crate::wire::shards::{Refusal, ShardId};
 
 /// How often to check again when there are too few servers.
@@ -46,6 +48,8 @@ pub(crate) struct Placer {
     shards: Arc<dyn Shards>,
     avoided: Arc<Avoided>,
     full: Mutex<FullServers>,
+    /// Limits how long writers wait for space.
+    space_timeout: Mutex<Full>,
     in_flight: InFlight,
 }
 
@@ -73,13 +77,13 @@ impl Placer {
         shards: Arc<dyn Shards>,
         avoided: Arc<Avoided>,
     ) -> Self {
-        let (full, in_flight) = Default::default();
-        Self { session, shards, avoided, full, in_flight }
+        let (full, space_timeout, in_flight) = Default::default();
+        Self { session, shards, avoided, full, space_timeout, in_flight }
     }
 
     /// Places a stripe for `volume`, trying as many IDs and widths as necessary. Waits while there
     /// are too few servers, or while space is being freed. The caller must eventually pass the
-    /// stripe's ID to [`Session::stripe_done`].
+    /// stripe's ID to `Ids::stripe_done`.
     ///
     /// # Errors
     ///
@@ -117,7 +121,7 @@ impl Placer {
                 Choice::Place(..) => {}
                 Choice::Full => {
                     let waiting = *full_since.get_or_insert(self.session.monotonic());
-                    let is_freeing = self.session.is_freeing(volume, waiting).await;
+                    let is_freeing = self.is_freeing(volume, waiting).await;
                     if !is_freeing && !was_freeing {
                         return Err(Errno::NoSpace);
                     }
@@ -153,12 +157,23 @@ impl Placer {
                 && let Some(placed) =
                     self.attempt(wanted, id, width, &servers, payload, pieces).await
             {
-                self.session.found_room();
+                self.space_timeout.lock().found_room();
                 return Ok(placed);
             }
-            self.session.mark_garbage(id);
-            self.session.stripe_done(id);
+            self.session.ids.mark_garbage(id);
+            self.session.ids.stripe_done(id);
         }
+    }
+
+    /// Returns true if a write that has been `waiting` for space since that time should keep
+    /// waiting, because removed data is still being freed. [`Full`] limits the wait.
+    pub(super) async fn is_freeing(&self, volume: VolumeId, waiting: Duration) -> bool {
+        if !self.session.knows_snapshots() {
+            return false;
+        }
+        let question = Query::Freeing { ino: volume.directory() };
+        let is_freeing = matches!(self.session.query(question).await, Ok(Answer::Freeing(true)));
+        self.space_timeout.lock().is_worth_waiting(is_freeing, waiting, self.session.monotonic())
     }
 
     /// Returns the codec and payload to store for this content, encrypted if the volume has a key.
@@ -258,7 +273,7 @@ impl Placer {
         pieces: &[StripePiece],
     ) -> Option<Placed> {
         let ident = StripeIdent {
-            cluster: self.session.cluster(),
+            cluster: self.session.cluster,
             incarnation: self.session.incarnation(),
             stripe: id,
             width,
@@ -287,7 +302,7 @@ impl Placer {
                 match step {
                     Step::Put(index, server) => {
                         // The first server may still end up storing the shard too.
-                        self.session.mark_garbage(id);
+                        self.session.ids.mark_garbage(id);
                         puts.push(self.put(id, index, server, &images[index]));
                     }
                     Step::Avoid(server) => {

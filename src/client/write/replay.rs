@@ -136,7 +136,7 @@ impl Flusher {
     /// Records a lost write, so that the programs that use the file get an error.
     pub(crate) fn fail(&self, state: &mut FileState, errno: Errno) {
         self.has_lost_writes.store(true, Ordering::Relaxed);
-        state.fail(errno);
+        state.failures.add(errno, state.map.dv());
     }
 
     /// A replay has lost data, attributes or the name of a file.

@@ -1,0 +1,132 @@
+//! The shared lease that covers the kernel's pages of an open file, and its recall (K3).
+//!
+//! ```text
+//!          obtained           begin_recall             block_reads              end_recall
+//!   None ───────────▶ Leased ─────────────▶ Draining ─────────────▶ Blocking ─────────────▶ None
+//!    │ ◀── granted ───┘                        ▲
+//!    └─────────────── begin_recall ────────────┘
+//! ```
+//!
+//! *Leased* is recorded only for a lease that takes over from the exclusive grant. The metadata
+//! cache knows all other leases, so a recall can also begin in *None*.
+//!
+//! Reads fill the page cache. When the lease is returned, no pages may be cached and none may still
+//! arrive, so the pages are dropped in two [`Stage`]s.
+
+use std::ops::Range;
+
+#[derive(Debug, Default)]
+pub(crate) struct PageLease {
+    state: State,
+    /// The number of recalls so far.
+    recalls: u64,
+}
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    None,
+    /// The monitors recall the lease before another mount changes data that the kernel has cached.
+    Leased,
+    /// The flag says that the lease was [waived](PageLease::waive) during the recall.
+    Recalled(Stage, bool),
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// The kernel is dropping all pages. It waits for pages that are being read, so reads continue
+    /// and record their range here. They return the content from before the change that caused the
+    /// recall.
+    Draining(Range<u64>),
+    /// The kernel is dropping the recorded pages. New reads wait until the lease is returned, and
+    /// then request it again. A waiting read keeps its pages locked, which would block the
+    /// invalidation. Those pages hold no data yet, so their ranges are recorded here and skipped.
+    Blocking(Vec<Range<u64>>),
+}
+
+impl PageLease {
+    /// Returns true if the kernel may keep its pages when the grant is released.
+    pub(crate) fn covers_pages(&self) -> bool {
+        matches!(self.state, State::Leased | State::Recalled(_, true))
+    }
+
+    /// Returns the number of the running recall, if any. While the number stays the same, the
+    /// monitors' view of the file cannot change, because any writer is waiting for this mount.
+    pub(crate) fn recall(&self) -> Option<u64> {
+        matches!(self.state, State::Recalled(..)).then_some(self.recalls)
+    }
+
+    /// Records that the monitors have given us a lease, unless it is being recalled. Returns true
+    /// if the file is now leased.
+    pub(crate) fn obtained(&mut self) -> bool {
+        self.set(self.recall().is_none());
+        self.covers_pages()
+    }
+
+    /// Records that the exclusive grant has replaced the lease.
+    pub(crate) fn granted(&mut self) {
+        self.set(false);
+    }
+
+    /// Records that no lease is needed, because the kernel drops its caches when the mount ends.
+    pub(crate) fn waive(&mut self) {
+        self.set(true);
+    }
+
+    fn set(&mut self, covers_pages: bool) {
+        match &mut self.state {
+            State::Recalled(_, is_waived) => *is_waived = covers_pages,
+            state => *state = if covers_pages { State::Leased } else { State::None },
+        }
+    }
+
+    pub(crate) fn begin_recall(&mut self) {
+        self.recalls += 1;
+        self.state = State::Recalled(Stage::Draining(0..0), false);
+    }
+
+    /// Starts the second stage. Returns the range that was read during the first, if any.
+    pub(crate) fn block_reads(&mut self) -> Option<Range<u64>> {
+        let State::Recalled(stage, _) = &mut self.state else { return None };
+        let before = std::mem::replace(stage, Stage::Blocking(Vec::new()));
+        let Stage::Draining(read) = before else { return None };
+        Some(read).filter(|read| !read.is_empty())
+    }
+
+    pub(crate) fn end_recall(&mut self) {
+        self.state = if self.covers_pages() { State::Leased } else { State::None };
+    }
+
+    /// Registers a read into the page cache. Returns `None` if the read must wait.
+    pub(crate) fn begin_caching(&mut self, range: &Range<u64>) -> Option<()> {
+        let State::Recalled(stage, _) = &mut self.state else { return Some(()) };
+        match stage {
+            Stage::Draining(read) if read.is_empty() => *read = range.clone(),
+            Stage::Draining(read) => *read = read.start.min(range.start)..read.end.max(range.end),
+            Stage::Blocking(waiting) => {
+                if !waiting.contains(range) {
+                    waiting.push(range.clone());
+                }
+                return None;
+            }
+        }
+        Some(())
+    }
+
+    /// If waiting reads have locked some of these pages, returns the ranges that remain to be
+    /// dropped.
+    pub(crate) fn without_waiting(&self, pages: &Range<u64>) -> Option<Vec<Range<u64>>> {
+        let State::Recalled(Stage::Blocking(waiting), _) = &self.state else { return None };
+        let is_among = |read: &Range<u64>| read.start < pages.end && pages.start < read.end;
+        let mut waiting = waiting.iter().filter(|read| is_among(read)).peekable();
+        waiting.peek()?;
+        let mut left = vec![pages.clone()];
+        for read in waiting {
+            let beside = |part: Range<u64>| {
+                [part.start..part.end.min(read.start), part.start.max(read.end)..part.end]
+            };
+            left = left.into_iter().flat_map(beside).filter(|part| !part.is_empty()).collect();
+        }
+        Some(left)
+    }
+}

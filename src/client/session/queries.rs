@@ -1,0 +1,187 @@
+//! Sends queries, and the other requests that need no slot, to the monitors.
+//!
+//! A query passes through these stages, and its reply returns through them:
+//!
+//! 1. The metadata cache may answer it ([`Session::query_cached`]).
+//! 2. Inode numbers in snapshots are translated, and the deferred operations that could affect the
+//!    reply are saved ([`Session::query_all`]).
+//! 3. Names are encrypted, and user IDs in the reply are translated ([`Session::ask_all`]).
+//! 4. The query is sent, and sent again if the session is replaced ([`Session::ask_as_stored`]).
+
+use super::{Session, unexpected, wrong_reply};
+use crate::client::leases::Asking;
+use crate::types::{Attr, Errno, Ino, SessionId};
+use crate::wire::admin;
+use crate::wire::leases::Leased;
+use crate::wire::locks::{self, Awaited, LockWait};
+use crate::wire::metadata::{Refusal, Request, Response};
+use crate::wire::queries::{Answer, Query, SnapshotEntry};
+
+impl Session {
+    /// Returns an inode's attributes if they are cached.
+    pub(crate) fn cached_attr(&self, ino: Ino) -> Option<Attr> {
+        if ino.is_past() {
+            return self.past.attr(ino);
+        }
+        self.leases.attr(ino, &self.lease()?)
+    }
+
+    /// Returns the cached reply to a query, if there is one.
+    pub(crate) fn cached(&self, query: &Query) -> Option<Result<Answer, Errno>> {
+        if let Query::Attr { ino } = query
+            && let Some(attr) = self.past.attr(*ino)
+        {
+            return Some(Ok(Answer::Attr(attr)));
+        }
+        self.leases.answer(query, &self.lease()?)
+    }
+
+    /// Answers a query from the cache if possible, and otherwise asks the monitors.
+    pub(crate) async fn query_cached(&self, query: Query) -> Result<Answer, Errno> {
+        match self.cached(&query) {
+            Some(answer) => answer,
+            None => self.query(query).await,
+        }
+    }
+
+    pub(crate) async fn query(&self, query: Query) -> Result<Answer, Errno> {
+        let mut answers = self.query_all(vec![query]).await;
+        answers.pop().unwrap_or(Err(Errno::Io))
+    }
+
+    /// Sends several queries in one request, and returns their replies in order.
+    pub(crate) async fn query_all(&self, mut queries: Vec<Query>) -> Vec<Result<Answer, Errno>> {
+        let shown: Vec<_> = queries.iter_mut().map(|query| self.past.ask(query)).collect();
+        // Begin the fill first. A deferred operation is then either saved before the query, or
+        // prevents the reply from being cached.
+        let asking = self.leases.ask();
+        self.steps
+            .save(|steps| queries.iter().map(|query| steps.last_before(query)).fold(0, Ord::max))
+            .await;
+        let mut answers = self.ask_all(queries, Some(asking)).await;
+        for (answer, shown) in answers.iter_mut().zip(shown) {
+            if let (Ok(answer), Some(shown)) = (answer, shown) {
+                self.past.answer(shown, answer);
+            }
+        }
+        answers
+    }
+
+    /// Sends queries without waiting for deferred operations. `asking` caches the replies.
+    pub(crate) async fn ask_all(
+        &self,
+        queries: Vec<Query>,
+        asking: Option<Asking<'_>>,
+    ) -> Vec<Result<Answer, Errno>> {
+        let asked = async {
+            let keys = self.name_keys_of_queries(&queries).await?;
+            let (mut answers, leased, common) =
+                self.ask_as_stored(keys.seal_queries(&queries)).await?;
+            keys.open_answers(&queries, &mut answers);
+            let answers = self.id_map.answers(answers);
+            if let Some(asking) = asking {
+                asking.answered(&queries, &answers, (&leased, &common));
+            }
+            Ok(answers)
+        };
+        asked.await.unwrap_or_else(|errno| vec![Err(errno); queries.len()])
+    }
+
+    /// Sends one query that contains no names, and does not cache the reply.
+    pub(super) async fn ask_aside(&self, query: Query) -> Result<Answer, Errno> {
+        self.ask_as_stored(vec![query]).await?.0.pop().unwrap_or(Err(Errno::Io))
+    }
+
+    /// Sends queries unchanged. Returns the replies, their leases, and the directories that the
+    /// monitors mark as common.
+    pub(super) async fn ask_as_stored(
+        &self,
+        queries: Vec<Query>,
+    ) -> Result<(Vec<Result<Answer, Errno>>, Leased, Vec<Ino>), Errno> {
+        let count = queries.len();
+        let mut session = self.id();
+        let mut request = Request::Query { session, queries };
+        loop {
+            match self.monitors.call(&request).await.in_full() {
+                Response::CommonAnswers(answers, leased, common) if answers.len() == count => {
+                    return Ok((answers, leased, common));
+                }
+                Response::Refused(Refusal::SessionClosed) => {
+                    self.reopen(session).await;
+                    if self.id() == session {
+                        // No new session could be opened, for example because this client was
+                        // revoked.
+                        return Err(Errno::Stale);
+                    }
+                    session = self.id();
+                    if let Request::Query { session: asker, .. } = &mut request {
+                        *asker = session;
+                    }
+                }
+                other => return Err(unexpected(&other)),
+            }
+        }
+    }
+
+    /// Sends a request whose expected reply is `Done`.
+    pub(crate) async fn tell(&self, request: &Request) {
+        match self.monitors.call(request).await {
+            Response::Done | Response::Refused(Refusal::SessionClosed) => {}
+            other => drop(unexpected(&other)),
+        }
+    }
+
+    /// Sends an administrative query, as the command line does.
+    pub(crate) async fn ask_about_cluster(
+        &self,
+        question: admin::Request,
+    ) -> Result<admin::Response, Errno> {
+        match self.monitors.call(&Request::Admin(question)).await {
+            Response::Admin(answer) => Ok(answer),
+            Response::Refused(Refusal::Forbidden) => Err(Errno::AccessDenied),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Reports the locks that programs are waiting for, and returns a reply for each. Returns
+    /// `None` if the session has ended.
+    pub(crate) async fn await_locks(&self, waits: Vec<LockWait>) -> Option<Vec<Awaited>> {
+        let (session, count) = (self.id(), waits.len());
+        match self.monitors.call(&Request::AwaitLocks { session, waits }).await {
+            Response::LocksAwaited(answers) if answers.len() == count => Some(answers),
+            Response::Refused(Refusal::SessionClosed) => {
+                self.reopen(session).await;
+                None
+            }
+            other => Some(vec![Awaited::Refused(unexpected(&other)); count]),
+        }
+    }
+
+    /// Returns, for each file, the last other session that took a lock on it, if the leader knows.
+    pub(crate) async fn last_lockers(
+        &self,
+        session: SessionId,
+        inos: Vec<Ino>,
+    ) -> Vec<Option<SessionId>> {
+        let count = inos.len();
+        if self.monitors.level() >= locks::LAST_LOCKERS_LEVEL {
+            match self.monitors.call(&Request::LastLockers { session, inos }).await {
+                Response::LastLockers(lockers) if lockers.len() == count => return lockers,
+                Response::Refused(Refusal::SessionClosed) => self.reopen(session).await,
+                other => drop(unexpected(&other)),
+            }
+        }
+        vec![None; count]
+    }
+
+    /// Returns the snapshots of the volume that contains an inode, oldest first.
+    pub(crate) async fn snapshots(&self, ino: Ino) -> Result<Vec<SnapshotEntry>, Errno> {
+        if !self.knows_snapshots() {
+            return Ok(Vec::new());
+        }
+        match self.query(Query::Snapshots { ino }).await? {
+            Answer::Snapshots(snapshots) => Ok(snapshots),
+            _ => Err(wrong_reply()),
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Two ways of waiting that several parts of the client share.
+
+use std::time::Duration;
+
+use tokio::sync::{Notify, mpsc};
+
+/// Waits until `ready` returns a value. It is called at once and after every notification.
+pub(super) async fn until<T>(changed: &Notify, mut ready: impl FnMut() -> Option<T>) -> T {
+    loop {
+        let mut notified = std::pin::pin!(changed.notified());
+        notified.as_mut().enable();
+        if let Some(value) = ready() {
+            return value;
+        }
+        notified.await;
+    }
+}
+
+/// Waits for a message, and returns it with all others that arrive within `delay`. Returns `None`
+/// if the channel is closed.
+pub(super) async fn batch<T>(
+    channel: &mut mpsc::UnboundedReceiver<T>,
+    delay: Duration,
+) -> Option<Vec<T>> {
+    let first = channel.recv().await?;
+    tokio::time::sleep(delay).await;
+    Some(std::iter::successors(Some(first), |_| channel.try_recv().ok()).collect())
+}
