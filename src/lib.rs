@@ -38,23 +38,51 @@
 //! | [`server`] | the shard store, the service | [`server::store`] |
 //! | [`client`] | write buffer, packing, placement, reading (pure cores), the filesystem | [`client`] |
 //! | [`fuse`] | the adapter between the kernel and [`client`] | [`fuse`] |
-//! | [`agent`] | the supervisor that decides which processes run on this node, and runs them | [`agent`] |
+//! | `agent` | the supervisor that decides which processes run on this node, and runs them | `agent` |
+//! | `rescue` | offline recovery of files from the servers' disks alone | `rescue` |
 //! | `restore` | file history, based on the contents of `.snapshot` | `restore` |
+//! | `text` | parsing of sizes and times, and all printing | `text::print` |
+//! | `config` | configuration files, a node's directory, and finding the cluster | `config` |
+//! | `admin` | administrative requests, and the sentences and tables that report the answers | `admin::Admin` |
+//! | `metrics` | collection and export of this machine's metrics | `metrics::collect` |
+//! | `mount` | the mount daemon, its guard, and its replacement during an upgrade | `mount` |
+//! | `node` | provisioning of a node, and the startup of its processes | `node` |
 //! | `gui` | the web UI and its HTTP API | `gui` |
-//! | [`rescue`] | offline recovery of files from the servers' disks alone | [`rescue`] |
 //! | [`cli`] | the command line, with one file per command | [`cli`] |
+//!
+//! # Public items
+//!
+//! OkapiFS is a program, not a library. The public modules exist for `main.rs`, the tests and the
+//! benchmarks, and are hidden from the documentation: read them with `cargo doc
+//! --document-private-items`. New items are crate-private. An item that a release made public keeps
+//! its path and signature, if necessary through a hidden alias.
 
+mod admin;
 mod agent;
 pub mod cli;
+#[doc(hidden)]
 pub mod client;
+#[doc(hidden)]
 pub mod codec;
+mod config;
+#[doc(hidden)]
 pub mod crypto;
+#[doc(hidden)]
 pub mod env;
+#[doc(hidden)]
 pub mod fuse;
 mod gui;
+mod metrics;
+#[doc(hidden)]
 pub mod monitor;
+mod mount;
+mod node;
 mod rescue;
 mod restore;
+#[doc(hidden)]
 pub mod server;
+mod text;
+#[doc(hidden)]
 pub mod types;
+#[doc(hidden)]
 pub mod wire;

@@ -7,28 +7,34 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layers of `src/`: a folder may import only what stands in its row, besides itself. Monitors, servers and
-/// clients never import one another: they meet in `wire`.
-const LAYERS: &[(&str, &[&str])] = &[
-    ("types", &[]),
-    ("codec", &["types"]),
-    ("crypto", &["types"]),
-    ("wire", &["types"]),
-    ("env", &["types", "codec", "crypto", "wire"]),
-    ("monitor", &["types", "codec", "crypto", "wire", "env"]),
-    ("server", &["types", "codec", "crypto", "wire", "env"]),
-    ("client", &["types", "codec", "crypto", "wire", "env"]),
-    ("fuse", &["types", "codec", "crypto", "wire", "env", "client"]),
-    ("agent", &["types", "codec", "crypto", "wire", "env"]),
-    ("rescue", &["types", "codec", "crypto", "wire", "env", "monitor", "server"]),
-    ("restore", &["types", "wire", "env"]),
-    ("gui", &["types", "crypto", "wire", "env", "restore"]),
+/// The layers that nearly every folder builds on, from the bottom up.
+const BASE: [&str; 5] = ["types", "codec", "crypto", "wire", "env"];
+
+/// The layers of `src/`: a folder may import only the layers in its row, where `base` stands for
+/// all of [`BASE`]. Monitors, servers and clients never import one another: they meet in `wire`.
+const LAYERS: &[(&str, &str)] = &[
+    ("types", ""),
+    ("codec", "types"),
+    ("crypto", "types"),
+    ("wire", "types"),
+    ("env", "types codec crypto wire"),
+    ("monitor", "base"),
+    ("server", "base"),
+    ("client", "base"),
+    ("fuse", "base client"),
+    ("agent", "base"),
+    ("rescue", "base monitor server"),
+    ("restore", "types wire env"),
+    ("text", "types wire env"),
+    ("config", "base agent text"),
+    ("admin", "base agent restore text config"),
+    ("metrics", "base monitor config admin"),
+    ("mount", "base client fuse agent text config"),
+    ("node", "base monitor server client fuse agent text config admin metrics mount"),
+    ("gui", "base fuse restore config admin metrics"),
     (
         "cli",
-        &[
-            "types", "codec", "crypto", "wire", "env", "monitor", "server", "client", "fuse",
-            "agent", "restore", "gui", "rescue",
-        ],
+        "base server fuse agent rescue restore text config admin metrics mount node gui monitor client",
     ),
 ];
 
@@ -37,9 +43,23 @@ const AT_HOME: &[(&str, &[&str])] = &[
     ("openraft", &["monitor/raft"]),
     ("fjall", &["monitor/store/"]),
     ("fuser", &["fuse/"]),
-    ("anyhow", &["cli/"]),
+    // The core has typed errors. The layers above it only add context to an error and print it.
+    (
+        "anyhow",
+        &[
+            "agent/daemon.rs",
+            "text/",
+            "config/",
+            "admin/",
+            "metrics/",
+            "mount/",
+            "node/",
+            "gui/",
+            "cli/",
+        ],
+    ),
     ("clap", &["cli/"]),
-    ("indicatif", &["cli/"]),
+    ("indicatif", &["text/", "admin/check.rs", "cli/"]),
     ("reed_solomon_erasure", &["codec/"]),
     ("axum", &["gui/"]),
     ("tower_http", &["gui/"]),
@@ -174,7 +194,10 @@ fn a_layer_imports_only_what_is_below_it() {
         for (number, line) in source.code() {
             for name in imported(line) {
                 let is_layer = table.contains_key(name.as_str());
-                if is_layer && name != layer && !allowed.contains(&name.as_str()) {
+                let is_base = BASE.contains(&name.as_str());
+                let is_allowed =
+                    allowed.split(' ').any(|one| one == name || one == "base" && is_base);
+                if is_layer && name != layer && !is_allowed {
                     let path = &source.path;
                     problems.push(format!("src/{path}:{number}: {layer} imports {name}"));
                 }

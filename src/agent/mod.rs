@@ -30,7 +30,9 @@
 //! start each: see [`Node`] and [`Site`].
 
 pub(crate) mod backoff;
+pub(crate) mod daemon;
 mod heartbeats;
+pub(crate) mod metrics;
 pub(crate) mod notify;
 mod pidfd;
 pub(crate) mod plan;

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use tokio::sync::watch;
 
-use super::cluster::find;
-use super::node::dir::{AGENT, NodeDir};
-use super::node::process::{serving_runtime, until_asked};
-use super::node::{agent, stop};
+use crate::agent::daemon::{serving_runtime, until_asked};
+use crate::config::find;
+use crate::config::node_dir::{AGENT, NodeDir};
+use crate::node::{agent, stop};
 
 /// Run and supervise a node's monitors, servers and mounts.
 ///
@@ -26,7 +26,7 @@ pub(super) struct Arguments {
     stop_all: bool,
 
     #[command(flatten)]
-    restarts: agent::Restarts,
+    restarts: super::options::Restarts,
 
     /// Write {pid, started, address, start} to this file once the agent accepts requests.
     #[arg(long, hide = true, value_name = "FILE")]

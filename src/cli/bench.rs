@@ -16,9 +16,9 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, bail};
 use indicatif::ProgressBar;
 
-use super::text::{print, size};
 use crate::codec::buffers::Buffer;
 use crate::codec::galois::has_vectors;
+use crate::text::{print, size};
 
 /// Benchmark large-file, small-file and metadata performance.
 ///

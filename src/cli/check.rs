@@ -15,18 +15,18 @@ use anyhow::Context;
 use futures::future::join_all;
 use indicatif::ProgressBar;
 
-use super::cluster::admin::{self, Admin, unexpected};
-use super::cluster::extents::server_text;
-use super::cluster::find;
-use super::text::print;
+use crate::admin::extents::server_text;
+use crate::admin::{self, Admin, unexpected};
+use crate::config::find;
 use crate::crypto::Role;
 use crate::env::system::rpc::Connection;
+use crate::text::print;
 use crate::types::{
     Ino, PlacementMap, ServerId, ShardHash, ShardIndex, StripeId, StripeRecord, TICKET_LIFE,
 };
-use crate::wire;
 use crate::wire::admin::{Request, Response, counted};
 use crate::wire::shards::{self, ShardId, Verdict};
+use crate::wire::{self};
 
 /// Check the consistency of metadata and data.
 ///

@@ -6,12 +6,14 @@ use std::path::Path;
 
 use anyhow::bail;
 
-use super::cluster::admin::{Admin, block_on, unexpected};
-use super::cluster::volumes::Volume;
-use super::cluster::{find, machines};
-use super::text::consent::{Consent, Doubt};
-use super::text::{policy, print};
+use super::options::consent::Consent;
+use super::options::policy;
+use crate::admin::machines::{self, Doubt};
+use crate::admin::volumes::Volume;
+use crate::admin::{Admin, block_on, unexpected};
 use crate::agent::ADMINISTRATOR;
+use crate::config::find;
+use crate::text::print;
 use crate::wire::admin::{Status, listed};
 use crate::wire::trust::{ClientEntry, Request, Response};
 

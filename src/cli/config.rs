@@ -4,13 +4,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
-use super::cluster::find;
-use super::config_files::overrides::{Origin, Setting};
-use super::config_files::{
-    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountsFile, ServerFile,
+use crate::config::overrides::{Origin, Setting};
+use crate::config::{
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find,
 };
-use super::mounts::options::Options;
-use super::text::print;
+use crate::mount::options::Options;
+use crate::text::print;
 
 /// Show the effective configuration and the source of each value.
 ///

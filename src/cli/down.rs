@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use super::figures::exporter;
-use super::node::dir::NodeDir;
-use super::node::stop;
-use super::text::print;
+use crate::config::node_dir::NodeDir;
+use crate::metrics::exporter;
+use crate::node::stop;
+use crate::text::print;
 
 /// Unmount and stop all processes of a node or local cluster.
 ///

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::cluster::admin::{self, Admin};
-use super::cluster::find;
-use super::text::{print, when};
+use crate::admin::{self, Admin};
+use crate::config::find;
+use crate::text::{print, when};
 use crate::wire::events::Event;
 
 /// Show the cluster's event log.

@@ -4,15 +4,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 
-use super::browser::host::ThisMachine;
-use super::browser::links;
-use super::cluster::find;
-use super::figures::told::tell;
-use super::node::dir::{GUI, NodeDir};
-use super::node::process::{announce, asked_to_end, retract};
-use super::text::print;
 use crate::agent;
-use crate::gui::{Host, Server};
+use crate::agent::daemon::{announce, asked_to_end, retract};
+use crate::agent::metrics::tell;
+use crate::config::find;
+use crate::config::node_dir::{GUI, NodeDir};
+use crate::gui::machine::ThisMachine;
+use crate::gui::{Host, Server, links};
+use crate::text::print;
 
 /// Print a login link for the web UI.
 ///

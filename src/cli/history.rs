@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::text::print;
 use crate::env::clock::{local, timestamp};
 use crate::env::system::beneath::Dir;
 use crate::restore::{self, Version, printable};
+use crate::text::print;
 
 /// List the versions of a file, or the files deleted from a directory.
 ///

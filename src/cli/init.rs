@@ -8,15 +8,15 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-use super::cluster::{find, tokens};
-use super::config_files::{ConfigFile, MonitorFile};
-use super::node::address::NodeAddress;
-use super::node::dir::{NodeDir, server_name};
-use super::node::{create, new_server, systemd};
-use super::text::print;
+use crate::admin::tokens;
+use crate::config::address::NodeAddress;
+use crate::config::node_dir::{NodeDir, server_name};
+use crate::config::{ConfigFile, MonitorFile, find};
 use crate::crypto::Token;
 use crate::env;
 use crate::env::clock::{Clock, SystemClock};
+use crate::node::{create, new_server, systemd};
+use crate::text::print;
 use crate::types::{Timestamp, TokenRole, Width, limits};
 
 /// Create a new cluster with this machine as its first node.

@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use anyhow::Context;
 use tokio::sync::watch;
 
-use super::cluster::find;
-use super::figures::told::tell;
-use super::node::dir::NodeDir;
-use super::node::domains;
-use super::node::process::{retract, serving_runtime, until_asked};
 use crate::agent;
+use crate::agent::daemon::{retract, serving_runtime, until_asked};
+use crate::agent::metrics::tell;
 use crate::agent::processes::Running;
 use crate::client::{self, janitor};
+use crate::config::find;
+use crate::config::node_dir::NodeDir;
 use crate::env::system::priority;
+use crate::node::domains;
 
 /// Compact and re-encode stripes in the background.
 ///

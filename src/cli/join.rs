@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::cluster::admin::{Admin, block_on, unexpected};
-use super::cluster::{find, tokens};
-use super::config_files::{AgentFile, ClientFile, ConfigFile, ServerFile};
-use super::node::address::NodeAddress;
-use super::node::dir::{NodeDir, make_dir};
-use super::node::{create, domains, new_monitor, new_server, systemd};
-use super::text::print;
+use crate::admin::{Admin, block_on, tokens, unexpected};
+use crate::config::address::NodeAddress;
+use crate::config::node_dir::{NodeDir, make_dir};
+use crate::config::{AgentFile, ClientFile, ConfigFile, ServerFile, find};
 use crate::crypto::{Invited, Issued, NewKey, Token};
 use crate::env::system::rpc::{ConnectError, Connection};
 use crate::env::system::{credentials, node};
+use crate::node::{create, domains, new_monitor, new_server, systemd};
+use crate::text::print;
 use crate::types::TokenRole;
 use crate::wire;
 use crate::wire::metadata::{Refusal, Request, Response};

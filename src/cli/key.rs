@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use super::cluster::admin::{Admin, block_on, unexpected};
-use super::cluster::find;
-use super::text::{self, print};
+use crate::admin::{Admin, block_on, unexpected};
+use crate::config::find;
 use crate::crypto::volume::MasterKey;
 use crate::env::system::files::write_atomic;
+use crate::text::{self, print};
 use crate::types::{ClusterId, MonitorRole, sealed};
 use crate::wire::admin::{Request, Response};
 

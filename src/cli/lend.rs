@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
-use super::cluster::admin::{Admin, block_on, unexpected};
-use super::cluster::find::{self, Cluster};
-use super::config_files::{ConfigFile, ServerFile};
-use super::mounts::lender::{Lender, LentDir};
-use super::node::dir::make_dir;
-use super::node::new_server;
-use super::text::{print, size, words};
+use crate::admin::{Admin, block_on, unexpected};
+use crate::config::find::{self, Cluster};
+use crate::config::node_dir::make_dir;
+use crate::config::{ConfigFile, ServerFile};
 use crate::crypto::{Issued, NewKey};
 use crate::env::system::{ReservedPort, credentials};
+use crate::mount::lender::{Lender, LentDir};
+use crate::node::new_server;
+use crate::text::{print, size, words};
 use crate::wire::admin::counted;
 use crate::wire::lending::{self, Lending};
 use crate::wire::metadata::{Request, Response};

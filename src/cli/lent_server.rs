@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::Context;
 use tokio::sync::{oneshot, watch};
 
-use super::config_files::{ClientFile, ConfigFile, ServerFile};
-use super::mounts::lender::LentDir;
-use super::node::address::NodeAddress;
-use super::node::process::{serving_runtime, until_asked};
+use crate::agent::daemon::{serving_runtime, until_asked};
+use crate::config::address::NodeAddress;
+use crate::config::{ClientFile, ConfigFile, ServerFile};
 use crate::env::system::lock::LockError;
+use crate::mount::lender::LentDir;
 use crate::server::{self, Config, RunError};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,8 +1,8 @@
 //! `okapifs metrics`: prints metrics in Prometheus format.
 
-use super::cluster::admin;
-use super::figures::collect;
-use super::text::print;
+use crate::admin;
+use crate::metrics::collect;
+use crate::text::print;
 
 /// Print this machine's metrics in Prometheus format.
 ///

@@ -1,33 +1,18 @@
 //! The command line.
 //!
 //! Each command has a file with its name, and the doc comment of its arguments is its help and its
-//! manual page. Code that several commands share is in folders:
-//!
-//! | folder | job |
-//! |---|---|
-//! | `cluster` | finds a cluster and queries its monitors |
-//! | `node` | manages the directory of a node and its members |
-//! | `config_files` | reads and writes the configuration |
-//! | `mounts` | runs the mount daemon and talks to it |
-//! | `figures` | collects metrics |
-//! | `browser` | answers the web UI |
-//! | `text` | parses input and prints output |
-//!
-//! Only this folder reads configuration files and the environment. Every error ends here as one
+//! manual page. Options that several commands share are in `options`. A command parses its
+//! arguments, calls the layers below, and prints the result. Every error ends here as one
 //! sentence that says what to do. The exit status is then 32 where mount(8) expects that, 2 for
 //! invalid arguments, and 1 otherwise.
 
 mod agent;
 mod bench;
-mod browser;
 mod check;
 mod client;
-mod cluster;
 mod config;
-mod config_files;
 mod down;
 mod events;
-mod figures;
 mod gui;
 mod help;
 mod history;
@@ -43,8 +28,7 @@ mod metrics;
 mod monitor;
 mod mount;
 mod mount_guard;
-mod mounts;
-mod node;
+mod options;
 mod rescue;
 mod restore;
 mod safe_to_stop;
@@ -56,7 +40,6 @@ mod snapshot;
 mod status;
 mod suspend;
 mod sync;
-mod text;
 mod token;
 mod top;
 mod umount;
@@ -70,7 +53,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use self::text::print;
+use crate::text::print;
 
 /// A distributed filesystem with erasure coding and automatic snapshots, for 3 to 100 machines.
 #[derive(Parser, Debug)]

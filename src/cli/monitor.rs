@@ -7,17 +7,17 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use tokio::sync::watch;
 
-use super::cluster::admin::{self, Admin};
-use super::cluster::{find, machines, tables};
-use super::config_files::{AgentFile, ClusterFile, ConfigFile, MonitorFile};
-use super::figures::told::{run_dir, tell, unit_of};
-use super::node::address::refuse_wildcard;
-use super::node::dir::NodeDir;
-use super::node::new_monitor;
-use super::node::process::{RunOptions, announce, retract, serving_runtime, until_asked};
-use super::text::consent::Consent;
-use super::text::print;
+use super::options::RunOptions;
+use super::options::consent::Consent;
+use crate::admin::{self, Admin, machines, tables};
+use crate::agent::daemon::{announce, retract, serving_runtime, until_asked};
+use crate::agent::metrics::{run_dir, tell, unit_of};
+use crate::config::address::refuse_wildcard;
+use crate::config::node_dir::NodeDir;
+use crate::config::{AgentFile, ClusterFile, ConfigFile, MonitorFile, find};
 use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
+use crate::node::new_monitor;
+use crate::text::print;
 use crate::types::{Incarnation, MonitorId};
 use crate::wire::admin::{Request, Status};
 

@@ -22,11 +22,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::mounts::background;
-use super::mounts::successor::Predecessor;
 use crate::agent::processes::in_own_session;
 use crate::env::system::lock::inherit_nothing;
 use crate::fuse;
+use crate::mount::background;
+use crate::mount::successor::Predecessor;
 
 /// The pause before it is mounted anew, which doubles each time that it fails, and the longest.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

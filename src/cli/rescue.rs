@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use indicatif::ProgressBar;
 
 use super::key;
-use super::text::{print, when};
 use crate::env::system::raise_descriptor_limit;
 use crate::rescue::{Metadata, Request, Summary, Watch, rescue};
+use crate::text::{print, when};
 use crate::wire::admin::counted;
 
 /// Recover files offline from the storage servers' directories.

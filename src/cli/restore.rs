@@ -7,14 +7,14 @@ use std::time::SystemTime;
 
 use anyhow::bail;
 
-use super::cluster::admin::{Admin, block_on};
-use super::cluster::find;
-use super::node::process::{asked_to_end, serving_runtime};
 use super::snapshot;
-use super::text::{print, when};
+use crate::admin::{Admin, block_on};
+use crate::agent::daemon::{asked_to_end, serving_runtime};
+use crate::config::find;
 use crate::env::clock::local;
 use crate::env::system::beneath::Dir;
 use crate::restore::{self, Job, Mode, Progress, Report, Undo, Watcher, When};
+use crate::text::{print, when};
 use crate::types::Ino;
 use crate::wire::admin::{Request, counted};
 

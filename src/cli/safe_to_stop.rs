@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use super::cluster::losses;
-use super::text::print;
+use crate::admin::losses;
+use crate::text::print;
 
 /// Check whether servers can be stopped safely.
 ///

@@ -10,10 +10,10 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 
 use super::man;
-use super::node::dir::make_dir;
-use super::node::systemd;
-use super::text::print;
+use crate::config::node_dir::make_dir;
 use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
+use crate::node::systemd;
+use crate::text::print;
 
 const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
 const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::cluster::admin::{Admin, block_on, unexpected};
-use super::cluster::find;
-use super::cluster::showing::Showing;
-use super::text::{consent, print, when};
+use super::options::consent;
+use crate::admin::showing::Showing;
+use crate::admin::{Admin, block_on, unexpected};
+use crate::config::find;
+use crate::text::{print, when};
 use crate::types::VolumeId;
 use crate::wire::admin::{Request, Response, SnapshotStatus, counted, listed};
 use crate::wire::retention::time_left;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
-use super::cluster::admin::{self, Admin};
-use super::cluster::agent_link::AgentLink;
-use super::cluster::{find, summary, tables};
-use super::node::dir::NodeDir;
-use super::text::print;
+use crate::admin::agent_link::AgentLink;
+use crate::admin::{self, Admin, summary, tables};
+use crate::config::find;
+use crate::config::node_dir::NodeDir;
+use crate::text::print;
 use crate::types::Health;
 use crate::wire::admin::{Outlook, Status, counted};
 use crate::wire::agent::{UnitState, UnitStatus};

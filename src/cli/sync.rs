@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 
-use super::mounts::xattr;
+use crate::config::xattr;
 
 /// Flush a mount's buffered writes and wait until they are durable.
 ///

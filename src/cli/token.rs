@@ -2,10 +2,11 @@
 
 use anyhow::bail;
 
-use super::cluster::admin::{Admin, block_on, unexpected};
-use super::cluster::{find, tokens};
-use super::text::{duration, policy, print, when, words};
+use super::options::policy;
+use crate::admin::{Admin, block_on, tokens, unexpected};
+use crate::config::find;
 use crate::env::clock::{Clock, SystemClock};
+use crate::text::{duration, print, when, words};
 use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
 use crate::wire::trust::{Request, Response, TokenEntry};
 

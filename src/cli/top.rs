@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-use super::cluster::admin;
-use super::figures::collect;
-use super::figures::sample::{Sample, samples};
-use super::text::print;
+use crate::admin;
+use crate::metrics::collect;
+use crate::metrics::sample::{Sample, samples};
+use crate::text::print;
 
 /// Show live request rates, latency and throughput of local mounts.
 ///

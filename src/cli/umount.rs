@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::mounts::flush_status::{FlushWaiter, Occasion};
-use super::text::print;
 use crate::fuse;
+use crate::mount::flush_status::{FlushWaiter, Occasion};
+use crate::text::print;
 
 /// How long a cluster is waited for where the mount's process tells nothing.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);

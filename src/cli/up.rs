@@ -13,23 +13,22 @@ use anyhow::{anyhow, bail};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::browser::links;
-use super::cluster::admin::{self, Admin};
-use super::cluster::agent_link::AgentLink;
-use super::cluster::quorum::LocalMonitors;
-use super::cluster::{find, tokens};
-use super::config_files::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
-use super::node::address::leads_to;
-use super::node::agent::{self, Restarts};
-use super::node::dir::{self, AGENT, NodeDir, make_dir, mount_unit};
-use super::node::listen::{self, Stopped, Target};
-use super::node::ports::{self, ANY_PORT};
-use super::node::process::asked_to_end;
-use super::node::{create, new_server, stop, systemd, units};
-use super::text::print;
+use super::options::Restarts;
+use crate::admin::agent_link::AgentLink;
+use crate::admin::quorum::LocalMonitors;
+use crate::admin::{self, Admin, tokens};
+use crate::agent::daemon::asked_to_end;
 use crate::agent::stages::{Role, Unit};
+use crate::config::address::leads_to;
+use crate::config::node_dir::{self, AGENT, NodeDir, make_dir, mount_unit};
+use crate::config::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile, find};
 use crate::env::system::ReservedPort;
 use crate::fuse;
+use crate::gui::links;
+use crate::node::listen::{self, Stopped, Target};
+use crate::node::ports::{self, ANY_PORT};
+use crate::node::{agent, create, new_server, stop, systemd, units};
+use crate::text::print;
 use crate::types::{MonitorRole, ServerState, Width, limits};
 use crate::wire::admin::{MonitorStatus, Outlook, Status};
 use crate::wire::agent::{UnitState, UnitStatus};
@@ -461,7 +460,7 @@ async fn agent(dir: &NodeDir, since: Instant) -> anyhow::Result<AgentLink> {
 }
 
 fn role(unit: &UnitStatus) -> Option<Role> {
-    dir::unit(&unit.name).map(|unit| unit.role)
+    node_dir::unit(&unit.name).map(|unit| unit.role)
 }
 
 /// Whether it may never work.

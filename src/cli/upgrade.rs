@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-use super::cluster::admin::{Admin, block_on};
-use super::cluster::agent_link::AgentLink;
-use super::cluster::find;
-use super::node::dir::{AGENT, NodeDir};
-use super::node::systemd;
-use super::text::print;
+use crate::admin::agent_link::AgentLink;
+use crate::admin::{Admin, block_on};
 use crate::agent::processes::Running;
 use crate::agent::stages::Role;
+use crate::config::find;
+use crate::config::node_dir::{AGENT, NodeDir};
+use crate::node::systemd;
+use crate::text::print;
 use crate::types::ServerState;
 
 /// How long a process may take to end.

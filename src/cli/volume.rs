@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
-use super::cluster::admin::{Admin, OutcomeUnknown, block_on};
-use super::cluster::volumes::Volume;
-use super::cluster::{find, protection};
-use super::node::dir::NodeDir;
-use super::text::{consent, duration, print, size, words};
+use super::options::consent;
 use super::{key, snapshot};
+use crate::admin::volumes::Volume;
+use crate::admin::{Admin, OutcomeUnknown, block_on, protection};
+use crate::config::find;
+use crate::config::node_dir::NodeDir;
+use crate::text::{duration, print, size, words};
 use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId, sealed};
 use crate::wire::admin::{Request, ServerStatus, VolumeOutlook, VolumeStatus, counted, listed};
 use crate::wire::retention::{self, Weakening};

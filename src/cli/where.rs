@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
-use super::cluster::admin::{self, Admin};
-use super::cluster::extents::{metadata, server_text, slice, slices};
-use super::cluster::find;
-use super::text::print;
+use crate::admin::extents::{metadata, server_text, slice, slices};
+use crate::admin::{self, Admin};
+use crate::config::find;
+use crate::text::print;
 use crate::types::{Extent, Ino, PlacementMap, StripeId, StripeRecord};
 
 /// Show which servers store a file's data.

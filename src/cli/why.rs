@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use super::cluster::admin::{self, Admin, unexpected};
-use super::cluster::extents::{metadata, server_text, slice, slices};
-use super::cluster::{find, summary};
-use super::mounts::xattr;
-use super::text::print;
+use crate::admin::extents::{metadata, server_text, slice, slices};
+use crate::admin::{self, Admin, summary, unexpected};
+use crate::config::{find, xattr};
+use crate::text::print;
 use crate::types::{Ino, PlacementMap, ServerDuty, ServerId, ServerState, StripeRecord};
 use crate::wire::admin::{Request, Response, counted};
 use crate::wire::shards::ShardId;

@@ -1,0 +1,343 @@
+//! A client for administrative requests to the monitors.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use futures::TryFutureExt;
+
+use super::{machines, quorum, summary};
+use crate::config::find::Cluster;
+use crate::crypto::{Credentials, Role};
+use crate::env::random::{Random, SystemRandom};
+use crate::env::system::monitors::{AskError, MonitorLinks};
+use crate::env::system::renewal::Renewal;
+use crate::env::system::rpc::{ConnectError, Connection};
+use crate::types::{DiskRoom, Incarnation, PlacementMap, SignedTicket, VolumeId};
+use crate::wire::events::Event;
+use crate::wire::{self, admin, metadata, retention, trust};
+
+/// How long it may take until the first monitor is connected: a few attempts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a connection may take.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a monitor may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long monitors without a leader are given to elect one.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// From this level on the monitors know what can be spared.
+const OUTLOOK_LEVEL: u32 = 3;
+
+/// Marks the error of a change that was sent but never answered.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it is unknown whether the change was made; check with `okapifs status` or the matching `list` command before you repeat it"
+)]
+pub(crate) struct OutcomeUnknown;
+
+/// The way to the monitors.
+pub(crate) struct Admin {
+    monitors: MonitorLinks,
+    /// `host:port` of those that were known when it began.
+    addresses: Vec<String>,
+    credentials: Credentials,
+    config_dir: PathBuf,
+}
+
+impl Admin {
+    /// Connects to the monitors; one that answers is enough.
+    pub(crate) async fn connect(cluster: &Cluster) -> anyhow::Result<Self> {
+        let credentials = cluster.credentials.clone();
+        let tls = cluster.config_dir.join("tls");
+        let renewal = Renewal::new(credentials.clone(), tls, cluster.monitors.clone());
+        renewal
+            .within(ELECTION_TIMEOUT)
+            .await
+            .context("the certificate of this client has expired or is not valid yet")?;
+        // What monitors say unasked is for mounts.
+        let (monitors, _) =
+            MonitorLinks::start(&cluster.monitors, credentials.clone(), Incarnation(0));
+        let (addresses, config_dir) = (cluster.monitors.clone(), cluster.config_dir.clone());
+        match monitors.connected_at_once(CONNECT_TIMEOUT).await {
+            Ok(()) => Ok(Self { monitors, addresses, credentials, config_dir }),
+            Err(error) if is_silence(&error) => {
+                let advice = quorum::advice(&config_dir, &addresses);
+                Err(anyhow!("the cluster cannot be reached: {error}. {advice}"))
+            }
+            Err(error) => Err(error).context("the cluster cannot be reached"),
+        }
+    }
+
+    /// The incarnation that the monitors are at.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        self.monitors.incarnation()
+    }
+
+    /// The level of the cluster: what is newer cannot be asked.
+    pub(crate) fn level(&self) -> u32 {
+        self.monitors.target().borrow().as_ref().map_or(0, |target| target.connection.level())
+    }
+
+    /// Connects to a cluster that has reached that level, or says who is to be upgraded.
+    pub(crate) async fn connect_at(cluster: &Cluster, level: u32) -> anyhow::Result<Self> {
+        let admin = Self::connect(cluster).await?;
+        if admin.level() < level {
+            let behind = admin.status().await?.rise.map(|rise| rise.waits_for.join(", "));
+            let behind =
+                behind.filter(|who| !who.is_empty()).unwrap_or_else(|| "all machines".to_owned());
+            anyhow::bail!("this feature needs a newer okapifs; upgrade {behind} first");
+        }
+        Ok(admin)
+    }
+
+    /// Asks what administrators ask.
+    pub(crate) async fn ask(&self, question: &admin::Request) -> anyhow::Result<admin::Response> {
+        match self.call(&metadata::Request::Admin(question.clone())).await? {
+            metadata::Response::Admin(answer) => Ok(answer),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Asks for a change, which is made at most once. An error has [`OutcomeUnknown`] as its context
+    /// unless the change was certainly not made.
+    pub(crate) async fn change(&self, request: admin::Request) -> anyhow::Result<admin::Response> {
+        // Waits for a leader, so that a cluster without one gives a definite failure.
+        self.placement().await?;
+        let answer = if self.level() >= admin::ONCE_LEVEL {
+            self.repeat(&metadata::Request::AdminOnce { id: SystemRandom.u128(), request }).await
+        } else {
+            // Older monitors cannot recognize a repetition.
+            let request = metadata::Request::Admin(request);
+            self.monitors.ask_up_to(1, &request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await
+        };
+        match answer.context(OutcomeUnknown)? {
+            metadata::Response::Admin(answer) => Ok(answer),
+            metadata::Response::Refused(refusal) => Err(refusal.into()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Sends a change that the monitors recognize when it is repeated, until it is answered.
+    async fn repeat(&self, request: &metadata::Request) -> Result<metadata::Response, AskError> {
+        let ask = || self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT);
+        // A change can wait for a mount so long that the first round has no time left for an election.
+        ask().or_else(|_| ask()).await
+    }
+
+    /// Asks whichever monitor leads, waiting a little where there is none at the moment. A refusal is an error.
+    pub(crate) async fn call(
+        &self,
+        request: &metadata::Request,
+    ) -> anyhow::Result<metadata::Response> {
+        match self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await {
+            Err(AskError::NoLeader) => Err(anyhow!(self.why_no_leader().await)),
+            Ok(metadata::Response::Refused(refusal)) => Err(refusal.into()),
+            asked => Ok(asked?),
+        }
+    }
+
+    /// Asks each known monitor for itself, and says what keeps them from electing a leader.
+    async fn why_no_leader(&self) -> String {
+        let answers = futures::future::join_all(self.addresses.iter().map(|at| self.room_of(at)));
+        let (mut silent, mut reasons) = (Vec::new(), Vec::new());
+        for (address, answer) in self.addresses.iter().zip(answers.await) {
+            let monitor = format!("the monitor at {address}");
+            match answer {
+                Ok(room) => reasons.extend(room.advice(&monitor, "that machine")),
+                Err(error) if error.downcast_ref().is_some_and(is_silence) => {
+                    silent.push(address.as_str());
+                }
+                Err(error) => reasons.push(format!("{monitor} does not answer: {error:#}")),
+            }
+        }
+        let known = self.addresses.len();
+        let cause = match silent.as_slice() {
+            [] => AskError::NoLeader.to_string(),
+            _ => format!(
+                "the monitors have no leader: that needs a majority, and only {} of {known} can be reached: start the monitors at {}. {}",
+                known - silent.len(),
+                admin::listed(&silent),
+                quorum::advice(&self.config_dir, &self.addresses)
+            ),
+        };
+        reasons.push(cause);
+        reasons.join("; ")
+    }
+
+    async fn room_of(&self, address: &str) -> anyhow::Result<DiskRoom> {
+        let (credentials, ping) = (&self.credentials, wire::encode(&metadata::Request::Ping));
+        let opened =
+            Connection::open(address, credentials, Role::Monitor, self.incarnation(), PING_TIMEOUT);
+        let (connection, _) = opened.await?;
+        let (answer, _) = connection.call(ping, Vec::new(), PING_TIMEOUT).await?;
+        match wire::decode(&answer)? {
+            metadata::Response::Alive(room) => Ok(room),
+            metadata::Response::Refused(refusal) => Err(refusal.into()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// How everything is.
+    pub(crate) async fn status(&self) -> anyhow::Result<admin::Status> {
+        let node = crate::env::system::node().context("this machine has no id")?.id;
+        match self.ask(&admin::Request::Status { node }).await? {
+            admin::Response::Status(status) => Ok(*status),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// What would be lost if these servers, or all of these machines, were away, too.
+    pub(crate) async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
+        let servers = self.meant(names).await?;
+        match self.ask(&admin::Request::Losses { servers }).await? {
+            admin::Response::Losses(losses) => Ok(losses),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// The servers that are meant by these names.
+    async fn meant(&self, names: &[String]) -> anyhow::Result<Vec<String>> {
+        match names {
+            [] => Ok(Vec::new()),
+            _ => machines::servers(&self.status().await?, names),
+        }
+    }
+
+    /// What can be spared besides these servers, or machines; `None` as long as somebody in the cluster is too old to be asked.
+    pub(crate) async fn outlook(&self, names: &[String]) -> anyhow::Result<Option<admin::Outlook>> {
+        if self.level() < OUTLOOK_LEVEL {
+            return Ok(None);
+        }
+        let without = self.meant(names).await?;
+        match self.ask(&admin::Request::Outlook { without }).await? {
+            admin::Response::Outlook(outlook) => Ok(Some(outlook)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Returns the sentence that says how many more failures the cluster survives.
+    pub(crate) async fn spare(
+        &self,
+        status: &admin::Status,
+        outlook: Option<&admin::Outlook>,
+    ) -> String {
+        // Monitors with full disks tell their status and nothing else.
+        let can_list = status.monitors.iter().all(|monitor| monitor.room != DiskRoom::Full);
+        let mut volumes = Vec::new();
+        if can_list && outlook.is_some_and(|outlook| outlook.volumes.len() > 1) {
+            match self.volumes().await {
+                Ok(all) => volumes = all,
+                Err(error) => return format!("cannot determine the fault tolerance: {error:#}"),
+            }
+        }
+        let unprotected = volumes.into_iter().filter(|volume| volume.parity == 0);
+        let unprotected: Vec<String> = unprotected.map(|volume| volume.path).collect();
+        summary::spare(status, outlook, &unprotected)
+    }
+
+    /// All volumes, by path.
+    pub(crate) async fn volumes(&self) -> anyhow::Result<Vec<admin::VolumeStatus>> {
+        match self.ask(&admin::Request::Volumes).await? {
+            admin::Response::Volumes(volumes) => Ok(volumes),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Returns the protected volumes; `None` while the cluster's level is too low for protection.
+    pub(crate) async fn protections(&self) -> anyhow::Result<Option<Vec<retention::Protection>>> {
+        if self.level() < retention::LEVEL {
+            return Ok(None);
+        }
+        match self.ask(&admin::Request::Protections).await? {
+            admin::Response::Protections(protections) => Ok(Some(protections)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Returns the protection of one volume, if it has any.
+    pub(crate) async fn protection(
+        &self,
+        volume: VolumeId,
+    ) -> anyhow::Result<Option<retention::Protection>> {
+        let all = self.protections().await?.unwrap_or_default();
+        Ok(all.into_iter().find(|protection| protection.volume == volume))
+    }
+
+    /// The events with higher numbers, the oldest first.
+    pub(crate) async fn events(&self, after: u64) -> anyhow::Result<Vec<Event>> {
+        match self.ask(&admin::Request::Events { after }).await? {
+            admin::Response::Events(events) => Ok(events),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Asks about tokens and clients.
+    pub(crate) async fn ask_trust(
+        &self,
+        question: trust::Request,
+    ) -> anyhow::Result<trust::Response> {
+        let only_reads = matches!(question, trust::Request::Tokens | trust::Request::Clients);
+        let request = admin::Request::Trust(question);
+        let answer = if only_reads { self.ask(&request).await } else { self.change(request).await };
+        match answer? {
+            admin::Response::Trust(answer) => Ok(answer),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// What shows the servers that this command may read.
+    pub(crate) async fn tickets(&self) -> anyhow::Result<Vec<SignedTicket>> {
+        match self.ask(&admin::Request::Tickets).await? {
+            admin::Response::Tickets(tickets) => Ok(tickets),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Has something done that is answered by no more than that it is.
+    pub(crate) async fn have_done(&self, request: &admin::Request) -> anyhow::Result<()> {
+        match self.change(request.clone()).await? {
+            admin::Response::Done => Ok(()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Asks for one more monitor or server.
+    pub(crate) async fn enroll(&self, enroll: trust::Enroll) -> anyhow::Result<trust::Enrolled> {
+        self.placement().await?;
+        // The monitors recognize a repetition by the new member's key.
+        match self.repeat(&metadata::Request::Enroll(enroll)).await.context(OutcomeUnknown)? {
+            metadata::Response::Enrolled(enrolled) => Ok(enrolled),
+            metadata::Response::Refused(refusal) => Err(refusal.into()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Where the servers are.
+    pub(crate) async fn placement(&self) -> anyhow::Result<PlacementMap> {
+        match self.ask(&admin::Request::Placement).await? {
+            admin::Response::Placement(placement) => Ok(placement),
+            _ => Err(unexpected()),
+        }
+    }
+}
+
+/// Returns true if nothing answered, as opposed to a monitor that refused the connection.
+fn is_silence(error: &ConnectError) -> bool {
+    use ConnectError::{Broken, Refused, TimedOut};
+    matches!(error, Refused { .. } | TimedOut { .. } | Broken { .. })
+}
+
+/// An answer that does not belong to its question: the other end is of another version.
+pub(crate) fn unexpected() -> anyhow::Error {
+    anyhow!("the monitor's response does not match the request; update okapifs on both ends")
+}
+
+/// Runs a command that only asks and waits: one thread is enough.
+pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("the runtime cannot be started")?
+        .block_on(work)
+}

@@ -1,0 +1,77 @@
+//! Changes the duties of storage servers, for example to drain them.
+
+use std::collections::BTreeSet;
+
+use anyhow::bail;
+
+use super::Admin;
+use crate::types::{ServerChanges, ServerDuty, ServerState, Width};
+use crate::wire::admin::{Request, ServerStatus, Status};
+
+pub(crate) struct Assigned {
+    /// What follows from it, for each server.
+    pub(crate) sentences: Vec<String>,
+    pub(crate) warning: Option<String>,
+}
+
+/// Gives the servers with these `names` a duty; somebody has called them `name`.
+pub(crate) async fn assign(
+    admin: &Admin,
+    name: &str,
+    names: &[String],
+    duty: ServerDuty,
+) -> anyhow::Result<Assigned> {
+    let changes = ServerChanges { duty: Some(duty), ..ServerChanges::default() };
+    change(admin, name, names, changes).await?;
+    let sentence = |name| match duty {
+        ServerDuty::Serve => format!("{name} accepts new data again"),
+        ServerDuty::Drain => {
+            format!("{name} is being drained: `okapifs status` shows the progress")
+        }
+        ServerDuty::Maintenance => {
+            format!("{name} may be stopped; afterwards: okapifs server maintenance {name} --end")
+        }
+    };
+    let warning = match duty {
+        ServerDuty::Drain => why_draining_waits(&admin.status().await?, names),
+        _ => None,
+    };
+    Ok(Assigned { sentences: names.iter().map(sentence).collect(), warning })
+}
+
+/// Changes servers, all of them or none. The monitors refuse by themselves to miss one that is needed, but hear of one at a time.
+pub(crate) async fn change(
+    admin: &Admin,
+    name: &str,
+    names: &[String],
+    changes: ServerChanges,
+) -> anyhow::Result<()> {
+    if changes.takes_less() {
+        let (now, without) = (admin.losses(&[]).await?, admin.losses(names).await?);
+        if let Some(why) = without.objection_to(name, changes, &now) {
+            bail!("{why}");
+        }
+    }
+    for name in names {
+        admin.have_done(&Request::SetServer { name: name.clone(), changes }).await?;
+    }
+    Ok(())
+}
+
+/// With as many failure domains as a stripe has shards, nobody may take what a drained server has.
+fn why_draining_waits(status: &Status, names: &[String]) -> Option<String> {
+    let serves = |server: &&ServerStatus| {
+        let takes_data = server.duty == ServerDuty::Serve && server.state == ServerState::Up;
+        takes_data && !server.is_lent() && !names.contains(&server.name)
+    };
+    let others = status.servers.iter().filter(serves).map(|server| server.domain.as_str());
+    let others = others.collect::<BTreeSet<_>>().len();
+    let width = Width { data: status.width.data, parity: status.width.parity };
+    (others < width.total()).then(|| {
+        format!(
+            "a stripe of {width} is on {} machines, and without {} only {others} can take data: some of it stays there until one is added (`okapifs join`)",
+            width.total(),
+            names.join(" and ")
+        )
+    })
+}

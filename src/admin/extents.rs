@@ -1,0 +1,59 @@
+//! Queries the monitors for the location of a file's data.
+
+use std::fs::{self, Metadata};
+use std::path::Path;
+
+use anyhow::{Context, bail};
+
+use super::{Admin, unexpected};
+use crate::types::{Ino, PlacementMap, ServerId};
+use crate::wire::admin::{Request, Response};
+use crate::wire::queries::{Extents, MapSlice};
+
+/// What a file is; of a link itself.
+pub(crate) fn metadata(file: &Path) -> anyhow::Result<Metadata> {
+    fs::symlink_metadata(file).with_context(|| format!("{} cannot be read", file.display()))
+}
+
+/// All parts of a file's map, one after the other.
+pub(crate) async fn slices(
+    admin: &Admin,
+    file: &Path,
+    ino: Ino,
+    mut look: impl FnMut(&Extents),
+) -> anyhow::Result<()> {
+    let mut from = 0;
+    while let Some(part) = slice(admin, file, ino, from).await?.extents {
+        look(&part);
+        if part.to == u64::MAX {
+            break;
+        }
+        from = part.to;
+    }
+    Ok(())
+}
+
+pub(crate) async fn slice(
+    admin: &Admin,
+    file: &Path,
+    ino: Ino,
+    offset: u64,
+) -> anyhow::Result<MapSlice> {
+    match admin.ask(&Request::Where { ino, offset }).await? {
+        Response::Map(slice) => Ok(slice),
+        Response::NotFound => bail!(
+            "the cluster does not know {} (inode {ino}); is it on a mount of this cluster?",
+            file.display()
+        ),
+        _ => Err(unexpected()),
+    }
+}
+
+/// A server as people know it.
+pub(crate) fn server_text(placement: &PlacementMap, id: ServerId) -> String {
+    let server = placement.servers.iter().find(|server| server.id == id);
+    server.map_or_else(
+        || format!("server {id}"),
+        |server| format!("server {id} ({}, {})", server.domain, server.address),
+    )
+}

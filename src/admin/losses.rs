@@ -1,0 +1,93 @@
+//! Reports which data would be lost without a given set of servers.
+//!
+//! The same query serves two purposes: to check that a machine can be restarted without disruption,
+//! and to estimate the loss from a disaster such as a fire.
+
+use super::{Admin, unexpected};
+use crate::admin;
+use crate::config::find;
+use crate::text::print;
+use crate::types::Ino;
+use crate::wire::admin::{Losses, Request, Response, counted, listed};
+
+/// What would be lost, with the paths of the files that are named.
+pub(crate) struct LossReport {
+    pub(crate) losses: Losses,
+    unreadable: Vec<String>,
+    at_risk: Vec<String>,
+    /// Monitors on the machines of these servers, without which there is no majority.
+    monitors_beside: Vec<String>,
+}
+
+async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
+    if inos.is_empty() {
+        return Ok(Vec::new());
+    }
+    let Response::Paths(paths) = admin.ask(&Request::Paths(inos.to_vec())).await? else {
+        return Err(unexpected());
+    };
+    let named = paths.into_iter().flatten();
+    Ok(named.map(|path| String::from_utf8_lossy(&path).into_owned()).collect())
+}
+
+impl LossReport {
+    pub(crate) async fn of(admin: &Admin, servers: &[String]) -> anyhow::Result<Self> {
+        let losses = admin.losses(servers).await?;
+        let unreadable = paths(admin, &losses.files_unreadable).await?;
+        let at_risk = paths(admin, &losses.files_at_risk).await?;
+        let outlook = admin.outlook(servers).await?;
+        let monitors_beside = outlook.map(|outlook| outlook.monitors_beside).unwrap_or_default();
+        Ok(Self { losses, unreadable, at_risk, monitors_beside })
+    }
+
+    /// Whether the servers that were asked about may be stopped, and the sentence that says so.
+    pub(crate) fn verdict(&self, servers: &[String]) -> (bool, String) {
+        let names = listed(servers);
+        let reasons = [self.losses.objection(), self.machines_objection()];
+        match reasons.into_iter().flatten().collect::<Vec<_>>().as_slice() {
+            [] => (true, format!("yes: everything can be read and written without {names}")),
+            reasons => (false, format!("no: without {names}, {}", reasons.join("; and "))),
+        }
+    }
+
+    /// Who asks this is about to restart a machine, and that stops more than the servers.
+    fn machines_objection(&self) -> Option<String> {
+        (!self.monitors_beside.is_empty()).then(|| {
+            format!(
+                "nothing would work while the machine is off, because {} would be down too, leaving no majority of the monitors: `okapifs status` says which monitors to start or add; or stop only the server",
+                listed(&self.monitors_beside)
+            )
+        })
+    }
+
+    pub(crate) fn explain(&self) {
+        for name in &self.losses.unsure {
+            print::line(format_args!(
+                "({name} has not reported its shards yet, so it was not counted: try again in a moment)"
+            ));
+        }
+        list("could not be read, among others", &self.unreadable);
+        if self.losses.at_risk > 0 {
+            print::line(format_args!(
+                "{} could not lose another server until these are back or rebuilt",
+                counted(self.losses.at_risk, "stripe")
+            ));
+            list("of these files, among others", &self.at_risk);
+        }
+    }
+}
+
+fn list(what: &str, paths: &[String]) {
+    if !paths.is_empty() {
+        print::line(format_args!("{what}:"));
+        paths.iter().for_each(|path| print::line(format_args!("  {path}")));
+    }
+}
+
+pub(crate) fn ask(servers: &[String], cluster: Option<&str>) -> anyhow::Result<LossReport> {
+    let cluster = find::cluster(cluster)?;
+    admin::block_on(async {
+        let admin = Admin::connect(&cluster).await?;
+        LossReport::of(&admin, servers).await
+    })
+}

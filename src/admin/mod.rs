@@ -1,0 +1,20 @@
+//! Cluster administration, shared by the command line and the web UI.
+//!
+//! [`Admin`] is the connection to the monitors, and [`agent_link`] is the connection to a node's
+//! agent. The other modules build questions and changes on them, and put the answers into words.
+
+pub(crate) mod agent_link;
+mod client;
+pub(crate) mod duties;
+pub(crate) mod extents;
+pub(crate) mod losses;
+pub(crate) mod machines;
+pub(crate) mod protection;
+pub(crate) mod quorum;
+pub(crate) mod showing;
+pub(crate) mod summary;
+pub(crate) mod tables;
+pub(crate) mod tokens;
+pub(crate) mod volumes;
+
+pub(crate) use client::{Admin, OutcomeUnknown, block_on, unexpected};

@@ -1,0 +1,195 @@
+//! Summarizes the cluster's state in sentences, which `okapifs status` and the web UI share.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::text::{print, when};
+use crate::types::{MonitorRole, ServerDuty, ServerState};
+use crate::wire::admin::{
+    BalanceStatus, Outlook, RebuildStatus, ServerStatus, Status, any_of, counted, listed,
+};
+use crate::wire::lending::Away;
+use crate::wire::machines::{Machine, host};
+
+/// Says how many more failures the cluster survives, counting data and monitors. Without an outlook
+/// the counts of stripes have to do. `unprotected` are the volumes without parity.
+pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>, unprotected: &[String]) -> String {
+    if let Some(outlook) = outlook.filter(|outlook| !outlook.unsure.is_empty()) {
+        return format!(
+            "the fault tolerance is not known yet: {} to report",
+            have(&outlook.unsure)
+        );
+    }
+    let servers: Vec<&ServerStatus> =
+        status.servers.iter().filter(|one| is_relied_on(one)).collect();
+    let domains = BTreeSet::from_iter(servers.iter().map(|one| &one.domain)).len();
+    let hosts = BTreeSet::from_iter(servers.iter().map(|one| host(&one.address))).len();
+    let machines = Machine::all(status);
+    let what = match shared_host(status) {
+        None if hosts == domains && machines.len() > 1 => "machine",
+        _ if servers.len() == domains => "server",
+        _ => "failure domain",
+    };
+    let known = if status.stripes.at_risk == 0 { status.width.parity } else { 0 };
+    let data = outlook.map_or(known, |outlook| outlook.domains_to_spare);
+    let data = usize::from(data).min(domains.saturating_sub(1));
+    if data == 0 {
+        return format!("no {what} may be lost now: some data would have no copy left");
+    }
+    // A server can fail without the monitor beside it.
+    let (votes, vital) = match what == "server" || machines.len() < 2 {
+        true => (data, Vec::new()),
+        false => votes_to_spare(status, &machines),
+    };
+    let survived = format!("the data would survive the loss of {}", counted(data as u64, what));
+    let sentence = match votes {
+        0 => format!(
+            "the cluster stops if {} fails, because the monitors would have no majority; {survived}",
+            any_of(&vital)
+        ),
+        _ if votes < data => format!("any {votes} of {domains} {what}s may be lost; {survived}"),
+        _ => format!("any {data} of {domains} {what}s may be lost"),
+    };
+    match unprotected {
+        [] => sentence,
+        paths => format!("{sentence}, except for the files in {} (no parity)", listed(paths)),
+    }
+}
+
+fn is_relied_on(server: &ServerStatus) -> bool {
+    server.state == ServerState::Up && server.duty != ServerDuty::Maintenance && !server.is_lent()
+}
+
+/// Returns how many failure domains can fail with a majority of the monitors left, and the names of
+/// the domains that cannot fail even alone.
+fn votes_to_spare<'a>(status: &Status, machines: &[Machine<'a>]) -> (usize, Vec<&'a str>) {
+    let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
+    for machine in machines {
+        let server = machine.servers.iter().find(|one| is_relied_on(one));
+        let domain = server.map_or(machine.name, |one| one.domain.as_str());
+        let answering = machine.voters().filter(|one| one.state != ServerState::Down);
+        *votes.entry(domain).or_default() += answering.count();
+    }
+    let voters = status.monitors.iter().filter(|one| one.role != MonitorRole::Learner).count();
+    let margin = votes.values().sum::<usize>().saturating_sub(voters / 2 + 1);
+    let vital = votes.iter().filter(|(_, count)| **count > margin).map(|(name, _)| *name).collect();
+    let mut counts: Vec<usize> = votes.into_values().collect();
+    counts.sort_unstable_by(|left, right| right.cmp(left));
+    let is_survived = |lost: &usize| counts[..*lost].iter().sum::<usize>() <= margin;
+    ((1..=counts.len()).take_while(is_survived).count(), vital)
+}
+
+fn have(names: &[String]) -> String {
+    format!("{} {} yet", listed(names), if names.len() == 1 { "has" } else { "have" })
+}
+
+/// How far back files can be had as they were, and what that takes.
+pub(crate) fn history(outlook: &Outlook) -> Option<String> {
+    let since = outlook.volumes.iter().filter_map(|volume| volume.history_since).min()?;
+    let kept = outlook.volumes.iter().map(|volume| volume.kept_bytes).sum();
+    let since = when::printed(since);
+    Some(format!("history back to {since}, {} of old files", print::bytes(kept)))
+}
+
+/// Who keeps the level from rising.
+pub(crate) fn rise(status: &Status) -> Option<String> {
+    let rise = status.rise.as_ref()?;
+    Some(format!("level {} waits for an upgrade of: {}", rise.to, rise.waits_for.join(", ")))
+}
+
+/// What goes on by itself, a line each.
+pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
+    let mut lines: Vec<String> =
+        outlook.iter().flat_map(|outlook| &outlook.away).map(away).collect();
+    if !lines.is_empty() && status.stripes.unreadable > 0 {
+        let stripes = counted(status.stripes.unreadable, "stripe");
+        lines.push(format!("{stripes} cannot be read until more servers are back"));
+    }
+    if !lines.is_empty()
+        && outlook.is_some_and(|all| all.volumes.iter().any(|one| !one.takes_writes))
+    {
+        lines.push("writes to some volumes wait until more servers are back".to_owned());
+    }
+    lines.extend(status.rebuild.iter().map(rebuilding).chain(status.balance.iter().map(balancing)));
+    lines
+}
+
+/// For how long a lent server has been away, and is waited for.
+pub(crate) fn away(Away { name, since, until }: &Away) -> String {
+    let so_long = when::after_epoch(*since).elapsed().unwrap_or_default().as_secs();
+    let until = until.map(|until| format!("; rebuilt elsewhere from {}", when::printed(until)));
+    format!("{name} has been away for {}{}", print::seconds(so_long), until.unwrap_or_default())
+}
+
+/// How far rebuilding is, in a line.
+fn rebuilding(rebuild: &RebuildStatus) -> String {
+    let RebuildStatus { shards_left, shards_done, bytes_per_second, seconds_left, .. } = rebuild;
+    let pace = pace(*bytes_per_second, *seconds_left);
+    format!("rebuilding: {} to go, {shards_done} done, {pace}", counted(*shards_left, "shard"))
+}
+
+/// How far evening out is, in a line.
+fn balancing(balance: &BalanceStatus) -> String {
+    let (left, done) = (print::bytes(balance.bytes_left), print::bytes(balance.bytes_done));
+    let pace = pace(balance.bytes_per_second, balance.seconds_left);
+    format!("moving data to emptier servers: {left} to go, {done} done, {pace}")
+}
+
+fn pace(bytes_per_second: u64, seconds_left: Option<u64>) -> String {
+    let rest = seconds_left.map(|left| format!(", {} left", print::seconds(left)));
+    format!("{}/s{}", print::bytes(bytes_per_second), rest.unwrap_or_default())
+}
+
+/// Says so if one machine has servers of several failure domains, so that one power cut takes them.
+pub(crate) fn shared_host(status: &Status) -> Option<&'static str> {
+    let is_shared = |machine: &Machine<'_>| {
+        let up = machine.servers.iter().filter(|one| one.state == ServerState::Up);
+        BTreeSet::from_iter(up.map(|one| &one.domain)).len() > 1
+    };
+    let is_so = Machine::all(status).iter().any(is_shared);
+    is_so.then_some("some of these failure domains are on one machine, and fail with it")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::machines::samples::{cluster, server};
+
+    fn said(status: &Status, domains_to_spare: u8) -> String {
+        spare(status, Some(&Outlook { domains_to_spare, ..Outlook::default() }), &[])
+    }
+
+    #[test]
+    fn only_running_machines_count() {
+        let mut status = cluster(5);
+        status.servers[4].state = ServerState::Down;
+        status.servers.push(ServerStatus { class: Some("lent".into()), ..server("lent-pc", 9) });
+        assert_eq!(said(&status, 1), "any 1 of 4 machines may be lost");
+        assert!(said(&cluster(1), 1).starts_with("no server may be lost"));
+        let bare = spare(&status, None, &["/tmp".to_owned()]);
+        assert!(bare.ends_with("except for the files in /tmp (no parity)"), "{bare}");
+    }
+
+    #[test]
+    fn monitors_limit_what_may_be_lost() {
+        let mut status = cluster(4);
+        assert!(said(&status, 2).starts_with("any 1 of 4 machines may be lost; the data would"));
+        (status.servers[0].state, status.monitors[0].state) =
+            (ServerState::Down, ServerState::Down);
+        assert!(said(&status, 1).starts_with("the cluster stops if host2 or host3 fails"));
+
+        let mut racked = cluster(4);
+        racked.servers[..2].iter_mut().for_each(|one| one.domain = "rack".to_owned());
+        assert!(said(&racked, 1).starts_with("the cluster stops if rack fails"));
+    }
+
+    #[test]
+    fn servers_of_one_machine_are_not_called_machines() {
+        let mut status = cluster(3);
+        status.servers.iter_mut().for_each(|one| one.pid = Some(1));
+        assert_eq!(shared_host(&status), None, "they share only a machine id");
+        status.monitors.truncate(1);
+        status.servers.iter_mut().for_each(|one| one.address = "192.0.2.1:7002".to_owned());
+        assert_eq!(said(&status, 1), "any 1 of 3 servers may be lost");
+        assert!(shared_host(&status).is_some());
+    }
+}

@@ -1,0 +1,53 @@
+//! Creates and parses join tokens.
+
+use std::path::Path;
+
+use anyhow::Context;
+
+use super::{Admin, unexpected};
+use crate::config::find;
+use crate::crypto::Token;
+use crate::env::clock::{Clock, SystemClock};
+use crate::text::file;
+use crate::types::{ClientPolicy, MonitorGrant, Timestamp, TokenGrant, TokenRole};
+use crate::wire::trust::{Request, Response};
+
+/// How long the token that `okapifs init` prints may be redeemed, in seconds.
+pub(crate) const FIRST_TOKEN_S: u64 = 24 * 60 * 60;
+
+/// What the token of a node grants unless told otherwise.
+pub(crate) fn node_grant() -> TokenGrant {
+    TokenGrant {
+        role: TokenRole::Node,
+        name: None,
+        policy: ClientPolicy::default(),
+        monitor: MonitorGrant::WhileFew,
+    }
+}
+
+/// A new token that may be redeemed for so many seconds, and its end by the monitors' clock, which decides. (What the token
+/// itself says is for whoever reads it.)
+pub(crate) async fn make(
+    admin: &Admin,
+    cluster: &find::Cluster,
+    lifetime_s: u64,
+    grant: TokenGrant,
+) -> anyhow::Result<(Token, Timestamp)> {
+    let now = SystemClock::new().now();
+    let seconds = now.seconds.saturating_add(i64::try_from(lifetime_s)?);
+    let expires = Timestamp { seconds, ..now };
+    let token = Token::new(grant.role, expires, cluster.credentials.authority());
+    let request = Request::AddToken { hash: token.hash(), lifetime_s, grant };
+    match admin.ask_trust(request).await? {
+        Response::TokenAdded { expires } => Ok((token, expires)),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Reads a token from the command line, or from a file when it is written as `@FILE`.
+pub(crate) fn read(text: &str) -> anyhow::Result<Token> {
+    match text.trim_start().strip_prefix('@') {
+        Some(path) => Token::parse(&file::read(Path::new(path))?).with_context(|| path.to_owned()),
+        None => Ok(Token::parse(text)?),
+    }
+}

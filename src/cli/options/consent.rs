@@ -1,0 +1,51 @@
+//! Asks before a command does something that cannot be undone, such as retiring a healthy member
+//! that was named only by its machine.
+
+use std::io::{IsTerminal, stderr, stdin};
+
+use anyhow::{Context, bail, ensure};
+
+use crate::admin::machines::Doubt;
+use crate::text::{print, words};
+
+#[derive(clap::Args, Clone, Copy, Debug)]
+pub(crate) struct Consent {
+    /// Do not ask for confirmation when a machine name selects a healthy member.
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl Consent {
+    /// Returns an error unless `action`, which names the members, may go ahead.
+    pub(crate) fn obtain(self, action: &str, doubt: Doubt) -> anyhow::Result<()> {
+        let warning = match doubt {
+            _ if self.yes => return Ok(()),
+            Doubt::None => return Ok(()),
+            Doubt::Healthy => format!("this would permanently {action}"),
+            Doubt::SharedName => format!(
+                "this would permanently {action}; but that machine is running, and an earlier one had the same name"
+            ),
+        };
+        if !is_interactive() {
+            ensure!(doubt == Doubt::Healthy, "{warning}: add --yes if you mean this one");
+            return Ok(());
+        }
+        confirm(&warning)
+    }
+}
+
+/// Returns an error unless a person agrees to what `warning` announces.
+pub(crate) fn confirm(warning: &str) -> anyhow::Result<()> {
+    ensure!(is_interactive(), "{warning}: add --yes to go ahead");
+    print::note(format_args!("{warning}. Continue? [y/N]"));
+    let mut answer = String::new();
+    stdin().read_line(&mut answer).context("the answer cannot be read: add --yes")?;
+    if words::yes_or_no(&answer) != Ok(true) {
+        bail!("nothing was changed");
+    }
+    Ok(())
+}
+
+fn is_interactive() -> bool {
+    stdin().is_terminal() && stderr().is_terminal()
+}

@@ -1,0 +1,144 @@
+//! The command-line options for a client's permissions, shared by `token new` and `client set`.
+
+use anyhow::{Context, bail};
+
+use crate::text::words::{self, yes_or_no};
+use crate::types::{ClientPolicy, IdRange};
+
+/// A client's permissions. Omitted options stay unchanged.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub(crate) struct Arguments {
+    /// Give the client read-only access to the filesystem.
+    #[arg(long, conflicts_with = "rw")]
+    ro: bool,
+
+    /// Give the client read and write access.
+    #[arg(long)]
+    rw: bool,
+
+    /// Restrict the client to this directory, given as a path from the filesystem's root. `/`
+    /// allows everything.
+    #[arg(long, value_name = "PATH")]
+    subtree: Option<String>,
+
+    /// Map the client's user and group IDs to cluster IDs. A range is the first ID on the client,
+    /// the first ID in the cluster, and a count. Separate ranges with commas, or use `none` for no
+    /// mapping.
+    #[arg(long, value_name = "THERE:CLUSTER:COUNT")]
+    uid_map: Option<String>,
+
+    /// Make files that root creates on the client belong to the user `nobody` (65534).
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = yes_or_no)]
+    root_squash: Option<bool>,
+
+    /// Allow the client to administer the cluster: its tokens, clients and members.
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = yes_or_no)]
+    admin: Option<bool>,
+}
+
+impl Arguments {
+    /// The policy with what was named changed.
+    pub(crate) fn change(&self, mut policy: ClientPolicy) -> anyhow::Result<ClientPolicy> {
+        if self.ro || self.rw {
+            policy.read_only = self.ro;
+        }
+        if let Some(path) = &self.subtree {
+            policy.subtree = subtree(path)?;
+        }
+        if let Some(map) = &self.uid_map {
+            policy.id_map = id_map(map)?;
+        }
+        policy.root_squash = self.root_squash.unwrap_or(policy.root_squash);
+        policy.admin = self.admin.unwrap_or(policy.admin);
+        Ok(policy)
+    }
+}
+
+/// A policy in a few words.
+pub(crate) fn describe(policy: &ClientPolicy) -> String {
+    let mut words = vec![if policy.read_only { "ro" } else { "rw" }.to_owned()];
+    if !policy.subtree.is_empty() {
+        words.push(format!("subtree=/{}", String::from_utf8_lossy(&policy.subtree)));
+    }
+    if !policy.id_map.is_empty() {
+        let range = |range: &IdRange| {
+            let IdRange { local, cluster, count } = range;
+            format!("{local}:{cluster}:{count}")
+        };
+        let ranges: Vec<String> = policy.id_map.iter().map(range).collect();
+        words.push(format!("uid-map={}", ranges.join(",")));
+    }
+    if policy.root_squash {
+        words.push("root-squash".to_owned());
+    }
+    if policy.admin {
+        words.push("admin".to_owned());
+    }
+    words.join(" ")
+}
+
+fn subtree(path: &str) -> anyhow::Result<Vec<u8>> {
+    let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
+    if !path.starts_with('/') || names.iter().any(|name| matches!(*name, "." | "..")) {
+        bail!("--subtree {path:?} is not a path from the root of the filesystem: write /DIR/…");
+    }
+    Ok(names.join("/").into_bytes())
+}
+
+fn id_map(text: &str) -> anyhow::Result<Vec<IdRange>> {
+    if words::is_off(text) {
+        return Ok(Vec::new());
+    }
+    text.split(',').map(id_range).collect()
+}
+
+fn id_range(text: &str) -> anyhow::Result<IdRange> {
+    let numbers: Result<Vec<u32>, _> =
+        text.split(':').map(|number| number.trim().parse()).collect();
+    let numbers = numbers.with_context(|| explain(text))?;
+    let [local, cluster, count] = numbers[..] else { bail!(explain(text)) };
+    let range = IdRange { local, cluster, count };
+    if !range.is_valid() {
+        bail!(explain(text));
+    }
+    Ok(range)
+}
+
+fn explain(text: &str) -> String {
+    format!("--uid-map {text:?} is not a range of ids: write THERE:CLUSTER:COUNT, three numbers")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_named_changes_and_nothing_else() {
+        let arguments = Arguments {
+            ro: true,
+            subtree: Some("/a//b/".to_owned()),
+            uid_map: Some("1000:5000:10,0:70000:1".to_owned()),
+            ..Arguments::default()
+        };
+        let policy = arguments.change(ClientPolicy::default()).expect("good");
+        assert_eq!(describe(&policy), "ro subtree=/a/b uid-map=1000:5000:10,0:70000:1 admin");
+        let back = Arguments {
+            rw: true,
+            subtree: Some("/".to_owned()),
+            uid_map: Some("none".to_owned()),
+            admin: Some(false),
+            ..Arguments::default()
+        };
+        assert_eq!(describe(&back.change(policy).expect("good")), "rw");
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_refused() {
+        for path in ["a", "", "/a/../b"] {
+            subtree(path).expect_err(path);
+        }
+        for map in ["1:2", "1:2:0", "a:b:c", "4294967295:0:1", "1:2:3:4"] {
+            id_map(map).expect_err(map);
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The listen addresses of a node's processes: one host with consecutive ports.
+
+use std::io;
+use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
+use std::os::fd::AsRawFd;
+
+use anyhow::{Context, bail};
+
+use super::find::{self, DEFAULT_PORT};
+
+/// An address of the internet to which nobody ever answers (RFC 5737): good to ask which way out there is.
+const SOMEWHERE: &str = "192.0.2.1:9";
+/// Highest first port: a node has up to a thousand servers.
+const PORT_MAX: u16 = 64_000;
+
+/// `HOST[:PORT]`: a monitor listens at PORT, the first server at the port after that, the agent at the next, and
+/// further servers at those that follow. With port 0 the system chooses all of them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct NodeAddress {
+    host: String,
+    port: u16,
+}
+
+impl NodeAddress {
+    /// Reads `HOST[:PORT]`.
+    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
+        let addresses = find::addresses(text).unwrap_or_default();
+        let [address] = addresses.as_slice() else {
+            bail!("--listen {text:?} is not a HOST[:PORT]");
+        };
+        let (host, port) = address.rsplit_once(':').expect("an address has a port");
+        let port = port.parse()?;
+        if port > PORT_MAX {
+            bail!(
+                "--listen {text:?}: choose a port up to {PORT_MAX}, because the ports after it are used too"
+            );
+        }
+        Ok(Self { host: host.to_owned(), port })
+    }
+
+    /// That of the node whose agent listens there.
+    pub(crate) fn of_agent(listen: &str) -> anyhow::Result<Self> {
+        let (host, port) = listen.rsplit_once(':').context("an address has a port")?;
+        Ok(Self { host: host.to_owned(), port: port.parse::<u16>()?.saturating_sub(2) })
+    }
+
+    /// This machine, by the address that the network of `other` (`host:port`) knows it by.
+    pub(crate) fn towards(other: &str) -> anyhow::Result<Self> {
+        let explain = || format!("{other} cannot be looked up: write HOST[:PORT]");
+        let target = other.to_socket_addrs().with_context(explain)?.next().with_context(explain)?;
+        let any = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        // Nothing is sent: the system only says from where it would be.
+        let socket = UdpSocket::bind(any).and_then(|socket| {
+            if target.is_ipv6() {
+                prefer_stable_source(&socket)?;
+            }
+            socket.connect(target)?;
+            socket.local_addr()
+        });
+        let host = match socket.with_context(|| format!("there is no route to {other}"))?.ip() {
+            IpAddr::V4(ip) => ip.to_string(),
+            IpAddr::V6(ip) => format!("[{ip}]"),
+        };
+        Ok(Self { host, port: DEFAULT_PORT })
+    }
+
+    /// This machine, by the address with which it is in the internet or, where there is no way there, by one
+    /// that only it knows.
+    pub(crate) fn here() -> Self {
+        Self::towards(SOMEWHERE)
+            .unwrap_or_else(|_| Self { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT })
+    }
+
+    /// Whether other machines cannot reach it. (Debian has a machine know its own name by a loopback address.)
+    pub(crate) fn is_loopback(&self) -> bool {
+        let addresses = (self.host.trim_matches(['[', ']']), 0).to_socket_addrs();
+        addresses.is_ok_and(|mut found| found.next().is_some_and(|one| one.ip().is_loopback()))
+    }
+
+    /// The name or address of its machine.
+    pub(crate) fn host(&self) -> &str {
+        &self.host
+    }
+
+    pub(crate) fn monitor(&self) -> String {
+        self.at(0)
+    }
+
+    /// Its `number`th server, from 1 on.
+    pub(crate) fn server(&self, number: u32) -> String {
+        let after = u16::try_from(number).unwrap_or(u16::MAX - PORT_MAX);
+        self.at(if after <= 1 { 1 } else { after + 1 })
+    }
+
+    pub(crate) fn agent(&self) -> String {
+        self.at(2)
+    }
+
+    fn at(&self, after: u16) -> String {
+        let port = if self.port == 0 { 0 } else { self.port.saturating_add(after) };
+        format!("{}:{port}", self.host)
+    }
+}
+
+/// With IPv6 privacy extensions the kernel prefers a temporary source address, which is gone after
+/// a few days or a reboot. A node's address is written down for good.
+fn prefer_stable_source(socket: &UdpSocket) -> io::Result<()> {
+    let preference: libc::c_int = libc::IPV6_PREFER_SRC_PUBLIC;
+    // SAFETY: the socket is open, and the pointer and length describe `preference`.
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_IPV6,
+            libc::IPV6_ADDR_PREFERENCES,
+            (&raw const preference).cast(),
+            size_of_val(&preference) as libc::socklen_t,
+        )
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Whether a process that is to listen at `listen`, which may have a name, may say that it is at `address`.
+pub(crate) fn leads_to(listen: &str, address: &str) -> bool {
+    let mut found = listen.to_socket_addrs().into_iter().flatten();
+    listen == address || found.any(|one| one.to_string() == address)
+}
+
+/// Refuses an address that others could not reach: they are told the one that is listened at.
+pub(crate) fn refuse_wildcard(listen: &str) -> anyhow::Result<()> {
+    let host = listen.rsplit_once(':').map_or(listen, |(host, _)| host);
+    if matches!(host, "" | "0.0.0.0" | "[::]" | "*") {
+        bail!(
+            "other machines cannot reach `listen = {listen:?}`; set it to this machine's own address"
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_leads_to_its_address() {
+        assert!(leads_to("localhost:7001", "127.0.0.1:7001"));
+        assert!(!leads_to("localhost:7001", "127.0.0.1:7002"));
+        assert!(!leads_to("localhost:7001", "127.0.0.2:7001"));
+    }
+
+    #[test]
+    fn nobody_gets_anothers_port() {
+        let address = NodeAddress::parse("host").expect("a place");
+        assert_eq!((address.monitor(), address.agent()), ("host:7001".into(), "host:7003".into()));
+        assert_eq!(NodeAddress::of_agent(&address.agent()).expect("a place"), address);
+        let servers = [1, 2, 3].map(|number| address.server(number));
+        assert_eq!(servers, ["host:7002", "host:7004", "host:7005"]);
+        let any = NodeAddress::parse("[::1]:0").expect("a place");
+        assert_eq!((any.monitor(), any.server(2)), ("[::1]:0".into(), "[::1]:0".into()));
+        assert!(any.is_loopback() && !address.is_loopback());
+        for text in ["", "a,b", "a:65000", "a:x"] {
+            NodeAddress::parse(text).expect_err(text);
+        }
+    }
+
+    #[test]
+    fn this_machine_is_named_as_the_other_end_sees_it() {
+        let address = NodeAddress::towards("127.0.0.1:7001").expect("a way");
+        assert_eq!(address.server(1), "127.0.0.1:7002");
+        NodeAddress::towards("no such host.example:1").expect_err("nobody");
+    }
+}

@@ -1,0 +1,451 @@
+//! Defines, reads and writes the configuration files.
+//!
+//! Each is a TOML file that is small enough to edit by hand, with a comment at the top that
+//! explains its purpose. Files are replaced atomically, so a crash leaves either the old file or
+//! the new one. An unknown key is an error, so that a typo cannot pass for a setting.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::overrides::{self, Key, Kind, Setting};
+use super::values;
+use crate::env::system::files::{PUBLIC, write_atomic};
+use crate::text::file;
+use crate::types::{ClusterId, Width};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// Without `scrub_days`.
+const SCRUB_DAYS: u32 = 30;
+/// Without `away_days`.
+const AWAY_DAYS: u32 = 7;
+
+pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
+    /// Its name within its directory.
+    const NAME: &'static str;
+    /// What it says at its top.
+    const ABOUT: &'static str;
+    /// Whose it is, as it stands in the names of variables that are stronger than it.
+    const ROLE: &'static str;
+    /// The keys that variables and flags may set.
+    const KEYS: &'static [Key];
+
+    /// What it says in `dir`, with the environment and these flags (`KEY=VALUE`) laid over it; and all
+    /// settings with where they come from.
+    fn in_force(dir: &Path, flags: &[String]) -> anyhow::Result<(Self, Vec<Setting>)> {
+        Self::load(dir)?;
+        let path = dir.join(Self::NAME);
+        let text = file::read_toml(&path)?;
+        let environment = |variable: &str| std::env::var(variable).ok();
+        let laid = overrides::lay_over(&text, Self::ROLE, Self::KEYS, environment, flags);
+        let (table, settings) = laid.with_context(|| path.display().to_string())?;
+        let explain = || format!("{} with its overrides", path.display());
+        Ok((table.try_into().with_context(explain)?, settings))
+    }
+
+    /// Reads it from `dir`, as it stands there.
+    fn load(dir: &Path) -> anyhow::Result<Self> {
+        let path = dir.join(Self::NAME);
+        let text = file::read_toml(&path)?;
+        toml::from_str(&text).map_err(|error| {
+            let message = error.message();
+            let before = error.span().map_or("", |span| &text[..span.start]);
+            let line = before.matches('\n').count() + 1;
+            let hint = match text.parse::<toml::Table>() {
+                Ok(_) => "",
+                Err(_) => "; write KEY = VALUE, with text and units in straight quotes: \"300GB\"",
+            };
+            anyhow::anyhow!("{}, line {line}: {message}{hint}", path.display())
+        })
+    }
+
+    /// Writes it into `dir`.
+    fn save(&self, dir: &Path) -> anyhow::Result<()> {
+        let about: String = Self::ABOUT.lines().map(|line| format!("# {line}\n")).collect();
+        let text = format!("{about}\n{}", toml::to_string(self)?);
+        Ok(write_atomic(&dir.join(Self::NAME), text.as_bytes(), PUBLIC)?)
+    }
+}
+
+/// `cluster.toml`: what a cluster is, beside its certificate authority.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ClusterFile {
+    /// The cluster's id.
+    pub(crate) cluster: String,
+    pub(crate) incarnation: u32,
+    /// Data shards of a stripe.
+    pub(crate) data: u8,
+    /// Parity shards of a stripe.
+    pub(crate) parity: u8,
+    /// Fewest copies with which a write is still taken.
+    pub(crate) min_copies: u8,
+}
+
+impl ConfigFile for ClusterFile {
+    const NAME: &'static str = "cluster.toml";
+    const ABOUT: &'static str = "An OkapiFS cluster: written once by `okapifs init` or `okapifs up`.\n\
+        Changing it changes nothing: the monitors have their own copy.";
+    const ROLE: &'static str = "CLUSTER";
+    const KEYS: &'static [Key] = &[];
+}
+
+impl ClusterFile {
+    /// The cluster's id as a value.
+    pub(crate) fn id(&self) -> anyhow::Result<ClusterId> {
+        parse_cluster(&self.cluster, Self::NAME)
+    }
+
+    pub(crate) fn width(&self) -> Width {
+        Width { data: self.data, parity: self.parity }
+    }
+}
+
+/// `monitor.toml`: how a monitor runs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MonitorFile {
+    /// Its id; absent until it is a member.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(crate) id: Option<u64>,
+    /// `host:port` where it listens and where others reach it; port 0 lets the system choose.
+    pub(crate) listen: String,
+    /// `host:port` of other monitors.
+    #[serde(default)]
+    pub(crate) monitors: Vec<String>,
+    /// `host:port` of the agent that starts it.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(crate) agent: Option<String>,
+    /// For how many seconds a monitor is missed before another takes its place; 0 leaves that to people.
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "values::seconds",
+        default
+    )]
+    pub(crate) replace_after_s: Option<u64>,
+    /// For how many seconds a server is missed before all that it had is made anew on others; 0 leaves that to people.
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "values::seconds",
+        default
+    )]
+    pub(crate) rebuild_after_s: Option<u64>,
+    /// The same, in days, for a lent server that has said goodbye.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::days", default)]
+    pub(crate) away_days: Option<u32>,
+    /// Whether it was removed from the cluster: it can never come back.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub(crate) removed: bool,
+    /// The level above which the cluster is not to go while this monitor is in it.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(crate) hold_level: Option<u32>,
+    /// What the cluster is to be that it founds; absent once there is one.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(crate) new_cluster: Option<ClusterFile>,
+}
+
+impl ConfigFile for MonitorFile {
+    const NAME: &'static str = "monitor.toml";
+    const ABOUT: &'static str = "An OkapiFS monitor, started by `okapifs monitor run`.\n\
+        `listen` may be changed: the other monitors are told. `monitors` is where it finds them.\n\
+        `id` was given to it once and belongs to the data beside this file: never copy or change it.\n\
+        `replace_after_s = …`: for so long a monitor is missed before a node that has none takes its place; 0: never.\n\
+        `rebuild_after_s = …`: for so long a server is missed before all that it had is made anew on others; 0: never.\n\
+        (What could not lose another shard never waits for that.)\n\
+        `away_days = …`: the same for a computer that lends its disk and has said goodbye.\n\
+        `hold_level = …` keeps the cluster at that level during an upgrade, so that it can be undone.\n\
+        OKAPIFS_MONITOR_LISTEN (and so on) and `--set listen=…` are stronger than what is here.";
+    const ROLE: &'static str = "MONITOR";
+    const KEYS: &'static [Key] = &[
+        Key { name: "listen", kind: Kind::Text, default: None },
+        Key { name: "replace_after_s", kind: Kind::Seconds, default: Some("600") },
+        Key { name: "rebuild_after_s", kind: Kind::Seconds, default: Some("900") },
+        Key { name: "away_days", kind: Kind::Days, default: Some("7") },
+        Key { name: "hold_level", kind: Kind::Number, default: Some("not held") },
+    ];
+}
+
+impl MonitorFile {
+    /// What a new monitor begins with; it joins those of `monitors`.
+    pub(crate) fn new(listen: String, monitors: Vec<String>) -> Self {
+        Self {
+            id: None,
+            listen,
+            monitors,
+            agent: None,
+            replace_after_s: None,
+            rebuild_after_s: None,
+            away_days: None,
+            removed: false,
+            hold_level: None,
+            new_cluster: None,
+        }
+    }
+
+    /// How long a server that has said goodbye is waited for; `None`: for ever.
+    pub(crate) fn away_max(&self) -> Option<Duration> {
+        Some(DAY * self.away_days.unwrap_or(AWAY_DAYS)).filter(|time| !time.is_zero())
+    }
+}
+
+/// `server.toml`: how a storage server runs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ServerFile {
+    /// The cluster's id.
+    pub(crate) cluster: String,
+    /// `host:port` where it listens; port 0 lets the system choose.
+    pub(crate) listen: String,
+    /// `host:port` where others reach it, when that is not `listen`.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(crate) advertise: Option<String>,
+    /// Its failure domain: no two shards of a stripe share one.
+    pub(crate) domain: String,
+    /// `host:port` of the monitors.
+    pub(crate) monitors: Vec<String>,
+    /// Bytes that its shards may take; all of its disk when absent.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::size", default)]
+    pub(crate) capacity_bytes: Option<u64>,
+    /// How much of its time it gives to rebuilding lost shards while clients are served, in per cent.
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "values::per_cent",
+        default
+    )]
+    pub(crate) rebuild_share: Option<u64>,
+    /// Whether it was removed from the cluster: it can never come back.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub(crate) removed: bool,
+    /// In so many days every block is read once; 0: never.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::days", default)]
+    pub(crate) scrub_days: Option<u32>,
+}
+
+impl ConfigFile for ServerFile {
+    const NAME: &'static str = "server.toml";
+    const ABOUT: &'static str = "An OkapiFS storage server, started by `okapifs server run`.\n\
+        Give servers that fail together (one host, one rack) the same `domain`.\n\
+        `advertise = \"HOST:PORT\"` says where others reach it, when that is not `listen`.\n\
+        `capacity_bytes = \"300GB\"` bounds what its shards take; without it they may fill the disk.\n\
+        `rebuild_share = …`: per cent of its time for rebuilding lost shards while clients use it (at risk: all of it).\n\
+        `scrub_days = …`: in so many days every block is read once, to find what the disk has lost; 0: never.\n\
+        OKAPIFS_SERVER_LISTEN (and so on) and `--set listen=…` are stronger than what is here.";
+    const ROLE: &'static str = "SERVER";
+    const KEYS: &'static [Key] = &[
+        Key { name: "listen", kind: Kind::Text, default: None },
+        Key { name: "advertise", kind: Kind::Text, default: Some("as `listen`") },
+        Key { name: "domain", kind: Kind::Text, default: None },
+        Key { name: "monitors", kind: Kind::List, default: None },
+        Key { name: "capacity_bytes", kind: Kind::Size, default: Some("all of its disk") },
+        Key { name: "rebuild_share", kind: Kind::PerCent, default: Some("7") },
+        Key { name: "scrub_days", kind: Kind::Days, default: Some("30") },
+    ];
+}
+
+impl ServerFile {
+    /// What a new server begins with.
+    pub(crate) fn new(
+        cluster: ClusterId,
+        listen: String,
+        domain: String,
+        monitors: Vec<String>,
+    ) -> Self {
+        Self {
+            cluster: cluster.to_string(),
+            listen,
+            advertise: None,
+            domain,
+            monitors,
+            capacity_bytes: None,
+            rebuild_share: None,
+            removed: false,
+            scrub_days: None,
+        }
+    }
+
+    /// In how long every block is read once; `None`: never.
+    pub(crate) fn scrub(&self) -> Option<Duration> {
+        let days = self.scrub_days.unwrap_or(SCRUB_DAYS);
+        (days > 0).then(|| DAY * days)
+    }
+
+    /// The cluster's id as a value.
+    pub(crate) fn id(&self) -> anyhow::Result<ClusterId> {
+        parse_cluster(&self.cluster, Self::NAME)
+    }
+}
+
+/// `okapifs.toml`: how a client finds the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ClientFile {
+    /// `host:port` of the monitors.
+    pub(crate) monitors: Vec<String>,
+}
+
+impl ConfigFile for ClientFile {
+    const NAME: &'static str = "okapifs.toml";
+    const ABOUT: &'static str = "How this machine finds its OkapiFS cluster. The key in tls/ lets its holder do what this client may.\n\
+        Do not copy this directory to another machine: each one joins with its own token (`okapifs token new`).\n\
+        OKAPIFS_CLIENT_MONITORS is stronger than `monitors` here.";
+    const ROLE: &'static str = "CLIENT";
+    const KEYS: &'static [Key] = &[Key { name: "monitors", kind: Kind::List, default: None }];
+}
+
+/// `agent.toml`: how the agent of a node runs.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AgentFile {
+    /// `host:port` where it listens and where others reach it; port 0 lets the system choose.
+    pub(crate) listen: String,
+    /// Whether the node, as long as it has no monitor, would run one in the place of one that is lost.
+    #[serde(default = "yes")]
+    pub(crate) spare: bool,
+    /// The file that is kept for node_exporter, if any.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(crate) metrics: Option<PathBuf>,
+    /// Whether it runs the pages for a browser. Written only if not: older releases refuse keys that they do not know.
+    #[serde(skip_serializing_if = "Clone::clone", default = "yes")]
+    pub(crate) gui: bool,
+}
+
+fn yes() -> bool {
+    true
+}
+
+impl ConfigFile for AgentFile {
+    const NAME: &'static str = "agent.toml";
+    const ABOUT: &'static str = "The agent of this machine, started by `okapifs agent` or `okapifs up`.\n\
+        It runs every monitor-* and server-* beside its own directory, and what mounts.toml names.\n\
+        `spare = false`: this machine gets no monitor by itself when one is lost for good elsewhere.\n\
+        `metrics = \"/var/lib/prometheus/node-exporter/okapifs.prom\"`: that file gets the figures for Prometheus.\n\
+        `gui = false`: no process waits for browsers; `okapifs gui` starts one when it is typed.\n\
+        OKAPIFS_AGENT_LISTEN is stronger than `listen` here.";
+    const ROLE: &'static str = "AGENT";
+    const KEYS: &'static [Key] = &[Key { name: "listen", kind: Kind::Text, default: None }];
+}
+
+/// `mounts.toml`: what a node mounts.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MountsFile {
+    #[serde(default)]
+    pub(crate) mount: Vec<MountEntry>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MountEntry {
+    /// Where: an absolute path.
+    pub(crate) at: PathBuf,
+    /// The directory of the filesystem that is shown there; all of it when empty.
+    #[serde(skip_serializing_if = "String::is_empty", default)]
+    pub(crate) subdir: String,
+    /// Mount options, as after `-o`.
+    #[serde(skip_serializing_if = "String::is_empty", default)]
+    pub(crate) options: String,
+}
+
+impl ConfigFile for MountsFile {
+    const NAME: &'static str = "mounts.toml";
+    const ABOUT: &'static str = "What the agent of this machine mounts: a [[mount]] each, with at = \"/mnt/okapi\", and\n\
+        maybe subdir = \"DIRECTORY\" of the filesystem and options = \"ro\", as after -o.";
+    const ROLE: &'static str = "MOUNTS";
+    const KEYS: &'static [Key] = &[];
+}
+
+fn parse_cluster(text: &str, file: &str) -> anyhow::Result<ClusterId> {
+    let Some(id) = ClusterId::parse(text) else {
+        bail!(
+            "`cluster = {text:?}` in {file} is not a cluster id, which has 32 hexadecimal digits"
+        );
+    };
+    Ok(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn what_is_saved_is_loaded_again() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let cluster = ClusterFile {
+            cluster: ClusterId(7).to_string(),
+            incarnation: 1,
+            data: 2,
+            parity: 1,
+            min_copies: 2,
+        };
+        let file = MonitorFile {
+            id: Some(1),
+            replace_after_s: Some(60),
+            hold_level: Some(1),
+            new_cluster: Some(cluster.clone()),
+            ..MonitorFile::new("127.0.0.1:7001".into(), vec!["127.0.0.1:7002".into()])
+        };
+        file.save(dir.path()).expect("saved");
+        assert_eq!(MonitorFile::load(dir.path()).expect("loaded"), file);
+        assert_eq!(cluster.id().expect("an id"), ClusterId(7));
+    }
+
+    #[test]
+    fn mounts_are_written_by_hand_with_only_their_directory() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        fs::write(dir.path().join(MountsFile::NAME), "[[mount]]\nat = \"/mnt/a\"\n")
+            .expect("written");
+        let file = MountsFile::load(dir.path()).expect("loaded");
+        let wanted = MountEntry { at: "/mnt/a".into(), ..MountEntry::default() };
+        assert_eq!(file.mount, [wanted]);
+        file.save(dir.path()).expect("saved");
+        assert_eq!(MountsFile::load(dir.path()).expect("loaded"), file);
+    }
+
+    #[test]
+    fn sizes_are_written_as_on_the_command_line() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let new = ServerFile::new(ClusterId(7), "a:1".into(), "a".into(), vec!["b:1".into()]);
+        new.save(dir.path()).expect("saved");
+        let path = dir.path().join(ServerFile::NAME);
+        let text = fs::read_to_string(&path).expect("read");
+        let load = |size: &str| {
+            fs::write(&path, format!("{text}capacity_bytes = {size}\n")).expect("written");
+            ServerFile::in_force(dir.path(), &[]).map(|(file, _)| file.capacity_bytes)
+        };
+        assert_eq!(load("4096").expect("a number"), Some(4096));
+        assert_eq!(load("\"1.5G\"").expect("a size"), Some(3 << 29));
+        let error = format!("{:#}", load("\"1,500G\"").expect_err("two sizes"));
+        assert!(
+            error.contains("server.toml, line ") && error.contains("may be two sizes"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn a_file_from_windows_with_units_is_read() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let text = "\u{feff}listen = \"a:1\"\r\nreplace_after_s = \"10 min\"\r\n\
+            rebuild_after_s = \"never\"\r\naway_days = \"2 weeks\"\r\n";
+        let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        fs::write(dir.path().join(MonitorFile::NAME), bytes).expect("written");
+        let read = |flags: &[String]| {
+            let (file, _) = MonitorFile::in_force(dir.path(), flags).expect("read");
+            (file.replace_after_s, file.rebuild_after_s, file.away_days)
+        };
+        assert_eq!(read(&[]), (Some(600), Some(0), Some(14)));
+        assert_eq!(read(&["rebuild_after_s = 1h".to_owned()]).1, Some(3600));
+    }
+
+    #[test]
+    fn a_mistake_is_named_with_its_line() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let path = dir.path().join(ClientFile::NAME);
+        fs::write(&path, "# about\n\nmonitor = [\"a:1\"]\n").expect("written");
+        let error = ClientFile::load(dir.path()).expect_err("unknown key").to_string();
+        assert!(error.contains("okapifs.toml, line 3: unknown field `monitor`"), "{error}");
+    }
+}

@@ -1,0 +1,24 @@
+//! A machine's configuration: the files, the layout of a node's directory, and which cluster a
+//! command applies to.
+//!
+//! | module | job |
+//! |---|---|
+//! | `files` | defines, reads and writes the TOML files |
+//! | `overrides`, `values`, `edit` | environment and flags, values with units, in-place edits |
+//! | [`node_dir`] | the directory of a node, and the members in it |
+//! | [`address`] | the addresses at which a node's processes listen |
+//! | [`find`] | finds the cluster by a flag, a mounted path (`xattr`) or a process (`running`) |
+
+pub(crate) mod address;
+pub(crate) mod edit;
+mod files;
+pub(crate) mod find;
+pub(crate) mod node_dir;
+pub(crate) mod overrides;
+pub(crate) mod running;
+mod values;
+pub(crate) mod xattr;
+
+pub(crate) use files::{
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountEntry, MountsFile, ServerFile,
+};

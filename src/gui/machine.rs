@@ -1,0 +1,191 @@
+//! Supplies cluster information to the web UI, using the same functions as the commands.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::Context;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use super::{Host, Moved, Question};
+use crate::admin::losses::LossReport;
+use crate::admin::volumes::Volume;
+use crate::admin::{Admin, duties, machines, summary, tables};
+use crate::config::node_dir::NodeDir;
+use crate::config::{find, xattr};
+use crate::env::system::node;
+use crate::fuse;
+use crate::metrics::collect;
+use crate::metrics::sample::samples;
+use crate::types::VolumeId;
+use crate::wire::admin::Request;
+
+/// How long connections to the monitors are used. So there are none while nobody looks, and new keys and addresses are taken up.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+
+pub(crate) struct ThisMachine {
+    /// The client configuration directory, if this user may read one.
+    keys: Option<PathBuf>,
+    /// A path in the mount that comes first.
+    chosen: Option<PathBuf>,
+    admin: Mutex<Weak<Admin>>,
+}
+
+impl ThisMachine {
+    pub(crate) fn new(keys: Option<PathBuf>, chosen: Option<PathBuf>) -> Self {
+        Self { keys, chosen, admin: Mutex::default() }
+    }
+
+    /// The node whose keys they are.
+    pub(crate) fn node(&self) -> Option<NodeDir> {
+        NodeDir::new(self.keys.as_ref()?.parent()?).ok().filter(NodeDir::has_agent)
+    }
+
+    async fn admin(&self) -> anyhow::Result<Arc<Admin>> {
+        if let Some(admin) = self.admin.lock().upgrade() {
+            return Ok(admin);
+        }
+        let keys = self.keys.as_ref().context("only root can do that: run `sudo okapifs gui`")?;
+        let admin = Arc::new(Admin::connect(&find::configured(keys)?).await?);
+        *self.admin.lock() = Arc::downgrade(&admin);
+        let kept = Arc::clone(&admin);
+        tokio::spawn(tokio::time::sleep(CONNECTION_LIFETIME).map(|()| drop(kept)));
+        Ok(admin)
+    }
+
+    async fn answer(&self, question: Question) -> anyhow::Result<Value> {
+        if self.keys.is_none() && matches!(question, Question::Status) {
+            let mount = self.mounts().into_iter().next();
+            let mount = mount.context("nothing is mounted here: ask root to mount it")?;
+            return tokio::task::spawn_blocking(move || status_by_mount(&mount)).await?;
+        }
+        let admin = self.admin().await?;
+        Ok(match question {
+            Question::Status => status(&admin).await?,
+            Question::Volumes => volumes(&Volume::all(&admin).await?),
+            Question::Events { after } => json!({ "events": admin.events(after).await? }),
+            Question::Losses { servers } => {
+                let (safe, sentence) = LossReport::of(&admin, &servers).await?.verdict(&servers);
+                json!({ "safe": safe, "sentence": sentence })
+            }
+            Question::SetDuty { name, duty } => {
+                let chosen = machines::to_change(&admin.status().await?, &name, duty.into())?;
+                let mut told = duties::assign(&admin, &name, &chosen.names, duty).await?;
+                told.sentences.extend(chosen.spared);
+                json!({ "sentences": told.sentences, "warning": told.warning })
+            }
+            Question::Snapshot { mount, directory, name } => {
+                let keys = self.keys.clone().unwrap_or_default().to_string_lossy().into_owned();
+                tokio::task::spawn_blocking(move || find::cluster_of(&mount, Some(&keys)))
+                    .await??;
+                admin.change(Request::CreateSnapshot { directory, name }).await?;
+                json!({})
+            }
+        })
+    }
+}
+
+impl Host for ThisMachine {
+    fn title(&self) -> String {
+        let user = match rustix::process::geteuid().as_raw() {
+            0 => "root".to_owned(),
+            number => std::env::var("USER").unwrap_or_else(|_| number.to_string()),
+        };
+        node().map_or(user.clone(), |node| format!("{user}@{}", node.host))
+    }
+
+    fn has_keys(&self) -> bool {
+        self.keys.is_some()
+    }
+
+    fn mounts(&self) -> Vec<PathBuf> {
+        let own = self.node().and_then(|node| node.mounts().ok()).unwrap_or_default();
+        let mut mounts = fuse::mountpoints().unwrap_or_else(|error| {
+            log::error!("cannot list the mounts: {error}; mount /proc");
+            Vec::new()
+        });
+        mounts.sort_by_key(|mount| {
+            let is_chosen = self.chosen.as_ref().is_some_and(|path| path.starts_with(mount));
+            (!is_chosen, !own.iter().any(|own| own.at == *mount))
+        });
+        mounts
+    }
+
+    fn ask(&self, question: Question) -> BoxFuture<'_, Result<Value, String>> {
+        self.answer(question).map(|answer| answer.map_err(|error| format!("{error:#}"))).boxed()
+    }
+
+    fn moved(&self) -> BoxFuture<'_, BTreeMap<String, Moved>> {
+        let nodes = self.node().iter().map(|node| node.root().to_owned()).collect();
+        async move { moved(&collect::pages(&nodes).await) }.boxed()
+    }
+}
+
+fn moved(pages: &[String]) -> BTreeMap<String, Moved> {
+    let mut mounts: BTreeMap<String, Moved> = BTreeMap::new();
+    for found in pages.iter().flat_map(|page| samples(page)) {
+        let (mount, bytes) =
+            (|| found.label("unit").unwrap_or_default().into(), found.value as u64);
+        match found.name.as_str() {
+            "read_bytes_total" => mounts.entry(mount()).or_default().read = bytes,
+            "written_bytes_total" => mounts.entry(mount()).or_default().written = bytes,
+            _ => {}
+        }
+    }
+    mounts
+}
+
+/// As `status --json`, and in `says` the lines and tables of `status --long`.
+async fn status(admin: &Admin) -> anyhow::Result<Value> {
+    let status = admin.status().await?;
+    // A client that is kept to a directory is told the status alone.
+    let outlook = admin.outlook(&[]).await.unwrap_or_else(|error| {
+        log::debug!("there is no outlook: {error:#}");
+        None
+    });
+    let mut told = json!(status);
+    told["outlook"] = json!(outlook);
+    told["says"] = json!({
+        "spare": admin.spare(&status, outlook.as_ref()).await,
+        "history": outlook.as_ref().and_then(summary::history),
+        "work": summary::work(&status, outlook.as_ref()),
+        "rise": summary::rise(&status),
+        "shared_host": summary::shared_host(&status),
+        "monitors": tables::monitors(&status),
+        "servers": tables::servers(&status),
+        "clients": tables::clients(&status),
+    });
+    Ok(told)
+}
+
+fn volumes(all: &[Volume]) -> Value {
+    let told = |volume: &Volume| {
+        let mut told = volume.json();
+        told["history"] = volume.history().into();
+        told
+    };
+    let root = all.iter().find(|volume| volume.status.id == VolumeId::ROOT);
+    let used: u64 = all.iter().map(|volume| volume.status.used_bytes).sum();
+    let space =
+        root.and_then(|root| root.outlook.as_ref()).map(|root| space(used, root.free_bytes));
+    json!({ "volumes": all.iter().map(told).collect::<Value>(), "space": space })
+}
+
+/// What any user can know, by `getfattr` and `df`.
+fn status_by_mount(mount: &Path) -> anyhow::Result<Value> {
+    let health = xattr::get(mount, "user.okapifs.health")?;
+    let health = health.context("this mount runs an older release: it must be mounted again")?;
+    let mut told = Value::Object(serde_json::from_slice(&health)?);
+    let disk = rustix::fs::statvfs(mount)?;
+    let used = disk.f_blocks.saturating_sub(disk.f_bfree);
+    told["space"] = space(used * disk.f_frsize, disk.f_bavail * disk.f_frsize);
+    Ok(told)
+}
+
+fn space(used: u64, free: u64) -> Value {
+    json!({ "used_bytes": used, "free_bytes": free })
+}

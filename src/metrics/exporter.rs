@@ -1,0 +1,67 @@
+//! Writes a node's metrics to a file for node_exporter, so that collecting them needs no port and no
+//! key. node_exporter serves a file however old it is, so a file that is not current is removed.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::collect;
+use crate::config::node_dir::NodeDir;
+use crate::config::{AgentFile, ConfigFile};
+use crate::env::system::files::{PUBLIC, write_atomic};
+
+/// How often the file is written ...
+const INTERVAL: Duration = Duration::from_secs(15);
+/// ... and how much longer than it took to ask for them: a cluster of which much is missing takes long to judge.
+const REST: u32 = 9;
+/// The longest pause. The alert rules take a file for stale after five minutes.
+const INTERVAL_MAX: Duration = Duration::from_secs(120);
+
+/// Removes the file when it is dropped.
+struct Published(PathBuf);
+
+impl Drop for Published {
+    fn drop(&mut self) {
+        remove(&self.0);
+    }
+}
+
+/// Replaces the file again and again, and removes it when the future is dropped.
+pub(crate) async fn keep(node: NodeDir, file: PathBuf) {
+    let node = node.root().to_string_lossy().into_owned();
+    let file = Published(file);
+    let mut is_complaining = false;
+    loop {
+        let begun = Instant::now();
+        let page = collect::all(Some(&node)).await;
+        let took = begun.elapsed();
+        match page.and_then(|page| Ok(write_atomic(&file.0, page.as_bytes(), PUBLIC)?)) {
+            Ok(()) => is_complaining = false,
+            Err(error) => {
+                remove(&file.0);
+                if !std::mem::replace(&mut is_complaining, true) {
+                    log::warn!("Prometheus gets no metrics from this machine: {error:#}");
+                }
+            }
+        }
+        tokio::time::sleep((took * REST).clamp(INTERVAL, INTERVAL_MAX)).await;
+    }
+}
+
+/// Removes the file that a killed agent of this node may have left.
+pub(crate) fn remove_left(node: &NodeDir) {
+    // An agent that cannot read its configuration writes no file.
+    if let Ok((AgentFile { metrics: Some(file), .. }, _)) = AgentFile::in_force(&node.agent(), &[])
+    {
+        remove(&file);
+    }
+}
+
+fn remove(file: &Path) {
+    match std::fs::remove_file(file) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            log::warn!("{} has stale metrics: remove it: {error}", file.display());
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,7 @@
+//! The mount daemon.
+
+pub(crate) mod background;
+pub(crate) mod flush_status;
+pub(crate) mod lender;
+pub(crate) mod options;
+pub(crate) mod successor;

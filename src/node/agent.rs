@@ -1,0 +1,78 @@
+//! Runs a node's agent, either in its own process or inside `okapifs up`.
+
+use std::path::Path;
+
+use anyhow::Context;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::ports::ANY_PORT;
+use super::units;
+use crate::agent::daemon::{announce, retract};
+use crate::agent::metrics::tell;
+use crate::agent::notify::Notifier;
+use crate::agent::plan::Policy;
+use crate::agent::{self, Config};
+use crate::config::address::refuse_wildcard;
+use crate::config::node_dir::{NodeDir, make_dir};
+use crate::config::{AgentFile, ConfigFile, MonitorFile, find};
+use crate::metrics::exporter;
+
+/// Runs the agent of `dir` until `shutdown` turns true. What it runs goes on.
+pub(crate) async fn serve(
+    dir: &NodeDir,
+    policy: Policy,
+    ready: &Path,
+    shutdown: watch::Receiver<bool>,
+) -> anyhow::Result<()> {
+    let (listen, metrics) = match AgentFile::in_force(&dir.agent(), &[]) {
+        Ok((file, _)) => (file.listen, file.metrics),
+        Err(error) => {
+            // What somebody has mistyped there must not keep a whole node from starting.
+            log::error!("{error:#}; the agent listens where monitors here look for it");
+            (listen_without_file(dir)?, None)
+        }
+    };
+    refuse_wildcard(&listen)?;
+    make_dir(&dir.run(), 0o755)?;
+    make_dir(&dir.logs(), 0o755)?;
+    let notifier = match std::env::var_os("NOTIFY_SOCKET") {
+        Some(socket) => {
+            Notifier::new(Path::new(&socket)).context("NOTIFY_SOCKET is not a socket")?
+        }
+        None => Notifier::default(),
+    };
+    let config = Config {
+        dir: dir.agent(),
+        listen,
+        credentials: find::credentials(&dir.agent())?,
+        monitors: units::monitors(dir)?,
+        node: Box::new(dir.clone()),
+        site: Box::new(dir.clone()),
+        policy,
+        notifier,
+    };
+    let _telling = tell(Some(&dir.run()), "agent".to_owned(), |_| {});
+    // Ends with this function.
+    let mut company = JoinSet::new();
+    let announce = announce(Some(ready.to_owned()), 0);
+    let is_ready = |address, _| {
+        // Not earlier: if another agent has the directory, the file is that agent's.
+        if let Some(file) = metrics {
+            company.spawn(exporter::keep(dir.clone(), file));
+        }
+        announce(address);
+    };
+    agent::run(config, is_ready, shutdown)
+        .await
+        .with_context(|| format!("the agent of {} cannot run", dir.root().display()))?;
+    company.shutdown().await;
+    retract(Some(ready.to_owned()))
+}
+
+/// Where monitors of this node know their agent; anywhere if none does.
+fn listen_without_file(dir: &NodeDir) -> anyhow::Result<String> {
+    let names = dir.live_monitors()?;
+    let known = names.iter().find_map(|name| MonitorFile::load(&dir.of(name)).ok()?.agent);
+    Ok(known.unwrap_or_else(|| ANY_PORT.to_owned()))
+}

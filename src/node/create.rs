@@ -1,0 +1,205 @@
+//! Creates the directory of a new cluster, with its certificate authority and its first monitor.
+//! Also adds further members, as long as the certificate authority is still in that directory.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, bail};
+
+use crate::agent::ADMINISTRATOR;
+use crate::agent::stages::Role as UnitRole;
+use crate::config::node_dir::{AGENT, NodeDir, make_dir, server_name};
+use crate::config::{
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile, find,
+};
+use crate::crypto::seal::SealKey;
+use crate::crypto::{Authority, Identity, Role};
+use crate::env::clock::{Clock, SystemClock};
+use crate::env::random::{Random, SystemRandom};
+use crate::env::system::credentials;
+use crate::env::system::files::{PUBLIC, SECRET, write_atomic};
+use crate::monitor::founding::{self, Founding, MemberKey};
+use crate::text::file;
+use crate::types::{ClusterId, Timestamp, TokenGrant, TokenHash, Width};
+
+/// The name of the first monitor.
+pub(crate) const FIRST_MONITOR: &str = "monitor-1";
+
+/// A cluster that is being made: it has an authority, its first monitor and a client configuration.
+pub(crate) struct Begun {
+    cluster: ClusterFile,
+    pub(crate) authority: Authority,
+    seal: SealKey,
+}
+
+/// Begins a cluster in an empty directory. Members can be added to it; then it has to be founded.
+pub(crate) fn begin(dir: &NodeDir, width: Width, listen: &str) -> anyhow::Result<Begun> {
+    make_dir(dir.root(), 0o755)?;
+    refuse_unless_empty(dir.root())?;
+    let id = ClusterId(SystemRandom.u128());
+    let cluster = ClusterFile {
+        cluster: id.to_string(),
+        incarnation: 1,
+        data: width.data,
+        parity: width.parity,
+        min_copies: if width.parity == 0 { 1 } else { 2 },
+    };
+    let authority = Authority::create(id, SystemClock::new().now())
+        .context("the certificate authority cannot be created")?;
+    make_dir(&dir.ca(), 0o700)?;
+    let (certificate, key) = (dir.ca().join("ca.crt"), dir.ca().join("ca.key"));
+    write_atomic(&certificate, authority.cert_pem().as_bytes(), PUBLIC)?;
+    write_atomic(&key, authority.key_pem().as_bytes(), SECRET)?;
+
+    issue(&authority, &dir.of(FIRST_MONITOR), Role::Monitor, FIRST_MONITOR)?;
+    let monitor = MonitorFile::new(listen.to_owned(), Vec::new());
+    MonitorFile { new_cluster: Some(cluster.clone()), ..monitor }.save(&dir.of(FIRST_MONITOR))?;
+    let seal = SealKey::generate();
+    credentials::save_seal_key(&dir.of(FIRST_MONITOR), &seal)?;
+
+    issue(&authority, &dir.client(), Role::Client, ADMINISTRATOR)?;
+    let client = ClientFile { monitors: vec![listen.to_owned()] };
+    client.save(&dir.client())?;
+    Ok(Begun { cluster, authority, seal })
+}
+
+impl Begun {
+    /// Leaves for the first monitor what the state is to begin with: who the members are that were made so far, and
+    /// maybe a token. Then the cluster is made.
+    pub(crate) fn found(
+        self,
+        dir: &NodeDir,
+        token: Option<(TokenHash, TokenGrant, Timestamp)>,
+    ) -> anyhow::Result<ClusterFile> {
+        let mut homes = vec![dir.client()];
+        homes.extend(dir.has_agent().then(|| dir.agent()));
+        let roles = dir.monitors()?.into_iter().chain(dir.servers()?);
+        homes.extend(roles.map(|name| dir.of(&name)));
+        let mut members = Vec::new();
+        for home in homes {
+            let credentials = find::credentials(&home)?;
+            let Identity { role, name, .. } = credentials.identity().clone();
+            members.push(MemberKey { role, name, key: credentials.key_hash() });
+        }
+        let founding = Founding {
+            authority: self.authority.cert_pem().to_owned(),
+            sealed_key: self.authority.seal_key(&self.seal),
+            members,
+            token,
+        };
+        founding::leave(&dir.of(FIRST_MONITOR), &founding)?;
+        // Last: where this file is, all the others are.
+        self.cluster.save(dir.root())?;
+        Ok(self.cluster)
+    }
+}
+
+/// Makes monitors' directories until there are `count`: each asks one that is there to let it in.
+pub(crate) fn add_monitors(dir: &NodeDir, count: u32, listen: &str) -> anyhow::Result<()> {
+    let there = dir.live_monitors()?;
+    let missing = (count as usize).saturating_sub(there.len());
+    let Some(asked) = there.first().map(|name| dir.of(name)).filter(|_| missing > 0) else {
+        return Ok(());
+    };
+    let first = MonitorFile::load(&asked)?.listen;
+    // Whichever of them leads can issue certificates.
+    let Some(seal) = credentials::load_seal_key(&asked)? else {
+        bail!("{} has no tls/seal.key: copy it from another monitor", asked.display());
+    };
+    let authority = load_authority(dir)?;
+    for number in (dir.next_number(UnitRole::Monitor)?..).take(missing) {
+        let name = format!("monitor-{number}");
+        let home = dir.of(&name);
+        issue(&authority, &home, Role::Monitor, &name)?;
+        credentials::save_seal_key(&home, &seal)?;
+        MonitorFile::new(listen.to_owned(), vec![first.clone()]).save(&home)?;
+    }
+    Ok(())
+}
+
+/// Makes the agent's directory, if there is none.
+pub(crate) fn add_agent(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
+    if dir.has_agent() {
+        return Ok(());
+    }
+    let home = dir.agent();
+    issue(&load_authority(dir)?, &home, Role::Agent, AGENT)?;
+    AgentFile { listen: listen.to_owned(), spare: true, metrics: None, gui: true }.save(&home)
+}
+
+/// Makes servers' directories until there are `count`, under new names: that of one that is gone belonged to other
+/// data. `domain` and `listen` say of the one of that name and number with what it fails and where it listens.
+pub(crate) fn add_servers(
+    dir: &NodeDir,
+    count: u32,
+    domain: impl Fn(&str) -> String,
+    listen: impl Fn(u32) -> String,
+) -> anyhow::Result<()> {
+    let missing = (count as usize).saturating_sub(dir.live_servers()?.len());
+    if missing == 0 {
+        return Ok(());
+    }
+    let cluster = find::credentials(&dir.client())?.identity().cluster;
+    let authority = load_authority(dir)?;
+    for number in (dir.next_number(UnitRole::Server)?..).take(missing) {
+        let name = server_name(number);
+        let home = dir.of(&name);
+        issue(&authority, &home, Role::Server, &name)?;
+        let monitors = ClientFile::load(&dir.client())?.monitors;
+        ServerFile::new(cluster, listen(number), domain(&name), monitors).save(&home)?;
+    }
+    Ok(())
+}
+
+fn load_authority(dir: &NodeDir) -> anyhow::Result<Authority> {
+    let read = |name: &str| {
+        let path = dir.ca().join(name);
+        file::read(&path).with_context(|| {
+            format!(
+                "{} is needed to create members here; if it was moved away, `okapifs server add {1}` and `okapifs monitor add {1}` ask the monitors instead",
+                path.display(),
+                dir.root().display()
+            )
+        })
+    };
+    Authority::from_pem(&read("ca.crt")?, &read("ca.key")?)
+        .with_context(|| format!("{} holds no certificate authority", dir.ca().display()))
+}
+
+/// Gives the directory of a role its certificate and key.
+fn issue(authority: &Authority, home: &Path, role: Role, name: &str) -> anyhow::Result<()> {
+    let issued = authority
+        .issue(role, name, SystemClock::new().now())
+        .with_context(|| format!("the certificate of {name} cannot be created"))?;
+    // Shards are what is in the files of all users.
+    make_dir(home, 0o700)?;
+    make_dir(&home.join("tls"), 0o700)?;
+    Ok(credentials::save(&home.join("tls"), authority.cert_pem(), &issued)?)
+}
+
+pub(crate) fn refuse_unless_empty(dir: &Path) -> anyhow::Result<()> {
+    let mut entries =
+        fs::read_dir(dir).with_context(|| format!("{} cannot be read", dir.display()))?;
+    if dir.join(AGENT).join(AgentFile::NAME).exists() {
+        bail!(
+            "this machine is a member of a cluster already (see {}): `okapifs status` shows it; to leave it, see `okapifs server drain`, then remove that directory",
+            dir.display()
+        );
+    }
+    if dir.join(ClientFile::NAME).exists() {
+        bail!(
+            "{0} holds the configuration of a client: remove {0} to let this machine join again",
+            dir.display()
+        );
+    }
+    // The lock of an `up` that is just making it does not count, nor what mkfs makes.
+    let counts = |name: &OsStr| name != "up.lock" && name != "lost+found";
+    if entries.any(|entry| entry.map_or(true, |entry| counts(&entry.file_name()))) {
+        bail!(
+            "{} is not empty and holds no cluster: choose another directory, or remove the files left by an interrupted `init` or `join`",
+            dir.display()
+        );
+    }
+    Ok(())
+}

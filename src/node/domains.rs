@@ -1,0 +1,120 @@
+//! Merges the first machine's servers into one failure domain once a single-machine cluster has
+//! grown.
+//!
+//! `okapifs up` makes each server its own failure domain, so that one machine can demonstrate a
+//! multi-machine cluster and accept writes although no other machine could store a copy. After
+//! other machines join, a stripe could still have all its shards on the first machine. So that
+//! machine's janitor waits until enough other machines have joined, and then has the servers
+//! restarted one at a time as a single domain. Data then moves as it does after any change of
+//! failure domains.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+
+use super::listen::Target;
+use super::new_server;
+use crate::admin::Admin;
+use crate::admin::agent_link::AgentLink;
+use crate::config::node_dir::NodeDir;
+use crate::config::{ConfigFile, ServerFile, find};
+use crate::env::system::node;
+use crate::types::ServerState;
+use crate::wire::admin::Status;
+
+/// How often it is looked whether others have come.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a server may take to end, and to be up again.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Does it when it can be done, and returns then.
+pub(crate) async fn unite_in_time(dir: NodeDir) {
+    loop {
+        match unite(&dir).await {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(error) => log::warn!("the servers here still count as several machines: {error:#}"),
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Whether there is nothing more to do.
+async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
+    if Target::of_node(dir).is_none() {
+        return Ok(true);
+    }
+    let admin = Admin::connect(&find::configured(&dir.client())?).await?;
+    let (status, here) = (admin.status().await?, new_server::there(dir)?);
+    let apart = apart(&status, &here);
+    if apart.is_empty() {
+        return Ok(true);
+    }
+    if !may_be_one(&status, &here) || !leaves_room(&admin, &here).await? {
+        return Ok(false);
+    }
+    let domain = match new_server::common_domain(dir)? {
+        Some(domain) => domain,
+        None => free_domain(&status, &node()?.host),
+    };
+    for name in apart {
+        restart_in(dir, &admin, &name, &domain).await?;
+    }
+    log::info!("the servers of this machine are one failure domain, {domain}");
+    Ok(true)
+}
+
+/// The servers of this machine that the monitors know as domains of their own.
+fn apart(status: &Status, here: &[String]) -> Vec<String> {
+    let servers = status.servers.iter().filter(|one| one.domain == one.name);
+    servers.map(|one| one.name.clone()).filter(|name| here.contains(name)).collect()
+}
+
+/// Whether there are others, and nothing is amiss that a restart could make worse.
+fn may_be_one(status: &Status, here: &[String]) -> bool {
+    let is_up = status.servers.iter().all(|one| one.state == ServerState::Up);
+    let has_others = status.servers.iter().any(|one| !here.contains(&one.name));
+    is_up && has_others && status.stripes.at_risk == 0
+}
+
+/// Whether everything could still be written if this machine had only one server.
+async fn leaves_room(admin: &Admin, here: &[String]) -> anyhow::Result<bool> {
+    let (now, then) = (admin.losses(&[]).await?, admin.losses(&here[1..]).await?);
+    Ok(then.volumes_waiting == now.volumes_waiting && then.volumes_full == now.volumes_full)
+}
+
+/// The machine's name, with a number behind it where another machine has the same: many are called `debian`.
+pub(crate) fn free_domain(status: &Status, host: &str) -> String {
+    let taken: BTreeSet<&str> = status.servers.iter().map(|one| one.domain.as_str()).collect();
+    let numbered = (2..).map(|number: u32| format!("{host}-{number}"));
+    let mut names = std::iter::once(host.to_owned()).chain(numbered);
+    names.find(|name| !taken.contains(name.as_str())).expect("numbers do not end")
+}
+
+/// Returns when the server is back and nothing is at risk: the next one may be restarted.
+async fn restart_in(dir: &NodeDir, admin: &Admin, name: &str, domain: &str) -> anyhow::Result<()> {
+    let home = dir.of(name);
+    ServerFile { domain: domain.to_owned(), ..ServerFile::load(&home)? }.save(&home)?;
+    if let Some(process) = dir.process(name) {
+        tokio::task::spawn_blocking(move || process.stop(RESTART_TIMEOUT)).await??;
+    }
+    if let Some(agent) = AgentLink::connect(dir).await? {
+        agent.refresh().await?;
+    }
+    let since = Instant::now();
+    loop {
+        let status = admin.status().await?;
+        let mut servers = status.servers.iter().filter(|one| one.state == ServerState::Up);
+        let is_back = servers.any(|one| one.name == name && one.domain == domain);
+        if is_back && status.stripes.at_risk == 0 {
+            return Ok(());
+        }
+        if since.elapsed() > RESTART_TIMEOUT {
+            bail!(
+                "{name} was restarted, but the cluster is not healthy again yet; see `okapifs status`"
+            );
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}

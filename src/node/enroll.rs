@@ -1,0 +1,34 @@
+//! Adds a member on a node that has already joined the cluster. The monitors issue its certificate,
+//! its directory is created, and the node's agent starts it.
+
+use anyhow::Context;
+
+use crate::admin::agent_link::AgentLink;
+use crate::admin::{Admin, block_on};
+use crate::config::find;
+use crate::config::node_dir::NodeDir;
+use crate::crypto::{Issued, NewKey};
+use crate::wire::trust::{Enroll, Enrolled, Enrolling};
+
+/// Asks the monitors for a member, and has `write` make its directory. Its name, which may have a number behind the one
+/// that was wanted, and whether its agent starts it.
+pub(crate) fn enroll(
+    dir: &NodeDir,
+    what: Enrolling,
+    name: String,
+    write: impl FnOnce(&Enrolled, &Issued) -> anyhow::Result<()>,
+) -> anyhow::Result<(String, bool)> {
+    let key = NewKey::generate().context("no key can be made")?;
+    let enroll = Enroll { what, name, request: key.request()? };
+    block_on(async {
+        let cluster = find::configured(&dir.client())?;
+        let enrolled = Admin::connect(&cluster).await?.enroll(enroll).await?;
+        let issued = Issued { cert_pem: enrolled.certificate.clone(), key_pem: key.key_pem() };
+        write(&enrolled, &issued)?;
+        let agent = AgentLink::connect(dir).await?;
+        if let Some(agent) = &agent {
+            agent.refresh().await?;
+        }
+        Ok((enrolled.name, agent.is_some()))
+    })
+}

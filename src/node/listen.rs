@@ -1,0 +1,230 @@
+//! `okapifs up --listen HOST`: moves a single-machine cluster to addresses that other machines can
+//! reach.
+//!
+//! `up` creates clusters that listen on loopback, so no other machine can join. To let the cluster
+//! grow, every file that contains an address is rewritten while all processes are stopped, and they
+//! are then restarted. The agent's file is changed first, and its listen address defines the node's
+//! address. So after any interruption, the next `up` finds the members that still have the old
+//! address and moves them.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+
+use anyhow::{Context, bail};
+
+use super::stop;
+use crate::config::address::{NodeAddress, refuse_wildcard};
+use crate::config::node_dir::{AGENT, NodeDir};
+use crate::config::{AgentFile, ConfigFile, MonitorFile, ServerFile};
+use crate::env::system::ReservedPort;
+use crate::text::print;
+
+/// More than a node has members.
+const PORTS_MAX: u32 = 1100;
+
+/// Where a node is to be.
+pub(crate) struct Target {
+    address: NodeAddress,
+    /// Somebody has just said so: all members go there. Else only those that no other machine can reach where they are.
+    is_asked: bool,
+}
+
+/// What ran, and was stopped to listen elsewhere.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Stopped {
+    Nothing,
+    Agent,
+    /// An agent that systemd runs.
+    OfSystemd,
+}
+
+/// A member whose file names another address than it is to have.
+struct Move {
+    name: String,
+    to: String,
+}
+
+impl Target {
+    /// The place that was asked for, if others can reach this machine there.
+    pub(crate) fn asked(text: &str) -> anyhow::Result<Self> {
+        let address = NodeAddress::parse(text)?;
+        refuse_wildcard(&address.monitor())?;
+        let (host, own) = (address.host(), NodeAddress::here());
+        let advice = match own.is_loopback() {
+            true => "use this machine's address on your network".to_owned(),
+            false => format!("this machine is {} in its network", own.host()),
+        };
+        if address.is_loopback() {
+            bail!("no other machine can reach {host}, a loopback address: {advice}");
+        }
+        match ReservedPort::new(&format!("{host}:0")) {
+            Ok(_) => Ok(Self { address, is_asked: true }),
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
+                bail!("{host} is not an address of this machine: {advice}")
+            }
+            Err(error) => Err(error).with_context(|| format!("cannot listen on {host}: {advice}")),
+        }
+    }
+
+    /// Where the node in `dir` is, if others reach it there.
+    pub(crate) fn of_node(dir: &NodeDir) -> Option<Self> {
+        let address = NodeAddress::of_agent(&AgentFile::load(&dir.agent()).ok()?.listen).ok()?;
+        (!address.is_loopback()).then_some(Self { address, is_asked: false })
+    }
+
+    fn is_met_by(&self, listen: &str) -> bool {
+        let host = listen.rsplit_once(':').map_or(listen, |(host, _)| host);
+        let is_reached = || NodeAddress::parse(host).is_ok_and(|address| !address.is_loopback());
+        host == self.address.host() || (!self.is_asked && is_reached())
+    }
+}
+
+/// Has every member that is elsewhere listen at that address. If any of them runs, everything is stopped first.
+pub(crate) fn settle(dir: &NodeDir, target: &Target) -> anyhow::Result<Stopped> {
+    let own: BTreeSet<String> = listening(dir)?.into_iter().map(|(_, listen)| listen).collect();
+    let (moves, host) = (moves(dir, target)?, target.address.host());
+    for Move { name, to } in moves.iter().filter(|one| !own.contains(&one.to)) {
+        let taken = ReservedPort::again(to).err();
+        if taken.is_some_and(|error| error.kind() == ErrorKind::AddrInUse) {
+            bail!(
+                "{name} cannot listen at {to}, which is taken by another program: choose other ports, --listen {host}:PORT"
+            );
+        }
+    }
+    let mut stopped = Stopped::Nothing;
+    if moves.iter().any(|one| dir.process(&one.name).is_some()) {
+        print::note(format_args!("stopping everything, and restarting it at {host}"));
+        let had_agent = dir.process(AGENT).is_some();
+        stopped = match stop::node(dir)? {
+            true => Stopped::OfSystemd,
+            false if had_agent => Stopped::Agent,
+            false => Stopped::Nothing,
+        };
+    }
+    apply(dir, moves)?;
+    Ok(stopped)
+}
+
+/// Writes it into the files.
+fn apply(dir: &NodeDir, moves: impl IntoIterator<Item = Move>) -> anyhow::Result<()> {
+    for Move { name, to } in moves {
+        let home = dir.of(&name);
+        if name == AGENT {
+            AgentFile { listen: to, ..AgentFile::load(&home)? }.save(&home)?;
+        } else if home.join(MonitorFile::NAME).exists() {
+            MonitorFile { listen: to, ..MonitorFile::load(&home)? }.save(&home)?;
+        } else {
+            ServerFile { listen: to, ..ServerFile::load(&home)? }.save(&home)?;
+        }
+    }
+    Ok(())
+}
+
+/// Who has to listen elsewhere, the agent first. Where that one is at its place, others may have any port there.
+fn moves(dir: &NodeDir, target: &Target) -> anyhow::Result<Vec<Move>> {
+    let (address, members) = (&target.address, listening(dir)?);
+    let is_there = members.iter().any(|(name, listen)| name == AGENT && *listen == address.agent());
+    let (stay, go): (Vec<_>, Vec<_>) =
+        members.into_iter().partition(|(_, listen)| is_there && target.is_met_by(listen));
+    let mut taken: BTreeSet<String> = stay.into_iter().map(|(_, listen)| listen).collect();
+    taken.insert(address.agent());
+    let (mut moves, mut further) = (Vec::new(), Vec::new());
+    for (name, _) in go {
+        let is_monitor = name.starts_with("monitor-");
+        if is_monitor && taken.contains(&address.monitor()) {
+            further.push(name);
+            continue;
+        }
+        let to = match name.as_str() {
+            AGENT => address.agent(),
+            _ if is_monitor => address.monitor(),
+            _ => next_in_row(address, &taken)?,
+        };
+        taken.insert(to.clone());
+        moves.push(Move { name, to });
+    }
+    // They take what the servers have left.
+    for name in further {
+        let to = next_in_row(address, &taken)?;
+        taken.insert(to.clone());
+        moves.push(Move { name, to });
+    }
+    Ok(moves)
+}
+
+fn next_in_row(address: &NodeAddress, taken: &BTreeSet<String>) -> anyhow::Result<String> {
+    let mut row = (1..PORTS_MAX).map(|number| address.server(number));
+    row.find(|address| !taken.contains(address)).context("there are too many members here")
+}
+
+/// Where each member listens by its file. Left out are those whose files cannot be read, which do not start before that is
+/// mended, and servers that others reach elsewhere, as somebody has written.
+fn listening(dir: &NodeDir) -> anyhow::Result<Vec<(String, String)>> {
+    let agent = AgentFile::load(&dir.agent()).map(|file| (AGENT.to_owned(), file.listen));
+    let mut found: Vec<(String, String)> = agent.into_iter().collect();
+    for name in dir.live_monitors()? {
+        found.extend(MonitorFile::load(&dir.of(&name)).map(|file| (name, file.listen)));
+    }
+    for name in dir.live_servers()? {
+        let file = ServerFile::load(&dir.of(&name)).ok().filter(|file| file.advertise.is_none());
+        found.extend(file.map(|file| (name, file.listen)));
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::create;
+    use super::super::ports::ANY_PORT;
+    use super::*;
+    use crate::types::Width;
+
+    fn cluster(root: &std::path::Path) -> NodeDir {
+        let dir = NodeDir::new(&root.join("c")).expect("a path");
+        let begun = create::begin(&dir, Width { data: 2, parity: 1 }, ANY_PORT).expect("begun");
+        create::add_agent(&dir, ANY_PORT).expect("made");
+        create::add_monitors(&dir, 2, ANY_PORT).expect("made");
+        create::add_servers(&dir, 3, str::to_owned, |_| ANY_PORT.to_owned()).expect("made");
+        begun.found(&dir, None).expect("made");
+        dir
+    }
+
+    fn at(host: &str, is_asked: bool) -> Target {
+        Target { address: NodeAddress::parse(host).expect("a place"), is_asked }
+    }
+
+    fn addresses(dir: &NodeDir) -> Vec<String> {
+        listening(dir).expect("read").into_iter().map(|(_, listen)| listen).collect()
+    }
+
+    #[test]
+    fn everybody_moves_whatever_has_interrupted_it_before() {
+        // (RFC 5737: nobody has these addresses.)
+        let ports = ["7003", "7001", "7006", "7002", "7004", "7005"];
+        let expected = ports.map(|port| format!("192.0.2.1:{port}"));
+        for moved in 0..=expected.len() {
+            let temporary = tempfile::tempdir().expect("temporary directory");
+            let dir = cluster(temporary.path());
+            let all = moves(&dir, &at("192.0.2.1", true)).expect("planned");
+            apply(&dir, all.into_iter().take(moved)).expect("written");
+            // Whoever does not say it again goes on only where the agent has moved.
+            let target = at("192.0.2.1", moved == 0);
+            settle(&dir, &target).expect("settled");
+            assert_eq!(addresses(&dir), expected, "after {moved}");
+            assert!(moves(&dir, &target).expect("planned").is_empty());
+        }
+    }
+
+    #[test]
+    fn what_somebody_has_written_stays_unless_it_is_asked_for() {
+        let temporary = tempfile::tempdir().expect("temporary directory");
+        let dir = cluster(temporary.path());
+        settle(&dir, &at("192.0.2.1", true)).expect("settled");
+        let home = dir.of("server-2");
+        let file = ServerFile::load(&home).expect("there");
+        ServerFile { listen: "192.0.2.7:9000".to_owned(), ..file }.save(&home).expect("saved");
+        assert!(moves(&dir, &at("192.0.2.1", false)).expect("planned").is_empty());
+        settle(&dir, &at("192.0.2.9:8000", true)).expect("settled");
+        assert!(addresses(&dir).iter().all(|listen| listen.starts_with("192.0.2.9:80")));
+    }
+}

@@ -1,0 +1,54 @@
+//! Creates the directory of a monitor on an existing node, for the node's agent to run.
+
+use anyhow::bail;
+
+use super::enroll::enroll;
+use super::ports;
+use crate::agent::stages::Role;
+use crate::config::node_dir::{NodeDir, make_dir};
+use crate::config::{AgentFile, ConfigFile, MonitorFile, find};
+use crate::crypto::Issued;
+use crate::env::system::credentials;
+use crate::wire::trust::{Enrolled, Enrolling, monitor_name};
+
+/// Asks the monitors for one more, and makes its directory. Its name, and whether its agent starts it.
+pub(crate) fn add(dir: &NodeDir, listen: Option<&str>) -> anyhow::Result<(String, bool)> {
+    // Kept until its agent has heard of it.
+    let port;
+    let listen = match listen {
+        Some(listen) => listen.to_owned(),
+        None => {
+            port = ports::next_in_row(dir, Role::Monitor)?;
+            port.address().to_owned()
+        }
+    };
+    enroll(dir, Enrolling::Monitor { replaces: None }, wanted_name(dir)?, |enrolled, issued| {
+        write(dir, enrolled, issued, listen)
+    })
+}
+
+/// Makes the directory of a monitor. Its configuration comes last: what is half made is never started.
+pub(crate) fn write(
+    dir: &NodeDir,
+    enrolled: &Enrolled,
+    issued: &Issued,
+    listen: String,
+) -> anyhow::Result<()> {
+    let home = dir.of(&enrolled.name);
+    if home.exists() {
+        bail!("{} already exists: remove it if that monitor is gone", home.display());
+    }
+    make_dir(&home.join("tls"), 0o700)?;
+    credentials::save(&home.join("tls"), &enrolled.authority, issued)?;
+    let agent = Some(AgentFile::load(&dir.agent())?.listen);
+    MonitorFile { agent, ..MonitorFile::new(listen, enrolled.monitors.clone()) }.save(&home)
+}
+
+/// In a directory of `okapifs init` and `okapifs up` they have numbers, elsewhere the name of the node.
+fn wanted_name(dir: &NodeDir) -> anyhow::Result<String> {
+    if !dir.exists() {
+        return Ok(monitor_name(&find::credentials(&dir.agent())?.identity().name));
+    }
+    let mut names = (2..).map(|number: u32| monitor_name(&number.to_string()));
+    Ok(names.find(|name| !dir.of(name).exists()).expect("numbers do not end"))
+}

@@ -1,0 +1,202 @@
+//! Assigns ports to the members of a single-machine cluster.
+//!
+//! Every member gets a port before any member starts, keeps that port, and knows the ports of all
+//! the others. If another program took a port while the cluster was down, the member gets a new
+//! one. Clusters on several machines do not do this: they use the addresses that their
+//! administrators wrote into the configuration files.
+//!
+//! A member whose file cannot be read is skipped. It reports the error when it is started, and all
+//! other members start normally.
+
+use std::io::ErrorKind;
+use std::ops::Range;
+
+use anyhow::Context;
+
+use crate::admin::quorum::LocalMonitors;
+use crate::agent::stages::Role;
+use crate::config::address::NodeAddress;
+use crate::config::node_dir::{AGENT, NodeDir};
+use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
+use crate::env::random::{Random, SystemRandom};
+use crate::env::system::ReservedPort;
+use crate::text::print;
+
+/// Where processes listen that have no port yet.
+pub(crate) const ANY_PORT: &str = "127.0.0.1:0";
+
+/// Linux gives ports above these to whoever connects to somebody and does not say from where: what is free there now may be
+/// taken by any program a moment later.
+const QUIET_PORTS: Range<u64> = 10_000..32_768;
+/// So many of them are tried.
+const ATTEMPTS_MAX: usize = 100;
+/// A node has no more servers than this.
+const SERVERS_MAX: u32 = 1000;
+
+fn free(host: &str) -> anyhow::Result<ReservedPort> {
+    let some = || QUIET_PORTS.start + SystemRandom.u64() % (QUIET_PORTS.end - QUIET_PORTS.start);
+    let quiet =
+        (0..ATTEMPTS_MAX).find_map(|_| ReservedPort::new(&format!("{host}:{}", some())).ok());
+    let any = || ReservedPort::new(&format!("{host}:0"));
+    quiet.map_or_else(any, Ok).with_context(|| format!("there is no free port on {host}"))
+}
+
+/// Reserves the first port in the node's row that no member has and nothing listens at: a firewall
+/// lets that row through.
+pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedPort> {
+    let address = NodeAddress::of_agent(&AgentFile::load(&dir.agent())?.listen)?;
+    // A member whose file cannot be read reports that itself.
+    let (servers, monitors) = (dir.live_servers()?, dir.live_monitors()?);
+    let of_servers = servers.iter().flat_map(|name| ServerFile::load(&dir.of(name)));
+    let of_monitors = monitors.iter().flat_map(|name| MonitorFile::load(&dir.of(name)));
+    let taken: Vec<String> =
+        of_servers.map(|file| file.listen).chain(of_monitors.map(|file| file.listen)).collect();
+    // Servers whose disks are away have ports, too.
+    let first = u32::try_from(servers.len())?.max(1) + 1;
+    let after = (first..=SERVERS_MAX).map(|number| address.server(number));
+    let is_untaken = |address: &String| !taken.contains(address);
+    let usual = Some(address.monitor()).filter(|_| role == Role::Monitor).filter(is_untaken);
+    let usual = usual.and_then(|usual| ReservedPort::again(&usual).ok());
+    let found =
+        usual.or_else(|| after.filter(is_untaken).find_map(|at| ReservedPort::new(&at).ok()));
+    found.map_or_else(|| free(address.host()), Ok)
+}
+
+/// Gives a port to everything that has none and does not run, and tells all of them all addresses. Nobody else is given
+/// their ports as long as what is returned lives: until they listen.
+pub(crate) fn settle(dir: &NodeDir) -> anyhow::Result<Vec<ReservedPort>> {
+    let mut chosen = Vec::new();
+    settle_one(dir, AGENT, &dir.agent(), |file: &mut AgentFile| &mut file.listen, &mut chosen)?;
+    for name in dir.monitors()? {
+        let home = dir.of(&name);
+        settle_one(dir, &name, &home, |file: &mut MonitorFile| &mut file.listen, &mut chosen)?;
+    }
+    for name in dir.servers()? {
+        let home = dir.of(&name);
+        settle_one(dir, &name, &home, |file: &mut ServerFile| &mut file.listen, &mut chosen)?;
+    }
+    tell_all(dir)?;
+    Ok(chosen)
+}
+
+fn settle_one<F: ConfigFile>(
+    dir: &NodeDir,
+    name: &str,
+    home: &std::path::Path,
+    listen: impl Fn(&mut F) -> &mut String,
+    chosen: &mut Vec<ReservedPort>,
+) -> anyhow::Result<()> {
+    // (Its disk may not be there now.)
+    if dir.process(name).is_some() || !home.join(F::NAME).exists() {
+        return Ok(());
+    }
+    let Ok(mut file) = F::load(home) else { return Ok(()) };
+    let listen = listen(&mut file);
+    let is_fixed = NodeAddress::parse(listen).is_ok_and(|address| !address.is_loopback());
+    if !listen.ends_with(":0") {
+        match ReservedPort::again(listen) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && !is_fixed => {
+                print::note(format_args!(
+                    "{listen} is taken by another program: {name} gets another port"
+                ));
+            }
+            kept => {
+                // Whoever is to listen there says best why it cannot.
+                chosen.extend(kept.ok());
+                return Ok(());
+            }
+        }
+    }
+    let host = listen.rsplit_once(':').map_or(listen.as_str(), |(host, _)| host);
+    let port = free(host).with_context(|| format!("{name} cannot listen"))?;
+    *listen = port.address().to_owned();
+    chosen.push(port);
+    file.save(home)
+}
+
+/// Everybody knows where the monitors are, and the monitors where their agent is.
+fn tell_all(dir: &NodeDir) -> anyhow::Result<()> {
+    let agent = AgentFile::load(&dir.agent()).map(|file| file.listen).ok();
+    let names = dir.live_monitors()?;
+    let files = names.iter().filter_map(|name| MonitorFile::load(&dir.of(name)).ok());
+    let here: Vec<String> = files.map(|file| file.listen).collect();
+    // The addresses of lost monitors stay, to show what is missing.
+    let are_known = here.len() == names.len() && !LocalMonitors::of(dir).are_mostly_gone();
+    let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
+    let mut hosts: Vec<_> = here.iter().map(|address| host(address)).collect();
+    hosts.push(host(ANY_PORT));
+    // Those of other machines stay: where they are the agent learns.
+    let merged = |known: &[String]| {
+        let is_elsewhere = |address: &&String| !are_known || !hosts.contains(&host(address));
+        let others = known.iter().filter(|address| !here.contains(address));
+        here.iter().chain(others.filter(is_elsewhere)).cloned().collect::<Vec<String>>()
+    };
+    for name in names {
+        change(&dir.of(&name), |file: &mut MonitorFile| {
+            file.monitors = merged(&file.monitors);
+            file.monitors.retain(|address| *address != file.listen);
+            file.agent = agent.clone().or(file.agent.take());
+        })?;
+    }
+    for name in dir.servers()? {
+        change(&dir.of(&name), |file: &mut ServerFile| file.monitors = merged(&file.monitors))?;
+    }
+    if let Err(error) = ClientFile::load(&dir.client()) {
+        // There is nothing in it but what is known here.
+        print::note(format_args!("{error:#}: writing it again"));
+        return ClientFile { monitors: here }.save(&dir.client());
+    }
+    change(&dir.client(), |file: &mut ClientFile| file.monitors = merged(&file.monitors))
+}
+
+/// Writes a file anew if it is to say something else, and can be read.
+fn change<F: ConfigFile + Clone + PartialEq>(
+    home: &std::path::Path,
+    change: impl FnOnce(&mut F),
+) -> anyhow::Result<()> {
+    let Ok(before) = F::load(home) else { return Ok(()) };
+    let mut file = before.clone();
+    change(&mut file);
+    if file == before { Ok(()) } else { file.save(home) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::super::create;
+    use super::*;
+    use crate::types::Width;
+
+    #[test]
+    fn everybody_gets_a_port_keeps_it_and_knows_the_others() {
+        let temporary = tempfile::tempdir().expect("temporary directory");
+        let dir = NodeDir::new(&temporary.path().join("c")).expect("a path");
+        let begun = create::begin(&dir, Width { data: 2, parity: 1 }, ANY_PORT).expect("begun");
+        create::add_agent(&dir, ANY_PORT).expect("made");
+        create::add_monitors(&dir, 3, ANY_PORT).expect("made");
+        create::add_servers(&dir, 2, str::to_owned, |_| ANY_PORT.to_owned()).expect("made");
+        begun.found(&dir, None).expect("made");
+        drop(settle(&dir).expect("settled"));
+
+        let monitor = |name: &str| MonitorFile::load(&dir.of(name)).expect("there");
+        let (first, second) = (monitor("monitor-1"), monitor("monitor-2"));
+        let all = ClientFile::load(&dir.client()).expect("there").monitors;
+        assert_eq!(all.len(), 3);
+        assert!(all.iter().all(|address| !address.ends_with(":0")), "{all:?}");
+        assert_eq!(first.monitors.len(), 2);
+        assert!(second.monitors.contains(&first.listen) && second.new_cluster.is_none());
+        assert!(first.agent.is_some_and(|agent| !agent.ends_with(":0")));
+        let server = ServerFile::load(&dir.of("server-2")).expect("there");
+        assert_eq!(server.monitors, all);
+
+        drop(settle(&dir).expect("settled"));
+        assert_eq!(ClientFile::load(&dir.client()).expect("there").monitors, all, "they are kept");
+        let taken = TcpListener::bind(&first.listen).expect("it is free");
+        drop(settle(&dir).expect("settled"));
+        let moved = monitor("monitor-1").listen;
+        assert_ne!(moved, first.listen);
+        assert!(monitor("monitor-3").monitors.contains(&moved), "the others know");
+        drop(taken);
+    }
+}

@@ -1,0 +1,108 @@
+//! Stops a node's processes in order.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+
+use super::systemd;
+use crate::agent::processes::{Running, Stopped};
+use crate::agent::stages::{self, Role, Unit};
+use crate::config::node_dir::{AGENT, NodeDir, mount_unit};
+use crate::fuse;
+use crate::mount::flush_status::{FlushWaiter, Occasion};
+use crate::text::print;
+
+/// How long a process may take to end in order: a mount first writes everything that it has buffered.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Stops everything of a node in order. Whether systemd had run it.
+pub(crate) fn node(dir: &NodeDir) -> anyhow::Result<bool> {
+    let is_by_systemd = match dir.process(AGENT) {
+        Some(agent) => systemd::stop(agent.pid)?,
+        None => false,
+    };
+    agent(dir)?;
+    units(dir, dir.started())?;
+    Ok(is_by_systemd)
+}
+
+/// Stops the agent, so that nothing is started again. One that is an `okapifs up` in the foreground stops all the
+/// others before it ends.
+pub(crate) fn agent(dir: &NodeDir) -> anyhow::Result<()> {
+    let Some(agent) = dir.process(AGENT) else { return Ok(()) };
+    agent
+        .stop(STOP_TIMEOUT * 3)
+        .with_context(|| format!("the agent (process {}) cannot be stopped", agent.pid))?;
+    remove_run_file(dir, AGENT)
+}
+
+/// Stops processes in order: mounts, servers, monitors; each stage at the same time.
+pub(crate) fn units(dir: &NodeDir, started: Vec<(Unit, Running)>) -> anyhow::Result<()> {
+    let units: Vec<Unit> = started.iter().map(|(unit, _)| unit.clone()).collect();
+    for stage in stages::to_stop(&units) {
+        let in_stage = started.iter().filter(|(unit, _)| stage.contains(unit));
+        std::thread::scope(|scope| {
+            let stopping: Vec<_> = in_stage
+                .map(|(unit, process)| scope.spawn(|| stop_one(dir, unit, process)))
+                .collect();
+            stopping
+                .into_iter()
+                .map(|thread| thread.join().expect("stopping does not panic"))
+                .collect::<anyhow::Result<Vec<()>>>()
+        })?;
+    }
+    Ok(())
+}
+
+fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()> {
+    let at = mountpoint(dir, unit, process);
+    // What its process says at its end is for whoever asks for that before.
+    let last_words =
+        at.as_ref().map(|at| fuse::device_at(at).and_then(|device| FlushWaiter::find(&device)));
+    let last_words = last_words.map(|waiting| {
+        std::thread::spawn(|| waiting.map(|process| process.until_safe(Occasion::Unmount)))
+    });
+    let stopped = process
+        .stop(STOP_TIMEOUT)
+        .with_context(|| format!("{} (process {}) cannot be stopped", unit.name, process.pid))?;
+    if stopped == Stopped::Killed {
+        print::note(format_args!(
+            "{} did not exit within {} s and was killed; see {}",
+            unit.name,
+            STOP_TIMEOUT.as_secs(),
+            dir.log_file(&unit.name).display()
+        ));
+    }
+    if let Some(Ok(Ok(Err(trouble)))) = last_words.map(std::thread::JoinHandle::join) {
+        print::note(format_args!("{} is unmounted, but {trouble:#}", unit.name));
+    }
+    if let Some(at) = at {
+        fuse::clear_dead(&at)?;
+    }
+    remove_run_file(dir, &unit.name)
+}
+
+/// Where that process is mounted or is to be: one that is not ready has not said it, and what was killed before it may still be
+/// there.
+fn mountpoint(dir: &NodeDir, unit: &Unit, process: &Running) -> Option<PathBuf> {
+    if unit.role != Role::Mount {
+        return None;
+    }
+    if !process.address.is_empty() {
+        return Some(PathBuf::from(&process.address));
+    }
+    let mount =
+        dir.mounts().unwrap_or_default().into_iter().find(|mount| mount_unit(&mount.at) == *unit);
+    mount.map(|mount| mount.at)
+}
+
+fn remove_run_file(dir: &NodeDir, name: &str) -> anyhow::Result<()> {
+    match fs::remove_file(dir.run_file(name)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("the run file of {name} cannot be removed"))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,117 @@
+//! Starts this machine's agent through systemd, on machines that run systemd.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, bail};
+
+use crate::config::find::NODE_DIR;
+use crate::config::node_dir::make_dir;
+use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
+use crate::text::print;
+
+/// The unit, as it is in the repository.
+pub(crate) const UNIT: &str = include_str!("../../mount-helpers/okapifs-agent.service");
+pub(crate) const NAME: &str = "okapifs-agent.service";
+/// Orders the mounts of fstab after it: its path below a directory of systemd, and the script.
+pub(crate) const GENERATOR: (&str, &str) =
+    ("system-generators/okapifs-generator", include_str!("../../mount-helpers/okapifs-generator"));
+/// Where administrators keep both.
+const OWN: &str = "/etc/systemd";
+/// What there is where systemd runs (sd_booted(3)).
+const BOOTED: &str = "/run/systemd/system";
+
+/// Starts the agent of the node in `dir` for good, or says how to. A node that was made is made, whatever happens
+/// here.
+pub(crate) fn start_or_say(dir: &Path, wanted: bool) {
+    let by_hand = || print::line(format_args!("next: okapifs agent {}", dir.display()));
+    // The unit is for the one directory that a machine has.
+    if !wanted || dir != Path::new(NODE_DIR) || !is_booted() {
+        return by_hand();
+    }
+    match start() {
+        Ok(()) => print::line(format_args!(
+            "systemd runs it, now and after each boot: see systemctl status okapifs-agent"
+        )),
+        Err(error) => {
+            print::note(format_args!("systemd does not run it: {error:#}"));
+            by_hand();
+        }
+    }
+}
+
+fn is_booted() -> bool {
+    Path::new(BOOTED).exists()
+}
+
+/// Has systemd read its units again, where it runs.
+pub(crate) fn reload() -> anyhow::Result<()> {
+    if is_booted() { systemctl(&["daemon-reload"]).map(drop) } else { Ok(()) }
+}
+
+fn start() -> anyhow::Result<()> {
+    reload()?;
+    // That of a package or of `okapifs setup` is upgraded with them; one that somebody has changed stays as it is.
+    if systemctl(&["show", "--property=FragmentPath", "--value", NAME])?.trim().is_empty() {
+        let program = std::env::current_exe().context("/proc is not mounted")?;
+        let program = program.to_string_lossy();
+        if program.contains(|c: char| c.is_whitespace() || "\"'%$\\".contains(c)) {
+            bail!(
+                "a systemd unit cannot use the path {program}: install the program with `okapifs setup`"
+            );
+        }
+        let own = Path::new(OWN);
+        make_dir(&own.join("system-generators"), EXECUTABLE)?;
+        write_atomic(&own.join(GENERATOR.0), GENERATOR.1.as_bytes(), EXECUTABLE)?;
+        write_atomic(&own.join("system").join(NAME), unit(&program).as_bytes(), PUBLIC)?;
+    }
+    systemctl(&["enable", "--now", NAME]).map(drop)
+}
+
+/// Has systemd run the agent again that [`stop`] has stopped; it works then.
+pub(crate) fn resume() -> anyhow::Result<()> {
+    systemctl(&["start", NAME]).map(drop)
+}
+
+/// Has systemd stop the agent with that process id, if it is what runs it: it would start it again at once. Whether it is.
+pub(crate) fn stop(agent: u32) -> anyhow::Result<bool> {
+    let is_in_unit = |process: &str| {
+        let groups = std::fs::read_to_string(format!("/proc/{process}/cgroup"));
+        groups.is_ok_and(|groups| groups.lines().any(|group| group.ends_with(&format!("/{NAME}"))))
+    };
+    // The unit itself calls `okapifs down` when the machine goes down, and must not wait for its own end.
+    if !is_in_unit(&agent.to_string()) || is_in_unit("self") {
+        return Ok(false);
+    }
+    systemctl(&["stop", NAME])?;
+    Ok(true)
+}
+
+/// The unit for a program at that path.
+fn unit(program: &str) -> String {
+    UNIT.replace("ExecStart=okapifs ", &format!("ExecStart={program} "))
+        .replace("exec okapifs down", &format!("exec {program} down"))
+}
+
+/// What it prints.
+fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new("systemctl").args(arguments).output();
+    let output = output.context("systemctl cannot be run")?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+        bail!("systemctl {}: {said}", arguments.join(" "));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_unit_runs_this_very_program() {
+        let unit = unit("/opt/okapifs");
+        assert!(unit.contains("ExecStart=/opt/okapifs agent /var/lib/okapifs\n"), "{unit}");
+        assert!(unit.contains("exec /opt/okapifs down /var/lib/okapifs'"), "{unit}");
+    }
+}
