@@ -4,6 +4,7 @@
 //! agent. The other modules build questions and changes on them, and put the answers into words.
 
 pub(crate) mod agent_link;
+pub(crate) mod check;
 mod client;
 pub(crate) mod duties;
 pub(crate) mod extents;
@@ -11,6 +12,7 @@ pub(crate) mod losses;
 pub(crate) mod machines;
 pub(crate) mod protection;
 pub(crate) mod quorum;
+pub(crate) mod safety;
 pub(crate) mod showing;
 pub(crate) mod summary;
 pub(crate) mod tables;

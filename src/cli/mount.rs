@@ -10,7 +10,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::sync::oneshot;
 
-use super::mount_guard;
 use crate::agent;
 use crate::agent::daemon::{asked_to_end, serving_runtime};
 use crate::agent::metrics::tell;
@@ -24,6 +23,7 @@ use crate::env::system::run_socket::Responder;
 use crate::fuse;
 use crate::mount::background;
 use crate::mount::flush_status::FlushReporter;
+use crate::mount::guard;
 use crate::mount::lender::Lender;
 use crate::mount::options::{Options, Source};
 use crate::mount::successor::{self, Predecessor};
@@ -306,7 +306,7 @@ fn retry_in_background(
     this: &Predecessor,
 ) -> anyhow::Result<()> {
     let at = &wanted.mountpoint;
-    mount_guard::start(fuse::reserve(wanted)?, Some((at, this)))?;
+    guard::start(fuse::reserve(wanted)?, Some((at, this)))?;
     print::line(format_args!(
         "{}{why:#}. Retrying in the background; `umount {}` cancels",
         background::NOTE,
@@ -443,7 +443,7 @@ fn mount(
     let connection = mounted.connection().context("its connection cannot be controlled")?;
     // An agent mounts again itself, and who runs one in the foreground sees it end.
     let is_alone = arguments.announce && arguments.start.is_none();
-    let guard = || mount_guard::start(connection, is_alone.then_some((at, this)));
+    let guard = || guard::start(connection, is_alone.then_some((at, this)));
     let (ended, mut end) = oneshot::channel();
     let serving = mounted.clone();
     std::thread::Builder::new()

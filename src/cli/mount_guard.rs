@@ -1,36 +1,9 @@
-//! `okapifs mount-guard`: a watchdog that unblocks programs and remounts when a mount's daemon is
-//! killed.
-//!
-//! The kernel aborts a FUSE connection when the last descriptor for it is closed. But a daemon
-//! thread that invalidates pages waits for any of them that are being read, and only the reply to
-//! the read ends that wait. If the daemon is killed, for example by the OOM killer, the reply never
-//! comes. The thread never exits, the descriptor stays open, and programs on the mount hang forever
-//! and do not even respond to SIGKILL.
-//!
-//! Each mount therefore has a small companion process. The kernel notifies it when the daemon dies,
-//! and it aborts the connection. It then remounts the filesystem, unless an agent does that.
-//! Otherwise a mount from fstab would stay dead until an administrator unmounted it.
+//! `okapifs mount-guard`: runs the watchdog of a mount's daemon.
 
 use std::ffi::OsString;
-use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::process::{CommandExt, parent_id};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::thread;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use anyhow::Context;
-
-use crate::agent::processes::in_own_session;
-use crate::env::system::lock::inherit_nothing;
-use crate::fuse;
-use crate::mount::background;
-use crate::mount::successor::Predecessor;
-
-/// The pause before it is mounted anew, which doubles each time that it fails, and the longest.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+use crate::mount::guard;
 
 /// Abort a mount's FUSE connection and remount if its daemon dies.
 ///
@@ -49,95 +22,6 @@ pub(super) struct Arguments {
     again: Vec<OsString>,
 }
 
-/// Starts one for this process, which mounts anew at that mountpoint as that process would, if they are given. The calling
-/// thread is the one whose end counts.
-pub(super) fn start(
-    connection: fuse::Connection,
-    again: Option<(&Path, &Predecessor)>,
-) -> anyhow::Result<()> {
-    // It is this very program, even if another one lies at its path by now.
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("okapifs").arg("mount-guard").arg(std::process::id().to_string());
-    if let Some((at, this)) = again {
-        command.arg("--at").arg(at).arg("--").args(this.command());
-    }
-    command.stdin(OwnedFd::from(connection)).stdout(Stdio::null());
-    in_own_session(&mut command);
-    // It would hold the mount's locks for a moment longer than the mount lives. Where the kernel cannot prevent that, be it so.
-    // SAFETY: that function may be called there.
-    unsafe {
-        command.pre_exec(|| {
-            inherit_nothing().ok();
-            Ok(())
-        });
-    }
-    command.spawn().map(drop).context("cannot start the process that guards the mount")
-}
-
-pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let connection = io::stdin().as_fd().try_clone_to_owned().context("no connection was given")?;
-    let connection = fuse::Connection::from(connection);
-    wait_for_death(arguments.daemon);
-    let is_mounted = connection.cut().context("the connection cannot be aborted")?;
-    if let (true, Some(at), [program, mount, words @ ..]) =
-        (is_mounted, &arguments.at, arguments.again.as_slice())
-    {
-        let mut command = Command::new(program);
-        mount_again(&connection, at, command.arg(mount).arg("--revive").args(words))?;
-    }
-    Ok(())
-}
-
-/// Mounts anew, unless somebody has unmounted what the dead process has left, or has done it already. Whoever may be mounted
-/// there by then is not looked at: that would keep others from unmounting it.
-fn mount_again(
-    connection: &fuse::Connection,
-    at: &Path,
-    command: &mut Command,
-) -> anyhow::Result<()> {
-    let mut pause = RETRY_DELAY;
-    loop {
-        thread::sleep(pause);
-        if !connection.cut()? || !fuse::is_dead(at) {
-            return Ok(());
-        }
-        log::warn!("no process serves the mount at {}: mounting it again", at.display());
-        if fuse::is_automounted(at) {
-            // It is mounted when somebody looks at it, as far as nothing is in the way.
-            return Ok(fuse::clear_dead(at)?);
-        }
-        match background::begin(command) {
-            Ok(()) => return Ok(()),
-            Err(error) => log::error!("{} is not mounted: {error:#}", at.display()),
-        }
-        pause = (2 * pause).min(RETRY_DELAY_MAX);
-    }
-}
-
-/// Waits until the thread has ended that started this process; `daemon` is its process.
-fn wait_for_death(daemon: u32) {
-    // That process may have other threads that do not end, and is the parent as long as it has: only the signal tells.
-    let told = libc::SIGTERM;
-    // SAFETY: the set and the information are plain data that these calls fill in or read; `si_pid` is there for a signal
-    // that a process has sent, and a number like any other for others.
-    unsafe {
-        let mut signals = std::mem::zeroed();
-        libc::sigemptyset(&raw mut signals);
-        libc::sigaddset(&raw mut signals, told);
-        libc::sigprocmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut());
-        libc::prctl(libc::PR_SET_PDEATHSIG, told);
-        let mut from: libc::siginfo_t = std::mem::zeroed();
-        while parent_id() == daemon {
-            let caught = libc::sigwaitinfo(&raw const signals, &raw mut from);
-            if caught == told && u32::try_from(from.si_pid()) == Ok(daemon) {
-                break;
-            }
-        }
-        // The signal comes once more for each thread of the daemon that outlived the one before: none of them is to end us.
-        libc::prctl(libc::PR_SET_PDEATHSIG, 0);
-        let now = std::mem::zeroed();
-        while libc::sigtimedwait(&raw const signals, &raw mut from, &raw const now) == told {}
-        // Who is started by us is to hear others.
-        libc::sigprocmask(libc::SIG_UNBLOCK, &raw const signals, std::ptr::null_mut());
-    }
+pub(super) fn run(Arguments { daemon, at, again }: &Arguments) -> anyhow::Result<()> {
+    guard::run(*daemon, at.as_deref(), again)
 }

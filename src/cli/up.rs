@@ -6,8 +6,8 @@
 //! running, it is asked to pick up the additions. In each case, startup is complete when all
 //! processes are ready.
 
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Instant;
 
 use anyhow::{anyhow, bail};
 use tokio::sync::watch;
@@ -19,29 +19,20 @@ use crate::admin::quorum::LocalMonitors;
 use crate::admin::{self, Admin, tokens};
 use crate::agent::daemon::asked_to_end;
 use crate::agent::stages::{Role, Unit};
-use crate::config::address::leads_to;
-use crate::config::node_dir::{self, AGENT, NodeDir, make_dir, mount_unit};
-use crate::config::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile, find};
-use crate::env::system::ReservedPort;
-use crate::fuse;
+use crate::config::find;
+use crate::config::node_dir::{AGENT, NodeDir, make_dir};
 use crate::gui::links;
-use crate::node::listen::{self, Stopped, Target};
-use crate::node::ports::{self, ANY_PORT};
-use crate::node::{agent, create, new_server, stop, systemd, units};
+use crate::node::listen::{Stopped, Target};
+use crate::node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
+use crate::node::readiness::{
+    self, MONITOR_COUNTS, READY_TIMEOUT, known_outlook, no_majority, role, unseen,
+    wait_until_all_works,
+};
+use crate::node::{agent, stop, systemd, units};
 use crate::text::print;
-use crate::types::{MonitorRole, ServerState, Width, limits};
-use crate::wire::admin::{MonitorStatus, Outlook, Status};
-use crate::wire::agent::{UnitState, UnitStatus};
+use crate::types::{Width, limits};
+use crate::wire::admin::Status;
 use crate::wire::machines::Machine;
-
-/// How long everything may take until it is ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long servers that are up may take to say what they have before it is reported that they have not.
-const INVENTORY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it is looked at meanwhile.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// What the monitors are as long as nobody says otherwise.
-const MONITOR_COUNTS: [&str; 3] = ["1", "3", "5"];
 
 /// Create, start and mount a cluster on this machine.
 ///
@@ -111,7 +102,14 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let mountpoints = mountpoints(&dir, &arguments.mount)?;
     make_dir(dir.root(), 0o755)?;
     let lock = dir.lock()?;
-    let Prepared { ports, stopped } = prepare(&dir, arguments, asked, &mountpoints)?;
+    let Arguments { servers, data, parity, .. } = *arguments;
+    let shape = Shape {
+        servers,
+        data,
+        parity,
+        monitors: arguments.monitors.as_deref().map(str::parse).transpose()?,
+    };
+    let Prepared { ports, stopped } = prepare(&dir, shape, asked, &mountpoints)?;
     let before: Vec<Unit> = dir.running().into_iter().map(|(unit, _)| unit).collect();
     admin::block_on(async {
         let mut supervision = supervise(&dir, arguments, stopped).await?;
@@ -133,149 +131,6 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let unseen = unseen(&dir)?;
         supervision.stay(&dir, &[broken, unseen].concat()).await
     })
-}
-
-/// The mountpoints as absolute paths, made where they are not there.
-///
-/// One where a mount of this cluster runs is not looked at: the mount would answer only when its monitor is
-/// there, which may be what is to be started.
-fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
-    let before = dir.mounts().unwrap_or_default();
-    let mut found = Vec::new();
-    for path in wanted {
-        let path = match fuse::resolve(path) {
-            Ok(path) if dir.process(&mount_unit(&path).name).is_some() => path,
-            resolved => {
-                make_mountpoint(path)?;
-                let nonempty =
-                    resolved.is_ok_and(|path| before.iter().any(|mount| mount.at == path));
-                fuse::usable(path, fuse::Wanted { nonempty, ..fuse::Wanted::default() })?
-            }
-        };
-        found.push(path);
-    }
-    Ok(found)
-}
-
-/// A directory with all that is wanted in it.
-struct Prepared {
-    /// Those of all that is to be started, kept for it as long as this lives.
-    ports: Vec<ReservedPort>,
-    /// What was stopped, to be started elsewhere.
-    stopped: Stopped,
-}
-
-/// Makes the cluster, or checks that it is the one that is wanted, and adds what is missing.
-fn prepare(
-    dir: &NodeDir,
-    arguments: &Arguments,
-    asked: Option<Target>,
-    mount: &[PathBuf],
-) -> anyhow::Result<Prepared> {
-    let (begun, servers) = match dir.exists() {
-        true => (None, check_shape(dir, arguments)?),
-        false => {
-            let (begun, servers) = begin(dir, arguments)?;
-            (Some(begun), servers)
-        }
-    };
-    create::add_agent(dir, ANY_PORT)?;
-    let monitors = arguments.monitors.as_deref().map_or(Ok(1), str::parse)?;
-    create::add_monitors(dir, monitors, ANY_PORT)?;
-    let servers = u32::try_from(servers)?;
-    // Each counts as failing by itself, unless the directory is that of a node: so a cluster of one machine shows what
-    // several do.
-    let common = new_server::common_domain(dir)?;
-    let domain = |name: &str| common.clone().unwrap_or_else(|| name.to_owned());
-    create::add_servers(dir, servers, domain, |_| ANY_PORT.to_owned())?;
-    if let Some(begun) = begun {
-        begun.found(dir, None)?;
-    }
-    add_mounts(dir, mount)?;
-    make_dir(&dir.run(), 0o755)?;
-    make_dir(&dir.logs(), 0o755)?;
-    let stopped = match asked.or_else(|| Target::of_node(dir)) {
-        Some(target) => listen::settle(dir, &target)?,
-        None => Stopped::Nothing,
-    };
-    Ok(Prepared { ports: ports::settle(dir)?, stopped })
-}
-
-/// How many servers an existing cluster is to have.
-fn check_shape(dir: &NodeDir, arguments: &Arguments) -> anyhow::Result<usize> {
-    if arguments.data.is_some() || arguments.parity.is_some() {
-        let width = ClusterFile::load(dir.root())?.width();
-        let wanted = Width {
-            data: arguments.data.unwrap_or(width.data),
-            parity: arguments.parity.unwrap_or(width.parity),
-        };
-        if wanted != width {
-            bail!(
-                "the cluster in {} was made with stripes of {width}, which cannot be changed here: leave out --data and --parity (`okapifs volume set MNT` changes that)",
-                dir.root().display(),
-            );
-        }
-    }
-    let there = dir.live_monitors()?.len();
-    let monitors: Option<usize> = arguments.monitors.as_deref().map(str::parse).transpose()?;
-    if monitors.is_some_and(|wanted| wanted < there) {
-        bail!("the cluster has {there} monitors; `okapifs monitor remove` removes one");
-    }
-    let there = dir.live_servers()?.len();
-    let servers = arguments.servers.map_or(there, |wanted| wanted as usize);
-    if servers < there {
-        bail!("the cluster has {there} servers; `okapifs server drain`, then `remove` removes one");
-    }
-    Ok(servers)
-}
-
-/// Begins a new cluster; how many servers it is to have.
-fn begin(dir: &NodeDir, arguments: &Arguments) -> anyhow::Result<(create::Begun, usize)> {
-    if dir.has_agent() {
-        bail!(
-            "{0} belongs to a machine that joined a cluster: `okapifs agent {0}` runs its processes (systemd does that if it is installed), and `okapifs mount` mounts the cluster",
-            dir.root().display()
-        );
-    }
-    let width = Width { data: arguments.data.unwrap_or(2), parity: arguments.parity.unwrap_or(1) };
-    let servers = arguments.servers.unwrap_or(3) as usize;
-    if width.parity > 0 && servers < 2 {
-        bail!(
-            "with one server nothing can be stored twice; use --servers 2 or more, or --parity 0"
-        );
-    }
-    Ok((create::begin(dir, width, ANY_PORT)?, servers))
-}
-
-/// A mount that died stays there until the next one is.
-fn make_mountpoint(path: &Path) -> anyhow::Result<()> {
-    if fuse::is_dead(path) { Ok(()) } else { make_dir(path, 0o755) }
-}
-
-/// Adds mounts to those of the node; the mountpoints of all of them are there then. To a file that cannot be read nothing is
-/// added, and [`mistyped`] says so.
-fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
-    let Ok(mut mount) = dir.mounts() else { return Ok(()) };
-    for known in &mount {
-        if dir.process(&mount_unit(&known.at).name).is_none() {
-            make_mountpoint(&known.at)?;
-        }
-    }
-    let known: Vec<PathBuf> = mount.iter().map(|mount| mount.at.clone()).collect();
-    let added = mountpoints.iter().filter(|at| !known.contains(at));
-    mount.extend(added.map(|at| MountEntry { at: at.clone(), ..MountEntry::default() }));
-    if mount.len() == known.len() {
-        return Ok(());
-    }
-    MountsFile { mount }.save(dir.root())
-}
-
-/// What keeps nothing else from working, and is not as its file is to have it. (What members cannot read they say themselves.)
-fn mistyped(dir: &NodeDir) -> Vec<String> {
-    let mounts =
-        dir.mounts().err().map(|error| format!("{error:#}: none of its entries is mounted"));
-    let agent = AgentFile::load(&dir.agent()).err().map(|error| format!("{error:#}"));
-    mounts.into_iter().chain(agent).collect()
 }
 
 /// Sees to it that an agent runs and knows the directory as it is now.
@@ -358,133 +213,6 @@ impl Supervision {
     }
 }
 
-/// Waits until the agent says of everything that it works, and the monitors of every server. A cluster outlives
-/// some of its processes, so what fails is only waited for as long as for the others; a sentence for each.
-async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
-    let since = Instant::now();
-    let agent = agent(dir, since).await?;
-    loop {
-        let mut units = agent.status().await?;
-        // Nobody needs the janitor or the pages to begin.
-        units.retain(|unit| {
-            unit.state != UnitState::Retired
-                && !matches!(role(unit), Some(Role::Janitor | Role::Gui))
-        });
-        let (failed, others): (Vec<_>, Vec<_>) = units.iter().partition(|unit| has_failed(unit));
-        let broken: Vec<String> = failed
-            .iter()
-            .map(|unit| {
-                format!("{} does not work, and is being retried: {}", unit.name, unit.trouble)
-            })
-            .collect();
-        let lost = failed.iter().find(|unit| role(unit) == Some(Role::Monitor));
-        let has_others = others.iter().any(|unit| role(unit) == Some(Role::Monitor));
-        if let Some(lost) = lost.filter(|_| !has_others) {
-            bail!("{} does not work: {}", lost.name, lost.trouble);
-        }
-        let Some(late) = others.iter().find(|unit| unit.state != UnitState::Up) else {
-            let servers = others.iter().filter(|unit| role(unit) == Some(Role::Server));
-            let servers = servers.map(|unit| unit.name.clone()).collect();
-            return match (wait_for_members(dir, servers).await, broken.is_empty()) {
-                (Err(_), false) => bail!("{}", broken.join("; ")),
-                (waited, _) => waited.map(|()| broken),
-            };
-        };
-        if since.elapsed() > READY_TIMEOUT {
-            let (name, log) = (&late.name, dir.log_file(&late.name));
-            let late = format!(
-                "{name} is not ready after {} s; see {}",
-                READY_TIMEOUT.as_secs(),
-                log.display()
-            );
-            // Servers and mounts are late when the monitors have no leader.
-            let cause = ask_status(dir).await.err().map(|error| format!("{error:#}"));
-            bail!("{}", Vec::from_iter(broken.into_iter().chain([late]).chain(cause)).join("; "));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Resolves, with the reason, if the monitors that are left start but elect no leader. They may be
-/// enough: the missing ones may have been removed in order.
-async fn no_majority(dir: &NodeDir) -> anyhow::Error {
-    let asked = async {
-        let agent = agent(dir, Instant::now()).await?;
-        let is_starting = |unit: &UnitStatus| {
-            role(unit) == Some(Role::Monitor)
-                && matches!(unit.state, UnitState::Due | UnitState::Starting)
-        };
-        while agent.status().await?.iter().any(is_starting) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        ask_status(dir).await
-    };
-    match asked.await {
-        Ok(_) => std::future::pending().await,
-        Err(error) => error,
-    }
-}
-
-async fn ask_status(dir: &NodeDir) -> anyhow::Result<Status> {
-    Admin::connect(&find::configured(&dir.client())?).await?.status().await
-}
-
-/// The mounts that work, and that whoever has called this does not see; a sentence for each.
-fn unseen(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
-    let mut mounts = dir.mounts().unwrap_or_default();
-    mounts.retain(|mount| dir.process(&mount_unit(&mount.at).name).is_some());
-    let mut unseen = Vec::new();
-    for mount in mounts {
-        if !fuse::is_seen(&mount.at)? {
-            unseen.push(format!(
-                "{} is mounted, but not for this command: something else is mounted over it, or the agent runs in another mount namespace (`okapifs down {}`, then up again here)",
-                mount.at.display(),
-                dir.root().display()
-            ));
-        }
-    }
-    Ok(unseen)
-}
-
-/// The agent, as soon as it answers. A cluster that was off for months has expired certificates only, until its
-/// monitor runs.
-async fn agent(dir: &NodeDir, since: Instant) -> anyhow::Result<AgentLink> {
-    loop {
-        match AgentLink::connect(dir).await {
-            Ok(Some(link)) => return Ok(link),
-            Ok(None) if since.elapsed() > READY_TIMEOUT => bail!("the agent does not answer"),
-            Err(error) if since.elapsed() > READY_TIMEOUT => return Err(error),
-            _ => tokio::time::sleep(POLL_INTERVAL).await,
-        }
-    }
-}
-
-fn role(unit: &UnitStatus) -> Option<Role> {
-    node_dir::unit(&unit.name).map(|unit| unit.role)
-}
-
-/// Whether it may never work.
-fn has_failed(unit: &UnitStatus) -> bool {
-    unit.failures > 0 && unit.state != UnitState::Up
-}
-
-/// Waits until the monitors themselves say that these servers are up, and that all monitors vote that are to.
-async fn wait_for_members(dir: &NodeDir, servers: Vec<String>) -> anyhow::Result<()> {
-    let cluster = find::configured(&dir.client())?;
-    let since = Instant::now();
-    loop {
-        let missing = match missing(dir, &cluster, &servers).await {
-            Ok(None) => return Ok(()),
-            Ok(Some(missing)) => missing,
-            Err(error) => format!("{error:#}"),
-        };
-        if since.elapsed() > READY_TIMEOUT {
-            bail!("the cluster does not work: {missing}; see {}", dir.logs().display());
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// How other machines join.
 async fn invite(
     dir: &NodeDir,
@@ -513,53 +241,6 @@ async fn invite(
         ));
     }
     Ok(())
-}
-
-/// What the monitors still wait for.
-async fn missing(
-    dir: &NodeDir,
-    cluster: &find::Cluster,
-    servers: &[String],
-) -> anyhow::Result<Option<String>> {
-    let status = Admin::connect(cluster).await?.status().await?;
-    // Machines that join are told where the monitors say that they are.
-    let here = units::own_monitors(dir)?;
-    let has_moved = |monitor: &&MonitorStatus| {
-        let mut here = here.iter().filter(|(name, _)| *name == monitor.name);
-        monitor.state == ServerState::Up
-            && here.any(|(_, listen)| !leads_to(listen, &monitor.address))
-    };
-    if let Some(monitor) = status.monitors.iter().find(has_moved) {
-        return Ok(Some(format!("{} is still known by its old address", monitor.name)));
-    }
-    let is_up = |name: &&String| {
-        let mut servers = status.servers.iter();
-        servers.any(|server| server.name == **name && server.state == ServerState::Up)
-    };
-    if let Some(name) = servers.iter().find(|name| !is_up(name)) {
-        return Ok(Some(format!("{name} did not register")));
-    }
-    // Of an even number one waits for another.
-    let learns = |monitor: &&MonitorStatus| {
-        monitor.role == MonitorRole::Learner && monitor.state == ServerState::Up
-    };
-    let learner = status.monitors.iter().find(learns);
-    let learner =
-        learner.filter(|_| MONITOR_COUNTS.contains(&status.monitors.len().to_string().as_str()));
-    Ok(learner.map(|monitor| format!("{} does not vote yet", monitor.name)))
-}
-
-/// What can be lost, as soon as all servers have said what they have: they do so when they start.
-async fn known_outlook(admin: &Admin) -> anyhow::Result<Option<Outlook>> {
-    let since = Instant::now();
-    loop {
-        let outlook = admin.outlook(&[]).await?;
-        let is_known = outlook.as_ref().is_none_or(|outlook| outlook.unsure.is_empty());
-        if is_known || since.elapsed() > INVENTORY_TIMEOUT {
-            return Ok(outlook);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// What runs, where, and what to try.
@@ -620,7 +301,7 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
 
 /// A link to the pages, if the agent runs them: it may be told not to, or be of an older release.
 async fn link(dir: &NodeDir) -> anyhow::Result<Option<String>> {
-    let units = agent(dir, Instant::now()).await?.status().await?;
+    let units = readiness::agent(dir, Instant::now()).await?.status().await?;
     match units.iter().any(|unit| role(unit) == Some(Role::Gui)) {
         true => links::get(dir).await.map(Some),
         false => Ok(None),

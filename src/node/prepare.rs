@@ -1,0 +1,166 @@
+//! Prepares the directory of `okapifs up`: creates the cluster, or adds the members and mounts that
+//! it lacks.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+
+use super::listen::{self, Stopped, Target};
+use super::ports::{self, ANY_PORT};
+use super::{create, new_server};
+use crate::config::node_dir::{NodeDir, make_dir, mount_unit};
+use crate::config::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
+use crate::env::system::ReservedPort;
+use crate::fuse;
+use crate::types::Width;
+
+/// The size that the user asked for. `None` keeps the current value, or selects the default.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
+    pub(crate) servers: Option<u32>,
+    pub(crate) monitors: Option<u32>,
+    pub(crate) data: Option<u8>,
+    pub(crate) parity: Option<u8>,
+}
+
+/// The mountpoints as absolute paths, made where they are not there.
+///
+/// One where a mount of this cluster runs is not looked at: the mount would answer only when its monitor is
+/// there, which may be what is to be started.
+pub(crate) fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
+    let before = dir.mounts().unwrap_or_default();
+    let mut found = Vec::new();
+    for path in wanted {
+        let path = match fuse::resolve(path) {
+            Ok(path) if dir.process(&mount_unit(&path).name).is_some() => path,
+            resolved => {
+                make_mountpoint(path)?;
+                let nonempty =
+                    resolved.is_ok_and(|path| before.iter().any(|mount| mount.at == path));
+                fuse::usable(path, fuse::Wanted { nonempty, ..fuse::Wanted::default() })?
+            }
+        };
+        found.push(path);
+    }
+    Ok(found)
+}
+
+/// A directory with all that is wanted in it.
+pub(crate) struct Prepared {
+    /// Those of all that is to be started, kept for it as long as this lives.
+    pub(crate) ports: Vec<ReservedPort>,
+    /// What was stopped, to be started elsewhere.
+    pub(crate) stopped: Stopped,
+}
+
+/// Makes the cluster, or checks that it is the one that is wanted, and adds what is missing.
+pub(crate) fn prepare(
+    dir: &NodeDir,
+    shape: Shape,
+    asked: Option<Target>,
+    mount: &[PathBuf],
+) -> anyhow::Result<Prepared> {
+    let (begun, servers) = match dir.exists() {
+        true => (None, check_shape(dir, shape)?),
+        false => {
+            let (begun, servers) = begin(dir, shape)?;
+            (Some(begun), servers)
+        }
+    };
+    create::add_agent(dir, ANY_PORT)?;
+    let monitors = shape.monitors.unwrap_or(1);
+    create::add_monitors(dir, monitors, ANY_PORT)?;
+    let servers = u32::try_from(servers)?;
+    // Each counts as failing by itself, unless the directory is that of a node: so a cluster of one machine shows what
+    // several do.
+    let common = new_server::common_domain(dir)?;
+    let domain = |name: &str| common.clone().unwrap_or_else(|| name.to_owned());
+    create::add_servers(dir, servers, domain, |_| ANY_PORT.to_owned())?;
+    if let Some(begun) = begun {
+        begun.found(dir, None)?;
+    }
+    add_mounts(dir, mount)?;
+    make_dir(&dir.run(), 0o755)?;
+    make_dir(&dir.logs(), 0o755)?;
+    let stopped = match asked.or_else(|| Target::of_node(dir)) {
+        Some(target) => listen::settle(dir, &target)?,
+        None => Stopped::Nothing,
+    };
+    Ok(Prepared { ports: ports::settle(dir)?, stopped })
+}
+
+/// How many servers an existing cluster is to have.
+fn check_shape(dir: &NodeDir, shape: Shape) -> anyhow::Result<usize> {
+    if shape.data.is_some() || shape.parity.is_some() {
+        let width = ClusterFile::load(dir.root())?.width();
+        let wanted = Width {
+            data: shape.data.unwrap_or(width.data),
+            parity: shape.parity.unwrap_or(width.parity),
+        };
+        if wanted != width {
+            bail!(
+                "the cluster in {} was made with stripes of {width}, which cannot be changed here: leave out --data and --parity (`okapifs volume set MNT` changes that)",
+                dir.root().display(),
+            );
+        }
+    }
+    let there = dir.live_monitors()?.len();
+    if shape.monitors.is_some_and(|wanted| (wanted as usize) < there) {
+        bail!("the cluster has {there} monitors; `okapifs monitor remove` removes one");
+    }
+    let there = dir.live_servers()?.len();
+    let servers = shape.servers.map_or(there, |wanted| wanted as usize);
+    if servers < there {
+        bail!("the cluster has {there} servers; `okapifs server drain`, then `remove` removes one");
+    }
+    Ok(servers)
+}
+
+/// Begins a new cluster; how many servers it is to have.
+fn begin(dir: &NodeDir, shape: Shape) -> anyhow::Result<(create::Begun, usize)> {
+    if dir.has_agent() {
+        bail!(
+            "{0} belongs to a machine that joined a cluster: `okapifs agent {0}` runs its processes (systemd does that if it is installed), and `okapifs mount` mounts the cluster",
+            dir.root().display()
+        );
+    }
+    let width = Width { data: shape.data.unwrap_or(2), parity: shape.parity.unwrap_or(1) };
+    let servers = shape.servers.unwrap_or(3) as usize;
+    if width.parity > 0 && servers < 2 {
+        bail!(
+            "with one server nothing can be stored twice; use --servers 2 or more, or --parity 0"
+        );
+    }
+    Ok((create::begin(dir, width, ANY_PORT)?, servers))
+}
+
+/// A mount that died stays there until the next one is.
+fn make_mountpoint(path: &Path) -> anyhow::Result<()> {
+    if fuse::is_dead(path) { Ok(()) } else { make_dir(path, 0o755) }
+}
+
+/// Adds mounts to those of the node; the mountpoints of all of them are there then. To a file that cannot be read nothing is
+/// added, and [`mistyped`] says so.
+fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
+    let Ok(mut mount) = dir.mounts() else { return Ok(()) };
+    for known in &mount {
+        if dir.process(&mount_unit(&known.at).name).is_none() {
+            make_mountpoint(&known.at)?;
+        }
+    }
+    let known: Vec<PathBuf> = mount.iter().map(|mount| mount.at.clone()).collect();
+    let added = mountpoints.iter().filter(|at| !known.contains(at));
+    mount.extend(added.map(|at| MountEntry { at: at.clone(), ..MountEntry::default() }));
+    if mount.len() == known.len() {
+        return Ok(());
+    }
+    MountsFile { mount }.save(dir.root())
+}
+
+/// What keeps nothing else from working, and is not as its file is to have it. (What members cannot read they say themselves.)
+pub(crate) fn mistyped(dir: &NodeDir) -> Vec<String> {
+    let mounts =
+        dir.mounts().err().map(|error| format!("{error:#}: none of its entries is mounted"));
+    let agent = AgentFile::load(&dir.agent()).err().map(|error| format!("{error:#}"));
+    mounts.into_iter().chain(agent).collect()
+}

@@ -1,0 +1,200 @@
+//! Waits until a node's processes work, and explains why they do not.
+
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+
+use super::units;
+use crate::admin::Admin;
+use crate::admin::agent_link::AgentLink;
+use crate::agent::stages::Role;
+use crate::config::address::leads_to;
+use crate::config::find;
+use crate::config::node_dir::{self, NodeDir, mount_unit};
+use crate::fuse;
+use crate::types::{MonitorRole, ServerState};
+use crate::wire::admin::{MonitorStatus, Outlook, Status};
+use crate::wire::agent::{UnitState, UnitStatus};
+
+/// How long everything may take until it is ready.
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long servers that are up may take to say what they have before it is reported that they have not.
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often it is looked at meanwhile.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// What the monitors are as long as nobody says otherwise.
+pub(crate) const MONITOR_COUNTS: [&str; 3] = ["1", "3", "5"];
+
+/// Waits until the agent says of everything that it works, and the monitors of every server. A cluster outlives
+/// some of its processes, so what fails is only waited for as long as for the others; a sentence for each.
+pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
+    let since = Instant::now();
+    let agent = agent(dir, since).await?;
+    loop {
+        let mut units = agent.status().await?;
+        // Nobody needs the janitor or the pages to begin.
+        units.retain(|unit| {
+            unit.state != UnitState::Retired
+                && !matches!(role(unit), Some(Role::Janitor | Role::Gui))
+        });
+        let (failed, others): (Vec<_>, Vec<_>) = units.iter().partition(|unit| has_failed(unit));
+        let broken: Vec<String> = failed
+            .iter()
+            .map(|unit| {
+                format!("{} does not work, and is being retried: {}", unit.name, unit.trouble)
+            })
+            .collect();
+        let lost = failed.iter().find(|unit| role(unit) == Some(Role::Monitor));
+        let has_others = others.iter().any(|unit| role(unit) == Some(Role::Monitor));
+        if let Some(lost) = lost.filter(|_| !has_others) {
+            bail!("{} does not work: {}", lost.name, lost.trouble);
+        }
+        let Some(late) = others.iter().find(|unit| unit.state != UnitState::Up) else {
+            let servers = others.iter().filter(|unit| role(unit) == Some(Role::Server));
+            let servers = servers.map(|unit| unit.name.clone()).collect();
+            return match (wait_for_members(dir, servers).await, broken.is_empty()) {
+                (Err(_), false) => bail!("{}", broken.join("; ")),
+                (waited, _) => waited.map(|()| broken),
+            };
+        };
+        if since.elapsed() > READY_TIMEOUT {
+            let (name, log) = (&late.name, dir.log_file(&late.name));
+            let late = format!(
+                "{name} is not ready after {} s; see {}",
+                READY_TIMEOUT.as_secs(),
+                log.display()
+            );
+            // Servers and mounts are late when the monitors have no leader.
+            let cause = ask_status(dir).await.err().map(|error| format!("{error:#}"));
+            bail!("{}", Vec::from_iter(broken.into_iter().chain([late]).chain(cause)).join("; "));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Resolves, with the reason, if the monitors that are left start but elect no leader. They may be
+/// enough: the missing ones may have been removed in order.
+pub(crate) async fn no_majority(dir: &NodeDir) -> anyhow::Error {
+    let asked = async {
+        let agent = agent(dir, Instant::now()).await?;
+        let is_starting = |unit: &UnitStatus| {
+            role(unit) == Some(Role::Monitor)
+                && matches!(unit.state, UnitState::Due | UnitState::Starting)
+        };
+        while agent.status().await?.iter().any(is_starting) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        ask_status(dir).await
+    };
+    match asked.await {
+        Ok(_) => std::future::pending().await,
+        Err(error) => error,
+    }
+}
+
+async fn ask_status(dir: &NodeDir) -> anyhow::Result<Status> {
+    Admin::connect(&find::configured(&dir.client())?).await?.status().await
+}
+
+/// The mounts that work, and that whoever has called this does not see; a sentence for each.
+pub(crate) fn unseen(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
+    let mut mounts = dir.mounts().unwrap_or_default();
+    mounts.retain(|mount| dir.process(&mount_unit(&mount.at).name).is_some());
+    let mut unseen = Vec::new();
+    for mount in mounts {
+        if !fuse::is_seen(&mount.at)? {
+            unseen.push(format!(
+                "{} is mounted, but not for this command: something else is mounted over it, or the agent runs in another mount namespace (`okapifs down {}`, then up again here)",
+                mount.at.display(),
+                dir.root().display()
+            ));
+        }
+    }
+    Ok(unseen)
+}
+
+/// The agent, as soon as it answers. A cluster that was off for months has expired certificates only, until its
+/// monitor runs.
+pub(crate) async fn agent(dir: &NodeDir, since: Instant) -> anyhow::Result<AgentLink> {
+    loop {
+        match AgentLink::connect(dir).await {
+            Ok(Some(link)) => return Ok(link),
+            Ok(None) if since.elapsed() > READY_TIMEOUT => bail!("the agent does not answer"),
+            Err(error) if since.elapsed() > READY_TIMEOUT => return Err(error),
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+pub(crate) fn role(unit: &UnitStatus) -> Option<Role> {
+    node_dir::unit(&unit.name).map(|unit| unit.role)
+}
+
+/// Whether it may never work.
+fn has_failed(unit: &UnitStatus) -> bool {
+    unit.failures > 0 && unit.state != UnitState::Up
+}
+
+/// Waits until the monitors themselves say that these servers are up, and that all monitors vote that are to.
+async fn wait_for_members(dir: &NodeDir, servers: Vec<String>) -> anyhow::Result<()> {
+    let cluster = find::configured(&dir.client())?;
+    let since = Instant::now();
+    loop {
+        let missing = match missing(dir, &cluster, &servers).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(missing)) => missing,
+            Err(error) => format!("{error:#}"),
+        };
+        if since.elapsed() > READY_TIMEOUT {
+            bail!("the cluster does not work: {missing}; see {}", dir.logs().display());
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// What the monitors still wait for.
+async fn missing(
+    dir: &NodeDir,
+    cluster: &find::Cluster,
+    servers: &[String],
+) -> anyhow::Result<Option<String>> {
+    let status = Admin::connect(cluster).await?.status().await?;
+    // Machines that join are told where the monitors say that they are.
+    let here = units::own_monitors(dir)?;
+    let has_moved = |monitor: &&MonitorStatus| {
+        let mut here = here.iter().filter(|(name, _)| *name == monitor.name);
+        monitor.state == ServerState::Up
+            && here.any(|(_, listen)| !leads_to(listen, &monitor.address))
+    };
+    if let Some(monitor) = status.monitors.iter().find(has_moved) {
+        return Ok(Some(format!("{} is still known by its old address", monitor.name)));
+    }
+    let is_up = |name: &&String| {
+        let mut servers = status.servers.iter();
+        servers.any(|server| server.name == **name && server.state == ServerState::Up)
+    };
+    if let Some(name) = servers.iter().find(|name| !is_up(name)) {
+        return Ok(Some(format!("{name} did not register")));
+    }
+    // Of an even number one waits for another.
+    let learns = |monitor: &&MonitorStatus| {
+        monitor.role == MonitorRole::Learner && monitor.state == ServerState::Up
+    };
+    let learner = status.monitors.iter().find(learns);
+    let learner =
+        learner.filter(|_| MONITOR_COUNTS.contains(&status.monitors.len().to_string().as_str()));
+    Ok(learner.map(|monitor| format!("{} does not vote yet", monitor.name)))
+}
+
+/// What can be lost, as soon as all servers have said what they have: they do so when they start.
+pub(crate) async fn known_outlook(admin: &Admin) -> anyhow::Result<Option<Outlook>> {
+    let since = Instant::now();
+    loop {
+        let outlook = admin.outlook(&[]).await?;
+        let is_known = outlook.as_ref().is_none_or(|outlook| outlook.unsure.is_empty());
+        if is_known || since.elapsed() > INVENTORY_TIMEOUT {
+            return Ok(outlook);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
