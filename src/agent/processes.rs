@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use crate::env::system::files::remove_if_exists;
 use crate::env::system::lock::{BirthLock, LockError};
 
 /// How often a state is looked at while waiting for it to change.
@@ -253,10 +254,7 @@ impl Launch {
 
     fn spawn(&self, start: u64, lock: &BirthLock) -> io::Result<Child> {
         let run_file = self.run_file();
-        match fs::remove_file(&run_file) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_exists(&run_file)?;
         let log = File::options().create(true).append(true).open(&self.log_file)?;
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).arg("--ready").arg(run_file);
@@ -398,10 +396,7 @@ pub(super) fn forget_aside(run_dir: &Path, name: &str, pid: u32) {
 
 fn remove_all(run_dir: &Path, name: &str) -> io::Result<()> {
     for path in [run_file(run_dir, name), birth_file(run_dir, name)] {
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_exists(&path)?;
     }
     Ok(())
 }
@@ -472,8 +467,7 @@ pub(crate) fn in_own_session(command: &mut Command) {
 
 /// Has this process begin a session of its own, unless it leads a group of processes already.
 pub(crate) fn leave_session() {
-    // SAFETY: it takes nothing and changes no memory.
-    unsafe { libc::setsid() };
+    rustix::process::setsid().ok();
 }
 
 /// The last line of a log that is not empty, without what the logger puts before a message.

@@ -352,10 +352,8 @@ impl Noise {
 
 /// Asks the kernel to drop a file's clean pages, so that a read asks the filesystem.
 fn forget_cached(file: &File) {
-    // SAFETY: the descriptor is open for the length of the call, which touches no memory of ours.
-    let result = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
-    if result != 0 {
-        log::debug!("the page cache keeps the file: error {result}");
+    if let Err(error) = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed) {
+        log::debug!("the page cache keeps the file: {error}");
     }
 }
 

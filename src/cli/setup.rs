@@ -11,7 +11,7 @@ use clap_complete::Shell;
 
 use super::man;
 use crate::config::node_dir::make_dir;
-use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
+use crate::env::system::files::{EXECUTABLE, PUBLIC, remove_if_exists, write_atomic};
 use crate::node::systemd;
 use crate::text::print;
 
@@ -52,7 +52,6 @@ enum Content {
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let root = &arguments.root;
-    let work = if arguments.remove { remove } else { install };
     // /sbin is /usr/sbin on Debian, so the helpers there are the package's own.
     let keeps_helpers = arguments.remove
         && fs::symlink_metadata(root.join(PACKAGED)).is_ok_and(|program| program.is_file());
@@ -60,8 +59,12 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         if keeps_helpers && part.path.starts_with("sbin/") {
             continue;
         }
-        work(&root.join(&part.path), &part)
-            .context("setup is incomplete; fix that, and run it again as root")?;
+        let path = root.join(&part.path);
+        let done = match arguments.remove {
+            true => remove_if_exists(&path).map_err(anyhow::Error::from),
+            false => install(&path, &part),
+        };
+        done.context("setup is incomplete; fix that, and run it again as root")?;
     }
     if root == Path::new("/") {
         systemd::reload()?;
@@ -132,15 +135,8 @@ fn install(path: &Path, part: &Part) -> anyhow::Result<()> {
         Content::File { bytes, .. } if fs::read(path).is_ok_and(|there| there == *bytes) => Ok(()),
         Content::File { bytes, mode } => Ok(write_atomic(path, bytes, *mode)?),
         Content::Link(target) => {
-            remove(path, part)?;
+            remove_if_exists(path)?;
             symlink(target, path).with_context(|| format!("{} cannot be created", path.display()))
         }
-    }
-}
-
-fn remove(path: &Path, _: &Part) -> anyhow::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("{} cannot be removed", path.display())),
     }
 }

@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd;
 use anyhow::{Context, bail};
 
 use super::find::{self, DEFAULT_PORT};
+use crate::wire::machines::host;
 
 /// An address of the internet to which nobody ever answers (RFC 5737): good to ask which way out there is.
 const SOMEWHERE: &str = "192.0.2.1:9";
@@ -127,8 +128,7 @@ pub(crate) fn leads_to(listen: &str, address: &str) -> bool {
 
 /// Refuses an address that others could not reach: they are told the one that is listened at.
 pub(crate) fn refuse_wildcard(listen: &str) -> anyhow::Result<()> {
-    let host = listen.rsplit_once(':').map_or(listen, |(host, _)| host);
-    if matches!(host, "" | "0.0.0.0" | "[::]" | "*") {
+    if matches!(host(listen), "" | "0.0.0.0" | "[::]" | "*") {
         bail!(
             "other machines cannot reach `listen = {listen:?}`; set it to this machine's own address"
         );

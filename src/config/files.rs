@@ -104,11 +104,10 @@ impl ClusterFile {
 }
 
 /// `monitor.toml`: how a monitor runs.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MonitorFile {
     /// Its id; absent until it is a member.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) id: Option<u64>,
     /// `host:port` where it listens and where others reach it; port 0 lets the system choose.
     pub(crate) listen: String,
@@ -116,33 +115,22 @@ pub(crate) struct MonitorFile {
     #[serde(default)]
     pub(crate) monitors: Vec<String>,
     /// `host:port` of the agent that starts it.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) agent: Option<String>,
     /// For how many seconds a monitor is missed before another takes its place; 0 leaves that to people.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "values::seconds",
-        default
-    )]
+    #[serde(deserialize_with = "values::seconds", default)]
     pub(crate) replace_after_s: Option<u64>,
     /// For how many seconds a server is missed before all that it had is made anew on others; 0 leaves that to people.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "values::seconds",
-        default
-    )]
+    #[serde(deserialize_with = "values::seconds", default)]
     pub(crate) rebuild_after_s: Option<u64>,
     /// The same, in days, for a lent server that has said goodbye.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::days", default)]
+    #[serde(deserialize_with = "values::days", default)]
     pub(crate) away_days: Option<u32>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub(crate) removed: bool,
     /// The level above which the cluster is not to go while this monitor is in it.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) hold_level: Option<u32>,
     /// What the cluster is to be that it founds; absent once there is one.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) new_cluster: Option<ClusterFile>,
 }
 
@@ -170,18 +158,7 @@ impl ConfigFile for MonitorFile {
 impl MonitorFile {
     /// What a new monitor begins with; it joins those of `monitors`.
     pub(crate) fn new(listen: String, monitors: Vec<String>) -> Self {
-        Self {
-            id: None,
-            listen,
-            monitors,
-            agent: None,
-            replace_after_s: None,
-            rebuild_after_s: None,
-            away_days: None,
-            removed: false,
-            hold_level: None,
-            new_cluster: None,
-        }
+        Self { listen, monitors, ..Self::default() }
     }
 
     /// How long a server that has said goodbye is waited for; `None`: for ever.
@@ -191,7 +168,7 @@ impl MonitorFile {
 }
 
 /// `server.toml`: how a storage server runs.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ServerFile {
     /// The cluster's id.
@@ -199,27 +176,22 @@ pub(crate) struct ServerFile {
     /// `host:port` where it listens; port 0 lets the system choose.
     pub(crate) listen: String,
     /// `host:port` where others reach it, when that is not `listen`.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) advertise: Option<String>,
     /// Its failure domain: no two shards of a stripe share one.
     pub(crate) domain: String,
     /// `host:port` of the monitors.
     pub(crate) monitors: Vec<String>,
     /// Bytes that its shards may take; all of its disk when absent.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::size", default)]
+    #[serde(deserialize_with = "values::size", default)]
     pub(crate) capacity_bytes: Option<u64>,
     /// How much of its time it gives to rebuilding lost shards while clients are served, in per cent.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "values::per_cent",
-        default
-    )]
+    #[serde(deserialize_with = "values::per_cent", default)]
     pub(crate) rebuild_share: Option<u64>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub(crate) removed: bool,
     /// In so many days every block is read once; 0: never.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "values::days", default)]
+    #[serde(deserialize_with = "values::days", default)]
     pub(crate) scrub_days: Option<u32>,
 }
 
@@ -252,17 +224,7 @@ impl ServerFile {
         domain: String,
         monitors: Vec<String>,
     ) -> Self {
-        Self {
-            cluster: cluster.to_string(),
-            listen,
-            advertise: None,
-            domain,
-            monitors,
-            capacity_bytes: None,
-            rebuild_share: None,
-            removed: false,
-            scrub_days: None,
-        }
+        Self { cluster: cluster.to_string(), listen, domain, monitors, ..Self::default() }
     }
 
     /// In how long every block is read once; `None`: never.
@@ -304,7 +266,6 @@ pub(crate) struct AgentFile {
     #[serde(default = "yes")]
     pub(crate) spare: bool,
     /// The file that is kept for node_exporter, if any.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) metrics: Option<PathBuf>,
     /// Whether it runs the pages for a browser. Written only if not: older releases refuse keys that they do not know.
     #[serde(skip_serializing_if = "Clone::clone", default = "yes")]

@@ -98,8 +98,7 @@ pub(crate) fn own_config() -> PathBuf {
 
 /// Where run files and run-locks are kept unless told otherwise: gone after a reboot, as what they tell of is.
 pub(crate) fn default_run_dir() -> PathBuf {
-    // SAFETY: geteuid(2) cannot fail and touches no memory.
-    let root = unsafe { libc::geteuid() } == 0;
+    let root = rustix::process::geteuid().is_root();
     match std::env::var_os("XDG_RUNTIME_DIR") {
         Some(dir) if !root && !dir.as_bytes().is_empty() => Path::new(&dir).join("okapifs"),
         _ if root => PathBuf::from("/run/okapifs"),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::collect;
 use crate::config::node_dir::NodeDir;
 use crate::config::{AgentFile, ConfigFile};
-use crate::env::system::files::{PUBLIC, write_atomic};
+use crate::env::system::files::{PUBLIC, remove_if_exists, write_atomic};
 
 /// How often the file is written ...
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -58,10 +58,7 @@ pub(crate) fn remove_left(node: &NodeDir) {
 }
 
 fn remove(file: &Path) {
-    match std::fs::remove_file(file) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            log::warn!("{} has stale metrics: remove it: {error}", file.display());
-        }
-        _ => {}
+    if let Err(error) = remove_if_exists(file) {
+        log::warn!("{error}; remove it, because its metrics are stale");
     }
 }

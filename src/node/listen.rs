@@ -18,6 +18,7 @@ use crate::config::node_dir::{AGENT, NodeDir};
 use crate::config::{AgentFile, ConfigFile, MonitorFile, ServerFile};
 use crate::env::system::ReservedPort;
 use crate::text::print;
+use crate::wire::machines::host;
 
 /// More than a node has members.
 const PORTS_MAX: u32 = 1100;
@@ -73,7 +74,7 @@ impl Target {
     }
 
     fn is_met_by(&self, listen: &str) -> bool {
-        let host = listen.rsplit_once(':').map_or(listen, |(host, _)| host);
+        let host = host(listen);
         let is_reached = || NodeAddress::parse(host).is_ok_and(|address| !address.is_loopback());
         host == self.address.host() || (!self.is_asked && is_reached())
     }

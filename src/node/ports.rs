@@ -21,6 +21,7 @@ use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::ReservedPort;
 use crate::text::print;
+use crate::wire::machines::host;
 
 /// Where processes listen that have no port yet.
 pub(crate) const ANY_PORT: &str = "127.0.0.1:0";
@@ -107,8 +108,7 @@ fn settle_one<F: ConfigFile>(
             }
         }
     }
-    let host = listen.rsplit_once(':').map_or(listen.as_str(), |(host, _)| host);
-    let port = free(host).with_context(|| format!("{name} cannot listen"))?;
+    let port = free(host(listen)).with_context(|| format!("{name} cannot listen"))?;
     *listen = port.address().to_owned();
     chosen.push(port);
     file.save(home)
@@ -122,7 +122,6 @@ fn tell_all(dir: &NodeDir) -> anyhow::Result<()> {
     let here: Vec<String> = files.map(|file| file.listen).collect();
     // The addresses of lost monitors stay, to show what is missing.
     let are_known = here.len() == names.len() && !LocalMonitors::of(dir).are_mostly_gone();
-    let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
     let mut hosts: Vec<_> = here.iter().map(|address| host(address)).collect();
     hosts.push(host(ANY_PORT));
     // Those of other machines stay: where they are the agent learns.

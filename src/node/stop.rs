@@ -10,6 +10,7 @@ use super::systemd;
 use crate::agent::processes::{Running, Stopped};
 use crate::agent::stages::{self, Role, Unit};
 use crate::config::node_dir::{AGENT, NodeDir, mount_unit};
+use crate::env::system::files::remove_if_exists;
 use crate::fuse;
 use crate::mount::flush_status::{FlushWaiter, Occasion};
 use crate::text::print;
@@ -35,7 +36,7 @@ pub(crate) fn agent(dir: &NodeDir) -> anyhow::Result<()> {
     agent
         .stop(STOP_TIMEOUT * 3)
         .with_context(|| format!("the agent (process {}) cannot be stopped", agent.pid))?;
-    remove_run_file(dir, AGENT)
+    Ok(remove_if_exists(&dir.run_file(AGENT))?)
 }
 
 /// Stops processes in order: mounts, servers, monitors; each stage at the same time.
@@ -81,7 +82,7 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
     if let Some(at) = at {
         fuse::clear_dead(&at)?;
     }
-    remove_run_file(dir, &unit.name)
+    Ok(remove_if_exists(&dir.run_file(&unit.name))?)
 }
 
 /// Where that process is mounted or is to be: one that is not ready has not said it, and what was killed before it may still be
@@ -96,13 +97,4 @@ fn mountpoint(dir: &NodeDir, unit: &Unit, process: &Running) -> Option<PathBuf> 
     let mount =
         dir.mounts().unwrap_or_default().into_iter().find(|mount| mount_unit(&mount.at) == *unit);
     mount.map(|mount| mount.at)
-}
-
-fn remove_run_file(dir: &NodeDir, name: &str) -> anyhow::Result<()> {
-    match fs::remove_file(dir.run_file(name)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("the run file of {name} cannot be removed"))
-        }
-        _ => Ok(()),
-    }
 }

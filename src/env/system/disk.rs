@@ -110,13 +110,7 @@ impl Disk for SystemDisk {
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
-        let root = File::open(&self.root)?;
-        // SAFETY: all zeros is a value of this plain C struct.
-        let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
-        // SAFETY: the descriptor is open and `stat` is ours to fill.
-        if unsafe { libc::fstatvfs(root.as_raw_fd(), &raw mut stat) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        let stat = rustix::fs::fstatvfs(File::open(&self.root)?)?;
         Ok(DiskSpace {
             total_bytes: stat.f_blocks * stat.f_frsize,
             free_bytes: stat.f_bavail * stat.f_frsize,
@@ -214,12 +208,7 @@ pub(crate) fn forget_pages(file: &File, offset: u64) -> io::Result<()> {
         // What was lost is what is to be forgotten.
         log::warn!("the disk did not store all data written to a file: {error}");
     }
-    let offset = signed(offset)?;
-    // SAFETY: the descriptor is open; the call touches no memory of ours.
-    match unsafe { libc::posix_fadvise(file.as_raw_fd(), offset, 0, libc::POSIX_FADV_DONTNEED) } {
-        0 => Ok(()),
-        errno => Err(io::Error::from_raw_os_error(errno)),
-    }
+    Ok(rustix::fs::fadvise(file, offset, None, rustix::fs::Advice::DontNeed)?)
 }
 
 fn signed(value: u64) -> io::Result<libc::off_t> {

@@ -30,6 +30,21 @@ pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<(
     })
 }
 
+/// Removes a file. It is not an error if the file does not exist.
+///
+/// # Errors
+///
+/// Those of unlink(2), with the path in the message.
+pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            let message = format!("{} cannot be removed: {error}", path.display());
+            Err(io::Error::new(error.kind(), message))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Makes the entries of a directory durable: files created, renamed or removed there.
 ///
 /// # Errors

@@ -125,13 +125,10 @@ impl Turns {
     /// Those of open(2) and flock(2).
     pub(crate) fn try_take(&self) -> io::Result<Option<Turn>> {
         let root = File::open(&self.root)?;
-        // SAFETY: the descriptor is open for the length of the call, which touches no memory of ours.
-        match unsafe { libc::flock(root.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } {
-            0 => Ok(Some(Turn { _root: root })),
-            _ => match io::Error::last_os_error() {
-                error if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-                error => Err(error),
-            },
+        match root.try_lock() {
+            Ok(()) => Ok(Some(Turn { _root: root })),
+            Err(std::fs::TryLockError::WouldBlock) => Ok(None),
+            Err(std::fs::TryLockError::Error(error)) => Err(error),
         }
     }
 }
