@@ -58,7 +58,7 @@ const AT_HOME: &[(&str, &[&str])] = &[
             "cli/",
         ],
     ),
-    ("clap", &["cli/"]),
+    ("clap", &["agent/daemon.rs", "cli/"]),
     ("indicatif", &["text/", "admin/check.rs", "cli/"]),
     ("reed_solomon_erasure", &["codec/"]),
     ("axum", &["gui/"]),

@@ -4,6 +4,9 @@
 //! every second of downtime counts. A process that fails repeatedly does not recover sooner with
 //! more retries, and its log should stay readable. So the delay doubles, starting at 1 s. After the
 //! fifth failure within ten minutes it is 30 s, and an administrator should investigate.
+//!
+//! The agent and the lender of a mount restart processes in this way. A mount's guard uses only the
+//! doubling [`delay`], because its attempts fail quickly and harmlessly while the cluster boots.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,6 +19,11 @@ const FIRST_DELAY: Duration = Duration::from_secs(1);
 const LAST_DELAY: Duration = Duration::from_secs(30);
 /// From this many remembered failures on the last delay counts.
 const FAILURES_MAX: usize = 5;
+
+/// Returns the delay before a retry, after that many earlier delays.
+pub(crate) fn delay(earlier: usize) -> Duration {
+    (FIRST_DELAY * (1 << earlier.min(16))).min(LAST_DELAY)
+}
 
 /// The failures of one thing.
 #[derive(Clone, Debug, Default)]
@@ -32,7 +40,7 @@ impl Backoff {
         self.failures.push_back(now);
         let pause = match self.failures.len() {
             1 => Duration::ZERO,
-            count if count < FAILURES_MAX => FIRST_DELAY * (1 << (count - 2)),
+            count if count < FAILURES_MAX => delay(count - 2),
             _ => LAST_DELAY,
         };
         pause * u32::try_from(75 + random % 51).expect("at most 125") / 100

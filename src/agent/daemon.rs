@@ -1,13 +1,60 @@
 //! The lifecycle of a daemon process: its async runtime, the run file that signals readiness, and
 //! shutdown.
 
-use std::path::PathBuf;
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use tokio::sync::watch;
 
+use super::metrics;
 use super::processes::Running;
+use crate::env::metrics::Page;
+use crate::env::system::files::remove_if_exists;
 use crate::env::system::panics;
+use crate::env::system::run_socket::Responder;
+
+/// The arguments with which an agent starts a daemon. A daemon that is started by hand has none.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct Daemon {
+    /// Write {pid, started, address, start} to this file once the process is ready.
+    #[arg(long = "ready", hide = true, value_name = "FILE")]
+    pub(crate) run_file: Option<PathBuf>,
+
+    /// The sequence number that the agent gave this start.
+    #[arg(long, hide = true, value_name = "N")]
+    pub(crate) start: Option<u64>,
+}
+
+impl Daemon {
+    /// Tells the agent that this process is ready at `address`.
+    pub(crate) fn write_run_file(&self, address: impl Display) -> anyhow::Result<()> {
+        let Some(path) = &self.run_file else { return Ok(()) };
+        Running::this_process(address.to_string(), self.start.unwrap_or(0))
+            .and_then(|this| this.write(path))
+            .with_context(|| format!("{} cannot be written", path.display()))
+    }
+
+    /// Like [`Self::write_run_file`], for a process that can serve its peers without that file.
+    pub(crate) fn announce(&self, address: SocketAddr) {
+        log::info!("ready at {address}");
+        if let Err(error) = self.write_run_file(address) {
+            log::error!("{error:#}");
+        }
+    }
+
+    /// Removes the run file after a clean shutdown.
+    pub(crate) fn retract(&self) -> anyhow::Result<()> {
+        Ok(self.run_file.as_deref().map_or(Ok(()), remove_if_exists)?)
+    }
+
+    /// Serves the metrics of the monitor or server whose directory is `home`, beside its run file.
+    pub(crate) fn serve_metrics(&self, home: &Path, add: fn(&mut Page)) -> Option<Responder> {
+        let unit = home.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        metrics::serve(self.run_file.as_ref()?.parent()?, unit, add)
+    }
+}
 
 /// The runtime of a process that serves.
 pub(crate) fn serving_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
@@ -42,31 +89,4 @@ pub(crate) async fn until_asked<T>(
     log::info!("asked to end");
     end.send_replace(true);
     Ok(serving.await)
-}
-
-/// What a role calls when it is ready: writes its run file.
-pub(crate) fn announce(
-    run_file: Option<PathBuf>,
-    start: u64,
-) -> impl FnOnce(std::net::SocketAddr) + Send + 'static {
-    move |address| {
-        log::info!("ready at {address}");
-        let Some(path) = run_file else { return };
-        let this = Running::this_process(address.to_string(), start);
-        let written = this.and_then(|this| this.write(&path));
-        if let Err(error) = written {
-            log::error!("{} cannot be written: {error}", path.display());
-        }
-    }
-}
-
-/// Removes the run file of a process that ends in good order.
-pub(crate) fn retract(run_file: Option<PathBuf>) -> anyhow::Result<()> {
-    let Some(path) = run_file else { return Ok(()) };
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("{} cannot be removed", path.display()))
-        }
-        _ => Ok(()),
-    }
 }

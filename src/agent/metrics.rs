@@ -6,20 +6,11 @@ use crate::env::metrics::Page;
 use crate::env::system::consumption;
 use crate::env::system::run_socket::{Question, Responder};
 
-/// The name of the unit that has this directory: monitors and servers are called as theirs.
-pub(crate) fn unit_of(dir: &Path) -> String {
-    dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-/// The directory of the run files, of which that is one. Whoever starts a process by hand writes none.
-pub(crate) fn run_dir(run_file: Option<&PathBuf>) -> Option<&Path> {
-    run_file?.parent()
-}
-
-/// Answers, as the unit of that name, until it is dropped. `add` adds what a process of its kind counts. Without it everything else
-/// works, so a failure is only noted. Must run in a tokio runtime.
-pub(crate) fn tell(
-    run_dir: Option<&Path>,
+/// Serves the metrics of the process called `unit` until the result is dropped. `add` appends the
+/// metrics of its role. The process works without them, so a failure is only logged. Must run in a
+/// tokio runtime.
+pub(crate) fn serve(
+    run_dir: &Path,
     unit: String,
     add: impl Fn(&mut Page) + Send + 'static,
 ) -> Option<Responder> {
@@ -29,7 +20,7 @@ pub(crate) fn tell(
         add(&mut page);
         page.text().into_bytes()
     };
-    match Responder::start(run_dir?, Question::Figures, answer) {
+    match Responder::start(run_dir, Question::Figures, answer) {
         Ok(responder) => Some(responder),
         Err(error) => {
             log::warn!("the metrics of this process cannot be queried: {error}");

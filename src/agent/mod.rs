@@ -21,6 +21,8 @@
 //!   all events.
 //! * [`processes`] starts, identifies and stops processes. `pidfd` detects their exit. `probes`
 //!   checks that they respond, and answers those checks for a mount.
+//! * [`daemon`] and [`metrics`] are the supervised side: how a process reports that it is ready,
+//!   serves its metrics and shuts down.
 //! * [`starts`] stores the start numbers on disk. They are the agent's only persistent state.
 //! * `heartbeats` tells the monitors that the node is up, and creates a monitor when one is lost
 //!   elsewhere.

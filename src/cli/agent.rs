@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use tokio::sync::watch;
 
-use crate::agent::daemon::{serving_runtime, until_asked};
+use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
 use crate::config::find;
 use crate::config::node_dir::{AGENT, NodeDir};
 use crate::node::{agent, stop};
@@ -28,21 +28,16 @@ pub(super) struct Arguments {
     #[command(flatten)]
     restarts: super::options::Restarts,
 
-    /// Write {pid, started, address, start} to this file once the agent accepts requests.
-    #[arg(long, hide = true, value_name = "FILE")]
-    ready: Option<PathBuf>,
-
-    /// The sequence number of this start. Ignored, because an agent's own starts are not counted.
-    #[arg(long, hide = true, value_name = "N", default_value_t = 0)]
-    start: u64,
+    #[command(flatten)]
+    daemon: Daemon,
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let dir = NodeDir::new(&arguments.dir)?;
-    let ready = arguments.ready.clone().unwrap_or_else(|| dir.run_file(AGENT));
+    let ready = arguments.daemon.run_file.clone().unwrap_or_else(|| dir.run_file(AGENT));
     serving_runtime()?.block_on(async {
         let (end, shutdown) = watch::channel(false);
-        let serving = agent::serve(&dir, arguments.restarts.into(), &ready, shutdown);
+        let serving = agent::serve(&dir, arguments.restarts.into(), ready, shutdown);
         until_asked(serving, end).await?
     })?;
     match arguments.stop_all {

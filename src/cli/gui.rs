@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 
 use crate::agent;
-use crate::agent::daemon::{announce, asked_to_end, retract};
-use crate::agent::metrics::tell;
+use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
 use crate::config::find;
 use crate::config::node_dir::{GUI, NodeDir};
 use crate::gui::machine::ThisMachine;
@@ -29,13 +28,8 @@ pub(super) struct Arguments {
     #[arg(long, hide = true, value_name = "DIR")]
     node: Option<PathBuf>,
 
-    /// Write {pid, started, address, start} to this file once the process is ready.
-    #[arg(long, hide = true, value_name = "FILE")]
-    ready: Option<PathBuf>,
-
-    /// The sequence number that the agent gave this start.
-    #[arg(long, hide = true, value_name = "N", default_value_t = 0)]
-    start: u64,
+    #[command(flatten)]
+    daemon: Daemon,
 }
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
@@ -83,11 +77,11 @@ async fn print_link(machine: ThisMachine) -> anyhow::Result<()> {
 async fn serve_node(dir: &NodeDir, arguments: &Arguments) -> anyhow::Result<()> {
     let server = bind(ThisMachine::new(Some(dir.client()), None)).await?;
     let _answering = agent::answer(&dir.run())?;
-    let _telling = tell(Some(&dir.run()), GUI.to_owned(), |_| {});
+    let _metrics = agent::metrics::serve(&dir.run(), GUI.to_owned(), |_| {});
     let _giving = links::give(dir, server.links())?;
-    announce(arguments.ready.clone(), arguments.start)(server.address());
+    arguments.daemon.announce(server.address());
     serve(server).await?;
-    retract(arguments.ready.clone())
+    arguments.daemon.retract()
 }
 
 async fn bind(machine: ThisMachine) -> anyhow::Result<Server> {

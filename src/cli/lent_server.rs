@@ -14,9 +14,8 @@ use crate::config::address::NodeAddress;
 use crate::config::{ClientFile, ConfigFile, ServerFile};
 use crate::env::system::lock::LockError;
 use crate::mount::lender::LentDir;
+use crate::node::run_lent_server;
 use crate::server::{self, Config, RunError};
-
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Run a client's lent server until the client's last mount ends.
 ///
@@ -28,63 +27,5 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let dir = LentDir::of(&arguments.config_dir);
-    let Some(file) = dir.file()? else { return Ok(()) };
-    // Those that the mounts have learnt of.
-    let monitors = ClientFile::in_force(&arguments.config_dir, &[])?.0.monitors;
-    let config =
-        Config { monitors, says_goodbye: true, ..super::server::config(dir.path(), &file)? };
-    let (wanted, (is_unwanted, unwanted)) = (dir.wanted()?, oneshot::channel());
-    let waiting = move || is_unwanted.send(wanted.lock());
-    thread::Builder::new().spawn(waiting).context("no thread can be started")?;
-    let (end, mut shutdown) = watch::channel(false);
-    let watching = async {
-        tokio::select! {
-            locked = unwanted => log::info!("no mount needs it any longer: {locked:?}"),
-            () = outdated(&dir, &file) => log::info!("its program or its configuration is another"),
-        }
-        end.send_replace(true);
-        std::future::pending().await
-    };
-    let serving = async {
-        let listen = tokio::select! {
-            listen = address(&config) => listen,
-            _ = shutdown.wait_for(|is_over| *is_over) => return Ok(()),
-        };
-        let ready = |address, _| log::info!("ready at {address}");
-        server::run(Config { listen, ..config }, ready, shutdown).await
-    };
-    let ended = serving_runtime()?.block_on(async {
-        tokio::select! {
-            ended = until_asked(serving, end.clone()) => ended,
-            never = watching => never,
-        }
-    })?;
-    match ended {
-        // Another mount has started one at the same moment.
-        Err(RunError::Lock(LockError::Held { .. })) => Ok(()),
-        ended => super::server::note_end(dir.path(), ended),
-    }
-}
-
-/// Resolves when a mount would start another one than this.
-async fn outdated(dir: &LentDir, file: &ServerFile) {
-    let is_replaced = || std::env::current_exe().is_ok_and(|program| !program.exists());
-    while dir.file().is_ok_and(|now| now.as_ref() == Some(file)) && !is_replaced() {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-    }
-}
-
-/// Where it listens. Such a machine may have another address each day, and none for a moment after it has slept.
-async fn address(config: &Config) -> String {
-    let any = config.listen.parse().ok().filter(|at: &SocketAddr| at.ip().is_unspecified());
-    let Some(any) = any.filter(|_| config.advertise.is_none()) else {
-        return config.listen.clone();
-    };
-    loop {
-        match config.monitors.iter().find_map(|monitor| NodeAddress::towards(monitor).ok()) {
-            Some(here) => return format!("{}:{}", here.host(), any.port()),
-            None => tokio::time::sleep(LOOK_INTERVAL).await,
-        }
-    }
+    run_lent_server::run(&arguments.config_dir)
 }

@@ -10,21 +10,15 @@ use tokio::sync::watch;
 use super::options::RunOptions;
 use super::options::consent::Consent;
 use crate::admin::{self, Admin, machines, tables};
-use crate::agent::daemon::{announce, retract, serving_runtime, until_asked};
-use crate::agent::metrics::{run_dir, tell, unit_of};
 use crate::config::address::refuse_wildcard;
 use crate::config::node_dir::NodeDir;
 use crate::config::{AgentFile, ClusterFile, ConfigFile, MonitorFile, find};
 use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
 use crate::node::new_monitor;
+use crate::node::run_monitor;
 use crate::text::print;
 use crate::types::{Incarnation, MonitorId};
 use crate::wire::admin::{Request, Status};
-
-/// For how long a monitor is missed before another takes its place, unless the file says otherwise.
-const REPLACE_AFTER_S: u64 = 600;
-/// For how long a server is missed before what it had is made anew on others, unless monitor.toml says otherwise.
-const REBUILD_AFTER_S: u64 = 900;
 
 /// Manage the monitors, which store all file metadata.
 #[derive(clap::Subcommand, Debug)]
@@ -108,7 +102,7 @@ pub(super) struct Replace {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
-        Command::Run(arguments) => serve_dir(arguments),
+        Command::Run(Run { dir, run }) => run_monitor::run(dir, &run.set, &run.daemon),
         Command::List => list(cluster),
         Command::Add(arguments) => add(arguments, cluster),
         Command::Remove(arguments) => remove(arguments, cluster),
@@ -211,98 +205,4 @@ fn replace(Replace { name, by, consent }: &Replace, cluster: Option<&str>) -> an
         Ok(())
     })?;
     create(&dir, by)
-}
-
-fn serve_dir(arguments: &Run) -> anyhow::Result<()> {
-    let (file, _) = MonitorFile::in_force(&arguments.dir, &arguments.run.set)?;
-    if file.removed {
-        bail!(
-            "the monitor in {0} was removed from the cluster and cannot come back: remove {0}; `okapifs monitor add` makes another",
-            arguments.dir.display()
-        );
-    }
-    let config = config(arguments, &file)?;
-    refuse_wildcard(&file.listen)?;
-    serving_runtime()?.block_on(serve(config, arguments.run.ready.clone()))
-}
-
-fn config(arguments: &Run, file: &MonitorFile) -> anyhow::Result<Config> {
-    let credentials = find::credentials(&arguments.dir)?;
-    let found = |new: &ClusterFile| -> anyhow::Result<Bootstrap> {
-        let (cluster, certified) = (new.id()?, credentials.identity().cluster);
-        if certified != cluster {
-            bail!(
-                "{} belongs to cluster {cluster}, but its certificate is for cluster {certified}; they were mixed up",
-                arguments.dir.display()
-            );
-        }
-        Ok(Bootstrap {
-            cluster,
-            incarnation: Incarnation(new.incarnation),
-            width: new.width(),
-            min_copies: new.min_copies,
-        })
-    };
-    let bootstrap = file.new_cluster.as_ref().map(found).transpose()?;
-    if file.id.is_none() && bootstrap.is_none() && file.monitors.is_empty() {
-        bail!(
-            "{} has neither an `id` nor `monitors`: write the addresses of the cluster's monitors into {}",
-            arguments.dir.display(),
-            MonitorFile::NAME
-        );
-    }
-    let dir = arguments.dir.clone();
-    Ok(Config {
-        dir: arguments.dir.clone(),
-        listen: file.listen.clone(),
-        id: file.id.map(MonitorId),
-        monitors: file.monitors.clone(),
-        agent: file.agent.clone(),
-        replace_after: timeout(file.replace_after_s.unwrap_or(REPLACE_AFTER_S)),
-        rebuild_after: timeout(file.rebuild_after_s.unwrap_or(REBUILD_AFTER_S)),
-        away_max: file.away_max(),
-        start: arguments.run.start,
-        hold_level: file.hold_level,
-        credentials,
-        bootstrap,
-        remember: Box::new(move |milestone| {
-            remember(&dir, milestone).map_err(|error| io::Error::other(format!("{error:#}")))
-        }),
-    })
-}
-
-/// 0 stands for ever.
-fn timeout(seconds: u64) -> Option<Duration> {
-    (seconds > 0).then(|| Duration::from_secs(seconds))
-}
-
-/// Keeps in monitor.toml what must not be forgotten.
-fn remember(dir: &Path, milestone: Milestone) -> anyhow::Result<()> {
-    let mut file = MonitorFile::load(dir)?;
-    match milestone {
-        Milestone::Member(id) => file.id = Some(id.0),
-        Milestone::Founded => file.new_cluster = None,
-    }
-    file.save(dir)
-}
-
-/// Keeps in monitor.toml that there is no point in starting it again: its agent does not.
-fn mark_removed(dir: &Path) -> anyhow::Result<()> {
-    let mut file = MonitorFile::load(dir)?;
-    file.removed = true;
-    file.save(dir)
-}
-
-async fn serve(config: Config, run_file: Option<PathBuf>) -> anyhow::Result<()> {
-    let (end, shutdown) = watch::channel(false);
-    let dir = config.dir.clone();
-    let _telling = tell(run_dir(run_file.as_ref()), unit_of(&dir), monitor::metrics::page);
-    let ready = announce(run_file.clone(), config.start);
-    let serving = monitor::run(config, ready, shutdown);
-    let ended = until_asked(serving, end).await?;
-    if let Err(RunError::Removed { .. }) = &ended {
-        mark_removed(&dir)?;
-    }
-    ended.with_context(|| format!("the monitor in {} cannot continue", dir.display()))?;
-    retract(run_file)
 }

@@ -10,22 +10,16 @@ use super::options::consent::Consent;
 use crate::admin::duties::{self, change};
 use crate::admin::machines::{self, Intent};
 use crate::admin::{self, Admin, tables};
-use crate::agent::daemon::{announce, retract, serving_runtime, until_asked};
-use crate::agent::metrics::{run_dir, tell, unit_of};
 use crate::config::address::refuse_wildcard;
 use crate::config::node_dir::NodeDir;
 use crate::config::{ConfigFile, ServerFile, find};
 use crate::node::new_server;
+use crate::node::run_server;
 use crate::server::{self, Config, JoinError, RunError};
 use crate::text::{print, words};
 use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
 use crate::wire::admin::{Request, ServerStatus, listed};
 use crate::wire::lending;
-
-/// How much of its time a server gives to making lost shards anew while clients are served, unless server.toml says
-/// otherwise; in per cent. Clients are to keep nine tenths of their speed, and who waits for one small block after another
-/// loses somewhat more than this.
-const REBUILD_SHARE: u64 = 7;
 
 /// Manage the storage servers, which store file data as shards.
 #[derive(clap::Subcommand, Debug)]
@@ -157,7 +151,8 @@ pub(super) struct AllowDeleting {
 
 /// Run a storage server until it is stopped.
 ///
-/// `okapifs init` or `okapifs up` creates the server's directory.
+/// `okapifs init`, `okapifs join`, `okapifs up` or `okapifs server add` creates the server's
+/// directory.
 #[derive(clap::Args, Debug)]
 pub(super) struct Run {
     /// The server's directory.
@@ -174,7 +169,7 @@ fn weight(text: &str) -> Result<u16, String> {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
-        Command::Run(arguments) => serve_dir(arguments),
+        Command::Run(Run { dir, run }) => run_server::run(dir, &run.set, &run.daemon),
         Command::List => {
             let cluster = find::cluster(cluster)?;
             let status = admin::block_on(async { Admin::connect(&cluster).await?.status().await })?;
@@ -293,61 +288,4 @@ fn assign(name: &str, duty: ServerDuty, cluster: Option<&str>) -> anyhow::Result
 
 fn each(names: &[String], sentence: impl Fn(&str) -> String) {
     names.iter().for_each(|name| print::line(sentence(name)));
-}
-
-fn serve_dir(arguments: &Run) -> anyhow::Result<()> {
-    let (file, _) = ServerFile::in_force(&arguments.dir, &arguments.run.set)?;
-    if file.removed {
-        bail!(
-            "the server in {0} was removed from the cluster: remove {0}",
-            arguments.dir.display()
-        );
-    }
-    refuse_wildcard(file.advertise.as_ref().unwrap_or(&file.listen))?;
-    let config = config(&arguments.dir, &file)?;
-    serving_runtime()?.block_on(serve(config, arguments))
-}
-
-pub(super) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
-    let credentials = find::credentials(dir)?;
-    let (cluster, certified) = (file.id()?, credentials.identity().cluster);
-    if certified != cluster {
-        bail!(
-            "{} belongs to cluster {cluster}, but its certificate is for cluster {certified}; they were mixed up",
-            dir.display()
-        );
-    }
-    Ok(Config {
-        dir: std::path::absolute(dir)?,
-        listen: file.listen.clone(),
-        advertise: file.advertise.clone(),
-        domain: file.domain.clone(),
-        monitors: file.monitors.clone(),
-        credentials,
-        capacity: file.capacity_bytes,
-        sharers: new_server::sharers(dir)?,
-        rebuild_share: u32::try_from(file.rebuild_share.unwrap_or(REBUILD_SHARE)).unwrap_or(100),
-        scrub: file.scrub(),
-        says_goodbye: false,
-    })
-}
-
-async fn serve(config: Config, arguments: &Run) -> anyhow::Result<()> {
-    let (end, shutdown) = watch::channel(false);
-    let dir = config.dir.clone();
-    let run_file = arguments.run.ready.as_ref();
-    let _telling = tell(run_dir(run_file), unit_of(&dir), server::metrics::page);
-    let announce = announce(arguments.run.ready.clone(), arguments.run.start);
-    let serving = server::run(config, |address, _| announce(address), shutdown);
-    let ended = until_asked(serving, end).await?;
-    note_end(&dir, ended)?;
-    retract(arguments.run.ready.clone())
-}
-
-/// One that was removed is not started again.
-pub(super) fn note_end(dir: &Path, ended: Result<(), RunError>) -> anyhow::Result<()> {
-    if let Err(RunError::Join(JoinError::Removed)) = &ended {
-        ServerFile { removed: true, ..ServerFile::load(dir)? }.save(dir)?;
-    }
-    ended.with_context(|| format!("the server in {} cannot continue", dir.display()))
 }

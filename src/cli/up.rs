@@ -158,7 +158,7 @@ async fn supervise(
     let (dir, policy) = (dir.clone(), arguments.restarts.into());
     let agent =
         tokio::spawn(
-            async move { agent::serve(&dir, policy, &dir.run_file(AGENT), shutdown).await },
+            async move { agent::serve(&dir, policy, dir.run_file(AGENT), shutdown).await },
         );
     Ok(Supervision::Here { end, agent })
 }

@@ -11,13 +11,13 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 
 use super::{ClientFile, ConfigFile, running, xattr};
 use crate::crypto::Credentials;
 use crate::env;
 use crate::env::system::LoadError;
-use crate::types::Ino;
+use crate::types::{ClusterId, Ino};
 
 /// Where a machine's own cluster is configured.
 pub(crate) const SYSTEM_CONFIG: &str = "/etc/okapifs";
@@ -205,6 +205,18 @@ pub(crate) fn credentials(dir: &Path) -> anyhow::Result<Credentials> {
             loaded.with_context(|| format!("the credentials in {} cannot be used", tls.display()))
         }
     }
+}
+
+/// The credentials of the member in `dir`, whose configuration file names `cluster`.
+pub(crate) fn credentials_for(dir: &Path, cluster: ClusterId) -> anyhow::Result<Credentials> {
+    let credentials = credentials(dir)?;
+    let certified = credentials.identity().cluster;
+    ensure!(
+        certified == cluster,
+        "{} belongs to cluster {cluster}, but its certificate is for cluster {certified}; they were mixed up",
+        dir.display()
+    );
+    Ok(credentials)
 }
 
 /// `HOST[:PORT][,HOST[:PORT]]…` as `host:port` each; IPv6 addresses are in brackets. `None` when it is not that.

@@ -33,6 +33,7 @@ use tokio::sync::watch;
 
 use super::lender::Lender;
 use crate::client::Fs;
+use crate::env::system::run_socket::Responder;
 
 /// How often it says that it gets on.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -71,37 +72,20 @@ enum Stage {
 /// The process's side; see the module.
 pub(crate) struct FlushReporter {
     stage: watch::Sender<Stage>,
-    listening: tokio::task::JoinHandle<()>,
+    listening: Responder,
 }
 
 impl FlushReporter {
-    /// Answers from now on for the filesystem with that number, `MAJOR:MINOR`. Must run in a tokio runtime.
-    pub(crate) fn listen(device: &str, fs: &Arc<Fs>, lender: Lender) -> io::Result<Self> {
-        let listener = UnixListener::bind_addr(&address(device)?)?;
-        listener.set_nonblocking(true)?;
-        let listener = tokio::net::UnixListener::from_std(listener)?;
-        let (stage, told) = watch::channel(Stage::Mounted);
-        let fs = Arc::clone(fs);
-        let listening = tokio::spawn(async move {
-            loop {
-                match listener.accept().await {
-                    Ok((asker, _)) => {
-                        drop(tokio::spawn(answer(
-                            asker,
-                            Arc::clone(&fs),
-                            lender.clone(),
-                            told.clone(),
-                        )));
-                    }
-                    Err(error) => {
-                        log::debug!("who unmounts was not answered: {error}");
-                        // Without descriptors this would come back at once, for ever.
-                        tokio::time::sleep(PROGRESS_INTERVAL).await;
-                    }
-                }
-            }
-        });
-        Ok(Self { stage, listening })
+    /// Answers from now on for the filesystem with that device number, `MAJOR:MINOR`. The mount
+    /// works without this, so a failure is only logged. Must run in a tokio runtime.
+    pub(crate) fn listen(device: &str, fs: &Arc<Fs>, lender: Lender) -> Option<Self> {
+        let listener = address(device).and_then(|address| UnixListener::bind_addr(&address));
+        let ((stage, told), fs) = (watch::channel(Stage::Mounted), Arc::clone(fs));
+        let answer = move |asker| answer(asker, Arc::clone(&fs), lender.clone(), told.clone());
+        let listening = listener.and_then(|listener| Responder::on(listener, answer));
+        let warn =
+            |error| log::warn!("umount will not be able to wait until all data is saved: {error}");
+        Some(Self { stage, listening: listening.map_err(warn).ok()? })
     }
 
     /// Nobody writes any more.
@@ -112,7 +96,7 @@ impl FlushReporter {
     /// The process is about to end: whoever waits hears what is not safe.
     pub(crate) async fn ends(self, trouble: Option<String>) {
         self.stage.send_replace(Stage::Ended(trouble.unwrap_or_default()));
-        self.listening.abort();
+        drop(self.listening);
         if tokio::time::timeout(CLOSE_TIMEOUT, self.stage.closed()).await.is_err() {
             log::warn!("the umount command is not listening");
         }
@@ -124,37 +108,32 @@ async fn answer(
     fs: Arc<Fs>,
     lender: Lender,
     stage: watch::Receiver<Stage>,
-) {
-    let answered = async {
-        must_be_ours(asker.peer_cred()?.uid())?;
-        let occasion = asker.read_u8().await?;
-        let settled = async {
-            if occasion == Occasion::Resume as u8 {
-                lender.keep();
-                return String::new();
-            }
-            if occasion != Occasion::Suspend as u8 {
-                return settle(&fs, stage).await;
-            }
-            let settled = tokio::time::timeout(SUSPEND_TIMEOUT, settle(&fs, stage)).await;
-            tokio::join!(fs.suspend(), lender.release());
-            settled.unwrap_or_else(|_| {
-                "some written data stays in memory until the machine wakes up".to_owned()
-            })
-        };
-        tokio::pin!(settled);
-        let mut left = fs.unsaved();
-        loop {
-            if let Ok(trouble) = tokio::time::timeout(PROGRESS_INTERVAL, &mut settled).await {
-                return asker.write_all(format!("{trouble}\n").as_bytes()).await;
-            }
-            if std::mem::replace(&mut left, fs.unsaved()) != left {
-                asker.write_all(b".").await?;
-            }
+) -> io::Result<()> {
+    must_be_ours(asker.peer_cred()?.uid())?;
+    let occasion = asker.read_u8().await?;
+    let settled = async {
+        if occasion == Occasion::Resume as u8 {
+            lender.keep();
+            return String::new();
         }
+        if occasion != Occasion::Suspend as u8 {
+            return settle(&fs, stage).await;
+        }
+        let settled = tokio::time::timeout(SUSPEND_TIMEOUT, settle(&fs, stage)).await;
+        tokio::join!(fs.suspend(), lender.release());
+        settled.unwrap_or_else(|_| {
+            "some written data stays in memory until the machine wakes up".to_owned()
+        })
     };
-    if let Err(error) = answered.await {
-        log::debug!("who unmounts was not answered: {error}");
+    tokio::pin!(settled);
+    let mut left = fs.unsaved();
+    loop {
+        if let Ok(trouble) = tokio::time::timeout(PROGRESS_INTERVAL, &mut settled).await {
+            return asker.write_all(format!("{trouble}\n").as_bytes()).await;
+        }
+        if std::mem::replace(&mut left, fs.unsaved()) != left {
+            asker.write_all(b".").await?;
+        }
     }
 }
 
@@ -231,9 +210,7 @@ fn address(device: &str) -> io::Result<SocketAddr> {
 
 /// Anybody may take such a name, and anybody may connect to it.
 fn must_be_ours(peer: u32) -> io::Result<()> {
-    // SAFETY: geteuid(2) cannot fail and touches no memory.
-    let own = unsafe { libc::geteuid() };
-    match peer == own {
+    match peer == rustix::process::geteuid().as_raw() {
         true => Ok(()),
         false => Err(io::Error::from(io::ErrorKind::PermissionDenied)),
     }

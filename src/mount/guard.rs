@@ -24,13 +24,10 @@ use anyhow::Context;
 
 use super::background;
 use super::successor::Predecessor;
+use crate::agent::backoff;
 use crate::agent::processes::in_own_session;
 use crate::env::system::lock::inherit_nothing;
 use crate::fuse;
-
-/// The pause before it is mounted anew, which doubles each time that it fails, and the longest.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Starts one for this process, which mounts anew at that mountpoint as that process would, if they are given. The calling
 /// thread is the one whose end counts.
@@ -76,9 +73,9 @@ fn mount_again(
     at: &Path,
     command: &mut Command,
 ) -> anyhow::Result<()> {
-    let mut pause = RETRY_DELAY;
+    let mut attempts = 0;
     loop {
-        thread::sleep(pause);
+        thread::sleep(backoff::delay(attempts));
         if !connection.cut()? || !fuse::is_dead(at) {
             return Ok(());
         }
@@ -91,7 +88,7 @@ fn mount_again(
             Ok(()) => return Ok(()),
             Err(error) => log::error!("{} is not mounted: {error:#}", at.display()),
         }
-        pause = (2 * pause).min(RETRY_DELAY_MAX);
+        attempts += 1;
     }
 }
 

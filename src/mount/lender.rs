@@ -21,13 +21,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use tokio::sync::oneshot;
 
+use crate::agent::backoff::Backoff;
 use crate::agent::processes::in_own_session;
 use crate::config::{ConfigFile, ServerFile};
+use crate::env::random::{Random, SystemRandom};
 use crate::env::system::lock::RunLock;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a server has failed.
-const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// How long a server may take to say goodbye and end.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 const END_INTERVAL: Duration = Duration::from_millis(20);
@@ -99,7 +99,6 @@ impl Lender {
             config_dir: config_dir.to_owned(),
             wanted: None,
             child: None,
-            not_before: Instant::now(),
         };
         let thread = thread::Builder::new().name("lender".to_owned());
         thread.spawn(move || keeper.run(&told)).context("no thread can be started")?;
@@ -130,19 +129,19 @@ struct Keeper {
     config_dir: PathBuf,
     wanted: Option<File>,
     child: Option<Child>,
-    not_before: Instant,
 }
 
 impl Keeper {
     fn run(mut self, told: &mpsc::Receiver<Order>) {
-        let mut keeps = true;
+        let (mut keeps, since) = (true, Instant::now());
+        let (mut backoff, mut not_before) = (Backoff::default(), Duration::ZERO);
         loop {
             if keeps
-                && Instant::now() >= self.not_before
+                && since.elapsed() >= not_before
                 && let Err(error) = self.look()
             {
                 log::error!("the lent server does not run: {error:#}");
-                self.not_before = Instant::now() + RESTART_DELAY;
+                not_before = since.elapsed() + backoff.failed(since.elapsed(), SystemRandom.u64());
             }
             match told.recv_timeout(LOOK_INTERVAL) {
                 Ok(Order::Keep) => keeps = true,

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::background::hear;
-use crate::agent::daemon::retract;
+use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
 use crate::agent::processes::{RenamedFiles, Running, in_own_session};
 use crate::fuse;
 
@@ -39,8 +39,7 @@ pub(crate) struct Predecessor {
     program: PathBuf,
     /// The first is `mount`.
     arguments: Vec<OsString>,
-    run_file: Option<PathBuf>,
-    is_an_agents: bool,
+    daemon: Daemon,
     /// Where its own files are since somebody took over.
     aside: Mutex<Option<RenamedFiles>>,
     /// Held while a successor is being started.
@@ -66,16 +65,11 @@ pub(crate) fn asks() -> anyhow::Result<Signal> {
 
 impl Predecessor {
     /// Remembers how this process was started: `arguments` mount the same in the background.
-    pub(crate) fn this_process(
-        arguments: Vec<OsString>,
-        run_file: Option<PathBuf>,
-        is_an_agents: bool,
-    ) -> anyhow::Result<Self> {
+    pub(crate) fn this_process(arguments: Vec<OsString>, daemon: Daemon) -> anyhow::Result<Self> {
         Ok(Self {
             program: std::env::current_exe().context("/proc is not mounted")?,
             arguments,
-            run_file,
-            is_an_agents,
+            daemon,
             aside: Mutex::default(),
             trying: tokio::sync::Mutex::default(),
         })
@@ -116,8 +110,8 @@ impl Predecessor {
     /// ended.
     async fn have_succeeded(&self) -> anyhow::Result<u32> {
         let _trying = self.trying.lock().await;
-        let mut aside = match &self.run_file {
-            Some(run_file) if self.is_an_agents => Some(
+        let mut aside = match &self.daemon.run_file {
+            Some(run_file) if self.daemon.start.is_some() => Some(
                 RenamedFiles::step(run_file)
                     .context("the files of this process cannot be renamed")?,
             ),
@@ -159,7 +153,8 @@ impl Predecessor {
         match self.aside.into_inner() {
             Some(aside) => aside.remove().context("the files of this process cannot be removed"),
             // Where no agent looks, the successor has it, under the same name.
-            None => retract(self.run_file.filter(|path| is_ours(path))),
+            None if !self.daemon.run_file.as_deref().is_some_and(is_ours) => Ok(()),
+            None => self.daemon.retract(),
         }
     }
 }

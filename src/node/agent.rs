@@ -1,6 +1,6 @@
 //! Runs a node's agent, either in its own process or inside `okapifs up`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use tokio::sync::watch;
@@ -8,8 +8,7 @@ use tokio::task::JoinSet;
 
 use super::ports::ANY_PORT;
 use super::units;
-use crate::agent::daemon::{announce, retract};
-use crate::agent::metrics::tell;
+use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
 use crate::agent::notify::Notifier;
 use crate::agent::plan::Policy;
 use crate::agent::{self, Config};
@@ -22,7 +21,7 @@ use crate::metrics::exporter;
 pub(crate) async fn serve(
     dir: &NodeDir,
     policy: Policy,
-    ready: &Path,
+    run_file: PathBuf,
     shutdown: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let (listen, metrics) = match AgentFile::in_force(&dir.agent(), &[]) {
@@ -52,22 +51,22 @@ pub(crate) async fn serve(
         policy,
         notifier,
     };
-    let _telling = tell(Some(&dir.run()), "agent".to_owned(), |_| {});
+    let _metrics = agent::metrics::serve(&dir.run(), "agent".to_owned(), |_| {});
     // Ends with this function.
     let mut company = JoinSet::new();
-    let announce = announce(Some(ready.to_owned()), 0);
+    let daemon = Daemon { run_file: Some(run_file), start: None };
     let is_ready = |address, _| {
         // Not earlier: if another agent has the directory, the file is that agent's.
         if let Some(file) = metrics {
             company.spawn(exporter::keep(dir.clone(), file));
         }
-        announce(address);
+        daemon.announce(address);
     };
     agent::run(config, is_ready, shutdown)
         .await
         .with_context(|| format!("the agent of {} cannot run", dir.root().display()))?;
     company.shutdown().await;
-    retract(Some(ready.to_owned()))
+    daemon.retract()
 }
 
 /// Where monitors of this node know their agent; anywhere if none does.

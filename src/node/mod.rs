@@ -1,17 +1,30 @@
-//! Provisions and runs a node.
+//! Provisions a node, and starts and stops its processes.
+//!
+//! | modules | job |
+//! |---|---|
+//! | [`create`], [`join`], [`prepare`] | write the directory of `okapifs init`, `join` and `up` |
+//! | [`new_monitor`], [`new_server`], [`lend`], `enroll` | add a member to an existing machine |
+//! | `ports`, [`listen`], `domains` | assign addresses and failure domains |
+//! | [`agent`], [`units`], [`systemd`] | run the agent, and tell it which processes the node has |
+//! | `run_*` | run one process from its configuration file |
+//! | [`readiness`], [`upgrade`], [`stop`] | wait for, restart and stop the node's processes |
 
 pub(crate) mod agent;
 pub(crate) mod create;
-pub(crate) mod domains;
+mod domains;
 mod enroll;
 pub(crate) mod join;
 pub(crate) mod lend;
 pub(crate) mod listen;
 pub(crate) mod new_monitor;
 pub(crate) mod new_server;
-pub(crate) mod ports;
+mod ports;
 pub(crate) mod prepare;
 pub(crate) mod readiness;
+pub(crate) mod run_janitor;
+pub(crate) mod run_lent_server;
+pub(crate) mod run_monitor;
+pub(crate) mod run_server;
 pub(crate) mod stop;
 pub(crate) mod systemd;
 pub(crate) mod units;

@@ -5,6 +5,7 @@ pub(super) mod policy;
 
 use std::path::PathBuf;
 
+use crate::agent::daemon::Daemon;
 use crate::agent::plan::Policy;
 
 /// The options of `monitor run` and `server run`.
@@ -15,13 +16,8 @@ pub(crate) struct RunOptions {
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
 
-    /// Write {pid, started, address, start} to this file once the process is ready.
-    #[arg(long, hide = true, value_name = "FILE")]
-    pub(crate) ready: Option<PathBuf>,
-
-    /// The sequence number that the agent gave this start.
-    #[arg(long, hide = true, value_name = "N", default_value_t = 0)]
-    pub(crate) start: u64,
+    #[command(flatten)]
+    pub(crate) daemon: Daemon,
 }
 
 /// The restart policy for failed processes.

@@ -1,5 +1,6 @@
 //! Unix sockets through which the processes of one machine query each other. They are named
-//! `PID.KIND` and are in the directory of the run files.
+//! `PID.KIND` and are in the directory of the run files. A mount also has an abstract socket, which
+//! `umount` finds without knowing that directory (`mount::flush_status`).
 
 use std::fs::File;
 use std::io;
@@ -7,8 +8,11 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::{FutureExt, TryFutureExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
+
+use super::files::remove_if_exists;
 
 /// What is asked of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +31,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// A process's answering of a question; ends when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Responder {
-    socket: PathBuf,
+    /// `None` for an abstract socket.
+    socket: Option<PathBuf>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -59,40 +64,46 @@ impl Responder {
         let named = |error: io::Error| {
             io::Error::new(error.kind(), format!("{} cannot be created: {error}", socket.display()))
         };
-        match std::fs::remove_file(&socket) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(named(error)),
-            _ => {}
-        }
-        let listener =
-            File::open(run_dir).and_then(|dir| UnixListener::bind(short(&dir, pid, question)));
-        let listener = listener.map_err(named)?;
-        Ok(Self { task: tokio::spawn(answer_all(listener, answer)), socket })
+        remove_if_exists(&socket)?;
+        let bind = |dir| std::os::unix::net::UnixListener::bind(short(&dir, pid, question));
+        let in_time =
+            move |asker| tokio::time::timeout(FETCH_TIMEOUT, answer(asker)).map(|sent| sent?);
+        let mut responder = Self::on(File::open(run_dir).and_then(bind).map_err(named)?, in_time)?;
+        responder.socket = Some(socket);
+        Ok(responder)
+    }
+
+    /// Answers each connection to `listener` in a task of its own, without a time limit.
+    pub(crate) fn on<F: Future<Output = io::Result<()>> + Send + 'static>(
+        listener: std::os::unix::net::UnixListener,
+        answer: impl Fn(UnixStream) -> F + Send + 'static,
+    ) -> io::Result<Self> {
+        listener.set_nonblocking(true)?;
+        let task = tokio::spawn(answer_all(UnixListener::from_std(listener)?, answer));
+        Ok(Self { socket: None, task })
     }
 }
 
 impl Drop for Responder {
     fn drop(&mut self) {
         self.task.abort();
-        forget_path(&self.socket);
+        self.socket.iter().for_each(|socket| forget_path(socket));
     }
 }
 
-async fn answer_all<F: Future<Output = io::Result<()>>>(
+async fn answer_all<F: Future<Output = io::Result<()>> + Send + 'static>(
     listener: UnixListener,
     answer: impl Fn(UnixStream) -> F,
 ) {
+    let failed = |error: io::Error| log::debug!("a local process was not answered: {error}");
     loop {
-        let answered = match listener.accept().await {
-            Ok((asker, _)) => {
-                let sent = tokio::time::timeout(FETCH_TIMEOUT, answer(asker)).await;
-                sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        match listener.accept().await {
+            Ok((asker, _)) => drop(tokio::spawn(answer(asker).unwrap_or_else(failed))),
+            Err(error) => {
+                failed(error);
+                // Without free descriptors, the next attempt would fail at once too.
+                tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            Err(error) => Err(error),
-        };
-        if let Err(error) = answered {
-            log::debug!("a process of this machine was not answered: {error}");
-            // Without descriptors this would come back at once, for ever.
-            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 }
@@ -137,11 +148,8 @@ pub(crate) fn forget(run_dir: &Path, pid: u32) {
 }
 
 fn forget_path(socket: &Path) {
-    match std::fs::remove_file(socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            log::debug!("{} was not removed: {error}", socket.display());
-        }
-        _ => {}
+    if let Err(error) = remove_if_exists(socket) {
+        log::debug!("{error}");
     }
 }
 

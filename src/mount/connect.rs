@@ -1,0 +1,138 @@
+//! Connects a new mount to the monitors, and decides how long to wait for them.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use tokio::sync::oneshot;
+
+use super::background;
+use super::flush_status::FlushReporter;
+use super::guard;
+use super::lender::Lender;
+use super::options::{Options, Source};
+use super::request::{Launch, Request};
+use super::successor::{self, Predecessor};
+use crate::agent;
+use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::processes::{Running, leave_session};
+use crate::client::{self, ConnectError, Fs};
+use crate::config::find::{self, Cluster, default_run_dir};
+use crate::config::node_dir::{make_dir, mount_unit};
+use crate::config::{ClientFile, ConfigFile, edit};
+use crate::env::system::monitors::MonitorLinks;
+use crate::env::system::run_socket::Responder;
+use crate::fuse;
+use crate::text::print;
+use crate::types::Incarnation;
+use crate::wire::metadata::Refusal;
+
+/// How long the monitors may take to serve a mount that no agent supervises.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long only the monitors named in the source are tried.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// The pause between the attempts of a supervised mount.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no monitor at {0} could serve the mount within {seconds} s: check that one runs there, and that a majority of the monitors is up",
+    seconds = CONNECT_TIMEOUT.as_secs()
+)]
+struct NoService(String);
+
+/// Returns true if [`connect`] failed for a reason that may pass.
+pub(super) fn is_out_of_reach(error: &anyhow::Error) -> bool {
+    error.is::<NoService>() || error.downcast_ref().is_some_and(may_pass)
+}
+
+fn may_pass(error: &ConnectError) -> bool {
+    match error {
+        ConnectError::Unreachable(error) => error.may_pass(),
+        ConnectError::Expired(error) => error.may_pass(),
+        other => matches!(other, ConnectError::Refused(Refusal::NoLeader)),
+    }
+}
+
+/// `others` are the monitors to try if those of `cluster` do not answer.
+pub(super) async fn connect(
+    request: &Request<'_>,
+    cluster: Cluster,
+    others: Vec<String>,
+    at: &Path,
+) -> anyhow::Result<Arc<Fs>> {
+    let Request { options, source, .. } = request;
+    let monitors = cluster.monitors.join(", ");
+    let mut config = client::Config {
+        monitors: cluster.monitors,
+        subdir: source.subdir.clone(),
+        credentials: cluster.credentials,
+        mountpoint: at.to_string_lossy().into_owned(),
+        run_dir: request.run_dir()?,
+        remember: Some(remember_monitors(cluster.config_dir.join(ClientFile::NAME))),
+        config_dir: cluster.config_dir,
+        read_only: options.flags.is_read_only(),
+        no_atime: options.flags.is_no_atime(),
+        sync_on_close: options.sync_on_close,
+    };
+    let cannot = || format!("{} cannot be mounted", source.text);
+    if request.is_supervised() {
+        return connect_when_possible(&config, &options.view).await.with_context(cannot);
+    }
+    let connecting = async {
+        if !others.is_empty() && are_unreachable(&config).await {
+            config.monitors.extend(others);
+        }
+        Fs::connect_with(config, &options.view).await
+    };
+    match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
+        Ok(connected) => connected.with_context(cannot),
+        Err(_) => Err(NoService(monitors).into()),
+    }
+}
+
+/// Whether none of the monitors named in the source answers promptly. One that refuses this client
+/// has answered: its refusal must reach the user, who may have named the wrong cluster.
+async fn are_unreachable(config: &client::Config) -> bool {
+    let credentials = config.credentials.clone();
+    let (links, _notices) = MonitorLinks::start(&config.monitors, credentials, Incarnation(0));
+    match links.connected_at_once(HEAD_START).await {
+        Err(error) if error.may_pass() => {
+            log::warn!("{error}; also trying the other monitors in the configuration");
+            true
+        }
+        _ => false,
+    }
+}
+
+/// Keeps a client's file up to date. (On a node the agent does it as well.)
+fn remember_monitors(file: PathBuf) -> client::Remember {
+    Arc::new(move |monitors| match edit::learn_addresses(&file, "monitors", monitors) {
+        Ok(true) => log::info!("{}: the monitors are at {}", file.display(), monitors.join(", ")),
+        Ok(false) => {}
+        // The file may be read-only on purpose.
+        Err(error) => log::debug!("the addresses of the monitors are not kept: {error:#}"),
+    })
+}
+
+/// Waits for the monitors indefinitely, because the machines of a cluster boot in any order.
+async fn connect_when_possible(
+    config: &client::Config,
+    view: &client::View,
+) -> Result<Arc<Fs>, ConnectError> {
+    let mut is_complaining = false;
+    loop {
+        let error = match Fs::connect_with(config.clone(), view).await {
+            Err(error) if may_pass(&error) => error,
+            connected => return connected,
+        };
+        if !std::mem::replace(&mut is_complaining, true) {
+            log::warn!("waiting for the monitors: {error}");
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,135 @@
+//! A request to mount: what to mount where, and why this process was started.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use tokio::sync::oneshot;
+
+use super::background;
+use super::flush_status::FlushReporter;
+use super::guard;
+use super::lender::Lender;
+use super::options::{Options, Source};
+use super::successor::{self, Predecessor};
+use crate::agent;
+use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::processes::{Running, leave_session};
+use crate::client::{self, ConnectError, Fs};
+use crate::config::find::{self, Cluster, default_run_dir};
+use crate::config::node_dir::{make_dir, mount_unit};
+use crate::config::{ClientFile, ConfigFile, edit};
+use crate::env::system::monitors::MonitorLinks;
+use crate::env::system::run_socket::Responder;
+use crate::fuse;
+use crate::text::print;
+use crate::types::Incarnation;
+use crate::wire::metadata::Refusal;
+
+/// Why this process runs `okapifs mount`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Launch {
+    /// A user or mount(8) started it. It starts the daemon, and exits once that is ready.
+    Detach,
+    /// It is the daemon, and a user or an agent waits for it to exit.
+    Foreground,
+    /// It is the daemon that [`Self::Detach`] started.
+    Background,
+    /// It takes over from a running daemon during an upgrade.
+    Successor,
+    /// A guard started it to replace a daemon that died.
+    Revival,
+}
+
+impl Launch {
+    /// Returns true if the parent process reads the outcome from standard output.
+    pub(super) fn announces(self) -> bool {
+        matches!(self, Self::Background | Self::Successor | Self::Revival)
+    }
+}
+
+pub(crate) struct Request<'a> {
+    pub(crate) source: Source,
+    pub(crate) options: Options,
+    /// The `-o` lists as they were written, for the processes that this one starts.
+    pub(crate) option_lists: &'a [String],
+    pub(crate) sloppy: bool,
+    pub(crate) mountpoint: &'a Path,
+    /// The value of `--cluster`.
+    pub(crate) cluster: Option<&'a str>,
+    pub(crate) launch: Launch,
+    pub(crate) daemon: &'a Daemon,
+}
+
+impl Request<'_> {
+    /// Returns true if an agent restarts this mount. Such a mount waits for the monitors
+    /// indefinitely and answers the agent's probes. Its successor is supervised too.
+    pub(super) fn is_supervised(&self) -> bool {
+        self.daemon.start.is_some()
+    }
+
+    /// The states of the mountpoint that this launch accepts.
+    pub(super) fn wanted(&self) -> fuse::Wanted {
+        let (replace, revive) = (self.launch == Launch::Successor, self.launch == Launch::Revival);
+        fuse::Wanted { nonempty: self.options.nonempty, replace, revive }
+    }
+
+    /// Returns the client configuration with the monitors that the source names, and separately the
+    /// other monitors in that configuration.
+    pub(super) fn find_cluster(&self) -> anyhow::Result<(Cluster, Vec<String>)> {
+        let mut configured = match &self.options.config {
+            Some(dir) if dir.is_dir() => find::configured(&find::config_dir(dir)?)?,
+            Some(dir) => bail!("there is no configuration directory {}", dir.display()),
+            None => find::cluster(self.cluster)?,
+        };
+        let mut others = std::mem::replace(&mut configured.monitors, self.source.monitors.clone());
+        others.retain(|monitor| !self.source.monitors.contains(monitor));
+        Ok((configured, others))
+    }
+
+    /// The arguments that start the same mount as [`Launch::Background`].
+    pub(super) fn arguments(&self, at: &Path) -> anyhow::Result<Vec<OsString>> {
+        let mut all: Vec<OsString> =
+            vec!["mount".into(), "--foreground".into(), "--announce".into()];
+        if let Some(cluster) = self.cluster {
+            all.extend(["--cluster".into(), cluster.into()]);
+        }
+        if let Some(ready) = &self.daemon.run_file {
+            all.extend(["--ready".into(), std::path::absolute(ready)?.into()]);
+        }
+        if let Some(start) = self.daemon.start {
+            all.extend(["--start".into(), start.to_string().into()]);
+        }
+        if self.sloppy {
+            all.push("--sloppy".into());
+        }
+        for list in self.option_lists {
+            all.extend(["-o".into(), list.into()]);
+        }
+        all.extend(["--".into(), self.source.text.clone().into(), at.into()]);
+        Ok(all)
+    }
+
+    /// Returns the run directory, and creates it if necessary.
+    pub(super) fn run_dir(&self) -> anyhow::Result<PathBuf> {
+        let dir = self.options.run_dir.clone().unwrap_or_else(default_run_dir);
+        make_dir(&dir, 0o755)?;
+        Ok(dir)
+    }
+
+    pub(super) fn mount_options(&self, at: &Path) -> fuse::MountOptions {
+        let Options { flags, inode32, ref contexts, .. } = self.options;
+        fuse::MountOptions {
+            source: self.source.text.clone(),
+            mountpoint: at.to_owned(),
+            wanted: self.wanted(),
+            flags,
+            numbers: if inode32 { fuse::Numbers::Narrow } else { fuse::Numbers::Whole },
+            contexts: contexts.clone(),
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Runs a node's janitor process, at a low priority and as a client of its own node.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use tokio::sync::watch;
+
+use super::domains;
+use crate::agent;
+use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::processes::Running;
+use crate::client::{self, janitor};
+use crate::config::find;
+use crate::config::node_dir::NodeDir;
+use crate::env::system::priority;
+
+pub(crate) fn run(dir: &NodeDir, daemon: &Daemon) -> anyhow::Result<()> {
+    priority::give_way();
+    let cluster = find::configured(&dir.client())?;
+    let config = client::Config {
+        monitors: cluster.monitors,
+        subdir: Vec::new(),
+        credentials: cluster.credentials,
+        mountpoint: String::new(),
+        run_dir: dir.run(),
+        config_dir: cluster.config_dir,
+        // Its agent does.
+        remember: None,
+        read_only: false,
+        no_atime: true,
+        sync_on_close: false,
+    };
+    serving_runtime()?.block_on(async {
+        let _answering = agent::answer(&dir.run())?;
+        let _metrics = agent::metrics::serve(&dir.run(), "janitor".to_owned(), |_| {});
+        let (end, shutdown) = watch::channel(false);
+        let working = janitor::run(config, shutdown);
+        tokio::spawn(domains::unite_in_time(dir.clone()));
+        // It works as soon as it runs: until there are monitors there is nothing to do.
+        daemon.write_run_file(dir.root().display())?;
+        until_asked(working, end).await?.context("the janitor cannot continue")
+    })?;
+    daemon.retract()
+}

@@ -1,0 +1,66 @@
+//! Runs a storage server from its directory.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use tokio::sync::watch;
+
+use super::new_server;
+use crate::admin::duties::{self, change};
+use crate::admin::machines::{self, Intent};
+use crate::admin::{self, Admin, tables};
+use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::config::address::refuse_wildcard;
+use crate::config::node_dir::NodeDir;
+use crate::config::{ConfigFile, ServerFile, find};
+use crate::server::{self, Config, JoinError, RunError};
+use crate::text::{print, words};
+use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
+use crate::wire::admin::{Request, ServerStatus, listed};
+use crate::wire::lending;
+
+/// Default of `rebuild_share`: the percentage of its time that a server spends on rebuilding while
+/// it serves clients. Clients should keep 90% of their speed, and a client that reads one small
+/// block at a time loses somewhat more than this share.
+const REBUILD_SHARE: u64 = 7;
+
+/// Runs the server in `dir` until it is asked to end. `overrides` are `KEY=VALUE` settings.
+pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::Result<()> {
+    let (file, _) = ServerFile::in_force(dir, overrides)?;
+    if file.removed {
+        bail!("the server in {0} was removed from the cluster: remove {0}", dir.display());
+    }
+    refuse_wildcard(file.advertise.as_ref().unwrap_or(&file.listen))?;
+    let config = config(dir, &file)?;
+    serving_runtime()?.block_on(async {
+        let ((end, shutdown), dir) = (watch::channel(false), config.dir.clone());
+        let _metrics = daemon.serve_metrics(&dir, server::metrics::page);
+        let serving = server::run(config, |address, _| daemon.announce(address), shutdown);
+        note_end(&dir, until_asked(serving, end).await?)?;
+        daemon.retract()
+    })
+}
+
+pub(super) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
+    Ok(Config {
+        dir: std::path::absolute(dir)?,
+        listen: file.listen.clone(),
+        advertise: file.advertise.clone(),
+        domain: file.domain.clone(),
+        monitors: file.monitors.clone(),
+        credentials: find::credentials_for(dir, file.id()?)?,
+        capacity: file.capacity_bytes,
+        sharers: new_server::sharers(dir)?,
+        rebuild_share: u32::try_from(file.rebuild_share.unwrap_or(REBUILD_SHARE)).unwrap_or(100),
+        scrub: file.scrub(),
+        says_goodbye: false,
+    })
+}
+
+/// Records a removal from the cluster in server.toml, so that the server is not started again.
+pub(super) fn note_end(dir: &Path, ended: Result<(), RunError>) -> anyhow::Result<()> {
+    if let Err(RunError::Join(JoinError::Removed)) = &ended {
+        ServerFile { removed: true, ..ServerFile::load(dir)? }.save(dir)?;
+    }
+    ended.with_context(|| format!("the server in {} cannot continue", dir.display()))
+}
