@@ -32,10 +32,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("mount", "base client fuse agent text config"),
     ("node", "base monitor server client fuse agent text config admin metrics mount"),
     ("gui", "base fuse restore config admin metrics"),
-    (
-        "cli",
-        "base server fuse agent rescue restore text config admin metrics mount node gui monitor client",
-    ),
+    ("cli", "base server fuse agent rescue restore text config admin metrics mount node gui"),
 ];
 
 /// Crates that only one place may name, so that there is one place to change when they are replaced.

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use indicatif::ProgressBar;
 
 use super::extents::server_text;
-use super::{Admin, unexpected};
+use super::{Admin, payload, unexpected};
 use crate::config::find;
 use crate::crypto::Role;
 use crate::env::system::rpc::Connection;
@@ -227,9 +227,8 @@ impl Check {
     }
 
     async fn names(&self, files: &[Ino]) -> anyhow::Result<String> {
-        let Response::Paths(paths) = self.admin.ask(&Request::Paths(files.to_vec())).await? else {
-            return Err(unexpected());
-        };
+        let paths =
+            payload!(self.admin.ask(&Request::Paths(files.to_vec())).await?, Response::Paths)?;
         let name = |(ino, path): (&Ino, Option<Vec<u8>>)| match path {
             Some(path) => format!("/{}", String::from_utf8_lossy(&path).trim_start_matches('/')),
             None => format!("inode {ino} (deleted)"),
@@ -291,10 +290,7 @@ async fn verify(
     deep: bool,
 ) -> anyhow::Result<Vec<Verdict>> {
     let request = shards::Request::Verify { shards: shards.to_vec(), deep };
-    match ask(connection, &request, VERIFY_TIMEOUT).await? {
-        shards::Response::Verdicts(verdicts) => Ok(verdicts),
-        _ => Err(unexpected()),
-    }
+    payload!(ask(connection, &request, VERIFY_TIMEOUT).await?, shards::Response::Verdicts)
 }
 
 async fn ask(

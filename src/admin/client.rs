@@ -7,15 +7,17 @@ use anyhow::{Context, anyhow};
 use futures::TryFutureExt;
 
 use super::{machines, quorum, summary};
-use crate::config::find::Cluster;
+use crate::config::find::{self, Cluster};
+use crate::config::node_dir::NodeDir;
 use crate::crypto::{Credentials, Role};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::{ConnectError, Connection};
 use crate::types::{DiskRoom, Incarnation, PlacementMap, SignedTicket, VolumeId};
+use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
-use crate::wire::{self, admin, metadata, retention, trust};
+use crate::wire::{self, metadata, retention, trust};
 
 /// How long it may take until the first monitor is connected: a few attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -35,6 +37,17 @@ const OUTLOOK_LEVEL: u32 = 3;
     "it is unknown whether the change was made; check with `okapifs status` or the matching `list` command before you repeat it"
 )]
 pub(crate) struct OutcomeUnknown;
+
+/// Returns the payload of a response if it is the expected variant, and [`unexpected`] otherwise.
+macro_rules! payload {
+    ($response:expr, $variant:path) => {
+        match $response {
+            $variant(payload) => anyhow::Ok(payload),
+            _ => Err($crate::admin::unexpected()),
+        }
+    };
+}
+pub(crate) use payload;
 
 /// The way to the monitors.
 pub(crate) struct Admin {
@@ -69,6 +82,11 @@ impl Admin {
         }
     }
 
+    /// Connects with the client configuration of a node.
+    pub(crate) async fn of_node(dir: &NodeDir) -> anyhow::Result<Self> {
+        Self::connect(&find::configured(&dir.client())?).await
+    }
+
     /// The incarnation that the monitors are at.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.monitors.incarnation()
@@ -92,16 +110,16 @@ impl Admin {
     }
 
     /// Asks what administrators ask.
-    pub(crate) async fn ask(&self, question: &admin::Request) -> anyhow::Result<admin::Response> {
-        match self.call(&metadata::Request::Admin(question.clone())).await? {
-            metadata::Response::Admin(answer) => Ok(answer),
-            _ => Err(unexpected()),
-        }
+    pub(crate) async fn ask(&self, question: &Request) -> anyhow::Result<Response> {
+        payload!(
+            self.call(&metadata::Request::Admin(question.clone())).await?,
+            metadata::Response::Admin
+        )
     }
 
     /// Asks for a change, which is made at most once. An error has [`OutcomeUnknown`] as its context
     /// unless the change was certainly not made.
-    pub(crate) async fn change(&self, request: admin::Request) -> anyhow::Result<admin::Response> {
+    pub(crate) async fn change(&self, request: Request) -> anyhow::Result<Response> {
         // Waits for a leader, so that a cluster without one gives a definite failure.
         self.placement().await?;
         let answer = if self.level() >= admin::ONCE_LEVEL {
@@ -181,19 +199,13 @@ impl Admin {
     /// How everything is.
     pub(crate) async fn status(&self) -> anyhow::Result<admin::Status> {
         let node = crate::env::system::node().context("this machine has no id")?.id;
-        match self.ask(&admin::Request::Status { node }).await? {
-            admin::Response::Status(status) => Ok(*status),
-            _ => Err(unexpected()),
-        }
+        Ok(*payload!(self.ask(&Request::Status { node }).await?, Response::Status)?)
     }
 
     /// What would be lost if these servers, or all of these machines, were away, too.
     pub(crate) async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
         let servers = self.meant(names).await?;
-        match self.ask(&admin::Request::Losses { servers }).await? {
-            admin::Response::Losses(losses) => Ok(losses),
-            _ => Err(unexpected()),
-        }
+        payload!(self.ask(&Request::Losses { servers }).await?, Response::Losses)
     }
 
     /// The servers that are meant by these names.
@@ -210,10 +222,7 @@ impl Admin {
             return Ok(None);
         }
         let without = self.meant(names).await?;
-        match self.ask(&admin::Request::Outlook { without }).await? {
-            admin::Response::Outlook(outlook) => Ok(Some(outlook)),
-            _ => Err(unexpected()),
-        }
+        payload!(self.ask(&Request::Outlook { without }).await?, Response::Outlook).map(Some)
     }
 
     /// Returns the sentence that says how many more failures the cluster survives.
@@ -238,10 +247,7 @@ impl Admin {
 
     /// All volumes, by path.
     pub(crate) async fn volumes(&self) -> anyhow::Result<Vec<admin::VolumeStatus>> {
-        match self.ask(&admin::Request::Volumes).await? {
-            admin::Response::Volumes(volumes) => Ok(volumes),
-            _ => Err(unexpected()),
-        }
+        payload!(self.ask(&Request::Volumes).await?, Response::Volumes)
     }
 
     /// Returns the protected volumes; `None` while the cluster's level is too low for protection.
@@ -249,10 +255,7 @@ impl Admin {
         if self.level() < retention::LEVEL {
             return Ok(None);
         }
-        match self.ask(&admin::Request::Protections).await? {
-            admin::Response::Protections(protections) => Ok(Some(protections)),
-            _ => Err(unexpected()),
-        }
+        payload!(self.ask(&Request::Protections).await?, Response::Protections).map(Some)
     }
 
     /// Returns the protection of one volume, if it has any.
@@ -266,10 +269,7 @@ impl Admin {
 
     /// The events with higher numbers, the oldest first.
     pub(crate) async fn events(&self, after: u64) -> anyhow::Result<Vec<Event>> {
-        match self.ask(&admin::Request::Events { after }).await? {
-            admin::Response::Events(events) => Ok(events),
-            _ => Err(unexpected()),
-        }
+        payload!(self.ask(&Request::Events { after }).await?, Response::Events)
     }
 
     /// Asks about tokens and clients.
@@ -278,26 +278,20 @@ impl Admin {
         question: trust::Request,
     ) -> anyhow::Result<trust::Response> {
         let only_reads = matches!(question, trust::Request::Tokens | trust::Request::Clients);
-        let request = admin::Request::Trust(question);
+        let request = Request::Trust(question);
         let answer = if only_reads { self.ask(&request).await } else { self.change(request).await };
-        match answer? {
-            admin::Response::Trust(answer) => Ok(answer),
-            _ => Err(unexpected()),
-        }
+        payload!(answer?, Response::Trust)
     }
 
     /// What shows the servers that this command may read.
     pub(crate) async fn tickets(&self) -> anyhow::Result<Vec<SignedTicket>> {
-        match self.ask(&admin::Request::Tickets).await? {
-            admin::Response::Tickets(tickets) => Ok(tickets),
-            _ => Err(unexpected()),
-        }
+        payload!(self.ask(&Request::Tickets).await?, Response::Tickets)
     }
 
     /// Has something done that is answered by no more than that it is.
-    pub(crate) async fn have_done(&self, request: &admin::Request) -> anyhow::Result<()> {
+    pub(crate) async fn have_done(&self, request: &Request) -> anyhow::Result<()> {
         match self.change(request.clone()).await? {
-            admin::Response::Done => Ok(()),
+            Response::Done => Ok(()),
             _ => Err(unexpected()),
         }
     }
@@ -315,10 +309,7 @@ impl Admin {
 
     /// Where the servers are.
     pub(crate) async fn placement(&self) -> anyhow::Result<PlacementMap> {
-        match self.ask(&admin::Request::Placement).await? {
-            admin::Response::Placement(placement) => Ok(placement),
-            _ => Err(unexpected()),
-        }
+        payload!(self.ask(&Request::Placement).await?, Response::Placement)
     }
 }
 
@@ -331,6 +322,23 @@ fn is_silence(error: &ConnectError) -> bool {
 /// An answer that does not belong to its question: the other end is of another version.
 pub(crate) fn unexpected() -> anyhow::Error {
     anyhow!("the monitor's response does not match the request; update okapifs on both ends")
+}
+
+/// Connects to the monitors, and runs `work` to its end.
+pub(crate) fn run<T>(
+    cluster: &Cluster,
+    work: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    run_at(cluster, 0, work)
+}
+
+/// Like [`run`], for work that needs a cluster at `level` or above.
+pub(crate) fn run_at<T>(
+    cluster: &Cluster,
+    level: u32,
+    work: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    block_on(async { work(&Admin::connect_at(cluster, level).await?).await })
 }
 
 /// Runs a command that only asks and waits: one thread is enough.

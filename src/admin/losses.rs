@@ -3,8 +3,7 @@
 //! The same query serves two purposes: to check that a machine can be restarted without disruption,
 //! and to estimate the loss from a disaster such as a fire.
 
-use super::{Admin, unexpected};
-use crate::admin;
+use super::{Admin, payload};
 use crate::config::find;
 use crate::text::print;
 use crate::types::Ino;
@@ -23,9 +22,7 @@ async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
     if inos.is_empty() {
         return Ok(Vec::new());
     }
-    let Response::Paths(paths) = admin.ask(&Request::Paths(inos.to_vec())).await? else {
-        return Err(unexpected());
-    };
+    let paths = payload!(admin.ask(&Request::Paths(inos.to_vec())).await?, Response::Paths)?;
     let named = paths.into_iter().flatten();
     Ok(named.map(|path| String::from_utf8_lossy(&path).into_owned()).collect())
 }
@@ -86,8 +83,5 @@ fn list(what: &str, paths: &[String]) {
 
 pub(crate) fn ask(servers: &[String], cluster: Option<&str>) -> anyhow::Result<LossReport> {
     let cluster = find::cluster(cluster)?;
-    admin::block_on(async {
-        let admin = Admin::connect(&cluster).await?;
-        LossReport::of(&admin, servers).await
-    })
+    super::run(&cluster, async |admin| LossReport::of(admin, servers).await)
 }

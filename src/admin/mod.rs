@@ -19,4 +19,4 @@ pub(crate) mod tables;
 pub(crate) mod tokens;
 pub(crate) mod volumes;
 
-pub(crate) use client::{Admin, OutcomeUnknown, block_on, unexpected};
+pub(crate) use client::{Admin, OutcomeUnknown, block_on, payload, run, run_at, unexpected};

@@ -1,6 +1,6 @@
 //! Serves this process's metrics on request.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::env::metrics::Page;
 use crate::env::system::consumption;
@@ -20,7 +20,7 @@ pub(crate) fn serve(
         add(&mut page);
         page.text().into_bytes()
     };
-    match Responder::start(run_dir, Question::Figures, answer) {
+    match Responder::start(run_dir, Question::Metrics, answer) {
         Ok(responder) => Some(responder),
         Err(error) => {
             log::warn!("the metrics of this process cannot be queried: {error}");

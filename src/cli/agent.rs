@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use tokio::sync::watch;
 
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::config::find;
 use crate::config::node_dir::{AGENT, NodeDir};
 use crate::node::{agent, stop};

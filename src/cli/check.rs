@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use crate::admin;
 use crate::admin::check::Check;
-use crate::admin::{self};
 use crate::config::find;
 
 /// Check the consistency of metadata and data.

@@ -10,7 +10,7 @@ use super::options::consent::Consent;
 use super::options::policy;
 use crate::admin::machines::{self, Doubt};
 use crate::admin::volumes::Volume;
-use crate::admin::{Admin, block_on, unexpected};
+use crate::admin::{self, Admin, payload};
 use crate::agent::ADMINISTRATOR;
 use crate::config::find;
 use crate::text::print;
@@ -51,13 +51,10 @@ pub(super) struct Set {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    block_on(async {
-        let admin = Admin::connect(&cluster).await?;
-        match command {
-            Command::List => list(&admin).await,
-            Command::Set(arguments) => set(arguments, &admin).await,
-            Command::Revoke { name, consent } => revoke(&admin, name, *consent).await,
-        }
+    admin::run(&cluster, async |admin| match command {
+        Command::List => list(admin).await,
+        Command::Set(arguments) => set(arguments, admin).await,
+        Command::Revoke { name, consent } => revoke(admin, name, *consent).await,
     })
 }
 
@@ -163,8 +160,5 @@ async fn meant(admin: &Admin, known: &[ClientEntry], name: &str) -> anyhow::Resu
 }
 
 async fn clients(admin: &Admin) -> anyhow::Result<Vec<ClientEntry>> {
-    match admin.ask_trust(Request::Clients).await? {
-        Response::Clients(clients) => Ok(clients),
-        _ => Err(unexpected()),
-    }
+    payload!(admin.ask_trust(Request::Clients).await?, Response::Clients)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::admin::{self, Admin};
+use crate::admin;
 use crate::config::find;
 use crate::text::{print, when};
 use crate::wire::events::Event;
@@ -27,8 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    admin::block_on(async {
-        let admin = Admin::connect(&cluster).await?;
+    admin::run(&cluster, async |admin| {
         let mut after = 0;
         loop {
             for event in admin.events(after).await? {

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 
 use crate::agent;
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::daemon::{Daemon, asked_to_end};
 use crate::config::find;
 use crate::config::node_dir::{GUI, NodeDir};
 use crate::gui::machine::ThisMachine;
-use crate::gui::{Host, Server, links};
+use crate::gui::{Server, links};
 use crate::text::print;
 
 /// Print a login link for the web UI.

@@ -3,17 +3,8 @@
 
 use std::path::PathBuf;
 
-use anyhow::Context;
-use tokio::sync::watch;
-
-use crate::agent;
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
-use crate::agent::processes::Running;
-use crate::client::{self, janitor};
-use crate::config::find;
+use crate::agent::daemon::Daemon;
 use crate::config::node_dir::NodeDir;
-use crate::env::system::priority;
-use crate::node::domains;
 use crate::node::run_janitor;
 
 /// Compact and re-encode stripes in the background.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use crate::admin::{Admin, block_on, unexpected};
+use crate::admin::{self, Admin, payload};
 use crate::config::find;
 use crate::crypto::volume::MasterKey;
 use crate::env::system::files::write_atomic;
@@ -36,11 +36,10 @@ pub(super) enum Command {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    block_on(async {
-        let admin = Admin::connect_at(&cluster, sealed::LEVEL).await?;
+    admin::run_at(&cluster, sealed::LEVEL, async |admin| {
         let id = cluster.credentials.identity().cluster;
         match command {
-            Command::Save { file } => save(&admin, id, file).await,
+            Command::Save { file } => save(admin, id, file).await,
             Command::Load { file } => {
                 let (of, key) = read(file)?;
                 ensure!(
@@ -62,9 +61,7 @@ async fn save(admin: &Admin, cluster: ClusterId, file: &Path) -> anyhow::Result<
         whole.parent().is_none_or(|dir| find::inode_of(dir).is_err()),
         "{shown} is on OkapiFS, and could be lost together with the monitors: save the key elsewhere"
     );
-    let Response::MasterKey(key) = admin.ask(&Request::MasterKey).await? else {
-        return Err(unexpected());
-    };
+    let key = payload!(admin.ask(&Request::MasterKey).await?, Response::MasterKey)?;
     let key = MasterKey(key);
     if file.symlink_metadata().is_err() {
         write_atomic(file, key.to_file(cluster).as_bytes(), 0o600)?;

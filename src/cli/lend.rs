@@ -7,8 +7,7 @@ use std::path::PathBuf;
 use anyhow::{bail, ensure};
 
 use crate::admin::block_on;
-use crate::config::find::{self};
-use crate::config::{ConfigFile, ServerFile};
+use crate::config::{ConfigFile, ServerFile, find};
 use crate::mount::lender::LentDir;
 use crate::node::lend::{as_server, create, drain, take_away};
 use crate::text::{print, size, words};

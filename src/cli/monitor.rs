@@ -1,23 +1,17 @@
 //! `okapifs monitor`: runs and manages the monitors, which store the metadata.
 
-use std::io;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
-use anyhow::{Context, bail, ensure};
-use tokio::sync::watch;
+use anyhow::{bail, ensure};
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
 use crate::admin::{self, Admin, machines, tables};
 use crate::config::address::refuse_wildcard;
 use crate::config::node_dir::NodeDir;
-use crate::config::{AgentFile, ClusterFile, ConfigFile, MonitorFile, find};
-use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
-use crate::node::new_monitor;
-use crate::node::run_monitor;
+use crate::config::{AgentFile, ConfigFile, find};
+use crate::node::{new_monitor, run_monitor};
 use crate::text::print;
-use crate::types::{Incarnation, MonitorId};
 use crate::wire::admin::{Request, Status};
 
 /// Manage the monitors, which store all file metadata.
@@ -112,7 +106,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 
 fn list(cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    let status = admin::block_on(async { Admin::connect(&cluster).await?.status().await })?;
+    let status = admin::run(&cluster, Admin::status)?;
     print::table(&tables::monitors(&status));
     Ok(())
 }
@@ -143,7 +137,7 @@ impl Add {
 fn add(arguments: &Add, cluster: Option<&str>) -> anyhow::Result<()> {
     let dir = arguments.node(cluster)?;
     let cluster = find::configured(&dir.client())?;
-    let status = admin::block_on(async { Admin::connect(&cluster).await?.status().await })?;
+    let status = admin::run(&cluster, Admin::status)?;
     arguments.refuse_crowding(&dir, &status, None)?;
     create(&dir, arguments)
 }
@@ -164,8 +158,7 @@ fn create(dir: &NodeDir, arguments: &Add) -> anyhow::Result<()> {
 
 fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    admin::block_on(async {
-        let admin = Admin::connect(&cluster).await?;
+    admin::run(&cluster, async |admin| {
         let status = admin.status().await?;
         let (monitor, doubt) = machines::monitor(&status, name)?;
         let name = &monitor.name;
@@ -189,8 +182,7 @@ fn replace(Replace { name, by, consent }: &Replace, cluster: Option<&str>) -> an
         "{} belongs to a different cluster than --cluster or OKAPIFS_CLUSTER names: omit that setting",
         dir.root().display()
     );
-    admin::block_on(async {
-        let admin = Admin::connect(&cluster).await?;
+    admin::run(&cluster, async |admin| {
         let status = admin.status().await?;
         let (monitor, doubt) = machines::monitor(&status, name)?;
         let name = &monitor.name;

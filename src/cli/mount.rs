@@ -1,36 +1,11 @@
 //! `okapifs mount`: mounts the cluster's filesystem.
 
-use std::ffi::OsString;
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::Arc;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use anyhow::{Context, bail};
-use tokio::sync::oneshot;
-
-use crate::agent;
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
-use crate::agent::processes::{Running, leave_session};
-use crate::client::{self, ConnectError, Fs};
-use crate::config::find::{self, Cluster, default_run_dir};
-use crate::config::node_dir::{make_dir, mount_unit};
-use crate::config::{ClientFile, ConfigFile, edit};
-use crate::env::system::monitors::MonitorLinks;
-use crate::env::system::run_socket::Responder;
-use crate::fuse;
-use crate::mount::background;
+use crate::agent::daemon::Daemon;
 use crate::mount::daemon;
-use crate::mount::flush_status::FlushReporter;
-use crate::mount::guard;
-use crate::mount::lender::Lender;
 use crate::mount::options::{Options, Source};
 use crate::mount::request::{Launch, Request};
-use crate::mount::successor::{self, Predecessor};
-use crate::text::print;
-use crate::types::Incarnation;
-use crate::wire::metadata::Refusal;
 
 /// What mount(8) expects of a mount that failed.
 pub(super) const EXIT_FAILURE: u8 = 32;

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use anyhow::bail;
 
 use super::snapshot;
-use crate::admin::{Admin, block_on};
+use crate::admin;
 use crate::agent::daemon::{asked_to_end, serving_runtime};
 use crate::config::find;
 use crate::env::clock::local;
@@ -146,7 +146,5 @@ fn take_snapshot(
     let existing = path.ancestors().find(|above| above.is_dir() && !above.is_symlink());
     let cluster = find::cluster_of(existing.unwrap_or(path), cluster)?;
     let request = Request::CreateSnapshot { directory, name: name.to_owned() };
-    block_on(async {
-        Admin::connect_at(&cluster, snapshot::LEVEL).await?.change(request).await.map(drop)
-    })
+    admin::run_at(&cluster, snapshot::LEVEL, async |admin| admin.change(request).await.map(drop))
 }

@@ -1,9 +1,6 @@
 //! `okapifs server`: runs and manages the storage servers.
 
-use std::path::{Path, PathBuf};
-
-use anyhow::{Context, bail};
-use tokio::sync::watch;
+use std::path::PathBuf;
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
@@ -11,11 +8,9 @@ use crate::admin::duties::{self, change};
 use crate::admin::machines::{self, Intent};
 use crate::admin::{self, Admin, tables};
 use crate::config::address::refuse_wildcard;
+use crate::config::find;
 use crate::config::node_dir::NodeDir;
-use crate::config::{ConfigFile, ServerFile, find};
-use crate::node::new_server;
-use crate::node::run_server;
-use crate::server::{self, Config, JoinError, RunError};
+use crate::node::{new_server, run_server};
 use crate::text::{print, words};
 use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
 use crate::wire::admin::{Request, ServerStatus, listed};
@@ -172,7 +167,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Run(Run { dir, run }) => run_server::run(dir, &run.set, &run.daemon),
         Command::List => {
             let cluster = find::cluster(cluster)?;
-            let status = admin::block_on(async { Admin::connect(&cluster).await?.status().await })?;
+            let status = admin::run(&cluster, Admin::status)?;
             print::table(&tables::servers(&status));
             Ok(())
         }
@@ -249,18 +244,16 @@ fn on(
     work: impl AsyncFnOnce(&Admin, &[String]) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    admin::block_on(async {
-        let admin = Admin::connect(&cluster).await?;
+    admin::run(&cluster, async |admin| {
         let chosen = machines::to_change(&admin.status().await?, name, intent)?;
         chosen.spared.iter().for_each(print::note);
-        work(&admin, &chosen.names).await
+        work(admin, &chosen.names).await
     })
 }
 
 fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    admin::block_on(async {
-        let admin = Admin::connect(&cluster).await?;
+    admin::run(&cluster, async |admin| {
         let status = admin.status().await?;
         let chosen = machines::to_change(&status, name, Intent::Remove)?;
         chosen.spared.iter().for_each(print::note);

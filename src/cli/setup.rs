@@ -1,7 +1,6 @@
 //! `okapifs setup`: installs OkapiFS from the binary alone, without a source checkout.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::options::consent;
 use crate::admin::showing::Showing;
-use crate::admin::{Admin, block_on, unexpected};
+use crate::admin::{self, Admin, payload, unexpected};
 use crate::config::find;
 use crate::text::{print, when};
 use crate::types::VolumeId;
@@ -83,9 +83,8 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Delete(Delete { showing: Some(path), yes, .. }) => {
             let showing = Showing::of(path)?;
             let cluster = find::cluster_of(&showing.nearest, cluster)?;
-            block_on(async {
-                delete_showing(&Admin::connect_at(&cluster, LEVEL).await?, path, &showing, *yes)
-                    .await
+            admin::run_at(&cluster, LEVEL, async |admin| {
+                delete_showing(admin, path, &showing, *yes).await
             })
         }
         Command::Delete(Delete { name, path, .. }) => {
@@ -93,8 +92,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             let directory = find::directory_of(path)?;
             let request = Request::DeleteSnapshot { directory, name: name.clone() };
             let cluster = find::cluster_of(path, cluster)?;
-            block_on(async {
-                let admin = Admin::connect_at(&cluster, LEVEL).await?;
+            admin::run_at(&cluster, LEVEL, async |admin| {
                 admin.have_done(&request).await.with_context(|| path.display().to_string())
             })?;
             print::line(format_args!("deleted snapshot {name} of {}", path.display()));
@@ -108,8 +106,7 @@ fn create(path: &Path, name: &str, cluster: Option<&str>) -> anyhow::Result<()> 
     let directory = find::directory_of(path)?;
     let request = Request::CreateSnapshot { directory, name: name.to_owned() };
     let cluster = find::cluster_of(path, cluster)?;
-    let answer = block_on(async {
-        let admin = Admin::connect_at(&cluster, LEVEL).await?;
+    let answer = admin::run_at(&cluster, LEVEL, async |admin| {
         admin.change(request).await.with_context(|| path.display().to_string())
     })?;
     warn_of_absent_mounts(&format!("snapshot {name}"), answer)
@@ -206,9 +203,7 @@ impl Listed {
 }
 
 async fn all(admin: &Admin) -> anyhow::Result<Vec<Listed>> {
-    let Response::Snapshots(snapshots) = admin.ask(&Request::Snapshots).await? else {
-        return Err(unexpected());
-    };
+    let snapshots = payload!(admin.ask(&Request::Snapshots).await?, Response::Snapshots)?;
     let (volumes, protections) = (admin.volumes().await?, admin.protections().await?);
     let listed = |status: SnapshotStatus| {
         let volume = volumes.iter().find(|volume| volume.path == status.volume)?.id;
@@ -224,11 +219,7 @@ async fn all(admin: &Admin) -> anyhow::Result<Vec<Listed>> {
 pub(super) const LEVEL: u32 = 3;
 
 fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Result<()> {
-    let cluster = match path {
-        Some(path) => find::cluster_of(path, cluster)?,
-        None => find::cluster(cluster)?,
-    };
-    let snapshots = block_on(async { all(&Admin::connect_at(&cluster, LEVEL).await?).await })?;
+    let snapshots = admin::run_at(&find::cluster_at(path, cluster)?, LEVEL, all)?;
     if json {
         let snapshots: Vec<Value> = snapshots.iter().map(Listed::json).collect();
         print::line(serde_json::to_string_pretty(&snapshots)?);

@@ -53,8 +53,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         return Ok(ExitCode::from(code));
     }
     let cluster = find::cluster_at(arguments.path.as_deref(), cluster)?;
-    let (spare, status, outlook, units) = admin::block_on(async {
-        let admin = Admin::connect(&cluster).await?;
+    let (spare, status, outlook, units) = admin::run(&cluster, async |admin| {
         let (status, outlook) = (admin.status().await?, admin.outlook(&[]).await?);
         Ok((admin.spare(&status, outlook.as_ref()).await, status, outlook, units(&cluster).await))
     })?;

@@ -3,7 +3,7 @@
 use anyhow::bail;
 
 use super::options::policy;
-use crate::admin::{Admin, block_on, tokens, unexpected};
+use crate::admin::{self, Admin, payload, tokens};
 use crate::config::find;
 use crate::env::clock::{Clock, SystemClock};
 use crate::text::{duration, print, when, words};
@@ -87,13 +87,10 @@ impl New {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    block_on(async {
-        let admin = Admin::connect(&cluster).await?;
-        match command {
-            Command::New(arguments) => new(arguments, &cluster, &admin).await,
-            Command::List => list(&admin).await,
-            Command::Revoke { id } => revoke(id, &admin).await,
-        }
+    admin::run(&cluster, async |admin| match command {
+        Command::New(arguments) => new(arguments, &cluster, admin).await,
+        Command::List => list(admin).await,
+        Command::Revoke { id } => revoke(id, admin).await,
     })
 }
 
@@ -175,10 +172,7 @@ fn find_token(tokens: &[TokenEntry], id: &str) -> anyhow::Result<TokenHash> {
 }
 
 async fn tokens(admin: &Admin) -> anyhow::Result<Vec<TokenEntry>> {
-    match admin.ask_trust(Request::Tokens).await? {
-        Response::Tokens(tokens) => Ok(tokens),
-        _ => Err(unexpected()),
-    }
+    payload!(admin.ask_trust(Request::Tokens).await?, Response::Tokens)
 }
 
 fn id_of(hash: TokenHash) -> String {

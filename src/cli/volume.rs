@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use super::options::consent;
 use super::{key, snapshot};
 use crate::admin::volumes::Volume;
-use crate::admin::{Admin, OutcomeUnknown, block_on, protection};
+use crate::admin::{self, Admin, OutcomeUnknown, block_on, protection};
 use crate::config::find;
 use crate::config::node_dir::NodeDir;
 use crate::text::{duration, print, size, words};
@@ -225,8 +225,8 @@ fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> a
 /// Says what follows from it if a volume lies on other people's computers.
 fn explain_lent(path: &Path, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
-    block_on(async {
-        let (admin, id) = (Admin::connect(&cluster).await?, VolumeId::of(directory));
+    admin::run(&cluster, async |admin| {
+        let id = VolumeId::of(directory);
         let entry = admin.placement().await?.volume(id).copied();
         let Some(entry) = entry.filter(|entry| entry.class == StorageClass::LENT) else {
             return Ok(());
@@ -240,7 +240,7 @@ fn explain_lent(path: &Path, directory: Ino, cluster: Option<&str>) -> anyhow::R
             counted(lent.len() as u64, "lending computer"),
             entry.min_copies.clamp(1, entry.width.parity.saturating_add(1)),
         ));
-        let volumes = Volume::all(&admin).await?;
+        let volumes = Volume::all(admin).await?;
         if volumes.iter().any(|volume| volume.status.id == id && volume.sealing().is_none()) {
             print::note(format_args!(
                 "anyone with the disk of {} can read the data on it: a volume created with --encrypt prevents that",
@@ -270,9 +270,8 @@ fn encrypt(
     news: &str,
 ) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
-    block_on(async {
-        let admin = Admin::connect_at(&cluster, sealed::LEVEL).await?;
-        key::warn_of_whole_key(&admin).await?;
+    admin::run_at(&cluster, sealed::LEVEL, async |admin| {
+        key::warn_of_whole_key(admin).await?;
         admin.have_done(request).await.with_context(|| path.display().to_string())?;
         print::line(format_args!("{}: {news}", path.display()));
         Ok(())
@@ -282,8 +281,7 @@ fn encrypt(
 fn set_history(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
     let Some(days) = change.history else { return Ok(()) };
     let cluster = find::cluster_of(&change.path, cluster)?;
-    block_on(async {
-        let admin = Admin::connect_at(&cluster, snapshot::LEVEL).await?;
+    admin::run_at(&cluster, snapshot::LEVEL, async |admin| {
         let volumes = admin.outlook(&[]).await?.unwrap_or_default().volumes;
         let before = volumes.iter().find(|volume| volume.id == VolumeId::of(directory));
         let path = change.path.display();
@@ -305,14 +303,13 @@ fn set_history(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow
 fn protect(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
     let Some(days) = change.protect else { return Ok(()) };
     let (cluster, path) = (find::cluster_of(&change.path, cluster)?, change.path.display());
-    block_on(async {
-        let admin = Admin::connect_at(&cluster, retention::LEVEL).await?;
+    admin::run_at(&cluster, retention::LEVEL, async |admin| {
         let answer = admin.change(Request::Protect { directory, days }).await;
         snapshot::warn_of_absent_mounts(
             "the protected snapshot",
             answer.with_context(|| path.to_string())?,
         )?;
-        let volumes = Volume::all(&admin).await?;
+        let volumes = Volume::all(admin).await?;
         let own = volumes.iter().find(|volume| volume.status.id == VolumeId::of(directory));
         let Some(Volume { status, protection: Some(protection), .. }) = own else { return Ok(()) };
         if protection.days != days {
@@ -346,9 +343,8 @@ fn explain_pending(change: &Change, directory: Ino, cluster: Option<&str>) -> an
         return Ok(());
     }
     let cluster = find::cluster_of(&change.path, cluster)?;
-    let protection = block_on(async {
-        Admin::connect(&cluster).await?.protection(VolumeId::of(directory)).await
-    })?;
+    let protection =
+        admin::run(&cluster, async |admin| admin.protection(VolumeId::of(directory)).await)?;
     for (pending, left_s) in protection.map(|protection| protection.pending).unwrap_or_default() {
         if requested.contains(&Some(pending)) {
             print::line(format_args!(
@@ -398,15 +394,13 @@ async fn unprotect(path: &Path, node: &NodeDir, yes: bool) -> anyhow::Result<()>
 
 fn ask(path: &Path, cluster: Option<&str>, request: &Request) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
-    block_on(async {
-        let done = Admin::connect(&cluster).await?.have_done(request).await;
-        done.with_context(|| path.display().to_string())
+    admin::run(&cluster, async |admin| {
+        admin.have_done(request).await.with_context(|| path.display().to_string())
     })
 }
 
 fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Result<()> {
-    let cluster = find::cluster_at(path, cluster)?;
-    let volumes = block_on(async { Volume::all(&Admin::connect(&cluster).await?).await })?;
+    let volumes = admin::run(&find::cluster_at(path, cluster)?, Volume::all)?;
     if json {
         let volumes: Vec<_> = volumes.iter().map(Volume::json).collect();
         print::line(serde_json::to_string_pretty(&volumes)?);

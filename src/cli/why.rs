@@ -8,7 +8,7 @@ use anyhow::Context;
 
 use crate::admin::extents::{metadata, slice, slices};
 use crate::admin::safety::Safety;
-use crate::admin::{self, Admin, summary, unexpected};
+use crate::admin::{self, Admin, payload, summary};
 use crate::config::{find, xattr};
 use crate::text::print;
 use crate::types::{Ino, StripeRecord};
@@ -52,7 +52,7 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     })
     .await?;
     let asked = Request::Lost(stripes.keys().copied().collect());
-    let Response::Lost(lost) = admin.ask(&asked).await? else { return Err(unexpected()) };
+    let lost = payload!(admin.ask(&asked).await?, Response::Lost)?;
     let lost: BTreeSet<ShardId> = lost.into_iter().collect();
     let mut safety = Safety::of(stripes.values(), parity, &placement, &lost);
     let name = file.display();

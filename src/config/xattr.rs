@@ -1,8 +1,5 @@
 //! Accesses extended attributes on a mount, which commands use to query the mount about a file.
 
-use std::ffi::CString;
-use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use anyhow::Context;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::host::{Host, Question};
 use super::latest::Latest;
+use super::machine::{Question, ThisMachine};
 use super::mounts::Mounts;
 use super::sessions::{Sessions, secret};
 use super::traffic::Traffic;
@@ -15,7 +15,7 @@ use super::traffic::Traffic;
 pub(super) type Shared = axum::extract::State<Arc<App>>;
 
 pub(super) struct App {
-    pub(super) host: Arc<dyn Host>,
+    pub(super) host: Arc<ThisMachine>,
     /// The name of the cookie. Cookies know no ports, so two processes with one name would sign each other out.
     pub(super) cookie: String,
     pub(super) sessions: Mutex<Sessions>,
@@ -28,7 +28,7 @@ pub(super) struct App {
 }
 
 impl App {
-    pub(super) fn new(host: Arc<dyn Host>) -> Self {
+    pub(super) fn new(host: Arc<ThisMachine>) -> Self {
         Self {
             cookie: format!("okapifs-{}", &secret()[..8]),
             sessions: Mutex::default(),

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::app::Shared;
 use super::failure::{Answer, Failure};
-use super::host::Question;
+use super::machine::Question;
 use super::mounts::Target;
 use super::params::{Params, decode};
 use crate::env::clock::{Clock, SystemClock};

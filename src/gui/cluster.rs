@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::app::Shared;
 use super::failure::{Answer, Failure};
-use super::host::Question;
+use super::machine::Question;
 use super::params::Params;
 use super::traffic::STEP;
 use crate::types::ServerDuty;

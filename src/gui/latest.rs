@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::host::{Host, Question};
+use super::machine::{Question, ThisMachine};
 
 /// How long a page waits for a new answer before it gets the old one.
 const FRESH_TIMEOUT: Duration = Duration::from_millis(150);
@@ -23,7 +23,7 @@ const REST_MIN: Duration = Duration::from_secs(1);
 const REST_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Latest {
-    host: Arc<dyn Host>,
+    host: Arc<ThisMachine>,
     question: Question,
     known: Mutex<Known>,
 }
@@ -49,7 +49,7 @@ impl Known {
 }
 
 impl Latest {
-    pub(super) fn new(host: Arc<dyn Host>, question: Question) -> Arc<Self> {
+    pub(super) fn new(host: Arc<ThisMachine>, question: Question) -> Arc<Self> {
         Arc::new(Self { host, question, known: Mutex::default() })
     }
 

@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{Host, Moved, Question};
 use crate::admin::losses::LossReport;
 use crate::admin::volumes::Volume;
 use crate::admin::{Admin, duties, machines, summary, tables};
@@ -21,11 +19,42 @@ use crate::env::system::node;
 use crate::fuse;
 use crate::metrics::collect;
 use crate::metrics::sample::samples;
-use crate::types::VolumeId;
+use crate::types::{Ino, ServerDuty, VolumeId};
 use crate::wire::admin::Request;
 
 /// How long connections to the monitors are used. So there are none while nobody looks, and new keys and addresses are taken up.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug)]
+pub(crate) enum Question {
+    Status,
+    Volumes,
+    Events {
+        after: u64,
+    },
+    /// May these servers be stopped?
+    Losses {
+        servers: Vec<String>,
+    },
+    /// Gives a server, or all of a machine, another duty.
+    SetDuty {
+        name: String,
+        duty: ServerDuty,
+    },
+    /// Creates a snapshot of the volume with that directory, if the mount is of this cluster.
+    Snapshot {
+        mount: PathBuf,
+        directory: Ino,
+        name: String,
+    },
+}
+
+/// Bytes that programs have read and written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
+pub(crate) struct Moved {
+    pub(crate) read: u64,
+    pub(crate) written: u64,
+}
 
 pub(crate) struct ThisMachine {
     /// The client configuration directory, if this user may read one.
@@ -87,10 +116,9 @@ impl ThisMachine {
             }
         })
     }
-}
 
-impl Host for ThisMachine {
-    fn title(&self) -> String {
+    /// The user and the host of this process: `root@host1`.
+    pub(super) fn title(&self) -> String {
         let user = match rustix::process::geteuid().as_raw() {
             0 => "root".to_owned(),
             number => std::env::var("USER").unwrap_or_else(|_| number.to_string()),
@@ -98,11 +126,13 @@ impl Host for ThisMachine {
         node().map_or(user.clone(), |node| format!("{user}@{}", node.host))
     }
 
-    fn has_keys(&self) -> bool {
+    /// Returns true if the monitors can be asked. Otherwise a mount answers [`Question::Status`].
+    pub(super) fn has_keys(&self) -> bool {
         self.keys.is_some()
     }
 
-    fn mounts(&self) -> Vec<PathBuf> {
+    /// Returns the mountpoints, the most relevant first. It does not wait for any mount.
+    pub(crate) fn mounts(&self) -> Vec<PathBuf> {
         let own = self.node().and_then(|node| node.mounts().ok()).unwrap_or_default();
         let mut mounts = fuse::mountpoints().unwrap_or_else(|error| {
             log::error!("cannot list the mounts: {error}; mount /proc");
@@ -115,13 +145,15 @@ impl Host for ThisMachine {
         mounts
     }
 
-    fn ask(&self, question: Question) -> BoxFuture<'_, Result<Value, String>> {
-        self.answer(question).map(|answer| answer.map_err(|error| format!("{error:#}"))).boxed()
+    /// Returns a JSON object, or a sentence that says why there is none.
+    pub(super) async fn ask(&self, question: Question) -> Result<Value, String> {
+        self.answer(question).await.map_err(|error| format!("{error:#}"))
     }
 
-    fn moved(&self) -> BoxFuture<'_, BTreeMap<String, Moved>> {
+    /// Returns the bytes that each mount has read and written since it started.
+    pub(super) async fn moved(&self) -> BTreeMap<String, Moved> {
         let nodes = self.node().iter().map(|node| node.root().to_owned()).collect();
-        async move { moved(&collect::pages(&nodes).await) }.boxed()
+        moved(&collect::pages(&nodes).await)
     }
 }
 

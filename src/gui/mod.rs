@@ -13,7 +13,7 @@
 //! | malicious file names or contents | names are shown as text, and contents cannot run code | `assets/`, `download` |
 //! | malicious symlinks | no path can leave its mount | `mounts` |
 //!
-//! Cluster information comes from a [`Host`], in the same wording as the commands use. The pages
+//! Cluster information comes from [`machine`], in the same wording as the commands use. The pages
 //! are plain ES modules in `assets/`, and docs/browser.md lists the requests that they make.
 
 mod app;
@@ -22,7 +22,6 @@ mod changes;
 mod cluster;
 mod download;
 mod failure;
-mod host;
 mod latest;
 pub(crate) mod links;
 mod listing;
@@ -35,5 +34,4 @@ mod sessions;
 mod traffic;
 mod upload;
 
-pub(crate) use host::{Host, Moved, Question};
 pub(crate) use serve::Server;

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
 use super::failure::Failure;
-use super::host::Host;
+use super::machine::ThisMachine;
 use crate::env::system::beneath::{Dir, PathError};
 use crate::restore::Place;
 
@@ -23,12 +23,12 @@ const THREAD_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct Mounts {
-    host: Arc<dyn Host>,
+    host: Arc<ThisMachine>,
     threads: Arc<Semaphore>,
 }
 
 impl Mounts {
-    pub(super) fn new(host: Arc<dyn Host>) -> Self {
+    pub(super) fn new(host: Arc<ThisMachine>) -> Self {
         Self { host, threads: Arc::new(Semaphore::new(THREADS_MAX)) }
     }
 

@@ -18,7 +18,7 @@ use tower_http::csrf::CsrfLayer;
 
 use super::app::{App, Shared};
 use super::failure::Failure;
-use super::host::Host;
+use super::machine::ThisMachine;
 use super::params::encode;
 use super::peer::Peer;
 use super::sessions::secret;
@@ -51,7 +51,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    pub(crate) async fn bind(host: impl Host) -> io::Result<Self> {
+    pub(crate) async fn bind(host: ThisMachine) -> io::Result<Self> {
         let mut ports = PORTS;
         let listener = loop {
             let port = ports.next().unwrap_or(0);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::host::Moved;
+use super::machine::Moved;
 
 pub(super) const STEP: Duration = Duration::from_secs(10);
 const STEPS_MAX: usize = 360;

@@ -40,8 +40,8 @@ pub(crate) fn nodes(chosen: Option<&str>) -> BTreeSet<PathBuf> {
 pub(crate) async fn pages(nodes: &BTreeSet<PathBuf>) -> Vec<String> {
     let (mut pages, mut units) = (Vec::new(), BTreeSet::new());
     for dir in nodes.iter().map(|node| node.join("run")).chain([default_run_dir()]) {
-        for pid in run_socket::answering(&dir, Question::Figures) {
-            let asked = run_socket::ask(&dir, pid, Question::Figures);
+        for pid in run_socket::answering(&dir, Question::Metrics) {
+            let asked = run_socket::ask(&dir, pid, Question::Metrics);
             match tokio::time::timeout(ANSWER_TIMEOUT, asked).await {
                 Ok(Ok(page)) => {
                     pages.push(distinct(&String::from_utf8_lossy(&page), pid, &mut units));

@@ -1,7 +1,6 @@
 //! Writes a node's metrics to a file for node_exporter, so that collecting them needs no port and no
 //! key. node_exporter serves a file however old it is, so a file that is not current is removed.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 

@@ -1,33 +1,16 @@
 //! Connects a new mount to the monitors, and decides how long to wait for them.
 
-use std::ffi::OsString;
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
-use tokio::sync::oneshot;
+use anyhow::Context;
 
-use super::background;
-use super::flush_status::FlushReporter;
-use super::guard;
-use super::lender::Lender;
-use super::options::{Options, Source};
-use super::request::{Launch, Request};
-use super::successor::{self, Predecessor};
-use crate::agent;
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
-use crate::agent::processes::{Running, leave_session};
+use super::request::Request;
 use crate::client::{self, ConnectError, Fs};
-use crate::config::find::{self, Cluster, default_run_dir};
-use crate::config::node_dir::{make_dir, mount_unit};
+use crate::config::find::Cluster;
 use crate::config::{ClientFile, ConfigFile, edit};
 use crate::env::system::monitors::MonitorLinks;
-use crate::env::system::run_socket::Responder;
-use crate::fuse;
-use crate::text::print;
 use crate::types::Incarnation;
 use crate::wire::metadata::Refusal;
 

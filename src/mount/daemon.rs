@@ -1,8 +1,7 @@
 //! The process that serves a mount: it connects, mounts, reports that it is ready, and unmounts.
 
-use std::ffi::OsString;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,27 +10,19 @@ use anyhow::{Context, bail};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::background;
 use super::connect::{connect, is_out_of_reach};
 use super::flush_status::FlushReporter;
-use super::guard;
 use super::lender::Lender;
-use super::options::{Options, Source};
 use super::request::{Launch, Request};
 use super::successor::{self, Predecessor};
+use super::{background, guard};
 use crate::agent;
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
-use crate::agent::processes::{Running, leave_session};
-use crate::client::{self, ConnectError, Fs};
-use crate::config::find::{self, Cluster, default_run_dir};
-use crate::config::node_dir::{make_dir, mount_unit};
-use crate::config::{ClientFile, ConfigFile, edit};
-use crate::env::system::monitors::MonitorLinks;
-use crate::env::system::run_socket::Responder;
+use crate::agent::daemon::{asked_to_end, serving_runtime};
+use crate::agent::processes::leave_session;
+use crate::client::Fs;
+use crate::config::node_dir::mount_unit;
 use crate::fuse;
 use crate::text::print;
-use crate::types::Incarnation;
-use crate::wire::metadata::Refusal;
 
 /// How long programs with open files may delay the daemon's exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

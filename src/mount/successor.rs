@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::background::hear;
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::daemon::Daemon;
 use crate::agent::processes::{RenamedFiles, Running, in_own_session};
 use crate::fuse;
 

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::ports::ANY_PORT;
 use super::units;
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::daemon::Daemon;
 use crate::agent::notify::Notifier;
 use crate::agent::plan::Policy;
 use crate::agent::{self, Config};

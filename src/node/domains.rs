@@ -18,7 +18,7 @@ use super::new_server;
 use crate::admin::Admin;
 use crate::admin::agent_link::AgentLink;
 use crate::config::node_dir::NodeDir;
-use crate::config::{ConfigFile, ServerFile, find};
+use crate::config::{ConfigFile, ServerFile};
 use crate::env::system::node;
 use crate::types::ServerState;
 use crate::wire::admin::Status;
@@ -45,7 +45,7 @@ async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
     if Target::of_node(dir).is_none() {
         return Ok(true);
     }
-    let admin = Admin::connect(&find::configured(&dir.client())?).await?;
+    let admin = Admin::of_node(dir).await?;
     let (status, here) = (admin.status().await?, new_server::there(dir)?);
     let apart = apart(&status, &here);
     if apart.is_empty() {

@@ -13,7 +13,7 @@ use super::{domains, new_monitor, new_server};
 use crate::admin::{Admin, block_on, unexpected};
 use crate::config::address::NodeAddress;
 use crate::config::node_dir::{NodeDir, make_dir};
-use crate::config::{AgentFile, ClientFile, ConfigFile, ServerFile, find};
+use crate::config::{AgentFile, ClientFile, ConfigFile, ServerFile};
 use crate::crypto::{Invited, Issued, NewKey, Token};
 use crate::env::system::credentials;
 use crate::env::system::rpc::{ConnectError, Connection};
@@ -167,8 +167,7 @@ pub(crate) fn save(
 
 /// The failure domain of a new node: its name, unless the servers of another machine have that.
 fn domain(dir: &NodeDir, name: &str) -> String {
-    let status =
-        block_on(async { Admin::connect(&find::configured(&dir.client())?).await?.status().await });
+    let status = block_on(async { Admin::of_node(dir).await?.status().await });
     match status {
         Ok(status) => domains::free_domain(&status, name),
         Err(error) => {

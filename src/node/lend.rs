@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 
 use super::new_server;
-use crate::admin::{Admin, unexpected};
+use crate::admin::{Admin, payload};
 use crate::config::find::{self, Cluster};
 use crate::config::node_dir::make_dir;
 use crate::config::{ConfigFile, ServerFile};
@@ -41,11 +41,10 @@ pub(crate) async fn create(
     let (home, admin) = (dir.path(), Admin::connect_at(cluster, lending::LEVEL).await?);
     new_server::put_on_disk(home, disk)?;
     let key = NewKey::generate().context("no key can be made")?;
-    let Response::Enrolled(enrolled) =
-        admin.call(&Request::EnrollLent { request: key.request()? }).await?
-    else {
-        return Err(unexpected());
-    };
+    let enrolled = payload!(
+        admin.call(&Request::EnrollLent { request: key.request()? }).await?,
+        Response::Enrolled
+    )?;
     let issued = Issued { cert_pem: enrolled.certificate, key_pem: key.key_pem() };
     make_dir(&home.join("tls"), 0o700)?;
     credentials::save(&home.join("tls"), &enrolled.authority, &issued)?;

@@ -93,7 +93,7 @@ pub(crate) async fn no_majority(dir: &NodeDir) -> anyhow::Error {
 }
 
 async fn ask_status(dir: &NodeDir) -> anyhow::Result<Status> {
-    Admin::connect(&find::configured(&dir.client())?).await?.status().await
+    Admin::of_node(dir).await?.status().await
 }
 
 /// The mounts that work, and that whoever has called this does not see; a sentence for each.

@@ -1,14 +1,11 @@
 //! Runs a node's janitor process, at a low priority and as a client of its own node.
 
-use std::path::PathBuf;
-
 use anyhow::Context;
 use tokio::sync::watch;
 
 use super::domains;
 use crate::agent;
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
-use crate::agent::processes::Running;
+use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::client::{self, janitor};
 use crate::config::find;
 use crate::config::node_dir::NodeDir;

@@ -1,22 +1,17 @@
 //! Runs a monitor from its directory, and records its milestones in monitor.toml.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use tokio::sync::watch;
 
-use super::new_monitor;
-use crate::admin::{self, Admin, machines, tables};
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::config::address::refuse_wildcard;
-use crate::config::node_dir::NodeDir;
-use crate::config::{AgentFile, ClusterFile, ConfigFile, MonitorFile, find};
+use crate::config::{ConfigFile, MonitorFile, find};
 use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
-use crate::text::print;
 use crate::types::{Incarnation, MonitorId};
-use crate::wire::admin::{Request, Status};
 
 /// Default of `replace_after_s`: how long a monitor may be missing before another replaces it.
 const REPLACE_AFTER_S: u64 = 600;

@@ -1,23 +1,15 @@
 //! Runs a storage server from its directory.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, bail};
 use tokio::sync::watch;
 
 use super::new_server;
-use crate::admin::duties::{self, change};
-use crate::admin::machines::{self, Intent};
-use crate::admin::{self, Admin, tables};
-use crate::agent::daemon::{Daemon, asked_to_end, serving_runtime, until_asked};
+use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::config::address::refuse_wildcard;
-use crate::config::node_dir::NodeDir;
 use crate::config::{ConfigFile, ServerFile, find};
 use crate::server::{self, Config, JoinError, RunError};
-use crate::text::{print, words};
-use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
-use crate::wire::admin::{Request, ServerStatus, listed};
-use crate::wire::lending;
 
 /// Default of `rebuild_share`: the percentage of its time that a server spends on rebuilding while
 /// it serves clients. Clients should keep 90% of their speed, and a client that reads one small

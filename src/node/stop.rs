@@ -1,6 +1,5 @@
 //! Stops a node's processes in order.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -12,7 +12,6 @@ use crate::admin::agent_link::AgentLink;
 use crate::admin::{Admin, block_on};
 use crate::agent::processes::Running;
 use crate::agent::stages::Role;
-use crate::config::find;
 use crate::config::node_dir::{AGENT, NodeDir};
 use crate::text::print;
 use crate::types::ServerState;
@@ -82,7 +81,7 @@ async fn restart_units(dir: &NodeDir) -> anyhow::Result<()> {
 
 /// Whether nothing is missing that would make one more too many: another machine may be at the same work.
 async fn is_well(dir: &NodeDir) -> anyhow::Result<bool> {
-    let admin = Admin::connect(&find::configured(&dir.client())?).await?;
+    let admin = Admin::of_node(dir).await?;
     let (status, losses) = (admin.status().await?, admin.losses(&[]).await?);
     let are_all_up = status.monitors.iter().all(|monitor| monitor.state == ServerState::Up);
     Ok(are_all_up && losses.at_risk + losses.unreadable == 0 && losses.unsure.is_empty())

@@ -3,8 +3,6 @@
 pub(super) mod consent;
 pub(super) mod policy;
 
-use std::path::PathBuf;
-
 use crate::agent::daemon::Daemon;
 use crate::agent::plan::Policy;
 

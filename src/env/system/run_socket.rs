@@ -20,7 +20,7 @@ pub(crate) enum Question {
     /// Whether it is there.
     Alive,
     /// What it has counted: a page for Prometheus.
-    Figures,
+    Metrics,
     /// A link for a browser.
     Link,
 }
@@ -142,7 +142,7 @@ pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
 
 /// Takes the sockets of a process away that died.
 pub(crate) fn forget(run_dir: &Path, pid: u32) {
-    for question in [Question::Alive, Question::Figures, Question::Link] {
+    for question in [Question::Alive, Question::Metrics, Question::Link] {
         forget_path(&run_dir.join(name(pid, question)));
     }
 }
@@ -161,7 +161,7 @@ fn short(dir: &File, pid: u32, question: Question) -> PathBuf {
 fn name(pid: u32, question: Question) -> String {
     match question {
         Question::Alive => format!("{pid}.sock"),
-        Question::Figures => format!("{pid}.metrics"),
+        Question::Metrics => format!("{pid}.metrics"),
         Question::Link => format!("{pid}.link"),
     }
 }
@@ -173,13 +173,13 @@ mod tests {
     #[tokio::test]
     async fn each_question_has_its_answer() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let figures = Responder::start(dir.path(), Question::Figures, || vec![b'7'; 1 << 20]);
+        let figures = Responder::start(dir.path(), Question::Metrics, || vec![b'7'; 1 << 20]);
         let figures = figures.expect("a socket");
         let this = std::process::id();
         ask(dir.path(), this, Question::Alive).await.expect_err("nobody answers that");
-        let heard = ask(dir.path(), this, Question::Figures).await.expect("an answer");
+        let heard = ask(dir.path(), this, Question::Metrics).await.expect("an answer");
         assert_eq!(heard, vec![b'7'; 1 << 20]);
-        assert_eq!(answering(dir.path(), Question::Figures), [this]);
+        assert_eq!(answering(dir.path(), Question::Metrics), [this]);
         assert!(answering(dir.path(), Question::Alive).is_empty());
         drop(figures);
         assert_eq!(std::fs::read_dir(dir.path()).expect("read").count(), 0, "it leaves nothing");

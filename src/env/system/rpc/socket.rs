@@ -1,7 +1,6 @@
 //! Sets the options of TCP sockets.
 
 use std::io;
-use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use rustix::net::sockopt;
