@@ -13,7 +13,7 @@ use crate::types::Incarnation;
 use crate::wire;
 use crate::wire::agent::{Request, Response, UnitStatus};
 
-/// How long an agent may take to be connected to, and to answer.
+/// The timeout for connecting to the agent, and for each request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to the agent.
@@ -49,7 +49,7 @@ impl AgentLink {
         }
     }
 
-    /// Has it look at the directory again and start what does not run.
+    /// Asks the agent to rescan the node directory and start the units that are not running.
     pub(crate) async fn refresh(&self) -> anyhow::Result<()> {
         match self.ask(&Request::Refresh).await? {
             Response::Done => Ok(()),

@@ -27,20 +27,20 @@ use crate::wire::admin::{Request, Response, counted};
 use crate::wire::shards::{self, ShardId, Verdict};
 use crate::wire::{self};
 
-/// Stripes that are checked at a time: few enough that a deep question stays below its limit.
+/// The number of stripes per batch: small enough that a deep verification stays below its limit.
 const PORTION_STRIPES: u32 = 64;
-/// How long a server may take to verify a portion.
+/// How long a server may take to verify a batch.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a connection may take.
+/// The timeout for connecting to a server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A check that goes on.
+/// A running check.
 pub(crate) struct Check {
     admin: Admin,
     placement: PlacementMap,
-    /// By server; none where it cannot be reached.
+    /// The connection to each server. Unreachable servers have no entry.
     servers: HashMap<ServerId, Connection>,
-    /// When the servers last saw tickets.
+    /// When the tickets were last sent to the servers.
     admitted: Option<Instant>,
     deep: bool,
     records: u64,
@@ -48,13 +48,13 @@ pub(crate) struct Check {
     problems: u64,
 }
 
-/// A shard that is not as its stripe's record says.
+/// A shard that does not match its stripe's record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Wrong {
     index: usize,
     server: ServerId,
     what: String,
-    /// Whether its disk gave back something else than was written.
+    /// True if the disk returned different data than was written.
     is_damaged: bool,
 }
 
@@ -88,7 +88,8 @@ impl Check {
         Ok(Self { admin, placement, servers, admitted, deep, records: 0, stripes: 0, problems: 0 })
     }
 
-    /// Shows the servers that this command may read; again before they have forgotten it.
+    /// Sends the servers the tickets that let this command read, and renews them before they
+    /// expire.
     async fn be_admitted(&mut self) -> anyhow::Result<()> {
         if self.admitted.is_some_and(|at| at.elapsed() < TICKET_LIFE / 3) {
             return Ok(());
@@ -108,7 +109,7 @@ impl Check {
         Ok(())
     }
 
-    /// The monitors' own records.
+    /// Checks the monitors' own records.
     pub(crate) async fn records(&mut self) -> anyhow::Result<()> {
         let mut cursor = Some(Vec::new());
         while let Some(at) = cursor {
@@ -125,7 +126,7 @@ impl Check {
         Ok(())
     }
 
-    /// The shards of all stripes.
+    /// Checks the shards of all stripes.
     pub(crate) async fn stripes(&mut self) -> anyhow::Result<()> {
         let total = self.admin.status().await?.stripes.total;
         let bar = print::progress(total, "stripes");
@@ -181,7 +182,7 @@ impl Check {
         Ok(())
     }
 
-    /// What is wrong with a stripe now; `None` when it is gone or right by now.
+    /// Checks a stripe again. Returns `None` if it has since been deleted or repaired.
     async fn look_again(&self, id: StripeId) -> anyhow::Result<Option<(StripeRecord, Vec<Wrong>)>> {
         let (portion, _) = self.portion(StripeId(id.0 - 1), 1).await?;
         let Some((stripe, _)) = portion.into_iter().find(|(stripe, _)| stripe.id == id) else {
@@ -192,7 +193,8 @@ impl Check {
         Ok((!wrong.is_empty()).then_some((stripe, wrong)))
     }
 
-    /// Asks all servers at once for their shards of these stripes. No verdict where a server does not answer.
+    /// Queries all servers in parallel for their shards of these stripes. The shards of a server
+    /// that does not reply get no verdict.
     async fn verdicts<'a>(
         &self,
         stripes: impl Iterator<Item = &'a StripeRecord>,
@@ -283,7 +285,7 @@ impl Check {
     }
 }
 
-/// A server's verdicts on its shards, in their order.
+/// Returns a server's verdicts, in the order of `shards`.
 async fn verify(
     connection: &Connection,
     shards: &[ShardId],
@@ -305,7 +307,7 @@ async fn ask(
     }
 }
 
-/// Compares what the servers say with what the stripe's record says.
+/// Returns the shards whose verdicts do not match the stripe's record.
 fn wrong_shards(
     stripe: &StripeRecord,
     verdicts: &HashMap<(ServerId, ShardId), Verdict>,
@@ -322,8 +324,8 @@ fn wrong_shards(
         .collect()
 }
 
-/// Of what was wrong a moment ago and is not any more: what is worth telling. A disk that rots is, although the damage is
-/// mended.
+/// Selects the problems that are worth reporting although the second check no longer found them.
+/// Damage counts even after its repair, because it points to a failing disk.
 fn healed(seen: Vec<Wrong>) -> Vec<Wrong> {
     let damaged = seen.into_iter().filter(|wrong| wrong.is_damaged);
     damaged

@@ -19,16 +19,16 @@ use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
 use crate::wire::{self, metadata, retention, trust};
 
-/// How long it may take until the first monitor is connected: a few attempts.
+/// The timeout for connecting to the first monitor. It allows for a few attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a connection may take.
+/// The timeout for connecting to a single monitor, and for pinging it.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a monitor may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long monitors without a leader are given to elect one.
+/// How long to wait for an election if the monitors have no leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// From this level on the monitors know what can be spared.
+/// The lowest compatibility level at which the monitors report the fault tolerance.
 const OUTLOOK_LEVEL: u32 = 3;
 
 /// Marks the error of a change that was sent but never answered.
@@ -49,10 +49,10 @@ macro_rules! payload {
 }
 pub(crate) use payload;
 
-/// The way to the monitors.
+/// An administrative connection to the monitors.
 pub(crate) struct Admin {
     monitors: MonitorLinks,
-    /// `host:port` of those that were known when it began.
+    /// `host:port` of the monitors that were known at connection time.
     addresses: Vec<String>,
     credentials: Credentials,
     config_dir: PathBuf,
@@ -68,7 +68,7 @@ impl Admin {
             .within(ELECTION_TIMEOUT)
             .await
             .context("the certificate of this client has expired or is not valid yet")?;
-        // What monitors say unasked is for mounts.
+        // Notices from the monitors only concern mounts.
         let (monitors, _) =
             MonitorLinks::start(&cluster.monitors, credentials.clone(), Incarnation(0));
         let (addresses, config_dir) = (cluster.monitors.clone(), cluster.config_dir.clone());
@@ -87,17 +87,18 @@ impl Admin {
         Self::connect(&find::configured(&dir.client())?).await
     }
 
-    /// The incarnation that the monitors are at.
+    /// Returns the monitors' current incarnation.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.monitors.incarnation()
     }
 
-    /// The level of the cluster: what is newer cannot be asked.
+    /// Returns the cluster's compatibility level. Requests of a higher level cannot be sent.
     pub(crate) fn level(&self) -> u32 {
         self.monitors.target().borrow().as_ref().map_or(0, |target| target.connection.level())
     }
 
-    /// Connects to a cluster that has reached that level, or says who is to be upgraded.
+    /// Connects to a cluster that has reached `level`. Otherwise the error names the members to
+    /// upgrade.
     pub(crate) async fn connect_at(cluster: &Cluster, level: u32) -> anyhow::Result<Self> {
         let admin = Self::connect(cluster).await?;
         if admin.level() < level {
@@ -109,7 +110,7 @@ impl Admin {
         Ok(admin)
     }
 
-    /// Asks what administrators ask.
+    /// Sends an administrative query.
     pub(crate) async fn ask(&self, question: &Request) -> anyhow::Result<Response> {
         payload!(
             self.call(&metadata::Request::Admin(question.clone())).await?,
@@ -139,11 +140,13 @@ impl Admin {
     /// Sends a change that the monitors recognize when it is repeated, until it is answered.
     async fn repeat(&self, request: &metadata::Request) -> Result<metadata::Response, AskError> {
         let ask = || self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT);
-        // A change can wait for a mount so long that the first round has no time left for an election.
+        // A change can wait for a mount for so long that the first attempt has no time left for an
+        // election.
         ask().or_else(|_| ask()).await
     }
 
-    /// Asks whichever monitor leads, waiting a little where there is none at the moment. A refusal is an error.
+    /// Sends a request to the leader, and waits briefly for an election if there is none. A refusal
+    /// is an error.
     pub(crate) async fn call(
         &self,
         request: &metadata::Request,
@@ -155,7 +158,7 @@ impl Admin {
         }
     }
 
-    /// Asks each known monitor for itself, and says what keeps them from electing a leader.
+    /// Pings each known monitor, and explains why they cannot elect a leader.
     async fn why_no_leader(&self) -> String {
         let answers = futures::future::join_all(self.addresses.iter().map(|at| self.room_of(at)));
         let (mut silent, mut reasons) = (Vec::new(), Vec::new());
@@ -196,19 +199,19 @@ impl Admin {
         }
     }
 
-    /// How everything is.
+    /// Returns the cluster's status.
     pub(crate) async fn status(&self) -> anyhow::Result<admin::Status> {
         let node = crate::env::system::node().context("this machine has no id")?.id;
         Ok(*payload!(self.ask(&Request::Status { node }).await?, Response::Status)?)
     }
 
-    /// What would be lost if these servers, or all of these machines, were away, too.
+    /// Returns the data that would be lost if these servers or machines were down too.
     pub(crate) async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
         let servers = self.meant(names).await?;
         payload!(self.ask(&Request::Losses { servers }).await?, Response::Losses)
     }
 
-    /// The servers that are meant by these names.
+    /// Resolves the names of servers and machines to server names.
     async fn meant(&self, names: &[String]) -> anyhow::Result<Vec<String>> {
         match names {
             [] => Ok(Vec::new()),
@@ -216,7 +219,8 @@ impl Admin {
         }
     }
 
-    /// What can be spared besides these servers, or machines; `None` as long as somebody in the cluster is too old to be asked.
+    /// Returns the fault tolerance that would remain without these servers or machines; `None`
+    /// while the cluster's level is too low for this query.
     pub(crate) async fn outlook(&self, names: &[String]) -> anyhow::Result<Option<admin::Outlook>> {
         if self.level() < OUTLOOK_LEVEL {
             return Ok(None);
@@ -231,7 +235,7 @@ impl Admin {
         status: &admin::Status,
         outlook: Option<&admin::Outlook>,
     ) -> String {
-        // Monitors with full disks tell their status and nothing else.
+        // Monitors with full disks answer only the status query.
         let can_list = status.monitors.iter().all(|monitor| monitor.room != DiskRoom::Full);
         let mut volumes = Vec::new();
         if can_list && outlook.is_some_and(|outlook| outlook.volumes.len() > 1) {
@@ -245,7 +249,7 @@ impl Admin {
         summary::spare(status, outlook, &unprotected)
     }
 
-    /// All volumes, by path.
+    /// Returns all volumes, sorted by path.
     pub(crate) async fn volumes(&self) -> anyhow::Result<Vec<admin::VolumeStatus>> {
         payload!(self.ask(&Request::Volumes).await?, Response::Volumes)
     }
@@ -267,12 +271,12 @@ impl Admin {
         Ok(all.into_iter().find(|protection| protection.volume == volume))
     }
 
-    /// The events with higher numbers, the oldest first.
+    /// Returns the events with numbers above `after`, oldest first.
     pub(crate) async fn events(&self, after: u64) -> anyhow::Result<Vec<Event>> {
         payload!(self.ask(&Request::Events { after }).await?, Response::Events)
     }
 
-    /// Asks about tokens and clients.
+    /// Sends a query or a change that concerns tokens and clients.
     pub(crate) async fn ask_trust(
         &self,
         question: trust::Request,
@@ -283,12 +287,12 @@ impl Admin {
         payload!(answer?, Response::Trust)
     }
 
-    /// What shows the servers that this command may read.
+    /// Returns the tickets that let this command read from the servers.
     pub(crate) async fn tickets(&self) -> anyhow::Result<Vec<SignedTicket>> {
         payload!(self.ask(&Request::Tickets).await?, Response::Tickets)
     }
 
-    /// Has something done that is answered by no more than that it is.
+    /// Makes a change whose only reply is `Done`.
     pub(crate) async fn have_done(&self, request: &Request) -> anyhow::Result<()> {
         match self.change(request.clone()).await? {
             Response::Done => Ok(()),
@@ -296,7 +300,7 @@ impl Admin {
         }
     }
 
-    /// Asks for one more monitor or server.
+    /// Enrolls a new monitor or server.
     pub(crate) async fn enroll(&self, enroll: trust::Enroll) -> anyhow::Result<trust::Enrolled> {
         self.placement().await?;
         // The monitors recognize a repetition by the new member's key.
@@ -307,7 +311,7 @@ impl Admin {
         }
     }
 
-    /// Where the servers are.
+    /// Returns the placement map, which lists the servers and their addresses.
     pub(crate) async fn placement(&self) -> anyhow::Result<PlacementMap> {
         payload!(self.ask(&Request::Placement).await?, Response::Placement)
     }
@@ -319,12 +323,13 @@ fn is_silence(error: &ConnectError) -> bool {
     matches!(error, Refused { .. } | TimedOut { .. } | Broken { .. })
 }
 
-/// An answer that does not belong to its question: the other end is of another version.
+/// The error for a response that does not match its request, which means that the peer runs another
+/// version.
 pub(crate) fn unexpected() -> anyhow::Error {
     anyhow!("the monitor's response does not match the request; update okapifs on both ends")
 }
 
-/// Connects to the monitors, and runs `work` to its end.
+/// Connects to the monitors, and runs `work` to completion.
 pub(crate) fn run<T>(
     cluster: &Cluster,
     work: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
@@ -341,7 +346,8 @@ pub(crate) fn run_at<T>(
     block_on(async { work(&Admin::connect_at(cluster, level).await?).await })
 }
 
-/// Runs a command that only asks and waits: one thread is enough.
+/// Runs `work` on a single-threaded runtime, which is enough for a command that only sends requests
+/// and waits.
 pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

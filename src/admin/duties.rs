@@ -9,12 +9,12 @@ use crate::types::{ServerChanges, ServerDuty, ServerState, Width};
 use crate::wire::admin::{Request, ServerStatus, Status};
 
 pub(crate) struct Assigned {
-    /// What follows from it, for each server.
+    /// One sentence per server that describes the effect.
     pub(crate) sentences: Vec<String>,
     pub(crate) warning: Option<String>,
 }
 
-/// Gives the servers with these `names` a duty; somebody has called them `name`.
+/// Assigns a duty to the servers in `names`. `name` is the name that the user typed.
 pub(crate) async fn assign(
     admin: &Admin,
     name: &str,
@@ -39,7 +39,8 @@ pub(crate) async fn assign(
     Ok(Assigned { sentences: names.iter().map(sentence).collect(), warning })
 }
 
-/// Changes servers, all of them or none. The monitors refuse by themselves to miss one that is needed, but hear of one at a time.
+/// Changes all of these servers or none. The monitors also refuse to give up a server that is
+/// needed, but they see only one server per request.
 pub(crate) async fn change(
     admin: &Admin,
     name: &str,
@@ -58,7 +59,8 @@ pub(crate) async fn change(
     Ok(())
 }
 
-/// With as many failure domains as a stripe has shards, nobody may take what a drained server has.
+/// Returns a warning if the drain cannot finish, because fewer failure domains would remain than a
+/// stripe has shards.
 fn why_draining_waits(status: &Status, names: &[String]) -> Option<String> {
     let serves = |server: &&ServerStatus| {
         let takes_data = server.duty == ServerDuty::Serve && server.state == ServerState::Up;

@@ -10,12 +10,12 @@ use crate::types::{Ino, PlacementMap, ServerId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::queries::{Extents, MapSlice};
 
-/// What a file is; of a link itself.
+/// Returns a file's metadata, without following a symbolic link.
 pub(crate) fn metadata(file: &Path) -> anyhow::Result<Metadata> {
     fs::symlink_metadata(file).with_context(|| format!("{} cannot be read", file.display()))
 }
 
-/// All parts of a file's map, one after the other.
+/// Calls `look` for each slice of a file's extent map, in order.
 pub(crate) async fn slices(
     admin: &Admin,
     file: &Path,
@@ -49,7 +49,7 @@ pub(crate) async fn slice(
     }
 }
 
-/// A server as people know it.
+/// Describes a server for the user: its ID, failure domain and address.
 pub(crate) fn server_text(placement: &PlacementMap, id: ServerId) -> String {
     let server = placement.servers.iter().find(|server| server.id == id);
     server.map_or_else(

@@ -9,12 +9,12 @@ use crate::text::print;
 use crate::types::Ino;
 use crate::wire::admin::{Losses, Request, Response, counted, listed};
 
-/// What would be lost, with the paths of the files that are named.
+/// The data that would be lost, with the paths of the example files.
 pub(crate) struct LossReport {
     pub(crate) losses: Losses,
     unreadable: Vec<String>,
     at_risk: Vec<String>,
-    /// Monitors on the machines of these servers, without which there is no majority.
+    /// The monitors on these servers' machines, if the majority depends on them.
     monitors_beside: Vec<String>,
 }
 
@@ -37,7 +37,7 @@ impl LossReport {
         Ok(Self { losses, unreadable, at_risk, monitors_beside })
     }
 
-    /// Whether the servers that were asked about may be stopped, and the sentence that says so.
+    /// Returns whether the servers can be stopped safely, and a sentence that says so.
     pub(crate) fn verdict(&self, servers: &[String]) -> (bool, String) {
         let names = listed(servers);
         let reasons = [self.losses.objection(), self.machines_objection()];
@@ -47,7 +47,8 @@ impl LossReport {
         }
     }
 
-    /// Who asks this is about to restart a machine, and that stops more than the servers.
+    /// Objects if the monitors would lose their majority. The user is probably about to restart a
+    /// machine, which stops more than its servers.
     fn machines_objection(&self) -> Option<String> {
         (!self.monitors_beside.is_empty()).then(|| {
             format!(

@@ -21,10 +21,10 @@ use crate::wire::admin::{MonitorStatus, ServerStatus, Status, any_of, listed};
 use crate::wire::machines::{Machine, host};
 use crate::wire::trust::{monitor_name, server_name};
 
-/// A name of a machine, as it was typed.
+/// A machine name, as the user typed it.
 struct HostName<'a> {
     name: &'a str,
-    /// Where the name leads to, but for the loopback network, in which every machine is.
+    /// The addresses that the name resolves to, except loopback addresses, which every machine has.
     addresses: BTreeSet<IpAddr>,
     /// The host in the addresses of this machine's members, if this machine has the name.
     here: Option<&'a str>,
@@ -38,7 +38,7 @@ impl<'a> HostName<'a> {
         Self { name, addresses, here: local_host(status).filter(|_| is_here) }
     }
 
-    /// Whether that `host:port` is on it.
+    /// Returns true if that `host:port` is on the machine.
     fn is_at(&self, address: &str) -> bool {
         let host = host(address);
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
@@ -54,7 +54,9 @@ impl<'a> HostName<'a> {
     }
 }
 
-/// Members have a pid if they share this machine's id. Clones share it too, and then it proves nothing.
+/// Returns the host in the addresses of this machine's members. Members have a pid if they share
+/// this machine's ID. Cloned machines share it too, so the result is `None` if several machines
+/// match.
 fn local_host(status: &Status) -> Option<&str> {
     let is_local = |machine: &Machine<'_>| {
         machine.servers.iter().any(|one| one.pid.is_some())
@@ -79,7 +81,7 @@ fn is_kept(server: &ServerStatus) -> bool {
     server.state == ServerState::Up && server.duty != ServerDuty::Drain
 }
 
-/// The servers that are meant by the names of servers and machines, for a question about them.
+/// Resolves the names of servers and machines to the servers that a query applies to.
 pub(crate) fn servers(status: &Status, names: &[String]) -> anyhow::Result<Vec<String>> {
     let mut found: Vec<String> = Vec::new();
     for name in names {
@@ -106,13 +108,13 @@ fn fitting<'a>(status: &'a Status, name: &str) -> anyhow::Result<Vec<&'a ServerS
     Ok(found)
 }
 
-/// Why the members that a name fits may not be the ones that were meant.
+/// Why the members that match a name may not be the ones that the user meant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Doubt {
     None,
-    /// They work. A person is asked, and a script is believed.
+    /// They are healthy. An interactive user must confirm; a script need not.
     Healthy,
-    /// They work, and an earlier machine had the same name. A script needs `--yes`.
+    /// They are healthy, and an earlier machine had the same name. A script needs `--yes`.
     SharedName,
 }
 
@@ -134,7 +136,7 @@ impl From<ServerDuty> for Intent {
 #[derive(Debug)]
 pub(crate) struct Chosen {
     pub(crate) names: Vec<String>,
-    /// A sentence about healthy servers that the name fits too, and that were left out.
+    /// A sentence about healthy servers that also match the name, but were left out.
     pub(crate) spared: Option<String>,
     pub(crate) doubt: Doubt,
 }
@@ -242,14 +244,15 @@ pub(crate) fn crowding(status: &Status, address: &str, replaced: Option<&str>) -
     ))
 }
 
-/// The client that is meant by its name or that of the machine which mounts with it; `known` are all.
+/// Resolves a client name, or the name of the machine that mounts with the client. `known` lists
+/// all clients.
 pub(crate) fn client(status: &Status, known: &[String], name: &str) -> anyhow::Result<String> {
     if known.iter().any(|client| client == name) {
         return Ok(name.to_owned());
     }
     let mounts = status.clients.iter().filter(|one| one.host == name);
     let mut meant: BTreeSet<&str> = mounts.map(|one| one.name.as_str()).collect();
-    // The first node's client is called otherwise than its machine, and may mount nothing now.
+    // The first node's client is not named after its machine, and may currently have no mount.
     let machine = HostName::new(status, name);
     if meant.is_empty() {
         let servers = status.servers.iter().filter(|one| machine.has(one));
@@ -262,8 +265,9 @@ pub(crate) fn client(status: &Status, known: &[String], name: &str) -> anyhow::R
     }
 }
 
-/// Says whether the client of this name may be another machine than the one that is meant. The first
-/// machine's client is `admin`, so a later machine with the same host name gets a client of that name.
+/// Checks whether the client of this name may belong to a different machine than the user means.
+/// The first machine's client is `admin`, so a later machine with the same host name gets a client
+/// of that name.
 pub(crate) fn doubt_of_client(status: &Status, name: &str) -> Doubt {
     let is_later = |one: &ServerStatus| one.name == server_name(name) && is_namesake(one, name);
     let is_first = |one: &ServerStatus| one.domain == name && one.state == ServerState::Up;
@@ -301,7 +305,7 @@ mod tests {
         monitor(status, name).ok().map(|(monitor, doubt)| (monitor.name.clone(), doubt))
     }
 
-    /// The first machine's name has joined again, from machine `at`.
+    /// Machine `at` has joined under the first machine's name.
     fn with_namesake(at: u8) -> Status {
         let mut status = cluster(3);
         let server = samples::server("server-host1", at);

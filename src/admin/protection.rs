@@ -15,7 +15,7 @@ use crate::wire::peers::{Request, Response};
 use crate::wire::{decode, encode};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a vote is sent while the leader keeps changing.
+/// The maximum number of attempts to send a vote while the leader keeps changing.
 const ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

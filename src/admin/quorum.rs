@@ -17,14 +17,15 @@ pub(crate) struct LocalMonitors {
     /// How many of the known addresses are on this machine, and how many are elsewhere.
     expected: usize,
     elsewhere: usize,
-    /// How many have their directory.
+    /// How many monitors still have their directory.
     present: usize,
-    /// Directories of monitors that once ran here.
+    /// The missing directories of monitors that once ran here.
     gone: Vec<String>,
 }
 
 impl LocalMonitors {
-    /// A file that cannot be read proves nothing here, and its own process reports it.
+    /// Inspects a node's directory. An unreadable file proves nothing here, and the process that
+    /// owns it reports the error.
     pub(crate) fn of(dir: &NodeDir) -> Self {
         let known = ClientFile::load(&dir.client());
         known.ok().and_then(|file| Self::among(dir, &file.monitors)).unwrap_or_default()
@@ -61,9 +62,9 @@ impl LocalMonitors {
         self.lack_majority() && self.present == 0
     }
 
-    /// Names the missing directories, and the ways out.
+    /// Names the missing directories, and explains how to recover.
     pub(crate) fn advice(&self) -> String {
-        // A monitor that was removed in order leaves no address behind.
+        // A monitor that was removed properly leaves no address behind.
         if self.gone.is_empty() || (self.expected <= self.present && !self.none_is_left()) {
             return RESCUE.to_owned();
         }

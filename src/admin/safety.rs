@@ -7,19 +7,19 @@ use crate::types::{PlacementMap, ServerDuty, ServerId, ServerState, StripeRecord
 use crate::wire::admin::counted;
 use crate::wire::shards::ShardId;
 
-/// How safe some stripes are.
+/// The fault tolerance of a set of stripes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Safety {
     stripes: u64,
-    /// How many shards more the worst of them can lose; below 0: it cannot be read.
+    /// How many more shards the weakest stripe can lose. Negative if that stripe is unreadable.
     spare: Option<i32>,
-    /// Servers that are missed, and how many stripes miss each.
+    /// The servers that are down or in maintenance, each with the number of affected stripes.
     pub(crate) away: BTreeMap<ServerId, u64>,
-    /// Shards that are damaged or gone where they should be.
+    /// The number of shards that are damaged or missing on a running server.
     damaged: u64,
-    /// Parity shards that the volume asks for.
+    /// The number of parity shards that the volume requires.
     parity: u8,
-    /// Stripes that have fewer.
+    /// The number of stripes with less parity than that.
     narrow: u64,
 }
 
@@ -53,7 +53,7 @@ impl Safety {
                 }
                 missing += 1;
             }
-            // Who is in maintenance can be read still, and may be stopped at any moment.
+            // A server in maintenance is still readable, but may be stopped at any moment.
             let now = i32::from(stripe.width.parity) - missing;
             let spare = (now - announced).max(now.min(0));
             safety.stripes += 1;

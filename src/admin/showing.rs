@@ -15,7 +15,8 @@ pub(crate) struct Showing {
     path: PathBuf,
     /// The nearest directory that exists: the path itself, or one above it.
     pub(crate) nearest: PathBuf,
-    /// Innermost first. A volume further out shows what was there before the inner one was made.
+    /// Innermost first. An outer volume's snapshots show the path from before the inner volume was
+    /// created.
     pub(crate) volumes: Vec<VolumeId>,
 }
 
@@ -30,7 +31,7 @@ impl Showing {
             if !volumes.contains(&volume) {
                 volumes.push(volume);
             }
-            // Snapshots further out show the directory of a volume as an empty one.
+            // An outer volume's snapshots show the root of an inner volume as an empty directory.
             if above == path && dir.number("", "user.okapifs.ino")? == Some(volume.0) {
                 break;
             }

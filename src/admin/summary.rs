@@ -11,7 +11,7 @@ use crate::wire::lending::Away;
 use crate::wire::machines::{Machine, host};
 
 /// Says how many more failures the cluster survives, counting data and monitors. Without an outlook
-/// the counts of stripes have to do. `unprotected` are the volumes without parity.
+/// it falls back on the stripe counts. `unprotected` lists the volumes without parity.
 pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>, unprotected: &[String]) -> String {
     if let Some(outlook) = outlook.filter(|outlook| !outlook.unsure.is_empty()) {
         return format!(
@@ -82,7 +82,7 @@ fn have(names: &[String]) -> String {
     format!("{} {} yet", listed(names), if names.len() == 1 { "has" } else { "have" })
 }
 
-/// How far back files can be had as they were, and what that takes.
+/// Says how far back the history reaches, and how much space it uses.
 pub(crate) fn history(outlook: &Outlook) -> Option<String> {
     let since = outlook.volumes.iter().filter_map(|volume| volume.history_since).min()?;
     let kept = outlook.volumes.iter().map(|volume| volume.kept_bytes).sum();
@@ -90,13 +90,13 @@ pub(crate) fn history(outlook: &Outlook) -> Option<String> {
     Some(format!("history back to {since}, {} of old files", print::bytes(kept)))
 }
 
-/// Who keeps the level from rising.
+/// Names the members whose upgrade the next compatibility level waits for.
 pub(crate) fn rise(status: &Status) -> Option<String> {
     let rise = status.rise.as_ref()?;
     Some(format!("level {} waits for an upgrade of: {}", rise.to, rise.waits_for.join(", ")))
 }
 
-/// What goes on by itself, a line each.
+/// Describes absent servers and background work, one line each.
 pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
     let mut lines: Vec<String> =
         outlook.iter().flat_map(|outlook| &outlook.away).map(away).collect();
@@ -113,21 +113,21 @@ pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
     lines
 }
 
-/// For how long a lent server has been away, and is waited for.
+/// Says how long a lent server has been away, and when its shards will be rebuilt elsewhere.
 pub(crate) fn away(Away { name, since, until }: &Away) -> String {
     let so_long = when::after_epoch(*since).elapsed().unwrap_or_default().as_secs();
     let until = until.map(|until| format!("; rebuilt elsewhere from {}", when::printed(until)));
     format!("{name} has been away for {}{}", print::seconds(so_long), until.unwrap_or_default())
 }
 
-/// How far rebuilding is, in a line.
+/// Describes the progress of the rebuild in one line.
 fn rebuilding(rebuild: &RebuildStatus) -> String {
     let RebuildStatus { shards_left, shards_done, bytes_per_second, seconds_left, .. } = rebuild;
     let pace = pace(*bytes_per_second, *seconds_left);
     format!("rebuilding: {} to go, {shards_done} done, {pace}", counted(*shards_left, "shard"))
 }
 
-/// How far evening out is, in a line.
+/// Describes the progress of rebalancing in one line.
 fn balancing(balance: &BalanceStatus) -> String {
     let (left, done) = (print::bytes(balance.bytes_left), print::bytes(balance.bytes_done));
     let pace = pace(balance.bytes_per_second, balance.seconds_left);
@@ -139,7 +139,8 @@ fn pace(bytes_per_second: u64, seconds_left: Option<u64>) -> String {
     format!("{}/s{}", print::bytes(bytes_per_second), rest.unwrap_or_default())
 }
 
-/// Says so if one machine has servers of several failure domains, so that one power cut takes them.
+/// Returns a warning if one machine has servers of several failure domains, because one power cut
+/// stops them all.
 pub(crate) fn shared_host(status: &Status) -> Option<&'static str> {
     let is_shared = |machine: &Machine<'_>| {
         let up = machine.servers.iter().filter(|one| one.state == ServerState::Up);

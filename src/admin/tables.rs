@@ -41,7 +41,7 @@ pub(crate) fn servers(status: &Status) -> Vec<Vec<String>> {
             server.address.clone(),
             server.domain.clone(),
             match server.state {
-                // Mostly that is no news.
+                // A lent server is often down, so this is not highlighted.
                 ServerState::Down if server.is_lent() => "down".to_owned(),
                 other => state(other).to_owned(),
             },
@@ -57,7 +57,7 @@ pub(crate) fn servers(status: &Status) -> Vec<Vec<String>> {
     rows
 }
 
-/// Shards that were found damaged or gone.
+/// Formats the number of shards that were found damaged or missing.
 fn damaged(scrub: &Scrubbed) -> String {
     match scrub.damaged {
         0 => "-".to_owned(),
@@ -65,7 +65,7 @@ fn damaged(scrub: &Scrubbed) -> String {
     }
 }
 
-/// When all blocks had been read last.
+/// Formats the time at which the last complete scrub ended.
 fn scrubbed(scrub: &Scrubbed) -> String {
     scrub.ended.map_or_else(|| "not yet".to_owned(), when::printed)
 }
@@ -116,7 +116,7 @@ fn duty(server: &ServerStatus) -> String {
     }
 }
 
-/// Nothing of a monitor that was never started.
+/// Formats a member's release and level. A monitor that was never started has neither.
 fn runs(program: &Program) -> String {
     match program.release.as_str() {
         "" => "-".to_owned(),

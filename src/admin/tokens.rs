@@ -15,7 +15,7 @@ use crate::wire::trust::{Request, Response};
 /// How long the token that `okapifs init` prints may be redeemed, in seconds.
 pub(crate) const FIRST_TOKEN_S: u64 = 24 * 60 * 60;
 
-/// What the token of a node grants unless told otherwise.
+/// Returns the default grant of a node token.
 pub(crate) fn node_grant() -> TokenGrant {
     TokenGrant {
         role: TokenRole::Node,
@@ -25,8 +25,8 @@ pub(crate) fn node_grant() -> TokenGrant {
     }
 }
 
-/// A new token that may be redeemed for so many seconds, and its end by the monitors' clock, which decides. (What the token
-/// itself says is for whoever reads it.)
+/// Creates a token that can be redeemed for `lifetime_s` seconds. Also returns its expiry by the
+/// monitors' clock, which is authoritative. The expiry inside the token is only informational.
 pub(crate) async fn make(
     admin: &Admin,
     cluster: &find::Cluster,

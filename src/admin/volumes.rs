@@ -28,7 +28,7 @@ impl Volume {
         Ok(volumes.into_iter().map(listed).collect())
     }
 
-    /// As docs/access.md describes it.
+    /// Returns the JSON form that docs/access.md describes.
     pub(crate) fn json(&self) -> Value {
         let (mut told, outlook) = (json!(self.status), json!(self.outlook));
         for field in [
@@ -69,7 +69,7 @@ impl Volume {
         self.outlook.as_ref()?.encrypted
     }
 
-    /// What of it is encrypted, and how much of that waits for the newest key.
+    /// Says which parts of the volume are encrypted, and how many stripes still use an old key.
     pub(crate) fn encryption(&self) -> String {
         let what = match self.sealing() {
             None => "no",
@@ -82,7 +82,7 @@ impl Volume {
         }
     }
 
-    /// How far back its history reaches, of so many days, and what it takes.
+    /// Says how many of the configured days the history covers, and how much space it uses.
     pub(crate) fn history(&self) -> String {
         let Some(outlook) = &self.outlook else { return "-".to_owned() };
         match (outlook.history_days, outlook.kept_bytes) {

@@ -9,13 +9,13 @@ use anyhow::{Context, bail};
 use super::find::{self, DEFAULT_PORT};
 use crate::wire::machines::host;
 
-/// An address of the internet to which nobody ever answers (RFC 5737): good to ask which way out there is.
+/// An internet address that never replies (RFC 5737), used to look up the default route.
 const SOMEWHERE: &str = "192.0.2.1:9";
-/// Highest first port: a node has up to a thousand servers.
+/// The highest allowed first port. It leaves ports for a node's maximum of a thousand servers.
 const PORT_MAX: u16 = 64_000;
 
-/// `HOST[:PORT]`: a monitor listens at PORT, the first server at the port after that, the agent at the next, and
-/// further servers at those that follow. With port 0 the system chooses all of them.
+/// A node's `HOST[:PORT]`. The monitor listens on PORT, the first server on PORT + 1, the agent on
+/// PORT + 2, and further servers on the following ports. With port 0 the system chooses all ports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct NodeAddress {
     host: String,
@@ -39,18 +39,18 @@ impl NodeAddress {
         Ok(Self { host: host.to_owned(), port })
     }
 
-    /// That of the node whose agent listens there.
+    /// Derives a node's address from its agent's listen address.
     pub(crate) fn of_agent(listen: &str) -> anyhow::Result<Self> {
         let (host, port) = listen.rsplit_once(':').context("an address has a port")?;
         Ok(Self { host: host.to_owned(), port: port.parse::<u16>()?.saturating_sub(2) })
     }
 
-    /// This machine, by the address that the network of `other` (`host:port`) knows it by.
+    /// Returns this machine's source address on the route to `other` (`host:port`).
     pub(crate) fn towards(other: &str) -> anyhow::Result<Self> {
         let explain = || format!("{other} cannot be looked up: write HOST[:PORT]");
         let target = other.to_socket_addrs().with_context(explain)?.next().with_context(explain)?;
         let any = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        // Nothing is sent: the system only says from where it would be.
+        // Connecting a UDP socket sends nothing; it only makes the kernel select a source address.
         let socket = UdpSocket::bind(any).and_then(|socket| {
             if target.is_ipv6() {
                 prefer_stable_source(&socket)?;
@@ -65,20 +65,21 @@ impl NodeAddress {
         Ok(Self { host, port: DEFAULT_PORT })
     }
 
-    /// This machine, by the address with which it is in the internet or, where there is no way there, by one
-    /// that only it knows.
+    /// Returns this machine's source address on the route to the internet, or the loopback address
+    /// if there is no such route.
     pub(crate) fn here() -> Self {
         Self::towards(SOMEWHERE)
             .unwrap_or_else(|_| Self { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT })
     }
 
-    /// Whether other machines cannot reach it. (Debian has a machine know its own name by a loopback address.)
+    /// Returns true if the host resolves to a loopback address, which other machines cannot reach.
+    /// Debian maps a machine's own name to such an address.
     pub(crate) fn is_loopback(&self) -> bool {
         let addresses = (self.host.trim_matches(['[', ']']), 0).to_socket_addrs();
         addresses.is_ok_and(|mut found| found.next().is_some_and(|one| one.ip().is_loopback()))
     }
 
-    /// The name or address of its machine.
+    /// Returns the host name or IP address.
     pub(crate) fn host(&self) -> &str {
         &self.host
     }
@@ -87,7 +88,7 @@ impl NodeAddress {
         self.at(0)
     }
 
-    /// Its `number`th server, from 1 on.
+    /// Returns the address of server `number`, counting from 1.
     pub(crate) fn server(&self, number: u32) -> String {
         let after = u16::try_from(number).unwrap_or(u16::MAX - PORT_MAX);
         self.at(if after <= 1 { 1 } else { after + 1 })
@@ -104,7 +105,7 @@ impl NodeAddress {
 }
 
 /// With IPv6 privacy extensions the kernel prefers a temporary source address, which is gone after
-/// a few days or a reboot. A node's address is written down for good.
+/// a few days or a reboot. A node's address is stored permanently.
 fn prefer_stable_source(socket: &UdpSocket) -> io::Result<()> {
     let preference: libc::c_int = libc::IPV6_PREFER_SRC_PUBLIC;
     // SAFETY: the socket is open, and the pointer and length describe `preference`.
@@ -120,13 +121,14 @@ fn prefer_stable_source(socket: &UdpSocket) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Whether a process that is to listen at `listen`, which may have a name, may say that it is at `address`.
+/// Returns true if `listen`, which may contain a host name, equals or resolves to `address`.
 pub(crate) fn leads_to(listen: &str, address: &str) -> bool {
     let mut found = listen.to_socket_addrs().into_iter().flatten();
     listen == address || found.any(|one| one.to_string() == address)
 }
 
-/// Refuses an address that others could not reach: they are told the one that is listened at.
+/// Rejects a wildcard address. The listen address is advertised to other machines, which could not
+/// connect to a wildcard.
 pub(crate) fn refuse_wildcard(listen: &str) -> anyhow::Result<()> {
     if matches!(host(listen), "" | "0.0.0.0" | "[::]" | "*") {
         bail!(

@@ -9,8 +9,9 @@ use toml::de::DeTable;
 use crate::env::system::files::{PUBLIC, write_atomic};
 use crate::text::file;
 
-/// Brings the list `key` of a file of `host:port`s up to date. Names of hosts stay in it: somebody wrote them, and
-/// knows why. A list that has all of them and more stays as it is: the others may be about to come. Whether it changed.
+/// Updates the list of `host:port`s under `key`, and returns true if the file changed. Entries with
+/// host names are kept, because an administrator wrote them on purpose. A list that already
+/// contains all of `learnt` is left alone, because its other entries may be about to join.
 pub(crate) fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyhow::Result<bool> {
     let text = file::read_toml(path)?;
     let changed = replaced(&text, key, learnt)
@@ -20,7 +21,7 @@ pub(crate) fn learn_addresses(path: &Path, key: &str, learnt: &[String]) -> anyh
     Ok(true)
 }
 
-/// The text with the new list; `None` when it has it already.
+/// Returns the text with the updated list, or `None` if the list is already up to date.
 fn replaced(text: &str, key: &str, learnt: &[String]) -> anyhow::Result<Option<String>> {
     let table = DeTable::parse(text).context("it is not valid TOML")?;
     let found = table.get_ref().iter().find(|(name, _)| name.get_ref().as_ref() == key);
@@ -37,7 +38,7 @@ fn replaced(text: &str, key: &str, learnt: &[String]) -> anyhow::Result<Option<S
     Ok(Some(format!("{}{list}{}", &text[..span.start], &text[span.end..])))
 }
 
-/// Whether an address has no name in it.
+/// Returns true if the address is numeric, without a host name.
 fn is_number(address: &str) -> bool {
     address.parse::<std::net::SocketAddr>().is_ok()
 }

@@ -17,23 +17,23 @@ use crate::text::file;
 use crate::types::{ClusterId, Width};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Without `scrub_days`.
+/// The default of `scrub_days`.
 const SCRUB_DAYS: u32 = 30;
-/// Without `away_days`.
+/// The default of `away_days`.
 const AWAY_DAYS: u32 = 7;
 
 pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
-    /// Its name within its directory.
+    /// The file's name.
     const NAME: &'static str;
-    /// What it says at its top.
+    /// The comment at the top of the file.
     const ABOUT: &'static str;
-    /// Whose it is, as it stands in the names of variables that are stronger than it.
+    /// The role, as it appears in the names of the environment variables that override the file.
     const ROLE: &'static str;
     /// The keys that variables and flags may set.
     const KEYS: &'static [Key];
 
-    /// What it says in `dir`, with the environment and these flags (`KEY=VALUE`) laid over it; and all
-    /// settings with where they come from.
+    /// Loads the file from `dir` and applies the overrides from the environment and from `flags`
+    /// (`KEY=VALUE`). Also returns every setting with its origin.
     fn in_force(dir: &Path, flags: &[String]) -> anyhow::Result<(Self, Vec<Setting>)> {
         Self::load(dir)?;
         let path = dir.join(Self::NAME);
@@ -45,7 +45,7 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
         Ok((table.try_into().with_context(explain)?, settings))
     }
 
-    /// Reads it from `dir`, as it stands there.
+    /// Loads the file from `dir`, without overrides.
     fn load(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join(Self::NAME);
         let text = file::read_toml(&path)?;
@@ -61,7 +61,7 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
         })
     }
 
-    /// Writes it into `dir`.
+    /// Writes the file into `dir`.
     fn save(&self, dir: &Path) -> anyhow::Result<()> {
         let about: String = Self::ABOUT.lines().map(|line| format!("# {line}\n")).collect();
         let text = format!("{about}\n{}", toml::to_string(self)?);
@@ -69,7 +69,7 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
     }
 }
 
-/// `cluster.toml`: what a cluster is, beside its certificate authority.
+/// `cluster.toml`: describes a cluster. It is stored next to the certificate authority.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClusterFile {
@@ -80,7 +80,7 @@ pub(crate) struct ClusterFile {
     pub(crate) data: u8,
     /// Parity shards of a stripe.
     pub(crate) parity: u8,
-    /// Fewest copies with which a write is still taken.
+    /// The minimum number of copies for which a write is still accepted.
     pub(crate) min_copies: u8,
 }
 
@@ -93,7 +93,7 @@ impl ConfigFile for ClusterFile {
 }
 
 impl ClusterFile {
-    /// The cluster's id as a value.
+    /// Parses the cluster's id.
     pub(crate) fn id(&self) -> anyhow::Result<ClusterId> {
         parse_cluster(&self.cluster, Self::NAME)
     }
@@ -107,7 +107,7 @@ impl ClusterFile {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MonitorFile {
-    /// Its id; absent until it is a member.
+    /// The monitor's id; absent until it is a member.
     pub(crate) id: Option<u64>,
     /// `host:port` where it listens and where others reach it; port 0 lets the system choose.
     pub(crate) listen: String,
@@ -116,21 +116,23 @@ pub(crate) struct MonitorFile {
     pub(crate) monitors: Vec<String>,
     /// `host:port` of the agent that starts it.
     pub(crate) agent: Option<String>,
-    /// For how many seconds a monitor is missed before another takes its place; 0 leaves that to people.
+    /// Seconds that a monitor may be down before another replaces it; 0 leaves that to the
+    /// administrator.
     #[serde(deserialize_with = "values::seconds", default)]
     pub(crate) replace_after_s: Option<u64>,
-    /// For how many seconds a server is missed before all that it had is made anew on others; 0 leaves that to people.
+    /// Seconds that a server may be down before all its shards are rebuilt on other servers; 0
+    /// leaves that to the administrator.
     #[serde(deserialize_with = "values::seconds", default)]
     pub(crate) rebuild_after_s: Option<u64>,
-    /// The same, in days, for a lent server that has said goodbye.
+    /// The same limit, in days, for a lent server that announced its shutdown.
     #[serde(deserialize_with = "values::days", default)]
     pub(crate) away_days: Option<u32>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub(crate) removed: bool,
-    /// The level above which the cluster is not to go while this monitor is in it.
+    /// The highest compatibility level that the cluster may reach while this monitor is a member.
     pub(crate) hold_level: Option<u32>,
-    /// What the cluster is to be that it founds; absent once there is one.
+    /// The settings of the cluster that this monitor will found; absent once the cluster exists.
     pub(crate) new_cluster: Option<ClusterFile>,
 }
 
@@ -156,12 +158,12 @@ impl ConfigFile for MonitorFile {
 }
 
 impl MonitorFile {
-    /// What a new monitor begins with; it joins those of `monitors`.
+    /// Returns the initial configuration of a new monitor, which joins `monitors`.
     pub(crate) fn new(listen: String, monitors: Vec<String>) -> Self {
         Self { listen, monitors, ..Self::default() }
     }
 
-    /// How long a server that has said goodbye is waited for; `None`: for ever.
+    /// Returns how long to wait for a server that announced its shutdown; `None` means forever.
     pub(crate) fn away_max(&self) -> Option<Duration> {
         Some(DAY * self.away_days.unwrap_or(AWAY_DAYS)).filter(|time| !time.is_zero())
     }
@@ -181,16 +183,16 @@ pub(crate) struct ServerFile {
     pub(crate) domain: String,
     /// `host:port` of the monitors.
     pub(crate) monitors: Vec<String>,
-    /// Bytes that its shards may take; all of its disk when absent.
+    /// The maximum size of its shards in bytes; the whole disk if absent.
     #[serde(deserialize_with = "values::size", default)]
     pub(crate) capacity_bytes: Option<u64>,
-    /// How much of its time it gives to rebuilding lost shards while clients are served, in per cent.
+    /// The percentage of its time that it spends rebuilding lost shards while it serves clients.
     #[serde(deserialize_with = "values::per_cent", default)]
     pub(crate) rebuild_share: Option<u64>,
     /// Whether it was removed from the cluster: it can never come back.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub(crate) removed: bool,
-    /// In so many days every block is read once; 0: never.
+    /// The number of days in which scrubbing reads every block once; 0 disables scrubbing.
     #[serde(deserialize_with = "values::days", default)]
     pub(crate) scrub_days: Option<u32>,
 }
@@ -217,7 +219,7 @@ impl ConfigFile for ServerFile {
 }
 
 impl ServerFile {
-    /// What a new server begins with.
+    /// Returns the initial configuration of a new server.
     pub(crate) fn new(
         cluster: ClusterId,
         listen: String,
@@ -227,13 +229,13 @@ impl ServerFile {
         Self { cluster: cluster.to_string(), listen, domain, monitors, ..Self::default() }
     }
 
-    /// In how long every block is read once; `None`: never.
+    /// Returns the duration of a full scrub, or `None` if scrubbing is disabled.
     pub(crate) fn scrub(&self) -> Option<Duration> {
         let days = self.scrub_days.unwrap_or(SCRUB_DAYS);
         (days > 0).then(|| DAY * days)
     }
 
-    /// The cluster's id as a value.
+    /// Parses the cluster's id.
     pub(crate) fn id(&self) -> anyhow::Result<ClusterId> {
         parse_cluster(&self.cluster, Self::NAME)
     }
@@ -262,12 +264,13 @@ impl ConfigFile for ClientFile {
 pub(crate) struct AgentFile {
     /// `host:port` where it listens and where others reach it; port 0 lets the system choose.
     pub(crate) listen: String,
-    /// Whether the node, as long as it has no monitor, would run one in the place of one that is lost.
+    /// Whether this node, while it has no monitor, may run one to replace a lost monitor.
     #[serde(default = "yes")]
     pub(crate) spare: bool,
-    /// The file that is kept for node_exporter, if any.
+    /// The metrics file to write for node_exporter, if any.
     pub(crate) metrics: Option<PathBuf>,
-    /// Whether it runs the pages for a browser. Written only if not: older releases refuse keys that they do not know.
+    /// Whether the agent runs the web UI. Written only if false, because older releases reject
+    /// unknown keys.
     #[serde(skip_serializing_if = "Clone::clone", default = "yes")]
     pub(crate) gui: bool,
 }
@@ -299,9 +302,9 @@ pub(crate) struct MountsFile {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MountEntry {
-    /// Where: an absolute path.
+    /// The mountpoint, as an absolute path.
     pub(crate) at: PathBuf,
-    /// The directory of the filesystem that is shown there; all of it when empty.
+    /// The directory of the filesystem to mount; the root if empty.
     #[serde(skip_serializing_if = "String::is_empty", default)]
     pub(crate) subdir: String,
     /// Mount options, as after `-o`.

@@ -21,12 +21,12 @@ use crate::types::{ClusterId, Ino};
 
 /// Where a machine's own cluster is configured.
 pub(crate) const SYSTEM_CONFIG: &str = "/etc/okapifs";
-/// Where a node keeps everything unless told otherwise.
+/// The default node directory.
 pub(crate) const NODE_DIR: &str = "/var/lib/okapifs";
-/// Where monitors listen unless told otherwise.
+/// The default port of a monitor.
 pub(crate) const DEFAULT_PORT: u16 = 7001;
 
-/// What somebody may do who is not root.
+/// Advice for a user who is not root.
 const NOT_ROOT: &str = "run this command as root (sudo okapifs …), or ask root for a client token of your own (okapifs token new --role client), join with `okapifs join HOST TOKEN --dir DIR`, and pass --cluster DIR";
 
 /// How to reach a cluster.
@@ -34,13 +34,13 @@ const NOT_ROOT: &str = "run this command as root (sudo okapifs …), or ask root
 pub(crate) struct Cluster {
     /// `host:port` of monitors.
     pub(crate) monitors: Vec<String>,
-    /// What proves that we may.
+    /// The credentials that authenticate this client.
     pub(crate) credentials: Credentials,
     /// The client configuration directory that the credentials are from.
     pub(crate) config_dir: PathBuf,
 }
 
-/// The cluster named by `chosen`, else the machine's own.
+/// Returns the cluster that `chosen` names, or else the machine's own.
 pub(crate) fn cluster(chosen: Option<&str>) -> anyhow::Result<Cluster> {
     let Some(chosen) = chosen else { return configured(&default_config()?) };
     let dir = Path::new(chosen);
@@ -59,7 +59,8 @@ pub(crate) fn cluster(chosen: Option<&str>) -> anyhow::Result<Cluster> {
     }
 }
 
-/// The client configuration of the machine's own cluster, else of the only one that runs here.
+/// Returns the client configuration directory of the machine's own cluster, or else of the only
+/// cluster that runs here.
 pub(crate) fn default_config() -> anyhow::Result<PathBuf> {
     let own = own_config();
     refuse_if_hidden(&own.join(ClientFile::NAME))?;
@@ -79,7 +80,7 @@ pub(crate) fn default_config() -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Refuses what this user may not look into, and says what a user may do.
+/// Fails, with advice, if this user lacks permission to access `path`.
 fn refuse_if_hidden(path: &Path) -> anyhow::Result<()> {
     let looked = path.metadata();
     match looked.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
@@ -96,7 +97,8 @@ pub(crate) fn own_config() -> PathBuf {
     if !is_there(&system) && is_there(&node) { node } else { system }
 }
 
-/// Where run files and run-locks are kept unless told otherwise: gone after a reboot, as what they tell of is.
+/// Returns the default directory for run files and run locks. Like the processes that these files
+/// describe, it does not survive a reboot.
 pub(crate) fn default_run_dir() -> PathBuf {
     let root = rustix::process::geteuid().is_root();
     match std::env::var_os("XDG_RUNTIME_DIR") {
@@ -119,8 +121,8 @@ pub(crate) fn node_dir(given: Option<&Path>, chosen: Option<&str>) -> anyhow::Re
     Ok(node.unwrap_or(Path::new(NODE_DIR)).to_owned())
 }
 
-/// The cluster that `path` is mounted from, else [`cluster`]. What was chosen may say with whose credentials, and not that a
-/// path is of another cluster.
+/// Returns the cluster that `path` is mounted from, or else [`cluster`]. For a mounted path,
+/// `chosen` can select other credentials, but it must name the same cluster.
 pub(crate) fn cluster_of(path: &Path, chosen: Option<&str>) -> anyhow::Result<Cluster> {
     let Some(config) = xattr::get(path, "user.okapifs.config")? else {
         return cluster(chosen);
@@ -145,7 +147,8 @@ pub(crate) fn cluster_at(path: Option<&Path>, chosen: Option<&str>) -> anyhow::R
     path.map_or_else(|| cluster(chosen), |path| cluster_of(path, chosen))
 }
 
-/// The inode of what is at `path`, whatever number programs see there.
+/// Returns the cluster's inode number for `path`, which may differ from the number that programs
+/// see.
 pub(crate) fn inode_of(path: &Path) -> anyhow::Result<Ino> {
     let number = xattr::get(path, "user.okapifs.ino")?;
     let number = number.and_then(|number| String::from_utf8(number).ok()?.parse().ok());
@@ -170,7 +173,7 @@ pub(crate) fn directory_of(path: &Path) -> anyhow::Result<Ino> {
 /// The client configuration directory in (or equal to) `dir`, which exists.
 pub(crate) fn config_dir(dir: &Path) -> anyhow::Result<PathBuf> {
     let candidates = [dir.to_owned(), dir.join("client")];
-    // A node's is open to root alone.
+    // Only root can read a node's client directory.
     candidates
         .iter()
         .try_for_each(|candidate| refuse_if_hidden(&candidate.join(ClientFile::NAME)))?;
@@ -185,7 +188,7 @@ pub(crate) fn config_dir(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(std::path::absolute(found)?)
 }
 
-/// What a client configuration directory says.
+/// Loads a client configuration directory.
 pub(crate) fn configured(dir: &Path) -> anyhow::Result<Cluster> {
     Ok(Cluster {
         monitors: ClientFile::in_force(dir, &[])?.0.monitors,
@@ -219,7 +222,8 @@ pub(crate) fn credentials_for(dir: &Path, cluster: ClusterId) -> anyhow::Result<
     Ok(credentials)
 }
 
-/// `HOST[:PORT][,HOST[:PORT]]…` as `host:port` each; IPv6 addresses are in brackets. `None` when it is not that.
+/// Parses `HOST[:PORT][,HOST[:PORT]]…` into a list of `host:port`. IPv6 addresses are in brackets.
+/// Returns `None` if the text is malformed.
 pub(crate) fn addresses(list: &str) -> Option<Vec<String>> {
     list.split(',').map(str::trim).map(address).collect()
 }

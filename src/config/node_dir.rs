@@ -30,21 +30,21 @@ use crate::agent::processes::{self, Running};
 use crate::agent::stages::{Role, Unit};
 use crate::agent::starts::Starts;
 
-/// The name of the agent, among processes and directories.
+/// The name of the agent's process and of its directory.
 pub(crate) const AGENT: &str = "agent";
-/// The name of the janitor, among processes.
+/// The name of the janitor's process.
 const JANITOR: &str = "janitor";
-/// The name of the process that serves the pages for a browser.
+/// The name of the process that serves the web UI.
 pub(crate) const GUI: &str = "gui";
 
-/// What lies where is drawn at the head of this module.
+/// A node's directory. The module's documentation shows the layout.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeDir {
     root: PathBuf,
 }
 
 impl NodeDir {
-    /// The directory as an absolute path; it need not be there.
+    /// Makes the path absolute. The directory need not exist.
     pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
         let root = std::path::absolute(dir)
             .with_context(|| format!("{} is not a usable path", dir.display()))?;
@@ -63,12 +63,13 @@ impl NodeDir {
         Ok(found)
     }
 
-    /// Whether a cluster was made here.
+    /// Returns true if a cluster was created in this directory.
     pub(crate) fn exists(&self) -> bool {
         self.root.join(ClusterFile::NAME).exists()
     }
 
-    /// Whether an agent was made here: it is the directory of a node, or of `okapifs up`.
+    /// Returns true if the directory has an agent, which means that it belongs to a node or to
+    /// `okapifs up`.
     pub(crate) fn has_agent(&self) -> bool {
         self.agent().join(AgentFile::NAME).exists()
     }
@@ -115,14 +116,14 @@ impl NodeDir {
         self.members(Role::Monitor, MonitorFile::NAME)
     }
 
-    /// Those of them that were not removed from the cluster.
+    /// Names of the monitors that were not removed from the cluster.
     pub(crate) fn live_monitors(&self) -> anyhow::Result<Vec<String>> {
         let mut names = self.monitors()?;
         names.retain(|name| !MonitorFile::load(&self.of(name)).is_ok_and(|file| file.removed));
         Ok(names)
     }
 
-    /// The number after all that monitors or servers here have or had.
+    /// Returns the number after the highest that a unit of this role has ever had here.
     pub(crate) fn next_number(&self, role: Role) -> anyhow::Result<u32> {
         let starts = Starts::open(self.agent().join("starts.json"))?;
         let mut names = match role {
@@ -141,14 +142,14 @@ impl NodeDir {
         self.members(Role::Server, ServerFile::NAME)
     }
 
-    /// Those of them that were not removed from the cluster.
+    /// Names of the servers that were not removed from the cluster.
     pub(crate) fn live_servers(&self) -> anyhow::Result<Vec<String>> {
         let mut names = self.servers()?;
         names.retain(|name| !ServerFile::load(&self.of(name)).is_ok_and(|file| file.removed));
         Ok(names)
     }
 
-    /// What is mounted here.
+    /// Returns the entries of `mounts.toml`.
     pub(crate) fn mounts(&self) -> anyhow::Result<Vec<MountEntry>> {
         match self.root.join(MountsFile::NAME).exists() {
             true => Ok(MountsFile::load(&self.root)?.mount),
@@ -156,19 +157,20 @@ impl NodeDir {
         }
     }
 
-    /// Everything that should run here, but for the agent.
+    /// Returns all units that should run here, except the agent.
     pub(crate) fn all_units(&self) -> anyhow::Result<Vec<Unit>> {
         let mut units: Vec<Unit> = match self.mounts() {
             Ok(mounts) => mounts.iter().map(|mount| mount_unit(&mount.at)).collect(),
             Err(error) => {
-                // What somebody has mistyped there stops neither what is mounted nor anything else.
+                // A typo in the file must stop neither the running mounts nor any other unit.
                 log::error!("{error:#}");
                 let running = self.running().into_iter().map(|(unit, _)| unit);
                 running.filter(|unit| unit.role == Role::Mount).collect()
             }
         };
         units.extend(self.monitors()?.iter().chain(&self.servers()?).filter_map(|name| unit(name)));
-        // As many as there are monitors, so that one is there whatever fails. It goes as a client of its own node.
+        // Every node with a monitor runs a janitor, so that one survives any failure. It connects
+        // as the node's client.
         let has_client = self.client().join(ClientFile::NAME).exists();
         if has_client && !self.live_monitors()?.is_empty() {
             units.extend(unit(JANITOR));
@@ -179,18 +181,18 @@ impl NodeDir {
         Ok(units)
     }
 
-    /// The process that runs of a unit, or as the agent, if there is one.
+    /// Returns the running process of a unit or of the agent, if there is one.
     pub(crate) fn process(&self, name: &str) -> Option<Running> {
         let found = match name {
-            // It may have been started by anybody, but has its directory to itself.
+            // An agent can be started in several ways, but it always locks its directory.
             AGENT => processes::holder(&self.agent().join("lock"), &self.run_file(AGENT)),
             _ => processes::find(&self.run(), name),
         };
         found.map(|(running, _)| running)
     }
 
-    /// The processes that were started here and not stopped since, alive or not, but for the agent. Those that
-    /// are not ready have no address.
+    /// Returns the processes that were started here and not stopped since, alive or not, except the
+    /// agent. A process that is not ready has no address.
     pub(crate) fn started(&self) -> Vec<(Unit, Running)> {
         let names = processes::names(&self.run());
         let known = |name: &String| {
@@ -206,8 +208,9 @@ impl NodeDir {
         started
     }
 
-    /// Directories of a role: those that are named as such and hold its configuration. Also links that lead nowhere: the disk
-    /// with the directory may be mounted later than the agent starts, and then it is to be tried again.
+    /// Lists the directories that are named after a role and contain its configuration file.
+    /// Dangling links count too: their disk may be mounted after the agent starts, so the agent
+    /// must keep trying.
     fn members(&self, role: Role, file: &str) -> anyhow::Result<Vec<String>> {
         let entries = fs::read_dir(&self.root)
             .with_context(|| format!("{} cannot be read", self.root.display()))?;
@@ -224,7 +227,7 @@ impl NodeDir {
         Ok(found)
     }
 
-    /// Keeps a second `up` or `down` out for as long as the returned file is open.
+    /// Locks out a second `up` or `down` for as long as the returned file is open.
     pub(crate) fn lock(&self) -> anyhow::Result<File> {
         let path = self.root.join("up.lock");
         let file =
@@ -262,7 +265,7 @@ pub(crate) fn mount_unit(mountpoint: &Path) -> Unit {
     Unit { role: Role::Mount, name: format!("mount-{escaped}") }
 }
 
-/// The unit with that name, if it is a unit's.
+/// Returns the unit with this name, or `None` if it is not a unit name.
 pub(crate) fn unit(name: &str) -> Option<Unit> {
     let role = match name.split_once('-') {
         Some(("monitor", _)) => Role::Monitor,
@@ -275,7 +278,7 @@ pub(crate) fn unit(name: &str) -> Option<Unit> {
     Some(Unit { role, name: name.to_owned() })
 }
 
-/// Makes a directory and those above it, unless they are there.
+/// Creates a directory and its parents, unless they exist.
 pub(crate) fn make_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
     fs::DirBuilder::new()
         .recursive(true)

@@ -17,9 +17,9 @@ use crate::text::{duration, size, words};
 /// A key that a file may have.
 pub(crate) struct Key {
     pub(crate) name: &'static str,
-    /// What it holds.
+    /// The type of its value.
     pub(crate) kind: Kind,
-    /// What is the case without it; `None` when it must be there.
+    /// A description of the default; `None` if the key is required.
     pub(crate) default: Option<&'static str>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) enum Kind {
     List,
 }
 
-/// A value that is in force.
+/// An effective setting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Setting {
     pub(crate) key: String,
@@ -46,10 +46,10 @@ pub(crate) struct Setting {
     pub(crate) origin: Origin,
 }
 
-/// Where a value comes from, the weakest first.
+/// The source of a value, in order of increasing precedence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
-    /// Nobody has said anything.
+    /// The value is not set anywhere.
     Default,
     /// The line of the file.
     Line(usize),
@@ -59,8 +59,8 @@ pub(crate) enum Origin {
     Flag,
 }
 
-/// Lays environment and flags over the text of a file. Gives the table to read the configuration from, and all
-/// settings in the order of `keys`.
+/// Applies the environment and the flags to the text of a file. Returns the table to deserialize
+/// the configuration from, and all settings in the order of `keys`.
 pub(crate) fn lay_over(
     text: &str,
     role: &str,
@@ -131,7 +131,7 @@ fn settings(table: &Table, origins: &BTreeMap<String, Origin>, keys: &[Key]) -> 
     names.filter_map(setting).collect()
 }
 
-/// The line of each key. (The text was read before: it is well-formed.)
+/// Returns the line number of each key. The text has been parsed before, so it is well-formed.
 fn lines(text: &str) -> BTreeMap<String, Origin> {
     let Ok(table) = DeTable::parse(text) else { return BTreeMap::new() };
     let line = |offset: usize| text[..offset].matches('\n').count() + 1;

@@ -10,11 +10,11 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// The directories of nodes of which a monitor or a server runs here.
+/// Returns the directories of the nodes that have a running monitor or server on this machine.
 pub(crate) fn nodes() -> BTreeSet<PathBuf> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let started = processes.filter(|entry| entry.file_name().as_bytes()[0].is_ascii_digit());
-    // One that has ended meanwhile has no command line.
+    // A process that has exited in the meantime has no command line.
     started.filter_map(|entry| node(&fs::read(entry.path().join("cmdline")).ok()?)).collect()
 }
 

@@ -5,11 +5,11 @@ use std::path::Path;
 use anyhow::Context;
 use rustix::io::Errno;
 
-/// Longest value that is asked for, in bytes.
+/// The maximum length of a value, in bytes.
 const VALUE_MAX: usize = 64 << 10;
 
-/// The value of an extended attribute of `path`. `None` when the filesystem there does not know it: the path is
-/// on no OkapiFS mount.
+/// Returns the value of an extended attribute of `path`. Returns `None` if the filesystem does not
+/// know the attribute, which means that the path is not on an OkapiFS mount.
 pub(crate) fn get(path: &Path, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let mut value = Vec::with_capacity(VALUE_MAX);
     match rustix::fs::getxattr(path, name, rustix::buffer::spare_capacity(&mut value)) {

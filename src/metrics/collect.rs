@@ -21,10 +21,12 @@ use crate::types::{Health, ServerState};
 
 /// How long a process may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// So many volumes have figures of their own: each is a series for good in whatever collects them.
+/// The maximum number of volumes with their own metrics. Each adds a permanent time series to the
+/// monitoring system.
 const VOLUMES_MAX: usize = 200;
 
-/// The directories of the nodes that are here: that of `chosen`, if it is one, else all that run.
+/// Returns the directories of the local nodes: `chosen` if it is a node directory, or else all
+/// running nodes and the default one.
 pub(crate) fn nodes(chosen: Option<&str>) -> BTreeSet<PathBuf> {
     let is_node = |dir: &PathBuf| NodeDir::new(dir).is_ok_and(|dir| dir.has_agent());
     match chosen.map(PathBuf::from).filter(is_node) {
@@ -36,7 +38,8 @@ pub(crate) fn nodes(chosen: Option<&str>) -> BTreeSet<PathBuf> {
     }
 }
 
-/// What each process says that serves one of these nodes, or a mount which no agent has started.
+/// Returns the metrics page of each process of these nodes, and of each mount that no agent
+/// started.
 pub(crate) async fn pages(nodes: &BTreeSet<PathBuf>) -> Vec<String> {
     let (mut pages, mut units) = (Vec::new(), BTreeSet::new());
     for dir in nodes.iter().map(|node| node.join("run")).chain([default_run_dir()]) {
@@ -67,7 +70,7 @@ fn distinct(page: &str, pid: u32, units: &mut BTreeSet<String>) -> String {
     }
 }
 
-/// Everything for Prometheus.
+/// Returns all metrics as one page for Prometheus.
 pub(crate) async fn all(chosen: Option<&str>) -> anyhow::Result<String> {
     let nodes = nodes(chosen);
     if nodes.len() > 1 {
@@ -85,7 +88,8 @@ pub(crate) async fn all(chosen: Option<&str>) -> anyhow::Result<String> {
     if let Some(node) = nodes.first().filter(|_| pages.iter().any(leads)) {
         match of_cluster(node).await {
             Ok(page) => pages.push(page),
-            // A leader that has just lost its majority says nothing of the cluster, and others lead soon.
+            // A leader that has just lost its majority cannot report on the cluster, and another
+            // monitor will soon lead.
             Err(error) => log::warn!("the cluster-wide metrics are missing: {error:#}"),
         }
     }
@@ -142,7 +146,7 @@ async fn of_cluster(node: &Path) -> anyhow::Result<String> {
     Ok(page.text())
 }
 
-/// One page of several: the figures of a family have to follow one another.
+/// Merges several pages into one. The format requires the samples of a family to be adjacent.
 fn merged(pages: &[String]) -> String {
     let mut families: Vec<(&str, Vec<&str>)> = Vec::new();
     for page in pages {

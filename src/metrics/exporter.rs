@@ -9,11 +9,12 @@ use crate::config::node_dir::NodeDir;
 use crate::config::{AgentFile, ConfigFile};
 use crate::env::system::files::{PUBLIC, remove_if_exists, write_atomic};
 
-/// How often the file is written ...
+/// The shortest pause between two writes of the file.
 const INTERVAL: Duration = Duration::from_secs(15);
-/// ... and how much longer than it took to ask for them: a cluster of which much is missing takes long to judge.
+/// The pause as a multiple of the time that collecting took. Assessing a badly degraded cluster is
+/// slow.
 const REST: u32 = 9;
-/// The longest pause. The alert rules take a file for stale after five minutes.
+/// The longest pause. The alert rules treat a file as stale after five minutes.
 const INTERVAL_MAX: Duration = Duration::from_secs(120);
 
 /// Removes the file when it is dropped.
@@ -25,7 +26,7 @@ impl Drop for Published {
     }
 }
 
-/// Replaces the file again and again, and removes it when the future is dropped.
+/// Rewrites the file periodically, and removes it when the future is dropped.
 pub(crate) async fn keep(node: NodeDir, file: PathBuf) {
     let node = node.root().to_string_lossy().into_owned();
     let file = Published(file);

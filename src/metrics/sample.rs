@@ -1,10 +1,10 @@
 //! Parses a metrics page. It only needs to handle OkapiFS's own pages, which have one sample per
 //! line.
 
-/// One figure.
+/// One sample of a metric.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Sample {
-    /// Without what all names begin with.
+    /// The metric's name, without the `okapifs_` prefix.
     pub(crate) name: String,
     pub(crate) labels: Vec<(String, String)>,
     pub(crate) value: f64,
@@ -17,7 +17,8 @@ impl Sample {
     }
 }
 
-/// The figures of a page. What cannot be understood is left out: another version may have written it.
+/// Returns the samples of a page. Lines that cannot be parsed are skipped, because another version
+/// may have written them.
 pub(crate) fn samples(page: &str) -> impl Iterator<Item = Sample> {
     page.lines().filter_map(sample)
 }
@@ -40,7 +41,7 @@ fn sample(line: &str) -> Option<Sample> {
     Some(Sample { name: name.to_owned(), labels, value: rest.trim().parse().ok()? })
 }
 
-/// A value up to its quotation mark, and what follows that.
+/// Parses a value up to its closing quotation mark. Returns the value and the remaining text.
 fn quoted(text: &str) -> Option<(String, &str)> {
     let (mut value, mut chars) = (String::new(), text.char_indices());
     while let Some((at, c)) = chars.next() {

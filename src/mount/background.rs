@@ -13,19 +13,20 @@ use anyhow::{Context, anyhow};
 
 use crate::text::print;
 
-/// What the process in the background says when the mount works.
+/// The line that the background process prints once the mount works.
 pub(crate) const READY: &str = "ready";
 
-/// How a line before that begins which is for whoever mounts.
+/// The prefix of an earlier line that should be shown to the user.
 pub(crate) const NOTE: &str = "note: ";
 
-/// A mount said neither that it works nor why not.
+/// The mount's process reported neither success nor an error.
 #[derive(Debug, thiserror::Error)]
 #[error("the mount's process exited without a message")]
 pub(crate) struct NoStatus;
 
-/// Starts a mount that goes on in the background, and returns when it works. It leaves our session then, not before: autofs lets
-/// nobody look at what is to be mounted but the group of processes that it has asked for it.
+/// Starts a mount in the background, and returns once it works. The mount leaves our session only
+/// then, because autofs lets only the process group that it asked for the mount access the
+/// mountpoint.
 pub(crate) fn begin(command: &mut Command) -> anyhow::Result<()> {
     command.stdin(Stdio::null()).stdout(Stdio::piped());
     let mut child = command.spawn().context("the mount cannot be started")?;
@@ -36,7 +37,7 @@ pub(crate) fn begin(command: &mut Command) -> anyhow::Result<()> {
     heard
 }
 
-/// Waits until a mount that was just started with `--announce` says that it works, or why not.
+/// Waits until a mount that was just started with `--announce` reports success or an error.
 pub(crate) fn hear(said: ChildStdout) -> anyhow::Result<()> {
     let mut said = BufReader::new(said);
     loop {

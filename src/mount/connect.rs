@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 )]
 struct NoService(String);
 
-/// Returns true if [`connect`] failed for a reason that may pass.
+/// Returns true if [`connect`] failed for a reason that may be temporary.
 pub(super) fn is_out_of_reach(error: &anyhow::Error) -> bool {
     error.is::<NoService>() || error.downcast_ref().is_some_and(may_pass)
 }
@@ -92,7 +92,8 @@ async fn are_unreachable(config: &client::Config) -> bool {
     }
 }
 
-/// Keeps a client's file up to date. (On a node the agent does it as well.)
+/// Returns a callback that keeps the monitor addresses in a client's file up to date. On a node,
+/// the agent does this as well.
 fn remember_monitors(file: PathBuf) -> client::Remember {
     Arc::new(move |monitors| match edit::learn_addresses(&file, "monitors", monitors) {
         Ok(true) => log::info!("{}: the monitors are at {}", file.display(), monitors.join(", ")),

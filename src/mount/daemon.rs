@@ -208,7 +208,8 @@ async fn unmount(
     end: oneshot::Receiver<std::io::Result<()>>,
 ) -> anyhow::Result<()> {
     log::info!("asked to end: unmounting");
-    // The kernel may ask us something before it has unmounted, so no thread of the runtime waits for it.
+    // The kernel may send requests before the unmount completes, so no runtime thread may block on
+    // it.
     let unmounted = tokio::task::spawn_blocking(move || mounted.unmount()).await?;
     if unmounted.context("it cannot be unmounted")? == fuse::Unmounted::WhenClosed {
         log::warn!("programs still have files open on it; they get an error from now on");
@@ -224,7 +225,7 @@ async fn unmount(
 fn probe_mount(at: &Path) -> anyhow::Result<()> {
     let room = || rustix::fs::statfs(at).map(drop).map_err(std::io::Error::from);
     let answered = match fs::metadata(at).and_then(|_| room()) {
-        // That is an answer, too: the client is kept to a directory below.
+        // This also counts as an answer: the client is restricted to a subtree.
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Ok(()),
         answered => answered,
     };

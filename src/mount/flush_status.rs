@@ -35,41 +35,43 @@ use super::lender::Lender;
 use crate::client::Fs;
 use crate::env::system::run_socket::Responder;
 
-/// How often it says that it gets on.
+/// How often the daemon reports progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Whoever says nothing for so long does not get on: longer than a mount that ends goes on trying.
+/// A daemon that is silent for this long is making no progress. This is longer than an exiting
+/// mount keeps retrying.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(18);
-/// How long a machine that is to sleep waits for what is unsaved. All is over before whoever asked gives up: nothing of it is to
-/// happen when the machine is awake again.
+/// How long a machine that is about to sleep waits for unsaved data. The suspend must finish before
+/// the caller gives up, so that no part of it runs after the machine wakes up.
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the last words may take to be heard.
+/// How long an exiting daemon waits for its final replies to be sent.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the names of the sockets begin with.
+/// The prefix of the socket names.
 const PREFIX: &str = "okapifs-mount-";
 
-/// Why a mount is asked: the byte that it is sent. An older release takes each for the first.
+/// The reason for a request, which is sent as a single byte. An older release treats every byte as
+/// `Unmount`.
 #[derive(Clone, Copy)]
 pub(crate) enum Occasion {
     Unmount = b'?' as isize,
     /// The machine is about to sleep.
     Suspend = b's' as isize,
-    /// It is awake again.
+    /// The machine has woken up.
     Resume = b'r' as isize,
 }
 
-/// How far a mount is.
+/// The progress of a mount's shutdown.
 #[derive(Clone, Debug)]
 enum Stage {
     /// Programs may still write.
     Mounted,
-    /// It takes everything to the cluster.
+    /// The mount is flushing all data to the cluster.
     Ending,
-    /// It has done so; what is not safe.
+    /// The flush has ended. The text describes any unsaved data.
     Ended(String),
 }
 
-/// The process's side; see the module.
+/// The daemon's side of the protocol.
 pub(crate) struct FlushReporter {
     stage: watch::Sender<Stage>,
     listening: Responder,
@@ -88,12 +90,12 @@ impl FlushReporter {
         Some(Self { stage, listening: listening.map_err(warn).ok()? })
     }
 
-    /// Nobody writes any more.
+    /// Records that programs can no longer write, and that the final flush begins.
     pub(crate) fn begins(&self) {
         self.stage.send_replace(Stage::Ending);
     }
 
-    /// The process is about to end: whoever waits hears what is not safe.
+    /// Tells all waiting commands about any unsaved data, just before the process exits.
     pub(crate) async fn ends(self, trouble: Option<String>) {
         self.stage.send_replace(Stage::Ended(trouble.unwrap_or_default()));
         drop(self.listening);
@@ -137,7 +139,7 @@ async fn answer(
     }
 }
 
-/// Waits until everything is safe that was written before; what is not.
+/// Waits until all earlier writes are durable. Returns a description of any unsaved data.
 async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> String {
     let synced = async {
         let synced = fs.sync_all().await;
@@ -146,7 +148,7 @@ async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> String {
                 format!("some written data could not be saved ({errno}); the mount's log names the files")
             });
         }
-        // Who ends the mount knows more.
+        // The mount is shutting down, and the result of its final flush is more accurate.
         std::future::pending().await
     };
     let mut ended = stage.clone();
@@ -159,11 +161,11 @@ async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> String {
     }
 }
 
-/// The side of whoever unmounts.
+/// The unmounting command's side of the protocol.
 pub(crate) struct FlushWaiter(UnixStream);
 
 impl FlushWaiter {
-    /// Finds the process of the filesystem with that number.
+    /// Connects to the daemon of the filesystem with this device number.
     pub(crate) fn find(device: &str) -> io::Result<Self> {
         let stream = UnixStream::connect_addr(&address(device)?)?;
         must_be_ours(socket_peercred(&stream)?.uid.as_raw())?;
@@ -171,17 +173,17 @@ impl FlushWaiter {
         Ok(Self(stream))
     }
 
-    /// The processes of all mounts that share our network namespace, wherever they are seen.
+    /// Connects to the daemons of all mounts in our network namespace, wherever they are mounted.
     pub(crate) fn all() -> io::Result<Vec<Self>> {
         let (table, mark) = (std::fs::read("/proc/net/unix")?, format!(" @{PREFIX}"));
         let table = String::from_utf8_lossy(&table);
         let devices: BTreeSet<_> =
             table.lines().filter_map(|line| Some(line.split_once(&mark)?.1)).collect();
-        // What has ended meanwhile, or is another user's, has nothing of ours.
+        // A daemon that has exited, or that belongs to another user, holds none of our data.
         Ok(devices.into_iter().filter_map(|device| Self::find(device).ok()).collect())
     }
 
-    /// Waits until everything that was written is safe.
+    /// Waits until all written data is durable.
     pub(crate) fn until_safe(mut self, occasion: Occasion) -> anyhow::Result<()> {
         let unheard = "the mount's process exited unexpectedly: the latest writes may be lost";
         self.0.write_all(&[occasion as u8]).context(unheard)?;
@@ -208,7 +210,8 @@ fn address(device: &str) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(format!("{PREFIX}{device}"))
 }
 
-/// Anybody may take such a name, and anybody may connect to it.
+/// Requires the peer to run as our user, because any user can bind an abstract socket or connect to
+/// it.
 fn must_be_ours(peer: u32) -> io::Result<()> {
     match peer == rustix::process::geteuid().as_raw() {
         true => Ok(()),

@@ -28,13 +28,13 @@ use crate::agent::processes::in_own_session;
 use crate::env::system::lock::inherit_nothing;
 use crate::fuse;
 
-/// Starts one for this process, which mounts anew at that mountpoint as that process would, if they are given. The calling
-/// thread is the one whose end counts.
+/// Starts a guard for this process. If `again` is given, the guard remounts at that mountpoint with
+/// that process's command line. The guard reacts to the exit of the calling thread.
 pub(crate) fn start(
     connection: fuse::Connection,
     again: Option<(&Path, &Predecessor)>,
 ) -> anyhow::Result<()> {
-    // It is this very program, even if another one lies at its path by now.
+    // This runs the same binary, even if the file at its path has been replaced.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("okapifs").arg("mount-guard").arg(std::process::id().to_string());
     if let Some((at, this)) = again {
@@ -42,8 +42,10 @@ pub(crate) fn start(
     }
     command.stdin(OwnedFd::from(connection)).stdout(Stdio::null());
     in_own_session(&mut command);
-    // It would hold the mount's locks for a moment longer than the mount lives. Where the kernel cannot prevent that, be it so.
-    // SAFETY: that function may be called there.
+    // Otherwise the guard would hold the mount's locks for a moment after the mount exits. That is
+    // tolerated if the kernel cannot prevent it.
+    //
+    // SAFETY: `inherit_nothing` may be called between fork and exec.
     unsafe {
         command.pre_exec(|| {
             inherit_nothing().ok();
@@ -65,8 +67,8 @@ pub(crate) fn run(daemon: u32, at: Option<&Path>, again: &[OsString]) -> anyhow:
     Ok(())
 }
 
-/// Mounts anew, unless somebody has unmounted what the dead process has left, or has done it already. Whoever may be mounted
-/// there by then is not looked at: that would keep others from unmounting it.
+/// Mounts again, unless the dead mount has been unmounted or replaced in the meantime. The guard
+/// does not access a replacement, because that would keep others from unmounting it.
 fn mount_again(
     connection: &fuse::Connection,
     at: &Path,
@@ -80,7 +82,7 @@ fn mount_again(
         }
         log::warn!("no process serves the mount at {}: mounting it again", at.display());
         if fuse::is_automounted(at) {
-            // It is mounted when somebody looks at it, as far as nothing is in the way.
+            // autofs mounts it on the next access, provided that the dead mount is gone.
             return Ok(fuse::clear_dead(at)?);
         }
         match background::begin(command) {
@@ -91,12 +93,15 @@ fn mount_again(
     }
 }
 
-/// Waits until the thread has ended that started this process; `daemon` is its process.
+/// Waits until the thread that started this process has exited. `daemon` is the ID of that thread's
+/// process.
 fn wait_for_death(daemon: u32) {
-    // That process may have other threads that do not end, and is the parent as long as it has: only the signal tells.
+    // The daemon remains our parent while any of its threads is stuck, so only the signal is
+    // reliable.
     let told = libc::SIGTERM;
-    // SAFETY: the set and the information are plain data that these calls fill in or read; `si_pid` is there for a signal
-    // that a process has sent, and a number like any other for others.
+    // SAFETY: the signal set and the `siginfo_t` are plain data that these calls fill in or read.
+    // `si_pid` is set for a signal that a process sent, and is an arbitrary but valid integer
+    // otherwise.
     unsafe {
         let mut signals = std::mem::zeroed();
         libc::sigemptyset(&raw mut signals);
@@ -110,11 +115,12 @@ fn wait_for_death(daemon: u32) {
                 break;
             }
         }
-        // The signal comes once more for each thread of the daemon that outlived the one before: none of them is to end us.
+        // The signal arrives again for each daemon thread that outlived the previous one. None of
+        // these signals may terminate the guard.
         libc::prctl(libc::PR_SET_PDEATHSIG, 0);
         let now = std::mem::zeroed();
         while libc::sigtimedwait(&raw const signals, &raw mut from, &raw const now) == told {}
-        // Who is started by us is to hear others.
+        // Child processes inherit the signal mask, and must be able to receive the signal.
         libc::sigprocmask(libc::SIG_UNBLOCK, &raw const signals, std::ptr::null_mut());
     }
 }

@@ -28,7 +28,7 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::system::lock::RunLock;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a server may take to say goodbye and end.
+/// How long a server may take to announce its shutdown and exit.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 const END_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -45,7 +45,7 @@ impl LentDir {
         &self.0
     }
 
-    /// Its configuration, if it is to run.
+    /// Returns the server's configuration, or `None` if no server should run.
     pub(crate) fn file(&self) -> anyhow::Result<Option<ServerFile>> {
         match self.0.join(ServerFile::NAME).exists() {
             true => Ok(Some(ServerFile::load(&self.0)?).filter(|file| !file.removed)),
@@ -53,7 +53,7 @@ impl LentDir {
         }
     }
 
-    /// The file that those have locked for whom it runs.
+    /// Opens the file on which each mount that needs the server holds a shared lock.
     pub(crate) fn wanted(&self) -> io::Result<File> {
         self.open("wanted")
     }
@@ -62,7 +62,7 @@ impl LentDir {
         !RunLock::is_free(&self.0.join("lock"))
     }
 
-    /// Whether the server has ended in time.
+    /// Waits for the server to exit. Returns false on a timeout.
     pub(crate) async fn has_ended(&self) -> bool {
         let ending = async {
             while self.is_running() {
@@ -79,7 +79,7 @@ impl LentDir {
 
 enum Order {
     Keep,
-    /// Answered by whether nobody else wants the server.
+    /// The reply is true if no other mount needs the server.
     Release(oneshot::Sender<bool>),
 }
 
@@ -105,12 +105,12 @@ impl Lender {
         Ok(Self { dir, orders })
     }
 
-    /// Returns when the server has said goodbye, unless another mount keeps it.
+    /// Releases the server and waits until it has shut down, unless another mount still needs it.
     pub(crate) async fn release(&self) {
         let (answer, was_last) = oneshot::channel();
         self.order(Order::Release(answer));
         let ending = async { was_last.await == Ok(true) && self.dir.has_ended().await };
-        // The thread may wait for a disk that hangs.
+        // The thread may be blocked on a hung disk.
         tokio::time::timeout(END_TIMEOUT, ending).await.ok();
     }
 
@@ -124,7 +124,7 @@ impl Lender {
 }
 
 struct Keeper {
-    /// By its path: after an upgrade that is the new one.
+    /// The binary's path, which leads to the new binary after an upgrade.
     program: PathBuf,
     config_dir: PathBuf,
     wanted: Option<File>,
@@ -164,7 +164,7 @@ impl Keeper {
             self.wanted = None;
             return Ok(());
         }
-        // Anew each time, for the directory may be another one by now.
+        // Reopened each time, because the directory may have been replaced.
         let wanted = dir.wanted()?;
         wanted.lock_shared()?;
         self.wanted = Some(wanted);

@@ -17,12 +17,12 @@ use crate::types::limits::NAME_MAX;
 /// `HOST[:PORT][,HOST…]:/[SUBDIR]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Source {
-    /// As it was written: what `findmnt -S` finds.
+    /// The source as it was written, which `findmnt -S` matches.
     pub(crate) text: String,
     /// `host:port` of monitors.
     pub(crate) monitors: Vec<String>,
-    /// The directory of the filesystem that becomes the root of the mount, from the filesystem's root without
-    /// a slash at either end; empty for the root itself.
+    /// The directory that becomes the root of the mount. It is relative to the filesystem's root,
+    /// has no slash at either end, and is empty for the root itself.
     pub(crate) subdir: Vec<u8>,
 }
 
@@ -43,14 +43,14 @@ impl Source {
     }
 }
 
-/// What the `-o` lists say.
+/// The parsed `-o` lists.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Options {
     /// The flags that every filesystem has.
     pub(crate) flags: MountFlags,
     /// The mountpoint need not be empty.
     pub(crate) nonempty: bool,
-    /// If the cluster is out of reach, it is mounted when it is back.
+    /// If the cluster is unreachable, retry in the background until it is back.
     pub(crate) bg: bool,
     /// `close` waits until the file is durable.
     pub(crate) sync_on_close: bool,
@@ -60,15 +60,16 @@ pub(crate) struct Options {
     pub(crate) view: View,
     /// The client configuration directory.
     pub(crate) config: Option<PathBuf>,
-    /// Where the log goes when it runs in the background.
+    /// The log file of a mount that runs in the background.
     pub(crate) log: Option<PathBuf>,
-    /// Where the files are that tell processes of this machine of one another.
+    /// The directory of the run files, through which this machine's processes find each other.
     pub(crate) run_dir: Option<PathBuf>,
     /// `context` and the like, with their values.
     pub(crate) contexts: Vec<(String, String)>,
 }
 
-/// Options that are accepted and change nothing: meant for others, or what is the case anyway.
+/// Options that are accepted but have no effect, because they are meant for other programs or
+/// describe the existing behaviour.
 const ACCEPTED: &[&str] = &[
     "_netdev",
     "_rnetdev",
@@ -93,7 +94,8 @@ const ACCEPTED: &[&str] = &[
     "default_permissions",
 ];
 
-/// What a flag of the kernel may be said to be for (`ro=recursive`); a mount that is made has nothing below it yet.
+/// The scopes that a kernel flag may have (`ro=recursive`). They make no difference, because a new
+/// mount has no submounts yet.
 const SCOPES: &[&str] = &["vfs", "fs", "recursive"];
 
 impl Options {
@@ -111,7 +113,7 @@ impl Options {
         Ok(options)
     }
 
-    /// Whether that option is known.
+    /// Applies one option. Returns false if it is unknown.
     fn take(&mut self, word: &str) -> anyhow::Result<bool> {
         if self.flags.set(word) || ACCEPTED.contains(&word) {
             return Ok(true);
@@ -146,7 +148,7 @@ impl Options {
     }
 }
 
-/// The options of a list. A comma between quotation marks belongs to a value.
+/// Splits a list into options. A comma between quotation marks belongs to a value.
 fn words(list: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     let ends = move |c| {

@@ -33,20 +33,20 @@ use crate::fuse;
 /// How long a successor may take to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// This process, as the one before its successor.
+/// This process, in its role as the predecessor of an upgraded mount.
 pub(crate) struct Predecessor {
-    /// By its path, as it was at the start: who replaces the file replaces what is found there.
+    /// The binary's path at startup, which leads to the new binary after an upgrade.
     program: PathBuf,
-    /// The first is `mount`.
+    /// The first argument is `mount`.
     arguments: Vec<OsString>,
     daemon: Daemon,
-    /// Where its own files are since somebody took over.
+    /// This process's renamed files, once a successor has taken over.
     aside: Mutex<Option<RenamedFiles>>,
     /// Held while a successor is being started.
     trying: tokio::sync::Mutex<()>,
 }
 
-/// A successor that is ended unless it works.
+/// A starting successor, which is killed on drop unless it has taken over.
 struct Attempt(Option<Child>);
 
 impl Drop for Attempt {
@@ -58,13 +58,13 @@ impl Drop for Attempt {
     }
 }
 
-/// Hears from now on when it is asked to give way.
+/// Starts listening for the signal that requests a handover.
 pub(crate) fn asks() -> anyhow::Result<Signal> {
     signal(SignalKind::user_defined2()).context("SIGUSR2 cannot be caught")
 }
 
 impl Predecessor {
-    /// Remembers how this process was started: `arguments` mount the same in the background.
+    /// Records how this process was started. `arguments` start the same mount in the background.
     pub(crate) fn this_process(arguments: Vec<OsString>, daemon: Daemon) -> anyhow::Result<Self> {
         Ok(Self {
             program: std::env::current_exe().context("/proc is not mounted")?,
@@ -75,12 +75,12 @@ impl Predecessor {
         })
     }
 
-    /// The program and the arguments with which it is mounted anew, where it is mounted no more.
+    /// Returns the program and arguments that start this mount again after it has died.
     pub(crate) fn command(&self) -> impl Iterator<Item = &OsStr> {
         iter::once(self.program.as_os_str()).chain(self.arguments.iter().map(OsString::as_os_str))
     }
 
-    /// Gives way to a successor when it is asked to, once. Goes on for ever.
+    /// Hands over to a successor on request, at most once. Never returns.
     pub(crate) async fn give_way(&self, mut asks: Signal, mounted: &fuse::Mount) {
         while asks.recv().await.is_some() {
             log::info!("asked to give way to the program as it is now");
@@ -106,8 +106,8 @@ impl Predecessor {
         drop(self.trying.lock().await);
     }
 
-    /// Starts a successor and waits until it has taken over. Its process id. If this is dropped meanwhile, it is
-    /// ended.
+    /// Starts a successor, waits until it has taken over, and returns its process ID. Dropping the
+    /// future before then kills the successor.
     async fn have_succeeded(&self) -> anyhow::Result<u32> {
         let _trying = self.trying.lock().await;
         let mut aside = match &self.daemon.run_file {
@@ -118,7 +118,7 @@ impl Predecessor {
             _ => None,
         };
         let mut command = Command::new(&self.program);
-        // Its log is this one's.
+        // The successor inherits this process's log.
         command.args(&self.arguments[..1]).arg("--replace").args(&self.arguments[1..]);
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         in_own_session(&mut command);
@@ -139,7 +139,7 @@ impl Predecessor {
         }
         *self.aside.lock() = aside;
         if let Some(mut child) = attempt.0.take() {
-            // It is no zombie, should it end first.
+            // Reap the successor if it exits first, so that it does not become a zombie.
             std::thread::Builder::new()
                 .name("successor".to_owned())
                 .spawn(move || child.wait())
@@ -148,11 +148,11 @@ impl Predecessor {
         Ok(pid)
     }
 
-    /// Takes this process's files along, at its end in good order.
+    /// Removes this process's files on a clean exit.
     pub(crate) fn leave(self) -> anyhow::Result<()> {
         match self.aside.into_inner() {
             Some(aside) => aside.remove().context("the files of this process cannot be removed"),
-            // Where no agent looks, the successor has it, under the same name.
+            // Without an agent the run file is not renamed, so it may now belong to the successor.
             None if !self.daemon.run_file.as_deref().is_some_and(is_ours) => Ok(()),
             None => self.daemon.retract(),
         }

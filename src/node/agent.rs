@@ -17,7 +17,7 @@ use crate::config::node_dir::{NodeDir, make_dir};
 use crate::config::{AgentFile, ConfigFile, MonitorFile, find};
 use crate::metrics::exporter;
 
-/// Runs the agent of `dir` until `shutdown` turns true. What it runs goes on.
+/// Runs the agent of `dir` until `shutdown` turns true. The processes that it started keep running.
 pub(crate) async fn serve(
     dir: &NodeDir,
     policy: Policy,
@@ -27,7 +27,7 @@ pub(crate) async fn serve(
     let (listen, metrics) = match AgentFile::in_force(&dir.agent(), &[]) {
         Ok((file, _)) => (file.listen, file.metrics),
         Err(error) => {
-            // What somebody has mistyped there must not keep a whole node from starting.
+            // A typo in this file must not keep the whole node from starting.
             log::error!("{error:#}; the agent listens where monitors here look for it");
             (listen_without_file(dir)?, None)
         }
@@ -52,11 +52,11 @@ pub(crate) async fn serve(
         notifier,
     };
     let _metrics = agent::metrics::serve(&dir.run(), "agent".to_owned(), |_| {});
-    // Ends with this function.
+    // These tasks end when this function returns.
     let mut company = JoinSet::new();
     let daemon = Daemon { run_file: Some(run_file), start: None };
     let is_ready = |address, _| {
-        // Not earlier: if another agent has the directory, the file is that agent's.
+        // Not earlier: if another agent holds the directory, the file belongs to that agent.
         if let Some(file) = metrics {
             company.spawn(exporter::keep(dir.clone(), file));
         }
@@ -69,7 +69,7 @@ pub(crate) async fn serve(
     daemon.retract()
 }
 
-/// Where monitors of this node know their agent; anywhere if none does.
+/// Returns the agent address that this node's monitors have on file, or any port if none has one.
 fn listen_without_file(dir: &NodeDir) -> anyhow::Result<String> {
     let names = dir.live_monitors()?;
     let known = names.iter().find_map(|name| MonitorFile::load(&dir.of(name)).ok()?.agent);

@@ -26,14 +26,15 @@ use crate::types::{ClusterId, Timestamp, TokenGrant, TokenHash, Width};
 /// The name of the first monitor.
 pub(crate) const FIRST_MONITOR: &str = "monitor-1";
 
-/// A cluster that is being made: it has an authority, its first monitor and a client configuration.
+/// A cluster under construction: it has an authority, its first monitor and a client configuration.
 pub(crate) struct Begun {
     cluster: ClusterFile,
     pub(crate) authority: Authority,
     seal: SealKey,
 }
 
-/// Begins a cluster in an empty directory. Members can be added to it; then it has to be founded.
+/// Starts creating a cluster in an empty directory. The caller can add members, and must then call
+/// [`Begun::found`].
 pub(crate) fn begin(dir: &NodeDir, width: Width, listen: &str) -> anyhow::Result<Begun> {
     make_dir(dir.root(), 0o755)?;
     refuse_unless_empty(dir.root())?;
@@ -65,8 +66,8 @@ pub(crate) fn begin(dir: &NodeDir, width: Width, listen: &str) -> anyhow::Result
 }
 
 impl Begun {
-    /// Leaves for the first monitor what the state is to begin with: who the members are that were made so far, and
-    /// maybe a token. Then the cluster is made.
+    /// Completes the cluster by writing the initial state for the first monitor: the members
+    /// created so far, and optionally a token.
     pub(crate) fn found(
         self,
         dir: &NodeDir,
@@ -89,13 +90,14 @@ impl Begun {
             token,
         };
         founding::leave(&dir.of(FIRST_MONITOR), &founding)?;
-        // Last: where this file is, all the others are.
+        // Written last, so that its presence implies that all other files exist.
         self.cluster.save(dir.root())?;
         Ok(self.cluster)
     }
 }
 
-/// Makes monitors' directories until there are `count`: each asks one that is there to let it in.
+/// Creates monitor directories until there are `count`. Each new monitor joins through an existing
+/// one.
 pub(crate) fn add_monitors(dir: &NodeDir, count: u32, listen: &str) -> anyhow::Result<()> {
     let there = dir.live_monitors()?;
     let missing = (count as usize).saturating_sub(there.len());
@@ -103,7 +105,7 @@ pub(crate) fn add_monitors(dir: &NodeDir, count: u32, listen: &str) -> anyhow::R
         return Ok(());
     };
     let first = MonitorFile::load(&asked)?.listen;
-    // Whichever of them leads can issue certificates.
+    // Every monitor gets the key, so that any leader can issue certificates.
     let Some(seal) = credentials::load_seal_key(&asked)? else {
         bail!("{} has no tls/seal.key: copy it from another monitor", asked.display());
     };
@@ -118,7 +120,7 @@ pub(crate) fn add_monitors(dir: &NodeDir, count: u32, listen: &str) -> anyhow::R
     Ok(())
 }
 
-/// Makes the agent's directory, if there is none.
+/// Creates the agent's directory, unless it exists.
 pub(crate) fn add_agent(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
     if dir.has_agent() {
         return Ok(());
@@ -128,8 +130,9 @@ pub(crate) fn add_agent(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
     AgentFile { listen: listen.to_owned(), spare: true, metrics: None, gui: true }.save(&home)
 }
 
-/// Makes servers' directories until there are `count`, under new names: that of one that is gone belonged to other
-/// data. `domain` and `listen` say of the one of that name and number with what it fails and where it listens.
+/// Creates server directories until there are `count`. Names are never reused, because an old name
+/// belongs to other data. `domain` maps a server's name to its failure domain, and `listen` maps
+/// its number to its address.
 pub(crate) fn add_servers(
     dir: &NodeDir,
     count: u32,
@@ -167,12 +170,12 @@ fn load_authority(dir: &NodeDir) -> anyhow::Result<Authority> {
         .with_context(|| format!("{} holds no certificate authority", dir.ca().display()))
 }
 
-/// Gives the directory of a role its certificate and key.
+/// Issues a certificate and key, and saves them in a role's directory.
 fn issue(authority: &Authority, home: &Path, role: Role, name: &str) -> anyhow::Result<()> {
     let issued = authority
         .issue(role, name, SystemClock::new().now())
         .with_context(|| format!("the certificate of {name} cannot be created"))?;
-    // Shards are what is in the files of all users.
+    // The directory is private, because shards contain the file data of all users.
     make_dir(home, 0o700)?;
     make_dir(&home.join("tls"), 0o700)?;
     Ok(credentials::save(&home.join("tls"), authority.cert_pem(), &issued)?)
@@ -193,7 +196,8 @@ pub(crate) fn refuse_unless_empty(dir: &Path) -> anyhow::Result<()> {
             dir.display()
         );
     }
-    // The lock of an `up` that is just making it does not count, nor what mkfs makes.
+    // Ignore the lock of the `up` that is creating the cluster, and the directory that mkfs
+    // creates.
     let counts = |name: &OsStr| name != "up.lock" && name != "lost+found";
     if entries.any(|entry| entry.map_or(true, |entry| counts(&entry.file_name()))) {
         bail!(

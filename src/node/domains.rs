@@ -23,12 +23,12 @@ use crate::env::system::node;
 use crate::types::ServerState;
 use crate::wire::admin::Status;
 
-/// How often it is looked whether others have come.
+/// How often to check whether other machines have joined.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a server may take to end, and to be up again.
+/// How long a server may take to exit, and again to come back up.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Does it when it can be done, and returns then.
+/// Waits until the domains can be merged, merges them, and returns.
 pub(crate) async fn unite_in_time(dir: NodeDir) {
     loop {
         match unite(&dir).await {
@@ -40,7 +40,7 @@ pub(crate) async fn unite_in_time(dir: NodeDir) {
     }
 }
 
-/// Whether there is nothing more to do.
+/// Merges the domains if possible. Returns true if nothing is left to do.
 async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
     if Target::of_node(dir).is_none() {
         return Ok(true);
@@ -71,20 +71,22 @@ fn apart(status: &Status, here: &[String]) -> Vec<String> {
     servers.map(|one| one.name.clone()).filter(|name| here.contains(name)).collect()
 }
 
-/// Whether there are others, and nothing is amiss that a restart could make worse.
+/// Returns true if other machines have servers, and there is no problem that a restart could make
+/// worse.
 fn may_be_one(status: &Status, here: &[String]) -> bool {
     let is_up = status.servers.iter().all(|one| one.state == ServerState::Up);
     let has_others = status.servers.iter().any(|one| !here.contains(&one.name));
     is_up && has_others && status.stripes.at_risk == 0
 }
 
-/// Whether everything could still be written if this machine had only one server.
+/// Returns true if every writable volume would stay writable with only one server on this machine.
 async fn leaves_room(admin: &Admin, here: &[String]) -> anyhow::Result<bool> {
     let (now, then) = (admin.losses(&[]).await?, admin.losses(&here[1..]).await?);
     Ok(then.volumes_waiting == now.volumes_waiting && then.volumes_full == now.volumes_full)
 }
 
-/// The machine's name, with a number behind it where another machine has the same: many are called `debian`.
+/// Returns the host name, with a number appended if another machine uses it as its domain. Many
+/// machines are called `debian`.
 pub(crate) fn free_domain(status: &Status, host: &str) -> String {
     let taken: BTreeSet<&str> = status.servers.iter().map(|one| one.domain.as_str()).collect();
     let numbered = (2..).map(|number: u32| format!("{host}-{number}"));
@@ -92,7 +94,8 @@ pub(crate) fn free_domain(status: &Status, host: &str) -> String {
     names.find(|name| !taken.contains(name.as_str())).expect("numbers do not end")
 }
 
-/// Returns when the server is back and nothing is at risk: the next one may be restarted.
+/// Restarts a server in a new domain. Returns once it is back and no stripe is at risk, so that the
+/// next server can be restarted.
 async fn restart_in(dir: &NodeDir, admin: &Admin, name: &str, domain: &str) -> anyhow::Result<()> {
     let home = dir.of(name);
     ServerFile { domain: domain.to_owned(), ..ServerFile::load(&home)? }.save(&home)?;

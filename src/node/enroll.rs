@@ -10,8 +10,9 @@ use crate::config::node_dir::NodeDir;
 use crate::crypto::{Issued, NewKey};
 use crate::wire::trust::{Enroll, Enrolled, Enrolling};
 
-/// Asks the monitors for a member, and has `write` make its directory. Its name, which may have a number behind the one
-/// that was wanted, and whether its agent starts it.
+/// Enrolls a member with the monitors, and calls `write` to create its directory. Returns the
+/// member's name, which may be the requested name with a number appended, and whether a running
+/// agent starts it.
 pub(crate) fn enroll(
     dir: &NodeDir,
     what: Enrolling,

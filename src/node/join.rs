@@ -23,11 +23,11 @@ use crate::wire;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::trust::{Enrolled, Join, Joined, monitor_name, server_name};
 
-/// How long a connection may take.
+/// The timeout for connecting to the monitor.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the cluster may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many times it is asked while it has no leader or is just being started, a second apart.
+/// The maximum number of attempts, a second apart, while the cluster is starting or has no leader.
 const ATTEMPTS_MAX: usize = 10;
 
 pub(crate) fn new_keys(role: TokenRole, monitor: bool) -> anyhow::Result<Vec<NewKey>> {
@@ -62,7 +62,8 @@ pub(crate) async fn ask(
             Err(error) => return Err(error.into()),
         };
         let called = connection.call(request.clone(), Vec::new(), ANSWER_TIMEOUT).await;
-        // Asked again with the same keys, it gives the same answer: the token may be used up by now.
+        // A retry with the same keys gets the same reply, even if the first attempt used up the
+        // token.
         if called.is_err() && attempt < ATTEMPTS_MAX {
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
@@ -80,7 +81,7 @@ pub(crate) async fn ask(
     Err(unexpected())
 }
 
-/// Whether all certificates came; a node may be given none for a monitor.
+/// Returns true if all certificates were issued. A node's monitor certificate is optional.
 fn is_complete(joined: &Joined, asked: usize) -> bool {
     let came = joined.certificates.len();
     came == asked || (asked == 4 && came == 3)
@@ -112,8 +113,8 @@ pub(crate) fn add_disks(
     }
 }
 
-/// Makes the directory of a node: agent, server (on that disk, if there is one), client, and a monitor if there is a
-/// certificate for one.
+/// Creates a node's directory with an agent, a server (on `disk`, if given), a client, and a
+/// monitor if a certificate was issued for one.
 pub(crate) fn write_node(
     dir: &NodeDir,
     joined: &Joined,
@@ -165,7 +166,8 @@ pub(crate) fn save(
     Ok(credentials::save(&home.join("tls"), &joined.authority, &issued)?)
 }
 
-/// The failure domain of a new node: its name, unless the servers of another machine have that.
+/// Returns the failure domain of a new node: its name, with a number appended if another machine's
+/// servers use that name.
 fn domain(dir: &NodeDir, name: &str) -> String {
     let status = block_on(async { Admin::of_node(dir).await?.status().await });
     match status {

@@ -20,13 +20,14 @@ use crate::wire::lending::{self, Lending};
 use crate::wire::metadata::{Request, Response};
 
 const DEFAULT_DIR: &str = "/var/lib/okapifs-lent";
-/// The last of the ports that the manual has people open.
+/// The last of the ports that the manual tells users to open.
 const PORT: u16 = 7010;
 const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
-/// After so many looks without progress people are told what may be the matter.
+/// After this many polls without progress, the user is told the likely cause.
 const STALLED: u32 = 15;
 
-/// The configuration comes last: what is half made is never started.
+/// Creates a lent server. The configuration is written last, so an incomplete server is never
+/// started.
 pub(crate) async fn create(
     cluster: &Cluster,
     dir: &LentDir,
@@ -64,13 +65,13 @@ pub(crate) async fn create(
     Ok(())
 }
 
-/// The way to the monitors with the server's certificate, which may speak for it alone.
+/// Connects to the monitors with the server's certificate, which can act only for that server.
 pub(crate) async fn as_server(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<Admin> {
     let (credentials, config_dir) = (find::credentials(dir.path())?, dir.path().to_owned());
     Admin::connect(&Cluster { monitors: cluster.monitors.clone(), credentials, config_dir }).await
 }
 
-/// Returns when the cluster has let the server go.
+/// Drains the server, and returns once the cluster has removed it.
 pub(crate) async fn drain(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<()> {
     let _running = Lender::start(&cluster.config_dir)?;
     let server = as_server(cluster, dir).await?;
@@ -92,7 +93,7 @@ pub(crate) async fn drain(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<()
     Ok(())
 }
 
-/// Removes what is left of a server that the cluster has let go, or that never ran.
+/// Deletes the files of a server that the cluster has removed, or that never ran.
 pub(crate) async fn take_away(dir: &LentDir) -> anyhow::Result<()> {
     let Ok(there) = dir.path().canonicalize() else { return Ok(()) };
     let failed = || format!("{} cannot be removed: remove it by hand", there.display());
@@ -106,6 +107,7 @@ pub(crate) async fn take_away(dir: &LentDir) -> anyhow::Result<()> {
         dir.path().display()
     );
     ensure!(dir.has_ended().await, "its server does not stop: see {}", there.join("log").display());
-    // The link goes first: a server that has just ended may still write its configuration through it.
+    // Remove the link first, because a server that has just stopped may still write its
+    // configuration through it.
     fs::remove_file(dir.path()).and_then(|()| fs::remove_dir_all(&there)).with_context(failed)
 }

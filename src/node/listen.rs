@@ -20,17 +20,18 @@ use crate::env::system::ReservedPort;
 use crate::text::print;
 use crate::wire::machines::host;
 
-/// More than a node has members.
+/// An upper bound on the number of a node's members.
 const PORTS_MAX: u32 = 1100;
 
-/// Where a node is to be.
+/// The address at which a node should listen.
 pub(crate) struct Target {
     address: NodeAddress,
-    /// Somebody has just said so: all members go there. Else only those that no other machine can reach where they are.
+    /// True if the user has just requested this address, so all members move to it. Otherwise only
+    /// the members that other machines cannot reach are moved.
     is_asked: bool,
 }
 
-/// What ran, and was stopped to listen elsewhere.
+/// The kind of agent that was stopped in order to change the addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stopped {
     Nothing,
@@ -39,14 +40,14 @@ pub(crate) enum Stopped {
     OfSystemd,
 }
 
-/// A member whose file names another address than it is to have.
+/// A member whose configured address must change.
 struct Move {
     name: String,
     to: String,
 }
 
 impl Target {
-    /// The place that was asked for, if others can reach this machine there.
+    /// Parses the requested address, and checks that other machines can reach this machine there.
     pub(crate) fn asked(text: &str) -> anyhow::Result<Self> {
         let address = NodeAddress::parse(text)?;
         refuse_wildcard(&address.monitor())?;
@@ -67,7 +68,7 @@ impl Target {
         }
     }
 
-    /// Where the node in `dir` is, if others reach it there.
+    /// Returns the current address of the node in `dir`, if other machines can reach it.
     pub(crate) fn of_node(dir: &NodeDir) -> Option<Self> {
         let address = NodeAddress::of_agent(&AgentFile::load(&dir.agent()).ok()?.listen).ok()?;
         (!address.is_loopback()).then_some(Self { address, is_asked: false })
@@ -80,7 +81,8 @@ impl Target {
     }
 }
 
-/// Has every member that is elsewhere listen at that address. If any of them runs, everything is stopped first.
+/// Moves every member that listens elsewhere to the target address. If any of them is running, the
+/// whole node is stopped first.
 pub(crate) fn settle(dir: &NodeDir, target: &Target) -> anyhow::Result<Stopped> {
     let own: BTreeSet<String> = listening(dir)?.into_iter().map(|(_, listen)| listen).collect();
     let (moves, host) = (moves(dir, target)?, target.address.host());
@@ -106,7 +108,7 @@ pub(crate) fn settle(dir: &NodeDir, target: &Target) -> anyhow::Result<Stopped> 
     Ok(stopped)
 }
 
-/// Writes it into the files.
+/// Writes the new addresses into the configuration files.
 fn apply(dir: &NodeDir, moves: impl IntoIterator<Item = Move>) -> anyhow::Result<()> {
     for Move { name, to } in moves {
         let home = dir.of(&name);
@@ -121,7 +123,8 @@ fn apply(dir: &NodeDir, moves: impl IntoIterator<Item = Move>) -> anyhow::Result
     Ok(())
 }
 
-/// Who has to listen elsewhere, the agent first. Where that one is at its place, others may have any port there.
+/// Returns the members that must move, the agent first. If the agent is already at its address,
+/// other members may keep any port on that host.
 fn moves(dir: &NodeDir, target: &Target) -> anyhow::Result<Vec<Move>> {
     let (address, members) = (&target.address, listening(dir)?);
     let is_there = members.iter().any(|(name, listen)| name == AGENT && *listen == address.agent());
@@ -144,7 +147,7 @@ fn moves(dir: &NodeDir, target: &Target) -> anyhow::Result<Vec<Move>> {
         taken.insert(to.clone());
         moves.push(Move { name, to });
     }
-    // They take what the servers have left.
+    // Additional monitors get the ports that the servers left free.
     for name in further {
         let to = next_in_row(address, &taken)?;
         taken.insert(to.clone());
@@ -158,8 +161,9 @@ fn next_in_row(address: &NodeAddress, taken: &BTreeSet<String>) -> anyhow::Resul
     row.find(|address| !taken.contains(address)).context("there are too many members here")
 }
 
-/// Where each member listens by its file. Left out are those whose files cannot be read, which do not start before that is
-/// mended, and servers that others reach elsewhere, as somebody has written.
+/// Returns each member's configured listen address. It omits members with unreadable files, which
+/// cannot start until the file is fixed, and servers for which an administrator has set
+/// `advertise`.
 fn listening(dir: &NodeDir) -> anyhow::Result<Vec<(String, String)>> {
     let agent = AgentFile::load(&dir.agent()).map(|file| (AGENT.to_owned(), file.listen));
     let mut found: Vec<(String, String)> = agent.into_iter().collect();
@@ -200,7 +204,7 @@ mod tests {
 
     #[test]
     fn everybody_moves_whatever_has_interrupted_it_before() {
-        // (RFC 5737: nobody has these addresses.)
+        // These addresses are reserved for documentation (RFC 5737).
         let ports = ["7003", "7001", "7006", "7002", "7004", "7005"];
         let expected = ports.map(|port| format!("192.0.2.1:{port}"));
         for moved in 0..=expected.len() {
@@ -208,7 +212,7 @@ mod tests {
             let dir = cluster(temporary.path());
             let all = moves(&dir, &at("192.0.2.1", true)).expect("planned");
             apply(&dir, all.into_iter().take(moved)).expect("written");
-            // Whoever does not say it again goes on only where the agent has moved.
+            // Without `--listen`, the move continues only if the agent has already moved.
             let target = at("192.0.2.1", moved == 0);
             settle(&dir, &target).expect("settled");
             assert_eq!(addresses(&dir), expected, "after {moved}");

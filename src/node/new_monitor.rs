@@ -11,9 +11,10 @@ use crate::crypto::Issued;
 use crate::env::system::credentials;
 use crate::wire::trust::{Enrolled, Enrolling, monitor_name};
 
-/// Asks the monitors for one more, and makes its directory. Its name, and whether its agent starts it.
+/// Enrolls a new monitor and creates its directory. Returns its name, and whether a running agent
+/// starts it.
 pub(crate) fn add(dir: &NodeDir, listen: Option<&str>) -> anyhow::Result<(String, bool)> {
-    // Kept until its agent has heard of it.
+    // The port stays reserved until the agent has been notified.
     let port;
     let listen = match listen {
         Some(listen) => listen.to_owned(),
@@ -27,7 +28,8 @@ pub(crate) fn add(dir: &NodeDir, listen: Option<&str>) -> anyhow::Result<(String
     })
 }
 
-/// Makes the directory of a monitor. Its configuration comes last: what is half made is never started.
+/// Creates a monitor's directory. The configuration is written last, so an incomplete monitor is
+/// never started.
 pub(crate) fn write(
     dir: &NodeDir,
     enrolled: &Enrolled,
@@ -44,7 +46,8 @@ pub(crate) fn write(
     MonitorFile { agent, ..MonitorFile::new(listen, enrolled.monitors.clone()) }.save(&home)
 }
 
-/// In a directory of `okapifs init` and `okapifs up` they have numbers, elsewhere the name of the node.
+/// Monitors are numbered in a directory of `okapifs init` or `okapifs up`, and named after the node
+/// elsewhere.
 fn wanted_name(dir: &NodeDir) -> anyhow::Result<String> {
     if !dir.exists() {
         return Ok(monitor_name(&find::credentials(&dir.agent())?.identity().name));

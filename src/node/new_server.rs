@@ -18,14 +18,14 @@ use crate::server::Sharers;
 use crate::text::print;
 use crate::wire::trust::{Enrolled, Enrolling, server_name};
 
-/// Asks the monitors for one more, and makes its directory, on `disk` if there is one. Its name, and whether its agent
-/// starts it.
+/// Enrolls a new server and creates its directory, on `disk` if given. Returns its name, and
+/// whether a running agent starts it.
 pub(crate) fn add(
     dir: &NodeDir,
     disk: Option<&Path>,
     listen: Option<&str>,
 ) -> anyhow::Result<(String, bool)> {
-    // Kept until its agent has heard of it.
+    // The port stays reserved until the agent has been notified.
     let port;
     let listen = match listen {
         Some(listen) => listen.to_owned(),
@@ -43,7 +43,8 @@ pub(crate) fn add(
     })
 }
 
-/// Makes the directory of a server. Its configuration comes last: what is half made is never started.
+/// Creates a server's directory. The configuration is written last, so an incomplete server is
+/// never started.
 fn write(
     dir: &NodeDir,
     enrolled: &Enrolled,
@@ -69,7 +70,7 @@ fn write(
     ServerFile::new(cluster, listen, domain, enrolled.monitors.clone()).save(&home)
 }
 
-/// Has a server's directory be on that disk: its place in the node's directory becomes a link to it.
+/// Creates a server's directory on `disk`, and makes `home` in the node's directory a link to it.
 pub(crate) fn put_on_disk(home: &Path, disk: &Path) -> anyhow::Result<()> {
     let name = home.file_name().expect("it is named as its server").to_string_lossy();
     refuse_unless_free(disk, &name)?;
@@ -79,8 +80,9 @@ pub(crate) fn put_on_disk(home: &Path, disk: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("{} cannot be created", home.display()))
 }
 
-/// Refuses a disk that is not there, so that nothing is written below a mountpoint by mistake, and one where a server of
-/// that name has its directory already: maybe of an earlier cluster, whose only copy it is. And one that cannot be written.
+/// Rejects a disk that is missing, so that nothing is written below a mountpoint by mistake, or
+/// that is not writable. Also rejects a disk that already has a directory for a server of this
+/// name, which may hold the only copy of an earlier cluster's data.
 pub(crate) fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> {
     if !disk.is_dir() {
         bail!(
@@ -99,8 +101,9 @@ pub(crate) fn refuse_unless_free(disk: &Path, name: &str) -> anyhow::Result<()> 
     fs::remove_dir(&there).with_context(|| format!("{} cannot be written", disk.display()))
 }
 
-/// Refuses a disk that another server of the node has, or that is given twice, by whatever path: what was to survive the loss
-/// of a disk would be lost with it. Directories on the disk of the node's own directory are as good as that one.
+/// Rejects a disk that another server of the node uses, or that is given twice under any path,
+/// because data that should survive the loss of a disk would be lost with it. Separate directories
+/// on the disk of the node's own directory are allowed.
 pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<()> {
     let own = dir.root().ancestors().find_map(|path| fs::metadata(path).ok());
     let mut taken = Vec::new();
@@ -134,7 +137,8 @@ pub(crate) fn refuse_taken(dir: &NodeDir, disks: &[PathBuf]) -> anyhow::Result<(
     Ok(())
 }
 
-/// Counts the servers of the node, that one included, that have their directories on the same filesystem.
+/// Returns a function that counts the node's servers on the same filesystem as `home`, including
+/// that server.
 pub(crate) fn sharers(home: &Path) -> anyhow::Result<Sharers> {
     let home = std::path::absolute(home)?;
     let dir = NodeDir::new(home.parent().unwrap_or(&home))?;
@@ -147,8 +151,9 @@ pub(crate) fn sharers(home: &Path) -> anyhow::Result<Sharers> {
     }))
 }
 
-/// The failure domain of this machine's servers, which fail together. `None` where there are none, and where each counts by
-/// itself: `okapifs up` gives each its own name as domain, so that one machine shows what several do.
+/// Returns the failure domain that this machine's servers share. Returns `None` if there are no
+/// servers, or if each is its own domain, which `okapifs up` arranges so that one machine behaves
+/// like several.
 pub(crate) fn common_domain(dir: &NodeDir) -> anyhow::Result<Option<String>> {
     let servers = there(dir)?;
     let Some(first) = servers.first() else { return Ok(None) };
@@ -156,7 +161,7 @@ pub(crate) fn common_domain(dir: &NodeDir) -> anyhow::Result<Option<String>> {
     Ok((domain != *first).then_some(domain))
 }
 
-/// The servers of this machine whose disks are there now, and whose files can be read.
+/// Returns this machine's servers whose disks are present and whose configuration is readable.
 pub(crate) fn there(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     let mut servers = dir.live_servers()?;
     servers.retain(|name| ServerFile::load(&dir.of(name)).is_ok());
@@ -186,7 +191,7 @@ mod tests {
         }
         refuse_taken(&dir, &[a.clone(), path("other")]).expect("two directories");
 
-        // A server that is there already has it for good.
+        // An existing server occupies the directory permanently.
         fs::create_dir_all(path("a/server-1")).expect("made");
         fs::create_dir(path("node")).expect("made");
         let file = ServerFile::new(

@@ -23,15 +23,15 @@ use crate::env::system::ReservedPort;
 use crate::text::print;
 use crate::wire::machines::host;
 
-/// Where processes listen that have no port yet.
+/// The listen address of a process that has no port yet.
 pub(crate) const ANY_PORT: &str = "127.0.0.1:0";
 
-/// Linux gives ports above these to whoever connects to somebody and does not say from where: what is free there now may be
-/// taken by any program a moment later.
+/// Ports below Linux's ephemeral range. Outgoing connections use the higher ports, so any program
+/// may take a free one at any moment.
 const QUIET_PORTS: Range<u64> = 10_000..32_768;
-/// So many of them are tried.
+/// How many of these ports are tried.
 const ATTEMPTS_MAX: usize = 100;
-/// A node has no more servers than this.
+/// The maximum number of servers on a node.
 const SERVERS_MAX: u32 = 1000;
 
 fn free(host: &str) -> anyhow::Result<ReservedPort> {
@@ -42,8 +42,8 @@ fn free(host: &str) -> anyhow::Result<ReservedPort> {
     quiet.map_or_else(any, Ok).with_context(|| format!("there is no free port on {host}"))
 }
 
-/// Reserves the first port in the node's row that no member has and nothing listens at: a firewall
-/// lets that row through.
+/// Reserves the first port in the node's consecutive range that is neither assigned to a member nor
+/// in use. The firewall is open for that range.
 pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedPort> {
     let address = NodeAddress::of_agent(&AgentFile::load(&dir.agent())?.listen)?;
     // A member whose file cannot be read reports that itself.
@@ -52,7 +52,7 @@ pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedP
     let of_monitors = monitors.iter().flat_map(|name| MonitorFile::load(&dir.of(name)));
     let taken: Vec<String> =
         of_servers.map(|file| file.listen).chain(of_monitors.map(|file| file.listen)).collect();
-    // Servers whose disks are away have ports, too.
+    // Servers whose disks are not mounted have ports, too.
     let first = u32::try_from(servers.len())?.max(1) + 1;
     let after = (first..=SERVERS_MAX).map(|number| address.server(number));
     let is_untaken = |address: &String| !taken.contains(address);
@@ -63,8 +63,9 @@ pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedP
     found.map_or_else(|| free(address.host()), Ok)
 }
 
-/// Gives a port to everything that has none and does not run, and tells all of them all addresses. Nobody else is given
-/// their ports as long as what is returned lives: until they listen.
+/// Assigns a port to every stopped member that has none, and writes the addresses into all
+/// configuration files. The ports stay reserved while the result lives, so keep it until the
+/// members listen.
 pub(crate) fn settle(dir: &NodeDir) -> anyhow::Result<Vec<ReservedPort>> {
     let mut chosen = Vec::new();
     settle_one(dir, AGENT, &dir.agent(), |file: &mut AgentFile| &mut file.listen, &mut chosen)?;
@@ -87,7 +88,7 @@ fn settle_one<F: ConfigFile>(
     listen: impl Fn(&mut F) -> &mut String,
     chosen: &mut Vec<ReservedPort>,
 ) -> anyhow::Result<()> {
-    // (Its disk may not be there now.)
+    // The member's disk may not be mounted.
     if dir.process(name).is_some() || !home.join(F::NAME).exists() {
         return Ok(());
     }
@@ -102,7 +103,7 @@ fn settle_one<F: ConfigFile>(
                 ));
             }
             kept => {
-                // Whoever is to listen there says best why it cannot.
+                // If the port is unusable, the member itself gives the best error message.
                 chosen.extend(kept.ok());
                 return Ok(());
             }
@@ -114,7 +115,8 @@ fn settle_one<F: ConfigFile>(
     file.save(home)
 }
 
-/// Everybody knows where the monitors are, and the monitors where their agent is.
+/// Writes the monitors' addresses into every file, and the agent's address into the monitors'
+/// files.
 fn tell_all(dir: &NodeDir) -> anyhow::Result<()> {
     let agent = AgentFile::load(&dir.agent()).map(|file| file.listen).ok();
     let names = dir.live_monitors()?;
@@ -124,7 +126,7 @@ fn tell_all(dir: &NodeDir) -> anyhow::Result<()> {
     let are_known = here.len() == names.len() && !LocalMonitors::of(dir).are_mostly_gone();
     let mut hosts: Vec<_> = here.iter().map(|address| host(address)).collect();
     hosts.push(host(ANY_PORT));
-    // Those of other machines stay: where they are the agent learns.
+    // Monitors on other machines stay in the list; the agent keeps their addresses up to date.
     let merged = |known: &[String]| {
         let is_elsewhere = |address: &&String| !are_known || !hosts.contains(&host(address));
         let others = known.iter().filter(|address| !here.contains(address));
@@ -141,14 +143,14 @@ fn tell_all(dir: &NodeDir) -> anyhow::Result<()> {
         change(&dir.of(&name), |file: &mut ServerFile| file.monitors = merged(&file.monitors))?;
     }
     if let Err(error) = ClientFile::load(&dir.client()) {
-        // There is nothing in it but what is known here.
+        // The file holds only the monitors' addresses, which are known here.
         print::note(format_args!("{error:#}: writing it again"));
         return ClientFile { monitors: here }.save(&dir.client());
     }
     change(&dir.client(), |file: &mut ClientFile| file.monitors = merged(&file.monitors))
 }
 
-/// Writes a file anew if it is to say something else, and can be read.
+/// Applies `change` to a file, and saves it if the content differs. An unreadable file is skipped.
 fn change<F: ConfigFile + Clone + PartialEq>(
     home: &std::path::Path,
     change: impl FnOnce(&mut F),

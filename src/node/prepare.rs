@@ -23,10 +23,10 @@ pub(crate) struct Shape {
     pub(crate) parity: Option<u8>,
 }
 
-/// The mountpoints as absolute paths, made where they are not there.
+/// Returns the mountpoints as absolute paths, and creates those that are missing.
 ///
-/// One where a mount of this cluster runs is not looked at: the mount would answer only when its monitor is
-/// there, which may be what is to be started.
+/// A mountpoint with a running mount of this cluster is not accessed. That mount responds only
+/// while its monitor runs, and the monitor may not have been started yet.
 pub(crate) fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     let before = dir.mounts().unwrap_or_default();
     let mut found = Vec::new();
@@ -45,15 +45,16 @@ pub(crate) fn mountpoints(dir: &NodeDir, wanted: &[PathBuf]) -> anyhow::Result<V
     Ok(found)
 }
 
-/// A directory with all that is wanted in it.
+/// The result of preparing a directory.
 pub(crate) struct Prepared {
-    /// Those of all that is to be started, kept for it as long as this lives.
+    /// The ports of all members that will be started. They stay reserved while this value lives.
     pub(crate) ports: Vec<ReservedPort>,
-    /// What was stopped, to be started elsewhere.
+    /// The kind of agent that was stopped in order to change the addresses.
     pub(crate) stopped: Stopped,
 }
 
-/// Makes the cluster, or checks that it is the one that is wanted, and adds what is missing.
+/// Creates the cluster, or checks that the existing one matches `shape`, and adds the missing
+/// members and mounts.
 pub(crate) fn prepare(
     dir: &NodeDir,
     shape: Shape,
@@ -71,8 +72,8 @@ pub(crate) fn prepare(
     let monitors = shape.monitors.unwrap_or(1);
     create::add_monitors(dir, monitors, ANY_PORT)?;
     let servers = u32::try_from(servers)?;
-    // Each counts as failing by itself, unless the directory is that of a node: so a cluster of one machine shows what
-    // several do.
+    // Unless the servers here already share a failure domain, each gets its own, so that a
+    // single-machine cluster behaves like one on several machines.
     let common = new_server::common_domain(dir)?;
     let domain = |name: &str| common.clone().unwrap_or_else(|| name.to_owned());
     create::add_servers(dir, servers, domain, |_| ANY_PORT.to_owned())?;
@@ -89,7 +90,7 @@ pub(crate) fn prepare(
     Ok(Prepared { ports: ports::settle(dir)?, stopped })
 }
 
-/// How many servers an existing cluster is to have.
+/// Checks `shape` against an existing cluster, and returns how many servers it should have.
 fn check_shape(dir: &NodeDir, shape: Shape) -> anyhow::Result<usize> {
     if shape.data.is_some() || shape.parity.is_some() {
         let width = ClusterFile::load(dir.root())?.width();
@@ -116,7 +117,7 @@ fn check_shape(dir: &NodeDir, shape: Shape) -> anyhow::Result<usize> {
     Ok(servers)
 }
 
-/// Begins a new cluster; how many servers it is to have.
+/// Starts creating a new cluster. Also returns how many servers it should have.
 fn begin(dir: &NodeDir, shape: Shape) -> anyhow::Result<(create::Begun, usize)> {
     if dir.has_agent() {
         bail!(
@@ -134,13 +135,13 @@ fn begin(dir: &NodeDir, shape: Shape) -> anyhow::Result<(create::Begun, usize)> 
     Ok((create::begin(dir, width, ANY_PORT)?, servers))
 }
 
-/// A mount that died stays there until the next one is.
+/// Creates a mountpoint. A dead mount is left in place until the next mount replaces it.
 fn make_mountpoint(path: &Path) -> anyhow::Result<()> {
     if fuse::is_dead(path) { Ok(()) } else { make_dir(path, 0o755) }
 }
 
-/// Adds mounts to those of the node; the mountpoints of all of them are there then. To a file that cannot be read nothing is
-/// added, and [`mistyped`] says so.
+/// Adds mounts to the node, and creates the mountpoints of all its mounts. Nothing is added if the
+/// file is unreadable, which [`mistyped`] reports.
 fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
     let Ok(mut mount) = dir.mounts() else { return Ok(()) };
     for known in &mount {
@@ -157,7 +158,8 @@ fn add_mounts(dir: &NodeDir, mountpoints: &[PathBuf]) -> anyhow::Result<()> {
     MountsFile { mount }.save(dir.root())
 }
 
-/// What keeps nothing else from working, and is not as its file is to have it. (What members cannot read they say themselves.)
+/// Returns the errors in configuration files that do not keep the rest of the node from working.
+/// Members report the errors in their own files.
 pub(crate) fn mistyped(dir: &NodeDir) -> Vec<String> {
     let mounts =
         dir.mounts().err().map(|error| format!("{error:#}: none of its entries is mounted"));

@@ -16,23 +16,25 @@ use crate::types::{MonitorRole, ServerState};
 use crate::wire::admin::{MonitorStatus, Outlook, Status};
 use crate::wire::agent::{UnitState, UnitStatus};
 
-/// How long everything may take until it is ready.
+/// How long the node may take to become ready.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long servers that are up may take to say what they have before it is reported that they have not.
+/// How long running servers may take to report their shards before the output says that they have
+/// not.
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it is looked at meanwhile.
+/// The polling interval of these waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// What the monitors are as long as nobody says otherwise.
+/// The usual numbers of monitors.
 pub(crate) const MONITOR_COUNTS: [&str; 3] = ["1", "3", "5"];
 
-/// Waits until the agent says of everything that it works, and the monitors of every server. A cluster outlives
-/// some of its processes, so what fails is only waited for as long as for the others; a sentence for each.
+/// Waits until the agent reports that all units work, and the monitors report that all servers are
+/// up. A cluster survives the loss of some processes, so failed units do not prolong the wait.
+/// Returns a sentence for each failed unit.
 pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     let since = Instant::now();
     let agent = agent(dir, since).await?;
     loop {
         let mut units = agent.status().await?;
-        // Nobody needs the janitor or the pages to begin.
+        // The cluster is usable without the janitor and the web UI.
         units.retain(|unit| {
             unit.state != UnitState::Retired
                 && !matches!(role(unit), Some(Role::Janitor | Role::Gui))
@@ -72,8 +74,8 @@ pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<St
     }
 }
 
-/// Resolves, with the reason, if the monitors that are left start but elect no leader. They may be
-/// enough: the missing ones may have been removed in order.
+/// Resolves, with the reason, if the remaining monitors start but elect no leader. They may still
+/// be a majority, because the missing ones may have been removed properly.
 pub(crate) async fn no_majority(dir: &NodeDir) -> anyhow::Error {
     let asked = async {
         let agent = agent(dir, Instant::now()).await?;
@@ -96,7 +98,7 @@ async fn ask_status(dir: &NodeDir) -> anyhow::Result<Status> {
     Admin::of_node(dir).await?.status().await
 }
 
-/// The mounts that work, and that whoever has called this does not see; a sentence for each.
+/// Returns a sentence for each running mount that is not visible to this process.
 pub(crate) fn unseen(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     let mut mounts = dir.mounts().unwrap_or_default();
     mounts.retain(|mount| dir.process(&mount_unit(&mount.at).name).is_some());
@@ -113,8 +115,8 @@ pub(crate) fn unseen(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     Ok(unseen)
 }
 
-/// The agent, as soon as it answers. A cluster that was off for months has expired certificates only, until its
-/// monitor runs.
+/// Connects to the agent as soon as it answers. If a cluster was off for months, all its
+/// certificates stay expired until its monitor runs.
 pub(crate) async fn agent(dir: &NodeDir, since: Instant) -> anyhow::Result<AgentLink> {
     loop {
         match AgentLink::connect(dir).await {
@@ -130,12 +132,13 @@ pub(crate) fn role(unit: &UnitStatus) -> Option<Role> {
     node_dir::unit(&unit.name).map(|unit| unit.role)
 }
 
-/// Whether it may never work.
+/// Returns true if the unit has failed and is not up, so it may never work.
 fn has_failed(unit: &UnitStatus) -> bool {
     unit.failures > 0 && unit.state != UnitState::Up
 }
 
-/// Waits until the monitors themselves say that these servers are up, and that all monitors vote that are to.
+/// Waits until the monitors report that these servers are up, and that every monitor that should
+/// vote does.
 async fn wait_for_members(dir: &NodeDir, servers: Vec<String>) -> anyhow::Result<()> {
     let cluster = find::configured(&dir.client())?;
     let since = Instant::now();
@@ -152,14 +155,14 @@ async fn wait_for_members(dir: &NodeDir, servers: Vec<String>) -> anyhow::Result
     }
 }
 
-/// What the monitors still wait for.
+/// Describes the first member that is not ready yet, according to the monitors.
 async fn missing(
     dir: &NodeDir,
     cluster: &find::Cluster,
     servers: &[String],
 ) -> anyhow::Result<Option<String>> {
     let status = Admin::connect(cluster).await?.status().await?;
-    // Machines that join are told where the monitors say that they are.
+    // Joining machines receive the addresses that the monitors report, so those must be current.
     let here = units::own_monitors(dir)?;
     let has_moved = |monitor: &&MonitorStatus| {
         let mut here = here.iter().filter(|(name, _)| *name == monitor.name);
@@ -176,7 +179,7 @@ async fn missing(
     if let Some(name) = servers.iter().find(|name| !is_up(name)) {
         return Ok(Some(format!("{name} did not register")));
     }
-    // Of an even number one waits for another.
+    // With an even number of monitors, one remains a learner until another joins.
     let learns = |monitor: &&MonitorStatus| {
         monitor.role == MonitorRole::Learner && monitor.state == ServerState::Up
     };
@@ -186,7 +189,8 @@ async fn missing(
     Ok(learner.map(|monitor| format!("{} does not vote yet", monitor.name)))
 }
 
-/// What can be lost, as soon as all servers have said what they have: they do so when they start.
+/// Returns the fault tolerance as soon as all servers have reported their shards, which they do at
+/// startup.
 pub(crate) async fn known_outlook(admin: &Admin) -> anyhow::Result<Option<Outlook>> {
     let since = Instant::now();
     loop {

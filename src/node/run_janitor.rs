@@ -21,7 +21,7 @@ pub(crate) fn run(dir: &NodeDir, daemon: &Daemon) -> anyhow::Result<()> {
         mountpoint: String::new(),
         run_dir: dir.run(),
         config_dir: cluster.config_dir,
-        // Its agent does.
+        // The agent keeps the monitors' addresses up to date.
         remember: None,
         read_only: false,
         no_atime: true,
@@ -33,7 +33,7 @@ pub(crate) fn run(dir: &NodeDir, daemon: &Daemon) -> anyhow::Result<()> {
         let (end, shutdown) = watch::channel(false);
         let working = janitor::run(config, shutdown);
         tokio::spawn(domains::unite_in_time(dir.clone()));
-        // It works as soon as it runs: until there are monitors there is nothing to do.
+        // The janitor is ready at once, because it has nothing to do until the monitors are up.
         daemon.write_run_file(dir.root().display())?;
         until_asked(working, end).await?.context("the janitor cannot continue")
     })?;

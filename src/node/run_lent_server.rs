@@ -21,7 +21,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) fn run(config_dir: &Path) -> anyhow::Result<()> {
     let dir = LentDir::of(config_dir);
     let Some(file) = dir.file()? else { return Ok(()) };
-    // Those that the mounts have learnt of.
+    // Use the addresses that the mounts have learned.
     let monitors = ClientFile::in_force(config_dir, &[])?.0.monitors;
     let config = Config { monitors, says_goodbye: true, ..run_server::config(dir.path(), &file)? };
     let (wanted, (is_unwanted, unwanted)) = (dir.wanted()?, oneshot::channel());
@@ -51,13 +51,13 @@ pub(crate) fn run(config_dir: &Path) -> anyhow::Result<()> {
         }
     })?;
     match ended {
-        // Another mount has started one at the same moment.
+        // Another mount started a server at the same moment.
         Err(RunError::Lock(LockError::Held { .. })) => Ok(()),
         ended => run_server::note_end(dir.path(), ended),
     }
 }
 
-/// Resolves when a mount would start another one than this.
+/// Resolves when the server's binary or configuration has changed.
 async fn outdated(dir: &LentDir, file: &ServerFile) {
     let is_replaced = || std::env::current_exe().is_ok_and(|program| !program.exists());
     while dir.file().is_ok_and(|now| now.as_ref() == Some(file)) && !is_replaced() {
@@ -65,7 +65,8 @@ async fn outdated(dir: &LentDir, file: &ServerFile) {
     }
 }
 
-/// Where it listens. Such a machine may have another address each day, and none for a moment after it has slept.
+/// Returns the listen address. A machine that lends its disk may get a new address every day, and
+/// has none for a moment after it wakes up.
 async fn address(config: &Config) -> String {
     let any = config.listen.parse().ok().filter(|at: &SocketAddr| at.ip().is_unspecified());
     let Some(any) = any.filter(|_| config.advertise.is_none()) else {

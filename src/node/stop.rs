@@ -14,10 +14,10 @@ use crate::fuse;
 use crate::mount::flush_status::{FlushWaiter, Occasion};
 use crate::text::print;
 
-/// How long a process may take to end in order: a mount first writes everything that it has buffered.
+/// How long a process may take to exit cleanly. A mount first flushes all its buffered data.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Stops everything of a node in order. Whether systemd had run it.
+/// Stops all processes of a node in order. Returns true if systemd was running the agent.
 pub(crate) fn node(dir: &NodeDir) -> anyhow::Result<bool> {
     let is_by_systemd = match dir.process(AGENT) {
         Some(agent) => systemd::stop(agent.pid)?,
@@ -28,8 +28,8 @@ pub(crate) fn node(dir: &NodeDir) -> anyhow::Result<bool> {
     Ok(is_by_systemd)
 }
 
-/// Stops the agent, so that nothing is started again. One that is an `okapifs up` in the foreground stops all the
-/// others before it ends.
+/// Stops the agent, so that nothing is restarted. An agent inside a foreground `okapifs up` stops
+/// all other processes before it exits.
 pub(crate) fn agent(dir: &NodeDir) -> anyhow::Result<()> {
     let Some(agent) = dir.process(AGENT) else { return Ok(()) };
     agent
@@ -38,7 +38,8 @@ pub(crate) fn agent(dir: &NodeDir) -> anyhow::Result<()> {
     Ok(remove_if_exists(&dir.run_file(AGENT))?)
 }
 
-/// Stops processes in order: mounts, servers, monitors; each stage at the same time.
+/// Stops processes in stages: mounts, then servers, then monitors. The processes of one stage stop
+/// in parallel.
 pub(crate) fn units(dir: &NodeDir, started: Vec<(Unit, Running)>) -> anyhow::Result<()> {
     let units: Vec<Unit> = started.iter().map(|(unit, _)| unit.clone()).collect();
     for stage in stages::to_stop(&units) {
@@ -58,7 +59,7 @@ pub(crate) fn units(dir: &NodeDir, started: Vec<(Unit, Running)>) -> anyhow::Res
 
 fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()> {
     let at = mountpoint(dir, unit, process);
-    // What its process says at its end is for whoever asks for that before.
+    // A mount reports the result of its final flush only to callers that connected before it exits.
     let last_words =
         at.as_ref().map(|at| fuse::device_at(at).and_then(|device| FlushWaiter::find(&device)));
     let last_words = last_words.map(|waiting| {
@@ -84,8 +85,8 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
     Ok(remove_if_exists(&dir.run_file(&unit.name))?)
 }
 
-/// Where that process is mounted or is to be: one that is not ready has not said it, and what was killed before it may still be
-/// there.
+/// Returns the mountpoint of a mount's process. A process that is not ready has not reported one,
+/// but a killed predecessor may have left a dead mount at the configured path.
 fn mountpoint(dir: &NodeDir, unit: &Unit, process: &Running) -> Option<PathBuf> {
     if unit.role != Role::Mount {
         return None;

@@ -10,22 +10,23 @@ use crate::config::node_dir::make_dir;
 use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
 use crate::text::print;
 
-/// The unit, as it is in the repository.
+/// The unit file from the repository.
 pub(crate) const UNIT: &str = include_str!("../../mount-helpers/okapifs-agent.service");
 pub(crate) const NAME: &str = "okapifs-agent.service";
-/// Orders the mounts of fstab after it: its path below a directory of systemd, and the script.
+/// The generator that orders fstab mounts after the unit: its path within a systemd directory, and
+/// its script.
 pub(crate) const GENERATOR: (&str, &str) =
     ("system-generators/okapifs-generator", include_str!("../../mount-helpers/okapifs-generator"));
-/// Where administrators keep both.
+/// The administrator's directory for units and generators.
 const OWN: &str = "/etc/systemd";
-/// What there is where systemd runs (sd_booted(3)).
+/// This directory exists if systemd is running (sd_booted(3)).
 const BOOTED: &str = "/run/systemd/system";
 
-/// Starts the agent of the node in `dir` for good, or says how to. A node that was made is made, whatever happens
-/// here.
+/// Enables and starts the agent of the node in `dir`, or prints how to start it. This never fails,
+/// because the node has been created either way.
 pub(crate) fn start_or_say(dir: &Path, wanted: bool) {
     let by_hand = || print::line(format_args!("next: okapifs agent {}", dir.display()));
-    // The unit is for the one directory that a machine has.
+    // The unit only runs the default node directory.
     if !wanted || dir != Path::new(NODE_DIR) || !is_booted() {
         return by_hand();
     }
@@ -44,14 +45,15 @@ fn is_booted() -> bool {
     Path::new(BOOTED).exists()
 }
 
-/// Has systemd read its units again, where it runs.
+/// Reloads systemd's units, if systemd is running.
 pub(crate) fn reload() -> anyhow::Result<()> {
     if is_booted() { systemctl(&["daemon-reload"]).map(drop) } else { Ok(()) }
 }
 
 fn start() -> anyhow::Result<()> {
     reload()?;
-    // That of a package or of `okapifs setup` is upgraded with them; one that somebody has changed stays as it is.
+    // Keep an existing unit. A package or `okapifs setup` upgrades its own, and an administrator's
+    // changes must be preserved.
     if systemctl(&["show", "--property=FragmentPath", "--value", NAME])?.trim().is_empty() {
         let program = std::env::current_exe().context("/proc is not mounted")?;
         let program = program.to_string_lossy();
@@ -68,18 +70,19 @@ fn start() -> anyhow::Result<()> {
     systemctl(&["enable", "--now", NAME]).map(drop)
 }
 
-/// Has systemd run the agent again that [`stop`] has stopped; it works then.
+/// Restarts the agent that [`stop`] stopped, and returns once it is ready.
 pub(crate) fn resume() -> anyhow::Result<()> {
     systemctl(&["start", NAME]).map(drop)
 }
 
-/// Has systemd stop the agent with that process id, if it is what runs it: it would start it again at once. Whether it is.
+/// Stops the agent with this process ID through systemd, which would otherwise restart it at once.
+/// Returns false if systemd does not run the agent.
 pub(crate) fn stop(agent: u32) -> anyhow::Result<bool> {
     let is_in_unit = |process: &str| {
         let groups = std::fs::read_to_string(format!("/proc/{process}/cgroup"));
         groups.is_ok_and(|groups| groups.lines().any(|group| group.ends_with(&format!("/{NAME}"))))
     };
-    // The unit itself calls `okapifs down` when the machine goes down, and must not wait for its own end.
+    // The unit itself calls `okapifs down` at shutdown, and must not wait for itself to stop.
     if !is_in_unit(&agent.to_string()) || is_in_unit("self") {
         return Ok(false);
     }
@@ -87,13 +90,13 @@ pub(crate) fn stop(agent: u32) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// The unit for a program at that path.
+/// Returns the unit file for the binary at this path.
 fn unit(program: &str) -> String {
     UNIT.replace("ExecStart=okapifs ", &format!("ExecStart={program} "))
         .replace("exec okapifs down", &format!("exec {program} down"))
 }
 
-/// What it prints.
+/// Runs systemctl and returns its standard output.
 fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
     let output = Command::new("systemctl").args(arguments).output();
     let output = output.context("systemctl cannot be run")?;

@@ -73,7 +73,7 @@ impl Site for NodeDir {
     }
 }
 
-/// Servers that were started here once, and whose directories are not there.
+/// Returns the servers that once ran here, but whose directories are missing.
 fn absent_servers(dir: &NodeDir) -> anyhow::Result<Vec<(String, Absence)>> {
     let starts = Starts::open(dir.agent().join("starts.json"))?;
     let units = starts.units().filter_map(node_dir::unit);
@@ -82,8 +82,9 @@ fn absent_servers(dir: &NodeDir) -> anyhow::Result<Vec<(String, Absence)>> {
     Ok(absent.map(|(absence, name)| (name, absence)).collect())
 }
 
-/// Why a server's directory is not there, if it is not. One that is a link is on a disk of its own, and so may be one that is
-/// empty: only where the disk is there and the directory is not is it gone for good.
+/// Returns why a server's directory is missing, or `None` if it is present. A link points to a
+/// separate disk, and an empty directory may be a disk's mountpoint. The server counts as lost only
+/// if the disk is present and the directory is not.
 fn absence(dir: &NodeDir, name: &str) -> Option<Absence> {
     let home = dir.of(name);
     if home.join(ServerFile::NAME).exists() {
@@ -107,16 +108,16 @@ fn absence(dir: &NodeDir, name: &str) -> Option<Absence> {
     })
 }
 
-/// Writes the addresses of the monitors into the files of those who look for them there.
+/// Writes the monitors' addresses into the files of the client and the servers.
 fn learn_monitors(dir: &NodeDir, monitors: &[String]) -> anyhow::Result<()> {
-    // Nobody would find anybody any more. And while a monitor of this node has yet to tell the others that it has moved, they
-    // name its old address.
+    // With an empty list, no member could find the cluster again. Also, until a monitor of this
+    // node has announced its new address, the others report its old one.
     if monitors.is_empty() || !own_monitors(dir)?.iter().all(|(_, own)| monitors.contains(own)) {
         return Ok(());
     }
     let mut files = vec![dir.client().join(ClientFile::NAME)];
     files.extend(dir.servers()?.iter().map(|name| dir.of(name).join(ServerFile::NAME)));
-    // One that cannot be read keeps the others from nothing.
+    // One unreadable file must not keep the others from being updated.
     let mut learnt = Ok(());
     for file in files.iter().filter(|file| file.exists()) {
         match edit::learn_addresses(file, "monitors", monitors) {
@@ -130,7 +131,7 @@ fn learn_monitors(dir: &NodeDir, monitors: &[String]) -> anyhow::Result<()> {
     learnt
 }
 
-/// The monitors of this node whose files can be read, and where each listens.
+/// Returns the name and listen address of each of this node's monitors whose file is readable.
 pub(crate) fn own_monitors(dir: &NodeDir) -> anyhow::Result<Vec<(String, String)>> {
     let listens = |name: String| {
         let (file, _) = MonitorFile::in_force(&dir.of(&name), &[]).ok()?;
@@ -162,8 +163,8 @@ fn launch(dir: &NodeDir, unit: &Unit) -> anyhow::Result<Launch> {
     process(dir, &unit.name, arguments)
 }
 
-/// `host:port` of all monitors that the files of the node name. One that cannot be read is its process's trouble, and not that of
-/// all others.
+/// Returns `host:port` of all monitors that the node's files name. An unreadable file is skipped,
+/// so that it affects only its own process.
 pub(crate) fn monitors(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     let mut named = Vec::new();
     if dir.client().join(ClientFile::NAME).exists() {
@@ -188,7 +189,7 @@ pub(crate) fn monitors(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     Ok(found)
 }
 
-/// How this very program is started with those arguments as a process of the node.
+/// Describes how to start this program with these arguments as a process of the node.
 pub(crate) fn process(
     dir: &NodeDir,
     name: &str,
@@ -203,11 +204,11 @@ pub(crate) fn process(
     })
 }
 
-/// This program, by the path at which it was started: what replaces it there is what is started from then on.
+/// Returns the path at which this program was started, so that later starts use an upgraded binary.
 fn program() -> anyhow::Result<std::path::PathBuf> {
     let path = std::env::current_exe().context("/proc is not mounted")?;
     let text = path.to_string_lossy();
-    // So the kernel shows a program that was replaced while it runs.
+    // The kernel appends this suffix if the binary was replaced while it runs.
     Ok(text.strip_suffix(" (deleted)").map_or_else(|| path.clone(), Into::into))
 }
 
@@ -219,8 +220,8 @@ fn mount_arguments(dir: &NodeDir, mount: &MountEntry) -> anyhow::Result<Vec<std:
             bail!("{} has a comma in it, which mount options cannot carry", path.display());
         }
     }
-    // Whoever wanted the mount has looked at the directory. What a program has left there while nothing was mounted must not
-    // keep it away for ever.
+    // The mountpoint was checked when the mount was added. Files that a program left there while
+    // nothing was mounted must not block the mount forever.
     let mut options = format!("config={},run_dir={},nonempty", config.display(), run.display());
     if !mount.options.is_empty() {
         options = format!("{options},{}", mount.options);

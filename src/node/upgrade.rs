@@ -16,9 +16,9 @@ use crate::config::node_dir::{AGENT, NodeDir};
 use crate::text::print;
 use crate::types::ServerState;
 
-/// How long a process may take to end.
+/// How long a process may take to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the cluster may take until it can spare the next one.
+/// How long to wait until the cluster can tolerate the next restart.
 const WELL_TIMEOUT: Duration = Duration::from_secs(300);
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -79,7 +79,8 @@ async fn restart_units(dir: &NodeDir) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether nothing is missing that would make one more too many: another machine may be at the same work.
+/// Returns true if the cluster is healthy enough to lose one more member. Another machine may be
+/// upgrading at the same time.
 async fn is_well(dir: &NodeDir) -> anyhow::Result<bool> {
     let admin = Admin::of_node(dir).await?;
     let (status, losses) = (admin.status().await?, admin.losses(&[]).await?);
@@ -107,7 +108,7 @@ async fn until(what: &str, is_so: impl AsyncFn() -> anyhow::Result<bool>) -> any
     }
 }
 
-/// Whether this program has taken the place of the one that a process runs.
+/// Returns true if this binary has replaced the one that the process runs.
 fn is_outdated(pid: u32) -> bool {
     let file = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let runs = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
@@ -116,7 +117,7 @@ fn is_outdated(pid: u32) -> bool {
     lies_there.is_some() && lies_there == file(Path::new("/proc/self/exe"))
 }
 
-/// Only mounts catch SIGUSR2, and only when they work.
+/// Returns true if the process catches SIGUSR2. Only mounts do, and only once they are ready.
 fn is_mount(pid: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::wire::admin::counted;
 
-/// One line of result. A reader that has gone away (`okapifs status | head -1`) is no error.
+/// Prints one line of a result. A closed pipe (`okapifs status | head -1`) is not an error.
 pub(crate) fn line(text: impl Display) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) {
@@ -20,12 +20,12 @@ pub(crate) fn line(text: impl Display) {
     }
 }
 
-/// One line about what goes on, not part of a result.
+/// Prints a progress message, which is not part of the result, to standard error.
 pub(crate) fn note(text: impl Display) {
     to_stderr(&text);
 }
 
-/// What went wrong, in one line: causes follow their consequence after a colon.
+/// Prints an error on one line. Each cause follows its consequence after a colon.
 pub(crate) fn error(error: &anyhow::Error) {
     let text = format!("{error:#}").replace('\n', " ");
     to_stderr(&format_args!("okapifs: {text}"));
@@ -37,7 +37,7 @@ fn to_stderr(text: &dyn Display) {
     }
 }
 
-/// A table with aligned columns; the first row is the heading.
+/// Prints a table with aligned columns. The first row is the heading.
 pub(crate) fn table(rows: &[Vec<String>]) {
     for row in aligned(rows) {
         line(row);
@@ -59,7 +59,7 @@ fn aligned(rows: &[Vec<String>]) -> Vec<String> {
     rows.iter().map(padded).collect()
 }
 
-/// A progress bar over `total` steps; invisible where standard error is no terminal.
+/// Returns a progress bar with `total` steps. It is hidden if standard error is not a terminal.
 pub(crate) fn progress(total: u64, what: &str) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} {eta}")
         .expect("the template is well-formed");
@@ -68,7 +68,7 @@ pub(crate) fn progress(total: u64, what: &str) -> ProgressBar {
     bar
 }
 
-/// A progress bar over so many bytes.
+/// Returns a progress bar for `total` bytes.
 pub(crate) fn progress_of_bytes(total: u64, what: &str) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes} {eta}")
         .expect("the template is well-formed");
@@ -102,7 +102,7 @@ impl Status {
     }
 }
 
-/// Bytes as people read them: `1.5 GiB`.
+/// Formats a size for people: `1.5 GiB`.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 6] = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut unit = 0;
@@ -117,7 +117,7 @@ pub(crate) fn bytes(count: u64) -> String {
     }
 }
 
-/// A time as people say it: `3 minutes`.
+/// Formats a duration for people: `3 minutes`.
 pub(crate) fn seconds(count: u64) -> String {
     indicatif::HumanDuration(Duration::from_secs(count)).to_string()
 }

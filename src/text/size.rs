@@ -198,7 +198,7 @@ mod tests {
         }
     }
 
-    /// Whatever was typed, it is what exact arithmetic says, or refused; never something else, and never a panic.
+    /// Any input is either parsed to its exact value or rejected, and never causes a panic.
     #[test]
     fn nothing_is_misread() {
         let random = SeededRandom::new(17);

@@ -29,7 +29,7 @@ pub(crate) fn parse(text: &str) -> Result<SystemTime, String> {
     Ok(time.timestamp().into())
 }
 
-/// So many seconds after 1970 began.
+/// Converts seconds since 1970 to a time.
 pub(crate) fn after_epoch(seconds: i64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or_default())
 }
@@ -118,7 +118,7 @@ impl Parts {
 
     fn readings(&self, now: &Zoned) -> Vec<Zoned> {
         let zone = self.zone.as_ref().unwrap_or(now.time_zone());
-        // When clocks are changed, an hour is there twice or not at all.
+        // When daylight saving time changes, an hour occurs twice or not at all.
         let both = |day: Date| {
             let local = zone.to_ambiguous_zoned(day.to_datetime(self.time.unwrap_or_default()));
             [local.clone().earlier(), local.later()]
@@ -132,7 +132,7 @@ impl Parts {
         let date = self.date.join(" ");
         let written = |forms: &[&str], text: &str| -> Vec<Date> {
             let days = forms.iter().filter_map(|form| Date::strptime(form, text).ok());
-            // A year of two digits is not meant to be one of antiquity.
+            // Do not take a two-digit year for a year of the first century.
             days.filter(|day| day.year() >= 1970).collect()
         };
         match (date.as_str(), self.weekday) {
