@@ -17,7 +17,7 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 /// The delay after [`FAILURES_MAX`].
 const LAST_DELAY: Duration = Duration::from_secs(30);
-/// From this many remembered failures on the last delay counts.
+/// The number of remembered failures at which the last delay applies.
 const FAILURES_MAX: usize = 5;
 
 /// Returns the delay before a retry, after that many earlier delays.
@@ -25,16 +25,16 @@ pub(crate) fn delay(earlier: usize) -> Duration {
     (FIRST_DELAY * (1 << earlier.min(16))).min(LAST_DELAY)
 }
 
-/// The failures of one thing.
+/// The recent failures of one process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backoff {
-    /// When it failed, oldest first.
+    /// The times of the failures, oldest first.
     failures: VecDeque<Duration>,
 }
 
 impl Backoff {
-    /// Takes note of a failure; how long to wait. `random` spreads what failed together by up to a quarter either
-    /// way, so that it does not come back together.
+    /// Records a failure, and returns how long to wait. `random` adds jitter of up to 25% either
+    /// way, so that processes that failed together do not restart together.
     pub(crate) fn failed(&mut self, now: Duration, random: u64) -> Duration {
         self.forget(now);
         self.failures.push_back(now);
@@ -46,17 +46,17 @@ impl Backoff {
         pause * u32::try_from(75 + random % 51).expect("at most 125") / 100
     }
 
-    /// Failures that are remembered.
+    /// Returns the number of remembered failures.
     pub(crate) fn count(&self) -> usize {
         self.failures.len()
     }
 
-    /// Whether it failed so often that somebody should look.
+    /// Returns true if the process has failed so often that an administrator should investigate.
     pub(crate) fn is_failing(&self) -> bool {
         self.failures.len() >= FAILURES_MAX
     }
 
-    /// Lets go of what is too long ago.
+    /// Forgets the failures that are older than [`FAILURE_MEMORY`].
     pub(crate) fn forget(&mut self, now: Duration) {
         while self
             .failures
@@ -67,7 +67,7 @@ impl Backoff {
         }
     }
 
-    /// Starts anew: somebody has looked.
+    /// Forgets all failures, after an administrator has intervened.
     pub(crate) fn clear(&mut self) {
         self.failures.clear();
     }

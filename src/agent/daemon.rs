@@ -56,7 +56,7 @@ impl Daemon {
     }
 }
 
-/// The runtime of a process that serves.
+/// Creates a daemon's multithreaded runtime.
 pub(crate) fn serving_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("the runtime cannot be started")?;
@@ -76,7 +76,8 @@ pub(crate) async fn asked_to_end() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs a role until it ends by itself or, having been asked to, in good order.
+/// Runs `serving` until it finishes. On Ctrl-C or SIGTERM, sets `end` and waits for the clean
+/// shutdown.
 pub(crate) async fn until_asked<T>(
     serving: impl Future<Output = T>,
     end: watch::Sender<bool>,

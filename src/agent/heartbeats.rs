@@ -24,34 +24,34 @@ use crate::wire::metadata::{
 };
 use crate::wire::trust::{Enroll, Enrolled, Enrolling, monitor_name};
 
-/// How long between two heartbeats.
+/// The interval between two heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a monitor may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it is tried to find a monitor that leads.
+/// How long to keep looking for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// From this level on monitors want to know of the node.
+/// The lowest compatibility level at which the monitors accept a heartbeat with the node's details.
 const NODE_LEVEL: u32 = 3;
-/// A server that failed so often in ten minutes, and does not run, will not by itself.
+/// A server that is down after this many failures in ten minutes will not recover by itself.
 const FAILURES_MAX: u32 = 3;
 
-/// A node's directory, as far as the cluster changes it.
+/// The parts of a node's directory that heartbeats report on or change.
 pub(crate) trait Site: Send + Sync + 'static {
-    /// Whether the node has no monitor and would run one.
+    /// Returns true if the node has no monitor and is willing to run one.
     fn is_standby(&self) -> bool;
 
-    /// Servers whose directories are gone, or on disks that are not there.
+    /// Returns the servers whose directories are gone, or are on missing disks.
     fn absent_servers(&self) -> Vec<(String, Absence)>;
 
-    /// There are these monitors (`host:port`).
+    /// Saves the monitors' addresses (`host:port`) in the node's files.
     fn learn_monitors(&self, monitors: &[String]) -> Result<(), String>;
 
-    /// Makes the directory of a monitor, with its certificate and key.
+    /// Creates the directory of a monitor, with its certificate and key.
     fn add_monitor(&self, enrolled: &Enrolled, issued: &Issued) -> Result<(), String>;
 }
 
-/// Why no monitor was made.
+/// Why a replacement monitor could not be created.
 #[derive(Debug, thiserror::Error)]
 enum MakeError {
     #[error(transparent)]
@@ -73,7 +73,7 @@ pub(super) async fn run(site: Box<dyn Site>, handle: Handle, links: &MonitorLink
             Ok(Some(lost)) => match make_monitor(links, &*site, node, lost).await {
                 Ok(made) => {
                     log::info!("{made} was made, as the monitors asked: it replaces {lost}");
-                    // An agent that is ending starts it when it is back.
+                    // If the agent is shutting down, it starts the monitor on its next run.
                     handle.refresh().await;
                 }
                 Err(why) => log::error!("no monitor was created to replace {lost}: {why}"),
@@ -85,7 +85,7 @@ pub(super) async fn run(site: Box<dyn Site>, handle: Handle, links: &MonitorLink
     }
 }
 
-/// Says that the node is there. Gives the monitor that it is to replace, if there is one.
+/// Sends one heartbeat. Returns the monitor that this node should replace, if any.
 async fn heartbeat(
     links: &MonitorLinks,
     site: &dyn Site,
@@ -114,7 +114,7 @@ async fn heartbeat(
     Ok(replace)
 }
 
-/// Servers that do not stay up, and why.
+/// Returns the servers that keep failing, with the reasons.
 fn failing(units: &[UnitStatus]) -> Vec<(String, Absence)> {
     let fails = |unit: &&UnitStatus| {
         let is_server = unit.name.starts_with("server-");

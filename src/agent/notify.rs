@@ -7,19 +7,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 
-/// Where the service manager listens, if there is one.
+/// The socket of the service manager, if there is one.
 #[derive(Debug, Default)]
 pub(crate) struct Notifier(Option<(UnixDatagram, SocketAddr)>);
 
 impl Notifier {
-    /// Speaks to the socket that `NOTIFY_SOCKET` names: a path, or an abstract name after an `@`.
+    /// Uses the socket that `NOTIFY_SOCKET` names: a path, or an abstract name after an `@`.
     pub(crate) fn new(socket: &Path) -> io::Result<Self> {
         let address = match socket.as_os_str().as_bytes() {
             [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
             _ => SocketAddr::from_pathname(socket)?,
         };
         let datagrams = UnixDatagram::unbound()?;
-        // A manager that does not read must not hold up what it manages.
+        // A service manager that stops reading must not block the agent.
         datagrams.set_nonblocking(true)?;
         Ok(Self(Some((datagrams, address))))
     }

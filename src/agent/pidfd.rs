@@ -12,10 +12,10 @@ use tokio::io::unix::AsyncFd;
 
 use super::processes::Running;
 
-/// How often a process is looked at where the kernel cannot tell.
+/// The polling interval if no pidfd is available.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Resolves when the process has ended; at once if it had before.
+/// Resolves when the process has exited, or at once if it already has.
 pub(super) async fn ended(process: &Running) {
     if let Err(error) = readable(process).await {
         log::debug!("no pidfd for process {}: {error}", process.pid);
@@ -31,11 +31,12 @@ async fn readable(process: &Running) -> io::Result<()> {
         Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(()),
         opened => opened?,
     };
-    // The descriptor means whoever has that id now.
+    // The descriptor refers to the process that has this PID now, which may be a different one.
     if !process.is_alive() {
         return Ok(());
     }
-    // SAFETY: it owns its descriptor, which stays open and the same until both are dropped, here.
+    // SAFETY: the `OwnedFd` keeps its descriptor open and unchanged until it is dropped with the
+    // `AsyncFd`, in this function.
     let readable = unsafe { AsyncFd::register(descriptor) }?;
     readable.readable().await.map(drop)
 }
@@ -47,7 +48,7 @@ fn open(pid: u32) -> io::Result<OwnedFd> {
         return Err(io::Error::last_os_error());
     }
     let descriptor = RawFd::try_from(result).map_err(io::Error::other)?;
-    // SAFETY: the kernel has just made the descriptor for us, so nobody else closes it.
+    // SAFETY: the kernel has just created the descriptor for us, so nothing else closes it.
     Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }
 

@@ -49,18 +49,18 @@ use super::backoff::Backoff;
 use super::stages::{Role, Unit};
 use crate::wire::agent::{Outcome, UnitState};
 
-/// [`Plan::tick`] is called at least so often.
+/// The maximum interval between calls of [`Plan::tick`].
 pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// A tick that comes so much too late means that the agent, or its machine, stood still.
+/// A tick that is this late means that the agent or its machine was paused.
 const STALL_MIN: Duration = Duration::from_secs(2);
-/// A process that answers nothing for so long has hung.
+/// A process that is silent for this long counts as hung.
 const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
-/// Silence that proves nothing by itself, but does when somebody else misses the process too.
+/// A shorter silence that counts as a hang only if a peer has also lost contact with the process.
 const SUSPECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A process has hung only when at least this many questions remained unanswered, too.
+/// A process also has to miss at least this many probes to count as hung.
 const MISSES_MIN: u32 = 3;
-/// How long servers wait for monitors, and mounts for both, when a node starts. They could do it by themselves; in
-/// order it is quicker, and their logs have fewer complaints.
+/// How long servers wait for monitors, and mounts for both, when a node starts. Any order would
+/// work, but an ordered start is faster and logs fewer warnings.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the agent does when a process dies.
@@ -68,14 +68,15 @@ const STAGE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum Policy {
     /// A dead process is started again, and one that hangs is killed.
     Restart,
-    /// A dead process stays dead until somebody asks for it; for tests of what others do meanwhile.
+    /// A dead process stays dead until a restart is requested. Tests use this to observe the other
+    /// members in the meantime.
     Leave,
 }
 
 /// What happened to a unit's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Event {
-    /// The process works.
+    /// The process is ready.
     Ready,
     Answered,
     /// The process did not answer.
@@ -84,29 +85,29 @@ pub(crate) enum Event {
     NotStarted,
     /// The process is dead.
     Died {
-        /// Whether the process ended in good order, having been asked to.
+        /// True if the process exited cleanly on request.
         orderly: bool,
     },
 }
 
-/// What is to be done.
+/// An action for the supervisor to carry out.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
-    /// Write this number down as the unit's, then start it.
+    /// Persist this start number for the unit, then start it.
     Start {
         unit: Unit,
-        /// One more than its last.
+        /// The unit's previous start number plus one.
         start: u64,
     },
-    /// Kill its process; it does not answer.
+    /// Kill the unit's process, because it does not respond.
     Kill(Unit),
 }
 
-/// The units of a node and how they are.
+/// The units of a node and their states.
 #[derive(Debug)]
 pub(crate) struct Plan {
     policy: Policy,
-    /// When units were last asked to start in order.
+    /// When the latest ordered start began.
     began: Duration,
     ticked: Duration,
     units: BTreeMap<Unit, Machine>,
@@ -118,9 +119,9 @@ struct Machine {
     /// Number of its latest start.
     start: u64,
     state: State,
-    /// Whether it waits for what starts before it: the first time only.
+    /// True if the unit waits for earlier stages, which applies only to its first start.
     is_in_order: bool,
-    /// A unit that should not run any more may do so until it ends by itself.
+    /// False if the unit should no longer run. Its process may continue until it exits by itself.
     is_wanted: bool,
     backoff: Backoff,
 }
@@ -143,13 +144,13 @@ struct Liveness {
 }
 
 impl Plan {
-    /// No units yet.
+    /// Creates a plan without units.
     pub(crate) fn new(policy: Policy, now: Duration) -> Self {
         Self { policy, began: now, ticked: now, units: BTreeMap::new(), actions: Vec::new() }
     }
 
-    /// These units should run; each with the number of its latest start. Those that are new are due, in order.
-    /// All other units are forgotten once they do not run.
+    /// Sets the units that should run, each with its latest start number. New units become due, in
+    /// stage order. All other units are forgotten once they stop running.
     pub(crate) fn want(&mut self, units: impl IntoIterator<Item = (Unit, u64)>, now: Duration) {
         self.began = now;
         let wanted: BTreeMap<Unit, u64> = units.into_iter().collect();
@@ -168,7 +169,7 @@ impl Plan {
         }
     }
 
-    /// A unit turns out to run already, as its start of that number.
+    /// Records that a unit is already running, with this start number.
     pub(crate) fn found(&mut self, unit: &Unit, start: u64, is_ready: bool, now: Duration) {
         let Some(machine) = self.units.get_mut(unit) else { return };
         let liveness = Liveness { heard: now, misses: 0 };
@@ -177,14 +178,15 @@ impl Plan {
         machine.state = if is_ready { State::Up(liveness) } else { State::Starting(liveness) };
     }
 
-    /// The unit's process goes on, but for itself: another one is due.
+    /// Makes a new process due for the unit. The old process keeps running, but no longer
+    /// represents the unit.
     pub(crate) fn replace(&mut self, unit: &Unit, now: Duration) {
         if let Some(machine) = self.units.get_mut(unit) {
             machine.state = State::Due { at: now };
         }
     }
 
-    /// Something happened. `random` spreads what would otherwise happen together.
+    /// Applies an event. `random` adds jitter to the restart delay.
     pub(crate) fn event(&mut self, unit: &Unit, event: Event, now: Duration, random: u64) {
         let Some(machine) = self.units.get_mut(unit) else { return };
         match (event, &mut machine.state) {
@@ -210,7 +212,8 @@ impl Plan {
         }
     }
 
-    /// Somebody misses the unit of that name, of which it last saw the start number `seen`.
+    /// Handles a restart request for the unit `name`. `seen` is the last start number that the
+    /// requester saw.
     pub(crate) fn asked(&mut self, name: &str, seen: u64, now: Duration) -> Outcome {
         let Some((unit, machine)) = self.units.iter_mut().find(|(unit, _)| unit.name == name)
         else {
@@ -227,7 +230,7 @@ impl Plan {
             State::Retired => return Outcome::NotMine,
             State::Starting(_) => return Outcome::Already(machine.start),
             State::Killed { .. } => return Outcome::Already(next),
-            // It is tried again after its pause, whoever asks.
+            // A unit that keeps failing is retried after its delay, regardless of requests.
             State::Due { .. } if machine.backoff.is_failing() => return Outcome::Already(next),
             State::Up(_) => {
                 self.actions.push(Action::Kill(unit.clone()));
@@ -238,12 +241,13 @@ impl Plan {
                 machine.state = State::Due { at: now };
             }
         }
-        // If the asker saw a later start than this agent remembers, its memory was lost.
+        // If the requester saw a later start than this agent knows, the agent's record was lost.
         machine.start = next - 1;
         Outcome::Started(next)
     }
 
-    /// Whatever should run and does not is due now, whatever happened before: somebody has looked.
+    /// Clears all backoffs and makes every stopped unit due now, because an administrator has
+    /// intervened.
     pub(crate) fn refresh(&mut self, now: Duration) {
         for machine in self.units.values_mut() {
             machine.backoff.clear();
@@ -254,7 +258,7 @@ impl Plan {
         }
     }
 
-    /// What is to be done now.
+    /// Returns the actions that are due now.
     pub(crate) fn tick(&mut self, now: Duration) -> Vec<Action> {
         self.excuse_pause(now);
         let due: Vec<Unit> =
@@ -277,7 +281,7 @@ impl Plan {
         std::mem::take(&mut self.actions)
     }
 
-    /// When there is something to do next, if nothing happens before.
+    /// Returns the time of the next tick, assuming that no event comes first.
     pub(crate) fn next(&self, now: Duration) -> Duration {
         let due = self.units.iter().filter_map(|(unit, machine)| match machine.state {
             State::Due { at } if machine.is_in_order && self.must_wait(unit, now) => {
@@ -289,20 +293,22 @@ impl Plan {
         due.min().map_or(now + TICK_INTERVAL, |at| at.min(now + TICK_INTERVAL))
     }
 
-    /// Whether every unit works, has ended for good or has failed at least once: whoever waits for the node to be
-    /// ready waits no longer.
+    /// Returns true if every unit is up, has ended for good or has failed at least once, so there
+    /// is no point in waiting longer for the node to become ready.
     pub(crate) fn is_settled(&self) -> bool {
         self.units.values().all(Machine::is_settled)
     }
 
-    /// How the units are, in the order in which they start: state, start, failures that are remembered.
+    /// Returns the units in start order, each with its state, start number and number of remembered
+    /// failures.
     pub(crate) fn units(&self) -> impl Iterator<Item = (&Unit, UnitState, u64, usize)> {
         self.units.iter().map(|(unit, machine)| {
             (unit, machine.state.for_others(), machine.start, machine.backoff.count())
         })
     }
 
-    /// The cluster has let that unit go, for good: it is not started any more. Whether that is news.
+    /// Marks a unit as permanently removed from the cluster, so that it is never started again.
+    /// Returns true if its state changed.
     pub(crate) fn retire(&mut self, unit: &Unit) -> bool {
         let idle = self.units.get_mut(unit).filter(|machine| !machine.has_process());
         idle.is_some_and(|machine| {
@@ -311,12 +317,12 @@ impl Plan {
         })
     }
 
-    /// Whether that unit failed so often that somebody should look.
+    /// Returns true if the unit has failed so often that an administrator should investigate.
     pub(crate) fn is_failing(&self, unit: &Unit) -> bool {
         self.units.get(unit).is_some_and(|machine| machine.backoff.is_failing())
     }
 
-    /// When that unit is started again, if it does not run and is to.
+    /// Returns when the unit will be started, if it is waiting for a start.
     pub(crate) fn due(&self, unit: &Unit) -> Option<Duration> {
         match self.units.get(unit)?.state {
             State::Due { at } => Some(at),
@@ -324,7 +330,8 @@ impl Plan {
         }
     }
 
-    /// While nobody looked, nobody could be heard.
+    /// Resets all timeouts after a stall of the agent, which could not receive replies during that
+    /// time.
     fn excuse_pause(&mut self, now: Duration) {
         let pause = now.saturating_sub(self.ticked);
         self.ticked = now;
@@ -345,7 +352,8 @@ impl Plan {
         at <= now && !(machine.is_in_order && self.must_wait(unit, now))
     }
 
-    /// Whether something of an earlier stage is still on its way, and there is hope.
+    /// Returns true if a unit of an earlier stage is still starting, and the stage timeout has not
+    /// expired.
     fn must_wait(&self, unit: &Unit, now: Duration) -> bool {
         let mut earlier = self.units.iter().filter(|(other, _)| other.role < unit.role);
         now < self.began + STAGE_TIMEOUT && earlier.any(|(_, machine)| !machine.is_settled())

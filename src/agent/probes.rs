@@ -23,16 +23,16 @@ use crate::wire::{encode, metadata, shards};
 
 /// How long a process may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// What a mount says.
+/// A mount's reply to a probe.
 const ALIVE: &[u8] = b"alive\n";
 
-/// Asks one process again and again.
+/// Probes one process repeatedly.
 pub(super) struct Prober {
     role: stages::Role,
     process: Running,
     run_dir: PathBuf,
     credentials: Credentials,
-    /// Kept from question to question: greeting anew costs more than asking.
+    /// Reused between probes, because a handshake costs more than a probe.
     connection: Option<Connection>,
     is_complaining: bool,
 }
@@ -81,7 +81,8 @@ impl Prober {
         answered
     }
 
-    /// A connection, or whether the failure to get one shows that somebody is there.
+    /// Connects to the process. On failure, returns whether the error shows that the process is
+    /// alive.
     async fn connect(&mut self, role: Role) -> Result<Connection, bool> {
         let address = &self.process.address;
         let any = Incarnation::default();
@@ -98,11 +99,11 @@ impl Prober {
     }
 }
 
-/// Answers, as this process, whoever asks in that directory whether it is alive. Must run in a tokio runtime.
+/// Answers this process's liveness probes on a socket in `run_dir`. Must run in a tokio runtime.
 ///
 /// # Errors
 ///
-/// When the socket cannot be made there; the message names it.
+/// If the socket cannot be created. The message names the socket.
 pub(crate) fn answer(run_dir: &Path) -> io::Result<Responder> {
     Responder::start(run_dir, Question::Alive, || ALIVE.to_vec())
 }
@@ -146,7 +147,7 @@ mod tests {
             let process = Running::this_process(address, 1).expect("/proc");
             Prober::new(stages::Role::Server, process, dir.path(), credentials())
         };
-        // Connected by the kernel, accepted by nobody: as a stopped process.
+        // The kernel completes the connection but nothing accepts it, as with a stopped process.
         let hung = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = hung.local_addr().expect("bound").to_string();
         assert!(!prober(address.clone()).answers().await);

@@ -29,50 +29,51 @@ use serde::{Deserialize, Serialize};
 use crate::env::system::files::remove_if_exists;
 use crate::env::system::lock::{BirthLock, LockError};
 
-/// How often a state is looked at while waiting for it to change.
+/// The polling interval while waiting for a process to change state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How the name of a run file ends.
+/// The suffix of a run file.
 const RUN: &str = ".json";
-/// How the name of a birth file ends.
+/// The suffix of a birth file.
 const BIRTH: &str = ".birth";
 
 /// How to start a process.
 #[derive(Clone, Debug)]
 pub(crate) struct Launch {
-    /// Its name, of which its files are made.
+    /// The process's name, which also names its files.
     pub name: String,
     pub program: PathBuf,
     /// Its arguments; `--ready FILE --start N` follow them.
     pub arguments: Vec<OsString>,
     /// The directory of its run file and birth file.
     pub run_dir: PathBuf,
-    /// Where its standard output and error go, appended.
+    /// The file to which its standard output and error are appended.
     pub log_file: PathBuf,
 }
 
-/// What a run file says.
+/// The content of a run file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Running {
     /// Its process id.
     pub pid: u32,
     /// When it started, in clock ticks since the machine booted.
     pub started: u64,
-    /// `host:port` where it serves; of a mount, its mountpoint. Empty while it is not ready.
+    /// The `host:port` that it serves on, or a mount's mountpoint. Empty until the process is
+    /// ready.
     pub address: String,
-    /// The number of this start, as its agent counts; 0 if nobody does.
+    /// The start number that its agent assigned; 0 without an agent.
     pub start: u64,
 }
 
 /// Why a process did not become ready.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    /// One runs already.
+    /// An instance is already running.
     #[error("{name} cannot be started: {error}")]
     Runs {
         /// The unit.
         name: String,
-        /// Who holds its lock.
+        /// Names the holder of the lock.
         error: LockError,
     },
     /// The program could not be run, or its log could not be opened.
@@ -87,7 +88,7 @@ pub(crate) enum StartError {
     Died {
         /// The unit.
         name: String,
-        /// The last thing that it said.
+        /// The last line of its log.
         reason: String,
     },
     /// The process is still not ready.
@@ -101,23 +102,23 @@ pub(crate) enum StartError {
     },
 }
 
-/// How a process ended when it was asked to.
+/// How a process ended after it was asked to stop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stopped {
-    /// The process had ended before.
+    /// The process had already exited.
     WasDead,
-    /// The process ended in good order.
+    /// The process exited cleanly.
     Cleanly,
-    /// The process was killed, because it did not end in time.
+    /// The process was killed, because it did not exit in time.
     Killed,
 }
 
 impl Running {
-    /// This process, serving at `address`, as the start of that number.
+    /// Describes this process, with its address and start number.
     ///
     /// # Errors
     ///
-    /// When `/proc` is not there.
+    /// If `/proc` is not mounted.
     pub(crate) fn this_process(address: String, start: u64) -> io::Result<Self> {
         let pid = std::process::id();
         let started = start_time(pid)
@@ -125,19 +126,19 @@ impl Running {
         Ok(Self { pid, started, address, start })
     }
 
-    /// A process of which no more is known than its id. If it is dead by now, it stays dead: no process started
-    /// at tick 0.
+    /// Describes a process of which only the PID is known. If it is already dead, the result never
+    /// matches a live process, because none started at tick 0.
     pub(crate) fn unready(pid: u32) -> Self {
         let started = start_time(pid).unwrap_or(0);
         Self { pid, started, address: String::new(), start: 0 }
     }
 
-    /// Reads a run file. `None` when there is none, or none that makes sense.
+    /// Reads a run file. Returns `None` if it is missing or malformed.
     pub(crate) fn read(path: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(path).ok()?).ok()
     }
 
-    /// Writes a run file; it appears whole or not at all.
+    /// Writes a run file atomically.
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
         let unfinished = path.with_extension("new");
         let mut file = File::create(&unfinished)?;
@@ -147,25 +148,25 @@ impl Running {
         fs::rename(unfinished, path)
     }
 
-    /// Whether it still runs. A process that ended and was not waited for yet does not.
+    /// Returns true if the process is still running. A zombie counts as dead.
     pub(crate) fn is_alive(&self) -> bool {
         start_time(self.pid) == Some(self.started)
     }
 
-    /// Whether it runs and goes on running. One that was killed lives for a moment still, in which the kernel
-    /// takes its memory back and it holds its locks and ports: its end is waited for, 10 s at the most.
+    /// Returns true if the process is running and not exiting. A killed process keeps its locks and
+    /// ports while the kernel frees its memory, so this waits up to 10 s for such a process to end.
     pub(crate) fn goes_on(&self) -> bool {
         let is_ending = Stat::of(self.pid).is_some_and(|stat| stat.is_ending);
         self.is_alive() && !(is_ending && self.wait_dead(Duration::from_secs(10)))
     }
 
-    /// Whether somebody has stopped it (SIGSTOP): it lives and does nothing.
+    /// Returns true if the process is alive but stopped (SIGSTOP).
     pub(crate) fn is_stopped(&self) -> bool {
         self.is_alive() && Stat::of(self.pid).is_some_and(|stat| stat.is_stopped)
     }
 
-    /// How long its threads have had a processor so far, and how long they have waited for one because others had it, all
-    /// together. Zero where the kernel does not count that.
+    /// Returns the total CPU time of its threads, and the total time that they waited for a CPU.
+    /// Both are zero if the kernel does not record them.
     pub(crate) fn had_and_awaited_processor(&self) -> (Duration, Duration) {
         let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.pid)) else {
             return Default::default();
@@ -179,13 +180,13 @@ impl Running {
         (Duration::from_nanos(had), Duration::from_nanos(awaited))
     }
 
-    /// Asks it to end, waits up to `grace`, then kills it.
+    /// Sends SIGTERM, waits up to `grace`, then kills the process.
     pub(crate) fn stop(&self, grace: Duration) -> io::Result<Stopped> {
         if !self.is_alive() {
             return Ok(Stopped::WasDead);
         }
         self.signal(libc::SIGTERM)?;
-        // One that was stopped would not hear it.
+        // A stopped process would not handle SIGTERM.
         self.signal(libc::SIGCONT)?;
         if self.wait_dead(grace) {
             return Ok(Stopped::Cleanly);
@@ -195,7 +196,8 @@ impl Running {
         Ok(Stopped::Killed)
     }
 
-    /// Whether it was started from that path, and another program lies there now.
+    /// Returns true if the process was started from this path, and the binary there has since been
+    /// replaced.
     pub(crate) fn is_outdated(&self, program: &Path) -> bool {
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
         let proc = PathBuf::from(format!("/proc/{}", self.pid));
@@ -234,17 +236,18 @@ impl Running {
 }
 
 impl Launch {
-    /// Where it says that it is ready.
+    /// Returns the path of the run file.
     pub(crate) fn run_file(&self) -> PathBuf {
         run_file(&self.run_dir, &self.name)
     }
 
-    /// The process that runs already, whoever started it, and whether it is ready. One that is not has no address.
+    /// Returns the running process, no matter what started it, and whether it is ready. A process
+    /// that is not ready has no address.
     pub(crate) fn find(&self) -> Option<(Running, bool)> {
         find(&self.run_dir, &self.name)
     }
 
-    /// Starts it, under that number. It is not ready yet: see [`ready`].
+    /// Starts the process with this start number. It is not ready yet: see [`ready`].
     pub(crate) fn start(&self, start: u64) -> Result<Child, StartError> {
         let lock = BirthLock::take(&birth_file(&self.run_dir, &self.name))
             .map_err(|error| StartError::Runs { name: self.name.clone(), error })?;
@@ -260,14 +263,14 @@ impl Launch {
         command.args(&self.arguments).arg("--ready").arg(run_file);
         command.arg("--start").arg(start.to_string());
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // It outlives whoever starts it, and must not hold on to the directory it was started in, nor speak to
-        // the service manager in its parent's name.
+        // The process outlives its parent. It must not keep the parent's working directory busy, or
+        // notify the service manager in its parent's name.
         command.current_dir("/").env_remove("NOTIFY_SOCKET");
         in_own_session(&mut command);
         spawn_with(&mut command, lock)
     }
 
-    /// Why it died: the last thing that it said.
+    /// Returns the last line of the log, which usually explains why the process died.
     pub(crate) fn last_words(&self) -> String {
         last_line(&self.log_file).unwrap_or_else(|| "it said nothing".to_owned())
     }
@@ -309,62 +312,63 @@ impl Launch {
     }
 }
 
-/// The files of a process that gives its name to its successor, under another one. Dropping it takes the name back,
-/// unless it is to [`stay`](Self::stay).
+/// The renamed files of a process that hands its name to a successor. Dropping this value restores
+/// the original names, unless [`stay`](Self::stay) was called.
 #[derive(Debug)]
 pub(crate) struct RenamedFiles {
     run_dir: PathBuf,
     name: String,
-    /// One that no unit has: in those of units this sign does not occur.
+    /// The new name. It contains a `~`, which no unit name does.
     other: String,
     stays: bool,
 }
 
 impl RenamedFiles {
-    /// Puts this process's files aside, of which that one is its run file. It stays locked who it is.
+    /// Renames the files of this process, given its run file. The process keeps its lock on the
+    /// renamed birth file.
     ///
     /// # Errors
     ///
-    /// When they cannot be renamed; they have their names then.
+    /// If the files cannot be renamed. They then keep their original names.
     pub(crate) fn step(run_file: &Path) -> io::Result<Self> {
         Self::put(run_file, std::process::id())
     }
 
-    /// The same for the files of the process with that id.
+    /// Like [`Self::step`], for the process with this PID.
     ///
     /// # Errors
     ///
-    /// When they cannot be renamed; they have their names then.
+    /// If the files cannot be renamed. They then keep their original names.
     pub(super) fn put(run_file: &Path, pid: u32) -> io::Result<Self> {
         let name = run_file.file_name().and_then(|name| name.to_str()?.strip_suffix(RUN));
         let (Some(run_dir), Some(name)) = (run_file.parent(), name) else {
             return Err(io::Error::other(format!("{} is not a run file", run_file.display())));
         };
         let other = aside_name(name, pid);
-        // From here on whatever was renamed is renamed back if something fails.
+        // From here on, a failure undoes the renames.
         let aside = Self { run_dir: run_dir.into(), name: name.to_owned(), other, stays: false };
         fs::rename(birth_file(run_dir, name), birth_file(run_dir, &aside.other))?;
         fs::rename(run_file, self::run_file(run_dir, &aside.other))?;
         Ok(aside)
     }
 
-    /// Starts the successor, which is born with the name.
+    /// Starts the successor, which holds the birth lock of the original name from its creation.
     ///
     /// # Errors
     ///
-    /// When somebody was quicker, or it cannot be run.
+    /// If another process took the lock first, or if the command cannot be run.
     pub(crate) fn have_born(&self, command: &mut Command) -> io::Result<Child> {
         let lock =
             BirthLock::take(&birth_file(&self.run_dir, &self.name)).map_err(io::Error::other)?;
         spawn_with(command, &lock)
     }
 
-    /// The name is the successor's from now on.
+    /// Leaves the original name to the successor permanently.
     pub(crate) fn stay(&mut self) {
         self.stays = true;
     }
 
-    /// Removes the files, at the end of this process in good order.
+    /// Removes the files when this process exits cleanly.
     pub(crate) fn remove(self) -> io::Result<()> {
         remove_all(&self.run_dir, &self.other)
     }
@@ -387,7 +391,7 @@ impl Drop for RenamedFiles {
     }
 }
 
-/// Removes what a process has left behind that had put its files aside.
+/// Removes the renamed files that a replaced process left behind.
 pub(super) fn forget_aside(run_dir: &Path, name: &str, pid: u32) {
     if let Err(error) = remove_all(run_dir, &aside_name(name, pid)) {
         log::debug!("the files of process {pid} were not removed: {error}");
@@ -405,22 +409,22 @@ fn aside_name(name: &str, pid: u32) -> String {
     format!("{name}~{pid}")
 }
 
-/// Runs `command` so that it is born with that lock.
+/// Spawns `command` so that it holds the lock from its creation.
 fn spawn_with(command: &mut Command, lock: &BirthLock) -> io::Result<Child> {
     let descriptor = lock.descriptor();
-    // SAFETY: what is called between fork and exec is async-signal-safe; the descriptor is open, for `lock` is
-    // borrowed until the child runs.
+    // SAFETY: only async-signal-safe functions are called between fork and exec. The descriptor is
+    // open, because `lock` is borrowed until the child runs.
     unsafe { command.pre_exec(move || BirthLock::hand_over(descriptor)) };
     command.spawn()
 }
 
-/// The process of that name that runs, and whether it is ready; see [`Launch::find`].
+/// Returns the running process with this name, and whether it is ready; see [`Launch::find`].
 pub(crate) fn find(run_dir: &Path, name: &str) -> Option<(Running, bool)> {
     holder(&birth_file(run_dir, name), &run_file(run_dir, name))
 }
 
-/// The process that holds the lock in that file, and whether it is ready by its run file. A run file that is left
-/// over from before a reboot could name another process that looks the same; the lock cannot.
+/// Returns the process that holds the lock, and whether its run file shows that it is ready. A run
+/// file from before a reboot could match an unrelated process; the lock cannot.
 pub(crate) fn holder(lock: &Path, run_file: &Path) -> Option<(Running, bool)> {
     let unready = Running::unready(BirthLock::holder(lock)?);
     let ready = Running::read(run_file)
@@ -429,7 +433,7 @@ pub(crate) fn holder(lock: &Path, run_file: &Path) -> Option<(Running, bool)> {
     Some((ready.unwrap_or(unready), is_ready)).filter(|(running, _)| running.is_alive())
 }
 
-/// Names of the processes that were started with their files in that directory, alive or not.
+/// Returns the names of all processes that have files in this directory, alive or not.
 pub(crate) fn names(run_dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(run_dir).into_iter().flatten().flatten();
     let mut names: Vec<String> = entries
@@ -444,7 +448,7 @@ pub(crate) fn names(run_dir: &Path) -> Vec<String> {
     names
 }
 
-/// Where a process says that it is ready.
+/// Returns the path of a process's run file.
 pub(crate) fn run_file(run_dir: &Path, name: &str) -> PathBuf {
     run_dir.join(format!("{name}{RUN}"))
 }
@@ -465,24 +469,24 @@ pub(crate) fn in_own_session(command: &mut Command) {
     }
 }
 
-/// Has this process begin a session of its own, unless it leads a group of processes already.
+/// Starts a new session for this process, unless it is already a process group leader.
 pub(crate) fn leave_session() {
     rustix::process::setsid().ok();
 }
 
-/// The last line of a log that is not empty, without what the logger puts before a message.
+/// Returns the last non-empty line of a log, without the `okapifs: ` prefix.
 pub(crate) fn last_line(log: &Path) -> Option<String> {
     let text = String::from_utf8_lossy(&fs::read(log).ok()?).into_owned();
     let line = text.lines().rev().find(|line| !line.trim().is_empty())?;
     Some(line.strip_prefix("okapifs: ").unwrap_or(line).to_owned())
 }
 
-/// When a living process started, in clock ticks since boot.
+/// Returns the start time of a live process, in clock ticks since boot.
 fn start_time(pid: u32) -> Option<u64> {
     Stat::of(pid).map(|stat| stat.started)
 }
 
-/// What `/proc/PID/stat` says of a living process.
+/// The fields of `/proc/PID/stat` for a live process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Stat {
     /// When the process started, in clock ticks since boot.
@@ -530,7 +534,7 @@ mod tests {
         }
     }
 
-    /// Says that it is ready, to the file that it is told, and does nothing.
+    /// A process that writes the run file that it is given, and then sleeps.
     const READY: &str = r#"read -r stat < /proc/$$/stat; rest=${stat##*)}
         echo "{\"pid\":$$,\"started\":$(echo $rest | cut -d ' ' -f 20),\"address\":\"a\",\"start\":$4}" > $2.new
         mv $2.new $2; exec sleep 60"#;
@@ -562,7 +566,7 @@ mod tests {
     #[test]
     fn who_has_to_share_a_processor_waits_for_it() {
         let many = std::thread::available_parallelism().expect("known").get() + 1;
-        // Each ends by itself, should this test not come to its end.
+        // Each process exits by itself, in case this test is aborted.
         let busy = "i=0; while [ $i -lt 20000000 ]; do i=$((i+1)); done";
         let spawn = |_| Command::new("sh").args(["-c", busy]).spawn().expect("sh");
         let mut children: Vec<Child> = (0..many).map(spawn).collect();

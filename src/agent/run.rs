@@ -20,9 +20,10 @@ use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::{BindError, Listener};
 use crate::types::Incarnation;
 
-/// How an agent is set up.
+/// The configuration of an agent.
 pub(crate) struct Config {
-    /// Its own directory, where it keeps the numbers of starts. One agent a directory.
+    /// The agent's own directory, which stores the start numbers. Only one agent can use it at a
+    /// time.
     pub dir: PathBuf,
     /// `HOST:PORT` to listen at; port 0 takes any free one.
     pub listen: String,
@@ -31,33 +32,33 @@ pub(crate) struct Config {
     /// `HOST:PORT` of the monitors, which renew its certificate.
     pub monitors: Vec<String>,
     pub node: Box<dyn Node>,
-    /// What the cluster may change there.
+    /// The parts of the node's directory that the cluster may change.
     pub site: Box<dyn Site>,
-    /// What it does when something dies.
+    /// The restart policy.
     pub policy: Policy,
-    /// Who is told how it is.
+    /// Reports the status to the service manager.
     pub notifier: Notifier,
 }
 
 /// Why an agent cannot run.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
-    /// Another agent has the directory.
+    /// Another agent has locked the directory.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// The address cannot be listened at.
+    /// The address cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The node's directory makes no sense.
+    /// The node's directory is invalid.
     #[error("{0}")]
     Node(String),
-    /// The numbers of starts cannot be read, or the runtime could not take the socket over.
+    /// The start numbers cannot be read, or the runtime could not take the socket over.
     #[error(transparent)]
     System(#[from] io::Error),
 }
 
-/// Runs an agent until `shutdown` turns true; its units run on. `ready` is called when it answers, which is before
-/// its units do.
+/// Runs an agent until `shutdown` turns true; its units keep running. `ready` is called once the
+/// agent accepts requests, which is before its units are ready.
 pub(crate) async fn run(
     config: Config,
     ready: impl FnOnce(SocketAddr, Handle) + Send,
@@ -78,7 +79,7 @@ pub(crate) async fn run(
     let (supervisor, handle) = Supervisor::new(parts).map_err(RunError::Node)?;
     let name = config.credentials.identity().name.clone();
     let service = Arc::new(Service { handle: handle.clone(), node: name });
-    // What monitors say unasked is for mounts.
+    // Notices from the monitors only concern mounts.
     let (links, _) =
         MonitorLinks::start(&config.monitors, config.credentials.clone(), Incarnation(0));
     let name = config.credentials.identity().name.clone();
@@ -92,7 +93,8 @@ pub(crate) async fn run(
     };
     tokio::select! {
         ended = async { tokio::try_join!(serving, supervising) } => ended.map(drop)?,
-        // Never: both go on for ever. An expired certificate hinders nobody from being started, monitors least.
+        // Neither of these ever returns. An expired certificate must not keep any unit from
+        // starting, least of all a monitor.
         () = renewal.keep(|| links.addresses()) => {}
         () = beating => {}
     }

@@ -10,13 +10,14 @@ use crate::env::system::rpc;
 use crate::wire::agent::{Refusal, Request, Response};
 use crate::wire::{decode, encode};
 
-/// The client that may administrate: the name in the certificate that `okapifs init` makes for it.
+/// The name of the administrator's client, in the certificate that `okapifs init` creates.
 pub(crate) const ADMINISTRATOR: &str = "admin";
 
-/// The agent as others see it.
+/// The agent's RPC interface.
 pub(super) struct Service {
     pub(super) handle: Handle,
-    /// The agent's name, which is that of its node: the node's own client may have it looked after.
+    /// The name of the agent and its node. The node's own client has this name, and may request
+    /// restarts and refreshes.
     pub(super) node: String,
 }
 

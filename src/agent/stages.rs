@@ -6,22 +6,22 @@
 //! Nothing depends on the janitor or the web UI, so they start last and stop first. Order does not
 //! matter within a stage, and its units start or stop concurrently.
 
-/// What a process does in its cluster, in the order in which they start.
+/// The role of a process. The variants are in start order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Role {
     /// Owns the namespace.
     Monitor,
     /// Stores shards.
     Server,
-    /// Shows the cluster as a directory.
+    /// Serves the filesystem at a mountpoint.
     Mount,
-    /// Tidies up.
+    /// Compacts and re-encodes stripes.
     Janitor,
-    /// Serves the pages for a browser.
+    /// Serves the web UI.
     Gui,
 }
 
-/// One process that should run or does.
+/// A process that is running or should be.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Unit {
     pub role: Role,
@@ -29,10 +29,12 @@ pub(crate) struct Unit {
     pub name: String,
 }
 
-/// Units of one role: they start or stop side by side, and the next stage waits for all of them.
+/// The units of one role. They start or stop concurrently, and the next stage waits for all of
+/// them.
 pub(crate) type Stage = Vec<Unit>;
 
-/// All that is `running`, stage after stage, so that nothing loses what it depends on before it has ended.
+/// Groups the `running` units into stages in shutdown order, so that each unit stops before its
+/// dependencies.
 pub(crate) fn to_stop(running: &[Unit]) -> Vec<Stage> {
     let mut units = running.to_vec();
     units.sort_by(|left, right| right.cmp(left));

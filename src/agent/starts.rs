@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use crate::env::system::files::{PUBLIC, write_atomic};
 
-/// The file, and what it says.
+/// The path and content of `starts.json`.
 #[derive(Debug)]
 pub(crate) struct Starts {
     path: PathBuf,
@@ -21,11 +21,11 @@ pub(crate) struct Starts {
 }
 
 impl Starts {
-    /// Reads the file; one that is not there is empty. The caller holds a lock on its directory.
+    /// Reads the file; a missing file counts as empty. The caller holds a lock on its directory.
     ///
     /// # Errors
     ///
-    /// When it cannot be read or makes no sense: then it must not be taken for empty.
+    /// If the file is unreadable or malformed. It must not be treated as empty in that case.
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
         let named = |why: String| io::Error::other(format!("{}: {why}", path.display()));
         let latest = match std::fs::read(&path) {
@@ -50,12 +50,12 @@ impl Starts {
         self.latest.keys().map(String::as_str)
     }
 
-    /// Writes down that the unit is about to be started under that number.
+    /// Durably records that the unit is about to be started with this number.
     ///
     /// # Errors
     ///
-    /// When it cannot be written: then the unit must not be started. Also when the number is not a new one, which
-    /// would let two processes have it.
+    /// If the file cannot be written, in which case the unit must not be started. Also if the
+    /// number is not new, because two processes could then share it.
     pub(crate) fn write(&mut self, unit: &str, start: u64) -> io::Result<()> {
         if start <= self.latest(unit) {
             return Err(io::Error::other(format!("start {start} of {unit} was used before")));

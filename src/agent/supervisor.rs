@@ -25,33 +25,35 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::system::run_socket;
 use crate::wire::agent::{Outcome, UnitState, UnitStatus};
 
-/// When the service manager is told that the node is ready although something of it is not: what waits for the
-/// node must not wait for ever.
+/// After this time the node is reported as ready to the service manager even if some units are not,
+/// so that dependent services do not wait forever.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Requests that may wait for the loop.
+/// The capacity of the loop's request queue.
 const REQUESTS_MAX: usize = 64;
 
-/// What a node has. Both are asked again whenever they matter: the answers may change while an agent runs.
+/// Describes a node's units. The supervisor asks each time that it needs an answer, because the
+/// answers can change while the agent runs.
 pub(crate) trait Node: Send + Sync + 'static {
     /// The units that should run.
     fn units(&self) -> Result<Vec<Unit>, String>;
 
-    /// How one of them is started.
+    /// Returns how to start a unit.
     fn launch(&self, unit: &Unit) -> Result<Launch, String>;
 
-    /// Whether a mount has been unmounted, although the process that served it there goes on.
+    /// Returns true if the mountpoint has been unmounted, although its process is still running.
     fn is_unmounted(&self, mountpoint: &Path) -> bool;
 
-    /// Why one of them is never to be started again, a sentence, if the cluster has let it go for good.
+    /// If the cluster has permanently removed the unit, returns a sentence that explains why it
+    /// will not be started again.
     fn retired(&self, unit: &Unit) -> Option<String>;
 }
 
-/// What a supervisor needs.
+/// The dependencies of a supervisor.
 pub(super) struct Parts {
     pub(super) node: Box<dyn Node>,
     pub(super) starts: Starts,
     pub(super) policy: Policy,
-    /// The certificate with which units are asked whether they live.
+    /// The credentials for liveness probes.
     pub(super) credentials: Credentials,
     pub(super) notifier: Notifier,
 }
@@ -60,15 +62,15 @@ pub(super) struct Supervisor {
     parts: Parts,
     plan: Plan,
     processes: BTreeMap<Unit, Process>,
-    /// Processes that have given way to another, and end by themselves.
+    /// Processes that have been replaced, and will exit by themselves.
     replaced: Vec<(Unit, Process)>,
-    /// Why units failed last, a sentence each.
+    /// A sentence about each unit's latest failure.
     troubles: BTreeMap<Unit, String>,
     clock: SystemClock,
     tell: mpsc::UnboundedSender<Seen>,
     seen: mpsc::UnboundedReceiver<Seen>,
     asks: mpsc::Receiver<Ask>,
-    /// What the service manager was told.
+    /// The last status that was sent to the service manager.
     told: String,
     is_ready: bool,
 }
@@ -83,8 +85,9 @@ struct Process {
     watcher: AbortHandle,
 }
 
-/// Asks a process that was started from an older program to give way to one of the newer: a mount has it take its
-/// place, janitor and pages end and are started again. Monitors and servers are upgraded one by one, by hand.
+/// Asks a process that runs an outdated binary to make way for the new one. A mount hands over to a
+/// successor; the janitor and the web UI exit and are restarted. Monitors and servers are left to
+/// `okapifs upgrade`, which restarts them one at a time.
 fn upgrade(unit: &Unit, running: &Running, program: &Path) {
     let signal = match unit.role {
         Role::Mount => libc::SIGUSR2,
@@ -113,23 +116,23 @@ enum Ask {
     Refresh(oneshot::Sender<Result<(), String>>),
 }
 
-/// Asks a supervisor. All answers are `None` when it has ended.
+/// Sends requests to a supervisor. All methods return `None` once the supervisor has stopped.
 #[derive(Clone, Debug)]
 pub(crate) struct Handle(mpsc::Sender<Ask>);
 
 impl Handle {
-    /// How the units are, in the order in which they start.
+    /// Returns the status of all units, in start order.
     pub(crate) async fn status(&self) -> Option<Vec<UnitStatus>> {
         self.ask(Ask::Status).await
     }
 
-    /// Has a unit started again, unless it was since the start that the asker saw; see
+    /// Restarts a unit, unless it was already restarted after the start that the requester saw; see
     /// [`Request::Restart`](crate::wire::agent::Request::Restart).
     pub(crate) async fn restart(&self, unit: String, seen_start: u64) -> Option<Outcome> {
         self.ask(|reply| Ask::Restart { unit, seen_start, reply }).await
     }
 
-    /// Has the node's directory looked at again, and whatever does not run started now.
+    /// Rescans the node's directory, and immediately starts every unit that is not running.
     pub(crate) async fn refresh(&self) -> Option<Result<(), String>> {
         self.ask(Ask::Refresh).await
     }
@@ -142,7 +145,7 @@ impl Handle {
 }
 
 impl Supervisor {
-    /// Adopts what runs; the rest is started by [`Self::run`].
+    /// Adopts the running processes. [`Self::run`] starts the others.
     pub(super) fn new(parts: Parts) -> Result<(Self, Handle), String> {
         let clock = SystemClock::new();
         let (tell, seen) = mpsc::unbounded_channel();
@@ -164,7 +167,7 @@ impl Supervisor {
         Ok((supervisor, Handle(handle)))
     }
 
-    /// Looks after the units until `shutdown` turns true; then they are left as they are.
+    /// Supervises the units until `shutdown` turns true, and then leaves them running.
     pub(super) async fn run(mut self, mut shutdown: watch::Receiver<bool>) {
         loop {
             self.act();
@@ -196,14 +199,15 @@ impl Supervisor {
                     self.adopt(unit, &launch);
                     self.replace_unmounted(unit);
                 }
-                // It is said again when it is to be started.
+                // The error is reported again when the unit is due to start.
                 Err(why) => log::debug!("{}: {why}", unit.name),
             }
         }
         Ok(())
     }
 
-    /// Gives a unit up that the cluster has let go, and says so once. Whether that is so.
+    /// Retires a unit that the cluster has removed, and logs that once. Returns true if the unit
+    /// was removed.
     fn retire(&mut self, unit: &Unit) -> bool {
         let Some(why) = self.parts.node.retired(unit) else { return false };
         if self.plan.retire(unit) {
@@ -213,7 +217,7 @@ impl Supervisor {
         true
     }
 
-    /// Takes over the unit's process, if it has one. Whether it had.
+    /// Adopts the unit's running process. Returns false if there is none.
     fn adopt(&mut self, unit: &Unit, launch: &Launch) -> bool {
         let Some((running, is_ready)) = launch.find() else { return false };
         let start = self.parts.starts.latest(&unit.name).max(running.start);
@@ -226,7 +230,7 @@ impl Supervisor {
         true
     }
 
-    /// A process has given way to another.
+    /// Switches to tracking the successor of a unit's process.
     fn succeed(&mut self, unit: &Unit, successor: Running) {
         let Some(process) = self.processes.remove(unit) else { return };
         let (old, pid) = (process.running.pid, successor.pid);
@@ -241,8 +245,9 @@ impl Supervisor {
         self.track(unit, launch, successor, true, None);
     }
 
-    /// The process of a mount that somebody has unmounted may go on: it still has something to write, or is used in another mount
-    /// namespace. It keeps nobody from mounting again: another process is due under its name.
+    /// Makes a new process due for a mount that was unmounted while its process keeps running. The
+    /// old process may still have data to flush, or be in use in another mount namespace, and must
+    /// not prevent mounting again.
     fn replace_unmounted(&mut self, unit: &Unit) {
         let is_unmounted = |process: &mut Process| {
             process.is_ready && self.parts.node.is_unmounted(Path::new(&process.running.address))
@@ -259,7 +264,7 @@ impl Supervisor {
         let pid = process.running.pid;
         match RenamedFiles::put(&process.launch.run_file(), pid) {
             Ok(mut aside) => aside.stay(),
-            // It has ended in this moment, and taken them along.
+            // The process has just exited and removed its files.
             Err(error) => log::debug!("the files of process {pid} are not put aside: {error}"),
         }
         log::info!("{} was unmounted, and process {pid} goes on: it is mounted again", unit.name);
@@ -268,7 +273,7 @@ impl Supervisor {
         self.replaced.push((unit, process));
     }
 
-    /// Forgets those that have given way and ended since.
+    /// Cleans up after replaced processes that have exited.
     fn reap_replaced(&mut self) {
         self.replaced.retain_mut(|(unit, process)| {
             let status = process.child.as_mut().map(Child::try_wait);
@@ -343,7 +348,7 @@ impl Supervisor {
 
     fn hear(&mut self, seen: Seen) {
         let Some(process) = self.processes.get_mut(&seen.unit) else { return };
-        // What is said of a process that is gone does not matter any more.
+        // Ignore late events about an earlier process.
         if process.running.pid != seen.pid {
             return;
         }
@@ -361,7 +366,7 @@ impl Supervisor {
         }
     }
 
-    /// A process is dead. One that ended in good order took its run file along.
+    /// Handles the death of a process. A process that exited cleanly has removed its run file.
     fn reap(&mut self, unit: &Unit) {
         let Some(process) = self.processes.get(unit) else { return };
         if let Some((successor, true)) = process.launch.find() {
@@ -388,7 +393,7 @@ impl Supervisor {
         self.plan.event(unit, event, self.clock.monotonic(), SystemRandom.u64());
     }
 
-    /// Notes why a unit failed, and says what will be done about it.
+    /// Records why a unit failed, and logs what the agent will do about it.
     fn complain(&mut self, unit: &Unit, why: String) {
         let pause = self.plan.due(unit).map(|at| at.saturating_sub(self.clock.monotonic()));
         let name = &unit.name;
@@ -407,7 +412,7 @@ impl Supervisor {
     }
 
     fn answer(&mut self, ask: Ask) {
-        // Who does not wait for the answer any more does not need it.
+        // A failed send only means that the requester has stopped waiting.
         match ask {
             Ask::Status(reply) => drop(reply.send(self.status())),
             Ask::Restart { unit, seen_start, reply } => {
@@ -448,7 +453,7 @@ impl Supervisor {
             .collect()
     }
 
-    /// Tells the service manager that the agent lives, and what has changed.
+    /// Sends the service manager a watchdog ping, and the status if it has changed.
     fn tell_manager(&mut self) {
         let here = self.plan.units().filter(|(_, state, ..)| *state != UnitState::Retired);
         let all = here.count();

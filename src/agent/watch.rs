@@ -12,11 +12,11 @@ use super::processes::{POLL_INTERVAL, Running};
 use super::stages::Unit;
 use crate::crypto::Credentials;
 
-/// How often a process is asked whether it is alive.
+/// The interval between liveness probes.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a process that starts is looked at often: most are ready by then.
+/// How long a starting process is polled quickly. Most are ready by then.
 const START_USUALLY: Duration = Duration::from_secs(5);
-/// How often it is looked at later.
+/// The polling interval after that time.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A process to watch.
@@ -29,7 +29,7 @@ pub(super) struct Watched {
     pub(super) credentials: Credentials,
 }
 
-/// What was seen of a process.
+/// An observation about a process.
 #[derive(Debug)]
 pub(super) struct Seen {
     pub(super) unit: Unit,
@@ -43,17 +43,18 @@ pub(super) enum What {
     Ready(Running),
     Answered,
     Missed,
-    /// Another process has its name now, and works. It goes on with what it began.
+    /// Another process has taken over the name and is ready. The old process finishes its remaining
+    /// work.
     Succeeded(Running),
     Died,
 }
 
-/// Tells what it sees until the process has ended.
+/// Reports observations until the process has exited.
 pub(super) async fn watch(watched: Watched, tell: mpsc::UnboundedSender<Seen>) {
     let (unit, process) = (watched.unit.clone(), watched.process.clone());
     let tell = |what| {
         let seen = Seen { unit: unit.clone(), pid: process.pid, what };
-        // A supervisor that has ended is interested in nothing any more.
+        // A failed send only means that the supervisor has stopped.
         drop(tell.send(seen));
     };
     tokio::select! {
@@ -84,10 +85,10 @@ async fn look_after(mut watched: Watched, tell: &impl Fn(What)) {
     }
 }
 
-/// How long a process had had a processor at a moment, and had waited for one.
+/// A sample of a process's CPU time, and of the time that it waited for a CPU.
 ///
-/// One that cannot answer because its machine has too much to do has not hung. To kill it would cost programs what they have
-/// open, and the machine another start.
+/// A process that cannot answer because its machine is overloaded is not hung. Killing it would
+/// break the files that programs have open, and add a restart to the machine's load.
 #[derive(Clone, Copy)]
 struct CpuTime {
     at: Instant,
@@ -101,8 +102,9 @@ impl CpuTime {
         Self { at: Instant::now(), had, waited }
     }
 
-    /// Whether it waited for half of the time since then, and got less than a quarter of what it wanted. (Who sleeps for ever
-    /// wants nothing, and who runs in circles gets more.)
+    /// Returns true if the process waited for a CPU for at least half of the interval, and got less
+    /// than a quarter of the CPU time that it wanted. A deadlocked process wants none, and a
+    /// spinning one gets more.
     fn is_starved_since(self, before: Self) -> bool {
         let waited = self.waited.saturating_sub(before.waited);
         let had = self.had.saturating_sub(before.had);
@@ -110,7 +112,8 @@ impl CpuTime {
     }
 }
 
-/// A process that starts is asked nothing. But one that was stopped will never be ready.
+/// Waits for the run file. A starting process is not probed, but a stopped one counts as silent,
+/// because it will never become ready.
 async fn wait_for_readiness(watched: &Watched, tell: &impl Fn(What)) -> Running {
     let since = Instant::now();
     let mut told = since;

@@ -51,26 +51,26 @@ fn files(text: &str) -> Result<u32, String> {
 
 const ROUNDS: usize = 3;
 const MIB: usize = 1 << 20;
-/// Bytes of a small file.
+/// The size of a small file in bytes.
 const SMALL: usize = 16 << 10;
 
 const BLOCK: usize = 4 << 10;
-/// Programs that read at the same time.
+/// The number of concurrent readers.
 const DEPTH: u32 = 16;
 const FILES_PER_DIRECTORY: u32 = 20;
-/// A machine that has other work never comes to rest.
+/// The longest wait for the machine to become idle, which a busy machine never does.
 const REST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What one step of a round does.
+/// One step of a round.
 struct Step {
     what: &'static str,
     unit: &'static str,
-    /// How many of the unit it does.
+    /// The amount of work, measured in `unit`.
     amount: f64,
     work: fn(&Bench) -> anyhow::Result<()>,
 }
 
-/// What the steps work on.
+/// The directory and sizes that the steps use.
 struct Bench {
     dir: PathBuf,
     size_mib: u32,
@@ -125,7 +125,7 @@ impl Bench {
         ]
     }
 
-    /// A table of medians.
+    /// Runs all rounds, and returns a table of medians.
     fn measure(&self) -> anyhow::Result<Vec<Vec<String>>> {
         let steps = self.steps();
         let bar = print::progress((steps.len() * ROUNDS) as u64, "measuring");
@@ -153,7 +153,7 @@ impl Bench {
         (step.work)(self).with_context(|| format!("{} failed", step.what))?;
         let took = since.elapsed();
         File::open(&self.dir)?.sync_all()?;
-        // Little work leaves little to do.
+        // A short step leaves little background work to wait for.
         wait_for_rest(REST_TIMEOUT.min(5 * took));
         bar.inc(1);
         Ok(took)
@@ -190,7 +190,8 @@ impl Bench {
         Ok(())
     }
 
-    /// As many blocks as there are files, scattered over the big one; others for each `turn`.
+    /// Returns as many block offsets as there are small files, scattered over the big file. Each
+    /// `turn` gets different ones.
     fn offsets(&self, turn: u32) -> impl Iterator<Item = u64> {
         const PRIME: u64 = 2_654_435_761;
         let blocks = u64::from(self.size_mib) * (MIB / BLOCK) as u64;
@@ -200,7 +201,7 @@ impl Bench {
 
     fn read_blocks(&self, turn: u32) -> anyhow::Result<()> {
         let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(self.big());
-        // Not every filesystem has it.
+        // Not every filesystem supports `O_DIRECT`.
         let file = direct.or_else(|_| File::open(self.big()).inspect(forget_cached))?;
         let mut block = Buffer::new(BLOCK);
         Ok(self.offsets(turn).try_for_each(|offset| file.read_exact_at(&mut block, offset))?)
@@ -249,7 +250,7 @@ impl Bench {
         for number in 0..self.files {
             fs::write(self.small(number), &noise.next_mib()[..SMALL])?;
         }
-        // Of a directory on OkapiFS this flushes everything; elsewhere it costs little.
+        // On OkapiFS, syncing a directory flushes everything; elsewhere it costs little.
         File::open(&self.dir)?.sync_all()?;
         Ok(())
     }
@@ -339,7 +340,8 @@ impl Noise {
         self.state
     }
 
-    /// The same noise with a new word in each block: making all of it anew would be measured too.
+    /// Returns the same noise with one new word in each block. Regenerating all of it would distort
+    /// the measurement.
     fn next_mib(&mut self) -> &[u8] {
         for at in (0..MIB).step_by(4096) {
             let word = self.word().to_le_bytes();

@@ -83,7 +83,7 @@ async fn revoke(admin: &Admin, typed: &str, consent: Consent) -> anyhow::Result<
         .find(|client| client.name == name)
         .map(|client| client.policy)
         .unwrap_or_default();
-    // Before: it may be the one that asks.
+    // Query this first, because the client may be revoking itself.
     let volumes = Volume::all(admin).await?;
     admin.ask_trust(Request::RevokeClient { name: name.clone() }).await?;
     print::line(format_args!("revoked {what}"));
@@ -149,7 +149,7 @@ async fn set(arguments: &Set, admin: &Admin) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The name of the client that is meant by it, or by that of its machine.
+/// Resolves the name of a client or of its machine to the client's name.
 async fn meant(admin: &Admin, known: &[ClientEntry], name: &str) -> anyhow::Result<String> {
     let names: Vec<String> = known.iter().map(|client| client.name.clone()).collect();
     let meant = machines::client(&admin.status().await?, &names, name)?;

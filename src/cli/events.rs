@@ -22,7 +22,7 @@ pub(super) struct Arguments {
     follow: bool,
 }
 
-/// How often it is asked for more.
+/// The polling interval of `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
@@ -48,7 +48,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
 
 fn text(event: &Event) -> anyhow::Result<String> {
     let time = when::printed(event.time);
-    // Kinds are called the same in the JSON.
+    // Use the same names for the kinds as the JSON output.
     let kind = serde_json::to_value(event.kind)?;
     let kind = kind.as_str().unwrap_or_default();
     Ok(format!("{time}  {kind:15} {}: {}", event.subject, event.text))

@@ -40,7 +40,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             None => print_link(this_machine(arguments, cluster)?).await,
         }
     });
-    // Some of its threads may wait for a mount that hangs.
+    // Some of the runtime's threads may be blocked on a hung mount.
     runtime.shutdown_background();
     ended
 }

@@ -82,7 +82,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Some(listen) => NodeAddress::parse(listen)?,
         None => NodeAddress::here(),
     };
-    // Whatever stands in the way is found before anything is made.
+    // Run all checks before anything is created.
     let on_disks = || arguments.disks.iter().zip((1..).map(server_name));
     for (disk, name) in on_disks() {
         new_server::refuse_unless_free(disk, &name)?;
@@ -104,7 +104,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         0 => arguments.servers,
         disks => u32::try_from(disks).context("too many disks")?,
     };
-    // Disks of one machine fail together.
+    // The disks of one machine fail together, so they share a failure domain.
     create::add_servers(&dir, servers, |_| host.clone(), |number| address.server(number))?;
     let cluster = begun.found(&dir, Some((token.hash(), tokens::node_grant(), expires)))?;
     print::line(format_args!(

@@ -74,7 +74,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         (None, TokenRole::Node) => NodeDir::new(Path::new(find::NODE_DIR))?,
         (None, TokenRole::Client) => NodeDir::new(Path::new(find::SYSTEM_CONFIG))?,
     };
-    // Whatever stands in the way is found before the token is used up.
+    // Run all checks before the token is used up.
     make_dir(dir.root(), 0o755)?;
     create::refuse_unless_empty(dir.root())?;
     let address = match &arguments.listen {

@@ -82,7 +82,7 @@ pub(super) fn read(file: &Path) -> anyhow::Result<(ClusterId, MasterKey)> {
     MasterKey::from_file(&text::file::read(file)?).with_context(|| file.display().to_string())
 }
 
-/// Says so if one machine has enough parts of the key.
+/// Warns if a single machine holds enough shares to reconstruct the master key.
 pub(super) async fn warn_of_whole_key(admin: &Admin) -> anyhow::Result<()> {
     let mut voters = admin.status().await?.monitors;
     voters.retain(|monitor| monitor.role != MonitorRole::Learner);

@@ -14,7 +14,7 @@ use crate::text::{print, size, words};
 use crate::wire::lending::Lending;
 use crate::wire::metadata::Request;
 
-/// With less a server is nearly full from the start.
+/// The smallest size to lend. A smaller server would be nearly full from the start.
 const BYTES_MIN: u64 = 100_000_000;
 
 /// Lend disk space to the cluster while this machine has a mount.
@@ -59,7 +59,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             }
             (Some(file), 0) => {
                 drain(&cluster, &dir).await?;
-                // By that it ends, and is not started again.
+                // This makes the server exit, and keeps it from being restarted.
                 ServerFile { removed: true, ..file }.save(dir.path())?;
                 take_away(&dir).await?;
                 print::line(

@@ -24,7 +24,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A page for each command, with the name of its file.
+/// Returns the file name and content of each command's manual page.
 pub(super) fn pages() -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let mut top = super::Arguments::command().disable_help_subcommand(true);
     top.build();

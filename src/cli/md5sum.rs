@@ -43,7 +43,8 @@ fn md5(file: &Path) -> anyhow::Result<String> {
     }
 }
 
-/// Like coreutils: a name with a backslash or a line break is escaped, and the line says so at its start.
+/// Formats a line as coreutils does: a name with a backslash or line break is escaped, and the line
+/// then starts with a backslash.
 fn line(md5: &str, name: &str) -> String {
     let escaped = name.replace('\\', "\\\\").replace('\n', "\\n").replace('\r', "\\r");
     let mark = if escaped == name { "" } else { "\\" };

@@ -214,7 +214,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     done.map(|()| ExitCode::SUCCESS)
 }
 
-/// Log lines go to standard error; `okapifs up` and a mount in the background point that to a file.
+/// Starts logging to standard error, which `okapifs up` and a background mount redirect to a file.
 fn start_log(arguments: &Arguments) {
     let quiet = if arguments.command.is_daemon() { "info" } else { "warn" };
     let level = match arguments.verbose {

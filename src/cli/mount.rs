@@ -7,7 +7,7 @@ use crate::mount::daemon;
 use crate::mount::options::{Options, Source};
 use crate::mount::request::{Launch, Request};
 
-/// What mount(8) expects of a mount that failed.
+/// The exit status that mount(8) expects from a failed mount.
 pub(super) const EXIT_FAILURE: u8 = 32;
 
 /// Mount the filesystem on a directory.

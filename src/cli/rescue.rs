@@ -62,7 +62,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(u8::from(!summary.is_complete())))
 }
 
-/// What people see while it works.
+/// Shows the progress of a rescue.
 struct Progress(RefCell<ProgressBar>);
 
 impl Watch for Progress {

@@ -65,7 +65,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     drop(runtime.spawn({
         let is_ended = Arc::clone(&is_ended);
         async move {
-            // If signals cannot be caught they end this process at once.
+            // If the signals cannot be caught, they terminate this process at once.
             let asked = asked_to_end().await;
             is_ended.store(asked.is_ok(), Ordering::Relaxed);
         }

@@ -207,7 +207,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Class(Kind { name, class }) => {
             on(name, Intent::Adjust, cluster, async |admin, names| {
                 let changes = ServerChanges { class: Some(*class), ..ServerChanges::default() };
-                // Of a machine, its lent server is not meant.
+                // A machine name does not select the machine's lent server here.
                 let is_meant =
                     |one: &&String| names.len() == 1 || !one.starts_with(lending::PREFIX);
                 let names: &[String] = &Vec::from_iter(names.iter().filter(is_meant).cloned());
@@ -236,7 +236,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     }
 }
 
-/// Does something about the server of that name, or about all of the machine of that name.
+/// Runs `work` on the server with this name, or on all servers of the machine with this name.
 fn on(
     name: &str,
     intent: Intent,

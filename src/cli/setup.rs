@@ -18,7 +18,7 @@ const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
 const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");
 const SLEEP: &str = include_str!("../../mount-helpers/okapifs-sleep.service");
 const PRE_DOWN: &str = include_str!("../../mount-helpers/okapifs-pre-down");
-/// Where the Debian package has its program.
+/// The path of the binary in the Debian package.
 const PACKAGED: &str = "usr/bin/okapifs";
 
 /// Install okapifs on this machine.
@@ -39,7 +39,7 @@ pub(super) struct Arguments {
 }
 
 struct Part {
-    /// From the root.
+    /// Relative to the system root.
     path: String,
     content: Content,
 }
@@ -83,7 +83,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The program is last: a removal that fails can be run again.
+/// Returns the files to install. The binary comes last, so that a failed removal can be run again.
 fn parts() -> anyhow::Result<Vec<Part>> {
     let file = |path, bytes, mode| Part { path, content: Content::File { bytes, mode } };
     let local = |path: &str, bytes, mode| file(format!("usr/local/{path}"), bytes, mode);
@@ -104,7 +104,7 @@ fn parts() -> anyhow::Result<Vec<Part>> {
             content: Content::Link("../okapifs-sleep.service".to_owned()),
         },
     ];
-    // mount(8) looks for them by the type in fstab, or by the one that the kernel shows.
+    // mount(8) looks for the helpers by the type in fstab, or by the type that the kernel shows.
     for (verb, script) in [("mount", MOUNT), ("umount", UMOUNT)] {
         parts.push(file(format!("sbin/{verb}.okapifs"), script.into(), EXECUTABLE));
         let content = Content::Link(format!("{verb}.okapifs"));
@@ -130,7 +130,8 @@ fn parts() -> anyhow::Result<Vec<Part>> {
 fn install(path: &Path, part: &Part) -> anyhow::Result<()> {
     make_dir(path.parent().expect("it is in a folder"), EXECUTABLE)?;
     match &part.content {
-        // An agent takes a new file for a new release, and replaces its mounts.
+        // Leave an identical file alone, because an agent treats a new file as a new release and
+        // replaces its mounts.
         Content::File { bytes, .. } if fs::read(path).is_ok_and(|there| there == *bytes) => Ok(()),
         Content::File { bytes, mode } => Ok(write_atomic(path, bytes, *mode)?),
         Content::Link(target) => {

@@ -174,16 +174,16 @@ async fn delete_showing(
     Ok(())
 }
 
-/// A snapshot as it is listed.
+/// A snapshot in a listing.
 struct Listed {
     volume: VolumeId,
     status: SnapshotStatus,
-    /// For how many more seconds it is protected.
+    /// The remaining protection time in seconds.
     protected_s: Option<u64>,
 }
 
 impl Listed {
-    /// Deletes it. Thinning may have done that since it was listed.
+    /// Deletes the snapshot. It is not an error if thinning has deleted it since it was listed.
     async fn delete(&self, admin: &Admin) -> anyhow::Result<()> {
         let (directory, name) = (self.volume.directory(), self.status.name.clone());
         match admin.have_done(&Request::DeleteSnapshot { directory, name }).await {
@@ -215,7 +215,7 @@ async fn all(admin: &Admin) -> anyhow::Result<Vec<Listed>> {
     Ok(snapshots.into_iter().filter_map(listed).collect())
 }
 
-/// From this level on there are snapshots.
+/// The lowest compatibility level that supports snapshots.
 pub(super) const LEVEL: u32 = 3;
 
 fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Result<()> {

@@ -17,7 +17,7 @@ use crate::wire::agent::{UnitState, UnitStatus};
 
 /// How long the monitors may take to answer `--check`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
-/// What is shown of monitors, servers and mounts in a terminal of usual width.
+/// The columns for monitors, servers and mounts that fit a terminal of the usual width.
 const MONITORS: [&str; 6] = ["NAME", "ADDRESS", "ROLE", "STATE", "LAG", "PID"];
 const SERVERS: [&str; 7] = ["NAME", "ADDRESS", "STATE", "DUTY", "USED", "CAPACITY", "PID"];
 const CLIENTS: [&str; 3] = ["HOST", "AT", "PID"];
@@ -69,7 +69,8 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     Ok(ExitCode::SUCCESS)
 }
 
-/// Monitoring systems give up after ten seconds, and would not hear why.
+/// Queries the status with a short timeout. Monitoring systems give up after ten seconds, and would
+/// then miss the reason.
 fn ask_in_time(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<Status> {
     let cluster = find::cluster_at(arguments.path.as_deref(), cluster)?;
     admin::block_on(async {
@@ -99,8 +100,8 @@ fn checked(status: anyhow::Result<Status>) -> (u8, String) {
     (code, format!("OKAPIFS {word}: {why}").replace('\n', " "))
 }
 
-/// What this machine's agent runs, when the cluster was named by the agent's directory (or by a mount of it).
-/// Without an agent there is nothing to tell.
+/// Returns the units of this machine's agent, if the cluster was selected by the agent's directory
+/// or by one of its mounts. The list is empty if there is no agent.
 async fn units(cluster: &find::Cluster) -> Vec<UnitStatus> {
     let Some(root) = cluster.config_dir.parent() else { return Vec::new() };
     let asked = async {
@@ -126,7 +127,7 @@ fn unit_json(unit: &UnitStatus) -> serde_json::Value {
     })
 }
 
-/// Those that are well are worth no line, unless somebody wants to know everything.
+/// Prints the units that have problems, or all units with `--long`.
 fn show_units(units: &[UnitStatus], long: bool) {
     let is_odd = |unit: &&UnitStatus| long || unit.state != UnitState::Up || unit.failures > 0;
     let units: Vec<&UnitStatus> = units.iter().filter(is_odd).collect();
@@ -200,7 +201,8 @@ fn show(status: &Status, outlook: Option<&Outlook>, spare: &str, long: bool) {
     }
 }
 
-/// Only these columns, unless all are wanted. The first says what the table is of, as it does with all of them.
+/// Keeps only these columns, unless `long` is set. The first heading still names the table's
+/// subject, as it does in the full table.
 fn chosen(rows: Vec<Vec<String>>, columns: &[&str], long: bool) -> Vec<Vec<String>> {
     let Some(heading) = rows.first().filter(|_| !long) else { return rows };
     let places = columns.iter().filter_map(|column| heading.iter().position(|name| name == column));

@@ -10,7 +10,7 @@ use crate::text::{duration, print, when, words};
 use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
 use crate::wire::trust::{Request, Response, TokenEntry};
 
-/// Digits of a token's id that are shown.
+/// The number of digits of a token's ID that are shown.
 const ID_DIGITS: usize = 12;
 
 /// Manage the tokens that machines use to join the cluster.
@@ -72,7 +72,8 @@ enum MonitorWish {
 }
 
 impl New {
-    /// A monitor can do everything: a node that may not is not made one unless that is said.
+    /// Decides whether the node may run a monitor. A monitor has full control, so a node without
+    /// admin permission gets one only on explicit request.
     fn monitor(&self, role: TokenRole, policy: &ClientPolicy) -> anyhow::Result<MonitorGrant> {
         Ok(match (role, self.monitor) {
             (TokenRole::Client, None) => MonitorGrant::Never,

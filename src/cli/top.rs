@@ -42,7 +42,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             let took = since.elapsed();
             since = Instant::now();
             if stdout().is_terminal() {
-                // Back to the first line of an empty screen.
+                // Clear the screen, and move the cursor to the top.
                 print::line("\x1b[H\x1b[2J");
             }
             print::table(&rows(&before, &now, took));
@@ -57,7 +57,7 @@ async fn look(cluster: Option<&str>) -> Mounts {
     mounts(pages.iter().flat_map(|page| samples(page)))
 }
 
-/// What mounts have counted, by where they are.
+/// The counters of each mount, by mountpoint.
 type Mounts = BTreeMap<String, Mount>;
 
 #[derive(Clone, Debug, Default)]
@@ -72,7 +72,8 @@ struct Mount {
 struct Requests {
     count: f64,
     seconds: f64,
-    /// How many took at most so many seconds, by that.
+    /// The histogram: each bound in seconds, with the number of requests that took at most that
+    /// long.
     within: Vec<(f64, f64)>,
 }
 
@@ -81,7 +82,7 @@ fn mounts(samples: impl Iterator<Item = Sample>) -> Mounts {
     for found in samples {
         let label = |name| found.label(name).unwrap_or_default().to_owned();
         let (mount, value) = (|| label("unit"), found.value);
-        // Only mounts have what is looked for.
+        // Only mounts have these metrics.
         match found.name.as_str() {
             "read_bytes_total" => mounts.entry(mount()).or_default().read = value,
             "written_bytes_total" => mounts.entry(mount()).or_default().written = value,
@@ -107,7 +108,7 @@ fn mounts(samples: impl Iterator<Item = Sample>) -> Mounts {
 }
 
 impl Requests {
-    /// Those that came after these. (One that was started anew counts from zero.)
+    /// Returns the requests that were made since `before`. A restarted mount counts from zero.
     fn after(&self, before: &Self) -> Self {
         if self.count < before.count {
             return self.clone();
@@ -154,7 +155,7 @@ fn rows(before: &Mounts, now: &Mounts, took: Duration) -> Vec<Vec<String>> {
                 rows.push(std::mem::take(&mut row));
             }
         }
-        // Nobody asks it anything.
+        // An idle mount still gets a row.
         if !row.is_empty() {
             rows.push(row);
         }

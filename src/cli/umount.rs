@@ -19,7 +19,7 @@ use crate::fuse;
 use crate::mount::flush_status::{FlushWaiter, Occasion};
 use crate::text::print;
 
-/// How long a cluster is waited for where the mount's process tells nothing.
+/// How long to wait for the cluster if the mount's daemon cannot report on its flush.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Unmount and wait until all written data is stored in the cluster.
@@ -53,10 +53,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let at = mountpoint.display();
     let device =
         fuse::device_at(mountpoint).with_context(|| format!("{at} cannot be unmounted"))?;
-    // Afterwards it might have ended already, with nothing left to say.
+    // Connect before unmounting, because the daemon may exit right afterwards.
     let process = match FlushWaiter::find(&device) {
         Ok(process) => Some(process),
-        // It was killed, or is older than that socket.
+        // The daemon was killed, or is from a release without that socket.
         Err(error) => {
             log::info!("the process of {at} does not answer: {error}");
             sync(mountpoint)?;
@@ -77,11 +77,12 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has everything written to the cluster that programs have written there, if that does not take too long.
+/// Flushes the mount's buffered writes to the cluster, and warns if that fails or times out.
 fn sync(mountpoint: &Path) -> anyhow::Result<()> {
     let (sender, done) = mpsc::channel();
     let path = mountpoint.to_owned();
-    // The kernel may keep it waiting for as long as this process lives.
+    // Use a separate thread, because the kernel may block the call for as long as this process
+    // lives.
     let syncing = move || sender.send(File::open(path).and_then(|dir| dir.sync_all()));
     thread::Builder::new().spawn(syncing).context("cannot start a thread to sync it")?;
     if !matches!(done.recv_timeout(SYNC_TIMEOUT), Ok(Ok(()))) {
@@ -93,10 +94,10 @@ fn sync(mountpoint: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has this process, which has one thread, go on in another mount namespace.
+/// Moves this process, which must be single-threaded, into another mount namespace.
 fn enter(namespace: &Path) -> std::io::Result<()> {
     let namespace = File::open(namespace)?;
-    // SAFETY: it takes two numbers and touches no memory of ours.
+    // SAFETY: setns(2) takes two numbers and touches no memory of ours.
     match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNS) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),

@@ -82,13 +82,13 @@ pub(super) struct Arguments {
     restarts: Restarts,
 }
 
-/// Who runs the processes.
+/// The agent that supervises the processes.
 enum Supervision {
-    /// An agent that ran before.
+    /// An agent that was already running.
     Found,
-    /// An agent that was started for this, and goes on when this command is done.
+    /// An agent that this command started, and that keeps running after the command exits.
     Started,
-    /// This process, until it is told to end.
+    /// This process, until it is asked to stop.
     Here { end: watch::Sender<bool>, agent: JoinHandle<anyhow::Result<()>> },
 }
 
@@ -133,7 +133,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     })
 }
 
-/// Sees to it that an agent runs and knows the directory as it is now.
+/// Ensures that an agent is running and has read the current directory.
 async fn supervise(
     dir: &NodeDir,
     arguments: &Arguments,
@@ -164,7 +164,7 @@ async fn supervise(
 }
 
 impl Supervision {
-    /// Resolves, saying why, if this process is the agent and cannot go on as such.
+    /// Resolves, with the reason, if the agent runs in this process and fails.
     async fn failed(&mut self) -> anyhow::Error {
         let Self::Here { agent, .. } = self else { return std::future::pending().await };
         match agent.await {
@@ -174,8 +174,8 @@ impl Supervision {
         }
     }
 
-    /// Stays as long as this process is the agent. Whoever waits for this command to end must hear of what is
-    /// broken by its code.
+    /// Keeps running for as long as this process is the agent. Otherwise it returns at once, with
+    /// an error if anything is `broken`, so that scripts see it in the exit status.
     async fn stay(self, dir: &NodeDir, broken: &[String]) -> anyhow::Result<()> {
         let Self::Here { end, mut agent } = self else {
             return match broken {
@@ -194,14 +194,14 @@ impl Supervision {
         stop::units(dir, dir.started())
     }
 
-    /// Ends what was started for this command; what ran before goes on.
+    /// Stops the processes that this command started. Those that ran before keep running.
     async fn give_up(self, dir: &NodeDir, before: &[Unit]) -> anyhow::Result<()> {
         match self {
             Self::Found => return Ok(()),
             Self::Started => stop::agent(dir)?,
             Self::Here { end, agent } => {
                 end.send_replace(true);
-                // One that has failed has said so.
+                // An agent that has failed has already reported its error.
                 if !agent.is_finished() {
                     agent.await??;
                 }
@@ -213,7 +213,7 @@ impl Supervision {
     }
 }
 
-/// How other machines join.
+/// Prints how other machines can join.
 async fn invite(
     dir: &NodeDir,
     cluster: &find::Cluster,
@@ -243,7 +243,7 @@ async fn invite(
     Ok(())
 }
 
-/// What runs, where, and what to try.
+/// Prints the running processes, their addresses, and what to try next.
 async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> anyhow::Result<()> {
     let cluster = find::configured(&dir.client())?;
     let admin = Admin::connect(&cluster).await?;
@@ -299,7 +299,8 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     Ok(())
 }
 
-/// A link to the pages, if the agent runs them: it may be told not to, or be of an older release.
+/// Returns a login link if the agent runs the web UI. The UI may be disabled, or the agent may be
+/// from an older release.
 async fn link(dir: &NodeDir) -> anyhow::Result<Option<String>> {
     let units = readiness::agent(dir, Instant::now()).await?.status().await?;
     match units.iter().any(|unit| role(unit) == Some(Role::Gui)) {

@@ -188,7 +188,8 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
     }
 }
 
-/// A directory that was made for it goes again when it cannot be a volume.
+/// Creates a volume. If that definitely fails, a directory that was created for it is removed
+/// again.
 fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> anyhow::Result<()> {
     let path = &change.path;
     let is_new = match fs::create_dir(path) {
@@ -222,7 +223,7 @@ fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> a
     protect(change, directory, cluster).context("the volume was created, but --protect failed")
 }
 
-/// Says what follows from it if a volume lies on other people's computers.
+/// Explains the consequences if a volume is stored on lent servers.
 fn explain_lent(path: &Path, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
     admin::run(&cluster, async |admin| {
@@ -262,7 +263,7 @@ fn readable(sealing: Sealing) -> &'static str {
     }
 }
 
-/// Has something done about a volume's keys, and tells `news`.
+/// Sends a request that concerns a volume's keys, and then prints `news`.
 fn encrypt(
     path: &Path,
     cluster: Option<&str>,

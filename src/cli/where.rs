@@ -65,7 +65,7 @@ fn extent_line(extent: &Extent) -> String {
     )
 }
 
-/// Each stripe is told once, below the first extent that names it.
+/// Prints each stripe once, below the first extent that refers to it.
 fn show_stripe(
     stripe: Option<&StripeRecord>,
     placement: &PlacementMap,

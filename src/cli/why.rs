@@ -40,7 +40,8 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
 }
 
 async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Result<()> {
-    // Asked before the monitors are: what it has committed by then, they know.
+    // Query the mount before the monitors, so that they know everything that it has committed by
+    // then.
     let is_dirty = is_dirty(file)?;
     let admin = Admin::connect(cluster).await?;
     let placement = admin.placement().await?;
@@ -79,7 +80,7 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     Ok(())
 }
 
-/// Whether the mount has something of a file that is not on the servers yet.
+/// Returns true if the mount holds data of this file that is not on the servers yet.
 fn is_dirty(file: &Path) -> anyhow::Result<bool> {
     let told = xattr::get(file, "user.okapifs.dirty")?;
     let unknown = || format!("the mount does not report whether all of {} is safe", file.display());

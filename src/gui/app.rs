@@ -16,14 +16,15 @@ pub(super) type Shared = axum::extract::State<Arc<App>>;
 
 pub(super) struct App {
     pub(super) host: Arc<ThisMachine>,
-    /// The name of the cookie. Cookies know no ports, so two processes with one name would sign each other out.
+    /// The name of the session cookie. Cookies are not separated by port, so two processes with the
+    /// same cookie name would sign each other's users out.
     pub(super) cookie: String,
     pub(super) sessions: Mutex<Sessions>,
     pub(super) status: Arc<Latest>,
     pub(super) volumes: Arc<Latest>,
     pub(super) traffic: Mutex<Traffic>,
     pub(super) mounts: Mounts,
-    /// How far the long changes are, by what they change.
+    /// The progress of each long-running change, by path.
     pub(super) progress: Mutex<HashMap<PathBuf, String>>,
 }
 

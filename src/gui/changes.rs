@@ -25,17 +25,17 @@ use crate::restore::{self, Job, Mode, Report, Undo, Watcher, When};
 use crate::types::Ino;
 use crate::wire::admin::counted;
 
-/// The most paths that the answer to a restore lists.
+/// The maximum number of paths in the response to a restore.
 const LINES_MAX: usize = 20;
 
 #[derive(serde::Deserialize)]
 pub(super) struct Change {
     path: String,
-    /// Of a rename: the new path, in the same folder.
+    /// For a rename: the new path, in the same folder.
     to: Option<String>,
-    /// Of a restore: the name of a snapshot; none for what was deleted.
+    /// For a restore: the name of a snapshot, or `None` to restore a deleted file.
     at: Option<String>,
-    /// Of a rollback: only report what it would do.
+    /// For a rollback: only report what it would do.
     #[serde(default)]
     dry_run: bool,
 }
@@ -62,12 +62,12 @@ pub(super) async fn rename(app: Shared, Json(change): Json<Change>) -> Answer {
     app.mounts.at(decode(&change.path), rename).await
 }
 
-/// Whether, and for how long, something could be put back if it were deleted.
+/// Says whether a path could be restored if it were deleted, and for how long.
 pub(super) async fn retention(app: Shared, params: Params) -> Answer {
     let tell = |target: &Target| {
         let (parent, name) = target.parent()?;
         let found = parent.metadata(name)?;
-        // A mount that is kept to a directory is not told.
+        // A mount that is restricted to a subtree does not learn this setting.
         let days = parent.number("", "user.okapifs.history").ok().flatten();
         let stood_s = SystemClock::new().now().seconds - found.ctime();
         Ok(Json(json!({ "sentence": restore::retention(days, found.is_dir(), stood_s) })))
@@ -90,8 +90,9 @@ pub(super) async fn delete(app: Shared, Json(change): Json<Change>) -> Answer {
     with_progress(&app, &change.path, delete).await
 }
 
-/// A volume has a history of its own, or none: what was promised for its parent does not hold there. And it would be emptied
-/// before it refuses to go.
+/// Refuses to delete a tree that contains a volume. A volume has its own history or none, so the
+/// retention that was promised for its parent does not apply. Also, the deletion would empty the
+/// volume before it failed to remove it.
 fn refuse_volumes(parent: &Dir, name: &OsStr) -> Result<(), Failure> {
     let volume = |below: &Path| parent.number(below, "user.okapifs.volume");
     let own = volume(Path::new(""))?;
@@ -113,14 +114,14 @@ fn refuse_volumes(parent: &Dir, name: &OsStr) -> Result<(), Failure> {
 
 pub(super) async fn restore(app: Shared, Json(Change { path, at, .. }): Json<Change>) -> Answer {
     let restore = move |target: &Target, tell: Tell<'_>| {
-        // A second click must not put back the version before.
+        // A second click must not restore an even older version.
         let (root, way) = target.find(None)?;
         if at.is_none() && if_there(root.metadata(way))?.is_some() {
             let why = format!("{} exists again: see its versions", target.path.display());
             return Err(Failure(StatusCode::CONFLICT, why));
         }
         let when = at.as_deref().map_or(When::Before, When::Snapshot);
-        // Who leaves the page still wants it back.
+        // The restore continues even if the user leaves the page.
         let watcher = Watcher { progress: &|step| tell(&step), is_ended: &AtomicBool::new(false) };
         let job =
             Job::new(&target.path, (when, Mode::Missing), &|path| target.open(path), watcher)?;
@@ -129,7 +130,7 @@ pub(super) async fn restore(app: Shared, Json(Change { path, at, .. }): Json<Cha
     with_progress(&app, &path, restore).await
 }
 
-/// Makes a folder what a snapshot shows.
+/// Rolls a folder back to a snapshot.
 pub(super) async fn rollback(app: Shared, Json(change): Json<Change>) -> Answer {
     let Change { path, at, dry_run, .. } = change;
     let at = at.ok_or_else(|| Failure::malformed("choose a snapshot to roll back to"))?;
@@ -174,7 +175,7 @@ fn told(report: &Report) -> Value {
     answer
 }
 
-/// How far a deletion or a restore of that path is.
+/// Reports the progress of a deletion or restore of the given path.
 pub(super) async fn progress(app: Shared, params: Params) -> Answer {
     Ok(Json(json!({ "sentence": app.progress.lock().get(&params.path()?) })))
 }

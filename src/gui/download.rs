@@ -45,14 +45,15 @@ pub(super) async fn file(
         }
         Ok(())
     };
-    // The thread goes on reading when the answer has begun.
+    // The thread keeps reading after the response has begun.
     tokio::select! {
         Err(failure) = app.mounts.at(path, read) => Err(failure),
         Ok(response) = is_open => Ok(response),
     }
 }
 
-/// Until all is sent, or nobody takes it. An error breaks the connection, so that no browser takes a part for the whole.
+/// Sends the range, unless the browser stops reading. A read error aborts the connection, so that
+/// the browser cannot mistake a partial file for a complete one.
 fn send(file: &File, range: Range<u64>, chunks: &mpsc::Sender<io::Result<Vec<u8>>>) {
     for offset in range.clone().step_by(CHUNK_BYTES as usize) {
         let mut chunk = vec![0; CHUNK_BYTES.min(range.end - offset) as usize];
@@ -65,7 +66,8 @@ fn send(file: &File, range: Range<u64>, chunks: &mpsc::Sender<io::Result<Vec<u8>
     }
 }
 
-/// Which bytes are sent: one range if that is asked of this very version, else all.
+/// Selects the bytes to send: a single range if one is requested for this version of the file, and
+/// otherwise the whole file.
 fn part(file: &Metadata, asked: &HeaderMap) -> (response::Builder, Range<u64>) {
     let size = file.len();
     let tag = format!("\"{:x}-{size:x}-{:x}.{:x}\"", file.ino(), file.ctime(), file.ctime_nsec());

@@ -14,12 +14,12 @@ use tokio::time::Instant;
 
 use super::machine::{Question, ThisMachine};
 
-/// How long a page waits for a new answer before it gets the old one.
+/// How long a page waits for a fresh reply before it gets the cached one.
 const FRESH_TIMEOUT: Duration = Duration::from_millis(150);
-/// The rest is so many times as long as the answer took ...
+/// The pause between queries, as a multiple of the time that the last query took.
 const REST_FACTOR: u32 = 9;
 const REST_MIN: Duration = Duration::from_secs(1);
-/// ... but no longer than this: it may have waited for an election, which cost nothing.
+/// The longest pause. A slow query may only have waited for an election, which causes no load.
 const REST_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Latest {
@@ -31,14 +31,14 @@ pub(super) struct Latest {
 #[derive(Default)]
 struct Known {
     answer: Option<(Value, Instant)>,
-    /// Why the last question was not answered.
+    /// Why the last query failed.
     trouble: Option<String>,
     asking_since: Option<Instant>,
     rests_until: Option<Instant>,
 }
 
 impl Known {
-    /// Whether the caller is the one to ask.
+    /// Returns true if a query is due, in which case the caller must send it.
     fn begin_asking(&mut self, now: Instant) -> bool {
         let is_due = self.asking_since.is_none() && self.rests_until <= Some(now);
         if is_due {
@@ -53,11 +53,12 @@ impl Latest {
         Arc::new(Self { host, question, known: Mutex::default() })
     }
 
-    /// The answer's fields, if there was one yet, with `age_s`, `waiting_s` and `trouble`.
+    /// Returns the fields of the latest reply, if there is one, plus `age_s`, `waiting_s` and
+    /// `trouble`.
     pub(super) async fn get(self: &Arc<Self>) -> Value {
         if self.known.lock().begin_asking(Instant::now()) {
             let asking = tokio::spawn(Arc::clone(self).ask());
-            // It goes on when it is late.
+            // The query continues in the background after the timeout.
             drop(tokio::time::timeout(FRESH_TIMEOUT, asking).await);
         }
         let known = self.known.lock();
@@ -68,7 +69,7 @@ impl Latest {
         told
     }
 
-    /// Something was changed: the next page is to see it.
+    /// Ends the pause after a change, so that the next poll sees the change.
     pub(super) fn expire(&self) {
         self.known.lock().rests_until = None;
     }

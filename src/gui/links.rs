@@ -15,16 +15,17 @@ use crate::env::system::run_socket::{self, Question, Responder};
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The user whose browser will open a link: after `sudo` that is not root.
+/// Returns the user whose browser will open a link. Under `sudo`, that user is not root.
 pub(crate) fn login_user() -> u32 {
     let user = |text: Option<String>| text?.trim().parse().ok().filter(|user| *user != u32::MAX);
     let logged_in = user(std::fs::read_to_string("/proc/self/loginuid").ok());
-    // Containers know no logins.
+    // Containers have no login UID.
     let sudoer = || user(std::env::var("SUDO_UID").ok()).filter(|_| getuid().is_root());
     logged_in.or_else(sudoer).unwrap_or(getuid().as_raw())
 }
 
-/// Answers until it is dropped. Who asks sends the number of the user whose link it is to be.
+/// Serves links until the result is dropped. A request contains the UID of the user who will own
+/// the link.
 pub(crate) fn give(
     dir: &NodeDir,
     link_for: impl Fn(u32) -> String + Clone + Send + 'static,
@@ -42,7 +43,7 @@ pub(crate) fn give(
     })
 }
 
-/// A new link for whoever has typed this command.
+/// Requests a new link for the user who ran this command.
 pub(crate) async fn get(dir: &NodeDir) -> anyhow::Result<String> {
     let asking = async {
         loop {

@@ -15,18 +15,20 @@ use crate::env::clock::timestamp;
 use crate::env::system::beneath::{Dir, PathError, if_there};
 use crate::restore::{self, Snapshot, Version};
 
-/// All names are read and sorted, but only of so many are the attributes looked at: each may be a question to the monitors.
+/// The number of entries per page. All names are read and sorted, but attributes are fetched for
+/// only this many, because each may need a query to the monitors.
 const PAGE_ENTRIES: usize = 200;
 
-/// Which of the entries are wanted.
+/// Selects the entries to list.
 struct Page {
-    /// What their names contain, in lower case.
+    /// A substring that the names must contain, in lower case.
     part: String,
     from: usize,
 }
 
 impl Page {
-    /// Folders come first. `describe` gives nothing for a name that is gone or closed to this user.
+    /// Builds the page, with folders first. An entry is omitted if `describe` finds that it is gone
+    /// or that this user may not access it.
     fn of(
         &self,
         mut names: Vec<(OsString, bool)>,
@@ -43,7 +45,7 @@ impl Page {
     }
 }
 
-/// What sorts `2` before `10`: each number has its length before it.
+/// Returns a sort key that puts `2` before `10`, by prefixing each number with its length.
 fn natural(name: &str) -> Vec<u8> {
     let mut key = Vec::with_capacity(name.len() + 4);
     for run in name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
@@ -101,7 +103,7 @@ fn gone(target: &Target, page: &Page) -> Result<Value, Failure> {
     })
 }
 
-/// Describes what has that name in the target, and is found by that way from `dir`.
+/// Describes the entry `name` of the target folder. `way` is the entry's path relative to `dir`.
 fn entry(target: &Target, name: &OsStr, dir: &Dir, way: &Path) -> Result<Value, PathError> {
     let found = dir.metadata(way)?;
     let (kind, leads_to) = match found.file_type() {
@@ -128,7 +130,7 @@ pub(super) async fn versions(app: Shared, params: Params) -> Answer {
     app.mounts.at(params.path()?, list).await
 }
 
-/// Those that show a folder, which may be gone.
+/// Lists the snapshots that contain a folder, which may have been deleted since.
 pub(super) async fn snapshots(app: Shared, params: Params) -> Answer {
     let told = |snapshot: Snapshot| {
         let (time, automatic) = (timestamp(snapshot.made).seconds, snapshot.is_automatic());

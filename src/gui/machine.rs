@@ -22,7 +22,8 @@ use crate::metrics::sample::samples;
 use crate::types::{Ino, ServerDuty, VolumeId};
 use crate::wire::admin::Request;
 
-/// How long connections to the monitors are used. So there are none while nobody looks, and new keys and addresses are taken up.
+/// How long a connection to the monitors is reused. With this limit an idle UI holds no
+/// connections, and picks up new keys and addresses.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
@@ -32,16 +33,16 @@ pub(crate) enum Question {
     Events {
         after: u64,
     },
-    /// May these servers be stopped?
+    /// Checks whether these servers can be stopped safely.
     Losses {
         servers: Vec<String>,
     },
-    /// Gives a server, or all of a machine, another duty.
+    /// Changes the duty of a server, or of all servers of a machine.
     SetDuty {
         name: String,
         duty: ServerDuty,
     },
-    /// Creates a snapshot of the volume with that directory, if the mount is of this cluster.
+    /// Creates a snapshot of the volume with that directory, if the mount belongs to this cluster.
     Snapshot {
         mount: PathBuf,
         directory: Ino,
@@ -59,7 +60,7 @@ pub(crate) struct Moved {
 pub(crate) struct ThisMachine {
     /// The client configuration directory, if this user may read one.
     keys: Option<PathBuf>,
-    /// A path in the mount that comes first.
+    /// A path inside the mount that is listed first.
     chosen: Option<PathBuf>,
     admin: Mutex<Weak<Admin>>,
 }
@@ -69,7 +70,7 @@ impl ThisMachine {
         Self { keys, chosen, admin: Mutex::default() }
     }
 
-    /// The node whose keys they are.
+    /// Returns the node that the client configuration belongs to, if any.
     pub(crate) fn node(&self) -> Option<NodeDir> {
         NodeDir::new(self.keys.as_ref()?.parent()?).ok().filter(NodeDir::has_agent)
     }
@@ -171,10 +172,10 @@ fn moved(pages: &[String]) -> BTreeMap<String, Moved> {
     mounts
 }
 
-/// As `status --json`, and in `says` the lines and tables of `status --long`.
+/// Returns the output of `status --json`, plus the lines and tables of `status --long` in `says`.
 async fn status(admin: &Admin) -> anyhow::Result<Value> {
     let status = admin.status().await?;
-    // A client that is kept to a directory is told the status alone.
+    // A client that is restricted to a subtree may query only the status.
     let outlook = admin.outlook(&[]).await.unwrap_or_else(|error| {
         log::debug!("there is no outlook: {error:#}");
         None
@@ -207,7 +208,7 @@ fn volumes(all: &[Volume]) -> Value {
     json!({ "volumes": all.iter().map(told).collect::<Value>(), "space": space })
 }
 
-/// What any user can know, by `getfattr` and `df`.
+/// Returns the status that any user can get with `getfattr` and `df`.
 fn status_by_mount(mount: &Path) -> anyhow::Result<Value> {
     let health = xattr::get(mount, "user.okapifs.health")?;
     let health = health.context("this mount runs an older release: it must be mounted again")?;

@@ -17,9 +17,10 @@ use crate::env::system::beneath::{Dir, PathError};
 use crate::restore::Place;
 
 const THREADS_MAX: usize = 16;
-/// How long a request waits for one of them.
+/// How long a request waits for a free thread.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// A browser that sends or takes nothing for so long is gone, and its thread is needed.
+/// A browser that sends or receives nothing for this long is considered gone, which frees its
+/// thread.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct Mounts {
@@ -32,7 +33,8 @@ impl Mounts {
         Self { host, threads: Arc::new(Semaphore::new(THREADS_MAX)) }
     }
 
-    /// Has work done at a path. Once begun it goes on, also when nobody waits for it any more.
+    /// Runs `work` for a path on a dedicated thread. Once started, the work continues even if the
+    /// caller stops waiting.
     pub(super) async fn at<T: Send + 'static>(
         &self,
         path: PathBuf,
@@ -47,7 +49,8 @@ impl Mounts {
         };
         let working = tokio::task::spawn_blocking(move || {
             let _taken = thread;
-            // Anew each time: it may have been mounted again, and what is open keeps `umount` from working.
+            // Opened for each request, because the filesystem may have been remounted, and an open
+            // descriptor would block `umount`.
             let root = Dir::open(&mountpoint)?;
             work(&Target { path: path.components().collect(), mountpoint, root })
         });
@@ -55,7 +58,7 @@ impl Mounts {
     }
 }
 
-/// The path that a request is about, and the only ways to get there.
+/// The path of a request. Its methods are the only way to access files, and cannot leave the mount.
 pub(super) struct Target {
     pub(super) path: PathBuf,
     pub(super) mountpoint: PathBuf,
@@ -68,12 +71,13 @@ impl Target {
         self.root.dir(self.below(path)?)
     }
 
-    /// The directory in which it has its name, and that name.
+    /// Returns the parent directory and the file name.
     pub(super) fn parent(&self) -> Result<(Dir, &OsStr), PathError> {
         self.root.parent_of(self.below(&self.path)?)
     }
 
-    /// A directory and the way from there to it, as it is or as a snapshot shows it.
+    /// Returns a directory and the target's path relative to it, either in the live tree or in a
+    /// snapshot.
     pub(super) fn find(&self, snapshot: Option<&str>) -> Result<(Dir, PathBuf), Failure> {
         let Some(name) = snapshot else {
             return Ok((self.root.dir("")?, self.below(&self.path)?.to_owned()));

@@ -25,13 +25,14 @@ pub(super) fn decode(text: &str) -> PathBuf {
     OsString::from_vec(percent_decode_str(text).collect()).into()
 }
 
-/// A name without what could make it look like another: control characters, and those that turn the direction of text.
+/// Returns a name for display. Control characters and text direction marks are replaced, because
+/// they could disguise one name as another.
 pub(super) fn readable(name: &OsStr) -> String {
     let turns = |c| matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     name.to_string_lossy().replace(|c: char| c.is_control() || turns(c), "\u{fffd}")
 }
 
-/// The query of a request. (axum's own would make text of the bytes.)
+/// The query string of a request. axum's own extractor would convert the bytes to text.
 pub(super) struct Params(String);
 
 impl<S: Sync> FromRequestParts<S> for Params {
@@ -60,7 +61,7 @@ impl Params {
         self.all(key).next().is_some()
     }
 
-    /// 0 where it is left out.
+    /// Parses a number. An omitted parameter counts as 0.
     pub(super) fn number<N: FromStr + Default>(&self, key: &str) -> Result<N, Failure> {
         let parsed = self.text(key).map_or(Ok(N::default()), |text| text.parse());
         parsed.map_err(|_| Failure::malformed(format!("write a number after {key}=")))

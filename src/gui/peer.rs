@@ -9,7 +9,7 @@ use axum::extract::connect_info::Connected;
 use axum::serve::IncomingStream;
 use tokio::net::{TcpListener, TcpStream};
 
-/// A socket of IPv6 can be connected to 127.0.0.1, too.
+/// An IPv6 socket can be connected to 127.0.0.1, too.
 const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// While other sockets come and go, a reader of the tables may miss a line.
 const ATTEMPTS: usize = 3;
@@ -30,11 +30,11 @@ fn owner(stream: &TcpStream) -> Option<u32> {
     let tables = TABLES.repeat(ATTEMPTS).into_iter().flat_map(File::open);
     let mut lines = tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok));
     let Peer(user) = lines.find_map(|line| listed(&line, theirs, ours))?;
-    // After a reset somebody else may have got that port.
+    // After a reset, another user may have taken that port.
     user.filter(|_| stream.peer_addr().is_ok())
 }
 
-/// What a line says, if it is that of the socket from `theirs` to `ours`.
+/// Parses a table line, if it describes the socket from `theirs` to `ours`.
 fn listed(line: &str, theirs: SocketAddr, ours: SocketAddr) -> Option<Peer> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [_, local, remote, state, _, _, _, user, _, inode, ..] = fields[..] else { return None };

@@ -25,12 +25,12 @@ use super::sessions::secret;
 use super::{assets, changes, cluster, download, listing, traffic, upload};
 use crate::env::clock::{Clock, SleeplessClock};
 
-/// The first that is free is taken, and any other after them.
+/// The server takes the first free port in this range, or any port if all are in use.
 const PORTS: Range<u16> = 7080..7100;
-/// With any port: `ssh -L` may lead here from another.
+/// The accepted host names. Any port is allowed, because `ssh -L` may forward from a different one.
 const OWN_NAMES: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
 
-/// Of every answer that has none of that name.
+/// Added to every response that does not set the same header itself.
 const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
@@ -60,7 +60,8 @@ impl Server {
                 bound => break bound?,
             }
         };
-        // Connections inherit it. Without it the body of an answer may wait 40 ms behind its head.
+        // Connections inherit this option. Without it, a response's body may lag 40 ms behind its
+        // headers.
         rustix::net::sockopt::set_tcp_nodelay(&listener, true)?;
         let app = Arc::new(App::new(Arc::new(host)));
         Ok(Self { app, address: listener.local_addr()?, listener })
@@ -70,7 +71,8 @@ impl Server {
         self.address
     }
 
-    /// What makes a new link for a user. Its code is in the fragment, which browsers send to nobody.
+    /// Returns a function that creates a login link for a user. The code is in the URL's fragment,
+    /// which browsers never send.
     pub(crate) fn links(&self) -> impl Fn(u32) -> String + Clone + Send + use<> {
         let (app, address) = (Arc::clone(&self.app), self.address);
         move |owner| {
@@ -157,7 +159,8 @@ async fn require_session(
     next: Next,
 ) -> Result<Response, Failure> {
     let is_admitted = user.is_some_and(|user| {
-        // Those of all other programs on 127.0.0.1 come along, and need not be text.
+        // The browser also sends the cookies of all other programs on 127.0.0.1, which need not be
+        // text.
         let lines = request.headers().get_all(header::COOKIE).into_iter();
         let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
         cookies

@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::crypto::random;
 
 const LINK_LIFETIME: Duration = Duration::from_secs(10 * 60);
-/// Of more links than this, and of more sessions, the oldest go.
+/// The maximum number of links, and of sessions. Beyond it, the oldest are dropped.
 const PASSES_MAX: usize = 256;
 
-/// 128 bits that nobody can guess, as text.
+/// Returns 128 unguessable bits as text.
 pub(super) fn secret() -> String {
     let mut bytes = [0; 16];
     random::fill(&mut bytes);
@@ -24,7 +24,8 @@ struct Pass {
 }
 
 impl Pass {
-    /// The user comes first: so nobody else learns anything from how long the secrets are compared.
+    /// The user is checked first, so that other users learn nothing from the timing of the secret's
+    /// comparison.
     fn fits(&self, secret: &str, user: u32) -> bool {
         (user == self.owner || user == 0) && self.secret == secret
     }
@@ -46,7 +47,8 @@ impl Sessions {
         Pass { secret: code.to_owned(), owner, made: now }.add_to(&mut self.links);
     }
 
-    /// Uses a link up, and begins the session with that cookie. Says whether it was good.
+    /// Consumes a link, and starts a session with that cookie. Returns false if the link is not
+    /// valid.
     pub(super) fn begin(&mut self, code: &str, user: u32, cookie: &str, now: Duration) -> bool {
         self.links.retain(|link| now < link.made + LINK_LIFETIME);
         let found = self.links.iter().position(|link| link.fits(code, user));

@@ -11,16 +11,17 @@ const STEPS_MAX: usize = 360;
 #[derive(Default)]
 pub(super) struct Traffic {
     totals: BTreeMap<String, Moved>,
-    /// Bytes of each step, the oldest first.
+    /// The bytes transferred in each step, oldest first.
     pub(super) steps: VecDeque<Moved>,
 }
 
 impl Traffic {
-    /// Takes what each mount has moved in all, a step later.
+    /// Adds a step, given each mount's current totals.
     pub(super) fn add(&mut self, totals: BTreeMap<String, Moved>) {
         let mut step = Moved::default();
         for (mount, now) in &totals {
-            // Of one that is new here it is not known when it did that; one that was started anew counts from zero.
+            // A newly seen mount adds nothing, because the time of its traffic is unknown. A
+            // restarted mount counts from zero.
             let was = self.totals.get(mount).unwrap_or(now);
             step.read += now.read.checked_sub(was.read).unwrap_or(now.read);
             step.written += now.written.checked_sub(was.written).unwrap_or(now.written);
@@ -28,7 +29,7 @@ impl Traffic {
         if self.steps.len() == STEPS_MAX {
             self.steps.pop_front();
         }
-        // Mounts tell nothing to other users: for them there is no traffic, rather than none.
+        // Mounts do not report to other users, who should see no data instead of zero traffic.
         if !totals.is_empty() || !self.steps.is_empty() {
             self.steps.push_back(step);
         }

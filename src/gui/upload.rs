@@ -27,7 +27,7 @@ pub(super) async fn file(app: Shared, params: Params, body: Body) -> Answer {
         let (parent, name) = target.parent()?;
         let old = match if_there(parent.metadata(name))? {
             None => None,
-            // As with `cp`: only who may write to it.
+            // As with `cp`, replacing a file requires permission to write to it.
             Some(old) if may_replace && old.is_file() => {
                 Some(parent.regular(name, OFlags::WRONLY)?)
             }
@@ -64,7 +64,8 @@ fn replace(parent: &Dir, name: &OsStr, old: &File, new: &File) -> Result<(), Pat
     renamed.or_else(|error| parent.remove_all(&beside, &|| {}).and(Err(error)))
 }
 
-/// Gives the new file the rights of the old one. Says whether a rename would leave nobody out: its owner, or its other names.
+/// Copies the old file's permissions to the new one. Returns true if a rename would neither change
+/// the ownership nor break a hard link.
 fn can_stand_in(old: &File, new: &File) -> io::Result<bool> {
     copy_rights(old, new)?;
     let (was, is) = (old.metadata()?, new.metadata()?);

@@ -42,10 +42,10 @@ pub(crate) fn start(
     }
     command.stdin(OwnedFd::from(connection)).stdout(Stdio::null());
     in_own_session(&mut command);
-    // Otherwise the guard would hold the mount's locks for a moment after the mount exits. That is
-    // tolerated if the kernel cannot prevent it.
+    // Inherited descriptors would let the guard hold the mount's locks for a moment after the mount
+    // exits. That is tolerated if the kernel cannot prevent it.
     //
-    // SAFETY: `inherit_nothing` may be called between fork and exec.
+    // SAFETY: `inherit_nothing` is async-signal-safe, so it may be called between fork and exec.
     unsafe {
         command.pre_exec(|| {
             inherit_nothing().ok();

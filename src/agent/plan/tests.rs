@@ -19,7 +19,7 @@ fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// A plan, its clock, and what it did.
+/// A plan with a simulated clock.
 struct Node {
     plan: Plan,
     now: Duration,
@@ -36,7 +36,7 @@ impl Node {
         Self { plan, now: Duration::ZERO }
     }
 
-    /// One that runs and works.
+    /// Returns a node with one unit that is up.
     fn running(name: &str) -> Self {
         let mut node = Self::new(&[name]);
         assert_eq!(node.tick(), [format!("{name}: start 1")]);
@@ -52,7 +52,7 @@ impl Node {
         actions.collect()
     }
 
-    /// Time passes, as an agent that is awake sees it.
+    /// Advances the clock with regular ticks, as for an agent that is not stalled.
     fn pass(&mut self, time: Duration) -> Vec<String> {
         let end = self.now + time;
         let mut done = Vec::new();
@@ -154,7 +154,7 @@ fn one_answer_is_enough_to_live() {
         assert!(node.pass(seconds(8)).is_empty());
         node.event("server-1", Event::Answered);
     }
-    // Long ago, but it was not asked since.
+    // The last answer is old, but no probe has been missed since.
     assert!(node.pass(seconds(100)).is_empty());
 }
 
@@ -193,7 +193,7 @@ fn what_was_unmounted_stays_so_until_somebody_asks() {
     assert_eq!(node.state("mount-a"), UnitState::Ended);
     node.plan.refresh(node.now);
     assert_eq!(node.tick(), ["mount-a: start 2"]);
-    // A server has no such end.
+    // A server is restarted even after a clean exit.
     let mut node = Node::running("server-1");
     node.event("server-1", Event::Died { orderly: true });
     assert_eq!(node.tick(), ["server-1: start 2"]);
@@ -286,14 +286,14 @@ fn a_start_beyond_what_the_agent_remembers_is_not_given_again() {
     assert_eq!(node.tick(), ["monitor-1: start 9"]);
 }
 
-/// A machine with one monitor, its agent, and two peers elsewhere that miss it; every step of each may come at
-/// any time, and the agent may die between any two of its own.
+/// A model of a machine with one monitor and its agent, and two remote peers that request restarts.
+/// Their steps interleave in any order, and the agent may die between any two of its own steps.
 struct Machines {
-    /// What the agent wrote down.
+    /// The start number that the agent has persisted.
     written: u64,
-    /// The processes that live, by number; there must never be two.
+    /// The start numbers of the live processes. There must never be two.
     alive: Vec<u64>,
-    /// All numbers that ever were a process's.
+    /// The start numbers of all processes so far.
     born: Vec<u64>,
     /// How often a process died.
     deaths: usize,
@@ -305,7 +305,7 @@ struct Machines {
 
 struct Agent {
     plan: Plan,
-    /// Written down and not started yet.
+    /// A start number that is persisted, but whose process is not started yet.
     underway: Option<u64>,
     to_start: Vec<u64>,
 }
@@ -314,13 +314,14 @@ struct Agent {
 enum Step {
     /// The monitor dies.
     Die,
-    /// The agent hears what happened.
+    /// The agent learns the process's state.
     Hear,
     /// A peer asks for a restart.
     Ask(usize),
-    /// A peer talks to the monitor, if it lives.
+    /// A peer talks to the monitor, if it is alive.
     See(usize),
-    /// The agent does one thing: write a number down, or start what is written down.
+    /// The agent takes one step: it persists a start number, or starts the process for a persisted
+    /// one.
     Act,
     /// The agent dies.
     Crash,
@@ -375,7 +376,7 @@ impl Machines {
         }
     }
 
-    /// As `Supervisor::act` does it: find what runs, write the number down, start.
+    /// Mirrors `Supervisor::act`: find the running process, persist the number, then start.
     fn act(&mut self) {
         let Some(agent) = &mut self.agent else { return };
         if let Some(start) = agent.underway.take() {
@@ -406,7 +407,7 @@ impl Machines {
         self.agent = Some(Agent { plan, underway: None, to_start: Vec::new() });
     }
 
-    /// Nothing happens any more but what the agent does.
+    /// Lets the agent run without further failures or requests.
     fn settle(&mut self) {
         for _ in 0..100 {
             for step in [Step::Recover, Step::Hear, Step::Act, Step::Act, Step::Pass] {
@@ -417,7 +418,8 @@ impl Machines {
 }
 
 impl Agent {
-    /// Whether the agent believes in a process that may have died: not in one that it is just starting.
+    /// Returns true if the agent tracks a process that may have died. A start in progress does not
+    /// count.
     fn has_process(&self) -> bool {
         let (_, state, ..) = self.plan.units().next().expect("one unit");
         let is_starting = self.underway.is_some() || !self.to_start.is_empty();

@@ -14,12 +14,12 @@ use crate::types::{ClusterId, Timestamp};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Notes its birth, says that it is ready, and does nothing.
+/// Records its start, writes its run file, and sleeps.
 const WORKS: &str = r#"echo "$4" >> $0.births; read -r stat < /proc/$$/stat; rest=${stat##*)}
     started=$(echo $rest | cut -d ' ' -f 20)
     echo "{\"pid\":$$,\"started\":$started,\"address\":\"nowhere:1\",\"start\":$4}" > $2.new
     mv $2.new $2; exec sleep 600"#;
-/// Is never ready.
+/// Never becomes ready.
 const STARTS: &str = "echo \"$4\" >> $0.births; exec sleep 600";
 const FAILS: &str = "echo \"$4\" >> $0.births; echo it is out of order >&2; exit 3";
 
@@ -75,7 +75,7 @@ impl Agent {
         let parts = Parts {
             node: Box::new(shells.clone()),
             starts: Starts::open(shells.dir.join("starts.json")).expect("readable"),
-            // Shells answer nobody, and are not to be killed for it.
+            // The scripts do not answer probes, and must not be killed for that.
             policy: Policy::Leave,
             credentials: Credentials::from_pem(pem.0, &pem.1, &pem.2).expect("usable"),
             notifier: Notifier::default(),
@@ -97,7 +97,7 @@ impl Agent {
         }
     }
 
-    /// As if it were killed: nothing more happens, and nobody is told.
+    /// Stops the agent as if it were killed, without any cleanup or notification.
     async fn crash(self) {
         self.task.abort();
         assert!(self.task.await.is_err_and(|error| error.is_cancelled()));
@@ -161,7 +161,7 @@ async fn an_agent_that_comes_back_finds_what_is_ready_and_what_is_not() {
             Some(Outcome::Already(1))
         );
         kill(dir.path());
-        // It is not its child, and is heard of all the same.
+        // The agent detects the exit although the process is not its child.
         agent.wait_for(UnitState::Ended).await;
         agent.handle.refresh().await.expect("it runs").expect("a node");
         let again = agent.wait_for(state).await;

@@ -37,7 +37,7 @@ pub(crate) struct Arguments {
 }
 
 impl Arguments {
-    /// The policy with what was named changed.
+    /// Returns the policy with the given options applied.
     pub(crate) fn change(&self, mut policy: ClientPolicy) -> anyhow::Result<ClientPolicy> {
         if self.ro || self.rw {
             policy.read_only = self.ro;
@@ -54,7 +54,7 @@ impl Arguments {
     }
 }
 
-/// A policy in a few words.
+/// Describes a policy in a few words.
 pub(crate) fn describe(policy: &ClientPolicy) -> String {
     let mut words = vec![if policy.read_only { "ro" } else { "rw" }.to_owned()];
     if !policy.subtree.is_empty() {
