@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Servers;
+use super::{Outdated, Servers};
 use crate::env::steady::Aging;
 use crate::types::{Epoch, ServerDuty, ServerId, ServerState, StorageClass, Timestamp};
 
@@ -16,8 +16,7 @@ impl Servers {
         if let Some(server) = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch)
         {
             (server.goodbye, server.entry.state) = (Some(time), ServerState::Down);
-            self.version += 1;
-            self.losses += 1;
+            self.revisions.bump(Outdated::Both);
         }
     }
 

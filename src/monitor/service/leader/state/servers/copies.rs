@@ -13,7 +13,7 @@
 //! has a pending order to delete it. So the copy is deleted if enough other shards remain without
 //! it.
 
-use super::{Server, Servers};
+use super::{Inventory, Server, Servers};
 use crate::types::{ServerId, ServerState, ShardIndex, StripeRecord};
 use crate::wire::shards::ShardId;
 
@@ -67,7 +67,7 @@ impl Servers {
     fn has(&self, id: ServerId, shard: ShardId) -> bool {
         self.servers.get(&id).is_some_and(|server| {
             server.entry.state != ServerState::Down
-                && !server.unlisted
+                && matches!(server.inventory, Inventory::Complete { .. })
                 && !server.missing.contains(&shard)
         })
     }

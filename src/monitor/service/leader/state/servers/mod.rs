@@ -47,12 +47,34 @@ const TERM_SHIFT: u32 = 32;
 #[derive(Debug)]
 pub(crate) struct Servers {
     volumes: Vec<VolumeEntry>,
-    version: u64,
     servers: BTreeMap<ServerId, Server>,
-    /// Rises whenever it is worth looking again for what is to be made anew.
-    losses: u64,
+    revisions: Revisions,
     /// What the histories of volumes hold, in bytes of their users: it gives way to new data.
     yielding: BTreeMap<VolumeId, u64>,
+}
+
+/// Counters that tell clients and the rebuild planner when their view is out of date.
+#[derive(Debug)]
+struct Revisions {
+    /// The version of the placement map.
+    version: u64,
+    /// Rises whenever the planner should look for shards to rebuild again.
+    losses: u64,
+}
+
+/// The views that a change makes out of date.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outdated {
+    Map,
+    Losses,
+    Both,
+}
+
+impl Revisions {
+    fn bump(&mut self, outdated: Outdated) {
+        self.version += u64::from(outdated != Outdated::Losses);
+        self.losses += u64::from(outdated != Outdated::Map);
+    }
 }
 
 /// A server that new data may be rebuilt on.
@@ -68,15 +90,49 @@ pub(crate) struct Host {
     pub(crate) usage: Usage,
 }
 
-/// What is known of a server's shards.
+/// How far a server is with listing all its shards for this leader.
+#[derive(Clone, Copy, Debug)]
+enum Inventory {
+    /// It has listed its shards from the first one up to `up_to`. Parts that it sent to an earlier
+    /// leader do not count.
+    Partial { up_to: ShardId, cause: Cause },
+    /// It finished the listing at this time.
+    Complete { at: Duration },
+}
+
+/// Why a server must list all its shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Holdings {
-    /// Nothing: it came just now, perhaps back with an empty disk.
-    Unknown,
-    /// The leader before this one may have known of some that are gone.
-    Presumed,
-    /// It has said what it has.
-    Listed,
+enum Cause {
+    /// It has just registered, perhaps with an empty disk. Its shards do not count yet.
+    Registered,
+    /// This leader is new. The shards count, although the previous leader may have known of losses.
+    NewLeader,
+    /// Its last listing is [`LIST_INTERVAL`] old.
+    Routine,
+}
+
+impl Inventory {
+    fn start(cause: Cause) -> Self {
+        Self::Partial { up_to: Listing::ALL.first(), cause }
+    }
+
+    /// Why the server is listing all its shards, or `None` if it has finished.
+    fn cause(self) -> Option<Cause> {
+        match self {
+            Self::Partial { cause, .. } => Some(cause),
+            Self::Complete { .. } => None,
+        }
+    }
+}
+
+/// Whether a server has sent this leader a heartbeat since it last registered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Contact {
+    Unheard,
+    /// `deletes` says whether the server obeys delete orders, according to its latest heartbeat.
+    Heard {
+        deletes: bool,
+    },
 }
 
 #[derive(Debug)]
@@ -89,12 +145,7 @@ struct Server {
     /// Its room for new data when the version of the map last changed for that.
     told_room: u64,
     heartbeat: Duration,
-    /// Whether it is to say what it has.
-    unlisted: bool,
-    /// How far it has said so, from the beginning. (What it began under another leader that one alone has heard.)
-    listed_up_to: ShardId,
-    holdings: Holdings,
-    listed_at: Duration,
+    inventory: Inventory,
     /// Parts of it that it is to list besides, by their first stripe, and the one after their last: what of them no
     /// stripe names now is garbage. None touches another.
     closed: BTreeMap<StripeId, StripeId>,
@@ -103,9 +154,8 @@ struct Server {
     held_up_to: Option<ShardId>,
     /// What its disk says, if it does not take writes.
     trouble: Option<String>,
-    /// Whether it deletes what it is told to, as its latest heartbeat says; `None` before one was heard.
-    deletes: Option<bool>,
-    /// An administrator wants it to.
+    contact: Contact,
+    /// An administrator has allowed it to delete, and it has not yet confirmed that it does.
     allow_deleting: bool,
     scrub: Scrubbed,
     serves_clients: bool,
@@ -121,30 +171,30 @@ impl Servers {
     /// The versions begin with the `term` of this leader, so that none returns: a client that knows a version
     /// from the leader before would take another map for the one it has.
     pub(crate) fn new(volumes: Vec<VolumeEntry>, term: u64) -> Self {
-        let (servers, yielding) = (BTreeMap::new(), BTreeMap::new());
-        Self { volumes, version: term << TERM_SHIFT, servers, losses: 0, yielding }
+        let revisions = Revisions { version: term << TERM_SHIFT, losses: 0 };
+        Self { volumes, servers: BTreeMap::new(), revisions, yielding: BTreeMap::new() }
     }
 
     /// These are the volumes now, by id.
     pub(crate) fn set_volumes(&mut self, volumes: Vec<VolumeEntry>) {
         if volumes != self.volumes {
             self.volumes = volumes;
-            self.version += 1;
+            self.revisions.bump(Outdated::Map);
         }
     }
 
     /// A server registered.
     pub(crate) fn registered(&mut self, id: ServerId, record: &records::Server, now: Duration) {
-        self.known(id, record, now);
-        if let Some(server) =
-            self.servers.get_mut(&id).filter(|server| server.entry.epoch == record.epoch)
-        {
-            server.holdings = Holdings::Unknown;
-        }
+        self.insert(id, record, Cause::Registered, now);
     }
 
-    /// A server is known from the replicated state. (Of two registrations that crossed the younger counts.)
+    /// A server is known from the replicated state.
     pub(crate) fn known(&mut self, id: ServerId, record: &records::Server, now: Duration) {
+        self.insert(id, record, Cause::NewLeader, now);
+    }
+
+    /// Starts tracking a server afresh. If two registrations cross, the later epoch wins.
+    fn insert(&mut self, id: ServerId, record: &records::Server, cause: Cause, now: Duration) {
         if self.servers.get(&id).is_some_and(|server| server.entry.epoch > record.epoch) {
             return;
         }
@@ -165,15 +215,12 @@ impl Servers {
             told_room: record.info.usage.room_bytes(),
             given_up: record.given_up,
             heartbeat: now,
-            unlisted: true,
-            listed_up_to: Listing::ALL.first(),
-            holdings: Holdings::Presumed,
-            listed_at: now,
+            inventory: Inventory::start(cause),
             closed: BTreeMap::new(),
             missing: BTreeSet::new(),
             held_up_to: None,
             trouble: None,
-            deletes: None,
+            contact: Contact::Unheard,
             allow_deleting: false,
             scrub: Scrubbed::default(),
             serves_clients: false,
@@ -181,15 +228,13 @@ impl Servers {
             goodbye: None,
         };
         self.servers.insert(id, server);
-        self.version += 1;
-        self.losses += 1;
+        self.revisions.bump(Outdated::Both);
     }
 
     /// A server is gone for good.
     pub(crate) fn removed(&mut self, id: ServerId) {
         self.servers.remove(&id);
-        self.version += 1;
-        self.losses += 1;
+        self.revisions.bump(Outdated::Both);
     }
 
     /// What a server is there for is another thing now.
@@ -199,8 +244,7 @@ impl Servers {
         {
             (*duty, *weight) = (changes.duty.unwrap_or(*duty), changes.weight.unwrap_or(*weight));
             *class = changes.class.unwrap_or(*class);
-            self.version += 1;
-            self.losses += 1;
+            self.revisions.bump(Outdated::Both);
         }
     }
 
@@ -209,7 +253,7 @@ impl Servers {
         if let Some(server) = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch)
         {
             (server.given_up, server.goodbye) = (true, None);
-            self.losses += 1;
+            self.revisions.bump(Outdated::Losses);
         }
     }
 
@@ -258,7 +302,7 @@ impl Servers {
 
     /// Rises when [`Self::absences`] tells of more than before, or there may be a better place for it.
     pub(crate) fn losses(&self) -> u64 {
-        self.losses
+        self.revisions.losses
     }
 
     /// All servers, as places for what is rebuilt.
@@ -266,7 +310,7 @@ impl Servers {
         let host = |server: &Server| Host {
             entry: server.entry.clone(),
             takes_data: server.takes_data(),
-            deletes: server.deletes != Some(false),
+            deletes: server.may_be_deleting(),
             is_missed: server.entry.state == ServerState::Down && !server.is_excused(),
             usage: server.usage,
         };
@@ -285,7 +329,7 @@ impl Servers {
     /// Whether a server says that it deletes what it is told to; whether it is to be told that it may after all.
     pub(crate) fn says_deletes(&mut self, id: ServerId, deletes: bool) -> bool {
         let Some(server) = self.servers.get_mut(&id) else { return false };
-        server.deletes = Some(deletes);
+        server.contact = Contact::Heard { deletes };
         server.allow_deleting &= !deletes;
         server.allow_deleting
     }
@@ -295,20 +339,21 @@ impl Servers {
     pub(crate) fn allow_deleting(&mut self, id: ServerId) -> Option<bool> {
         let up = |server: &&mut Server| server.entry.state == ServerState::Up;
         let server = self.servers.get_mut(&id).filter(up)?;
-        let deletes = server.deletes == Some(true);
+        let deletes = server.is_deleting();
         server.allow_deleting = !deletes;
         Some(deletes)
     }
 
     /// Whether a server deletes what it is told to, as far as it is known.
     pub(crate) fn deletes(&self, id: ServerId) -> bool {
-        self.servers.get(&id).is_none_or(|server| server.deletes != Some(false))
+        self.servers.get(&id).is_none_or(Server::may_be_deleting)
     }
 
     /// Servers that answer and have yet to say what they have.
     pub(crate) fn unlisted(&self) -> impl Iterator<Item = ServerId> {
         let unlisted = |server: &Server| {
-            server.holdings != Holdings::Listed && server.entry.state == ServerState::Up
+            matches!(server.inventory.cause(), Some(Cause::Registered | Cause::NewLeader))
+                && server.entry.state == ServerState::Up
         };
         self.servers.iter().filter(move |(_, server)| unlisted(server)).map(|(id, _)| *id)
     }
@@ -323,16 +368,13 @@ impl Servers {
     pub(crate) fn told_absent(&mut self, id: ServerId, absence: Absence) {
         let Some(server) = self.servers.get_mut(&id) else { return };
         // What is heard of the server itself is newer. (One that this leader has not heard is only taken for up.)
-        if server.entry.state == ServerState::Up && server.deletes.is_some() {
+        if server.is_up_and_heard() {
             return;
         }
-        let is_lost = absence == Absence::Lost;
-        server.absence = Some(absence);
-        if is_lost && server.entry.state != ServerState::Down {
-            server.entry.state = ServerState::Down;
-            self.version += 1;
-            self.losses += 1;
+        if absence == Absence::Lost {
+            server.set_state(ServerState::Down, &mut self.revisions);
         }
+        server.absence = Some(absence);
     }
 
     /// Why a server does not run, as its agent says.
@@ -366,22 +408,14 @@ impl Servers {
         (server.usage, server.entry.free_bytes) = (usage, usage.room_bytes());
         if is_news(server.told_room, usage.room_bytes()) {
             server.told_room = usage.room_bytes();
-            self.version += 1;
+            self.revisions.bump(Outdated::Map);
         }
         server.missing.extend(lost);
-        self.losses += u64::from(!lost.is_empty());
-        if server.entry.state != ServerState::Up {
-            server.entry.state = ServerState::Up;
-            self.version += 1;
-            self.losses += 1;
+        if !lost.is_empty() {
+            self.revisions.bump(Outdated::Losses);
         }
-        if !server.unlisted && now.saturating_sub(server.listed_at) >= LIST_INTERVAL {
-            (server.unlisted, server.listed_up_to) = (true, Listing::ALL.first());
-            server.closed.clear();
-        }
-        let next =
-            || server.closed.first_key_value().map(|(from, to)| Listing { from: *from, to: *to });
-        Some(if server.unlisted { Some(Listing::ALL) } else { next() })
+        server.set_state(ServerState::Up, &mut self.revisions);
+        Some(server.next_listing(now))
     }
 
     /// What is wrong with a server's disk now, as its heartbeat says. (Its state stays as it is: it can be read.
@@ -428,17 +462,11 @@ impl Servers {
         let Some(server) = known else { return };
         let known: BTreeSet<ShardId> = server.missing.extract_if(from..to, |_| true).collect();
         let missing: Vec<ShardId> = missing.into_iter().collect();
-        self.losses += u64::from(missing.iter().any(|shard| !known.contains(shard)));
+        if missing.iter().any(|shard| !known.contains(shard)) {
+            self.revisions.bump(Outdated::Losses);
+        }
         server.missing.extend(missing);
-        if !server.unlisted {
-            server.note_listed(from, to);
-        } else if from <= server.listed_up_to {
-            server.listed_up_to = server.listed_up_to.max(to);
-        }
-        if server.unlisted && server.listed_up_to >= Listing::ALL.end() {
-            (server.unlisted, server.listed_at) = (false, now);
-            server.holdings = Holdings::Listed;
-        }
+        server.note_listed(from, to, now);
     }
 
     /// The connection of a server is gone.
@@ -447,8 +475,7 @@ impl Servers {
             && server.entry.epoch == epoch
             && server.entry.state == ServerState::Up
         {
-            server.entry.state = ServerState::Suspect;
-            self.version += 1;
+            server.set_state(ServerState::Suspect, &mut self.revisions);
         }
     }
 
@@ -468,18 +495,16 @@ impl Servers {
                 ServerState::Up if silent > SUSPECT_TIMEOUT => ServerState::Suspect,
                 state => state,
             };
-            if state != server.entry.state {
-                server.entry.state = state;
-                self.version += 1;
-                self.losses += u64::from(state == ServerState::Down);
-            }
+            server.set_state(state, &mut self.revisions);
+            #[cfg(debug_assertions)]
+            server.check_invariants();
         }
     }
 
     /// Where new data may go.
     pub(crate) fn placement(&self) -> PlacementMap {
         PlacementMap {
-            version: self.version,
+            version: self.version(),
             volumes: self.volumes.clone(),
             servers: self.servers.values().map(|server| server.entry.clone()).collect(),
         }
@@ -487,7 +512,7 @@ impl Servers {
 
     /// Version of [`Self::placement`].
     pub(crate) fn version(&self) -> u64 {
-        self.version
+        self.revisions.version
     }
 
     /// All volumes, by id.
@@ -497,7 +522,7 @@ impl Servers {
 
     /// The servers that are up and delete what they are told to.
     pub(crate) fn deleting(&self) -> Vec<ServerId> {
-        let deletes = |server: &&Server| server.is_heard() && server.deletes == Some(true);
+        let deletes = |server: &&Server| server.is_up_and_heard() && server.is_deleting();
         self.servers.values().filter(deletes).map(|server| server.entry.id).collect()
     }
 
@@ -508,7 +533,7 @@ impl Servers {
 
     /// Whether a server has said anything since this monitor leads, or since it registered.
     pub(crate) fn is_heard(&self, id: ServerId) -> bool {
-        self.servers.get(&id).is_some_and(|server| server.deletes.is_some())
+        self.servers.get(&id).is_some_and(|server| server.contact != Contact::Unheard)
     }
 
     /// How full a server is.
@@ -528,7 +553,8 @@ impl Servers {
     /// have.
     pub(crate) fn absent(&self) -> BTreeSet<ServerId> {
         let is_absent = |server: &Server| {
-            server.entry.state != ServerState::Up || server.holdings == Holdings::Unknown
+            server.entry.state != ServerState::Up
+                || server.inventory.cause() == Some(Cause::Registered)
         };
         let absent = self.servers.iter().filter(|(_, server)| is_absent(server));
         absent.map(|(id, _)| *id).collect()
@@ -621,9 +647,26 @@ fn is_news(told: u64, room: u64) -> bool {
 }
 
 impl Server {
-    /// Whether it is up and has told this leader how it is.
-    fn is_heard(&self) -> bool {
-        self.entry.state == ServerState::Up && self.deletes.is_some()
+    /// A suspect server gets no new data, but nothing is rebuilt because of it.
+    fn set_state(&mut self, state: ServerState, revisions: &mut Revisions) {
+        if std::mem::replace(&mut self.entry.state, state) != state {
+            let is_suspect = state == ServerState::Suspect;
+            revisions.bump(if is_suspect { Outdated::Map } else { Outdated::Both });
+        }
+    }
+
+    fn is_up_and_heard(&self) -> bool {
+        self.entry.state == ServerState::Up && self.contact != Contact::Unheard
+    }
+
+    /// Whether it has confirmed that it obeys delete orders.
+    fn is_deleting(&self) -> bool {
+        self.contact == Contact::Heard { deletes: true }
+    }
+
+    /// Whether it has not reported that it refuses delete orders.
+    fn may_be_deleting(&self) -> bool {
+        self.contact != Contact::Heard { deletes: false }
     }
 
     /// Whether it may be down without being missed.
@@ -649,12 +692,42 @@ impl Server {
         self.closed.insert(from, to);
     }
 
-    /// It has listed these; the stripe at the end maybe only in part.
-    fn note_listed(&mut self, from: ShardId, to: ShardId) {
-        if let Some(end) = self.closed.remove(&from.stripe)
-            && to.stripe < end
-        {
-            self.closed.insert(to.stripe, end);
+    /// The range that it must list next, if any.
+    fn next_listing(&mut self, now: Duration) -> Option<Listing> {
+        match self.inventory {
+            Inventory::Partial { .. } => Some(Listing::ALL),
+            Inventory::Complete { at } if now.saturating_sub(at) >= LIST_INTERVAL => {
+                self.inventory = Inventory::start(Cause::Routine);
+                self.closed.clear();
+                Some(Listing::ALL)
+            }
+            Inventory::Complete { .. } => {
+                self.closed.first_key_value().map(|(&from, &to)| Listing { from, to })
+            }
+        }
+    }
+
+    /// It has listed the shards in `from..to`. The last stripe may be incomplete.
+    fn note_listed(&mut self, from: ShardId, to: ShardId, now: Duration) {
+        match &mut self.inventory {
+            Inventory::Partial { up_to, .. } if from > *up_to => {}
+            Inventory::Partial { up_to, .. } if to < Listing::ALL.end() => *up_to = to.max(*up_to),
+            Inventory::Partial { .. } => self.inventory = Inventory::Complete { at: now },
+            Inventory::Complete { .. } => {
+                if let Some(end) = self.closed.remove(&from.stripe).filter(|end| to.stripe < *end) {
+                    self.closed.insert(to.stripe, end);
+                }
+            }
+        }
+    }
+
+    #[cfg(debug_assertions)]
+    fn check_invariants(&self) {
+        let is_gone = self.goodbye.is_some() || self.absence == Some(Absence::Lost);
+        assert!(!is_gone || self.entry.state == ServerState::Down, "gone but not down: {self:?}");
+        assert!(!(self.allow_deleting && self.is_deleting()), "a stale permission: {self:?}");
+        if let Inventory::Partial { up_to, .. } = self.inventory {
+            assert!(up_to < Listing::ALL.end(), "a finished listing is still partial: {self:?}");
         }
     }
 }

@@ -85,7 +85,8 @@ impl Servers {
         let mut shortages = BTreeMap::new();
         for RoomKind { class, copies } in self.room_kinds() {
             // What servers have said to the leader before this one may be long ago.
-            let counts = |server: &Server| class.takes(server.entry.class) && server.is_heard();
+            let counts =
+                |server: &Server| class.takes(server.entry.class) && server.is_up_and_heard();
             let of = |bytes| raw_room(self.rooms(counts, bytes), usize::from(copies));
             let (capacity, room) = (of(|usage| usage.capacity_bytes), of(Usage::room_bytes));
             let counted = self.servers.values().filter(|server| counts(server));
