@@ -16,18 +16,33 @@ const SOON: Duration = Duration::from_secs(4);
 const HUNG: Duration = Duration::from_secs(40);
 
 pub(crate) const TESTS: &[Test] = &[
-    ("a_killed_server_serves_again_within_two_seconds", a_killed_server_serves_again),
+    (
+        "a_killed_server_serves_again_within_two_seconds",
+        a_killed_server_serves_again_within_two_seconds,
+    ),
     ("a_server_that_hangs_is_replaced", a_server_that_hangs_is_replaced),
-    ("a_killed_monitor_is_back_and_the_mount_goes_on", a_killed_monitor_is_back),
-    ("a_mount_that_hangs_or_dies_is_mounted_again", a_mount_that_hangs_or_dies),
-    ("nothing_is_written_beneath_a_mount_that_died", nothing_is_written_beneath),
-    ("a_mount_that_dies_while_pages_are_read_ends_nobody", a_mount_that_dies_while_pages_are_read),
-    ("what_lies_beneath_a_mount_does_not_keep_it_away", what_lies_beneath),
-    ("an_agent_adopts_what_its_predecessor_left", an_agent_adopts),
-    ("what_fails_again_and_again_is_tried_slowly_and_reported", what_fails_is_reported),
+    (
+        "a_killed_monitor_is_back_and_the_mount_goes_on",
+        a_killed_monitor_is_back_and_the_mount_goes_on,
+    ),
+    ("a_mount_that_hangs_or_dies_is_mounted_again", a_mount_that_hangs_or_dies_is_mounted_again),
+    ("nothing_is_written_beneath_a_mount_that_died", nothing_is_written_beneath_a_mount_that_died),
+    (
+        "a_mount_that_dies_while_pages_are_read_ends_nobody",
+        a_mount_that_dies_while_pages_are_read_ends_nobody,
+    ),
+    (
+        "what_lies_beneath_a_mount_does_not_keep_it_away",
+        what_lies_beneath_a_mount_does_not_keep_it_away,
+    ),
+    ("an_agent_adopts_what_its_predecessor_left", an_agent_adopts_what_its_predecessor_left),
+    (
+        "what_fails_again_and_again_is_tried_slowly_and_reported",
+        what_fails_again_and_again_is_tried_slowly_and_reported,
+    ),
     ("a_typing_mistake_stops_only_what_it_is_in", a_typing_mistake_stops_only_what_it_is_in),
-    ("one_agent_a_directory_and_nothing_after_down", one_agent_a_directory),
-    ("in_the_foreground_it_ends_with_its_command", in_the_foreground),
+    ("one_agent_a_directory_and_nothing_after_down", one_agent_a_directory_and_nothing_after_down),
+    ("in_the_foreground_it_ends_with_its_command", in_the_foreground_it_ends_with_its_command),
 ];
 
 /// Waits until a unit works under that start.
@@ -43,7 +58,7 @@ fn wait_start(cluster: &Cluster, name: &str, start: u64, at_most: Duration) -> V
     })
 }
 
-fn a_killed_server_serves_again() {
+fn a_killed_server_serves_again_within_two_seconds() {
     let cluster = Cluster::supervised(3, 2, 1);
     let content = vec![7; 3 << 20];
     fs::write(cluster.mnt().join("file"), &content).expect("written");
@@ -69,7 +84,7 @@ fn a_server_that_hangs_is_replaced() {
     cluster.assert_clean();
 }
 
-fn a_killed_monitor_is_back() {
+fn a_killed_monitor_is_back_and_the_mount_goes_on() {
     let cluster = Cluster::supervised(3, 2, 1);
     let file = cluster.mnt().join("file");
     fs::write(&file, "before").expect("written");
@@ -91,7 +106,7 @@ fn a_killed_monitor_is_back() {
 }
 
 /// Programs go on writing while the next one waits for the monitors, and the disk beneath is not what they mean.
-fn nothing_is_written_beneath() {
+fn nothing_is_written_beneath_a_mount_that_died() {
     let cluster = Cluster::supervised(3, 2, 1);
     let (monitor, mount) = (cluster.unit_pid("monitor-1"), cluster.mount_pid(0));
     send(monitor, libc::SIGSTOP);
@@ -107,7 +122,7 @@ fn nothing_is_written_beneath() {
     cluster.assert_clean();
 }
 
-fn a_mount_that_hangs_or_dies() {
+fn a_mount_that_hangs_or_dies_is_mounted_again() {
     let cluster = Cluster::supervised(3, 2, 1);
     let file = cluster.mnt().join("file");
     fs::write(&file, "content").expect("written");
@@ -137,7 +152,7 @@ fn a_mount_that_hangs_or_dies() {
 
 /// One that has the kernel forget pages that are just being read cannot even die by itself: who reads them waits for an
 /// answer, and it for who reads them.
-fn a_mount_that_dies_while_pages_are_read() {
+fn a_mount_that_dies_while_pages_are_read_ends_nobody() {
     let mut cluster = Cluster::new(3, 2, 1);
     let elsewhere = cluster.add_mount();
     let mut file = File::create(elsewhere.join("file")).expect("made");
@@ -172,7 +187,7 @@ fn waits_in(pid: u32, function: &str) -> bool {
     })
 }
 
-fn what_lies_beneath() {
+fn what_lies_beneath_a_mount_does_not_keep_it_away() {
     let cluster = Cluster::supervised(3, 2, 1);
     fs::write(cluster.mnt().join("file"), "content").expect("written");
     cluster.down();
@@ -185,7 +200,7 @@ fn what_lies_beneath() {
     assert_eq!(fs::read_to_string(cluster.mnt().join("early")).expect("beneath"), "early");
 }
 
-fn an_agent_adopts() {
+fn an_agent_adopts_what_its_predecessor_left() {
     let cluster = Cluster::supervised(3, 2, 1);
     let units = ["monitor-1", "server-1", "server-2", "server-3", "mount-", "janitor", "gui"];
     // `up` does not wait for them.
@@ -212,7 +227,7 @@ fn an_agent_adopts() {
     cluster.assert_clean();
 }
 
-fn what_fails_is_reported() {
+fn what_fails_again_and_again_is_tried_slowly_and_reported() {
     let cluster = Cluster::supervised(3, 2, 1);
     let file = cluster.root().join("server-2/server.toml");
     let right = fs::read_to_string(&file).expect("read");
@@ -264,7 +279,7 @@ fn a_typing_mistake_stops_only_what_it_is_in() {
     cluster.assert_clean();
 }
 
-fn one_agent_a_directory() {
+fn one_agent_a_directory_and_nothing_after_down() {
     let cluster = Cluster::supervised(3, 2, 1);
     let output = Command::new(OKAPIFS).arg("agent").arg(cluster.root()).output();
     let said = text(&output.expect("the program can be run"));
@@ -278,7 +293,7 @@ fn one_agent_a_directory() {
     cluster.assert_clean();
 }
 
-fn in_the_foreground() {
+fn in_the_foreground_it_ends_with_its_command() {
     let cluster = Cluster::supervised(3, 2, 1);
     fs::write(cluster.mnt().join("file"), "content").expect("written");
     cluster.down();

@@ -16,7 +16,10 @@ pub(crate) const TESTS: &[Test] = &[
     ("nonsense_is_refused_with_a_sentence", nonsense_is_refused_with_a_sentence),
     ("a_cluster_is_made_by_hand", a_cluster_is_made_by_hand),
     ("a_running_cluster_is_not_harmed", a_running_cluster_is_not_harmed),
-    ("a_monitor_that_could_break_its_word_is_refused", a_monitor_that_could_break_its_word),
+    (
+        "a_monitor_that_could_break_its_word_is_refused",
+        a_monitor_that_could_break_its_word_is_refused,
+    ),
     ("machines_join_with_tokens", machines_join_with_tokens),
     ("a_client_is_kept_to_what_it_may_do", a_client_is_kept_to_what_it_may_do),
     ("who_names_no_cluster_gets_the_only_one", who_names_no_cluster_gets_the_only_one),
@@ -189,7 +192,7 @@ fn a_running_cluster_is_not_harmed() {
 
 /// One that runs already, one of another cluster, one whose disk was wiped: the others go on, and another takes its
 /// place.
-fn a_monitor_that_could_break_its_word() {
+fn a_monitor_that_could_break_its_word_is_refused() {
     let cluster = Cluster::of_monitors(3);
     let path = |name: &str| cluster.scratch().join(name).display().to_string();
     let root = cluster.root().display().to_string();

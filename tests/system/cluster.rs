@@ -24,7 +24,10 @@ pub(crate) const TESTS: &[Test] = &[
     ("programs_go_on_while_leaders_are_killed", programs_go_on_while_leaders_are_killed),
     ("programs_go_on_while_leaders_hang", programs_go_on_while_leaders_hang),
     ("whatever_is_killed_comes_back", whatever_is_killed_comes_back),
-    ("a_mount_goes_on_with_monitors_that_came_later", a_mount_goes_on_with_monitors),
+    (
+        "a_mount_goes_on_with_monitors_that_came_later",
+        a_mount_goes_on_with_monitors_that_came_later,
+    ),
     ("monitors_whose_disks_are_full_end_nobody", monitors_whose_disks_are_full_end_nobody),
 ];
 
@@ -110,7 +113,7 @@ fn whatever_is_killed_comes_back() {
 }
 
 /// It began when there was one, which is gone for good then.
-fn a_mount_goes_on_with_monitors() {
+fn a_mount_goes_on_with_monitors_that_came_later() {
     let cluster = Cluster::supervised(3, 2, 1);
     let root = cluster.root().display().to_string();
     let file = cluster.mnt().join("file");

@@ -21,11 +21,14 @@ const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const BLOCK: usize = 4096;
 
 pub(crate) const TESTS: &[Test] = &[
-    ("all_that_rots_is_found_and_made_anew", all_that_rots),
-    ("what_all_servers_have_lost_some_of_is_made_anew", what_all_servers_have_lost_some_of),
+    ("all_that_rots_is_found_and_made_anew", all_that_rots_is_found_and_made_anew),
+    (
+        "what_all_servers_have_lost_some_of_is_made_anew",
+        what_all_servers_have_lost_some_of_is_made_anew,
+    ),
     ("a_disk_that_takes_no_writes_is_read", a_disk_that_takes_no_writes_is_read),
-    ("what_dies_in_the_middle_leaves_nothing", what_dies_in_the_middle),
-    ("monitors_from_an_older_backup_delete_nothing", monitors_from_an_older_backup),
+    ("what_dies_in_the_middle_leaves_nothing", what_dies_in_the_middle_leaves_nothing),
+    ("monitors_from_an_older_backup_delete_nothing", monitors_from_an_older_backup_delete_nothing),
 ];
 
 /// So filesystems become when their disk fails, and then their shards may be those that are needed.
@@ -51,7 +54,7 @@ fn a_disk_that_takes_no_writes_is_read() {
 
 /// One shard of every stripe is damaged, in all ways that a disk knows; all of them are named, no wrong byte is read, and
 /// all are made anew.
-fn all_that_rots() {
+fn all_that_rots_is_found_and_made_anew() {
     let mut cluster = Cluster::new(3, 2, 1);
     let elsewhere = cluster.add_mount();
     // It would move what is damaged here. (With another mount it is started again.)
@@ -101,7 +104,7 @@ fn all_that_rots() {
 }
 
 /// No shard of a stripe is whole, but each lacks another block: nothing is lost.
-fn what_all_servers_have_lost_some_of() {
+fn what_all_servers_have_lost_some_of_is_made_anew() {
     let mut cluster = Cluster::new(3, 2, 1);
     let elsewhere = cluster.add_mount();
     send(cluster.unit_pid("janitor"), libc::SIGKILL);
@@ -199,7 +202,7 @@ fn images(path: &Path) -> Vec<(u64, Image)> {
 
 /// Mounts and servers are killed while files are written and synced. What was synced is there, and of what was not nothing
 /// is left on any disk.
-fn what_dies_in_the_middle() {
+fn what_dies_in_the_middle_leaves_nothing() {
     let mut cluster = Cluster::supervised(3, 2, 1);
     let victim = cluster.add_mount();
     cluster.without_history();
@@ -256,7 +259,7 @@ fn used(cluster: &Cluster) -> u64 {
 
 /// The monitor's directory is put back to what it was before files were written, while everything else goes on: it does not
 /// know their stripes, and gives their numbers to no other.
-fn monitors_from_an_older_backup() {
+fn monitors_from_an_older_backup_delete_nothing() {
     let mut cluster = Cluster::supervised(3, 2, 1);
     let elsewhere = cluster.add_mount();
     let mut random = Random::new(3);

@@ -14,10 +14,22 @@ use crate::common::runner::Test;
 use crate::common::wait_for;
 
 pub(crate) const TESTS: &[Test] = &[
-    ("a_run_of_removals_and_renames_waits_for_nobody", a_run_waits_for_nobody),
-    ("the_directories_of_a_removed_tree_are_held_many_at_a_time", directories_are_held_ahead),
-    ("what_is_removed_in_a_run_stays_for_who_uses_it", what_is_removed_stays_for_who_uses_it),
-    ("where_others_look_each_removal_is_safe_at_once", where_others_look_each_removal_is_safe),
+    (
+        "a_run_of_removals_and_renames_waits_for_nobody",
+        a_run_of_removals_and_renames_waits_for_nobody,
+    ),
+    (
+        "the_directories_of_a_removed_tree_are_held_many_at_a_time",
+        the_directories_of_a_removed_tree_are_held_many_at_a_time,
+    ),
+    (
+        "what_is_removed_in_a_run_stays_for_who_uses_it",
+        what_is_removed_in_a_run_stays_for_who_uses_it,
+    ),
+    (
+        "where_others_look_each_removal_is_safe_at_once",
+        where_others_look_each_removal_is_safe_at_once,
+    ),
     ("a_mount_that_slept_removes_nothing_of_others", a_mount_that_slept_removes_nothing_of_others),
     ("a_run_goes_on_while_leaders_die", a_run_goes_on_while_leaders_die),
     ("a_killed_mount_has_removed_without_a_gap", a_killed_mount_has_removed_without_a_gap),
@@ -51,7 +63,7 @@ fn calls(mount: &Path, work: impl FnOnce()) -> u64 {
     count(mount, "monitor_calls ") - before
 }
 
-fn a_run_waits_for_nobody() {
+fn a_run_of_removals_and_renames_waits_for_nobody() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (dir, two) = (fill(&cluster, FILES), cluster.add_mount());
     let look = "find d -printf '%p %i %n %s %T@ %C@\n' | sort";
@@ -85,7 +97,7 @@ fn a_run_waits_for_nobody() {
     cluster.assert_clean();
 }
 
-fn directories_are_held_ahead() {
+fn the_directories_of_a_removed_tree_are_held_many_at_a_time() {
     let (mut cluster, dirs) = (Cluster::new(3, 2, 1), 200);
     let make = format!("for d in $(seq -f t/%g {dirs}); do mkdir -p $d; touch $d/1 $d/2; done");
     shell(&cluster.mnt(), &format!("{make}; mkdir t/a t/b; touch t/a/1 t/b/1; ln t/a/1 link"));
@@ -106,7 +118,7 @@ fn directories_are_held_ahead() {
     cluster.assert_clean();
 }
 
-fn what_is_removed_stays_for_who_uses_it() {
+fn what_is_removed_in_a_run_stays_for_who_uses_it() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (dir, two) = (fill(&cluster, 200), cluster.add_mount());
     fs::rename(dir.join("199"), cluster.mnt().join("f")).expect("moved");
@@ -135,7 +147,7 @@ fn what_is_removed_stays_for_who_uses_it() {
 }
 
 /// Hosts that claim jobs by renaming or removing them all know the directory.
-fn where_others_look_each_removal_is_safe() {
+fn where_others_look_each_removal_is_safe_at_once() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (dir, two) = (fill(&cluster, 100), cluster.add_mount());
     shell(&two, "ls d");

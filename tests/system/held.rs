@@ -25,7 +25,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("a_killed_mount_loses_only_its_last_names", a_killed_mount_loses_only_its_last_names),
     ("synced_names_and_lone_lock_files_are_safe", synced_names_and_lone_lock_files_are_safe),
     ("what_is_moved_in_stays_open_elsewhere", what_is_moved_in_stays_open_elsewhere),
-    ("a_killed_move_is_not_overtaken_by_a_removal", a_killed_move_is_not_overtaken),
+    ("a_killed_move_is_not_overtaken_by_a_removal", a_killed_move_is_not_overtaken_by_a_removal),
     ("commands_know_what_was_just_made", commands_know_what_was_just_made),
     ("a_listing_ends_beside_who_makes_files", a_listing_ends_beside_who_makes_files),
 ];
@@ -243,7 +243,7 @@ fn what_is_moved_in_stays_open_elsewhere() {
 }
 
 /// The kernel lets go of the directories when `mv` is killed, although its change is still on its way.
-fn a_killed_move_is_not_overtaken() {
+fn a_killed_move_is_not_overtaken_by_a_removal() {
     let (cluster, one, two) = two_mounts();
     shell(&two, "mkdir e && ls e");
     let other = cluster.mount_pid(1);

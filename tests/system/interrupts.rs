@@ -30,7 +30,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("reads_that_wait_for_servers_can_be_killed", reads_that_wait_for_servers_can_be_killed),
     ("closing_waits_only_where_it_was_asked_to", closing_waits_only_where_it_was_asked_to),
     ("what_the_killed_did_is_seen", what_the_killed_did_is_seen),
-    ("what_is_closed_while_it_is_removed_is_freed", what_is_closed_while_it_is_removed),
+    ("what_is_closed_while_it_is_removed_is_freed", what_is_closed_while_it_is_removed_is_freed),
     ("what_the_killed_had_opened_is_closed", what_the_killed_had_opened_is_closed),
 ];
 
@@ -450,7 +450,7 @@ fn what_the_killed_had_opened_is_closed() {
 }
 
 /// A mount says a moment after a file was closed that it was; the file may be losing its last name right then.
-fn what_is_closed_while_it_is_removed() {
+fn what_is_closed_while_it_is_removed_is_freed() {
     let cluster = Cluster::new(3, 2, 1);
     let empty = inodes_used(&cluster.mnt());
     thread::scope(|scope| {

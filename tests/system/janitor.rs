@@ -19,9 +19,12 @@ const BLOCK: usize = 4096;
 const SOON: Duration = Duration::from_secs(300);
 
 pub(crate) const TESTS: &[Test] = &[
-    ("what_was_written_without_a_server_is_widened", what_was_written_without_a_server),
-    ("random_overwrites_take_bounded_room_and_are_read_fast", random_overwrites),
-    ("another_width_is_that_of_old_data_soon", another_width),
+    ("what_was_written_without_a_server_is_widened", what_was_written_without_a_server_is_widened),
+    (
+        "random_overwrites_take_bounded_room_and_are_read_fast",
+        random_overwrites_take_bounded_room_and_are_read_fast,
+    ),
+    ("another_width_is_that_of_old_data_soon", another_width_is_that_of_old_data_soon),
 ];
 
 /// How a file lies: how many extents it has, and the width of each of its stripes.
@@ -41,7 +44,7 @@ fn wait_for_width(file: &Path, width: &str) {
     });
 }
 
-fn what_was_written_without_a_server() {
+fn what_was_written_without_a_server_is_widened() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.signal_server("server-3", libc::SIGKILL);
     cluster.wait_server("server-3", false);
@@ -66,7 +69,7 @@ fn what_was_written_without_a_server() {
     cluster.assert_clean();
 }
 
-fn another_width() {
+fn another_width_is_that_of_old_data_soon() {
     let cluster = Cluster::new(3, 2, 1);
     let content = Random::new(2).bytes(10 * MIB);
     let file = cluster.mnt().join("file");
@@ -107,7 +110,7 @@ fn read_anew(cluster: &mut Cluster, name: &str) -> (Vec<u8>, Duration) {
     (content, since.elapsed())
 }
 
-fn random_overwrites() {
+fn random_overwrites_take_bounded_room_and_are_read_fast() {
     let (size, time) = match long() {
         true => (256 * MIB, Duration::from_secs(600)),
         false => (16 * MIB, Duration::from_secs(4)),

@@ -27,16 +27,25 @@ const RECORD: usize = 8192;
 pub(crate) const TESTS: &[Test] = &[
     ("a_second_look_asks_nobody", a_second_look_asks_nobody),
     ("a_change_is_one_message", a_change_is_one_message),
-    ("attributes_of_new_files_go_with_their_content", attributes_go_with_the_content),
+    (
+        "attributes_of_new_files_go_with_their_content",
+        attributes_of_new_files_go_with_their_content,
+    ),
     ("small_files_are_fetched_together", small_files_are_fetched_together),
     ("attributes_and_maps_are_fetched_ahead", attributes_and_maps_are_fetched_ahead),
-    ("the_next_files_of_a_listing_are_fetched_ahead", the_next_files_of_a_listing_are_fetched),
+    (
+        "the_next_files_of_a_listing_are_fetched_ahead",
+        the_next_files_of_a_listing_are_fetched_ahead,
+    ),
     ("a_long_read_fetches_each_byte_once", a_long_read_fetches_each_byte_once),
     ("what_one_changes_the_other_sees_at_once", what_one_changes_the_other_sees_at_once),
     ("a_mapping_shows_what_was_written_elsewhere", a_mapping_shows_what_was_written_elsewhere),
     ("who_removes_a_file_may_go_on_to_read_it", who_removes_a_file_may_go_on_to_read_it),
     ("a_removed_file_lives_on_where_it_is_open", a_removed_file_lives_on_where_it_is_open),
-    ("who_works_in_a_directory_still_knows_its_name", who_works_in_a_directory),
+    (
+        "who_works_in_a_directory_still_knows_its_name",
+        who_works_in_a_directory_still_knows_its_name,
+    ),
     ("tail_follows_the_other_mount", tail_follows_the_other_mount),
     ("two_mounts_work_in_one_directory", two_mounts_work_in_one_directory),
     ("two_mounts_begin_in_new_directories", two_mounts_begin_in_new_directories),
@@ -157,7 +166,7 @@ fn attributes_and_maps_are_fetched_ahead() {
     assert!(sent < files / 4, "{sent} messages for {files} files");
 }
 
-fn the_next_files_of_a_listing_are_fetched() {
+fn the_next_files_of_a_listing_are_fetched_ahead() {
     let (cluster, one, two) = two_mounts();
     // Each file stays in a stripe of its own: none comes as a neighbour.
     let janitor = cluster.unit_pid("janitor");
@@ -180,7 +189,7 @@ fn the_next_files_of_a_listing_are_fetched() {
     assert_eq!(past, names.join("\n") + "\n");
 }
 
-fn attributes_go_with_the_content() {
+fn attributes_of_new_files_go_with_their_content() {
     let (cluster, one, two) = two_mounts();
     let count = 100;
     let make = format!("for n in $(seq {count}); do echo $n > $n; done");
@@ -324,7 +333,7 @@ fn who_removes_a_file_may_go_on_to_read_it() {
 }
 
 /// getcwd(2) is answered by the kernel alone, from what it believes.
-fn who_works_in_a_directory() {
+fn who_works_in_a_directory_still_knows_its_name() {
     let (_cluster, one, two) = two_mounts();
     fs::create_dir(one.join("d")).expect("made");
     let mut program = Command::new("sh")

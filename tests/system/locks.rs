@@ -20,9 +20,15 @@ const SOON: Duration = Duration::from_secs(10);
 
 pub(crate) const TESTS: &[Test] = &[
     ("locks_of_one_mount_hold_on_the_other", locks_of_one_mount_hold_on_the_other),
-    ("locks_outlive_leaders_and_end_with_their_mount", locks_outlive_leaders),
-    ("who_has_closed_a_file_has_no_lock_on_it", who_has_closed_a_file_has_no_lock),
-    ("a_program_that_waits_can_be_killed_while_nobody_answers", killed_while_nobody_answers),
+    (
+        "locks_outlive_leaders_and_end_with_their_mount",
+        locks_outlive_leaders_and_end_with_their_mount,
+    ),
+    ("who_has_closed_a_file_has_no_lock_on_it", who_has_closed_a_file_has_no_lock_on_it),
+    (
+        "a_program_that_waits_can_be_killed_while_nobody_answers",
+        a_program_that_waits_can_be_killed_while_nobody_answers,
+    ),
 ];
 
 fn locks_of_one_mount_hold_on_the_other() {
@@ -217,7 +223,7 @@ fn counting_loses_nothing(paths: [&Path; 2], steps: usize, meanwhile: impl FnOnc
     assert_eq!(text, "1".repeat(4 * steps));
 }
 
-fn locks_outlive_leaders() {
+fn locks_outlive_leaders_and_end_with_their_mount() {
     let mut cluster = Cluster::of_monitors(3);
     let mounts = [cluster.mnt(), cluster.add_mount()];
     let [here, there] = mounts.each_ref().map(|mount| open(&mount.join("file")));
@@ -297,7 +303,7 @@ pub(crate) fn close_and_lock(one: &Path, two: &Path) {
 }
 
 /// Whoever has closed a file, or has ended, may tell others, on whichever mount: they are not refused.
-fn who_has_closed_a_file_has_no_lock() {
+fn who_has_closed_a_file_has_no_lock_on_it() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (one, two) = (cluster.mnt().join("file"), cluster.add_mount().join("file"));
     std::fs::write(&two, vec![7; 4 << 20]).expect("written");
@@ -327,7 +333,7 @@ fn who_has_closed_a_file_has_no_lock() {
     flock(&other, exclusive).expect("the dead hold nothing");
 }
 
-fn killed_while_nobody_answers() {
+fn a_program_that_waits_can_be_killed_while_nobody_answers() {
     let cluster = Cluster::new(3, 2, 1);
     let path = cluster.mnt().join("file");
     let file = open(&path);

@@ -31,8 +31,11 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     ("space_comes_back", space_comes_back),
     ("mount_and_fstab_work", mount_and_fstab_work),
-    ("a_mount_without_an_agent_is_back_when_it_was_killed", a_mount_without_an_agent_is_back),
-    ("bg_keeps_the_place_until_the_cluster_is_back", bg_keeps_the_place),
+    (
+        "a_mount_without_an_agent_is_back_when_it_was_killed",
+        a_mount_without_an_agent_is_back_when_it_was_killed,
+    ),
+    ("bg_keeps_the_place_until_the_cluster_is_back", bg_keeps_the_place_until_the_cluster_is_back),
     ("what_up_has_mounted_is_seen", what_up_has_mounted_is_seen),
     ("whoever_unmounts_waits_for_no_cluster", whoever_unmounts_waits_for_no_cluster),
     ("nobody_looks_into_the_next_mount", nobody_looks_into_the_next_mount),
@@ -430,7 +433,7 @@ fn mount_and_fstab_work() {
     assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("there"), "content\n");
 }
 
-fn bg_keeps_the_place() {
+fn bg_keeps_the_place_until_the_cluster_is_back() {
     let mut cluster = Cluster::new(3, 2, 1);
     let status = cluster.status();
     let source = format!("{}:/", status["monitors"][0]["address"].as_str().expect("an address"));
@@ -447,7 +450,7 @@ fn bg_keeps_the_place() {
     assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("in the cluster"), "content");
 }
 
-fn a_mount_without_an_agent_is_back() {
+fn a_mount_without_an_agent_is_back_when_it_was_killed() {
     let mut cluster = Cluster::new(3, 2, 1);
     let at = cluster.mount_root_with("sync_on_close");
     fs::write(at.join("file"), "content").expect("written");

@@ -18,10 +18,16 @@ use tempfile::TempDir;
 const SLOW: Duration = Duration::from_secs(90);
 
 pub(crate) const TESTS: &[Test] = &[
-    ("three_commands_make_a_cluster_that_survives_any_machine", three_commands_make_a_cluster),
+    (
+        "three_commands_make_a_cluster_that_survives_any_machine",
+        three_commands_make_a_cluster_that_survives_any_machine,
+    ),
     ("a_lost_monitor_is_replaced_by_one_spare", a_lost_monitor_is_replaced_by_one_spare),
     ("a_node_gets_a_monitor_later", a_node_gets_a_monitor_later),
-    ("a_dead_machine_is_retired_and_its_namesake_kept", a_dead_machine_is_retired),
+    (
+        "a_dead_machine_is_retired_and_its_namesake_kept",
+        a_dead_machine_is_retired_and_its_namesake_kept,
+    ),
 ];
 
 /// Machines of one cluster, from number 1 on.
@@ -187,7 +193,7 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).expect("it is there")
 }
 
-fn three_commands_make_a_cluster() {
+fn three_commands_make_a_cluster_that_survives_any_machine() {
     let mut machines = Machines::new(0, 600);
     let command = machines.init();
     let said = machines.join(&command, &[]);
@@ -301,7 +307,7 @@ fn a_node_gets_a_monitor_later() {
     assert!(!output.status.success() && text(&output).contains("does not allow this"));
 }
 
-fn a_dead_machine_is_retired() {
+fn a_dead_machine_is_retired_and_its_namesake_kept() {
     let mut machines = Machines::new(3, 600);
     let command = machines.init();
     // The first machine has the host name that the fifth will join with.

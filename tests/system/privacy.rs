@@ -10,7 +10,10 @@ use crate::common::tools::need;
 pub(crate) const TESTS: &[Test] = &[
     ("closing_a_file_closes_its_old_versions", closing_a_file_closes_its_old_versions),
     ("an_old_path_stays_as_closed_as_it_was", an_old_path_stays_as_closed_as_it_was),
-    ("a_subtree_mount_ignores_the_directories_above_it", a_subtree_mount_ignores_what_is_above),
+    (
+        "a_subtree_mount_ignores_the_directories_above_it",
+        a_subtree_mount_ignores_the_directories_above_it,
+    ),
 ];
 
 const ALICE: u32 = 1501;
@@ -121,7 +124,7 @@ fn an_old_path_stays_as_closed_as_it_was() {
     }
 }
 
-fn a_subtree_mount_ignores_what_is_above() {
+fn a_subtree_mount_ignores_the_directories_above_it() {
     let mut cluster = cluster();
     let make = "mkdir -m 700 app; mkdir app/data; echo x > app/data/f";
     shell(&cluster.mnt(), &format!("{make}; {OKAPIFS} snapshot create S .; rm app/data/f"));

@@ -17,16 +17,16 @@ use serde_json::Value;
 const HEALED: Duration = Duration::from_secs(300);
 
 pub(crate) const TESTS: &[Test] = &[
-    ("two_of_six_are_lost_while_files_are_copied", two_of_six_are_lost),
+    ("two_of_six_are_lost_while_files_are_copied", two_of_six_are_lost_while_files_are_copied),
     ("one_of_three_is_lost", one_of_three_is_lost),
     ("one_of_a_rack_is_lost", one_of_a_rack_is_lost),
     ("a_server_is_emptied_and_removed", a_server_is_emptied_and_removed),
     ("a_new_server_gets_its_share", a_new_server_gets_its_share),
-    ("data_follow_a_server_s_weight", data_follow_a_weight),
-    ("no_domain_has_two_shards_whatever_is_changed", no_domain_has_two_shards),
+    ("data_follow_a_server_s_weight", data_follow_a_server_s_weight),
+    ("no_domain_has_two_shards_whatever_is_changed", no_domain_has_two_shards_whatever_is_changed),
 ];
 
-fn two_of_six_are_lost() {
+fn two_of_six_are_lost_while_files_are_copied() {
     let cluster = Cluster::supervised(6, 4, 2);
     // A stripe that was written between the two deaths lacks one shard, and could lose another: that may wait.
     cluster.configure_monitor("monitor-1", "rebuild_after_s", "20");
@@ -162,7 +162,7 @@ fn a_new_server_gets_its_share() {
     cluster.assert_clean();
 }
 
-fn data_follow_a_weight() {
+fn data_follow_a_server_s_weight() {
     let (cluster, source) = small_cluster();
     let before = levels(&cluster);
     cluster.have_done(&["server", "weight", "server-1", "40"]);
@@ -219,7 +219,7 @@ fn levels_in(status: &Value) -> BTreeMap<String, u64> {
 
 /// Servers change their failure domains, are emptied, and take data again, at random; whatever it was, in the end no stripe
 /// has two shards in one domain.
-fn no_domain_has_two_shards() {
+fn no_domain_has_two_shards_whatever_is_changed() {
     let cluster = Cluster::supervised(6, 2, 1);
     let source = cluster.scratch().join("source");
     make_tree(&source, 100, 20, 9);

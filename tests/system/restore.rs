@@ -20,7 +20,7 @@ pub(crate) const TESTS: &[Test] = &[
     ("a_rollback_leaves_hard_links_outside_alone", a_rollback_leaves_hard_links_outside_alone),
     ("a_failure_stops_nothing_else_and_is_listed", a_failure_stops_nothing_else_and_is_listed),
     ("nested_volumes_are_included_or_reported", nested_volumes_are_included_or_reported),
-    ("a_restore_that_fits_works_under_a_full_quota", a_restore_works_under_a_full_quota),
+    ("a_restore_that_fits_works_under_a_full_quota", a_restore_that_fits_works_under_a_full_quota),
 ];
 
 const ALICE: u32 = 1501;
@@ -245,7 +245,7 @@ fn nested_volumes_are_included_or_reported() {
     assert_eq!(run(0, &home, "cat f new/moved/new"), "x\nevil\n");
 }
 
-fn a_restore_works_under_a_full_quota() {
+fn a_restore_that_fits_works_under_a_full_quota() {
     let (cluster, mnt) = cluster();
     let volume = mnt.join("v");
     let random = |name: &str, size: &str| format!("head -c {size} /dev/urandom > {name}");

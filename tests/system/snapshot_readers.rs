@@ -7,12 +7,18 @@ use crate::common::runner::Test;
 use crate::common::tools::need;
 
 pub(crate) const TESTS: &[Test] = &[
-    ("programs_that_take_shared_locks_read_snapshots", programs_that_take_shared_locks),
+    (
+        "programs_that_take_shared_locks_read_snapshots",
+        programs_that_take_shared_locks_read_snapshots,
+    ),
     ("a_backup_of_mounted_snapshots_is_incremental", a_backup_of_mounted_snapshots_is_incremental),
-    ("the_snapshot_directory_can_be_renamed_or_hidden", the_directory_can_be_renamed_or_hidden),
+    (
+        "the_snapshot_directory_can_be_renamed_or_hidden",
+        the_snapshot_directory_can_be_renamed_or_hidden,
+    ),
 ];
 
-fn programs_that_take_shared_locks() {
+fn programs_that_take_shared_locks_read_snapshots() {
     need(&["sqlite3", "qemu-img", "flock"]);
     let mut cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
@@ -53,7 +59,7 @@ fn a_backup_of_mounted_snapshots_is_incremental() {
     assert_eq!(shell(&cluster.mount_root_with("snapshot=two,inode32"), "cat dir/same"), "1\n");
 }
 
-fn the_directory_can_be_renamed_or_hidden() {
+fn the_snapshot_directory_can_be_renamed_or_hidden() {
     let mut cluster = Cluster::new(3, 2, 1);
     shell(
         &cluster.mnt(),

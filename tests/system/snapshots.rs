@@ -22,20 +22,41 @@ const SOON: Duration = Duration::from_secs(30);
 pub(crate) const TESTS: &[Test] = &[
     ("files_are_had_back_as_they_were", files_are_had_back_as_they_were),
     ("what_a_snapshot_alone_has_kept_is_freed", what_a_snapshot_alone_has_kept_is_freed),
-    ("what_was_removed_by_mistake_is_had_back", what_was_removed_is_had_back),
-    ("what_is_replaced_and_no_snapshot_has_stays", what_no_snapshot_has_stays),
-    ("a_snapshot_shows_the_same_whatever_happens", a_snapshot_shows_the_same),
-    ("a_volume_is_had_back_from_its_own_snapshots", a_volume_is_had_back),
+    ("what_was_removed_by_mistake_is_had_back", what_was_removed_by_mistake_is_had_back),
+    ("what_is_replaced_and_no_snapshot_has_stays", what_is_replaced_and_no_snapshot_has_stays),
+    ("a_snapshot_shows_the_same_whatever_happens", a_snapshot_shows_the_same_whatever_happens),
+    ("a_volume_is_had_back_from_its_own_snapshots", a_volume_is_had_back_from_its_own_snapshots),
     ("what_is_removed_slowly_is_had_back", what_is_removed_slowly_is_had_back),
-    ("who_interrupts_a_restore_has_what_was_there", who_interrupts_a_restore),
-    ("nobody_meets_snapshots_who_does_not_look_for_them", nobody_meets_snapshots),
-    ("a_restore_follows_no_link_that_took_a_names_place", a_restore_follows_no_link),
-    ("a_file_is_had_back_into_a_directory_that_was_made_anew", had_back_into_a_new_directory),
-    ("all_names_of_a_file_show_what_is_had_back", all_names_show_what_is_had_back),
-    ("snapshots_go_in_any_order_while_leaders_die_and_one_lags", snapshots_go_in_any_order),
-    ("a_restore_opens_nothing_that_was_closed_since", a_restore_opens_nothing),
-    ("a_change_that_kept_size_and_mtime_is_not_lost", a_hidden_change_is_not_lost),
-    ("a_look_at_the_past_leaves_the_present_as_it_is", a_look_leaves_the_present),
+    ("who_interrupts_a_restore_has_what_was_there", who_interrupts_a_restore_has_what_was_there),
+    (
+        "nobody_meets_snapshots_who_does_not_look_for_them",
+        nobody_meets_snapshots_who_does_not_look_for_them,
+    ),
+    (
+        "a_restore_follows_no_link_that_took_a_names_place",
+        a_restore_follows_no_link_that_took_a_names_place,
+    ),
+    (
+        "a_file_is_had_back_into_a_directory_that_was_made_anew",
+        a_file_is_had_back_into_a_directory_that_was_made_anew,
+    ),
+    ("all_names_of_a_file_show_what_is_had_back", all_names_of_a_file_show_what_is_had_back),
+    (
+        "snapshots_go_in_any_order_while_leaders_die_and_one_lags",
+        snapshots_go_in_any_order_while_leaders_die_and_one_lags,
+    ),
+    (
+        "a_restore_opens_nothing_that_was_closed_since",
+        a_restore_opens_nothing_that_was_closed_since,
+    ),
+    (
+        "a_change_that_kept_size_and_mtime_is_not_lost",
+        a_change_that_kept_size_and_mtime_is_not_lost,
+    ),
+    (
+        "a_look_at_the_past_leaves_the_present_as_it_is",
+        a_look_at_the_past_leaves_the_present_as_it_is,
+    ),
     ("a_real_tree_is_had_back", a_real_tree_is_had_back),
 ];
 
@@ -97,7 +118,7 @@ fn files_are_had_back_as_they_were() {
 }
 
 /// Two mounts change everything, the plug is pulled, a disk is lost and made anew elsewhere.
-fn a_snapshot_shows_the_same() {
+fn a_snapshot_shows_the_same_whatever_happens() {
     let mut cluster = Cluster::supervised(4, 2, 1);
     let (here, there) = (cluster.mnt(), cluster.add_mount());
     let original = cluster.scratch().join("original");
@@ -140,7 +161,7 @@ fn a_snapshot_shows_the_same() {
     assert_same(&original, &shown);
 }
 
-fn a_volume_is_had_back() {
+fn a_volume_is_had_back_from_its_own_snapshots() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let volume = cluster.mnt().join("volume");
@@ -156,7 +177,7 @@ fn a_volume_is_had_back() {
 }
 
 /// At any moment: here while it waits until what it replaces is in a snapshot.
-fn who_interrupts_a_restore() {
+fn who_interrupts_a_restore_has_what_was_there() {
     let cluster = Cluster::new(3, 2, 1);
     let (mnt, file) = (cluster.mnt(), cluster.mnt().join("file"));
     fs::write(&file, "one").expect("written");
@@ -254,7 +275,7 @@ fn shown(mnt: &Path, name: &str, content: &str) {
 
 /// By whoever had it, without an administrator and without a snapshot that somebody has thought of; beside a database that is
 /// rewritten at random.
-fn what_was_removed_is_had_back() {
+fn what_was_removed_by_mistake_is_had_back() {
     let cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
     let original = cluster.scratch().join("original");
@@ -320,7 +341,7 @@ fn have_back(cluster: &Cluster, original: &Path) {
     assert!(contents.starts_with(&before), "{contents:?}");
 }
 
-fn what_no_snapshot_has_stays() {
+fn what_is_replaced_and_no_snapshot_has_stays() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let file = cluster.mnt().join("file");
@@ -336,7 +357,7 @@ fn what_no_snapshot_has_stays() {
     }
 }
 
-fn nobody_meets_snapshots() {
+fn nobody_meets_snapshots_who_does_not_look_for_them() {
     need(&["rsync"]);
     let cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
@@ -369,7 +390,7 @@ fn restore(options: &[&str], path: &Path) -> serde_json::Value {
 }
 
 /// Root restores for users, who decide where the links in their directories lead.
-fn a_restore_follows_no_link() {
+fn a_restore_follows_no_link_that_took_a_names_place() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let (home, outside) = (cluster.mnt().join("home"), cluster.scratch().join("outside"));
@@ -392,7 +413,7 @@ fn a_restore_follows_no_link() {
     assert_eq!((&again["files"], &again["changed"]), (&0.into(), &2.into()), "{again}");
 }
 
-fn had_back_into_a_new_directory() {
+fn a_file_is_had_back_into_a_directory_that_was_made_anew() {
     let cluster = Cluster::new(3, 2, 1);
     let (dir, file) = (cluster.mnt().join("build"), cluster.mnt().join("build/deep/notes"));
     fs::create_dir_all(dir.join("deep")).expect("made");
@@ -404,7 +425,7 @@ fn had_back_into_a_new_directory() {
     assert_eq!(fs::read_to_string(&file).expect("read"), "mine");
 }
 
-fn all_names_show_what_is_had_back() {
+fn all_names_of_a_file_show_what_is_had_back() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let [one, other] = ["one", "other"].map(|name| cluster.mnt().join(name));
@@ -417,7 +438,7 @@ fn all_names_show_what_is_had_back() {
     assert_eq!(fs::read_to_string(one.with_extension("replaced-1")).expect("read"), "newer");
 }
 
-fn a_restore_opens_nothing() {
+fn a_restore_opens_nothing_that_was_closed_since() {
     let cluster = Cluster::new(3, 2, 1);
     let shell = |line| success(Command::new("sh").args(["-ec", line]).current_dir(cluster.mnt()));
     shell("mkdir -m 755 closed given; touch closed/file given/file");
@@ -427,7 +448,7 @@ fn a_restore_opens_nothing() {
     assert_eq!(shell("stat -c '%a %u' closed given; ls */file"), "700 0\n755 7\nclosed/file\n");
 }
 
-fn a_hidden_change_is_not_lost() {
+fn a_change_that_kept_size_and_mtime_is_not_lost() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let shell = |line| success(Command::new("sh").args(["-ec", line]).current_dir(cluster.mnt()));
@@ -438,7 +459,7 @@ fn a_hidden_change_is_not_lost() {
     assert_eq!(shell("cat file file.replaced-1"), "old\nnew\n");
 }
 
-fn a_look_leaves_the_present() {
+fn a_look_at_the_past_leaves_the_present_as_it_is() {
     let cluster = Cluster::new(3, 2, 1);
     let shell = |line| success(Command::new("sh").args(["-ec", line]).current_dir(cluster.mnt()));
     shell("mkdir -m 755 dir; echo text > file");
@@ -469,7 +490,7 @@ fn a_real_tree_is_had_back() {
 }
 
 /// A monitor misses a part of it, with `--long` so much that it is sent the whole state, and answers for the past afterwards.
-fn snapshots_go_in_any_order() {
+fn snapshots_go_in_any_order_while_leaders_die_and_one_lags() {
     let cluster = Cluster::of_monitors(3);
     cluster.without_history();
     let mut model = Model { cluster: &cluster, random: Random::new(19), standing: Vec::new() };

@@ -21,7 +21,7 @@ const SOON: Duration = Duration::from_secs(20);
 
 pub(crate) const TESTS: &[Test] = &[
     ("each_volume_has_its_width", each_volume_has_its_width),
-    ("data_lie_on_servers_of_the_volume_s_class", data_lie_on_servers_of_the_class),
+    ("data_lie_on_servers_of_the_volume_s_class", data_lie_on_servers_of_the_volume_s_class),
     ("nothing_crosses_the_border", nothing_crosses_the_border),
     ("write_says_that_the_quota_is_used_up", write_says_that_the_quota_is_used_up),
     ("two_mounts_share_a_quota", two_mounts_share_a_quota),
@@ -95,7 +95,7 @@ fn each_volume_has_its_width() {
     cluster.assert_clean();
 }
 
-fn data_lie_on_servers_of_the_class() {
+fn data_lie_on_servers_of_the_volume_s_class() {
     let cluster = Cluster::new(4, 2, 1);
     let of_class = |name: &str, class: &str| {
         let output = cluster.okapifs(&["server", "class", name, class]);

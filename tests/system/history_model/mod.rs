@@ -27,7 +27,7 @@ use crate::common::runner::{Test, long};
 use crate::common::tools::need;
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[("reads_and_restores_match_a_model", match_a_model)];
+pub(crate) const TESTS: &[Test] = &[("reads_and_restores_match_a_model", reads_and_restores_match_a_model)];
 
 /// The least number of cases whose name begins so. The test must not pass by checking nothing.
 const MINIMUM: &[(&str, usize)] = &[
@@ -45,7 +45,7 @@ const MINIMUM: &[(&str, usize)] = &[
 /// How often each kind of case has occurred.
 type Counts = BTreeMap<String, usize>;
 
-fn match_a_model() {
+fn reads_and_restores_match_a_model() {
     need(&["setpriv", "setfacl", "setfattr"]);
     let mut cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
