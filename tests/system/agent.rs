@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::{stays, wait_for};
 use serde_json::Value;
 
@@ -15,34 +15,19 @@ const SOON: Duration = Duration::from_secs(4);
 /// Longer than a hung process is given, and its restart.
 const HUNG: Duration = Duration::from_secs(40);
 
-pub(crate) const TESTS: &[Test] = &[
-    (
-        "a_killed_server_serves_again_within_two_seconds",
-        a_killed_server_serves_again_within_two_seconds,
-    ),
-    ("a_server_that_hangs_is_replaced", a_server_that_hangs_is_replaced),
-    (
-        "a_killed_monitor_is_back_and_the_mount_goes_on",
-        a_killed_monitor_is_back_and_the_mount_goes_on,
-    ),
-    ("a_mount_that_hangs_or_dies_is_mounted_again", a_mount_that_hangs_or_dies_is_mounted_again),
-    ("nothing_is_written_beneath_a_mount_that_died", nothing_is_written_beneath_a_mount_that_died),
-    (
-        "a_mount_that_dies_while_pages_are_read_ends_nobody",
-        a_mount_that_dies_while_pages_are_read_ends_nobody,
-    ),
-    (
-        "what_lies_beneath_a_mount_does_not_keep_it_away",
-        what_lies_beneath_a_mount_does_not_keep_it_away,
-    ),
-    ("an_agent_adopts_what_its_predecessor_left", an_agent_adopts_what_its_predecessor_left),
-    (
-        "what_fails_again_and_again_is_tried_slowly_and_reported",
-        what_fails_again_and_again_is_tried_slowly_and_reported,
-    ),
-    ("a_typing_mistake_stops_only_what_it_is_in", a_typing_mistake_stops_only_what_it_is_in),
-    ("one_agent_a_directory_and_nothing_after_down", one_agent_a_directory_and_nothing_after_down),
-    ("in_the_foreground_it_ends_with_its_command", in_the_foreground_it_ends_with_its_command),
+tests![
+    a_killed_server_serves_again_within_two_seconds,
+    a_server_that_hangs_is_replaced,
+    a_killed_monitor_is_back_and_the_mount_goes_on,
+    a_mount_that_hangs_or_dies_is_mounted_again,
+    nothing_is_written_beneath_a_mount_that_died,
+    a_mount_that_dies_while_pages_are_read_ends_nobody,
+    what_lies_beneath_a_mount_does_not_keep_it_away,
+    an_agent_adopts_what_its_predecessor_left,
+    what_fails_again_and_again_is_tried_slowly_and_reported,
+    a_typing_mistake_stops_only_what_it_is_in,
+    one_agent_a_directory_and_nothing_after_down,
+    in_the_foreground_it_ends_with_its_command
 ];
 
 /// Waits until a unit works under that start.

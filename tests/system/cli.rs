@@ -9,25 +9,22 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, need_fuse, send, success, text};
-use crate::common::runner::{Test, runs_in};
+use crate::common::runner::{runs_in, tests};
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("nonsense_is_refused_with_a_sentence", nonsense_is_refused_with_a_sentence),
-    ("a_cluster_is_made_by_hand", a_cluster_is_made_by_hand),
-    ("a_running_cluster_is_not_harmed", a_running_cluster_is_not_harmed),
-    (
-        "a_monitor_that_could_break_its_word_is_refused",
-        a_monitor_that_could_break_its_word_is_refused,
-    ),
-    ("machines_join_with_tokens", machines_join_with_tokens),
-    ("a_client_is_kept_to_what_it_may_do", a_client_is_kept_to_what_it_may_do),
-    ("who_names_no_cluster_gets_the_only_one", who_names_no_cluster_gets_the_only_one),
-    ("machines_are_known_by_their_names", machines_are_known_by_their_names),
-    ("a_dead_mount_is_cleared_by_its_owner_alone", a_dead_mount_is_cleared_by_its_owner_alone),
-    ("what_is_in_force_is_shown", what_is_in_force_is_shown),
-    ("setup_installs_and_removes", setup_installs_and_removes),
-    ("manual_pages_are_written", manual_pages_are_written),
+tests![
+    nonsense_is_refused_with_a_sentence,
+    a_cluster_is_made_by_hand,
+    a_running_cluster_is_not_harmed,
+    a_monitor_that_could_break_its_word_is_refused,
+    machines_join_with_tokens,
+    a_client_is_kept_to_what_it_may_do,
+    who_names_no_cluster_gets_the_only_one,
+    machines_are_known_by_their_names,
+    a_dead_mount_is_cleared_by_its_owner_alone,
+    what_is_in_force_is_shown,
+    setup_installs_and_removes,
+    manual_pages_are_written
 ];
 
 fn okapifs(arguments: &[&str]) -> Output {

@@ -6,14 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::tools::with_fake_clock;
 use crate::common::wait_until;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("a_start_with_a_wrong_clock_costs_nothing", a_start_with_a_wrong_clock_costs_nothing),
-    ("a_running_cluster_follows_its_clock", a_running_cluster_follows_its_clock),
-];
+tests![a_start_with_a_wrong_clock_costs_nothing, a_running_cluster_follows_its_clock];
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

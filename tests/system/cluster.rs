@@ -10,7 +10,7 @@ use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::disks::SmallDisk;
 use crate::common::files::{Random, make_tree};
 use crate::common::load;
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::{wait_for, wait_until};
 
 /// What is promised of operations that wait for a new leader, on a machine with nothing else to do.
@@ -20,15 +20,12 @@ const FAILOVER: Duration = Duration::from_secs(6);
 /// Rounds of the programs that are at work: about a second's, when nothing is wrong.
 const A_WHILE: u64 = 100;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("programs_go_on_while_leaders_are_killed", programs_go_on_while_leaders_are_killed),
-    ("programs_go_on_while_leaders_hang", programs_go_on_while_leaders_hang),
-    ("whatever_is_killed_comes_back", whatever_is_killed_comes_back),
-    (
-        "a_mount_goes_on_with_monitors_that_came_later",
-        a_mount_goes_on_with_monitors_that_came_later,
-    ),
-    ("monitors_whose_disks_are_full_end_nobody", monitors_whose_disks_are_full_end_nobody),
+tests![
+    programs_go_on_while_leaders_are_killed,
+    programs_go_on_while_leaders_hang,
+    whatever_is_killed_comes_back,
+    a_mount_goes_on_with_monitors_that_came_later,
+    monitors_whose_disks_are_full_end_nobody
 ];
 
 fn programs_go_on_while_leaders_are_killed() {

@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use crate::common::cluster::text;
 use crate::common::hosts::{CLIENT, Hosts};
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("waiting_calls_succeed_and_see_the_present", waiting_calls_succeed_and_see_the_present),
-    ("data_is_not_replayed_under_a_lost_lock", data_is_not_replayed_under_a_lost_lock),
-    ("a_released_lock_still_protects_unsaved_data", a_released_lock_still_protects_unsaved_data),
-    ("a_job_is_claimed_by_one_machine_only", a_job_is_claimed_by_one_machine_only),
-    ("originals_stay_when_their_copies_are_lost", originals_stay_when_their_copies_are_lost),
-    ("data_that_the_quota_refuses_is_parked", data_that_the_quota_refuses_is_parked),
+tests![
+    waiting_calls_succeed_and_see_the_present,
+    data_is_not_replayed_under_a_lost_lock,
+    a_released_lock_still_protects_unsaved_data,
+    a_job_is_claimed_by_one_machine_only,
+    originals_stay_when_their_copies_are_lost,
+    data_that_the_quota_refuses_is_parked
 ];
 
 const HANGS: Duration = Duration::from_secs(60);

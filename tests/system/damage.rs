@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::common::cluster::{Cluster, send, status_of, success, text};
 use crate::common::disks::ReadOnly;
 use crate::common::files::{Random, files_below};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::{stays, wait_for};
 
 /// How long healing may take on a machine that is busy with other things.
@@ -20,15 +20,12 @@ const HEALED: Duration = Duration::from_secs(120);
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const BLOCK: usize = 4096;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("all_that_rots_is_found_and_made_anew", all_that_rots_is_found_and_made_anew),
-    (
-        "what_all_servers_have_lost_some_of_is_made_anew",
-        what_all_servers_have_lost_some_of_is_made_anew,
-    ),
-    ("a_disk_that_takes_no_writes_is_read", a_disk_that_takes_no_writes_is_read),
-    ("what_dies_in_the_middle_leaves_nothing", what_dies_in_the_middle_leaves_nothing),
-    ("monitors_from_an_older_backup_delete_nothing", monitors_from_an_older_backup_delete_nothing),
+tests![
+    all_that_rots_is_found_and_made_anew,
+    what_all_servers_have_lost_some_of_is_made_anew,
+    a_disk_that_takes_no_writes_is_read,
+    what_dies_in_the_middle_leaves_nothing,
+    monitors_from_an_older_backup_delete_nothing
 ];
 
 /// So filesystems become when their disk fails, and then their shards may be those that are needed.

@@ -10,29 +10,17 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, send};
 use crate::common::mounts::{count, shell};
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[
-    (
-        "a_run_of_removals_and_renames_waits_for_nobody",
-        a_run_of_removals_and_renames_waits_for_nobody,
-    ),
-    (
-        "the_directories_of_a_removed_tree_are_held_many_at_a_time",
-        the_directories_of_a_removed_tree_are_held_many_at_a_time,
-    ),
-    (
-        "what_is_removed_in_a_run_stays_for_who_uses_it",
-        what_is_removed_in_a_run_stays_for_who_uses_it,
-    ),
-    (
-        "where_others_look_each_removal_is_safe_at_once",
-        where_others_look_each_removal_is_safe_at_once,
-    ),
-    ("a_mount_that_slept_removes_nothing_of_others", a_mount_that_slept_removes_nothing_of_others),
-    ("a_run_goes_on_while_leaders_die", a_run_goes_on_while_leaders_die),
-    ("a_killed_mount_has_removed_without_a_gap", a_killed_mount_has_removed_without_a_gap),
+tests![
+    a_run_of_removals_and_renames_waits_for_nobody,
+    the_directories_of_a_removed_tree_are_held_many_at_a_time,
+    what_is_removed_in_a_run_stays_for_who_uses_it,
+    where_others_look_each_removal_is_safe_at_once,
+    a_mount_that_slept_removes_nothing_of_others,
+    a_run_goes_on_while_leaders_die,
+    a_killed_mount_has_removed_without_a_gap
 ];
 
 const HANGS: Duration = Duration::from_secs(60);

@@ -14,22 +14,22 @@ use serde_json::Value;
 use crate::common::cluster::{Cluster, OKAPIFS, send, status_of, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
 use crate::common::mounts::{shell, two_mounts, xattr};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::tools::with_fake_clock;
 use crate::common::{load, shadow, stays, wait_for};
 use crate::rescue::{lose_all_but_two_servers, rescue};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("keys_change_while_programs_work", keys_change_while_programs_work),
-    ("the_key_outlives_the_monitors_that_had_it", the_key_outlives_the_monitors_that_had_it),
-    ("a_monitor_that_was_removed_keeps_no_part", a_monitor_that_was_removed_keeps_no_part),
-    ("any_two_of_three_monitors_open_the_key", any_two_of_three_monitors_open_the_key),
-    ("a_single_monitor_gives_up_the_whole_key", a_single_monitor_gives_up_the_whole_key),
-    ("two_of_three_open_the_key_two_months_later", two_of_three_open_the_key_two_months_later),
-    ("disks_give_away_nothing_without_the_key", disks_give_away_nothing_without_the_key),
-    ("sealed_names_are_names_like_others", sealed_names_are_names_like_others),
-    ("nobody_takes_an_encrypted_volume_for_plain", nobody_takes_an_encrypted_volume_for_plain),
-    ("keys_go_to_whom_they_concern", keys_go_to_whom_they_concern),
+tests![
+    keys_change_while_programs_work,
+    the_key_outlives_the_monitors_that_had_it,
+    a_monitor_that_was_removed_keeps_no_part,
+    any_two_of_three_monitors_open_the_key,
+    a_single_monitor_gives_up_the_whole_key,
+    two_of_three_open_the_key_two_months_later,
+    disks_give_away_nothing_without_the_key,
+    sealed_names_are_names_like_others,
+    nobody_takes_an_encrypted_volume_for_plain,
+    keys_go_to_whom_they_concern
 ];
 
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::Random;
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::tools::need;
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("what_programs_do_is_counted", what_programs_do_is_counted),
-    ("rules_and_dashboard_name_what_there_is", rules_and_dashboard_name_what_there_is),
-    ("a_file_is_kept_for_node_exporter", a_file_is_kept_for_node_exporter),
-    ("the_rules_do_not_believe_a_stale_file", the_rules_do_not_believe_a_stale_file),
+tests![
+    what_programs_do_is_counted,
+    rules_and_dashboard_name_what_there_is,
+    a_file_is_kept_for_node_exporter,
+    the_rules_do_not_believe_a_stale_file
 ];
 
 const SOON: Duration = Duration::from_secs(30);

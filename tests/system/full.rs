@@ -13,7 +13,7 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use crate::common::cluster::{Cluster, need_fuse, success, text};
 use crate::common::disks::SmallDisk;
 use crate::common::files::Random;
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 
 /// How long the monitors may take to say what a disk has been for a while.
@@ -22,22 +22,13 @@ const TO_NOTICE: Duration = Duration::from_secs(20);
 const TO_COME_BACK: Duration = Duration::from_secs(60);
 const FILE_BYTES: usize = 4 << 20;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("full_disks_lose_nothing", full_disks_lose_nothing),
-    (
-        "what_was_deleted_makes_room_for_what_is_written",
-        what_was_deleted_makes_room_for_what_is_written,
-    ),
-    (
-        "a_small_disk_that_has_everything_is_emptied_again",
-        a_small_disk_that_has_everything_is_emptied_again,
-    ),
-    (
-        "a_monitor_with_a_large_store_survives_a_full_disk",
-        a_monitor_with_a_large_store_survives_a_full_disk,
-    ),
-    ("unfinished_files_do_not_keep_a_monitor_down", unfinished_files_do_not_keep_a_monitor_down),
-    ("a_store_keeps_the_space_for_its_compactions", a_store_keeps_the_space_for_its_compactions),
+tests![
+    full_disks_lose_nothing,
+    what_was_deleted_makes_room_for_what_is_written,
+    a_small_disk_that_has_everything_is_emptied_again,
+    a_monitor_with_a_large_store_survives_a_full_disk,
+    unfinished_files_do_not_keep_a_monitor_down,
+    a_store_keeps_the_space_for_its_compactions
 ];
 
 /// What histories hold gives way to what is written: nobody who has deleted enough is refused.

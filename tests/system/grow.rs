@@ -11,16 +11,13 @@ use tempfile::TempDir;
 
 use crate::common::cluster::{OKAPIFS, need_fuse, pids_in, print_logs, send, text};
 use crate::common::net::Net;
-use crate::common::runner::{Test, runs_in};
+use crate::common::runner::{runs_in, tests};
 use crate::common::wait_until;
 
 /// For what takes some seconds on a machine that has nothing else to do.
 const SLOW: Duration = Duration::from_secs(120);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("a_cluster_of_one_machine_gets_others", a_cluster_of_one_machine_gets_others),
-    ("three_monitors_move_at_once", three_monitors_move_at_once),
-];
+tests![a_cluster_of_one_machine_gets_others, three_monitors_move_at_once];
 
 /// Hosts with a directory each; the first has a mount. All of it ends with this value.
 struct Site {

@@ -7,18 +7,42 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::common::cluster::{Cluster, OKAPIFS, success};
-use crate::common::runner::{Test, long, skip};
+use crate::common::runner::{long, skip, tests};
 use crate::common::tools::need;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("the_overview_follows_what_happens", || play("health.js")),
-    ("a_user_has_files_back_without_root", || play("files.js")),
-    ("no_other_user_gets_in_and_no_path_leads_out", || play("guards.js")),
-    ("a_mount_that_hangs_holds_up_nothing_else", || play("hanging.js")),
-    ("a_node_may_do_without", a_node_may_do_without),
-    ("names_contents_and_other_pages_run_nothing", || play("scripts.js")),
-    ("large_files_and_folders_pass_through", || play("sizes.js")),
+tests![
+    the_overview_follows_what_happens,
+    a_user_has_files_back_without_root,
+    no_other_user_gets_in_and_no_path_leads_out,
+    a_mount_that_hangs_holds_up_nothing_else,
+    a_node_may_do_without,
+    names_contents_and_other_pages_run_nothing,
+    large_files_and_folders_pass_through
 ];
+
+fn the_overview_follows_what_happens() {
+    play("health.js");
+}
+
+fn a_user_has_files_back_without_root() {
+    play("files.js");
+}
+
+fn no_other_user_gets_in_and_no_path_leads_out() {
+    play("guards.js");
+}
+
+fn a_mount_that_hangs_holds_up_nothing_else() {
+    play("hanging.js");
+}
+
+fn names_contents_and_other_pages_run_nothing() {
+    play("scripts.js");
+}
+
+fn large_files_and_folders_pass_through() {
+    play("sizes.js");
+}
 
 fn play(scenario: &str) {
     need(&["node", "chromium", "setpriv"]);

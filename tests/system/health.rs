@@ -7,21 +7,18 @@ use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::Random;
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::wait_for;
 
 /// How long monitors may take to notice something, and servers to make a few shards anew.
 const NOTICED: Duration = Duration::from_secs(60);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("of_all_that_ask_for_maintenance_one_gets_it", of_all_that_ask_for_maintenance_one_gets_it),
-    ("a_server_without_its_directory_is_lost", a_server_without_its_directory_is_lost),
-    ("lost_monitors_are_named_with_the_way_out", lost_monitors_are_named_with_the_way_out),
-    ("a_dead_agent_is_a_warning", a_dead_agent_is_a_warning),
-    (
-        "df_shows_what_fits_on_a_disk_that_servers_share",
-        df_shows_what_fits_on_a_disk_that_servers_share,
-    ),
+tests![
+    of_all_that_ask_for_maintenance_one_gets_it,
+    a_server_without_its_directory_is_lost,
+    lost_monitors_are_named_with_the_way_out,
+    a_dead_agent_is_a_warning,
+    df_shows_what_fits_on_a_disk_that_servers_share
 ];
 
 fn write_some(cluster: &Cluster) {

@@ -13,21 +13,21 @@ use crate::common::cluster::{Cluster, send};
 use crate::common::files::{Random, assert_same, make_tree};
 use crate::common::hosts::{CLIENT, Hosts};
 use crate::common::mounts::{count, shell, two_mounts};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("a_mount_that_slept_completes_its_tree", a_mount_that_slept_completes_its_tree),
-    ("who_has_lost_a_lock_hears_of_it", who_has_lost_a_lock_hears_of_it),
-    ("random_names_are_as_on_a_local_disk", random_names_are_as_on_a_local_disk),
-    ("a_tree_is_saved_as_it_was_shown", a_tree_is_saved_as_it_was_shown),
-    ("others_see_each_name_at_once", others_see_each_name_at_once),
-    ("a_killed_mount_loses_only_its_last_names", a_killed_mount_loses_only_its_last_names),
-    ("synced_names_and_lone_lock_files_are_safe", synced_names_and_lone_lock_files_are_safe),
-    ("what_is_moved_in_stays_open_elsewhere", what_is_moved_in_stays_open_elsewhere),
-    ("a_killed_move_is_not_overtaken_by_a_removal", a_killed_move_is_not_overtaken_by_a_removal),
-    ("commands_know_what_was_just_made", commands_know_what_was_just_made),
-    ("a_listing_ends_beside_who_makes_files", a_listing_ends_beside_who_makes_files),
+tests![
+    a_mount_that_slept_completes_its_tree,
+    who_has_lost_a_lock_hears_of_it,
+    random_names_are_as_on_a_local_disk,
+    a_tree_is_saved_as_it_was_shown,
+    others_see_each_name_at_once,
+    a_killed_mount_loses_only_its_last_names,
+    synced_names_and_lone_lock_files_are_safe,
+    what_is_moved_in_stays_open_elsewhere,
+    a_killed_move_is_not_overtaken_by_a_removal,
+    commands_know_what_was_just_made,
+    a_listing_ends_beside_who_makes_files
 ];
 
 const HANGS: Duration = Duration::from_secs(60);

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, send, success};
 use crate::common::files::Random;
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 use crate::locks::close_and_lock;
 
@@ -24,14 +24,14 @@ const AT_ONCE: Duration = Duration::from_secs(1);
 /// More than a moment on a machine that does other things, too.
 const SOON: Duration = Duration::from_secs(30);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("programs_that_wait_can_be_killed", programs_that_wait_can_be_killed),
-    ("a_signal_that_kills_nobody_changes_nothing", a_signal_that_kills_nobody_changes_nothing),
-    ("reads_that_wait_for_servers_can_be_killed", reads_that_wait_for_servers_can_be_killed),
-    ("closing_waits_only_where_it_was_asked_to", closing_waits_only_where_it_was_asked_to),
-    ("what_the_killed_did_is_seen", what_the_killed_did_is_seen),
-    ("what_is_closed_while_it_is_removed_is_freed", what_is_closed_while_it_is_removed_is_freed),
-    ("what_the_killed_had_opened_is_closed", what_the_killed_had_opened_is_closed),
+tests![
+    programs_that_wait_can_be_killed,
+    a_signal_that_kills_nobody_changes_nothing,
+    reads_that_wait_for_servers_can_be_killed,
+    closing_waits_only_where_it_was_asked_to,
+    what_the_killed_did_is_seen,
+    what_is_closed_while_it_is_removed_is_freed,
+    what_the_killed_had_opened_is_closed
 ];
 
 /// Catches SIGUSR1 and does what it is told.

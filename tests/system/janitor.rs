@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, success};
 use crate::common::files::Random;
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::wait_until;
 
 const MIB: usize = 1 << 20;
@@ -18,13 +18,10 @@ const BLOCK: usize = 4096;
 /// How long tidying up a few stripes may take on a slow machine.
 const SOON: Duration = Duration::from_secs(300);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("what_was_written_without_a_server_is_widened", what_was_written_without_a_server_is_widened),
-    (
-        "random_overwrites_take_bounded_room_and_are_read_fast",
-        random_overwrites_take_bounded_room_and_are_read_fast,
-    ),
-    ("another_width_is_that_of_old_data_soon", another_width_is_that_of_old_data_soon),
+tests![
+    what_was_written_without_a_server_is_widened,
+    random_overwrites_take_bounded_room_and_are_read_fast,
+    another_width_is_that_of_old_data_soon
 ];
 
 /// How a file lies: how many extents it has, and the width of each of its stripes.

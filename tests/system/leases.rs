@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crate::common::cluster::{Cluster, send};
 use crate::common::files::{Random, copy, make_tree};
 use crate::common::mounts::{count, messages, shell, two_mounts};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 
 /// A change that waits for another client's kernel waits for its second at most; beyond this something hangs.
@@ -24,35 +24,26 @@ const HANGS: Duration = Duration::from_secs(10);
 /// Length of a record that readers look at as a whole.
 const RECORD: usize = 8192;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("a_second_look_asks_nobody", a_second_look_asks_nobody),
-    ("a_change_is_one_message", a_change_is_one_message),
-    (
-        "attributes_of_new_files_go_with_their_content",
-        attributes_of_new_files_go_with_their_content,
-    ),
-    ("small_files_are_fetched_together", small_files_are_fetched_together),
-    ("attributes_and_maps_are_fetched_ahead", attributes_and_maps_are_fetched_ahead),
-    (
-        "the_next_files_of_a_listing_are_fetched_ahead",
-        the_next_files_of_a_listing_are_fetched_ahead,
-    ),
-    ("a_long_read_fetches_each_byte_once", a_long_read_fetches_each_byte_once),
-    ("what_one_changes_the_other_sees_at_once", what_one_changes_the_other_sees_at_once),
-    ("a_mapping_shows_what_was_written_elsewhere", a_mapping_shows_what_was_written_elsewhere),
-    ("who_removes_a_file_may_go_on_to_read_it", who_removes_a_file_may_go_on_to_read_it),
-    ("a_removed_file_lives_on_where_it_is_open", a_removed_file_lives_on_where_it_is_open),
-    (
-        "who_works_in_a_directory_still_knows_its_name",
-        who_works_in_a_directory_still_knows_its_name,
-    ),
-    ("tail_follows_the_other_mount", tail_follows_the_other_mount),
-    ("two_mounts_work_in_one_directory", two_mounts_work_in_one_directory),
-    ("two_mounts_begin_in_new_directories", two_mounts_begin_in_new_directories),
-    ("nobody_reads_what_was_overwritten", nobody_reads_what_was_overwritten),
-    ("whoever_reads_a_growing_file_sees_its_end", whoever_reads_a_growing_file_sees_its_end),
-    ("leases_outlive_no_leader", leases_outlive_no_leader),
-    ("a_mount_that_was_stopped_overwrites_nothing", a_mount_that_was_stopped_overwrites_nothing),
+tests![
+    a_second_look_asks_nobody,
+    a_change_is_one_message,
+    attributes_of_new_files_go_with_their_content,
+    small_files_are_fetched_together,
+    attributes_and_maps_are_fetched_ahead,
+    the_next_files_of_a_listing_are_fetched_ahead,
+    a_long_read_fetches_each_byte_once,
+    what_one_changes_the_other_sees_at_once,
+    a_mapping_shows_what_was_written_elsewhere,
+    who_removes_a_file_may_go_on_to_read_it,
+    a_removed_file_lives_on_where_it_is_open,
+    who_works_in_a_directory_still_knows_its_name,
+    tail_follows_the_other_mount,
+    two_mounts_work_in_one_directory,
+    two_mounts_begin_in_new_directories,
+    nobody_reads_what_was_overwritten,
+    whoever_reads_a_growing_file_sees_its_end,
+    leases_outlive_no_leader,
+    a_mount_that_was_stopped_overwrites_nothing
 ];
 
 fn a_second_look_asks_nobody() {

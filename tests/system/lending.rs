@@ -14,13 +14,13 @@ use crate::common::cluster::{OKAPIFS, pids_in, send, success, text};
 use crate::common::files::{assert_same, copy, files_below, make_tree};
 use crate::common::hosts::Hosts;
 use crate::common::ledger::{self, Errors};
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::{stays, wait_for, wait_until};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("all_leave_and_come_back", all_leave_and_come_back),
-    ("who_sleeps_keeps_nobody_waiting", who_sleeps_keeps_nobody_waiting),
-    ("who_lends_nothing_any_more_is_drained", who_lends_nothing_any_more_is_drained),
+tests![
+    all_leave_and_come_back,
+    who_sleeps_keeps_nobody_waiting,
+    who_lends_nothing_any_more_is_drained
 ];
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -12,23 +12,17 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, send, success};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::{stays, wait_for};
 
 /// How long somebody may wait for a lock that is free, on a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("locks_of_one_mount_hold_on_the_other", locks_of_one_mount_hold_on_the_other),
-    (
-        "locks_outlive_leaders_and_end_with_their_mount",
-        locks_outlive_leaders_and_end_with_their_mount,
-    ),
-    ("who_has_closed_a_file_has_no_lock_on_it", who_has_closed_a_file_has_no_lock_on_it),
-    (
-        "a_program_that_waits_can_be_killed_while_nobody_answers",
-        a_program_that_waits_can_be_killed_while_nobody_answers,
-    ),
+tests![
+    locks_of_one_mount_hold_on_the_other,
+    locks_outlive_leaders_and_end_with_their_mount,
+    who_has_closed_a_file_has_no_lock_on_it,
+    a_program_that_waits_can_be_killed_while_nobody_answers
 ];
 
 fn locks_of_one_mount_hold_on_the_other() {

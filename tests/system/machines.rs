@@ -9,22 +9,16 @@ use std::time::Duration;
 
 use crate::common::cluster::{OKAPIFS, need_fuse, success, text};
 use crate::common::net::Net;
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::tools::need;
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[
-    (
-        "a_static_program_loads_no_name_service_module",
-        a_static_program_loads_no_name_service_module,
-    ),
-    ("a_node_joins_with_its_stable_ipv6_address", a_node_joins_with_its_stable_ipv6_address),
-    ("a_key_that_others_can_read_causes_a_warning", a_key_that_others_can_read_causes_a_warning),
-    (
-        "setup_does_not_remove_the_helpers_of_the_package",
-        setup_does_not_remove_the_helpers_of_the_package,
-    ),
-    ("the_network_hook_suspends_only_before_sleep", the_network_hook_suspends_only_before_sleep),
+tests![
+    a_static_program_loads_no_name_service_module,
+    a_node_joins_with_its_stable_ipv6_address,
+    a_key_that_others_can_read_causes_a_warning,
+    setup_does_not_remove_the_helpers_of_the_package,
+    the_network_hook_suspends_only_before_sleep
 ];
 
 fn repository() -> &'static Path {

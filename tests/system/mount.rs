@@ -11,38 +11,32 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success, text};
 use crate::common::files::{Random, assert_same, copy, files_below, make_tree, sha256};
-use crate::common::runner::{Test, long, skip};
+use crate::common::runner::{long, skip, tests};
 use crate::common::shadow;
 use crate::common::{stays, wait_for};
 use serde_json::Value;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("a_tree_survives_everything", a_tree_survives_everything),
-    ("random_operations_do_what_they_do_elsewhere", random_operations_do_what_they_do_elsewhere),
-    ("two_mounts_are_one_directory", two_mounts_are_one_directory),
-    ("a_copy_goes_on_when_a_server_is_killed", a_copy_goes_on_when_a_server_is_killed),
-    ("a_copy_goes_on_when_a_server_hangs", a_copy_goes_on_when_a_server_hangs),
-    ("three_ways_to_an_md5_agree", three_ways_to_an_md5_agree),
-    ("one_flipped_bit_is_found_and_mended", one_flipped_bit_is_found_and_mended),
-    ("a_server_starts_from_its_shards_alone", a_server_starts_from_its_shards_alone),
-    (
-        "small_files_are_packed_and_seen_elsewhere_at_once",
-        small_files_are_packed_and_seen_elsewhere_at_once,
-    ),
-    ("space_comes_back", space_comes_back),
-    ("mount_and_fstab_work", mount_and_fstab_work),
-    (
-        "a_mount_without_an_agent_is_back_when_it_was_killed",
-        a_mount_without_an_agent_is_back_when_it_was_killed,
-    ),
-    ("bg_keeps_the_place_until_the_cluster_is_back", bg_keeps_the_place_until_the_cluster_is_back),
-    ("what_up_has_mounted_is_seen", what_up_has_mounted_is_seen),
-    ("whoever_unmounts_waits_for_no_cluster", whoever_unmounts_waits_for_no_cluster),
-    ("nobody_looks_into_the_next_mount", nobody_looks_into_the_next_mount),
-    ("a_mount_that_is_cut_off_the_kernel_is_back", a_mount_that_is_cut_off_the_kernel_is_back),
-    ("nothing_dead_is_left_when_all_is_stopped", nothing_dead_is_left_when_all_is_stopped),
-    ("a_client_learns_where_the_monitors_are", a_client_learns_where_the_monitors_are),
-    ("a_cluster_that_is_back_is_used_again", a_cluster_that_is_back_is_used_again),
+tests![
+    a_tree_survives_everything,
+    random_operations_do_what_they_do_elsewhere,
+    two_mounts_are_one_directory,
+    a_copy_goes_on_when_a_server_is_killed,
+    a_copy_goes_on_when_a_server_hangs,
+    three_ways_to_an_md5_agree,
+    one_flipped_bit_is_found_and_mended,
+    a_server_starts_from_its_shards_alone,
+    small_files_are_packed_and_seen_elsewhere_at_once,
+    space_comes_back,
+    mount_and_fstab_work,
+    a_mount_without_an_agent_is_back_when_it_was_killed,
+    bg_keeps_the_place_until_the_cluster_is_back,
+    what_up_has_mounted_is_seen,
+    whoever_unmounts_waits_for_no_cluster,
+    nobody_looks_into_the_next_mount,
+    a_mount_that_is_cut_off_the_kernel_is_back,
+    nothing_dead_is_left_when_all_is_stopped,
+    a_client_learns_where_the_monitors_are,
+    a_cluster_that_is_back_is_used_again
 ];
 
 fn a_tree_survives_everything() {

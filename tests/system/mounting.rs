@@ -10,14 +10,14 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
-use crate::common::runner::{Test, skip};
+use crate::common::runner::{skip, tests};
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("a_replaced_mount_keeps_its_options", a_replaced_mount_keeps_its_options),
-    ("a_replaced_mount_repeats_no_metric", a_replaced_mount_repeats_no_metric),
-    ("a_long_source_of_silent_monitors_is_mounted", a_long_source_of_silent_monitors_is_mounted),
-    ("a_user_namespace_can_mount", a_user_namespace_can_mount),
+tests![
+    a_replaced_mount_keeps_its_options,
+    a_replaced_mount_repeats_no_metric,
+    a_long_source_of_silent_monitors_is_mounted,
+    a_user_namespace_can_mount
 ];
 
 const SOON: Duration = Duration::from_secs(30);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::hosts::{CLIENT, Hosts, MONITORS};
 use crate::common::ledger::{self, Errors};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 
 /// What is promised to those who reach a majority of the monitors, on a machine with nothing else to do.
 const PROMISED: Duration = Duration::from_secs(3);
@@ -24,12 +24,7 @@ const EVICTED: Duration = Duration::from_secs(15);
 /// Rounds of the programs that are at work: about a second's, when nothing is wrong.
 const A_WHILE: u64 = 100;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("monitors_are_cut_off", monitors_are_cut_off),
-    ("a_client_is_cut_off", a_client_is_cut_off),
-    ("members_are_parted", members_are_parted),
-    ("the_network_splits", the_network_splits),
-];
+tests![monitors_are_cut_off, a_client_is_cut_off, members_are_parted, the_network_splits];
 
 /// Something happens to the network while programs run, for `seconds`; then it heals.
 fn happens(

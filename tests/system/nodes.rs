@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use crate::common::cluster::{OKAPIFS, pids_of, print_logs, send, success, text};
-use crate::common::runner::{Test, runs_in};
+use crate::common::runner::{runs_in, tests};
 use crate::common::{stays, wait_for};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -17,17 +17,11 @@ use tempfile::TempDir;
 /// For what takes some seconds on a machine that has nothing else to do.
 const SLOW: Duration = Duration::from_secs(90);
 
-pub(crate) const TESTS: &[Test] = &[
-    (
-        "three_commands_make_a_cluster_that_survives_any_machine",
-        three_commands_make_a_cluster_that_survives_any_machine,
-    ),
-    ("a_lost_monitor_is_replaced_by_one_spare", a_lost_monitor_is_replaced_by_one_spare),
-    ("a_node_gets_a_monitor_later", a_node_gets_a_monitor_later),
-    (
-        "a_dead_machine_is_retired_and_its_namesake_kept",
-        a_dead_machine_is_retired_and_its_namesake_kept,
-    ),
+tests![
+    three_commands_make_a_cluster_that_survives_any_machine,
+    a_lost_monitor_is_replaced_by_one_spare,
+    a_node_gets_a_monitor_later,
+    a_dead_machine_is_retired_and_its_namesake_kept
 ];
 
 /// Machines of one cluster, from number 1 on.

@@ -4,16 +4,13 @@ use std::path::Path;
 
 use crate::common::cluster::{Cluster, OKAPIFS, text};
 use crate::common::mounts::{shell, shell_as};
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::tools::need;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("closing_a_file_closes_its_old_versions", closing_a_file_closes_its_old_versions),
-    ("an_old_path_stays_as_closed_as_it_was", an_old_path_stays_as_closed_as_it_was),
-    (
-        "a_subtree_mount_ignores_the_directories_above_it",
-        a_subtree_mount_ignores_the_directories_above_it,
-    ),
+tests![
+    closing_a_file_closes_its_old_versions,
+    an_old_path_stays_as_closed_as_it_was,
+    a_subtree_mount_ignores_the_directories_above_it
 ];
 
 const ALICE: u32 = 1501;

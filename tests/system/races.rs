@@ -13,13 +13,13 @@ use std::time::Duration;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use crate::common::mounts::two_mounts;
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("only_one_of_two_equal_renames_succeeds", only_one_of_two_equal_renames_succeeds),
-    ("racing_with_a_removal_gives_no_stale_handle", racing_with_a_removal_gives_no_stale_handle),
-    ("a_removed_file_is_freed_after_its_last_use", a_removed_file_is_freed_after_its_last_use),
+tests![
+    only_one_of_two_equal_renames_succeeds,
+    racing_with_a_removal_gives_no_stale_handle,
+    a_removed_file_is_freed_after_its_last_use
 ];
 
 /// Runs `work` on both mounts at the same time.

@@ -9,21 +9,21 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, status_of, success, text};
 use crate::common::files::{Random, assert_same, make_tree};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 use serde_json::Value;
 
 /// How long healing may take on a machine that is busy with other things. A server counts as gone after 15 s.
 const HEALED: Duration = Duration::from_secs(300);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("two_of_six_are_lost_while_files_are_copied", two_of_six_are_lost_while_files_are_copied),
-    ("one_of_three_is_lost", one_of_three_is_lost),
-    ("one_of_a_rack_is_lost", one_of_a_rack_is_lost),
-    ("a_server_is_emptied_and_removed", a_server_is_emptied_and_removed),
-    ("a_new_server_gets_its_share", a_new_server_gets_its_share),
-    ("data_follow_a_server_s_weight", data_follow_a_server_s_weight),
-    ("no_domain_has_two_shards_whatever_is_changed", no_domain_has_two_shards_whatever_is_changed),
+tests![
+    two_of_six_are_lost_while_files_are_copied,
+    one_of_three_is_lost,
+    one_of_a_rack_is_lost,
+    a_server_is_emptied_and_removed,
+    a_new_server_gets_its_share,
+    data_follow_a_server_s_weight,
+    no_domain_has_two_shards_whatever_is_changed
 ];
 
 fn two_of_six_are_lost_while_files_are_copied() {

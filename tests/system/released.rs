@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::common::cluster::{Cluster, success, text};
 use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
-use crate::common::runner::{Test, long, skip};
+use crate::common::runner::{only_if_long, skip, tests};
 use crate::common::tools::need;
 use crate::common::wait_for;
 use crate::upgrade::restart;
@@ -26,12 +26,20 @@ const WITH_SNAPSHOTS: [&str; 3] = [".", "encrypted", "hidden"];
 /// Rounds of the programs that are at work between two steps.
 const A_WHILE: u64 = 100;
 
-pub(crate) const TESTS: &[Test] = &[
-    ("data_stored_at_level_2_opens_whole", data_stored_at_level_2_opens_whole),
-    ("data_stored_at_level_3_opens_whole", data_stored_at_level_3_opens_whole),
-    ("release_e122bc5_works_beside_this_one", || two_releases_work_in_one_cluster("e122bc5", 2)),
-    ("release_fd52118_works_beside_this_one", || two_releases_work_in_one_cluster("fd52118", 3)),
+tests![
+    data_stored_at_level_2_opens_whole,
+    data_stored_at_level_3_opens_whole,
+    release_e122bc5_works_beside_this_one,
+    release_fd52118_works_beside_this_one
 ];
+
+fn release_e122bc5_works_beside_this_one() {
+    two_releases_work_in_one_cluster("e122bc5", 2);
+}
+
+fn release_fd52118_works_beside_this_one() {
+    two_releases_work_in_one_cluster("fd52118", 3);
+}
 
 /// Starts the cluster in that archive, and compares its files and the snapshots of `volumes` with
 /// the archive's list: at once, and again after the level has risen and the power was cut.
@@ -94,9 +102,7 @@ fn data_stored_at_level_2_opens_whole() {
 /// Processes of the released program are replaced by today's one after another, and back, while programs work on mounts of
 /// both.
 fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
-    if !long() {
-        skip("building the released program takes minutes: --long does it");
-    }
+    only_if_long("building the released program takes minutes");
     let released = released_program(commit);
     let mut cluster = Cluster::of_release(&released);
     let source = cluster.scratch().join("source");

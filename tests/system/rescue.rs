@@ -8,15 +8,14 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 /// The metadata on the servers is never older.
 const BACKED_UP: Duration = Duration::from_secs(60);
 
-pub(crate) const TESTS: &[Test] =
-    &[("a_tree_comes_back_from_two_of_three_servers", a_tree_comes_back_from_two_of_three_servers)];
+tests![a_tree_comes_back_from_two_of_three_servers];
 
 fn a_tree_comes_back_from_two_of_three_servers() {
     let cluster = Cluster::new(3, 2, 1);

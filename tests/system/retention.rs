@@ -16,18 +16,15 @@ use serde_json::{Value, json};
 
 use crate::common::cluster::{Cluster, text};
 use crate::common::files::Random;
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::{wait_for, wait_until};
 
-pub(crate) const TESTS: &[Test] = &[
-    ("a_protected_volume_survives_ransomware", a_protected_volume_survives_ransomware),
-    (
-        "the_volume_that_causes_a_shortage_pays_for_it",
-        the_volume_that_causes_a_shortage_pays_for_it,
-    ),
-    ("named_snapshots_do_not_change_the_history", named_snapshots_do_not_change_the_history),
-    ("a_volume_without_history_is_removed_at_once", a_volume_without_history_is_removed_at_once),
-    ("snapshots_that_show_a_path_are_deleted", snapshots_that_show_a_path_are_deleted),
+tests![
+    a_protected_volume_survives_ransomware,
+    the_volume_that_causes_a_shortage_pays_for_it,
+    named_snapshots_do_not_change_the_history,
+    a_volume_without_history_is_removed_at_once,
+    snapshots_that_show_a_path_are_deleted
 ];
 
 const SOON: Duration = Duration::from_secs(60);

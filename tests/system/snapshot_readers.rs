@@ -3,19 +3,13 @@
 
 use crate::common::cluster::{Cluster, OKAPIFS};
 use crate::common::mounts::shell;
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::tools::need;
 
-pub(crate) const TESTS: &[Test] = &[
-    (
-        "programs_that_take_shared_locks_read_snapshots",
-        programs_that_take_shared_locks_read_snapshots,
-    ),
-    ("a_backup_of_mounted_snapshots_is_incremental", a_backup_of_mounted_snapshots_is_incremental),
-    (
-        "the_snapshot_directory_can_be_renamed_or_hidden",
-        the_snapshot_directory_can_be_renamed_or_hidden,
-    ),
+tests![
+    programs_that_take_shared_locks_read_snapshots,
+    a_backup_of_mounted_snapshots_is_incremental,
+    the_snapshot_directory_can_be_renamed_or_hidden
 ];
 
 fn programs_that_take_shared_locks_read_snapshots() {

@@ -13,51 +13,30 @@ use rustix::fs::{XattrFlags, setxattr};
 
 use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::{Random, assert_same, copy, files_below, make_tree};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::tools::need;
 use crate::common::wait_for;
 
 const SOON: Duration = Duration::from_secs(30);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("files_are_had_back_as_they_were", files_are_had_back_as_they_were),
-    ("what_a_snapshot_alone_has_kept_is_freed", what_a_snapshot_alone_has_kept_is_freed),
-    ("what_was_removed_by_mistake_is_had_back", what_was_removed_by_mistake_is_had_back),
-    ("what_is_replaced_and_no_snapshot_has_stays", what_is_replaced_and_no_snapshot_has_stays),
-    ("a_snapshot_shows_the_same_whatever_happens", a_snapshot_shows_the_same_whatever_happens),
-    ("a_volume_is_had_back_from_its_own_snapshots", a_volume_is_had_back_from_its_own_snapshots),
-    ("what_is_removed_slowly_is_had_back", what_is_removed_slowly_is_had_back),
-    ("who_interrupts_a_restore_has_what_was_there", who_interrupts_a_restore_has_what_was_there),
-    (
-        "nobody_meets_snapshots_who_does_not_look_for_them",
-        nobody_meets_snapshots_who_does_not_look_for_them,
-    ),
-    (
-        "a_restore_follows_no_link_that_took_a_names_place",
-        a_restore_follows_no_link_that_took_a_names_place,
-    ),
-    (
-        "a_file_is_had_back_into_a_directory_that_was_made_anew",
-        a_file_is_had_back_into_a_directory_that_was_made_anew,
-    ),
-    ("all_names_of_a_file_show_what_is_had_back", all_names_of_a_file_show_what_is_had_back),
-    (
-        "snapshots_go_in_any_order_while_leaders_die_and_one_lags",
-        snapshots_go_in_any_order_while_leaders_die_and_one_lags,
-    ),
-    (
-        "a_restore_opens_nothing_that_was_closed_since",
-        a_restore_opens_nothing_that_was_closed_since,
-    ),
-    (
-        "a_change_that_kept_size_and_mtime_is_not_lost",
-        a_change_that_kept_size_and_mtime_is_not_lost,
-    ),
-    (
-        "a_look_at_the_past_leaves_the_present_as_it_is",
-        a_look_at_the_past_leaves_the_present_as_it_is,
-    ),
-    ("a_real_tree_is_had_back", a_real_tree_is_had_back),
+tests![
+    files_are_had_back_as_they_were,
+    what_a_snapshot_alone_has_kept_is_freed,
+    what_was_removed_by_mistake_is_had_back,
+    what_is_replaced_and_no_snapshot_has_stays,
+    a_snapshot_shows_the_same_whatever_happens,
+    a_volume_is_had_back_from_its_own_snapshots,
+    what_is_removed_slowly_is_had_back,
+    who_interrupts_a_restore_has_what_was_there,
+    nobody_meets_snapshots_who_does_not_look_for_them,
+    a_restore_follows_no_link_that_took_a_names_place,
+    a_file_is_had_back_into_a_directory_that_was_made_anew,
+    all_names_of_a_file_show_what_is_had_back,
+    snapshots_go_in_any_order_while_leaders_die_and_one_lags,
+    a_restore_opens_nothing_that_was_closed_since,
+    a_change_that_kept_size_and_mtime_is_not_lost,
+    a_look_at_the_past_leaves_the_present_as_it_is,
+    a_real_tree_is_had_back
 ];
 
 fn snapshot(command: &str, name: &str, path: &Path) {

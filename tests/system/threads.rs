@@ -8,15 +8,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, success};
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::tools::need;
 use crate::common::wait_for;
 
 /// Limits on processes do not apply to root.
 const NOBODY: u32 = 65_534;
 
-pub(crate) const TESTS: &[Test] =
-    &[("a_server_without_threads_is_restarted", a_server_without_threads_is_restarted)];
+tests![a_server_without_threads_is_restarted];
 
 fn a_server_without_threads_is_restarted() {
     need(&["prlimit"]);

@@ -16,7 +16,7 @@ use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success};
 use crate::common::files::make_tree;
 use crate::common::load;
 use crate::common::programs::{Rounds, Waits};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 use serde_json::Value;
 
@@ -31,11 +31,11 @@ const FAILOVER: Duration = Duration::from_secs(6);
 const A_WHILE: u64 = 100;
 const MONITORS: [&str; 3] = ["monitor-3", "monitor-1", "monitor-2"];
 
-pub(crate) const TESTS: &[Test] = &[
-    ("monitors_are_upgraded_one_by_one", monitors_are_upgraded_one_by_one),
-    ("mounts_are_upgraded_while_in_use", mounts_are_upgraded_while_in_use),
-    ("one_command_upgrades_a_machine", one_command_upgrades_a_machine),
-    ("a_mount_without_agent_is_upgraded", a_mount_without_agent_is_upgraded),
+tests![
+    monitors_are_upgraded_one_by_one,
+    mounts_are_upgraded_while_in_use,
+    one_command_upgrades_a_machine,
+    a_mount_without_agent_is_upgraded
 ];
 
 fn monitors_are_upgraded_one_by_one() {

@@ -12,26 +12,23 @@ use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::files::Random;
-use crate::common::runner::Test;
+use crate::common::runner::tests;
 use crate::common::{stays, wait_for};
 use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
 const SOON: Duration = Duration::from_secs(20);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("each_volume_has_its_width", each_volume_has_its_width),
-    ("data_lie_on_servers_of_the_volume_s_class", data_lie_on_servers_of_the_volume_s_class),
-    ("nothing_crosses_the_border", nothing_crosses_the_border),
-    ("write_says_that_the_quota_is_used_up", write_says_that_the_quota_is_used_up),
-    ("two_mounts_share_a_quota", two_mounts_share_a_quota),
-    (
-        "a_write_that_fails_takes_nothing_from_another_mount",
-        a_write_that_fails_takes_nothing_from_another_mount,
-    ),
-    ("other_mounts_see_a_new_volume_at_once", other_mounts_see_a_new_volume_at_once),
-    ("files_are_counted", files_are_counted),
-    ("writes_wait_for_copies_and_health_says_so", writes_wait_for_copies_and_health_says_so),
+tests![
+    each_volume_has_its_width,
+    data_lie_on_servers_of_the_volume_s_class,
+    nothing_crosses_the_border,
+    write_says_that_the_quota_is_used_up,
+    two_mounts_share_a_quota,
+    a_write_that_fails_takes_nothing_from_another_mount,
+    other_mounts_see_a_new_volume_at_once,
+    files_are_counted,
+    writes_wait_for_copies_and_health_says_so
 ];
 
 /// A volume on the first mount.

@@ -23,11 +23,11 @@ use self::tree::{ROOT, User, scan};
 use crate::common::cluster::{Cluster, OKAPIFS, text};
 use crate::common::files::Random;
 use crate::common::mounts::{shell, shell_as};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 use crate::common::tools::need;
 use crate::common::wait_for;
 
-pub(crate) const TESTS: &[Test] = &[("reads_and_restores_match_a_model", reads_and_restores_match_a_model)];
+tests![reads_and_restores_match_a_model];
 
 /// The least number of cases whose name begins so. The test must not pass by checking nothing.
 const MINIMUM: &[(&str, usize)] = &[

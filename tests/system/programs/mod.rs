@@ -14,20 +14,44 @@ use std::thread;
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, text};
-use crate::common::runner::{Test, long};
+use crate::common::runner::{long, tests};
 
 /// What programs do in places that are one on both mounts.
 type Work = fn(&Places);
 
-pub(crate) const TESTS: &[Test] = &[
-    ("appends_of_both_are_lost_and_torn_nowhere", || on_two_mounts(appends::of_both)),
-    ("sqlite3_writes_from_both", || on_two_mounts(databases::from_both)),
-    ("sqlite3_has_a_wal_on_one", || on_two_mounts(databases::with_a_wal)),
-    ("git_works_on_both", || on_two_mounts(repositories::on_both)),
-    ("make_builds_on_both", || on_two_mounts(builds::on_both)),
-    ("rsync_copies_on_both", || on_two_mounts(copies::on_both)),
-    ("programs_go_on_during_faults", programs_go_on_during_faults),
+tests![
+    appends_of_both_are_lost_and_torn_nowhere,
+    sqlite3_writes_from_both,
+    sqlite3_has_a_wal_on_one,
+    git_works_on_both,
+    make_builds_on_both,
+    rsync_copies_on_both,
+    programs_go_on_during_faults
 ];
+
+fn appends_of_both_are_lost_and_torn_nowhere() {
+    on_two_mounts(appends::of_both);
+}
+
+fn sqlite3_writes_from_both() {
+    on_two_mounts(databases::from_both);
+}
+
+fn sqlite3_has_a_wal_on_one() {
+    on_two_mounts(databases::with_a_wal);
+}
+
+fn git_works_on_both() {
+    on_two_mounts(repositories::on_both);
+}
+
+fn make_builds_on_both() {
+    on_two_mounts(builds::on_both);
+}
+
+fn rsync_copies_on_both() {
+    on_two_mounts(copies::on_both);
+}
 
 /// Where a program works: one directory as both mounts show it, and one that is on neither.
 pub(crate) struct Places {
