@@ -6,6 +6,8 @@
 
 pub(crate) mod clock;
 pub(crate) mod disk;
+#[cfg(test)]
+pub(crate) mod fixtures;
 pub(crate) mod metrics;
 pub mod random;
 pub mod sim;

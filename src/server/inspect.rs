@@ -216,31 +216,27 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::codec::shard::{StripeIdent, build};
+    use crate::codec::shard::build;
+    use crate::env::fixtures::ident;
     use crate::server::store::Store;
-    use crate::types::{
-        ClusterId, Codec, Incarnation, Ino, ShardIndex, StripeId, StripePiece, Width,
-    };
+    use crate::types::{ClusterId, Codec, Ino, ShardIndex, StripeId, StripePiece};
     use crate::wire::shards::ShardId;
 
     const CLUSTER: ClusterId = ClusterId(9);
 
+    fn open(dir: &Path) -> Store {
+        Store::open(Arc::new(SystemDisk::new(dir)), CLUSTER, None).unwrap()
+    }
+
     /// A store with the second shard of stripe `stripe`, of `length` bytes.
     fn put(store: &Store, stripe: u64, length: u32) {
-        let ident = StripeIdent {
-            cluster: CLUSTER,
-            incarnation: Incarnation(0),
-            stripe: StripeId(stripe),
-            width: Width { data: 2, parity: 1 },
-        };
+        let ident = ident(CLUSTER, stripe, 2, 1);
         let piece = StripePiece { ino: Ino(42), file_offset: 8192, stripe_offset: 0, length };
         let past = StripePiece { ino: Ino(43).past(), ..piece };
         let payload = Bytes::from(vec![1; length as usize]);
         let image = build(ident, Codec::ReedSolomon, &payload, &[piece, past]).remove(1);
-        let parts: Vec<Bytes> = std::iter::once(image.head).chain(image.data).collect();
-        let index = ShardIndex(1);
-        let stripe = StripeId(stripe);
-        store.put(ShardId { stripe, index }, &parts.concat().into()).unwrap();
+        let id = ShardId { stripe: StripeId(stripe), index: ShardIndex(1) };
+        store.put(id, &image.bytes()).unwrap();
     }
 
     fn flip(path: &Path, at: usize) {
@@ -252,8 +248,7 @@ mod tests {
     #[test]
     fn a_shard_file_says_what_it_is_and_what_is_wrong() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = Arc::new(SystemDisk::new(dir.path()));
-        put(&Store::open(disk, CLUSTER, None).unwrap(), 5, 1 << 20);
+        put(&open(dir.path()), 5, 1 << 20);
         let path = dir.path().join("shards/00/0000000000000005-01.shard");
         let report = inspect(&path).unwrap();
         assert_eq!(report.problems(), [""; 0]);
@@ -284,8 +279,7 @@ mod tests {
     #[test]
     fn a_segment_says_what_is_in_it() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = Arc::new(SystemDisk::new(dir.path()));
-        let store = Store::open(disk, CLUSTER, None).unwrap();
+        let store = open(dir.path());
         for stripe in 1..=3 {
             put(&store, stripe, 20_000);
         }
@@ -312,8 +306,7 @@ mod tests {
             "{problems:?}"
         );
         drop(store);
-        let disk = Arc::new(SystemDisk::new(dir.path()));
-        drop(Store::open(disk, CLUSTER, None).unwrap());
+        drop(open(dir.path()));
         assert!(inspect(&path).unwrap().to_string().contains("1 shard, 0 deleted, sealed"));
     }
 }

@@ -228,9 +228,10 @@ mod tests {
     use parking_lot::{Mutex, RwLock};
 
     use super::*;
-    use crate::codec::shard::{StripeIdent, build};
+    use crate::codec::shard::build;
     use crate::crypto::Role;
     use crate::env::clock::Clock;
+    use crate::env::fixtures::{ident, shard};
     use crate::env::sim::ManualClock;
     use crate::env::sim::disk::SimDisk;
     use crate::server::admission::Admission;
@@ -238,8 +239,7 @@ mod tests {
     use crate::server::store::Store;
     use crate::server::throttle::Throttle;
     use crate::types::{
-        ClusterId, Codec, Epoch, Incarnation, ServerId, SessionId, ShardIndex, SignedTicket,
-        Ticket, TicketKey, Timestamp, Width,
+        ClusterId, Codec, Epoch, ServerId, SignedTicket, Ticket, TicketKey, Timestamp,
     };
 
     const CLUSTER: ClusterId = ClusterId(1);
@@ -309,14 +309,8 @@ mod tests {
     }
 
     fn image() -> (ShardId, Bytes) {
-        let ident = StripeIdent {
-            cluster: CLUSTER,
-            incarnation: Incarnation(0),
-            stripe: StripeId(5),
-            width: Width { data: 1, parity: 0 },
-        };
-        let image = build(ident, Codec::ReedSolomon, &Bytes::from(vec![9; 8192]), &[]).remove(0);
-        (ShardId { stripe: StripeId(5), index: ShardIndex(0) }, image.bytes())
+        let payload = Bytes::from(vec![9; 8192]);
+        (shard(5), build(ident(CLUSTER, 5, 1, 0), Codec::ReedSolomon, &payload, &[])[0].bytes())
     }
 
     #[tokio::test]

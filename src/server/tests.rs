@@ -16,16 +16,17 @@ use tokio::task::JoinHandle;
 use super::store::Store;
 use super::*;
 use crate::codec::shard::{StripeIdent, build};
-use crate::crypto::{Authority, Credentials, Role};
+use crate::crypto::{Authority, Role};
 use crate::env::clock::{Clock, SystemClock};
+use crate::env::fixtures::{ident, issue, shard};
 use crate::env::system::disk::SystemDisk;
 use crate::env::system::rpc::{Answer, Caller, Connection, Listener, Service};
 use crate::types::{
     ClusterId, Codec, Epoch, Incarnation, OpSeq, Operation, ServerId, SessionId, ShardIndex,
-    StripeId, Ticket, TicketKey, Timestamp, Width,
+    StripeId, Ticket, TicketKey, Timestamp,
 };
 use crate::wire::backup::{Mark, Part, Progress, Turn};
-use crate::wire::servers::{Compared, HeartbeatReply, Listing, Registered, Restores};
+use crate::wire::servers::{Compared, Heartbeat, HeartbeatReply, Listing, Registered, Restores};
 use crate::wire::shards::{Refusal, Request, Response, ShardId};
 use crate::wire::{decode, encode, metadata};
 
@@ -34,25 +35,25 @@ const CLUSTER: ClusterId = ClusterId(0xabc);
 const KEY: TicketKey = TicketKey([5; 32]);
 const ID: ShardId = ShardId { stripe: StripeId(77), index: ShardIndex(0) };
 
-struct Cluster {
-    authority: Authority,
-}
-
-impl Cluster {
-    fn new(id: ClusterId) -> Self {
-        let authority = Authority::create(id, now()).unwrap();
-        Self { authority }
-    }
-
-    fn credentials(&self, role: Role, name: &str) -> Credentials {
-        let issued = self.authority.issue(role, name, now()).unwrap();
-        let ca = self.authority.cert_pem();
-        Credentials::from_pem(ca, &issued.cert_pem, &issued.key_pem).unwrap()
-    }
+fn authority(id: ClusterId) -> Authority {
+    Authority::create(id, now()).unwrap()
 }
 
 fn now() -> Timestamp {
     SystemClock::new().now()
+}
+
+/// A monitor's reply without orders.
+pub(super) fn reply(state: u64) -> HeartbeatReply {
+    HeartbeatReply {
+        reap: Vec::new(),
+        restore: Restores::default(),
+        allow_deleting: false,
+        list: None,
+        register: false,
+        state: OpSeq(state),
+        monitors: Vec::new(),
+    }
 }
 
 /// A monitor that answers what it is told to, and hands on what it is asked.
@@ -104,26 +105,18 @@ fn registered(server: u64) -> metadata::Response {
     })
 }
 
-fn monitor(cluster: &Cluster) -> Monitor {
+fn monitor(cluster: &Authority) -> Monitor {
     let listener = Listener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_address();
     let (sender, asked) = mpsc::unbounded_channel();
     let fake = Arc::new(FakeMonitor {
         register: Mutex::new(registered(7)),
-        reply: Mutex::new(HeartbeatReply {
-            reap: Vec::new(),
-            restore: Restores::default(),
-            allow_deleting: false,
-            list: None,
-            register: false,
-            state: OpSeq(100),
-            monitors: vec![],
-        }),
+        reply: Mutex::new(reply(100)),
         turns: Mutex::default(),
         asked: sender,
     });
     let (shutdown, requested) = watch::channel(false);
-    let credentials = cluster.credentials(Role::Monitor, "m");
+    let credentials = issue(cluster, Role::Monitor, "m", now());
     tokio::spawn(listener.serve(credentials, Incarnation(1), Arc::clone(&fake), requested));
     Monitor { address, fake, asked, _shutdown: shutdown }
 }
@@ -134,13 +127,13 @@ struct Server {
     task: JoinHandle<Result<(), RunError>>,
 }
 
-async fn start(cluster: &Cluster, monitor: SocketAddr, dir: &Path) -> Result<Server, RunError> {
+async fn start(cluster: &Authority, monitor: SocketAddr, dir: &Path) -> Result<Server, RunError> {
     start_scrubbing(cluster, monitor, dir, None).await
 }
 
 /// One that reads all that it has in so long.
 async fn start_scrubbing(
-    cluster: &Cluster,
+    cluster: &Authority,
     monitor: SocketAddr,
     dir: &Path,
     scrub: Option<Duration>,
@@ -152,7 +145,7 @@ async fn start_scrubbing(
         advertise: None,
         domain: "here".into(),
         monitors: vec![monitor.to_string()],
-        credentials: cluster.credentials(Role::Server, "s"),
+        credentials: issue(cluster, Role::Server, "s", now()),
         capacity: None,
         sharers: Arc::new(|| 1),
         rebuild_share: 10,
@@ -186,15 +179,24 @@ impl Monitor {
             }
         }
     }
+
+    /// Waits for a heartbeat that meets the condition.
+    async fn heartbeat(&mut self, is_wanted: impl Fn(&Heartbeat) -> bool) -> Heartbeat {
+        let heard = self.hears(|request| match request {
+            metadata::Request::Heartbeat(heartbeat) => Some(heartbeat).filter(&is_wanted),
+            _ => None,
+        });
+        heard.await
+    }
 }
 
 #[tokio::test]
 async fn a_server_joins_stores_lists_and_reaps() {
-    let cluster = Cluster::new(CLUSTER);
+    let cluster = authority(CLUSTER);
     let mut monitor = monitor(&cluster);
     let dir = tempfile::tempdir().unwrap();
     let server = start(&cluster, monitor.address, dir.path()).await.unwrap();
-    let client = cluster.credentials(Role::Client, "c");
+    let client = issue(&cluster, Role::Client, "c", now());
     let address = server.address.to_string();
     let opened = Connection::open(&address, &client, Role::Server, Incarnation(0), TIMEOUT).await;
     let (connection, _notices) = opened.unwrap();
@@ -210,12 +212,7 @@ async fn a_server_joins_stores_lists_and_reaps() {
     assert_eq!(call(&connection, get.clone(), Vec::new()).await.0, refused);
     let admit = Request::Admit(vec![ticket(Operation::Read), ticket(Operation::Write)]);
     assert_eq!(call(&connection, admit, Vec::new()).await.0, Response::Admitted);
-    let ident = StripeIdent {
-        cluster: CLUSTER,
-        incarnation: Incarnation(1),
-        stripe: ID.stripe,
-        width: Width { data: 2, parity: 1 },
-    };
+    let ident = StripeIdent { incarnation: Incarnation(1), ..ident(CLUSTER, ID.stripe.0, 2, 1) };
     let image = build(ident, Codec::ReedSolomon, &Bytes::from(vec![3; 2 << 20]), &[]).remove(0);
     let mut payload = vec![image.head.clone()];
     payload.extend(image.data.clone());
@@ -230,22 +227,8 @@ async fn a_server_joins_stores_lists_and_reaps() {
         _ => None,
     });
     assert_eq!(listed.await, (vec![(ID, image.hash)], Listing::ALL.end()));
-    *monitor.fake.reply.lock() = HeartbeatReply {
-        reap: vec![ID],
-        restore: Restores::default(),
-        allow_deleting: false,
-        list: None,
-        register: false,
-        state: OpSeq(101),
-        monitors: vec![],
-    };
-    let reaped = monitor.hears(|request| match request {
-        metadata::Request::Heartbeat(heartbeat) if !heartbeat.reaped.is_empty() => {
-            Some(heartbeat.reaped)
-        }
-        _ => None,
-    });
-    assert_eq!(reaped.await, [ID]);
+    *monitor.fake.reply.lock() = HeartbeatReply { reap: vec![ID], ..reply(101) };
+    assert_eq!(monitor.heartbeat(|sent| !sent.reaped.is_empty()).await.reaped, [ID]);
     let (gone, _) = call(&connection, get, Vec::new()).await;
     assert_eq!(gone, Response::Refused(Refusal::NotFound));
 
@@ -261,15 +244,9 @@ async fn a_server_joins_stores_lists_and_reaps() {
 
 /// The image of that shard's stripe, which is mirrored.
 fn image(id: ShardId, length: usize) -> Bytes {
-    let ident = StripeIdent {
-        cluster: CLUSTER,
-        incarnation: Incarnation(1),
-        stripe: id.stripe,
-        width: Width { data: 1, parity: 0 },
-    };
+    let ident = StripeIdent { incarnation: Incarnation(1), ..ident(CLUSTER, id.stripe.0, 1, 0) };
     let payload = Bytes::from(vec![u8::try_from(id.stripe.0).unwrap(); length]);
-    let image = build(ident, Codec::ReedSolomon, &payload, &[]).remove(0);
-    Bytes::from([vec![image.head], image.data].concat().concat())
+    build(ident, Codec::ReedSolomon, &payload, &[])[0].bytes()
 }
 
 /// Flips a bit, as rot does.
@@ -288,10 +265,9 @@ fn cut(path: &Path, length: u64) {
 #[tokio::test]
 async fn scrub_finds_whatever_the_disk_has_lost() {
     const PACKED: usize = 200 << 10;
-    let cluster = Cluster::new(CLUSTER);
+    let cluster = authority(CLUSTER);
     let mut monitor = monitor(&cluster);
     let dir = tempfile::tempdir().unwrap();
-    let shard = |stripe| ShardId { stripe: StripeId(stripe), index: ShardIndex(0) };
     let disk = Arc::new(SystemDisk::new(dir.path()));
     let store = Store::open(disk, CLUSTER, None).unwrap();
     // Two of them fill a segment.
@@ -304,13 +280,7 @@ async fn scrub_finds_whatever_the_disk_has_lost() {
     drop(store);
     let often = Some(Duration::from_secs(2));
     let server = start_scrubbing(&cluster, monitor.address, dir.path(), often).await.unwrap();
-    let scrubbed = monitor.hears(|request| match request {
-        metadata::Request::Heartbeat(heartbeat) if heartbeat.scrub.ended.is_some() => {
-            Some(heartbeat.scrub)
-        }
-        _ => None,
-    });
-    assert_eq!(scrubbed.await.damaged, 0);
+    assert_eq!(monitor.heartbeat(|sent| sent.scrub.ended.is_some()).await.scrub.damaged, 0);
 
     let pack = |number: u32| dir.path().join(format!("packs/{number:08x}.pack"));
     let file = |stripe: u64| dir.path().join(format!("shards/00/{stripe:016x}-00.shard"));
@@ -325,52 +295,27 @@ async fn scrub_finds_whatever_the_disk_has_lost() {
     let expected = BTreeSet::from([1, 4, 5, 6, 11, 12, 13, 14].map(shard));
     let mut lost = BTreeSet::new();
     while lost.len() < expected.len() {
-        let more = monitor.hears(|request| match request {
-            metadata::Request::Heartbeat(heartbeat) if !heartbeat.lost.is_empty() => {
-                Some(heartbeat.lost)
-            }
-            _ => None,
-        });
-        lost.extend(more.await);
+        lost.extend(monitor.heartbeat(|sent| !sent.lost.is_empty()).await.lost);
     }
     assert_eq!(lost, expected);
-    let counted = monitor.hears(|request| match request {
-        metadata::Request::Heartbeat(heartbeat) if heartbeat.scrub.damaged >= 8 => {
-            Some(heartbeat.scrub)
-        }
-        _ => None,
-    });
-    let counted = counted.await;
+    let counted = monitor.heartbeat(|sent| sent.scrub.damaged >= 8).await.scrub;
     assert_eq!((counted.damaged, counted.damaged_lately, counted.damaged_days), (8, 8, 1));
 
     // What was found is known after a restart, though nothing is scrubbed any more, and only heads are read then.
     server.shutdown.send(true).unwrap();
     server.task.await.unwrap().unwrap();
     let _server = start(&cluster, monitor.address, dir.path()).await.unwrap();
-    let known = monitor.hears(|request| match request {
-        metadata::Request::Register(_) => Some(()),
-        _ => None,
-    });
-    known.await;
-    let known = monitor.hears(|request| match request {
-        metadata::Request::Heartbeat(heartbeat) if heartbeat.lost.contains(&shard(11)) => Some(()),
-        _ => None,
-    });
-    known.await;
-    let counted = monitor.hears(|request| match request {
-        metadata::Request::Heartbeat(heartbeat) if heartbeat.scrub.damaged >= 8 => {
-            Some(heartbeat.scrub.damaged)
-        }
-        _ => None,
-    });
-    assert_eq!(counted.await, 8, "each once");
+    monitor.hears(|request| matches!(request, metadata::Request::Register(_)).then_some(())).await;
+    monitor.heartbeat(|sent| sent.lost.contains(&shard(11))).await;
+    let counted = monitor.heartbeat(|sent| sent.scrub.damaged >= 8).await.scrub;
+    assert_eq!(counted.damaged, 8, "each once");
 }
 
 /// Each answer holds only so much. With a rest after each, whoever writes fast enough would leave any backup behind.
 #[tokio::test]
 async fn a_backup_is_added_to_without_a_rest_while_there_is_more() {
     const PARTS: u64 = 30;
-    let cluster = Cluster::new(CLUSTER);
+    let cluster = authority(CLUSTER);
     let mut monitor = monitor(&cluster);
     let part = |state| Part {
         changes: vec![(vec![1], Some(vec![2]))],
@@ -397,7 +342,7 @@ async fn a_backup_is_added_to_without_a_rest_while_there_is_more() {
 
 #[tokio::test]
 async fn a_server_that_does_not_belong_here_says_so() {
-    let (cluster, other) = (Cluster::new(CLUSTER), Cluster::new(ClusterId(1)));
+    let (cluster, other) = (authority(CLUSTER), authority(ClusterId(1)));
     let monitor = monitor(&cluster);
     let dir = tempfile::tempdir().unwrap();
     let error = start(&other, monitor.address, dir.path()).await.err().unwrap();

@@ -302,11 +302,8 @@ impl Elections {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::fixtures::ms;
     use crate::env::sim::SeededRandom;
-
-    fn ms(ms: u64) -> Duration {
-        Duration::from_millis(ms)
-    }
 
     fn at(index: u64) -> Option<Position> {
         Some(Position { term: 1, index })

@@ -9,6 +9,7 @@ use std::time::Duration;
 use openraft::LogId;
 use tokio::sync::watch;
 
+use super::Raft;
 use super::log::Log;
 use super::snapshot::Transfers;
 use super::types::TypeConfig;
@@ -41,17 +42,12 @@ pub(super) struct Keeper {
 
 impl Keeper {
     /// A keeper of this log. Nothing before `persisted` says so is ever purged, and little during `transfers`.
-    pub(super) fn new(
-        raft: openraft::Raft<TypeConfig>,
-        log: Arc<Log>,
-        persisted: watch::Receiver<Option<LogId<u64>>>,
-        transfers: Arc<Transfers>,
-    ) -> Self {
+    pub(super) fn new(raft: &Raft, persisted: watch::Receiver<Option<LogId<u64>>>) -> Self {
         Self {
-            raft,
-            log,
+            raft: raft.inner.core.clone(),
+            log: Arc::clone(&raft.inner.log),
             persisted,
-            transfers,
+            transfers: Arc::clone(&raft.inner.transfers),
             persist_bytes: PERSIST_BYTES,
             keep_bytes: KEEP_BYTES,
             keep_bytes_for_transfer: KEEP_BYTES_FOR_TRANSFER,

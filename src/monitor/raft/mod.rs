@@ -221,9 +221,7 @@ impl Raft {
     ) -> Result<Self, RaftError> {
         let tuning = Tuning::default();
         let (raft, persisted) = Self::start_with(config, tuning, store, machine, transport).await?;
-        let inner = &raft.inner;
-        let transfers = Arc::clone(&inner.transfers);
-        let keeper = Keeper::new(inner.core.clone(), inner.log.clone(), persisted, transfers);
+        let keeper = Keeper::new(&raft, persisted);
         drop(tokio::spawn(keeper.run()));
         Ok(raft)
     }

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use super::disk::DiskStore;
 use super::memory::MemoryStore;
 use super::{Batch, Pair, Read, Slice, Store, journal};
+use crate::env::fixtures::copy_dir;
 
 type Map = BTreeMap<Slice, Slice>;
 
@@ -144,20 +145,6 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let open = || DiskStore::open_with(dir.path(), &["\u{1}", "\u{2}\u{3}"]).unwrap();
         run(open(), |store| { drop(store); open() }, &steps);
-    }
-}
-
-/// What a process that is killed leaves: the files as they are, without what it had in memory.
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
     }
 }
 

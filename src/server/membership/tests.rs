@@ -1,32 +1,14 @@
 //! Tests of a server's behaviour when the monitors answer, are silent, or have an older state.
 
 use super::*;
+use crate::env::fixtures::{ms, shard};
+use crate::server::tests::reply;
 use crate::types::{Incarnation, ShardIndex, StripeId, TicketKey};
-use crate::wire::servers::{Listing, Restores};
+use crate::wire::servers::Listing;
 
 const END: ShardId = ShardId { stripe: StripeId(u64::MAX), index: ShardIndex(0) };
 
 const MEMBER: Member = Member { server: ServerId(9), epoch: Epoch(1) };
-
-fn at(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-fn shard(stripe: u64) -> ShardId {
-    ShardId { stripe: StripeId(stripe), index: ShardIndex(0) }
-}
-
-fn reply(state: u64) -> HeartbeatReply {
-    HeartbeatReply {
-        reap: Vec::new(),
-        restore: Restores::default(),
-        allow_deleting: false,
-        list: None,
-        register: false,
-        state: OpSeq(state),
-        monitors: Vec::new(),
-    }
-}
 
 fn answer_at(state: u64) -> Registered {
     let Member { server, epoch } = MEMBER;
@@ -36,9 +18,9 @@ fn answer_at(state: u64) -> Registered {
 
 fn registered(seen: u64, state: u64) -> Membership {
     let mut membership = Membership::new(OpSeq(seen), false);
-    assert_eq!(membership.next(at(0)), Step::Register);
+    assert_eq!(membership.next(ms(0)), Step::Register);
     let answer = answer_at(state);
-    membership.registered(at(0), at(10), &answer);
+    membership.registered(ms(0), ms(10), &answer);
     membership
 }
 
@@ -57,15 +39,15 @@ fn heartbeat(reaped: &[ShardId], lost: &[ShardId]) -> Step {
 fn it_registers_and_sends_a_heartbeat_each_second() {
     let mut membership = Membership::new(OpSeq(0), false);
     assert_eq!(membership.standing(), None);
-    assert_eq!(membership.next(at(0)), Step::Register);
-    membership.failed(at(100));
-    assert_eq!(membership.next(at(200)), Step::Wait(at(400)));
-    assert_eq!(membership.next(at(600)), Step::Register);
+    assert_eq!(membership.next(ms(0)), Step::Register);
+    membership.failed(ms(100));
+    assert_eq!(membership.next(ms(200)), Step::Wait(ms(400)));
+    assert_eq!(membership.next(ms(600)), Step::Register);
     let mut membership = registered(0, 5);
-    assert_eq!(membership.next(at(10)), heartbeat(&[], &[]));
-    assert_eq!(membership.heartbeat_answered(at(10), at(20), reply(6)), []);
-    assert_eq!(membership.next(at(20)), Step::Wait(at(990)));
-    assert_eq!(membership.next(at(1010)), heartbeat(&[], &[]));
+    assert_eq!(membership.next(ms(10)), heartbeat(&[], &[]));
+    assert_eq!(membership.heartbeat_answered(ms(10), ms(20), reply(6)), []);
+    assert_eq!(membership.next(ms(20)), Step::Wait(ms(990)));
+    assert_eq!(membership.next(ms(1010)), heartbeat(&[], &[]));
     assert_eq!(membership.seen(), OpSeq(6));
 }
 
@@ -74,106 +56,106 @@ fn reports_are_repeated_until_they_are_answered() {
     let mut membership = registered(0, 5);
     membership.report_reaped(vec![shard(1)]);
     membership.report_lost(vec![shard(2)]);
-    assert_eq!(membership.next(at(10)), heartbeat(&[shard(1)], &[shard(2)]));
+    assert_eq!(membership.next(ms(10)), heartbeat(&[shard(1)], &[shard(2)]));
     membership.report_reaped(vec![shard(3)]);
-    membership.failed(at(20));
+    membership.failed(ms(20));
     let both = [shard(1), shard(3)];
-    assert_eq!(membership.next(at(520)), heartbeat(&both, &[shard(2)]));
+    assert_eq!(membership.next(ms(520)), heartbeat(&both, &[shard(2)]));
     membership.report_reaped(vec![shard(4)]);
-    membership.heartbeat_answered(at(520), at(530), reply(5));
-    assert_eq!(membership.next(at(1520)), heartbeat(&[shard(4)], &[]));
+    membership.heartbeat_answered(ms(520), ms(530), reply(5));
+    assert_eq!(membership.next(ms(1520)), heartbeat(&[shard(4)], &[]));
 }
 
 #[test]
 fn what_is_deleted_already_is_not_deleted_again() {
     let mut membership = registered(0, 5);
-    membership.next(at(10));
+    membership.next(ms(10));
     // Deleted while that heartbeat was under way: its answer cannot know it yet, nor can a listing's.
     membership.report_reaped(vec![shard(1)]);
     let reap = HeartbeatReply { reap: vec![shard(1), shard(2)], ..reply(5) };
-    assert_eq!(membership.heartbeat_answered(at(10), at(20), reap), [shard(2)]);
-    assert_eq!(membership.listed(END, vec![shard(1), shard(3)], 9, at(20)), [shard(3)]);
-    assert_eq!(membership.next(at(1010)), heartbeat(&[shard(1)], &[]));
-    membership.heartbeat_answered(at(1010), at(1020), reply(6));
-    assert_eq!(membership.listed(END, vec![shard(1)], 9, at(1020)), [shard(1)]);
+    assert_eq!(membership.heartbeat_answered(ms(10), ms(20), reap), [shard(2)]);
+    assert_eq!(membership.listed(END, vec![shard(1), shard(3)], 9, ms(20)), [shard(3)]);
+    assert_eq!(membership.next(ms(1010)), heartbeat(&[shard(1)], &[]));
+    membership.heartbeat_answered(ms(1010), ms(1020), reply(6));
+    assert_eq!(membership.listed(END, vec![shard(1)], 9, ms(1020)), [shard(1)]);
 }
 
 #[test]
 fn it_lists_in_portions_between_heartbeats() {
     let mut membership = registered(0, 5);
-    membership.next(at(10));
+    membership.next(ms(10));
     let answer = HeartbeatReply { list: Some(Listing::ALL), ..reply(5) };
-    membership.heartbeat_answered(at(10), at(20), answer.clone());
+    membership.heartbeat_answered(ms(10), ms(20), answer.clone());
     let list = |from| Step::List { member: MEMBER, from, end: END };
-    assert_eq!(membership.next(at(20)), list(ShardId::default()));
-    assert_eq!(membership.listed(shard(7), vec![shard(3)], 9, at(20)), [shard(3)]);
-    assert_eq!(membership.next(at(1010)), heartbeat(&[], &[]));
+    assert_eq!(membership.next(ms(20)), list(ShardId::default()));
+    assert_eq!(membership.listed(shard(7), vec![shard(3)], 9, ms(20)), [shard(3)]);
+    assert_eq!(membership.next(ms(1010)), heartbeat(&[], &[]));
     // Asked again while it lists: it goes on.
-    membership.heartbeat_answered(at(1010), at(1020), answer);
-    assert_eq!(membership.next(at(1020)), list(shard(7)));
+    membership.heartbeat_answered(ms(1010), ms(1020), answer);
+    assert_eq!(membership.next(ms(1020)), list(shard(7)));
     // Too busy to compare so much: it hears first that this server lives.
-    membership.failed(at(4020));
-    assert_eq!(membership.next(at(4020)), Step::Wait(at(500)));
-    assert_eq!(membership.next(at(4520)), heartbeat(&[], &[]));
-    membership.heartbeat_answered(at(4520), at(4530), reply(5));
-    assert_eq!(membership.next(at(4530)), list(shard(7)));
-    membership.listed(END, vec![], 9, at(4540));
-    assert!(matches!(membership.next(at(4540)), Step::Wait(_)));
+    membership.failed(ms(4020));
+    assert_eq!(membership.next(ms(4020)), Step::Wait(ms(500)));
+    assert_eq!(membership.next(ms(4520)), heartbeat(&[], &[]));
+    membership.heartbeat_answered(ms(4520), ms(4530), reply(5));
+    assert_eq!(membership.next(ms(4530)), list(shard(7)));
+    membership.listed(END, vec![], 9, ms(4540));
+    assert!(matches!(membership.next(ms(4540)), Step::Wait(_)));
 }
 
 #[test]
 fn it_registers_again_when_it_is_told_to() {
     let mut membership = registered(0, 5);
     membership.report_lost(vec![shard(2)]);
-    assert_eq!(membership.next(at(10)), heartbeat(&[], &[shard(2)]));
+    assert_eq!(membership.next(ms(10)), heartbeat(&[], &[shard(2)]));
     let answer = HeartbeatReply { register: true, reap: vec![shard(1)], ..reply(5) };
-    assert_eq!(membership.heartbeat_answered(at(10), at(20), answer), []);
+    assert_eq!(membership.heartbeat_answered(ms(10), ms(20), answer), []);
     assert_eq!(membership.standing(), None);
-    assert_eq!(membership.next(at(20)), Step::Register);
+    assert_eq!(membership.next(ms(20)), Step::Register);
     let answer = answer_at(5);
-    membership.registered(at(20), at(30), &answer);
-    assert_eq!(membership.next(at(30)), heartbeat(&[], &[shard(2)]), "it was not heard before");
+    membership.registered(ms(20), ms(30), &answer);
+    assert_eq!(membership.next(ms(30)), heartbeat(&[], &[shard(2)]), "it was not heard before");
 }
 
 #[test]
 fn silence_ends_puts() {
     let mut membership = registered(0, 5);
-    membership.next(at(10));
-    membership.heartbeat_answered(at(10), at(4000), reply(5));
+    membership.next(ms(10));
+    membership.heartbeat_answered(ms(10), ms(4000), reply(5));
     let standing = membership.standing().unwrap();
-    assert!(standing.may_put(at(10_009)) && standing.may_delete(at(10_009)));
-    assert!(!standing.may_put(at(10_010)) && !standing.may_delete(at(10_010)));
+    assert!(standing.may_put(ms(10_009)) && standing.may_delete(ms(10_009)));
+    assert!(!standing.may_put(ms(10_010)) && !standing.may_delete(ms(10_010)));
 }
 
 #[test]
 fn monitors_from_the_past_delete_nothing_until_somebody_says_so() {
     let mut membership = registered(100, 100);
     let reap = |state| HeartbeatReply { reap: vec![shard(1)], ..reply(state) };
-    membership.next(at(10));
+    membership.next(ms(10));
     membership.report_lost(vec![shard(2)]);
-    assert_eq!(membership.heartbeat_answered(at(10), at(20), reap(99)), []);
+    assert_eq!(membership.heartbeat_answered(ms(10), ms(20), reap(99)), []);
     assert!(!membership.deletes());
-    assert_eq!(membership.next(at(20)), Step::Register, "they have to hear what it has seen");
+    assert_eq!(membership.next(ms(20)), Step::Register, "they have to hear what it has seen");
     let first = Incarnation(2).first_number().unwrap();
-    membership.registered(at(20), at(30), &answer_at(first));
-    assert!(!membership.standing().unwrap().may_delete(at(30)));
-    membership.next(at(1010));
+    membership.registered(ms(20), ms(30), &answer_at(first));
+    assert!(!membership.standing().unwrap().may_delete(ms(30)));
+    membership.next(ms(1010));
     assert_eq!(
-        membership.heartbeat_answered(at(1010), at(1020), reap(first + 1)),
+        membership.heartbeat_answered(ms(1010), ms(1020), reap(first + 1)),
         [],
         "another past"
     );
-    assert_eq!(membership.listed(END, vec![shard(1)], 9, at(1020)), []);
+    assert_eq!(membership.listed(END, vec![shard(1)], 9, ms(1020)), []);
     let allowed = HeartbeatReply { allow_deleting: true, ..reap(first + 2) };
-    assert!(matches!(membership.next(at(2010)), Step::Heartbeat { deletes: false, .. }));
-    assert_eq!(membership.heartbeat_answered(at(2010), at(2020), allowed), [shard(1)]);
-    assert!(matches!(membership.next(at(3010)), Step::Heartbeat { deletes: true, .. }));
-    assert_eq!(membership.heartbeat_answered(at(3010), at(3020), reap(first + 3)), [shard(1)]);
+    assert!(matches!(membership.next(ms(2010)), Step::Heartbeat { deletes: false, .. }));
+    assert_eq!(membership.heartbeat_answered(ms(2010), ms(2020), allowed), [shard(1)]);
+    assert!(matches!(membership.next(ms(3010)), Step::Heartbeat { deletes: true, .. }));
+    assert_eq!(membership.heartbeat_answered(ms(3010), ms(3020), reap(first + 3)), [shard(1)]);
 
     // The next start is like any other.
     let mut membership = Membership::new(membership.seen(), !membership.deletes());
-    membership.next(at(0));
-    membership.registered(at(0), at(10), &answer_at(first + 4));
+    membership.next(ms(0));
+    membership.registered(ms(0), ms(10), &answer_at(first + 4));
     assert!(membership.deletes());
 }
 
@@ -181,9 +163,9 @@ fn monitors_from_the_past_delete_nothing_until_somebody_says_so() {
 fn who_was_cut_off_while_monitors_were_set_back_knows_it_by_their_numbers() {
     let first = Incarnation(2).first_number().unwrap();
     let mut membership = registered(100, 100);
-    membership.next(at(10));
+    membership.next(ms(10));
     let answer = HeartbeatReply { reap: vec![shard(1)], ..reply(first) };
-    assert_eq!(membership.heartbeat_answered(at(10), at(20), answer), []);
+    assert_eq!(membership.heartbeat_answered(ms(10), ms(20), answer), []);
     assert!(!membership.deletes());
     assert!(!registered(100, first).deletes());
     assert!(registered(0, first).deletes(), "it has no past");
@@ -193,11 +175,11 @@ fn who_was_cut_off_while_monitors_were_set_back_knows_it_by_their_numbers() {
 fn too_much_garbage_at_once_is_asked_about() {
     let garbage = |count: usize| (0..count as u64).map(shard).collect::<Vec<_>>();
     let mut membership = registered(0, 5);
-    assert_eq!(membership.listed(END, garbage(2000), 9, at(10)).len(), 2000);
-    assert_eq!(membership.listed(END, garbage(1), 9, at(20)), []);
+    assert_eq!(membership.listed(END, garbage(2000), 9, ms(10)).len(), 2000);
+    assert_eq!(membership.listed(END, garbage(1), 9, ms(20)), []);
     let mut membership = registered(0, 5);
-    assert_eq!(membership.listed(END, garbage(5000), 100_000, at(10)).len(), 5000);
-    let later = at(10) + GARBAGE_PERIOD;
+    assert_eq!(membership.listed(END, garbage(5000), 100_000, ms(10)).len(), 5000);
+    let later = ms(10) + GARBAGE_PERIOD;
     assert_eq!(membership.listed(END, garbage(5000), 100_000, later).len(), 5000);
     assert_eq!(membership.listed(END, garbage(1), 100_000, later), []);
 
@@ -219,20 +201,20 @@ fn too_much_garbage_at_once_is_asked_about() {
 #[test]
 fn what_was_made_anew_is_told_soon_and_until_it_is_heard() {
     let mut membership = registered(0, 5);
-    membership.next(at(10));
-    membership.heartbeat_answered(at(10), at(20), reply(5));
+    membership.next(ms(10));
+    membership.heartbeat_answered(ms(10), ms(20), reply(5));
     membership.report_restores(vec![shard(1)], vec![shard(2)]);
-    assert_eq!(membership.next(at(20)), Step::Wait(at(990)));
+    assert_eq!(membership.next(ms(20)), Step::Wait(ms(990)));
     membership.report_soon();
-    assert_eq!(membership.next(at(20)), Step::Wait(at(90)));
+    assert_eq!(membership.next(ms(20)), Step::Wait(ms(90)));
     for _ in 0..2 {
-        let Step::Heartbeat { restored, unrestored, .. } = membership.next(at(5000)) else {
+        let Step::Heartbeat { restored, unrestored, .. } = membership.next(ms(5000)) else {
             panic!()
         };
         assert_eq!((restored, unrestored), (vec![shard(1)], vec![shard(2)]));
-        membership.failed(at(110));
+        membership.failed(ms(110));
     }
-    membership.next(at(6000));
-    membership.heartbeat_answered(at(6000), at(6010), reply(5));
-    assert_eq!(membership.next(at(9000)), heartbeat(&[], &[]));
+    membership.next(ms(6000));
+    membership.heartbeat_answered(ms(6000), ms(6010), reply(5));
+    assert_eq!(membership.next(ms(9000)), heartbeat(&[], &[]));
 }

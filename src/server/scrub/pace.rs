@@ -62,12 +62,9 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::fixtures::at;
 
     const DAY: Duration = Duration::from_secs(86_400);
-
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
 
     /// How long a walk over so many shards takes.
     fn walk(shards: u64, is_busy: impl Fn(Duration) -> bool) -> Duration {

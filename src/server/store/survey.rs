@@ -165,23 +165,18 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::codec::shard::{StripeIdent, build};
+    use crate::codec::shard::build;
+    use crate::env::fixtures::ident;
     use crate::server::store::Store;
-    use crate::types::{ClusterId, Codec, Incarnation, ShardIndex, StripeId, Width};
+    use crate::types::{ClusterId, Codec, ShardIndex};
 
     const CLUSTER: ClusterId = ClusterId(9);
 
     fn put(store: &Store, stripe: u64, length: usize) -> ShardId {
-        let ident = StripeIdent {
-            cluster: CLUSTER,
-            incarnation: Incarnation(0),
-            stripe: StripeId(stripe),
-            width: Width { data: 2, parity: 1 },
-        };
+        let ident = ident(CLUSTER, stripe, 2, 1);
         let image = build(ident, Codec::ReedSolomon, &Bytes::from(vec![1; length]), &[]).remove(1);
-        let parts: Vec<Bytes> = std::iter::once(image.head).chain(image.data).collect();
         let shard = ShardId { stripe: ident.stripe, index: ShardIndex(1) };
-        store.put(shard, &parts.concat().into()).unwrap();
+        store.put(shard, &image.bytes()).unwrap();
         shard
     }
 

@@ -5,17 +5,21 @@ use std::sync::LazyLock;
 
 use super::*;
 use crate::codec::buffers::Buffer;
-use crate::codec::shard::{StripeIdent, build};
+use crate::codec::shard::build;
 use crate::codec::tests::Random;
 use crate::env::disk::Access;
+use crate::env::fixtures::ident;
 use crate::env::sim::disk::SimDisk;
 use crate::env::system::disk::SystemDisk;
-use crate::types::{Codec, Incarnation, ServerId, ShardIndex, StripeId, Width};
+use crate::types::{Codec, ServerId, ShardIndex, StripeId};
 use crate::wire::formats::{Format, check};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const SMALL: usize = 30_000;
 const LARGE: usize = 300_000;
+/// A small and a large length, each with the file that holds stripe 1's shard of that length.
+const PLACES: [(usize, &str); 2] =
+    [(SMALL, "packs/00000000.pack"), (LARGE, "shards/00/0000000000000001-01.shard")];
 
 fn id(stripe: u64) -> ShardId {
     ShardId { stripe: StripeId(stripe), index: ShardIndex(1) }
@@ -23,16 +27,8 @@ fn id(stripe: u64) -> ShardId {
 
 /// The mirror shard of a stripe with that many random bytes, drawn from `seed`.
 fn image_of(stripe: u64, length: usize, seed: u64) -> Bytes {
-    let ident = StripeIdent {
-        cluster: CLUSTER,
-        incarnation: Incarnation(0),
-        stripe: StripeId(stripe),
-        width: Width { data: 1, parity: 1 },
-    };
     let payload = Bytes::from(Random(seed).bytes(length));
-    let image = build(ident, Codec::ReedSolomon, &payload, &[]).remove(1);
-    let parts: Vec<Bytes> = std::iter::once(image.head).chain(image.data).collect();
-    Bytes::from(parts.concat())
+    build(ident(CLUSTER, stripe, 1, 1), Codec::ReedSolomon, &payload, &[])[1].bytes()
 }
 
 fn image(stripe: u64, length: usize) -> Bytes {
@@ -45,6 +41,17 @@ fn hash_of(image: &Bytes) -> ShardHash {
 
 fn open(disk: &SimDisk) -> Store {
     Store::open(Arc::new(disk.clone()), CLUSTER, None).unwrap()
+}
+
+fn empty_store() -> (SimDisk, Store) {
+    let disk = SimDisk::new(1 << 30);
+    (disk.clone(), open(&disk))
+}
+
+fn put_all(store: &Store, stripes: impl IntoIterator<Item = u64>, length: usize) {
+    for stripe in stripes {
+        store.put(id(stripe), &image(stripe, length)).unwrap();
+    }
 }
 
 fn listed(store: &Store) -> Vec<u64> {
@@ -69,8 +76,7 @@ fn packs_of(disk: &SimDisk) -> Vec<String> {
 
 #[test]
 fn shards_come_go_and_come_back_after_a_restart() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     for (stripe, length) in [(1, SMALL), (2, LARGE), (3, 1), (4, 4 << 20)] {
         let image = image(stripe, length);
         assert_eq!(store.put(id(stripe), &image), Ok(hash_of(&image)));
@@ -109,9 +115,7 @@ fn shards_come_go_and_come_back_after_a_restart() {
 #[test]
 fn a_list_comes_in_portions() {
     let store = open(&SimDisk::new(1 << 30));
-    for stripe in 0..10 {
-        store.put(id(stripe), &image(stripe, 1)).unwrap();
-    }
+    put_all(&store, 0..10, 1);
     let (first, rest) = store.list(ShardId::default(), 4);
     assert_eq!((first.len(), rest), (4, Some(id(4))));
     let (second, rest) = store.list(id(4), 6);
@@ -120,8 +124,7 @@ fn a_list_comes_in_portions() {
 
 #[test]
 fn another_content_and_broken_images_are_refused() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let store = open(&SimDisk::new(1 << 30));
     for length in [SMALL, LARGE] {
         let first = image_of(1, length, 1);
         store.put(id(1), &first).unwrap();
@@ -199,11 +202,8 @@ fn a_full_disk_refuses_puts_and_still_deletes() {
 
 #[test]
 fn rot_is_reported_once_read_around_and_put_right() {
-    for (length, path) in
-        [(SMALL, "packs/00000000.pack"), (LARGE, "shards/00/0000000000000001-01.shard")]
-    {
-        let disk = SimDisk::new(1 << 30);
-        let store = open(&disk);
+    for (length, path) in PLACES {
+        let (disk, store) = empty_store();
         let image = image(1, length);
         store.put(id(1), &image).unwrap();
         let start = if length == SMALL { 4096 } else { 0 };
@@ -228,11 +228,8 @@ fn rot_is_reported_once_read_around_and_put_right() {
 
 #[test]
 fn damage_is_found_by_those_who_heal_with_it_and_known_until_it_is_mended() {
-    for (length, path) in
-        [(SMALL, "packs/00000000.pack"), (LARGE, "shards/00/0000000000000001-01.shard")]
-    {
-        let disk = SimDisk::new(1 << 30);
-        let store = open(&disk);
+    for (length, path) in PLACES {
+        let (disk, store) = empty_store();
         let image = image(1, length);
         store.put(id(1), &image).unwrap();
         assert_eq!(store.image(id(1)).unwrap(), image);
@@ -251,11 +248,8 @@ fn damage_is_found_by_those_who_heal_with_it_and_known_until_it_is_mended() {
 
 #[test]
 fn files_that_somebody_removes_are_missed() {
-    for (length, path) in
-        [(SMALL, "packs/00000000.pack"), (LARGE, "shards/00/0000000000000001-01.shard")]
-    {
-        let disk = SimDisk::new(1 << 30);
-        let store = open(&disk);
+    for (length, path) in PLACES {
+        let (disk, store) = empty_store();
         let image = image(1, length);
         store.put(id(1), &image).unwrap();
         assert_whole(&store, id(1), &image);
@@ -273,12 +267,9 @@ fn files_that_somebody_removes_are_missed() {
 
 #[test]
 fn a_damaged_head_costs_one_shard_of_a_segment() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     // Enough to fill a segment, so that it is sealed.
-    for stripe in 0..20 {
-        store.put(id(stripe), &image(stripe, SMALL)).unwrap();
-    }
+    put_all(&store, 0..20, SMALL);
     assert_eq!(packs_of(&disk).len(), 2);
     let record = image(0, SMALL).len();
     // In the header of one, in the checksums of another.
@@ -295,14 +286,9 @@ fn a_damaged_head_costs_one_shard_of_a_segment() {
 
 #[test]
 fn an_unreadable_sector_costs_one_shard_and_not_the_start() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
-    for stripe in 0..20 {
-        store.put(id(stripe), &image(stripe, SMALL)).unwrap();
-    }
-    for stripe in 20..23 {
-        store.put(id(stripe), &image(stripe, LARGE)).unwrap();
-    }
+    let (disk, store) = empty_store();
+    put_all(&store, 0..20, SMALL);
+    put_all(&store, 20..23, LARGE);
     let record = image(0, SMALL).len();
     // A head in a sealed segment; data in the one without a seal; the head of a large shard.
     disk.break_sector("packs/00000000.pack", 4096 + 3 * record + 90);
@@ -322,8 +308,7 @@ fn an_unreadable_sector_costs_one_shard_and_not_the_start() {
 
 #[test]
 fn an_unreadable_sector_of_a_large_shard_is_found_and_read_around() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     let whole = image(1, LARGE);
     store.put(id(1), &whole).unwrap();
     let head = store.index.read().get(id(1)).unwrap().head_bytes as usize;
@@ -341,8 +326,7 @@ fn an_unreadable_sector_of_a_large_shard_is_found_and_read_around() {
 
 #[test]
 fn a_shard_that_a_failed_sync_has_lost_is_not_listed() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     store.put(id(1), &image(1, SMALL)).unwrap();
     // The write comes through, its sync fails, and then the process is gone.
     disk.lose_next_sync();
@@ -358,14 +342,9 @@ fn a_shard_that_a_failed_sync_has_lost_is_not_listed() {
 #[test]
 fn what_the_filesystem_has_damaged_costs_itself_and_not_the_start() {
     for errno in [libc::EBADMSG, libc::EUCLEAN, libc::EIO] {
-        let disk = SimDisk::new(1 << 30);
-        let store = open(&disk);
-        for stripe in 0..20 {
-            store.put(id(stripe), &image(stripe, SMALL)).unwrap();
-        }
-        for stripe in [20, 21, 0x1234] {
-            store.put(id(stripe), &image(stripe, LARGE)).unwrap();
-        }
+        let (disk, store) = empty_store();
+        put_all(&store, 0..20, SMALL);
+        put_all(&store, [20, 21, 0x1234], LARGE);
         drop(store);
         disk.break_inode("identity", errno);
         disk.break_inode("packs/00000000.pack", errno);
@@ -379,9 +358,7 @@ fn what_the_filesystem_has_damaged_costs_itself_and_not_the_start() {
         store.put(id(0), &image(0, SMALL)).unwrap();
         assert_whole(&store, id(0), &image(0, SMALL));
         // What is made anew finds a place though its own is taken.
-        for stripe in [21, 0x1234] {
-            store.put(id(stripe), &image(stripe, LARGE)).unwrap();
-        }
+        put_all(&store, [21, 0x1234], LARGE);
         drop(store);
         let store = open(&disk);
         assert_whole(&store, id(21), &image(21, LARGE));
@@ -397,8 +374,7 @@ fn what_the_filesystem_has_damaged_costs_itself_and_not_the_start() {
 
 #[test]
 fn a_full_disk_starts_and_reads() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     for (stripe, length) in [(1, SMALL), (2, LARGE)] {
         store.put(id(stripe), &image(stripe, length)).unwrap();
     }
@@ -446,11 +422,8 @@ fn what_a_later_version_wrote_is_neither_removed_nor_put_aside() {
 
 #[test]
 fn a_cut_off_segment_names_what_it_lost() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
-    for stripe in 0..3 {
-        store.put(id(stripe), &image(stripe, SMALL)).unwrap();
-    }
+    let (disk, store) = empty_store();
+    put_all(&store, 0..3, SMALL);
     let record = image(0, SMALL).len();
     let path = "packs/00000000.pack";
     let whole = disk.open(path, Access::Cached).unwrap().read(0, 4096 + 3 * record).unwrap();
@@ -473,11 +446,8 @@ fn an_image_marked_as_dead_is_refused() {
 
 #[test]
 fn damaged_files_go_into_quarantine() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
-    for stripe in 0..4 {
-        store.put(id(stripe), &image(stripe, LARGE)).unwrap();
-    }
+    let (disk, store) = empty_store();
+    put_all(&store, 0..4, LARGE);
     let path = |stripe: u64| format!("shards/00/{stripe:016x}-01.shard");
     disk.flip(&path(0), 50, 1);
     let cut = disk.create(&path(1), Access::Cached).unwrap();
@@ -497,8 +467,7 @@ fn damaged_files_go_into_quarantine() {
 
 #[test]
 fn what_is_read_well_again_is_whole() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     let image = image(1, LARGE);
     store.put(id(1), &image).unwrap();
     let flip = || disk.flip("shards/00/0000000000000001-01.shard", LARGE / 2, 1);
@@ -518,11 +487,8 @@ fn what_is_read_well_again_is_whole() {
 #[test]
 fn a_dead_segment_is_removed_and_stays_away() {
     for seed in 0..8 {
-        let disk = SimDisk::new(1 << 30);
-        let store = open(&disk);
-        for stripe in 0..40 {
-            store.put(id(stripe), &image(stripe, SMALL)).unwrap();
-        }
+        let (disk, store) = empty_store();
+        put_all(&store, 0..40, SMALL);
         let before = packs_of(&disk).len();
         let deleted: Vec<ShardId> = (0..30).map(id).collect();
         assert_eq!(store.delete(&deleted).len(), 30);
@@ -580,15 +546,13 @@ fn assert_kept(store: &Store, promised: &Promised, case: &str) {
 
 #[test]
 fn promises_hold_when_the_disk_dies_at_any_step() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     let before = disk.steps();
     assert_eq!(script(&store).gone.len(), 12);
     let steps = disk.steps() - before;
     for step in 0..=steps {
         let case = format!("dead at step {step}, which is also the seed");
-        let disk = SimDisk::new(1 << 30);
-        let store = open(&disk);
+        let (disk, store) = empty_store();
         disk.fail_after(step);
         let promised = script(&store);
         disk.crash(step);
@@ -610,14 +574,12 @@ fn promises_hold_when_the_disk_dies_at_any_step() {
 /// A process is killed, the next one says what is there, and then comes a power cut.
 #[test]
 fn what_is_found_after_a_kill_is_durable() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     let before = disk.steps();
     script(&store);
     let steps = disk.steps() - before;
     for step in 0..=steps {
-        let disk = SimDisk::new(1 << 30);
-        let store = open(&disk);
+        let (disk, store) = empty_store();
         disk.fail_after(step);
         let promised = script(&store);
         drop(store);
@@ -636,8 +598,7 @@ fn promises_hold_when_the_disk_dies_while_it_starts() {
     // Between the first steps and those that look through the segments, each directory of large shards is synced.
     for step in (0..4).chain(256..268) {
         for seed in 0..6 {
-            let disk = SimDisk::new(1 << 30);
-            let store = open(&disk);
+            let (disk, store) = empty_store();
             disk.fail_after(40);
             let promised = script(&store);
             disk.crash(seed);
@@ -684,8 +645,7 @@ fn many_threads_on_a_real_disk() {
 
 #[test]
 fn a_disk_that_takes_no_writes_is_told_until_it_takes_one_again() {
-    let disk = SimDisk::new(1 << 30);
-    let store = open(&disk);
+    let (disk, store) = empty_store();
     assert_eq!(store.trouble(), None);
     disk.fail_after(0);
     assert_eq!(store.put(id(1), &image(1, LARGE)), Err(Refusal::Disk));

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::fake::{FakeFiles, Random};
 use super::*;
 use crate::env::disk::DiskSpace;
+use crate::monitor::raft::tests::roomy;
 use crate::wire::formats::{Format, check};
 
 const SMALL: LogConfig = LogConfig { segment_bytes: 2048, cache_bytes: 1000 };
@@ -17,11 +18,6 @@ const SMALL: LogConfig = LogConfig { segment_bytes: 2048, cache_bytes: 1000 };
 fn open(files: &Arc<FakeFiles>) -> Result<Log, LogError> {
     let spare = Spare::at_once(files.clone(), SMALL.segment_bytes);
     Log::open_files(files.clone(), SMALL, spare, roomy())
-}
-
-/// A disk with room.
-fn roomy() -> Arc<Gauge> {
-    Arc::new(Gauge::new(|| Ok(DiskSpace { total_bytes: 100, free_bytes: 100 })))
 }
 
 fn at(index: u64, term: u64) -> Position {

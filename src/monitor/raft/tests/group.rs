@@ -11,18 +11,16 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use super::super::elections::Timing;
 use super::super::log::{Log, LogConfig, Position};
 use super::super::{
-    Gauge, Keeper, Machine, ProposeError, Raft, RaftConfig, RaftStatus, Transport, Tuning,
-    Unreached,
+    Gauge, Keeper, Machine, ProposeError, Raft, RaftConfig, RaftStatus, Transport, Unreached,
 };
-use super::{Ledger, command, ledger};
+use super::{Ledger, command, ledger, small};
 use crate::env::disk::DiskSpace;
 use crate::monitor::namespace::command::{Action, Command, Outcome};
-use crate::monitor::store::Store;
 use crate::monitor::store::disk::DiskStore;
 use crate::monitor::store::memory::MemoryStore;
+use crate::monitor::store::{Read, Store};
 use crate::types::MonitorId;
 use crate::wire::peers::{Answer, Ask};
 
@@ -172,10 +170,8 @@ impl Members {
         };
         let gauge = Arc::new(Gauge::new(measure));
         let config = RaftConfig { dir: dir.join("raft"), id: MonitorId(id), address, gauge };
-        let log = LogConfig { segment_bytes: 4096, cache_bytes: 4096 };
-        let tuning = Tuning { log, timing: Timing::default() };
         let port = Arc::new(Port { me: id, net: Arc::clone(&self.net) });
-        let started = Raft::start_with(config, tuning, store.clone(), machine, port).await;
+        let started = Raft::start_with(config, small(), store.clone(), machine, port).await;
         let (raft, persisted) = started.unwrap();
         self.net.members.lock().insert(id, raft.clone());
         self.live.insert(id, Member { raft, store, persisted });
@@ -248,14 +244,7 @@ impl Members {
     /// The keeper of a member, which purges what `bytes` of log do not hold.
     pub(super) fn keeper(&self, id: u64, bytes: u64) -> Keeper {
         let member = &self.live[&id];
-        let inner = &member.raft.inner;
-        Keeper::new(
-            inner.core.clone(),
-            inner.log.clone(),
-            member.persisted.clone(),
-            inner.transfers.clone(),
-        )
-        .with_bytes(1, bytes, u64::MAX)
+        Keeper::new(&member.raft, member.persisted.clone()).with_bytes(1, bytes, u64::MAX)
     }
 
     pub(super) async fn end(self) {
@@ -306,17 +295,9 @@ pub(super) fn status(group: &Members, id: u64) -> RaftStatus {
 }
 
 /// A machine that is right until it is told to be wrong.
-pub(super) fn wrong_after(
-    right: u64,
-) -> impl Fn(
-    &dyn crate::monitor::store::Read,
-    &Command,
-) -> Result<crate::monitor::namespace::command::Applied, crate::monitor::store::StoreError>
-+ Send
-+ Sync
-+ 'static {
+pub(super) fn wrong_after(right: u64) -> impl Machine {
     let ledger = Ledger::default();
-    move |read, command| {
+    move |read: &dyn Read, command: &Command| {
         let mut applied = ledger.apply(read, command)?;
         if super::count(read)? >= right {
             applied.batch.insert(b"b".into(), Some(b"wrong".into()));

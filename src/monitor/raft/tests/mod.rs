@@ -1,7 +1,6 @@
 //! Tests of a single voter on a real directory: proposals, kills, purging and batching. Also runs
 //! openraft's own storage test suite.
 
-use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,6 +14,7 @@ use super::*;
 mod group;
 mod groups;
 use crate::env::disk::DiskSpace;
+use crate::env::fixtures::copy_dir;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::store::disk::DiskStore;
 use crate::monitor::store::memory::MemoryStore;
@@ -49,8 +49,13 @@ fn small() -> Tuning {
 }
 
 /// A disk with room.
-fn roomy() -> Arc<Gauge> {
+pub(super) fn roomy() -> Arc<Gauge> {
     Arc::new(Gauge::new(|| Ok(DiskSpace { total_bytes: 100, free_bytes: 100 })))
+}
+
+fn config(dir: &Path) -> RaftConfig {
+    let address = "127.0.0.1:1".into();
+    RaftConfig { dir: dir.join("raft"), id: MonitorId(7), address, gauge: roomy() }
 }
 
 fn time(seconds: i64) -> Timestamp {
@@ -109,12 +114,7 @@ struct Node {
 async fn try_start(dir: &Path) -> Result<Node, RaftError> {
     let store: Arc<dyn Store> = Arc::new(DiskStore::open(&dir.join("store"))?);
     let machine = Arc::new(Ledger::default());
-    let config = RaftConfig {
-        dir: dir.join("raft"),
-        id: MonitorId(7),
-        address: "127.0.0.1:1".into(),
-        gauge: roomy(),
-    };
+    let config = config(dir);
     let (raft, persisted) =
         Raft::start_with(config, small(), store.clone(), machine.clone(), Arc::new(Nobody)).await?;
     raft.bootstrap().await?;
@@ -151,26 +151,7 @@ impl Node {
     }
 
     fn keeper(&self) -> Keeper {
-        let inner = &self.raft.inner;
-        Keeper::new(
-            inner.core.clone(),
-            inner.log.clone(),
-            self.persisted.clone(),
-            inner.transfers.clone(),
-        )
-    }
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
+        Keeper::new(&self.raft, self.persisted.clone())
     }
 }
 
@@ -277,12 +258,7 @@ async fn the_log_is_purged_below_what_was_persisted_only() {
 async fn a_machine_that_fails_stops_the_monitor_and_says_why() {
     let dir = TempDir::new().unwrap();
     let broken = |_: &dyn Read, _: &Command| Err(StoreError("the disk is on fire".into()));
-    let config = RaftConfig {
-        dir: dir.path().to_owned(),
-        id: MonitorId(1),
-        address: String::new(),
-        gauge: roomy(),
-    };
+    let config = config(dir.path());
     let raft =
         Raft::start(config, Arc::new(MemoryStore::new()), Arc::new(broken), Arc::new(Nobody))
             .await

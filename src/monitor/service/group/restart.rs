@@ -216,13 +216,10 @@ async fn restart(ask: &Ask, credentials: &Credentials) -> Result<Outcome, String
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::fixtures::at;
 
     /// Leaves pauses as they are.
     const EVEN: u64 = 25;
-
-    fn seconds(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
 
     fn peer(heard: Duration) -> Peer {
         let agent = Some("b:7000".to_owned());
@@ -252,45 +249,42 @@ mod tests {
     #[test]
     fn its_own_agent_has_five_seconds_and_a_start_has_fifteen() {
         let mut restarter = Restarter::default();
-        let dead = peer(seconds(1));
-        assert_eq!(
-            until(&mut restarter, &dead, seconds(40), Some(Outcome::Started(6))),
-            [6, 21, 36]
-        );
+        let dead = peer(at(1));
+        assert_eq!(until(&mut restarter, &dead, at(40), Some(Outcome::Started(6))), [6, 21, 36]);
         // It is back, and dies again.
-        let back = peer(seconds(40));
-        assert!(until(&mut restarter, &back, seconds(44), None).is_empty());
-        assert_eq!(until(&mut restarter, &back, seconds(46), None), [45]);
+        let back = peer(at(40));
+        assert!(until(&mut restarter, &back, at(44), None).is_empty());
+        assert_eq!(until(&mut restarter, &back, at(46), None), [45]);
     }
 
     #[test]
     fn each_answer_has_its_pause() {
-        let asked = |answer, end| until(&mut Restarter::default(), &peer(seconds(0)), end, answer);
-        assert_eq!(asked(Some(Outcome::Alive(5)), seconds(70)), [5, 35, 65]);
-        assert_eq!(asked(Some(Outcome::NotMine), seconds(310)), [5, 305]);
-        assert_eq!(asked(None, seconds(250)), [5, 10, 20, 40, 80, 160, 240]);
+        let asked = |answer, end| until(&mut Restarter::default(), &peer(at(0)), end, answer);
+        assert_eq!(asked(Some(Outcome::Alive(5)), at(70)), [5, 35, 65]);
+        assert_eq!(asked(Some(Outcome::NotMine), at(310)), [5, 305]);
+        assert_eq!(asked(None, at(250)), [5, 10, 20, 40, 80, 160, 240]);
     }
 
     #[test]
     fn an_unanswered_question_is_not_asked_twice() {
         let mut restarter = Restarter::default();
-        let dead = [peer(seconds(0))];
+        let dead = [peer(at(0))];
         let ticks = (0..100).map(|tick| restarter.tick(&dead, TICK * tick).len());
         assert_eq!(ticks.sum::<usize>(), 1);
     }
 
     #[test]
     fn who_has_no_agent_is_left_to_people() {
-        let alone = Peer { agent: None, ..peer(seconds(0)) };
-        assert!(until(&mut Restarter::default(), &alone, seconds(60), None).is_empty());
+        let alone = Peer { agent: None, ..peer(at(0)) };
+        assert!(until(&mut Restarter::default(), &alone, at(60), None).is_empty());
     }
 
     #[test]
     fn who_stood_still_has_heard_nobody() {
         let mut restarter = Restarter::default();
-        let quiet = peer(seconds(0));
-        until(&mut restarter, &quiet, seconds(4), None);
-        assert!(restarter.tick(std::slice::from_ref(&quiet), seconds(100)).is_empty());
-        assert_eq!(until(&mut restarter, &quiet, seconds(106), None), [105]);
+        let quiet = peer(at(0));
+        until(&mut restarter, &quiet, at(4), None);
+        assert!(restarter.tick(std::slice::from_ref(&quiet), at(100)).is_empty());
+        assert_eq!(until(&mut restarter, &quiet, at(106), None), [105]);
     }
 }

@@ -1,14 +1,6 @@
 //! Tests of several complete monitors over loopback: how they form a group, and which monitors are
 //! refused.
 
-use crate::crypto::Credentials;
-use crate::env::system::rpc::Listener;
-use crate::monitor::service::group::peers;
-use crate::types::ClusterId;
-use crate::types::Incarnation;
-use crate::types::Levels;
-use crate::types::MonitorId;
-use crate::types::Width;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,22 +8,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
+use tokio::sync::watch;
 
-use crate::crypto::{Authority, Role};
-use crate::env::clock::{Clock, SystemClock};
-use crate::env::system::rpc::Connection;
+use crate::crypto::{Credentials, Role};
+use crate::env::fixtures::copy_dir;
+use crate::env::system::rpc::{Connection, Listener};
+use crate::monitor::service::group::peers;
+use crate::monitor::service::tests::{self, BOOTSTRAP, Running};
 use crate::monitor::service::*;
-use crate::types::{MonitorRole, Program};
+use crate::types::{Incarnation, Levels, MonitorId, MonitorRole, Program};
 use crate::wire::admin;
 use crate::wire::metadata::{Request, Response};
 use crate::wire::peers::Profile;
 use crate::wire::{self, decode, encode};
 
 const LONG: Duration = Duration::from_secs(60);
-const CLUSTER: ClusterId = ClusterId(0xdef);
-const WIDTH: Width = Width { data: 1, parity: 1 };
 
 /// What a monitor's configuration remembers of its starts before.
 #[derive(Clone, Default)]
@@ -42,57 +33,32 @@ struct Memory {
 
 /// Certificates, directories, and what each monitor's configuration says.
 struct Cluster {
-    authority: Authority,
-    dir: tempfile::TempDir,
+    base: tests::Cluster,
     memories: BTreeMap<String, Arc<Mutex<Memory>>>,
     running: BTreeMap<String, Running>,
     /// The level at which monitors are held that are started.
     held_at: Option<u32>,
 }
 
-struct Running {
-    address: SocketAddr,
-    shutdown: watch::Sender<bool>,
-    task: JoinHandle<Result<(), RunError>>,
-}
-
 impl Cluster {
     fn new() -> Self {
-        let authority = Authority::create(CLUSTER, SystemClock::new().now()).unwrap();
-        let dir = tempfile::tempdir().unwrap();
         let (memories, running) = (BTreeMap::new(), BTreeMap::new());
-        Self { authority, dir, memories, running, held_at: None }
-    }
-
-    fn credentials(&self, role: Role, name: &str) -> Credentials {
-        let issued = self.authority.issue(role, name, SystemClock::new().now()).unwrap();
-        let ca = self.authority.cert_pem();
-        Credentials::from_pem(ca, &issued.cert_pem, &issued.key_pem).unwrap()
+        Self { base: tests::Cluster::new(), memories, running, held_at: None }
     }
 
     fn dir_of(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.base.dir.path().join(name)
     }
 
     /// What a monitor of that name would be started with in that directory.
     fn config(&mut self, name: &str, dir: &Path, founds: bool) -> Config {
         let memory = Arc::clone(self.memories.entry(name.to_owned()).or_default());
         let Memory { id, founded } = memory.lock().clone();
-        let incarnation = Incarnation(1);
-        let bootstrap = Bootstrap { cluster: CLUSTER, incarnation, width: WIDTH, min_copies: 2 };
         Config {
-            dir: dir.to_owned(),
-            listen: "127.0.0.1:0".to_owned(),
             id,
             monitors: self.running.values().map(|running| running.address.to_string()).collect(),
-            agent: None,
-            start: 0,
-            replace_after: None,
-            rebuild_after: None,
-            away_max: None,
             hold_level: self.held_at,
-            credentials: self.credentials(Role::Monitor, name),
-            bootstrap: (founds && !founded).then_some(bootstrap),
+            bootstrap: (founds && !founded).then_some(BOOTSTRAP),
             remember: Box::new(move |milestone| {
                 let mut memory = memory.lock();
                 match milestone {
@@ -101,6 +67,7 @@ impl Cluster {
                 }
                 Ok(())
             }),
+            ..tests::config(dir, self.base.credentials(Role::Monitor, name))
         }
     }
 
@@ -108,12 +75,8 @@ impl Cluster {
         let dir = self.dir_of(name);
         std::fs::create_dir_all(&dir).unwrap();
         let config = self.config(name, &dir, name == "m1");
-        let (tell, told) = oneshot::channel();
-        let (shutdown, stop) = watch::channel(false);
-        let task = tokio::spawn(run(config, move |address| tell.send(address).unwrap(), stop));
-        let address = tokio::time::timeout(LONG, told).await.expect("it is ready in time");
-        let Ok(address) = address else { panic!("{name}: {:?}", task.await) };
-        self.running.insert(name.to_owned(), Running { address, shutdown, task });
+        let running = tokio::time::timeout(LONG, Running::start(config)).await;
+        self.running.insert(name.to_owned(), running.expect("it is ready in time"));
     }
 
     /// Starts a monitor that must be refused; gives the sentence.
@@ -126,16 +89,14 @@ impl Cluster {
 
     /// A client's connection to a monitor.
     async fn connect(&self, name: &str) -> Connection {
-        let credentials = self.credentials(Role::Client, "client");
+        let credentials = self.base.credentials(Role::Client, "client");
         let (address, any) = (self.running[name].address.to_string(), Incarnation(0));
         let opened = Connection::open(&address, &credentials, Role::Monitor, any, LONG).await;
         opened.unwrap().0
     }
 
     async fn stop(&mut self, name: &str) {
-        let running = self.running.remove(name).unwrap();
-        running.shutdown.send_replace(true);
-        running.task.await.unwrap().unwrap();
+        self.running.remove(name).unwrap().stop().await;
     }
 
     /// What is on the disks now is all that is left of these monitors; they start again.
@@ -159,7 +120,7 @@ impl Cluster {
 
     /// Asks every monitor until one answers as the leader does.
     async fn ask(&self, request: admin::Request) -> Result<admin::Response, Refusal> {
-        let credentials = self.credentials(Role::Client, "admin");
+        let credentials = self.base.credentials(Role::Client, "admin");
         let began = Instant::now();
         while began.elapsed() < LONG {
             for running in self.running.values() {
@@ -208,19 +169,6 @@ impl Cluster {
             }
             assert!(began.elapsed() < LONG, "never {voters:?} {learners:?}, but {status:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
         }
     }
 }
@@ -274,7 +222,7 @@ async fn however_soon_others_ask_the_founder_is_the_first_member() {
         let (stop, stopping) = watch::channel(false);
         let founder = tokio::spawn(run(config, |_| {}, stopping));
         let profile = peers::profile(address, None, 0, Program::this()).unwrap();
-        join_at_once(&cluster.credentials(Role::Monitor, "m2"), address, profile).await;
+        join_at_once(&cluster.base.credentials(Role::Monitor, "m2"), address, profile).await;
         stop.send_replace(true);
         founder.await.unwrap().unwrap();
     }

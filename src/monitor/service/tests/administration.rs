@@ -2,7 +2,7 @@
 
 use super::leaderships::{Monitors, NO_LEADER};
 use super::*;
-use crate::monitor::namespace::command::{Action, Command};
+use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::types::{
     ClientPolicy, MonitorGrant, Sealing, ServerChanges, TokenGrant, TokenHash, TokenRole,
@@ -13,12 +13,11 @@ use crate::wire::trust;
 /// Two monitors at the newest level, of which the first leads, and an administrator at each.
 async fn start() -> (Monitors, [Peer; 2]) {
     let monitors = Monitors::founded(2);
-    let actions = vec![
+    monitors.group.prepare(vec![
         Action::RaiseFeatureLevel(admin::ONCE_LEVEL),
         Action::SetMasterKey { fingerprint: 1, is_saved: false },
         Action::SetMasterKey { fingerprint: 1, is_saved: true },
-    ];
-    monitors.group.apply(&Command { term: 0, time: now(), actions });
+    ]);
     monitors.group.elect(Some(0));
     let at =
         |index| Peer::connect(&monitors.cluster, &monitors.running[index], Role::Client, "admin");

@@ -5,8 +5,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_attachment_ends_no_lease() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut writer = Client::open(&cluster, &monitor).await;
     for (name, is_same_connection) in [(b"a", true), (b"b", false)] {
         let mut reader = Client::open(&cluster, &monitor).await;
@@ -33,8 +32,7 @@ async fn a_late_attachment_ends_no_lease() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nor_do_two_that_lead_back_to_where_the_client_is() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut writer = Client::open(&cluster, &monitor).await;
     let mut reader = Client::open(&cluster, &monitor).await;
     reader.peer.call(&reader.attr(Ino::ROOT)).await;

@@ -6,8 +6,7 @@ use crate::env::system::rpc::{CALL_BYTES_MIN, IN_FLIGHT_BYTES};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_is_not_behind_those_who_wait_for_it() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut writer = monitors.client(1).await;
     let file = writer.create(b"file").await;
     let mut waiting = Vec::new();

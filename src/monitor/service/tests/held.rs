@@ -1,7 +1,6 @@
 //! Tests of delegations of existing directories.
 
 use super::*;
-use crate::wire::metadata::Renew;
 use crate::wire::steps::{Named, Step};
 
 const HOLD: Op = Op::Hold { dir: Ino::ROOT };
@@ -27,8 +26,7 @@ async fn forget(client: &Client, ino: Ino, answer: Response) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_held_of_which_others_know_or_that_they_have_asked_for() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let (mut one, other, file) = beside_a_file(&cluster, &monitor).await;
     for ino in [Ino::ROOT, file] {
         let answer = other.peer.call(&other.attr(ino)).await;
@@ -47,8 +45,7 @@ async fn nothing_is_held_of_which_others_know_or_that_they_have_asked_for() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn steps_that_remove_wait_until_everybody_is_back_and_their_sender_is_not_blamed() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let (mut one, mut other, file) = beside_a_file(&cluster, &monitor).await;
     let mut reader = Client::open(&cluster, &monitor).await;
     assert_eq!(one.mutate(HOLD).await, HELD);
@@ -63,9 +60,7 @@ async fn steps_that_remove_wait_until_everybody_is_back_and_their_sender_is_not_
     let (saved, asked) = (one.begin(&steps), reader.begin(&reader.attr(Ino::ROOT)));
     assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
     tokio::time::sleep(RECALL_TIMEOUT + Duration::from_secs(1)).await;
-    let renew =
-        Renew { session: one.session, placement_version: 0, stalled: Vec::new(), tickets: false };
-    let renewed = one.peer.call(&Request::Renew(renew)).await;
+    let renewed = one.peer.call(&one.renewal()).await;
     assert!(matches!(&renewed, Response::Renewed(renewed) if renewed.prolonged), "{renewed:?}");
     assert!(!saved.is_finished());
 

@@ -6,8 +6,7 @@ use crate::wire::servers::{Inventory, Listing};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_does_not_wait_for_a_janitor() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let janitor = Peer::connect(&monitors.cluster, &monitors.running[0], Role::Client, "j").await;
     let client = ClientInfo { mountpoint: String::new(), ..client_info() };
     let answer = janitor.call(&Request::OpenSession { client, nonce: 1 }).await;
@@ -25,14 +24,9 @@ async fn a_new_leader_does_not_wait_for_a_janitor() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_list_the_stripes_of_a_session_however_short_it_was() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let (peer, server, epoch) = server(&monitors.cluster, &monitors.running[0], "a").await;
-    let asked_for = async || {
-        let answer = peer.call(&Request::Heartbeat(quiet_heartbeat(server, epoch))).await;
-        let Response::HeartbeatReply(reply) = answer else { panic!("{answer:?}") };
-        reply.list
-    };
+    let asked_for = async || peer.heartbeat(quiet_heartbeat(server, epoch)).await.list;
     assert_eq!(asked_for().await, Some(Listing::ALL));
     let (from, to, as_of) = (Listing::ALL.first(), Listing::ALL.end(), crate::types::OpSeq(1));
     let nothing = Inventory { server, epoch, as_of, from, to, shards: Vec::new() };

@@ -22,7 +22,6 @@ use crate::monitor::namespace::trust::TrustAction;
 use crate::monitor::raft::{self, ProposeError, RaftStatus};
 use crate::monitor::store::memory::MemoryStore;
 use crate::types::{DiskRoom, MonitorRole, OpSeq, Program, ServerState, ShardIndex};
-use crate::wire::metadata::Renew;
 use crate::wire::peers;
 use crate::wire::peers::Profile;
 use crate::wire::servers::{Compared, Inventory, Listing};
@@ -58,20 +57,11 @@ impl Group {
         let told = addresses.iter().map(|_| watch::Sender::new(nobody.clone())).collect();
         let led = Mutex::new(Led { term: 0, leader: None, is_stalled: false, stalled: Vec::new() });
         let group = Self { store: Arc::new(MemoryStore::new()), addresses, told, led };
-        group.apply(&Command {
-            term: 0,
-            time: now(),
-            actions: vec![Action::Bootstrap {
-                cluster: CLUSTER,
-                incarnation: Incarnation(1),
-                width: WIDTH,
-                min_copies: 2,
-            }],
-        });
+        let Bootstrap { cluster, incarnation, width, min_copies } = BOOTSTRAP;
+        group.prepare(vec![Action::Bootstrap { cluster, incarnation, width, min_copies }]);
         for (index, address) in group.addresses.iter().enumerate() {
             let (name, profile) = (format!("m{index}"), profile(address.clone()));
-            let action = Action::AddMonitor { name, profile };
-            group.apply(&Command { term: 0, time: now(), actions: vec![action] });
+            group.prepare(vec![Action::AddMonitor { name, profile }]);
         }
         Arc::new(group)
     }
@@ -80,6 +70,11 @@ impl Group {
         let mut applied = apply(&*self.store, command).unwrap();
         self.store.write(&applied.batch).unwrap();
         applied.outcomes.remove(0)
+    }
+
+    /// Applies actions before the first election.
+    pub(super) fn prepare(&self, actions: Vec<Action>) {
+        self.apply(&Command { term: 0, time: now(), actions });
     }
 
     /// The next term begins. What was on its way is committed: the new leader has it in its log.
@@ -188,12 +183,18 @@ impl Monitors {
         Self::of(Cluster::new(), count)
     }
 
+    /// Starts them, and elects the first one.
+    pub(super) fn led(count: usize) -> Self {
+        let monitors = Self::start(count);
+        monitors.group.elect(Some(0));
+        monitors
+    }
+
     /// Of a cluster whose authority is part of its state.
     pub(super) fn founded(count: usize) -> Self {
         let monitors = Self::of(Cluster::founded(), count);
         let founding = founding::find(monitors.cluster.dir.path()).unwrap().unwrap();
-        let actions = vec![Action::Trust(TrustAction::Found(founding))];
-        monitors.group.apply(&Command { term: 0, time: now(), actions });
+        monitors.group.prepare(vec![Action::Trust(TrustAction::Found(founding))]);
         monitors
     }
 
@@ -278,8 +279,7 @@ pub(super) async fn leader_told(peer: &mut Peer) -> (u64, String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_monitor_that_does_not_lead_passes_calls_on_and_recalls_back() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut writer = monitors.client(1).await;
     let reader = monitors.client(0).await;
     let file = writer.create(b"file").await;
@@ -293,8 +293,7 @@ async fn a_monitor_that_does_not_lead_passes_calls_on_and_recalls_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_hears_of_the_end_of_a_connection_to_another_monitor() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let client = monitors.client(0).await;
     let registered = servers(&monitors.cluster, &monitors.running[1]).await;
     let states = async || {
@@ -349,8 +348,7 @@ async fn callers_are_told_when_the_leader_cannot_be_heard_any_more() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_end_with_the_leadership_that_they_began_under() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut writer = monitors.client(0).await;
     let (near, far) = (monitors.client(0).await, monitors.client(1).await);
     let file = writer.create(b"file").await;
@@ -367,8 +365,7 @@ async fn calls_end_with_the_leadership_that_they_began_under() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_was_under_way_when_the_leader_changed_is_done_once() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut client = monitors.client(0).await;
     let file = Ino(client.inodes.next().unwrap());
     let make = client.request(vec![create(file, Ino::ROOT, b"file")]);
@@ -387,8 +384,7 @@ async fn a_change_that_was_under_way_when_the_leader_changed_is_done_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_leader_planned_is_not_done_in_its_next_leadership() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut client = monitors.client(0).await;
     let file = client.create(b"file").await;
     client.mutate(Op::Release { ino: file }).await.unwrap();
@@ -406,8 +402,7 @@ async fn what_a_leader_planned_is_not_done_in_its_next_leadership() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_answers_nothing_that_was_confirmed_for_the_next() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let client = monitors.client(0).await;
     // Replaced and elected again, and it has not noticed: what it knows of others' leases is worth nothing.
     monitors.group.elect_silently(Some(1));
@@ -436,8 +431,7 @@ async fn everybody_is_told_who_leads_but_monitors() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everybody_is_told_when_the_leader_is_reached_elsewhere() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let mut peer = monitors.peer(0, Role::Server).await;
     assert_eq!(leader_told(&mut peer).await, (1, monitors.group.addresses[0].clone()));
     monitors.group.told[0]
@@ -447,25 +441,21 @@ async fn everybody_is_told_when_the_leader_is_reached_elsewhere() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_that_is_being_evicted_is_not_renewed() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let mut lost = monitors.client(0).await;
     let next = monitors.client(0).await;
     let evict = Request::EvictDead { session: lost.session, node: "node".to_owned() };
     monitors.group.stall();
     let evicted = next.begin(&evict);
     monitors.group.has_stalled().await;
-    let renew =
-        Renew { session: lost.session, placement_version: 0, stalled: Vec::new(), tickets: false };
-    assert_eq!(lost.peer.call(&Request::Renew(renew)).await, NO_LEADER);
+    assert_eq!(lost.peer.call(&lost.renewal()).await, NO_LEADER);
     assert_eq!(monitors.attach(&mut lost, 0, Vec::new()).await, NO_LEADER);
     evicted.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_knows_less_than_a_server_calls_nothing_garbage() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let client = monitors.client(0).await;
     let registered = servers(&monitors.cluster, &monitors.running[0]).await;
     let (peer, server, epoch) = &registered[0];
@@ -484,8 +474,7 @@ async fn a_leader_that_knows_less_than_a_server_calls_nothing_garbage() {
 /// After monitors were restored from a backup, a shard may be where it was moved to since, and nowhere else.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_stays_until_the_server_that_is_named_has_said_that_it_has_the_shard() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let (cluster, running) = (&monitors.cluster, &monitors.running[0]);
     let mut client = monitors.client(0).await;
     let named = servers(cluster, running).await;
@@ -505,9 +494,7 @@ async fn a_copy_stays_until_the_server_that_is_named_has_said_that_it_has_the_sh
     };
     let told_to_delete = async || {
         let (peer, server, epoch) = &elsewhere;
-        let answer = peer.call(&Request::Heartbeat(quiet_heartbeat(*server, *epoch))).await;
-        let Response::HeartbeatReply(reply) = answer else { panic!("{answer:?}") };
-        reply.reap
+        peer.heartbeat(quiet_heartbeat(*server, *epoch)).await.reap
     };
     list(&elsewhere, OpSeq(1), &[shard]).await;
     assert_eq!(told_to_delete().await, [], "nobody knows whether there is another");
@@ -519,8 +506,7 @@ async fn a_copy_stays_until_the_server_that_is_named_has_said_that_it_has_the_sh
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_is_attached_to_each_leadership_before_it_is_used() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut client = monitors.client(1).await;
     let ask = |client: &Client| client.attr(Ino::ROOT);
     monitors.group.elect(Some(1));
@@ -536,8 +522,7 @@ async fn a_session_is_attached_to_each_leadership_before_it_is_used() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_removed_before_everybody_has_said_all_that_is_open() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut holder = monitors.client(0).await;
     let mut other = monitors.client(0).await;
     let file = holder.create(b"file").await;
@@ -561,8 +546,7 @@ async fn nothing_is_removed_before_everybody_has_said_all_that_is_open() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_has_servers_at_once_and_takes_their_heartbeats_as_they_are() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut client = monitors.client(0).await;
     let registered = servers(&monitors.cluster, &monitors.running[0]).await;
     let mut file = client.create(b"file").await;
@@ -580,16 +564,14 @@ async fn a_new_leader_has_servers_at_once_and_takes_their_heartbeats_as_they_are
     file = client.create(b"another").await;
     client.mutate(commit(&registered, stripe, file)).await.unwrap();
     let (peer, server, epoch) = &registered[0];
-    let heartbeat = Request::Heartbeat(quiet_heartbeat(*server, *epoch));
-    let Response::HeartbeatReply(reply) = peer.call(&heartbeat).await else { panic!("not taken") };
+    let reply = peer.heartbeat(quiet_heartbeat(*server, *epoch)).await;
     assert!(!reply.register);
     assert_eq!(reply.monitors, monitors.group.addresses);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_passed_on_is_answered_for_its_caller_alone_and_not_after_its_end() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let monitor = monitors.peer(0, Role::Monitor).await;
     let pass_on = async |origin, role: Role, cluster| {
         let identity = Identity { cluster, role, name: "somebody".to_owned() }.dns_name();
@@ -616,8 +598,7 @@ async fn a_call_passed_on_is_answered_for_its_caller_alone_and_not_after_its_end
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_was_evicted_by_mistake_learns_what_was_done() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let mut lost = monitors.client(0).await;
     lost.create(b"file").await;
     let done = lost.sent - 1;
@@ -634,8 +615,7 @@ async fn a_client_that_was_evicted_by_mistake_learns_what_was_done() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_clients_that_wait_for_one_another_and_give_back_in_the_same_request_go_on() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let (mut one, mut two) = (monitors.client(0).await, monitors.client(0).await);
     let (x, y) = (one.create(b"x").await, two.create(b"y").await);
     let first = one.request(vec![Op::Acquire { ino: y }, Op::Release { ino: x }]);

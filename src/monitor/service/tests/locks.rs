@@ -50,8 +50,7 @@ impl Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_waits_for_a_lock_is_told_in_turn_when_it_is_free() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let mut holder = monitors.client(0).await;
     let (mut first, mut second) = (monitors.client(1).await, monitors.client(0).await);
     let file = holder.create(b"file").await;
@@ -75,8 +74,7 @@ async fn who_waits_for_a_lock_is_told_in_turn_when_it_is_free() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_was_told_and_does_not_come_keeps_nobody_waiting() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let mut holder = monitors.client(0).await;
     let (mut idle, mut gone, mut next) =
         (monitors.client(0).await, monitors.client(0).await, monitors.client(0).await);
@@ -102,8 +100,7 @@ async fn who_was_told_and_does_not_come_keeps_nobody_waiting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_are_held_through_a_change_of_leaders_and_waits_are_told_again() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(2);
     let (mut holder, mut waiter) = (monitors.client(0).await, monitors.client(0).await);
     let file = holder.create(b"file").await;
     let lock = exclusive(file, 1);
@@ -121,8 +118,7 @@ async fn locks_are_held_through_a_change_of_leaders_and_waits_are_told_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_end_with_their_session_and_who_waits_hears_of_it() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let (mut holder, mut waiter) = (monitors.client(0).await, monitors.client(0).await);
     let file = waiter.create(b"file").await;
     let lock = exclusive(file, 1);
@@ -136,8 +132,7 @@ async fn locks_end_with_their_session_and_who_waits_hears_of_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wait_that_would_never_end_is_refused() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let (mut one, mut two) = (monitors.client(0).await, monitors.client(0).await);
     let (x, y) = (one.create(b"x").await, two.create(b"y").await);
     one.lock(exclusive(x, 1)).await.unwrap();
@@ -153,8 +148,7 @@ async fn a_wait_that_would_never_end_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn too_many_waits_in_one_request_are_refused() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let mut client = monitors.client(0).await;
     let file = client.create(b"file").await;
     let waits = vec![LockWait { ticket: 1, request: exclusive(file, 1) }; 513];

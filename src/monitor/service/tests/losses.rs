@@ -9,10 +9,7 @@ async fn ordered((peer, server, epoch): &(Peer, ServerId, Epoch), shard: ShardId
     let since = std::time::Instant::now();
     loop {
         let usage = Usage { used_bytes: 0, capacity_bytes: 1 << 40 };
-        let heartbeat = Heartbeat { usage, ..quiet_heartbeat(*server, *epoch) };
-        let Response::HeartbeatReply(told) = peer.call(&Request::Heartbeat(heartbeat)).await else {
-            panic!("not heard");
-        };
+        let told = peer.heartbeat(Heartbeat { usage, ..quiet_heartbeat(*server, *epoch) }).await;
         if told.restore.shards.iter().any(|restore| restore.shard() == shard) {
             return;
         }
@@ -23,8 +20,7 @@ async fn ordered((peer, server, epoch): &(Peer, ServerId, Epoch), shard: ShardId
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_made_and_lost_again_is_asked_for_again() {
-    let cluster = Cluster::new();
-    let at = cluster.start().await;
+    let (cluster, at) = Cluster::new().started().await;
     let servers = servers(&cluster, &at).await;
     let mut client = Client::open(&cluster, &at).await;
     let file = client.create(b"file").await;

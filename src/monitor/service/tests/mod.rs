@@ -1,9 +1,5 @@
 //! Tests of a complete monitor over loopback, with small scripted clients.
 
-use crate::env::random::{Random, SystemRandom};
-use crate::monitor::service::leader::state::sessions::LEASE;
-use crate::monitor::service::leader::state::sessions::RECALL_TIMEOUT;
-use crate::monitor::service::leader::state::sessions::SESSION_TIMEOUT;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -27,10 +23,12 @@ mod tickets;
 mod trust;
 
 use super::*;
-use crate::crypto::Credentials;
-use crate::crypto::{Authority, Role};
+use crate::crypto::{Authority, Credentials, Role};
 use crate::env::clock::{Clock, SystemClock};
+use crate::env::fixtures::issue;
+use crate::env::random::{Random, SystemRandom};
 use crate::env::system::rpc::Connection;
+use crate::monitor::service::leader::state::sessions::{LEASE, RECALL_TIMEOUT, SESSION_TIMEOUT};
 use crate::monitor::store::Store;
 use crate::types::{ClusterId, Incarnation, MonitorId, Width};
 use crate::types::{
@@ -39,17 +37,19 @@ use crate::types::{
 };
 use crate::wire::admin;
 use crate::wire::leases::{Aftermath, GiveBack};
-use crate::wire::metadata::{Attach, ClientInfo, Notice, Request, Response};
+use crate::wire::metadata::{Attach, ClientInfo, Notice, Renew, Request, Response};
 use crate::wire::mutations::{
     Commit, CommitPiece, Create, Mutation, Op, PieceOutcome, Removed, Reply, XattrMode,
 };
 use crate::wire::queries::{Answer, Query};
-use crate::wire::servers::{Heartbeat, Register, Scrubbed, Usage, Witnessed};
+use crate::wire::servers::{Heartbeat, HeartbeatReply, Register, Scrubbed, Usage, Witnessed};
 use crate::wire::{decode, encode};
 
 const LONG: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId(0xabc);
 const WIDTH: Width = Width { data: 1, parity: 1 };
+pub(super) const BOOTSTRAP: Bootstrap =
+    Bootstrap { cluster: CLUSTER, incarnation: Incarnation(1), width: WIDTH, min_copies: 2 };
 const MIB: usize = 1 << 20;
 
 fn now() -> Timestamp {
@@ -57,68 +57,72 @@ fn now() -> Timestamp {
 }
 
 /// A cluster: its certificates, and the directory of its monitor.
-struct Cluster {
+pub(super) struct Cluster {
     authority: Authority,
-    dir: tempfile::TempDir,
+    pub(super) dir: tempfile::TempDir,
 }
 
 impl Cluster {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let authority = Authority::create(CLUSTER, now()).unwrap();
         Self { authority, dir: tempfile::tempdir().unwrap() }
     }
 
-    fn credentials(&self, role: Role, name: &str) -> Credentials {
-        let issued = self.authority.issue(role, name, now()).unwrap();
-        let ca = self.authority.cert_pem();
-        Credentials::from_pem(ca, &issued.cert_pem, &issued.key_pem).unwrap()
+    pub(super) fn credentials(&self, role: Role, name: &str) -> Credentials {
+        issue(&self.authority, role, name, now())
     }
 
     async fn start(&self) -> Running {
-        self.start_in(self.dir.path()).await
+        self.start_as(self.credentials(Role::Monitor, "one")).await
     }
 
-    async fn start_in(&self, dir: &Path) -> Running {
-        self.start_with(dir, self.credentials(Role::Monitor, "one")).await
+    /// Starts the monitor, and returns the cluster with it.
+    async fn started(self) -> (Self, Running) {
+        let running = self.start().await;
+        (self, running)
     }
 
     async fn start_as(&self, credentials: Credentials) -> Running {
-        self.start_with(self.dir.path(), credentials).await
-    }
-
-    async fn start_with(&self, dir: &Path, credentials: Credentials) -> Running {
-        let (incarnation, min_copies) = (Incarnation(1), 2);
-        let config = Config {
-            dir: dir.to_owned(),
-            listen: "127.0.0.1:0".to_owned(),
-            id: None,
-            monitors: Vec::new(),
-            agent: None,
-            start: 0,
-            replace_after: None,
-            rebuild_after: None,
-            away_max: None,
-            hold_level: None,
-            credentials,
-            bootstrap: Some(Bootstrap { cluster: CLUSTER, incarnation, width: WIDTH, min_copies }),
-            remember: Box::new(|_| Ok(())),
-        };
-        let (tell, told) = oneshot::channel();
-        let (shutdown, stop) = watch::channel(false);
-        let ready = move |address| tell.send(address).unwrap();
-        let task = tokio::spawn(run(config, ready, stop));
-        Running { address: told.await.unwrap(), shutdown, task }
+        let config = Config { bootstrap: Some(BOOTSTRAP), ..config(self.dir.path(), credentials) };
+        Running::start(config).await
     }
 }
 
-struct Running {
-    address: SocketAddr,
+pub(super) struct Running {
+    pub(super) address: SocketAddr,
     shutdown: watch::Sender<bool>,
     task: JoinHandle<Result<(), RunError>>,
 }
 
+/// The settings of a new monitor that knows no others and remembers nothing.
+pub(super) fn config(dir: &Path, credentials: Credentials) -> Config {
+    Config {
+        dir: dir.to_owned(),
+        listen: "127.0.0.1:0".to_owned(),
+        id: None,
+        monitors: Vec::new(),
+        agent: None,
+        start: 0,
+        replace_after: None,
+        rebuild_after: None,
+        away_max: None,
+        hold_level: None,
+        credentials,
+        bootstrap: None,
+        remember: Box::new(|_| Ok(())),
+    }
+}
+
 impl Running {
-    async fn stop(self) {
+    pub(super) async fn start(config: Config) -> Self {
+        let (tell, told) = oneshot::channel();
+        let (shutdown, stop) = watch::channel(false);
+        let task = tokio::spawn(run(config, move |address| tell.send(address).unwrap(), stop));
+        let Ok(address) = told.await else { panic!("it has ended: {:?}", task.await) };
+        Self { address, shutdown, task }
+    }
+
+    pub(super) async fn stop(self) {
         self.shutdown.send_replace(true);
         self.task.await.unwrap().unwrap();
     }
@@ -144,6 +148,12 @@ impl Peer {
 
     async fn call(&self, request: &Request) -> Response {
         ask(self.connection.clone(), encode(request)).await
+    }
+
+    async fn heartbeat(&self, heartbeat: Heartbeat) -> HeartbeatReply {
+        let answer = self.call(&Request::Heartbeat(heartbeat)).await;
+        let Response::HeartbeatReply(reply) = answer else { panic!("{answer:?}") };
+        reply
     }
 
     /// What a monitor says unasked, but for who leads and where all of them are.
@@ -186,10 +196,7 @@ impl Client {
 
     async fn open_as(credentials: &Credentials, at: &Running) -> Self {
         let peer = Peer::connect_as(credentials, at).await;
-        let Response::Session(opened) = peer
-            .call(&Request::OpenSession { client: client_info(), nonce: SystemRandom.u128() })
-            .await
-        else {
+        let Response::Session(opened) = peer.call(&open_session()).await else {
             panic!("no session");
         };
         let mut client =
@@ -263,6 +270,11 @@ impl Client {
         Request::Query { session: self.session, queries: vec![Query::Attr { ino }] }
     }
 
+    fn renewal(&self) -> Request {
+        let session = self.session;
+        Request::Renew(Renew { session, placement_version: 0, stalled: Vec::new(), tickets: false })
+    }
+
     async fn reattach(
         &mut self,
         cluster: &Cluster,
@@ -313,6 +325,14 @@ fn is_last_name_of(file: Ino, replies: &[Result<Reply, Errno>]) -> bool {
 
 fn unlink(name: &[u8]) -> Op {
     Op::Unlink { parent: Ino::ROOT, name: name.to_vec() }
+}
+
+fn set_xattr(ino: Ino, name: &[u8], value: Vec<u8>) -> Op {
+    Op::SetXattr { ino, name: name.to_vec(), value, mode: XattrMode::Set, takes_setgid: false }
+}
+
+fn open_session() -> Request {
+    Request::OpenSession { client: client_info(), nonce: SystemRandom.u128() }
 }
 
 fn register(name: &str, witnessed: Witnessed) -> Register {
@@ -383,8 +403,7 @@ fn commit(servers: &[(Peer, ServerId, Epoch)], stripe: StripeId, ino: Ino) -> Op
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_of_one_request_are_done_in_their_order() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let servers = servers(&cluster, &monitor).await;
     let mut client = Client::open(&cluster, &monitor).await;
     let file = client.create(b"file").await;
@@ -413,8 +432,7 @@ async fn changes_of_one_request_are_done_in_their_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_overtakes_a_truncate_that_takes_several_commands() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let servers = servers(&cluster, &monitor).await;
     let mut client = Client::open(&cluster, &monitor).await;
     let file = client.create(b"file").await;
@@ -446,8 +464,7 @@ async fn nothing_overtakes_a_truncate_that_takes_several_commands() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_too_long_for_the_store_are_refused_and_stop_nobody() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut client = Client::open(&cluster, &monitor).await;
     let file = client.create(b"file").await;
     let long = vec![b'n'; 70_000];
@@ -457,13 +474,7 @@ async fn names_too_long_for_the_store_are_refused_and_stop_nobody() {
         Op::Link { ino: file, parent: Ino::ROOT, name: long.clone() },
         Op::Rmdir { parent: Ino::ROOT, name: long.clone() },
         Op::RemoveXattr { ino: file, name: long.clone() },
-        Op::SetXattr {
-            ino: file,
-            name: long.clone(),
-            value: Vec::new(),
-            mode: XattrMode::Set,
-            takes_setgid: false,
-        },
+        set_xattr(file, &long, Vec::new()),
     ];
     for reply in client.mutate_all(ops).await {
         assert!(reply.is_err(), "{reply:?}");
@@ -479,21 +490,12 @@ async fn names_too_long_for_the_store_are_refused_and_stop_nobody() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_too_long_for_the_log_is_refused_and_stops_nobody() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut client = Client::open(&cluster, &monitor).await;
     let file = client.create(b"file").await;
     let limit = crate::types::limits::FRAME_HEADER_MAX as usize;
     for spare in [200, 80, 70, MIB] {
-        let value = vec![0; limit - spare];
-        let op = Op::SetXattr {
-            ino: file,
-            name: b"user.a".to_vec(),
-            value,
-            mode: XattrMode::Set,
-            takes_setgid: false,
-        };
-        let request = client.request(vec![op]);
+        let request = client.request(vec![set_xattr(file, b"user.a", vec![0; limit - spare])]);
         let Some(header) = crate::wire::try_encode(&request) else { continue };
         let answer = ask(client.peer.connection.clone(), header).await;
         assert!(
@@ -508,14 +510,11 @@ async fn what_is_too_long_for_the_log_is_refused_and_stops_nobody() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_is_too_long_is_refused_instead_of_never_coming() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut client = Client::open(&cluster, &monitor).await;
     let (ino, name) = (client.create(b"file").await, b"user.a".to_vec());
     let value = vec![7; crate::types::limits::XATTR_VALUE_MAX];
-    let set =
-        Op::SetXattr { ino, name: name.clone(), value, mode: XattrMode::Set, takes_setgid: false };
-    client.mutate(set).await.unwrap();
+    client.mutate(set_xattr(ino, &name, value)).await.unwrap();
     let queries = vec![Query::GetXattr { ino, name }; 100];
     let request = Request::Query { session: client.session, queries };
     let answer = client.peer.call(&request).await;
@@ -528,8 +527,7 @@ async fn an_answer_that_is_too_long_is_refused_instead_of_never_coming() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_waits_for_the_writer_to_release() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut writer = Client::open(&cluster, &monitor).await;
     let reader = Client::open(&cluster, &monitor).await;
     let file = writer.create(b"file").await;
@@ -544,8 +542,7 @@ async fn a_reader_waits_for_the_writer_to_release() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_is_not_blamed_for_what_its_successor_holds() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut first = Client::open(&cluster, &monitor).await;
     let mut second = Client::open(&cluster, &monitor).await;
     let reader = Client::open(&cluster, &monitor).await;
@@ -563,13 +560,7 @@ async fn a_holder_is_not_blamed_for_what_its_successor_holds() {
         while tokio::time::Instant::now() < until {
             tokio::time::sleep(Duration::from_secs(1)).await;
             for client in [&first, &reader] {
-                let renew = crate::wire::metadata::Renew {
-                    session: client.session,
-                    placement_version: 0,
-                    stalled: Vec::new(),
-                    tickets: false,
-                };
-                let renewed = client.peer.call(&Request::Renew(renew)).await;
+                let renewed = client.peer.call(&client.renewal()).await;
                 let Response::Renewed(renewed) = renewed else { panic!("{renewed:?}") };
                 assert!(renewed.prolonged);
             }
@@ -581,8 +572,7 @@ async fn a_holder_is_not_blamed_for_what_its_successor_holds() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_ends_with_its_connection_and_a_retry_is_done_once() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut writer = Client::open(&cluster, &monitor).await;
     let mut other = Client::open(&cluster, &monitor).await;
     let file = writer.create(b"file").await;
@@ -606,8 +596,7 @@ async fn a_call_ends_with_its_connection_and_a_retry_is_done_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_that_is_created_and_open_outlives_its_name() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut client = Client::open(&cluster, &monitor).await;
     let file = client.create(b"file").await;
     client.mutate(unlink(b"file")).await.unwrap();
@@ -624,8 +613,7 @@ async fn a_file_that_is_created_and_open_outlives_its_name() {
 /// A client that hears nothing asks again on a new connection, and both calls arrive, the first perhaps last.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_arrives_after_the_file_was_closed_does_not_open_it() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut client = Client::open(&cluster, &monitor).await;
     let file = Ino(client.inodes.next().unwrap());
     let create = client.request(vec![create(file, Ino::ROOT, b"file")]);
@@ -648,8 +636,7 @@ async fn what_arrives_after_the_file_was_closed_does_not_open_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_restart_removals_wait_until_everybody_is_back() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut holder = Client::open(&cluster, &monitor).await;
     let mut other = Client::open(&cluster, &monitor).await;
     let file = holder.create(b"file").await;
@@ -685,8 +672,7 @@ async fn after_a_restart_removals_wait_until_everybody_is_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_restart_a_client_that_does_not_return_holds_others_up_no_longer_than_a_lease() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let mut dead = Client::open(&cluster, &monitor).await;
     let mut other = Client::open(&cluster, &monitor).await;
     let file = dead.create(b"file").await;
@@ -700,13 +686,7 @@ async fn after_a_restart_a_client_that_does_not_return_holds_others_up_no_longer
     let renewing = async {
         loop {
             tokio::time::sleep(Duration::from_secs(2)).await;
-            let renew = crate::wire::metadata::Renew {
-                session: other.session,
-                placement_version: 0,
-                stalled: Vec::new(),
-                tickets: false,
-            };
-            other.peer.call(&Request::Renew(renew)).await;
+            other.peer.call(&other.renewal()).await;
         }
     };
     let removed = tokio::select! {

@@ -4,7 +4,6 @@
 use super::leaderships::Monitors;
 use super::*;
 use crate::types::OpSeq;
-use crate::wire::metadata::Renew;
 use crate::wire::servers::{Compared, Heartbeat, Inventory, Listing};
 use crate::wire::shards::ShardId;
 
@@ -36,9 +35,8 @@ fn calls_of(victim: &Client) -> Vec<Request> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_is_used_by_its_owner_alone_whichever_monitor_is_asked() {
-    let monitors = Monitors::start(2);
-    monitors.group.elect(Some(0));
-    let mut owner = Client::open(&monitors.cluster, &monitors.running[0]).await;
+    let monitors = Monitors::led(2);
+    let mut owner = monitors.client(0).await;
     let file = owner.create(b"file").await;
     for at in 0..2 {
         let thief = thief(&monitors, at).await;
@@ -65,11 +63,9 @@ async fn a_session_is_used_by_its_owner_alone_whichever_monitor_is_asked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_process_is_reported_by_its_owner_on_its_node() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
-    let running = &monitors.running[0];
-    let dead = Client::open(&monitors.cluster, running).await;
-    let next = Client::open(&monitors.cluster, running).await;
+    let monitors = Monitors::led(1);
+    let dead = monitors.client(0).await;
+    let next = monitors.client(0).await;
     let thief = thief(&monitors, 0).await;
     let sessions = async |client: &Client, node: &str| {
         let request = Request::SessionsOfNode { node: node.to_owned() };
@@ -98,8 +94,7 @@ async fn a_dead_process_is_reported_by_its_owner_on_its_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_speaks_for_itself_alone() {
-    let monitors = Monitors::start(1);
-    monitors.group.elect(Some(0));
+    let monitors = Monitors::led(1);
     let registered = servers(&monitors.cluster, &monitors.running[0]).await;
     let heartbeat = |server, epoch| {
         let trouble = Some("no disk".to_owned());
@@ -118,8 +113,6 @@ async fn a_server_speaks_for_itself_alone() {
     assert!(matches!(reply, Response::HeartbeatReply(_)), "{reply:?}");
     // One that nobody knows (any more) is told to register.
     let unknown = ServerId(its_id.0.max(other_id.0) + 1_000);
-    let Response::HeartbeatReply(reply) = one.call(&heartbeat(unknown, *epoch)).await else {
-        panic!("no")
-    };
-    assert!(reply.register);
+    let reply = one.call(&heartbeat(unknown, *epoch)).await;
+    assert!(matches!(&reply, Response::HeartbeatReply(reply) if reply.register), "{reply:?}");
 }

@@ -8,8 +8,7 @@ const FIRST: OpSeq = OpSeq(2 << 44);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_leased_numbers_before_it_was_noticed_has_to_open_another_session() {
-    let cluster = Cluster::new();
-    let at = cluster.start().await;
+    let (cluster, at) = Cluster::new().started().await;
     let servers = servers(&cluster, &at).await;
     let mut client = Client::open(&cluster, &at).await;
     let file = client.create(b"file").await;
@@ -33,8 +32,7 @@ async fn who_leased_numbers_before_it_was_noticed_has_to_open_another_session() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_is_said_to_delete_again_when_it_says_so() {
-    let cluster = Cluster::new();
-    let at = cluster.start().await;
+    let (cluster, at) = Cluster::new().started().await;
     let mut servers = servers(&cluster, &at).await;
     let admin = Peer::connect(&cluster, &at, Role::Client, "admin").await;
     let allow = |name: &str| {
@@ -48,21 +46,14 @@ async fn a_server_is_said_to_delete_again_when_it_says_so() {
     assert!(why.contains("b does not answer"), "{why}");
 
     let (peer, server, epoch) = &servers[0];
-    let heartbeat =
-        |deletes| Request::Heartbeat(Heartbeat { deletes, ..quiet_heartbeat(*server, *epoch) });
-    peer.call(&heartbeat(false)).await;
+    let heartbeat = |deletes| Heartbeat { deletes, ..quiet_heartbeat(*server, *epoch) };
+    peer.heartbeat(heartbeat(false)).await;
     let allowed = allow("a");
-    loop {
-        let Response::HeartbeatReply(told) = peer.call(&heartbeat(false)).await else {
-            panic!("not heard")
-        };
-        if told.allow_deleting {
-            break;
-        }
+    while !peer.heartbeat(heartbeat(false)).await.allow_deleting {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(!allowed.is_finished(), "it has not said so");
-    peer.call(&heartbeat(true)).await;
+    peer.heartbeat(heartbeat(true)).await;
     assert_eq!(allowed.await.unwrap(), Response::Admin(admin::Response::Done));
     at.stop().await;
 }

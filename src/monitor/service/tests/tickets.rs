@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::types::{Operation, SignedTicket, TicketKey};
-use crate::wire::metadata::{Renew, Renewed};
+use crate::wire::metadata::Renewed;
 
 impl Client {
     async fn renewed(&self, placement_version: u64, tickets: bool) -> Renewed {
@@ -37,8 +37,7 @@ fn covers(tickets: &[SignedTicket], server: ServerId, operation: Operation, stri
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_gets_tickets_for_what_it_leased_whoever_leads() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let servers = servers(&cluster, &monitor).await;
     let (server, first_key) = key(&cluster, &monitor).await;
     let credentials = cluster.credentials(Role::Client, "mount");
@@ -90,8 +89,7 @@ async fn a_session_gets_tickets_for_what_it_leased_whoever_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn administrators_may_read_and_nothing_else() {
-    let cluster = Cluster::new();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::new().started().await;
     let (server, key) = key(&cluster, &monitor).await;
     let credentials = cluster.credentials(Role::Client, "admin");
     let peer = Peer::connect_as(&credentials, &monitor).await;

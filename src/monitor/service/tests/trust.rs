@@ -6,11 +6,9 @@ use super::*;
 use crate::crypto::seal::SealKey;
 use crate::crypto::volume::MasterKey;
 use crate::crypto::{Invited, NewKey, Token};
-use crate::env::random::{Random, SystemRandom};
 use crate::env::system::credentials;
 use crate::env::system::renewal::Renewal;
-use crate::monitor::founding;
-use crate::monitor::founding::{Founding, MemberKey};
+use crate::monitor::founding::{self, Founding, MemberKey};
 use crate::types::{
     ClientPolicy, LockMode, LockRequest, MonitorGrant, OpSeq, Operation, TokenGrant, TokenRole,
     VolumeId,
@@ -52,9 +50,7 @@ impl Cluster {
 
     /// A member whose certificate has expired.
     fn expired(&self, role: Role, name: &str) -> Credentials {
-        let issued = self.authority.issue(role, name, months_ago()).unwrap();
-        let ca = self.authority.cert_pem();
-        Credentials::from_pem(ca, &issued.cert_pem, &issued.key_pem).unwrap()
+        issue(&self.authority, role, name, months_ago())
     }
 }
 
@@ -114,8 +110,7 @@ fn credentials_of(joined: &Joined, number: usize, key: &NewKey) -> Credentials {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_joins_with_a_token_once() {
-    let cluster = Cluster::founded();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::founded().started().await;
     let token = cluster.token(TokenRole::Node);
     add(&cluster, &monitor, &token, 60, ClientPolicy::default()).await;
     let (mine, theirs) = (keys::<3>(), keys::<3>());
@@ -135,23 +130,17 @@ async fn a_node_joins_with_a_token_once() {
     let server = credentials_of(&joined, 1, &keys[1]);
     assert_eq!((server.identity().role, &*server.identity().name), (Role::Server, "server-Host"));
     let server = Peer::connect_as(&server, &monitor).await;
-    let answer = server
-        .call(&Request::OpenSession { client: client_info(), nonce: SystemRandom.u128() })
-        .await;
-    assert_eq!(answer, Response::Refused(Refusal::Forbidden));
+    assert_eq!(server.call(&open_session()).await, Response::Refused(Refusal::Forbidden));
     let client = credentials_of(&joined, 2, &keys[2]);
     let client = Peer::connect_as(&client, &monitor).await;
-    let opened = client
-        .call(&Request::OpenSession { client: client_info(), nonce: SystemRandom.u128() })
-        .await;
+    let opened = client.call(&open_session()).await;
     assert!(matches!(opened, Response::Session(_)), "{opened:?}");
     monitor.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_that_are_of_no_use_are_refused_in_words() {
-    let cluster = Cluster::founded();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::founded().started().await;
     let [expired, unknown] = [(); 2].map(|()| cluster.token(TokenRole::Client));
     let other = cluster.token(TokenRole::Node);
     add(&cluster, &monitor, &expired, 0, ClientPolicy::default()).await;
@@ -167,15 +156,14 @@ async fn tokens_that_are_of_no_use_are_refused_in_words() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_guest_may_ask_for_nothing_else() {
-    let cluster = Cluster::founded();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::founded().started().await;
     let invited = Invited::by(cluster.authority.fingerprint().unwrap());
     let address = monitor.address.to_string();
     let stranger = Connection::open_invited(&address, &invited, LONG).await.unwrap();
     let expired = cluster.expired(Role::Client, "late");
     let late = Peer::connect_as(&expired, &monitor).await;
     for request in [
-        Request::OpenSession { client: client_info(), nonce: SystemRandom.u128() },
+        open_session(),
         Request::Admin(admin::Request::Placement),
         Request::SessionsOfNode { node: "node".to_owned() },
     ] {
@@ -208,8 +196,7 @@ async fn a_cluster_that_was_off_for_months_starts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_are_lent_after_months_but_none_that_is_still_to_come() {
-    let cluster = Cluster::founded();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::founded().started().await;
     let peer = Peer::connect(&cluster, &monitor, Role::Client, "admin").await;
     let ask = async |request| peer.call(&Request::Admin(request)).await;
     let Response::Admin(admin::Response::MasterKey(key)) = ask(admin::Request::MasterKey).await
@@ -236,8 +223,7 @@ async fn keys_are_lent_after_months_but_none_that_is_still_to_come() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_renews_its_file_and_others_take_it_over() {
-    let cluster = Cluster::founded();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::founded().started().await;
     let dir = cluster.dir.path().join("member");
     let issued = cluster.authority.issue(Role::Server, "a", months_ago()).unwrap();
     credentials::save(&dir, cluster.authority.cert_pem(), &issued).unwrap();
@@ -275,8 +261,7 @@ async fn a_valid_certificate_is_good_while_nobody_renews_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_are_kept_to_what_they_may_do() {
-    let cluster = Cluster::founded();
-    let monitor = cluster.start().await;
+    let (cluster, monitor) = Cluster::founded().started().await;
     let mut owner = Client::open(&cluster, &monitor).await;
     let outside = owner.create(b"outside").await;
     let token = cluster.token(TokenRole::Client);
@@ -358,10 +343,7 @@ async fn clients_are_kept_to_what_they_may_do() {
     let query = guest.attr(mine);
     assert_eq!(guest.peer.call(&query).await, Response::Refused(Refusal::SessionClosed));
     let again = Peer::connect_as(&credentials, &monitor).await;
-    let answer = again
-        .call(&Request::OpenSession { client: client_info(), nonce: SystemRandom.u128() })
-        .await;
-    assert_eq!(answer, Response::Refused(Refusal::Revoked));
+    assert_eq!(again.call(&open_session()).await, Response::Refused(Refusal::Revoked));
     assert_eq!(renew(&monitor, &credentials).await, Response::Refused(Refusal::Revoked));
     monitor.stop().await;
 }
@@ -391,7 +373,7 @@ async fn guests_of_a_monitor_that_does_not_lead_are_answered_too() {
     let namesake = cluster.expired(Role::Agent, "node");
     assert_eq!(renew(other, &namesake).await, Response::Refused(Refusal::Revoked));
 
-    let open = Request::OpenSession { client: client_info(), nonce: SystemRandom.u128() };
+    let open = open_session();
     let late = Peer::connect_as(&cluster.expired(Role::Client, "late"), other).await;
     assert_eq!(late.call(&open).await, Response::Refused(Refusal::Expired));
     let invited = Invited::by(cluster.authority.fingerprint().unwrap());

@@ -98,12 +98,9 @@ impl Backups {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::fixtures::at;
 
     const COPIES: usize = 2;
-
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
 
     fn id(server: u64) -> ServerId {
         ServerId(server)

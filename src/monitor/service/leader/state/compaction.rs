@@ -129,6 +129,7 @@ pub(crate) fn widths(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::fixtures::at;
     use crate::types::{VolumeId, VolumePolicy};
 
     const ONE: OriginId = OriginId::Direct(1);
@@ -139,10 +140,6 @@ mod tests {
         let policy = VolumePolicy::of_width(Width { data: 2, parity: 1 });
         let domains = BTreeMap::from([(StorageClass::default(), domains)]);
         widths(&[VolumeEntry::new(VolumeId::ROOT, &policy)], &domains)
-    }
-
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
     }
 
     /// Nothing was found, to the end or up to that stripe.

@@ -224,16 +224,13 @@ fn is_promised(promised: &[(Owner, LockRequest)], owner: Owner, request: &LockRe
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::fixtures::ms;
     use crate::types::{LockMode, LockRange};
 
     const FILE: Ino = Ino(7);
     const OTHER: Ino = Ino(8);
     const ONE: SessionId = SessionId(1);
     const TWO: SessionId = SessionId(2);
-
-    fn at(millis: u64) -> Duration {
-        Duration::from_millis(millis)
-    }
 
     fn request(ino: Ino, owner: u64, mode: LockMode) -> LockRequest {
         let (kind, range) = (LockKind::Posix, LockRange::WHOLE);
@@ -255,13 +252,13 @@ mod tests {
         for (ticket, mode) in [(1, Shared), (2, Shared), (3, Exclusive), (4, Shared)] {
             assert!(lock_queues.enlist(ONE, wait(ticket, mode)));
         }
-        assert_eq!(lock_queues.wake(FILE, at(0), free), [(ONE, 1), (ONE, 2), (ONE, 4)]);
-        assert_eq!(lock_queues.wake(FILE, at(0), free), []);
+        assert_eq!(lock_queues.wake(FILE, ms(0), free), [(ONE, 1), (ONE, 2), (ONE, 4)]);
+        assert_eq!(lock_queues.wake(FILE, ms(0), free), []);
         for ticket in [1, 2, 4] {
             lock_queues.tried(ONE, FILE, ticket, true);
         }
-        assert_eq!(lock_queues.wake(FILE, at(0), |_, _| false), []);
-        assert_eq!(lock_queues.wake(FILE, at(0), free), [(ONE, 3)]);
+        assert_eq!(lock_queues.wake(FILE, ms(0), |_, _| false), []);
+        assert_eq!(lock_queues.wake(FILE, ms(0), free), [(ONE, 3)]);
         lock_queues.tried(ONE, FILE, 3, true);
         assert!(!lock_queues.is_awaited(FILE) && lock_queues.counts.is_empty());
     }
@@ -275,12 +272,12 @@ mod tests {
             !lock_queues.comes_first(TWO, &newcomer),
             "nobody can be helped by holding it back"
         );
-        lock_queues.wake(FILE, at(0), free);
+        lock_queues.wake(FILE, ms(0), free);
         assert!(lock_queues.comes_first(TWO, &newcomer));
         assert!(!lock_queues.comes_first(ONE, &request(FILE, 1, LockMode::Shared)), "its own");
         lock_queues.tried(ONE, FILE, 1, false);
         assert!(!lock_queues.comes_first(TWO, &newcomer));
-        assert_eq!(lock_queues.wake(FILE, at(0), free), [(ONE, 1)], "it has kept its place");
+        assert_eq!(lock_queues.wake(FILE, ms(0), free), [(ONE, 1)], "it has kept its place");
     }
 
     #[test]
@@ -288,10 +285,10 @@ mod tests {
         let mut lock_queues = LockQueues::default();
         lock_queues.enlist(ONE, wait(1, LockMode::Exclusive));
         lock_queues.enlist(TWO, wait(2, LockMode::Exclusive));
-        assert_eq!(lock_queues.wake(FILE, at(0), free), [(ONE, 1)]);
-        assert_eq!(lock_queues.lapse(at(2000)), []);
-        assert_eq!(lock_queues.lapse(at(2001)), [FILE]);
-        assert_eq!(lock_queues.wake(FILE, at(2001), free), [(TWO, 2)]);
+        assert_eq!(lock_queues.wake(FILE, ms(0), free), [(ONE, 1)]);
+        assert_eq!(lock_queues.lapse(ms(2000)), []);
+        assert_eq!(lock_queues.lapse(ms(2001)), [FILE]);
+        assert_eq!(lock_queues.wake(FILE, ms(2001), free), [(TWO, 2)]);
         lock_queues.closed(TWO);
         assert_eq!(lock_queues.files(), []);
     }

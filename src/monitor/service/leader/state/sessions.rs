@@ -262,15 +262,12 @@ impl Live {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::fixtures::at;
 
     const ONE: SessionId = SessionId(1);
     const TWO: SessionId = SessionId(2);
     const FILE: Ino = Ino(7);
     const OTHER: Ino = Ino(8);
-
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
 
     #[test]
     fn a_silent_session_expires_after_the_client_has_stopped_trusting_its_cache() {

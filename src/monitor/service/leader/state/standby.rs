@@ -152,12 +152,9 @@ mod tests {
     use MonitorState::{Gone, Joining, Member, Replaced};
 
     use super::*;
+    use crate::env::fixtures::at;
 
     const AFTER: Duration = Duration::from_secs(600);
-
-    fn seconds(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
 
     /// Voters, of whom only these do not answer.
     fn voters(states: &[MonitorState], silent: &[u64]) -> Vec<Seen> {
@@ -181,9 +178,9 @@ mod tests {
         let (mut orders, mut goes) = (Vec::new(), Vec::new());
         let from = replacements.ticked.map_or(0, |ticked| ticked.as_secs() + 1);
         for now in from..=until {
-            goes.extend(replacements.tick(all, AFTER, seconds(now)).map(|id| (now, id)));
+            goes.extend(replacements.tick(all, AFTER, at(now)).map(|id| (now, id)));
             for agent in agents {
-                if let Some(lost) = replacements.heartbeat(agent, true, seconds(now)) {
+                if let Some(lost) = replacements.heartbeat(agent, true, at(now)) {
                     orders.push((now, (*agent).to_owned(), lost));
                 }
             }
@@ -201,10 +198,10 @@ mod tests {
         assert!(orders.iter().all(|(_, agent, lost)| agent == "b" && *lost == MonitorId(3)));
         assert!(goes.is_empty());
 
-        assert!(!replacements.take("c", MonitorId(3), seconds(605)), "it was not told");
-        assert!(!replacements.take("b", MonitorId(2), seconds(605)));
-        assert!(replacements.take("b", MonitorId(3), seconds(605)));
-        assert!(replacements.take("b", MonitorId(3), seconds(606)), "its answer was lost");
+        assert!(!replacements.take("c", MonitorId(3), at(605)), "it was not told");
+        assert!(!replacements.take("b", MonitorId(2), at(605)));
+        assert!(replacements.take("b", MonitorId(3), at(605)));
+        assert!(replacements.take("b", MonitorId(3), at(606)), "its answer was lost");
         let all = voters(&[Member, Member, Replaced, Joining], &[3]);
         let (orders, _) = pass(&mut replacements, &all, &["b", "c"], 1200);
         assert!(orders.is_empty(), "one is awaited: {orders:?}");
@@ -239,8 +236,8 @@ mod tests {
         let mut replacements = Replacements::default();
         let away = voters(&[Member; 3], &[2, 3]);
         pass(&mut replacements, &away, &["b"], 1);
-        replacements.tick(&away, AFTER, seconds(2000));
-        assert_eq!(replacements.heartbeat("b", true, seconds(2000)), None);
+        replacements.tick(&away, AFTER, at(2000));
+        assert_eq!(replacements.heartbeat("b", true, at(2000)), None);
         let (orders, _) = pass(&mut replacements, &away, &["b"], 2599);
         assert!(orders.is_empty(), "{orders:?}");
     }
@@ -249,10 +246,10 @@ mod tests {
     fn without_a_living_spare_nothing_happens() {
         let mut replacements = Replacements::default();
         let away = voters(&[Member; 3], &[3]);
-        replacements.heartbeat("gone", true, seconds(0));
+        replacements.heartbeat("gone", true, at(0));
         for now in 0..700 {
-            assert_eq!(replacements.tick(&away, AFTER, seconds(now)), None);
-            assert_eq!(replacements.heartbeat("has one", false, seconds(now)), None);
+            assert_eq!(replacements.tick(&away, AFTER, at(now)), None);
+            assert_eq!(replacements.heartbeat("has one", false, at(now)), None);
         }
         assert!(replacements.order.is_none());
     }

@@ -29,6 +29,12 @@ fn switch_off_b(now: &mut Snapshot) {
     now.monitors[1].status.state = ServerState::Down;
 }
 
+fn lose_a(now: &mut Snapshot, shards_left: u64) {
+    now.servers[0].status.state = ServerState::Down;
+    now.servers[0].absence = Some(Absence::Lost);
+    now.servers[0].status.shards_left = Some(shards_left);
+}
+
 fn add_lent_volume(now: &mut Snapshot, lenders: &[&str]) {
     for mut lender in lenders.iter().copied().map(server) {
         lender.status.class = StorageClass::LENT.name();
@@ -69,21 +75,13 @@ const CASES: &[Case] = &[
     ),
     (
         "its directory is gone",
-        |now| {
-            now.servers[0].status.state = ServerState::Down;
-            now.servers[0].absence = Some(Absence::Lost);
-            now.servers[0].status.shards_left = Some(7);
-        },
+        |now| lose_a(now, 7),
         Health::Warn,
         &["server a is lost, because its directory /a is gone: its data is rebuilt"],
     ),
     (
         "and all is rebuilt",
-        |now| {
-            now.servers[0].status.state = ServerState::Down;
-            now.servers[0].absence = Some(Absence::Lost);
-            now.servers[0].status.shards_left = Some(0);
-        },
+        |now| lose_a(now, 0),
         Health::Warn,
         &[
             "server a is lost, because its directory /a is gone; all its data has been rebuilt: remove it",

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::plan::{Look, Plan};
+use crate::env::fixtures::at;
 use crate::monitor::namespace::command::ShardMove;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
 use crate::monitor::service::leader::state::servers::Host;
@@ -12,10 +13,6 @@ use crate::types::{
 };
 use crate::wire::servers::Usage;
 use crate::wire::shards::ShardId;
-
-fn at(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
 
 pub(super) fn entry(id: u64, domain: u64) -> ServerEntry {
     ServerEntry {

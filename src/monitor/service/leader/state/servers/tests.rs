@@ -1,6 +1,7 @@
 //! Tests of server tracking: registration, silence, missing servers and full disks.
 
 use super::*;
+use crate::env::fixtures::{at, shard};
 use crate::env::steady::Aging;
 use crate::monitor::service::leader::state::giving_way::Shortage;
 use crate::types::{
@@ -14,14 +15,6 @@ const EPOCH: Epoch = Epoch(1);
 /// Room for 2+1 on servers of any class.
 const ANY: RoomKind = RoomKind { class: StorageClass::NONE, copies: 2 };
 const END: ShardId = ShardId { stripe: StripeId(u64::MAX), index: ShardIndex(0) };
-
-fn at(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
-
-fn shard(stripe: u64) -> ShardId {
-    ShardId { stripe: StripeId(stripe), index: ShardIndex(0) }
-}
 
 fn volumes() -> Vec<VolumeEntry> {
     let policy = VolumePolicy::of_width(Width { data: 2, parity: 1 });
