@@ -107,19 +107,11 @@ impl Inner {
     /// Waits for something to delete; `None` when it is over.
     fn next_batch(&self) -> Option<Vec<ShardId>> {
         let mut state = self.state.lock();
-        while state.queued.is_empty() && !state.is_over {
-            self.changed.wait(&mut state);
-        }
+        self.changed.wait_while(&mut state, |state| state.queued.is_empty() && !state.is_over);
         (!state.is_over).then(|| state.queued.iter().take(BATCH_SHARDS).copied().collect())
     }
 
     fn rest(&self, time: Duration) {
-        let until = Instant::now() + time;
-        let mut state = self.state.lock();
-        while !state.is_over {
-            if self.changed.wait_until(&mut state, until).timed_out() {
-                return;
-            }
-        }
+        self.changed.wait_while_for(&mut self.state.lock(), |state| !state.is_over, time);
     }
 }

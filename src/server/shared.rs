@@ -37,7 +37,7 @@ impl Shared {
 
     /// Whether nothing is deleted until an administrator says so.
     pub(super) fn is_held(&self) -> bool {
-        self.standing.read().is_some_and(|standing| standing.is_held())
+        self.standing.read().is_some_and(|standing| !standing.deletes)
     }
 
     /// The standing with which shards may be put now; `None` when they may not.

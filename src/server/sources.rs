@@ -81,15 +81,7 @@ impl Sources {
         let source = self.known.lock().get(&server).cloned().ok_or("it is not known")?;
         let connection = source.admitted(&self.credentials, incarnation, shard.stripe).await?;
         let timeout = if urgent { READ_TIMEOUT } else { QUEUED_READ_TIMEOUT };
-        let (header, payload) = connection
-            .call(encode(&Request::Image { shard, urgent }), Vec::new(), timeout)
-            .await
-            .map_err(|error| error.to_string())?;
-        match decode(&header) {
-            Ok(Response::Image) => Ok(payload),
-            Ok(Response::Refused(refusal)) => Err(refusal.to_string()),
-            _ => Err("it sent an invalid response".to_owned()),
-        }
+        call(&connection, &Request::Image { shard, urgent }, Response::Image, timeout).await
     }
 }
 
@@ -108,29 +100,32 @@ impl Source {
         let connection = match open.take().filter(|open| !open.connection.is_closed()) {
             Some(open) => open.connection,
             None => {
-                let role = Role::Server;
-                let opening = Connection::open(
-                    &self.address,
-                    credentials,
-                    role,
-                    incarnation,
-                    CONNECT_TIMEOUT,
-                );
+                let (address, role) = (&self.address, Role::Server);
+                let opening =
+                    Connection::open(address, credentials, role, incarnation, CONNECT_TIMEOUT);
                 opening.await.map_err(|error| error.to_string())?.0
             }
         };
-        let admit = encode(&Request::Admit(self.tickets.clone()));
-        let (header, _) = connection
-            .call(admit, Vec::new(), CONNECT_TIMEOUT)
-            .await
-            .map_err(|error| error.to_string())?;
-        match decode(&header) {
-            Ok(Response::Admitted) => {}
-            Ok(Response::Refused(refusal)) => return Err(refusal.to_string()),
-            _ => return Err("it sent an invalid response".to_owned()),
-        }
+        let admit = Request::Admit(self.tickets.clone());
+        call(&connection, &admit, Response::Admitted, CONNECT_TIMEOUT).await?;
         let (shown, admitted) = (self.tickets.clone(), Instant::now());
         *open = Some(Open { connection: connection.clone(), shown, admitted });
         Ok(connection)
+    }
+}
+
+/// Sends a request, and returns the payload if the response is the expected one.
+async fn call(
+    connection: &Connection,
+    request: &Request,
+    expected: Response,
+    timeout: Duration,
+) -> Result<Bytes, String> {
+    let answer = connection.call(encode(request), Vec::new(), timeout).await;
+    let (header, payload) = answer.map_err(|error| error.to_string())?;
+    match decode(&header) {
+        Ok(Response::Refused(refusal)) => Err(refusal.to_string()),
+        Ok(response) if response == expected => Ok(payload),
+        _ => Err("it sent an invalid response".to_owned()),
     }
 }

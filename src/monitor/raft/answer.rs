@@ -12,10 +12,7 @@ impl Raft {
         if let Some(why) = self.inner.leadership.borrow().stopped.clone() {
             return Answer::Unable(why);
         }
-        match self.try_answer(from, ask).await {
-            Ok(answer) => answer,
-            Err(why) => Answer::Unable(why),
-        }
+        self.try_answer(from, ask).await.unwrap_or_else(Answer::Unable)
     }
 
     async fn try_answer(&self, from: MonitorId, ask: Ask) -> Result<Answer, String> {

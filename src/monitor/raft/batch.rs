@@ -97,16 +97,16 @@ impl Pack {
         Self { term, actions: vec![action], answers: vec![answer], bytes }
     }
 
-    fn fits(&self, next: &Submitted) -> bool {
-        self.term == next.term
-            && self.actions.len() < ACTIONS_MAX
-            && self.bytes + next.bytes <= BYTES_MAX
-    }
-
-    fn push(&mut self, submitted: Submitted) {
-        self.actions.push(submitted.action);
-        self.answers.push(submitted.answer);
-        self.bytes += submitted.bytes;
+    /// Adds the action, or returns it if it does not fit.
+    fn add(&mut self, next: Submitted) -> Option<Submitted> {
+        let is_full = self.actions.len() >= ACTIONS_MAX || self.bytes + next.bytes > BYTES_MAX;
+        if is_full || self.term != next.term {
+            return Some(next);
+        }
+        self.actions.push(next.action);
+        self.answers.push(next.answer);
+        self.bytes += next.bytes;
+        None
     }
 }
 
@@ -139,7 +139,7 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
             while left.is_none()
                 && let Ok(submitted) = self.waiting.try_recv()
             {
-                left = add(pack, submitted);
+                left = pack.add(submitted);
             }
             let full = left.is_some();
             let late = full || Instant::now() >= deadline;
@@ -151,7 +151,7 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
                 // The sender is ours: it cannot be gone.
                 _ = in_flight.changed() => {}
                 submitted = self.waiting.recv(), if !full => match submitted {
-                    Some(submitted) => left = add(pack, submitted),
+                    Some(submitted) => left = pack.add(submitted),
                     None => return None,
                 },
                 () = tokio::time::sleep_until(deadline), if !late => {}
@@ -174,15 +174,6 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
             answer(pack.answers, outcomes);
         };
         drop(tokio::spawn(landing));
-    }
-}
-
-fn add(pack: &mut Pack, submitted: Submitted) -> Option<Submitted> {
-    if pack.fits(&submitted) {
-        pack.push(submitted);
-        None
-    } else {
-        Some(submitted)
     }
 }
 

@@ -28,9 +28,7 @@ impl Confirm {
         drop(tokio::spawn(async move {
             while let Some(first) = waiting.recv().await {
                 let mut round = vec![first];
-                while let Ok(another) = waiting.try_recv() {
-                    round.push(another);
-                }
+                round.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
                 let answer = ask(&core).await;
                 for waiting in round {
                     // Who has gone does not want to know any more.

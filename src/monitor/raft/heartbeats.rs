@@ -12,6 +12,7 @@ use std::time::Duration;
 use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::elections::{Decision, Elections, Timing, View};
@@ -105,7 +106,9 @@ impl Heartbeats {
     /// Sends and counts heartbeats until Raft stops.
     pub(super) async fn run(self: Arc<Self>) {
         drop(tokio::spawn(Arc::clone(&self).watch_core()));
-        let _watching_room = AbortOnDrop(tokio::spawn(watch_room(Arc::clone(&self.gauge))));
+        // The set aborts the task when this function returns.
+        let mut watching_room = JoinSet::new();
+        watching_room.spawn(watch_room(Arc::clone(&self.gauge)));
         let mut metrics = self.core.server_metrics();
         let mut ticks = tokio::time::interval(self.timing.heartbeat_interval / 3);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -352,14 +355,5 @@ async fn watch_room(gauge: Arc<Gauge>) {
         // The next look will do as well.
         drop(tokio::task::spawn_blocking(move || looking.look()).await);
         tokio::time::sleep(ROOM_INTERVAL).await;
-    }
-}
-
-/// A task that ends with whoever has it.
-struct AbortOnDrop(tokio::task::JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    /// A keeper of this log. Nothing before `persisted` says so is ever purged, and little during `transfers`.
+    /// Never purges entries beyond `persisted`, and keeps more of the log during a state transfer.
     pub(super) fn new(raft: &Raft, persisted: watch::Receiver<Option<LogId<u64>>>) -> Self {
         Self {
             raft: raft.inner.core.clone(),

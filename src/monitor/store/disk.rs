@@ -164,14 +164,7 @@ fn first_state(dir: &Path) -> Result<u64, StoreError> {
 
 /// All states, finished or not.
 fn states(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        let number =
-            path.file_name().and_then(|name| name.to_str()?.strip_prefix("state.")?.parse().ok());
-        found.extend(number.map(|number| (number, path)));
-    }
-    Ok(found)
+    super::numbered(dir, "state.", "")
 }
 
 /// Lets the state of that number count from now on, durably.

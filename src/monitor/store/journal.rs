@@ -72,14 +72,7 @@ pub(super) fn mend(dir: &Path) -> io::Result<u64> {
 
 /// All journals in `dir`, by their numbers.
 pub(super) fn journals(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        let number =
-            path.file_name().and_then(|name| name.to_str()?.strip_suffix(".jnl")?.parse().ok());
-        found.extend(number.map(|number| (number, path)));
-    }
-    Ok(found)
+    super::numbered(dir, "", ".jnl")
 }
 
 /// Makes durable what has left fjall's own buffer, without the lock under which fjall does it.

@@ -17,7 +17,7 @@ mod tree;
 mod write_buffer;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A key or a value. Up to 20 bytes are kept in place, longer ones are shared by all their clones.
 pub use fjall::Slice;
@@ -38,6 +38,17 @@ pub struct StoreError(pub String);
 
 fn io_failed(dir: &Path, error: &io::Error) -> StoreError {
     StoreError(format!("{}: {error}", dir.display()))
+}
+
+/// The entries of `dir` whose names are a number between `prefix` and `suffix`, in any order.
+fn numbered(dir: &Path, prefix: &str, suffix: &str) -> io::Result<Vec<(u64, PathBuf)>> {
+    let number = |name: &str| name.strip_prefix(prefix)?.strip_suffix(suffix)?.parse().ok();
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        found.extend(entry.file_name().to_str().and_then(number).map(|n| (n, entry.path())));
+    }
+    Ok(found)
 }
 
 /// One consistent state of all pairs.

@@ -86,12 +86,11 @@ impl Keeper {
                 // changes have to keep up with those who make them.
                 _ if has_more => {
                     let worked = clock.monotonic() - since;
-                    let is_copying = backup.is_copying();
-                    worked.max(if is_copying {
-                        throttle.rest_after(worked)
+                    if backup.is_copying() {
+                        worked.max(throttle.rest_after(worked))
                     } else {
-                        Duration::ZERO
-                    })
+                        worked
+                    }
                 }
                 true => POLL_INTERVAL,
                 false => IDLE_POLL_INTERVAL,

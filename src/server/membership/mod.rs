@@ -104,7 +104,7 @@ pub(crate) struct Standing {
 }
 
 /// A server's membership. Times are those of a monotonic clock.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Membership {
     member: Option<Member>,
     heard: Duration,
@@ -140,11 +140,6 @@ impl Standing {
         now.saturating_sub(self.heard) < MONITORS_TIMEOUT
     }
 
-    /// Whether nothing is deleted until an administrator says so.
-    pub(crate) fn is_held(&self) -> bool {
-        !self.deletes
-    }
-
     /// Whether shards may be deleted.
     pub(crate) fn may_delete(&self, now: Duration) -> bool {
         self.may_put(now) && self.deletes
@@ -155,21 +150,7 @@ impl Membership {
     /// The membership of a server that starts. `seen` is the latest metadata state that it has been told in its life, `is_held` whether it
     /// was deleting nothing.
     pub(crate) fn new(seen: OpSeq, is_held: bool) -> Self {
-        Self {
-            member: None,
-            heard: Duration::ZERO,
-            next_call: Duration::ZERO,
-            is_unheard: false,
-            listing: None,
-            seen,
-            is_held,
-            garbage: (Duration::ZERO, 0),
-            is_garbage_allowed: false,
-            reaped: Reports::default(),
-            lost: Reports::default(),
-            restored: Reports::default(),
-            unrestored: Reports::default(),
-        }
+        Self { seen, is_held, ..Self::default() }
     }
 
     /// What to say now. Unless it is [`Step::Wait`], the outcome must be told before the next call of this.

@@ -27,9 +27,7 @@ impl Claims {
         ids.sort_unstable();
         ids.dedup();
         let mut claimed = self.claimed.lock();
-        while ids.iter().any(|id| claimed.contains(id)) {
-            self.released.wait(&mut claimed);
-        }
+        self.released.wait_while(&mut claimed, |claimed| ids.iter().any(|id| claimed.contains(id)));
         claimed.extend(&ids);
         Claim { claims: self, ids }
     }

@@ -31,9 +31,7 @@ impl GroupSync {
     pub(super) fn run(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut state = self.state.lock();
         let wanted = state.begun + 1;
-        while state.is_running && state.ended < wanted {
-            self.finished.wait(&mut state);
-        }
+        self.finished.wait_while(&mut state, |state| state.is_running && state.ended < wanted);
         if state.ended >= wanted {
             return state.outcome(wanted);
         }

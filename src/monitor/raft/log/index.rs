@@ -83,7 +83,7 @@ impl Segment {
 }
 
 /// The whole log at a glance.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Index {
     /// Oldest first; entries that are not written yet are in none of them.
     pub(super) segments: VecDeque<Segment>,
@@ -110,23 +110,14 @@ impl Index {
         committed: Option<Position>,
         cache_bytes_max: usize,
     ) -> Self {
-        Self {
-            segments,
-            cache: VecDeque::new(),
-            cache_bytes: 0,
-            cache_bytes_max,
-            purged,
-            vote,
-            committed,
-            appended_bytes: 0,
-        }
+        Self { segments, cache_bytes_max, purged, vote, committed, ..Self::default() }
     }
 
     /// The last entry, or the last purged one.
     pub(super) fn last(&self) -> Option<Position> {
         let written = || self.segments.iter().rev().find_map(Segment::last);
         let last = self.cache.back().map(|record| record.position);
-        last.or_else(written).max_by_index(self.purged)
+        later(last.or_else(written), self.purged)
     }
 
     /// Adds entries that follow the last one.
@@ -181,7 +172,7 @@ impl Index {
     /// Forgets the entries up to `upto`; gives the segments that hold no others. The newest stays, unless
     /// the whole log ends before `upto` (a snapshot took its place).
     pub(super) fn purge(&mut self, upto: Position) -> Vec<u64> {
-        self.purged = self.purged.max_by_index(Some(upto));
+        self.purged = later(self.purged, Some(upto));
         while let Some(oldest) = self.cache.front()
             && oldest.position.index <= upto.index
         {
@@ -247,13 +238,7 @@ impl Index {
     }
 }
 
-/// Which of two positions is further.
-trait MaxByIndex {
-    fn max_by_index(self, other: Self) -> Self;
-}
-
-impl MaxByIndex for Option<Position> {
-    fn max_by_index(self, other: Self) -> Self {
-        if other.map(|at| at.index) > self.map(|at| at.index) { other } else { self }
-    }
+/// The position with the higher index, or `one` if the indexes are equal.
+fn later(one: Option<Position>, other: Option<Position>) -> Option<Position> {
+    if other.map(|at| at.index) > one.map(|at| at.index) { other } else { one }
 }

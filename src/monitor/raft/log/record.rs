@@ -12,7 +12,7 @@
 //! committed.
 
 use bytes::Bytes;
-use crc_fast::{CrcAlgorithm, checksum};
+use crc_fast::crc32_iscsi as crc;
 
 use super::LogError;
 use super::files::Files;
@@ -43,14 +43,8 @@ pub(crate) struct Record {
 
 /// The header of a segment.
 pub(super) fn segment_head(first: u64) -> Vec<u8> {
-    let mut rest = Vec::with_capacity(SEGMENT_HEAD);
-    rest.extend_from_slice(&first.to_le_bytes());
-    let mut head = Vec::with_capacity(SEGMENT_HEAD);
-    head.extend_from_slice(MAGIC);
-    head.extend_from_slice(&VERSION.to_le_bytes());
-    head.extend_from_slice(&crc(&rest).to_le_bytes());
-    head.extend_from_slice(&rest);
-    head
+    let rest = first.to_le_bytes();
+    [&MAGIC[..], &VERSION.to_le_bytes(), &crc(&rest).to_le_bytes(), &rest].concat()
 }
 
 /// What the header of a segment says.
@@ -187,10 +181,6 @@ pub(super) fn read(files: &dyn Files, span: &Span) -> Result<Record, LogError> {
             span.position.index, span.segment
         ))),
     }
-}
-
-fn crc(bytes: &[u8]) -> u32 {
-    u32::try_from(checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("CRC32C has 32 bits")
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {

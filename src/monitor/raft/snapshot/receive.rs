@@ -81,19 +81,16 @@ impl Receiver {
             _ => None,
         };
         let id = chunk.transfer;
-        let (spooled, progress) = match progress {
+        let followed = match progress {
             Some(Progress::Installing(outcome)) => {
                 let known = outcome.borrow().clone();
                 let spooled = match known {
                     None => Spooled::Installing,
                     Some(installed) => Spooled::Installed(installed?),
                 };
-                (spooled, Progress::Installing(outcome))
+                Some((spooled, Progress::Installing(outcome)))
             }
-            Some(Progress::Spooling(spool)) => match follow(core, spool, chunk).await? {
-                Some(followed) => followed,
-                None => return Ok(Spooled::Restart),
-            },
+            Some(Progress::Spooling(spool)) => follow(core, spool, chunk).await?,
             // For a while there are two states, and what was spooled.
             None if self.gauge.seen() != DiskRoom::Enough => {
                 return Err("its disk has no space for a whole state".into());
@@ -101,13 +98,11 @@ impl Receiver {
             None if chunk.offset == 0 => {
                 let path = self.path.clone();
                 let spool = blocking(move || Spool::create(&path)).await?;
-                match follow(core, spool, chunk).await? {
-                    Some(followed) => followed,
-                    None => return Ok(Spooled::Restart),
-                }
+                follow(core, spool, chunk).await?
             }
-            None => return Ok(Spooled::Restart),
+            None => None,
         };
+        let Some((spooled, progress)) = followed else { return Ok(Spooled::Restart) };
         *current = Some(Transfer { id, progress });
         Ok(spooled)
     }

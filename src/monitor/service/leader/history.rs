@@ -82,13 +82,12 @@ impl Leadership {
             return Ok(());
         }
         let deleting = self.state.lock().servers.deleting();
-        let survey = self.in_background(move |store| {
-            let read = store.snapshot();
-            let garbage = match is_short && query::is_deleting(&*read, &deleting)? {
-                true => Some(query::bytes_to_delete(&*read, &deleting)?),
+        let survey = self.on_snapshot(move |read| {
+            let garbage = match is_short && query::is_deleting(read, &deleting)? {
+                true => Some(query::bytes_to_delete(read, &deleting)?),
                 false => None,
             };
-            Ok((query::footprints(&*read)?, garbage))
+            Ok((query::footprints(read)?, garbage))
         });
         let (mut footprints, garbage) = survey.await?;
         *surveyed = Some((latest, now + SURVEY_REST * self.clock.monotonic().saturating_sub(now)));
@@ -111,15 +110,8 @@ impl Leadership {
         let (shortages, footprints, volumes) = (&shortages, &footprints, &volumes);
         let time = self.clock.now();
         let last_drop = query::shortened(&*self.store)?.iter().map(|one| one.time).max();
-        self.drop_early(planner.plan(&Situation {
-            shortages,
-            footprints,
-            volumes,
-            last_drop,
-            time,
-            now,
-        }))
-        .await
+        let situation = Situation { shortages, footprints, volumes, last_drop, time, now };
+        self.drop_early(planner.plan(&situation)).await
     }
 
     async fn drop_early(&self, drops: Drops) -> Result<(), Refusal> {

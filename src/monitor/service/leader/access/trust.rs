@@ -187,15 +187,11 @@ impl Leadership {
                 | Request::AgentHeartbeat(_)
                 | Request::NodeHeartbeat(_)
         );
-        if begins && self.is_revoked(member)? {
+        let known = || query::member(&*self.store, member.role, &member.name);
+        if begins && known()?.is_some_and(|member| member.revoked) {
             return Err(Refusal::Revoked);
         }
         Ok(())
-    }
-
-    fn is_revoked(&self, member: &Identity) -> Result<bool, Refusal> {
-        let known = query::member(&*self.store, member.role, &member.name)?;
-        Ok(known.is_some_and(|member| member.revoked))
     }
 
     /// Refuses a client that may not change the cluster.

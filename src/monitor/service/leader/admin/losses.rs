@@ -26,11 +26,13 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 impl Leadership {
     /// What would be lost if these servers were away, too.
     pub(crate) async fn losses(&self, names: &[String]) -> Result<Losses, Refusal> {
-        let named: Result<Vec<ServerId>, Refusal> =
-            names.iter().map(|name| self.server_named(name)).collect();
-        let named = named?;
+        let named = self.servers_named(names)?;
         self.wait_for_reports().await?;
         self.losses_without(&named).await
+    }
+
+    fn servers_named(&self, names: &[String]) -> Result<Vec<ServerId>, Refusal> {
+        names.iter().map(|name| self.server_named(name)).collect()
     }
 
     /// When another monitor leads, or a server has started, what servers have is known a moment later.
@@ -63,9 +65,7 @@ impl Leadership {
             (waiting, full)
         };
         away.extend(named);
-        let losses = self
-            .in_background(move |store| query::losses(&*store.snapshot(), &away, &lost))
-            .await?;
+        let losses = self.on_snapshot(move |read| query::losses(read, &away, &lost)).await?;
         let paths = |volumes: Vec<VolumeId>| -> Result<Vec<String>, Refusal> {
             volumes.into_iter().filter_map(|id| self.volume_path(id).transpose()).collect()
         };
@@ -75,14 +75,11 @@ impl Leadership {
 
     /// What can be spared besides these servers.
     pub(crate) async fn outlook(&self, names: &[String]) -> Result<Outlook, Refusal> {
-        let named: Result<Vec<ServerId>, Refusal> =
-            names.iter().map(|name| self.server_named(name)).collect();
-        let named = named?;
+        let named = self.servers_named(names)?;
         let (mut away, lost) = self.not_counted_on(&named);
         away.extend(named);
         let snapshot = self.snapshot("").await?;
-        let spare =
-            self.in_background(move |store| query::to_spare(&*store.snapshot(), &away, &lost));
+        let spare = self.on_snapshot(move |read| query::to_spare(read, &away, &lost));
         let is_crowded = self.state.lock().rebuild.has_crowds();
         let volume = |volume: &health::Volume| {
             let space = self.space(volume.entry.id.directory())?;

@@ -9,7 +9,7 @@ use crate::monitor::namespace::check::{self, Checked};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
-use crate::monitor::store::{Store, StoreError};
+use crate::monitor::store::{Read, Store, StoreError};
 use crate::types::{FileKind, Ino, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
@@ -49,27 +49,20 @@ impl Leadership {
             Request::Placement => Ok(Response::Placement(self.state.lock().servers.placement())),
             Request::Tickets => Ok(Response::Tickets(self.tickets_to_read(by))),
             Request::Where { ino, offset } => {
-                self.in_background(move |store| {
-                    Ok(query::map_of(&*store.snapshot(), ino, offset)?
-                        .map_or(Response::NotFound, Response::Map))
-                })
-                .await
+                let map = self.on_snapshot(move |read| query::map_of(read, ino, offset)).await?;
+                Ok(map.map_or(Response::NotFound, Response::Map))
             }
             Request::Stripes { after, limit } => {
                 let limit = limit.min(STRIPES_MAX) as usize;
-                self.in_background(move |store| {
-                    let (stripes, end) = query::live_stripes(&*store.snapshot(), after, limit)?;
-                    Ok(Response::Stripes { stripes, end })
-                })
-                .await
+                let (stripes, end) =
+                    self.on_snapshot(move |read| query::live_stripes(read, after, limit)).await?;
+                Ok(Response::Stripes { stripes, end })
             }
             Request::Check { cursor } => {
-                self.in_background(move |store| {
-                    let Checked { records, problems, cursor } =
-                        check::check(&*store.snapshot(), &cursor, CHECK_RECORDS)?;
-                    Ok(Response::Checked { records, problems, cursor })
-                })
-                .await
+                let Checked { records, problems, cursor } = self
+                    .on_snapshot(move |read| check::check(read, &cursor, CHECK_RECORDS))
+                    .await?;
+                Ok(Response::Checked { records, problems, cursor })
             }
             Request::RemoveMonitor { name, once_replaced } => {
                 match self.submit(Action::RemoveMonitor { name, once_replaced }.once(id)).await? {
@@ -96,11 +89,8 @@ impl Leadership {
                     .await
             }
             Request::CreateEncrypted { directory, changes, sealing } => {
-                self.begin_volume(
-                    directory,
-                    Action::CreateEncrypted { directory, changes, sealing }.once(id),
-                )
-                .await
+                let action = Action::CreateEncrypted { directory, changes, sealing };
+                self.begin_volume(directory, action.once(id)).await
             }
             Request::Encrypt { directory } => {
                 self.begin_volume(directory, Action::Encrypt(VolumeId::of(directory)).once(id))
@@ -141,17 +131,9 @@ impl Leadership {
             }
             Request::Protections => Ok(Response::Protections(query::protections(&*self.store)?)),
             Request::Snapshots => {
-                self.in_background(|store| {
-                    query::all_snapshots(&*store.snapshot()).map(Response::Snapshots)
-                })
-                .await
+                self.on_snapshot(query::all_snapshots).await.map(Response::Snapshots)
             }
-            Request::Volumes => {
-                self.in_background(|store| {
-                    query::volumes(&*store.snapshot()).map(Response::Volumes)
-                })
-                .await
-            }
+            Request::Volumes => self.on_snapshot(query::volumes).await.map(Response::Volumes),
             Request::Events { after } => {
                 query::events(&*self.store, after).map(Response::Events).map_err(Refusal::from)
             }
@@ -247,5 +229,13 @@ impl Leadership {
         let store = Arc::clone(&self.store);
         let done = tokio::task::spawn_blocking(move || panics::contain(|| work(&*store))).await;
         Ok(done.ok().flatten().ok_or(Refusal::NoLeader)??)
+    }
+
+    /// Runs a long query [in the background](Self::in_background), on a snapshot of the store.
+    pub(crate) async fn on_snapshot<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&dyn Read) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        self.in_background(|store| query(&*store.snapshot())).await
     }
 }

@@ -189,15 +189,9 @@ impl Leadership {
                 deletes: state.servers.deletes(id),
                 scrub: state.servers.scrub(id),
             };
-            let absence = state.servers.absence(id);
+            let (absence, is_presumed) = (state.servers.absence(id), presumed.contains(&id));
             let is_away = state.servers.away_since(id).is_some();
-            health::Server {
-                status,
-                node: runs_on,
-                absence,
-                is_presumed: presumed.contains(&id),
-                is_away,
-            }
+            health::Server { status, node: runs_on, absence, is_presumed, is_away }
         };
         Ok(servers.into_iter().map(status).collect())
     }
@@ -221,8 +215,7 @@ impl Leadership {
     /// How the stripes are without these servers, and the shards that are lost.
     async fn stripes_without(&self, absent: BTreeSet<ServerId>) -> Result<StripesStatus, Refusal> {
         let lost = self.state.lock().servers.lost();
-        self.in_background(move |store| query::stripes_status(&*store.snapshot(), &absent, &lost))
-            .await
+        self.on_snapshot(move |read| query::stripes_status(read, &absent, &lost)).await
     }
 }
 

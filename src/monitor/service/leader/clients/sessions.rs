@@ -78,11 +78,8 @@ impl Leadership {
         {
             let mut state = self.state.lock();
             if state.callers.get(&session).is_some_and(|at| at.id() == caller.id()) {
-                if state
-                    .last_called
-                    .insert(session, caller.id())
-                    .is_some_and(|at| at != caller.id())
-                {
+                let before = state.last_called.insert(session, caller.id());
+                if before.is_some_and(|at| at != caller.id()) {
                     state.leases.forget(session);
                     drop(state);
                     self.changed.wake_all();

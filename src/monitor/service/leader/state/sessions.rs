@@ -83,11 +83,7 @@ struct Recall {
 impl Sessions {
     /// What a new leader begins with: the sessions of the replicated state, none of them attached.
     pub(crate) fn recover(ids: impl IntoIterator<Item = SessionId>, now: Duration) -> Self {
-        let mut sessions = Self::default();
-        for id in ids {
-            sessions.live.insert(id, Live::new(now, false));
-        }
-        sessions
+        Self { live: ids.into_iter().map(|id| (id, Live::new(now, false))).collect() }
     }
 
     /// Whether it was there when this leadership began, or was opened since, and has not ended.

@@ -26,9 +26,9 @@ impl Leadership {
             return Ok(Response::Compaction(None));
         };
         let (outlook, looked) = self
-            .in_background(move |store| {
+            .on_snapshot(move |read| {
                 let mut outlook = outlook;
-                let looked = query::find_compaction(&*store.snapshot(), &mut outlook)?;
+                let looked = query::find_compaction(read, &mut outlook)?;
                 Ok((outlook, looked))
             })
             .await?;

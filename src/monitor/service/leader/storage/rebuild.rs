@@ -74,10 +74,10 @@ impl Leadership {
         let Some(look) = look else { return Ok(()) };
         let walk = look.clone();
         let found = self
-            .in_background(move |store| match walk {
-                Look::For(walk, absences) => query::impaired(&*store.snapshot(), &absences, walk),
+            .on_snapshot(move |read| match walk {
+                Look::For(walk, absences) => query::impaired(read, &absences, walk),
                 Look::Crowds { domains, from, found_max, looked_at_max } => {
-                    query::crowded(&*store.snapshot(), &domains, from, looked_at_max, found_max)
+                    query::crowded(read, &domains, from, looked_at_max, found_max)
                 }
             })
             .await?;
@@ -180,10 +180,9 @@ impl Leadership {
             (progress, state.servers.absences(), state.rebuild.under_way())
         };
         let (held, lost) = self
-            .in_background(move |store| {
-                let store = store.snapshot();
-                let lost = query::still_lost(&*store, &absences.lost)?;
-                Ok((query::held_by(&*store, &absences.leaving)?, lost.len() as u64))
+            .on_snapshot(move |read| {
+                let lost = query::still_lost(read, &absences.lost)?;
+                Ok((query::held_by(read, &absences.leaving)?, lost.len() as u64))
             })
             .await?;
         let (count, bytes) = under_way;

@@ -5,7 +5,7 @@ use crate::monitor::namespace::query;
 use crate::monitor::service::leader::state::servers::ORDERS_MAX;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
-use crate::monitor::store::Store;
+use crate::monitor::store::Read;
 use crate::types::{Epoch, ServerId, TicketKey};
 use crate::wire::events::EventKind;
 use crate::wire::lending;
@@ -68,8 +68,6 @@ impl Leadership {
         } = heartbeat;
         // Made, and deleted or found damaged since: it is asked for again.
         restored.retain(|shard| !reaped.contains(shard) && !lost.contains(shard));
-        let (deletes, scrub, serves_clients) =
-            (heartbeat.deletes, heartbeat.scrub, heartbeat.serves_clients);
         self.confirm_leadership().await?;
         self.check_server(caller, server)?;
         let mut allow_deleting = false;
@@ -79,9 +77,8 @@ impl Leadership {
             let known = state.servers.heartbeat(server, epoch, usage, &lost, now);
             if known.is_some() {
                 state.servers.troubled(server, trouble);
-                allow_deleting = state.servers.says_deletes(server, deletes);
-                state.servers.scrubbed(server, scrub);
-                state.servers.serves_clients(server, serves_clients);
+                allow_deleting = state.servers.says_deletes(server, heartbeat.deletes);
+                state.servers.reported(server, heartbeat.scrub, heartbeat.serves_clients);
                 state.registered_on(caller, (server, epoch));
             }
             known
@@ -129,18 +126,17 @@ impl Leadership {
         self.confirm_leadership().await?;
         let Inventory { server, epoch, from, to, shards, as_of } = inventory;
         self.check_server(caller, server)?;
-        let compared = move |store: &dyn Store| {
-            let frozen = store.snapshot();
+        let compared = move |read: &dyn Read| {
             // What was committed after the server began to list may be there and not on the list.
-            let (missing, to) = query::missing(&*frozen, server, (from, to), as_of, &shards)?;
+            let (missing, to) = query::missing(read, server, (from, to), as_of, &shards)?;
             let compared = shards.partition_point(|(shard, _)| *shard < to);
             // A state that is older than one that the server was told before may have forgotten what is no garbage.
-            let is_behind = query::op_seq(&*frozen)? < as_of;
+            let is_behind = query::op_seq(read)? < as_of;
             let present = if is_behind { &[][..] } else { &shards[..compared] };
-            let garbage = query::garbage(&*frozen, server, present)?;
-            Ok((to, missing, garbage, query::surplus(&*frozen, server, present)?))
+            let garbage = query::garbage(read, server, present)?;
+            Ok((to, missing, garbage, query::surplus(read, server, present)?))
         };
-        let (to, missing, garbage, mut surplus) = self.in_background(compared).await?;
+        let (to, missing, garbage, mut surplus) = self.on_snapshot(compared).await?;
         if !missing.is_empty() {
             log::error!("server {server} is missing {} shards that it should have", missing.len());
             self.note_damage(server, missing.len())?;

@@ -435,10 +435,10 @@ impl Servers {
         self.servers.get(&id)?.trouble.clone()
     }
 
-    /// What a server has found on its disk, as its heartbeat says.
-    pub(crate) fn scrubbed(&mut self, id: ServerId, scrub: Scrubbed) {
+    /// Records a heartbeat's scrub results, and whether programs use the server.
+    pub(crate) fn reported(&mut self, id: ServerId, scrub: Scrubbed, serves_clients: bool) {
         if let Some(server) = self.servers.get_mut(&id) {
-            server.scrub = scrub;
+            (server.scrub, server.serves_clients) = (scrub, serves_clients);
         }
     }
 
@@ -592,13 +592,6 @@ impl Servers {
         self.domains(|_, server| {
             server.trouble.is_none() && server.usage.room_bytes() >= ROOM_BYTES
         })
-    }
-
-    /// Whether programs read or write at that server, as its heartbeat says.
-    pub(crate) fn serves_clients(&mut self, id: ServerId, serves_clients: bool) {
-        if let Some(server) = self.servers.get_mut(&id) {
-            server.serves_clients = serves_clients;
-        }
     }
 
     /// Whether programs read or write at any server that is up.
