@@ -32,8 +32,9 @@ pub(crate) fn with_fake_clock(program: &str) -> Command {
     command
 }
 
-/// The program `name` of the crate of that name, of exactly that version. The first call builds it, which takes
-/// a minute and the network; where that cannot be done, the test is skipped.
+/// The program of the crate `name`, at exactly that version. The first call builds it, which needs
+/// the network and a minute, and skips the test if that fails. `.ci/run` builds the same versions
+/// into the same directories in advance.
 pub(crate) fn program(name: &str, version: &str) -> PathBuf {
     let tools = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools");
     let root = tools.join(format!("{name}-{version}"));
@@ -54,6 +55,7 @@ fn build(name: &str, version: &str, root: &Path) {
     let mut install = Command::new(cargo);
     // They wait for the mount, not for the processor: what an optimized one takes longer to build it never makes up for.
     install
+        .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .args(["install", "--locked", "--debug", "--root"])
         .arg(root)
         .arg(format!("{name}@={version}"));
