@@ -31,9 +31,9 @@ pub(crate) fn serve(
 
 fn of_process(page: &mut Page) {
     let version = Some(("version", env!("CARGO_PKG_VERSION")));
-    page.gauges("build_info", "1, with the version of the program.", [(version, 1)]);
+    page.gauges("build_info", "Always 1; the label has the version.", [(version, 1)]);
     let seconds = consumption::processor_time().as_secs_f64();
-    page.counters("cpu_seconds_total", "Processor time that the process had.", [(None, seconds)]);
+    page.counters("cpu_seconds_total", "CPU time used by the process.", [(None, seconds)]);
     let resident = consumption::resident_bytes();
-    page.gauges("resident_memory_bytes", "Memory that the process has.", [(None, resident)]);
+    page.gauges("resident_memory_bytes", "Resident memory of the process.", [(None, resident)]);
 }

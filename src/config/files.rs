@@ -86,8 +86,8 @@ pub(crate) struct ClusterFile {
 
 impl ConfigFile for ClusterFile {
     const NAME: &'static str = "cluster.toml";
-    const ABOUT: &'static str = "An OkapiFS cluster: written once by `okapifs init` or `okapifs up`.\n\
-        Changing it changes nothing: the monitors have their own copy.";
+    const ABOUT: &'static str = "The description of an OkapiFS cluster, written once by `okapifs init` or `okapifs up`.\n\
+        Editing this file has no effect, because the monitors keep their own copy.";
     const ROLE: &'static str = "CLUSTER";
     const KEYS: &'static [Key] = &[];
 }
@@ -139,14 +139,14 @@ pub(crate) struct MonitorFile {
 impl ConfigFile for MonitorFile {
     const NAME: &'static str = "monitor.toml";
     const ABOUT: &'static str = "An OkapiFS monitor, started by `okapifs monitor run`.\n\
-        `listen` may be changed: the other monitors are told. `monitors` is where it finds them.\n\
-        `id` was given to it once and belongs to the data beside this file: never copy or change it.\n\
-        `replace_after_s = …`: for so long a monitor is missed before a node that has none takes its place; 0: never.\n\
-        `rebuild_after_s = …`: for so long a server is missed before all that it had is made anew on others; 0: never.\n\
-        (What could not lose another shard never waits for that.)\n\
-        `away_days = …`: the same for a computer that lends its disk and has said goodbye.\n\
-        `hold_level = …` keeps the cluster at that level during an upgrade, so that it can be undone.\n\
-        OKAPIFS_MONITOR_LISTEN (and so on) and `--set listen=…` are stronger than what is here.";
+        You can change `listen`; the other monitors learn the new address. `monitors` lists their addresses.\n\
+        `id` belongs to the data next to this file. Never copy or change it.\n\
+        `replace_after_s`: how long a monitor may be down before a node without one replaces it (0: never).\n\
+        `rebuild_after_s`: how long a server may be down before its shards are rebuilt elsewhere (0: never).\n\
+        Stripes that could not survive another failure are rebuilt without that delay.\n\
+        `away_days`: the same delay for a lent server that was shut down cleanly.\n\
+        `hold_level` keeps the cluster at that level during an upgrade, so that you can still downgrade.\n\
+        Variables such as OKAPIFS_MONITOR_LISTEN, and `--set listen=…`, override this file.";
     const ROLE: &'static str = "MONITOR";
     const KEYS: &'static [Key] = &[
         Key { name: "listen", kind: Kind::Text, default: None },
@@ -201,11 +201,11 @@ impl ConfigFile for ServerFile {
     const NAME: &'static str = "server.toml";
     const ABOUT: &'static str = "An OkapiFS storage server, started by `okapifs server run`.\n\
         Give servers that fail together (one host, one rack) the same `domain`.\n\
-        `advertise = \"HOST:PORT\"` says where others reach it, when that is not `listen`.\n\
-        `capacity_bytes = \"300GB\"` bounds what its shards take; without it they may fill the disk.\n\
-        `rebuild_share = …`: per cent of its time for rebuilding lost shards while clients use it (at risk: all of it).\n\
-        `scrub_days = …`: in so many days every block is read once, to find what the disk has lost; 0: never.\n\
-        OKAPIFS_SERVER_LISTEN (and so on) and `--set listen=…` are stronger than what is here.";
+        `advertise = \"HOST:PORT\"`: the address at which other machines reach it, if that is not `listen`.\n\
+        `capacity_bytes = \"300GB\"` limits the space for shards. Without it, they may fill the disk.\n\
+        `rebuild_share`: the percentage of its time for rebuilding while it serves clients (no limit for stripes at risk).\n\
+        `scrub_days`: every block is read once in this many days, to detect damage (0: never).\n\
+        Variables such as OKAPIFS_SERVER_LISTEN, and `--set listen=…`, override this file.";
     const ROLE: &'static str = "SERVER";
     const KEYS: &'static [Key] = &[
         Key { name: "listen", kind: Kind::Text, default: None },
@@ -251,9 +251,9 @@ pub(crate) struct ClientFile {
 
 impl ConfigFile for ClientFile {
     const NAME: &'static str = "okapifs.toml";
-    const ABOUT: &'static str = "How this machine finds its OkapiFS cluster. The key in tls/ lets its holder do what this client may.\n\
+    const ABOUT: &'static str = "How this machine finds its OkapiFS cluster. Anyone with the key in tls/ has this client's permissions.\n\
         Do not copy this directory to another machine: each one joins with its own token (`okapifs token new`).\n\
-        OKAPIFS_CLIENT_MONITORS is stronger than `monitors` here.";
+        OKAPIFS_CLIENT_MONITORS overrides `monitors`.";
     const ROLE: &'static str = "CLIENT";
     const KEYS: &'static [Key] = &[Key { name: "monitors", kind: Kind::List, default: None }];
 }
@@ -282,11 +282,11 @@ fn yes() -> bool {
 impl ConfigFile for AgentFile {
     const NAME: &'static str = "agent.toml";
     const ABOUT: &'static str = "The agent of this machine, started by `okapifs agent` or `okapifs up`.\n\
-        It runs every monitor-* and server-* beside its own directory, and what mounts.toml names.\n\
-        `spare = false`: this machine gets no monitor by itself when one is lost for good elsewhere.\n\
-        `metrics = \"/var/lib/prometheus/node-exporter/okapifs.prom\"`: that file gets the figures for Prometheus.\n\
-        `gui = false`: no process waits for browsers; `okapifs gui` starts one when it is typed.\n\
-        OKAPIFS_AGENT_LISTEN is stronger than `listen` here.";
+        It runs every monitor-* and server-* next to its own directory, and the mounts in mounts.toml.\n\
+        `spare = false`: this machine does not automatically replace a monitor that is lost elsewhere.\n\
+        `metrics = \"/var/lib/prometheus/node-exporter/okapifs.prom\"` writes Prometheus metrics to that file.\n\
+        `gui = false`: the web UI does not run in the background; `okapifs gui` starts it on demand.\n\
+        OKAPIFS_AGENT_LISTEN overrides `listen`.";
     const ROLE: &'static str = "AGENT";
     const KEYS: &'static [Key] = &[Key { name: "listen", kind: Kind::Text, default: None }];
 }
@@ -314,8 +314,8 @@ pub(crate) struct MountEntry {
 
 impl ConfigFile for MountsFile {
     const NAME: &'static str = "mounts.toml";
-    const ABOUT: &'static str = "What the agent of this machine mounts: a [[mount]] each, with at = \"/mnt/okapi\", and\n\
-        maybe subdir = \"DIRECTORY\" of the filesystem and options = \"ro\", as after -o.";
+    const ABOUT: &'static str = "The mounts that this machine's agent keeps. Each has a [[mount]] table with at = \"/mnt/okapi\", and\n\
+        optionally subdir = \"DIRECTORY\" of the filesystem and options = \"ro\", as for mount -o.";
     const ROLE: &'static str = "MOUNTS";
     const KEYS: &'static [Key] = &[];
 }

@@ -69,7 +69,7 @@ pub(crate) fn page(page: &mut Page, unsaved: u64) {
     let by_kind = || Kind::NAMES.iter().map(|name| Some(("op", *name))).zip(&REQUESTS);
     page.durations(
         "fuse_request_duration_seconds",
-        "How long programs have waited for the mount.",
+        "Latency of programs' requests to the mount.",
         by_kind().map(|(label, requests)| (label, &requests.took)),
     );
     page.counters(

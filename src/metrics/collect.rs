@@ -106,27 +106,27 @@ async fn of_cluster(node: &Path) -> anyhow::Result<String> {
         Health::Warn => 1,
         Health::Error => 2,
     };
-    page.gauges("health_status", "0 is well, 1 a warning, 2 an error.", [(None, health)]);
+    page.gauges("health_status", "0 is healthy, 1 a warning, 2 an error.", [(None, health)]);
     page.gauges(
         "stripes_at_risk",
-        "Stripes with fewer whole shards than they should have.",
+        "Stripes with fewer intact shards than they should have.",
         [(None, status.stripes.at_risk)],
     );
     let servers =
         || status.servers.iter().map(|server| (Some(("server", server.name.as_str())), server));
     page.gauges(
         "server_up",
-        "1 where the server is up, else 0.",
+        "1 if the server is up.",
         servers().map(|(label, server)| (label, u8::from(server.state == ServerState::Up))),
     );
     page.gauges(
         "server_used_bytes",
-        "Bytes that its shards take.",
+        "Space used by the server's shards.",
         servers().map(|(label, server)| (label, server.used_bytes)),
     );
     page.gauges(
         "server_capacity_bytes",
-        "Bytes of shards that it could hold.",
+        "The server's capacity for shards.",
         servers().map(|(label, server)| (label, server.capacity_bytes)),
     );
     let volumes = || {
@@ -140,7 +140,7 @@ async fn of_cluster(node: &Path) -> anyhow::Result<String> {
     );
     page.gauges(
         "volume_quota_bytes",
-        "Most bytes of content that it may have, where there is a quota.",
+        "The volume's quota, if it has one.",
         volumes().filter_map(|(label, volume)| Some((label, volume.quota_bytes?))),
     );
     Ok(page.text())

@@ -19,17 +19,17 @@ pub(crate) const LEADER: &str = "leader";
 pub(crate) fn page(page: &mut Page) {
     page.gauges(
         LEADER,
-        "1 where the monitor leads, else 0.",
+        "1 if this monitor is the leader.",
         [(None, u8::from(LEADS.load(Ordering::Relaxed)))],
     );
     page.durations(
         "commit_duration_seconds",
-        "How long changes took until a majority of the monitors had them; the leader counts.",
+        "Time until a change is committed on a majority, measured by the leader.",
         [(None, &COMMITS)],
     );
     page.durations(
         "log_sync_duration_seconds",
-        "How long the disk took to make the log durable.",
+        "Latency of syncing the Raft log to disk.",
         [(None, &LOG_SYNCS)],
     );
 }

@@ -35,17 +35,17 @@ pub(super) fn answered(kind: Option<usize>, took: Duration) {
 pub(crate) fn page(page: &mut Page) {
     page.durations(
         "shard_request_duration_seconds",
-        "How long calls of clients and of other servers have taken.",
+        "Latency of requests from clients and other servers.",
         KINDS.iter().zip(&CALLS).map(|(name, took)| (Some(("op", *name)), took)),
     );
     page.durations(
         "disk_sync_duration_seconds",
-        "How long the disk took to make shards durable.",
+        "Latency of syncing shards to disk.",
         [(None, &SYNCS)],
     );
     page.counters(
         "damaged_shards_total",
-        "Shards that were found damaged or gone.",
+        "Shards that were found damaged or missing.",
         [(None, DAMAGED.get())],
     );
 }
