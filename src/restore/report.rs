@@ -107,10 +107,16 @@ impl fmt::Display for Report {
         write!(f, "{} ", printable(&self.path))?;
         match self.kind {
             _ if self.planned.is_some() => {
-                write!(
-                    f,
-                    "would go back to how it was {time}: {files} restored, {removed} removed"
-                )?;
+                match self.kind {
+                    Kind::Complete => write!(
+                        f,
+                        "would get its missing files back, as they were {time} ({files})"
+                    )?,
+                    _ => write!(
+                        f,
+                        "would go back to how it was {time}: {files} restored, {removed} removed"
+                    )?,
+                }
                 if !failures.is_empty() {
                     write!(f, "; {failed} cannot be restored")?;
                 }

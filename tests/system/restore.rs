@@ -133,6 +133,9 @@ fn a_user_rolls_back_to_a_time_and_undoes_it() {
     assert!(said.contains("y.txt did not exist"), "{said}");
     assert_eq!(run(0, &home, "cat *.txt cur/f"), "1\nevil\n1\n1\n");
 
+    let plan = run(0, &home, &format!("okapifs restore . --at {at} --dry-run"));
+    assert!(plan.contains("would get its missing files back"), "{plan}");
+
     let damaged = run(0, &home, FACTS);
     let undo = report(ALICE, &home, &format!(". --at {at} --rollback"))["undo"].take();
     assert_eq!(run(0, &home, FACTS), before);
