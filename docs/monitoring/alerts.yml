@@ -14,22 +14,22 @@ groups:
         expr: max without (instance, unit) (okapifs_health_status unless on (instance) okapifs:stale) == 2
         for: 2m
         annotations:
-          summary: "Something cannot be read or written: `okapifs status` says what to do"
+          summary: "Some data cannot be read or written: `okapifs status` says what to do"
       - alert: OkapiFSNeedsAttention
         expr: max without (instance, unit) (okapifs_health_status unless on (instance) okapifs:stale) == 1
         for: 30m
         annotations:
-          summary: "It has not mended itself for half an hour: `okapifs status` says what is missing"
+          summary: "The cluster has been degraded for half an hour: `okapifs status` says what is missing"
       - alert: OkapiFSHasNoLeader
         expr: absent(okapifs_health_status unless on (instance) okapifs:stale)
         for: 5m
         annotations:
-          summary: "No monitor leads, or nobody collects its figures: `okapifs status` tells which"
+          summary: "No monitor is the leader, or its metrics are not collected: `okapifs status` tells which"
       - alert: OkapiFSServerIsDown
         expr: max without (instance, unit) (okapifs_server_up{server!~"lent-.*"} unless on (instance) okapifs:stale) == 0
         for: 15m
         annotations:
-          summary: "{{ $labels.server }} is down: start its machine, or `okapifs server remove {{ $labels.server }}` once its data are elsewhere"
+          summary: "{{ $labels.server }} is down: start its machine, or `okapifs server remove {{ $labels.server }}` once its data is rebuilt"
       - alert: OkapiFSIsFillingUp
         expr: sum without (instance, unit, server) (okapifs_server_used_bytes unless on (instance) okapifs:stale) > 0.85 * sum without (instance, unit, server) (okapifs_server_capacity_bytes unless on (instance) okapifs:stale)
         for: 10m
@@ -38,4 +38,4 @@ groups:
       - alert: OkapiFSProgramsGetErrors
         expr: sum without (op) (increase(okapifs_fuse_errors_total[10m])) > 0
         annotations:
-          summary: "Programs on {{ $labels.unit }} get input/output errors or find no room: `okapifs status` and the mount's log say why"
+          summary: "Programs on {{ $labels.unit }} get I/O errors or run out of space: `okapifs status` and the mount's log say why"
