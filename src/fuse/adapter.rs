@@ -16,15 +16,11 @@ use crate::types::Ino;
 /// The object that receives the kernel's FUSE requests.
 pub(super) struct Adapter {
     pub(super) mine: Arc<Shared>,
+    /// Runs the calls that do not complete at once.
     pub(super) runtime: Runtime,
 }
 
 impl Adapter {
-    /// Creates an adapter. Calls that do not complete at once continue on `runtime`.
-    pub(super) fn new(mine: Arc<Shared>, runtime: Runtime) -> Self {
-        Self { mine, runtime }
-    }
-
     pub(super) fn ino(&self, node: INodeNo) -> Ino {
         self.mine.nodes.ino(node)
     }

@@ -24,7 +24,17 @@ macro_rules! answer {
         }
     };
 }
-pub(super) use answer;
+
+/// Yields the value of a converted argument. If it is invalid, refuses the request and returns.
+macro_rules! or_refuse {
+    ($reply:ident, $converted:expr) => {
+        match $converted {
+            Ok(value) => value,
+            Err(errno) => return $reply.refuse(errno),
+        }
+    };
+}
+pub(super) use {answer, or_refuse};
 
 /// Polls `call` once on this thread. If it is pending, spawns it on the runtime and starts watching
 /// `question` for the death of the calling program. A panic ends the call and drops its reply.

@@ -1,47 +1,25 @@
-//! Handlers for FUSE requests on file contents: open, create, read, write, sync, close and others.
+//! Handlers for the FUSE requests that create, read and write a file.
 
 use std::io::IoSlice;
 
 use bytes::Bytes;
 use fuser::{
-    FileHandle, INodeNo, LockOwner, OpenFlags, ReplyCreate, ReplyData, ReplyEmpty, ReplyLseek,
-    ReplyOpen, ReplyWrite, Request, WriteFlags,
+    FileHandle, INodeNo, OpenFlags, ReplyCreate, ReplyData, ReplyWrite, Request, WriteFlags,
 };
 
 use super::adapter::Adapter;
 use super::answer::{answer, at_once, contained};
-use super::capabilities::REQUEST_BYTES_MAX;
 use super::metrics::{self, Kind, Wait};
 use super::mount_state::{Shared, Write};
 use super::privileges::Author;
-use super::reader::Reader;
 use super::reply::{Answer, Reply};
 use super::translate::{self, permissions};
 use crate::client::fs::{Caller, Handle, OpenMode, Place, SetAttr};
-use crate::types::{self, Attr, Errno, FileKind, Ino};
+use crate::types::{Attr, Errno, FileKind, Ino};
 
 /// The number of attempts to create or open a file while other mounts keep creating and removing
 /// it.
 const CREATE_ATTEMPTS: usize = 16;
-
-pub(super) fn open(
-    on: &Adapter,
-    by: &Request,
-    node: INodeNo,
-    OpenFlags(flags): OpenFlags,
-    reply: ReplyOpen,
-) {
-    let (ino, mode, reader) = (on.ino(node), translate::open_mode(flags), Reader::of(by));
-    on.begin(Kind::Open, by, reply, move |my, reply| async move {
-        if let Err(errno) = reader.may_open(&my.fs, ino, flags).await {
-            return reply.error(errno);
-        }
-        answer!(reply, my.open(ino, mode).await, |opened| {
-            let delivery = reply.send(|reply| reply.opened(opened.0, opened.1));
-            my.close_unless(delivery, ino, opened).await;
-        });
-    });
-}
 
 pub(super) fn create(
     on: &Adapter,
@@ -55,32 +33,27 @@ pub(super) fn create(
     let (mode, open) = (permissions(mode), translate::open_mode(flags));
     let exclusive = flags & libc::O_EXCL != 0;
     let truncator = (flags & libc::O_TRUNC != 0).then(|| Author::by_user(by));
-    on.change(
-        Kind::Change,
-        by,
-        reply,
-        vec![(dir, Some(name.clone()))],
-        move |my, reply| async move {
-            let named = Some((dir, name.as_slice()));
-            for _ in 0..CREATE_ATTEMPTS {
-                match my.fs.create(caller, dir, &name, mode, open).await {
-                    Ok((attr, handle)) => {
-                        return my.created(named, &attr, (handle, open), reply).await;
-                    }
-                    Err(Errno::Exists) if !exclusive => {}
-                    Err(errno) => return reply.error(errno),
+    let changed = vec![(dir, Some(name.clone()))];
+    on.change(Kind::Change, by, reply, changed, move |my, reply| async move {
+        let named = Some((dir, name.as_slice()));
+        for _ in 0..CREATE_ATTEMPTS {
+            match my.fs.create(caller, dir, &name, mode, open).await {
+                Ok((attr, handle)) => {
+                    return my.created(named, &attr, (handle, open), reply).await;
                 }
-                match open_existing(&my, caller, (dir, &name), open, truncator).await {
-                    Ok(Some((attr, handle))) => {
-                        return my.send_created(named, &attr, (handle, open), reply).await;
-                    }
-                    Ok(None) => {}
-                    Err(errno) => return reply.error(errno),
-                }
+                Err(Errno::Exists) if !exclusive => {}
+                Err(errno) => return reply.error(errno),
             }
-            reply.error(Errno::Stale);
-        },
-    );
+            match open_existing(&my, caller, (dir, &name), open, truncator).await {
+                Ok(Some((attr, handle))) => {
+                    return my.send_created(named, &attr, (handle, open), reply).await;
+                }
+                Ok(None) => {}
+                Err(errno) => return reply.error(errno),
+            }
+        }
+        reply.error(Errno::Stale);
+    });
 }
 
 /// Opens a file that another mount created after the kernel had found the name free. Returns `None`
@@ -120,25 +93,6 @@ async fn open_existing(
         my.fs.release(handle).await;
     }
     attr.map(|attr| Some((attr, handle)))
-}
-
-pub(super) fn create_nameless(
-    on: &Adapter,
-    by: &Request,
-    caller: Caller,
-    dir: INodeNo,
-    (mode, flags): (u32, i32),
-    reply: ReplyCreate,
-) {
-    let dir = on.ino(dir);
-    let (mode, open) = (permissions(mode), translate::open_mode(flags));
-    let linkable = flags & libc::O_EXCL == 0;
-    on.begin(Kind::Change, by, reply, move |my, reply| async move {
-        match my.fs.create_nameless(caller, dir, mode, open, linkable).await {
-            Ok((attr, handle)) => my.created(None, &attr, (handle, open), reply).await,
-            Err(errno) => reply.error(errno),
-        }
-    });
 }
 
 pub(super) fn read(
@@ -224,114 +178,5 @@ pub(super) fn write(
             my.guard_end(write.ino).await;
         }
         my.written(write, result, reply);
-    });
-}
-
-pub(super) fn flush(
-    on: &Adapter,
-    by: &Request,
-    node: INodeNo,
-    FileHandle(handle): FileHandle,
-    LockOwner(owner): LockOwner,
-    reply: ReplyEmpty,
-) {
-    let (ino, owner) = (on.ino(node), types::LockOwner(owner));
-    on.begin(Kind::Open, by, reply, move |my, reply| async move {
-        // Release the locks first, because other programs may be waiting for them.
-        my.fs.drop_locks(ino, owner).await;
-        let durable = my.fs.syncs_on_close() && reply.question().can_wait();
-        answer!(reply, my.fs.flush(Handle(handle), durable).await, |()| reply.ok());
-    });
-}
-
-pub(super) fn release(
-    on: &Adapter,
-    by: &Request,
-    node: INodeNo,
-    FileHandle(handle): FileHandle,
-    reply: ReplyEmpty,
-) {
-    let ino = on.ino(node);
-    on.begin(Kind::Open, by, reply, move |my, reply| async move {
-        my.close(ino, Handle(handle)).await;
-        reply.ok();
-    });
-}
-
-pub(super) fn fsync(on: &Adapter, by: &Request, FileHandle(handle): FileHandle, reply: ReplyEmpty) {
-    on.begin(Kind::Sync, by, reply, move |my, reply| async move {
-        answer!(reply, my.fs.fsync(Handle(handle)).await, |()| reply.ok());
-    });
-}
-
-pub(super) fn fallocate(
-    on: &Adapter,
-    by: &Request,
-    (node, FileHandle(handle)): (INodeNo, FileHandle),
-    (offset, length): (u64, u64),
-    mode: i32,
-    reply: ReplyEmpty,
-) {
-    let what = match translate::allocate(mode) {
-        Ok(what) => what,
-        Err(errno) => return reply.refuse(errno),
-    };
-    let (ino, author) = (on.ino(node), Author::by_user(by));
-    on.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
-        let allocated = async {
-            my.take_privileges(ino, author).await?;
-            my.fs.fallocate(Handle(handle), offset, length, what).await
-        };
-        answer!(reply, allocated.await, |()| {
-            match what.keeps_size() {
-                true => reply.ok(),
-                false => my.send_reached(reply, (node, offset + length), ReplyEmpty::ok),
-            }
-        });
-    });
-}
-
-pub(super) fn lseek(
-    on: &Adapter,
-    by: &Request,
-    (node, FileHandle(handle)): (INodeNo, FileHandle),
-    (offset, whence): (i64, i32),
-    reply: ReplyLseek,
-) {
-    let (offset, whence) = match translate::seek(offset, whence) {
-        Ok(seek) => seek,
-        Err(errno) => return reply.refuse(errno),
-    };
-    let ino = on.ino(node);
-    on.begin(Kind::Read, by, reply, move |my, reply| async move {
-        my.take_from_mappings(node, ino).await;
-        answer!(reply, my.fs.lseek(Handle(handle), offset, whence).await, |found| {
-            reply.send(|reply| reply.offset(found.cast_signed()));
-        });
-    });
-}
-
-pub(super) fn copy_file_range(
-    on: &Adapter,
-    by: &Request,
-    (FileHandle(from), from_offset): (FileHandle, u64),
-    (node, FileHandle(to), to_offset): (INodeNo, FileHandle, u64),
-    length: u64,
-    reply: ReplyWrite,
-) {
-    // The byte count in the reply has 32 bits. A caller that wants more repeats the call.
-    let length = length.min(u64::from(u32::MAX - (REQUEST_BYTES_MAX - 1)));
-    let (ino, from, to) = (on.ino(node), Handle(from), Handle(to));
-    let author = Author::by_user(by);
-    on.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
-        let copied = async {
-            my.take_privileges(ino, author).await?;
-            my.fs.copy_range(from, from_offset, to, to_offset, length).await
-        };
-        answer!(reply, copied.await, |bytes| {
-            my.send_reached(reply, (node, to_offset + bytes), |reply| {
-                reply.written(u32::try_from(bytes).unwrap_or(u32::MAX));
-            });
-        });
     });
 }

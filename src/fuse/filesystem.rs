@@ -1,6 +1,9 @@
 //! The FUSE entry points: one method per request type, which maps the request to
 //! [`client::fs`](crate::client::fs).
 //!
+//! A request with logic of its own, or whose handler serves several request types, is passed on to
+//! [`names`], [`content`], [`listings`] or [`locks`].
+//!
 //! fuser answers all other requests with ENOSYS, and the kernel does not need them: files have no
 //! blocks on a local device, and `default_permissions` makes the kernel check access itself.
 
@@ -11,23 +14,26 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags,
+    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, INodeNo, IoctlFlags,
     KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags,
     ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
     ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite,
-    ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+    ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
 
 use super::adapter::Adapter;
-use super::answer::{answer, contained};
-use super::locks::unlocked;
+use super::answer::{answer, contained, or_refuse};
+use super::attributes::{is_removed_without_xattrs, send_space, send_xattr};
+use super::capabilities::{self, REQUEST_BYTES_MAX};
+use super::locks::{self, unlocked};
 use super::metrics::Kind;
-use super::privileges::Author;
-use super::reply::Answer;
-use super::translate::{self, caller, permissions};
-use super::{attributes, capabilities, content, listings, locks, names};
-use crate::client::fs::{NewInode, SetAttr};
-use crate::types::{FileKind, LockKind, LockRange};
+use super::privileges::{self, Author};
+use super::reader::Reader;
+use super::reply::{Answer, Delivery};
+use super::translate::{self, caller, file_type, permissions};
+use super::{content, listings, names};
+use crate::client::fs::{Handle, NewInode, SetAttr};
+use crate::types::{self, Errno, FileKind, LockKind, LockRange};
 
 impl Filesystem for Adapter {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
@@ -35,7 +41,7 @@ impl Filesystem for Adapter {
         Ok(())
     }
 
-    fn interrupt(&self, _: &Request, RequestId(request): RequestId) -> Result<(), Errno> {
+    fn interrupt(&self, _: &Request, RequestId(request): RequestId) -> Result<(), fuser::Errno> {
         self.mine.watch.interrupt(request);
         Ok(())
     }
@@ -49,8 +55,16 @@ impl Filesystem for Adapter {
     }
 
     fn getattr(&self, by: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        // The kernel passes a handle for a `read` or a seek, but not for `fstat`.
-        attributes::getattr(self, by, node, handle.is_some(), reply);
+        let ino = self.ino(node);
+        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+            answer!(reply, my.fs.getattr(ino).await, |attr| {
+                // The kernel passes a handle for a `read` or a seek, which use its cached size.
+                if handle.is_some() {
+                    my.tell_end(&attr).await;
+                }
+                my.send_attr(reply, &attr);
+            });
+        });
     }
 
     fn statx(
@@ -62,7 +76,15 @@ impl Filesystem for Adapter {
         _: StatxMask,
         reply: ReplyStatx,
     ) {
-        attributes::statx(self, by, node, reply);
+        let ino = self.ino(node);
+        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+            answer!(reply, my.fs.getattr(ino).await, |attr| {
+                my.known.may_end(node, attr.size);
+                let told = my.nodes.attr(&attr);
+                let told = StatxAttr { btime: Some(told.crtime), ..told.into() };
+                reply.send(|reply| reply.statx(&my.fs.tell_attr(&attr), &told));
+            });
+        });
     }
 
     fn setattr(
@@ -90,7 +112,20 @@ impl Filesystem for Adapter {
             Some(_) => Author::of(by, takes_set_ids),
             None => Author::by_user(by),
         };
-        attributes::setattr(self, by, (node, handle), changes, author, reply);
+        let ino = self.ino(node);
+        self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
+            let changed = async {
+                // Only ftruncate passes a file handle.
+                if let Some(FileHandle(handle)) = handle.filter(|_| changes.size.is_some()) {
+                    my.fs.check_handle(Handle(handle))?;
+                }
+                my.setattr(ino, changes, author).await
+            };
+            answer!(reply, changed.await, |attr| match changes.size {
+                Some(_) => my.send_resized(reply, &attr),
+                None => my.send_attr(reply, &attr),
+            });
+        });
     }
 
     fn readlink(&self, by: &Request, node: INodeNo, reply: ReplyData) {
@@ -113,10 +148,7 @@ impl Filesystem for Adapter {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let kind = match translate::node_kind(mode) {
-            Ok(kind) => kind,
-            Err(errno) => return reply.refuse(errno),
-        };
+        let kind = or_refuse!(reply, translate::node_kind(mode));
         let new = NewInode { kind, mode: permissions(mode), rdev, target: Vec::new() };
         names::make(self, by, caller(owner, umask), (dir, name.as_bytes()), new, reply);
     }
@@ -151,11 +183,20 @@ impl Filesystem for Adapter {
     }
 
     fn unlink(&self, by: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        names::unlink(self, by, (dir, name.as_bytes()), reply);
+        let (thread, dir, name) = (by.pid(), self.ino(dir), name.as_bytes().to_vec());
+        let changed = vec![(dir, Some(name.clone()))];
+        self.change(Kind::Change, by, reply, changed, move |my, reply| async move {
+            answer!(reply, my.unlink((thread, dir, name)).await, |()| reply.ok());
+        });
     }
 
     fn rmdir(&self, by: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        names::rmdir(self, by, (dir, name.as_bytes()), reply);
+        let (dir, name) = (self.ino(dir), name.as_bytes().to_vec());
+        let changed = vec![(dir, Some(name.clone()))];
+        self.change(Kind::Change, by, reply, changed, move |my, reply| async move {
+            let removed = my.fs.rmdir(dir, &name).await;
+            answer!(reply, my.unless_removed(&[dir], removed).await, |()| reply.ok());
+        });
     }
 
     fn rename(
@@ -174,11 +215,26 @@ impl Filesystem for Adapter {
     }
 
     fn link(&self, by: &Request, node: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        names::link(self, by, node, (dir, name.as_bytes()), reply);
+        let (ino, dir, name) = (self.ino(node), self.ino(dir), name.as_bytes().to_vec());
+        let changed = vec![(dir, Some(name.clone())), (ino, None)];
+        self.change(Kind::Change, by, reply, changed, move |my, reply| async move {
+            let linked = my.fs.link(ino, dir, &name).await;
+            let linked = my.unless_removed(&[dir], linked).await;
+            answer!(reply, linked, |attr| my.send_entry(reply, &my.named((dir, &name), &attr)));
+        });
     }
 
     fn open(&self, by: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        content::open(self, by, node, flags, reply);
+        let (ino, mode, reader) = (self.ino(node), translate::open_mode(flags.0), Reader::of(by));
+        self.begin(Kind::Open, by, reply, move |my, reply| async move {
+            if let Err(errno) = reader.may_open(&my.fs, ino, flags.0).await {
+                return reply.error(errno);
+            }
+            answer!(reply, my.open(ino, mode).await, |opened| {
+                let delivery = reply.send(|reply| reply.opened(opened.0, opened.1));
+                my.close_unless(delivery, ino, opened).await;
+            });
+        });
     }
 
     fn create(
@@ -208,7 +264,15 @@ impl Filesystem for Adapter {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        content::create_nameless(self, by, caller(owner, umask), dir, (mode, flags), reply);
+        let (dir, caller) = (self.ino(dir), caller(owner, umask));
+        let (mode, open) = (permissions(mode), translate::open_mode(flags));
+        let linkable = flags & libc::O_EXCL == 0;
+        self.begin(Kind::Change, by, reply, move |my, reply| async move {
+            match my.fs.create_nameless(caller, dir, mode, open, linkable).await {
+                Ok((attr, handle)) => my.created(None, &attr, (handle, open), reply).await,
+                Err(errno) => reply.error(errno),
+            }
+        });
     }
 
     fn read(
@@ -249,7 +313,13 @@ impl Filesystem for Adapter {
         owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        content::flush(self, by, node, handle, owner, reply);
+        let (ino, owner) = (self.ino(node), types::LockOwner(owner.0));
+        self.begin(Kind::Open, by, reply, move |my, reply| async move {
+            // Release the locks first, because other programs may be waiting for them.
+            my.fs.drop_locks(ino, owner).await;
+            let durable = my.fs.syncs_on_close() && reply.question().can_wait();
+            answer!(reply, my.fs.flush(Handle(handle.0), durable).await, |()| reply.ok());
+        });
     }
 
     fn release(
@@ -262,11 +332,17 @@ impl Filesystem for Adapter {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        content::release(self, by, node, handle, reply);
+        let ino = self.ino(node);
+        self.begin(Kind::Open, by, reply, move |my, reply| async move {
+            my.close(ino, Handle(handle.0)).await;
+            reply.ok();
+        });
     }
 
     fn fsync(&self, by: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        content::fsync(self, by, handle, reply);
+        self.begin(Kind::Sync, by, reply, move |my, reply| async move {
+            answer!(reply, my.fs.fsync(Handle(handle.0)).await, |()| reply.ok());
+        });
     }
 
     fn fallocate(
@@ -279,7 +355,20 @@ impl Filesystem for Adapter {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        content::fallocate(self, by, (node, handle), (offset, length), mode, reply);
+        let what = or_refuse!(reply, translate::allocate(mode));
+        let (ino, author) = (self.ino(node), Author::by_user(by));
+        self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
+            let allocated = async {
+                my.take_privileges(ino, author).await?;
+                my.fs.fallocate(Handle(handle.0), offset, length, what).await
+            };
+            answer!(reply, allocated.await, |()| {
+                match what.keeps_size() {
+                    true => reply.ok(),
+                    false => my.send_reached(reply, (node, offset + length), ReplyEmpty::ok),
+                }
+            });
+        });
     }
 
     fn lseek(
@@ -291,7 +380,14 @@ impl Filesystem for Adapter {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        content::lseek(self, by, (node, handle), (offset, whence), reply);
+        let (offset, whence) = or_refuse!(reply, translate::seek(offset, whence));
+        let ino = self.ino(node);
+        self.begin(Kind::Read, by, reply, move |my, reply| async move {
+            my.take_from_mappings(node, ino).await;
+            answer!(reply, my.fs.lseek(Handle(handle.0), offset, whence).await, |found| {
+                reply.send(|reply| reply.offset(found.cast_signed()));
+            });
+        });
     }
 
     fn copy_file_range(
@@ -307,12 +403,35 @@ impl Filesystem for Adapter {
         _: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let (from, to) = ((from, from_offset), (node, to, to_offset));
-        content::copy_file_range(self, by, from, to, length, reply);
+        // The byte count in the reply has 32 bits. A caller that wants more repeats the call.
+        let length = length.min(u64::from(u32::MAX - (REQUEST_BYTES_MAX - 1)));
+        let (ino, from, to) = (self.ino(node), Handle(from.0), Handle(to.0));
+        let author = Author::by_user(by);
+        self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
+            let copied = async {
+                my.take_privileges(ino, author).await?;
+                my.fs.copy_range(from, from_offset, to, to_offset, length).await
+            };
+            answer!(reply, copied.await, |bytes| {
+                my.send_reached(reply, (node, to_offset + bytes), |reply| {
+                    reply.written(u32::try_from(bytes).unwrap_or(u32::MAX));
+                });
+            });
+        });
     }
 
     fn opendir(&self, by: &Request, node: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        listings::open(self, by, node, reply);
+        let (ino, reader) = (self.ino(node), Reader::of(by));
+        self.begin(Kind::List, by, reply, move |my, reply| async move {
+            if let Err(errno) = reader.may_list(&my.fs, ino).await {
+                return reply.error(errno);
+            }
+            let handle = my.directories.open(ino, my.nodes.numbers, my.fs.hold_snapshot(ino));
+            let opened = reply.send(|reply| reply.opened(FileHandle(handle), FopenFlags::empty()));
+            if opened == Delivery::Abandoned {
+                my.directories.close(handle);
+            }
+        });
     }
 
     fn readdir(
@@ -323,7 +442,15 @@ impl Filesystem for Adapter {
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        listings::read(self, by, handle, offset, reply);
+        self.begin(Kind::List, by, reply, move |my, reply| async move {
+            let read = my.directories.read(&my.fs, handle.0, offset, false, |row| {
+                let (node, name) = (my.nodes.node(row.ino), OsStr::from_bytes(row.name));
+                reply.is_full(|reply| reply.add(node, row.next, file_type(row.kind), name))
+            });
+            answer!(reply, read.await, |()| {
+                reply.send(ReplyDirectory::ok);
+            });
+        });
     }
 
     fn readdirplus(
@@ -345,9 +472,13 @@ impl Filesystem for Adapter {
         _: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        listings::close(self, handle, reply);
+        self.mine.directories.close(handle.0);
+        reply.ok();
     }
 
+    /// Makes everything that this mount has buffered durable, as docs/mounting.md promises for fsync of
+    /// any directory. fsync(2) does not report earlier losses elsewhere on the mount, because they do
+    /// not concern the calling program. fdatasync(2), which `okapifs sync` calls, reports them.
     fn fsyncdir(
         &self,
         by: &Request,
@@ -356,11 +487,27 @@ impl Filesystem for Adapter {
         data_only: bool,
         reply: ReplyEmpty,
     ) {
-        listings::fsync(self, by, node, data_only, reply);
+        let dir = self.ino(node);
+        self.begin(Kind::Sync, by, reply, move |my, reply| async move {
+            let synced = my.fs.sync_directory(dir).await;
+            let told = if data_only { my.fs.tell_losses() } else { Ok(()) };
+            answer!(reply, synced.and(told), |()| reply.ok());
+        });
     }
 
     fn statfs(&self, by: &Request, node: INodeNo, reply: ReplyStatfs) {
-        attributes::statfs(self, by, node, reply);
+        let ino = self.ino(node);
+        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+            let space = match my.fs.space(ino).await {
+                Err(Errno::Stale) if my.fs.if_removed(ino).await.is_some() => {
+                    my.fs.space(my.fs.root()).await
+                }
+                space => space,
+            };
+            answer!(reply, space, |space| {
+                reply.send(|reply| send_space(reply, space));
+            });
+        });
     }
 
     fn setxattr(
@@ -373,19 +520,54 @@ impl Filesystem for Adapter {
         _: u32,
         reply: ReplyEmpty,
     ) {
-        attributes::setxattr(self, by, node, (name.as_bytes(), value), flags, reply);
+        let (ino, name, value) = (self.ino(node), name.as_bytes().to_vec(), value.to_vec());
+        let author = Author::by_user(by);
+        self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
+            let set = async {
+                let mode = translate::xattr_mode(flags)?;
+                let takes_setgid = privileges::acl_takes_setgid(&my.fs, ino, &name, author).await?;
+                let set = my.fs.setxattr(ino, &name, &value, mode, takes_setgid).await;
+                my.unless_removed(&[ino], set).await
+            };
+            answer!(reply, set.await, |()| reply.ok());
+        });
     }
 
     fn getxattr(&self, by: &Request, node: INodeNo, name: &OsStr, room: u32, reply: ReplyXattr) {
-        attributes::getxattr(self, by, node, name.as_bytes(), room, reply);
+        let (ino, name, reader) = (self.ino(node), name.as_bytes().to_vec(), Reader::of(by));
+        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+            if let Err(errno) = reader.may_get_xattr(&my.fs, ino, &name).await {
+                return reply.error(errno);
+            }
+            let value = match my.fs.getxattr(ino, &name).await {
+                Err(Errno::Stale) if is_removed_without_xattrs(&my, ino).await => {
+                    Err(Errno::NoAttribute)
+                }
+                value => value,
+            };
+            answer!(reply, value, |value| send_xattr(reply, &value, room));
+        });
     }
 
     fn listxattr(&self, by: &Request, node: INodeNo, room: u32, reply: ReplyXattr) {
-        attributes::listxattr(self, by, node, room, reply);
+        let ino = self.ino(node);
+        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+            let names = match my.fs.listxattr(ino).await {
+                Err(Errno::Stale) if is_removed_without_xattrs(&my, ino).await => Ok(Vec::new()),
+                names => names,
+            };
+            answer!(reply, names, |names| {
+                send_xattr(reply, &translate::xattr_names(&names), room);
+            });
+        });
     }
 
     fn removexattr(&self, by: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        attributes::removexattr(self, by, node, name.as_bytes(), reply);
+        let (ino, name) = (self.ino(node), name.as_bytes().to_vec());
+        self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
+            let removed = my.fs.removexattr(ino, &name).await;
+            answer!(reply, my.unless_removed(&[ino], removed).await, |()| reply.ok());
+        });
     }
 
     fn getlk(
@@ -448,7 +630,7 @@ impl Filesystem for Adapter {
         _room: u32,
         reply: ReplyIoctl,
     ) {
-        reply.error(Errno::ENOTTY);
+        reply.error(fuser::Errno::ENOTTY);
     }
 
     /// Fails with ENOSYS. The kernel then treats regular files as always ready and does not ask
@@ -463,6 +645,6 @@ impl Filesystem for Adapter {
         _: PollFlags,
         reply: ReplyPoll,
     ) {
-        reply.error(Errno::ENOSYS);
+        reply.error(fuser::Errno::ENOSYS);
     }
 }

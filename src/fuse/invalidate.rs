@@ -8,7 +8,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::Receiver;
 use std::thread;
 
 use fuser::INodeNo;
@@ -26,21 +26,10 @@ pub(super) struct Invalidation {
     pub answer: Box<dyn FnOnce() + Send>,
 }
 
-/// Creates the channel that feeds the thread.
-pub(super) fn queue() -> (Sender<Invalidation>, Receiver<Invalidation>) {
-    channel()
-}
-
 /// Starts the thread. It ends when the last sender is gone.
 pub(super) fn start(notifier: Arc<Notifier>, queue: Receiver<Invalidation>) -> io::Result<()> {
-    thread::Builder::new()
-        .name("okapifs-inval".to_owned())
-        .spawn(move || {
-            for write in queue {
-                serve(&notifier, write);
-            }
-        })
-        .map(drop)
+    let work = move || queue.into_iter().for_each(|write| serve(&notifier, write));
+    thread::Builder::new().name("okapifs-inval".to_owned()).spawn(work).map(drop)
 }
 
 fn serve(notifier: &Notifier, write: Invalidation) {

@@ -1,57 +1,19 @@
-//! Handlers for FUSE requests on open directories. [`directory`](super::directory) buffers the
-//! listings.
+//! The handler for READDIRPLUS, which lists a directory with attributes.
+//! [`directory`](super::directory) buffers the listings.
 
 use std::ffi::OsStr;
 use std::iter;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use fuser::{
-    FileHandle, FopenFlags, INodeNo, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen,
-    Request,
-};
+use fuser::{FileHandle, ReplyDirectoryPlus, Request};
 
 use super::adapter::Adapter;
-use super::answer::answer;
 use super::directory::Row;
 use super::metrics::Kind;
 use super::mount_state::{Entry, GENERATION, NOTHING};
-use super::reader::Reader;
 use super::reply::Delivery;
-use super::translate::file_type;
 use crate::client::fs::Fs;
-
-pub(super) fn open(on: &Adapter, by: &Request, node: INodeNo, reply: ReplyOpen) {
-    let (ino, reader) = (on.ino(node), Reader::of(by));
-    on.begin(Kind::List, by, reply, move |my, reply| async move {
-        if let Err(errno) = reader.may_list(&my.fs, ino).await {
-            return reply.error(errno);
-        }
-        let handle = my.directories.open(ino, my.nodes.numbers, my.fs.hold_snapshot(ino));
-        let opened = reply.send(|reply| reply.opened(FileHandle(handle), FopenFlags::empty()));
-        if opened == Delivery::Abandoned {
-            my.directories.close(handle);
-        }
-    });
-}
-
-pub(super) fn read(
-    on: &Adapter,
-    by: &Request,
-    FileHandle(handle): FileHandle,
-    offset: u64,
-    reply: ReplyDirectory,
-) {
-    on.begin(Kind::List, by, reply, move |my, reply| async move {
-        let read = my.directories.read(&my.fs, handle, offset, false, |row| {
-            let (node, name) = (my.nodes.node(row.ino), OsStr::from_bytes(row.name));
-            reply.is_full(|reply| reply.add(node, row.next, file_type(row.kind), name))
-        });
-        answer!(reply, read.await, |()| {
-            reply.send(ReplyDirectory::ok);
-        });
-    });
-}
 
 /// Lists entries with their attributes. The kernel always asks for attributes at the start of a
 /// directory, and later if a program has looked at the attributes of entries.
@@ -115,21 +77,4 @@ pub(super) fn read_plus(
 fn is_told(fs: &Fs, row: &Row<'_>) -> bool {
     let rest = row.rest.iter().map(|entry| entry.ino);
     iter::once(row.ino).chain(rest).all(|ino| fs.is_told(row.dir, ino))
-}
-
-pub(super) fn close(on: &Adapter, FileHandle(handle): FileHandle, reply: ReplyEmpty) {
-    on.mine.directories.close(handle);
-    reply.ok();
-}
-
-/// Makes everything that this mount has buffered durable, as docs/mounting.md promises for fsync of
-/// any directory. fsync(2) does not report earlier losses elsewhere on the mount, because they do
-/// not concern the calling program. fdatasync(2), which `okapifs sync` calls, reports them.
-pub(super) fn fsync(on: &Adapter, by: &Request, node: INodeNo, data_only: bool, reply: ReplyEmpty) {
-    let dir = on.ino(node);
-    on.begin(Kind::Sync, by, reply, move |my, reply| async move {
-        let synced = my.fs.sync_directory(dir).await;
-        let told = if data_only { my.fs.tell_losses() } else { Ok(()) };
-        answer!(reply, synced.and(told), |()| reply.ok());
-    });
 }

@@ -3,7 +3,7 @@
 use fuser::{FileHandle, ReplyEmpty, ReplyLock, Request};
 
 use super::adapter::Adapter;
-use super::answer::answer;
+use super::answer::{answer, or_refuse};
 use super::metrics::Kind;
 use super::reply::{Answer, Delivery};
 use super::translate::lock_mode;
@@ -27,10 +27,7 @@ pub(super) fn get(
     (lock, mode): (Lock, i32),
     reply: ReplyLock,
 ) {
-    let lock = match lock_mode(mode) {
-        Ok(mode) => Lock { mode, ..lock },
-        Err(errno) => return reply.refuse(errno),
-    };
+    let lock = Lock { mode: or_refuse!(reply, lock_mode(mode)), ..lock };
     on.begin(Kind::Lock, by, reply, move |my, reply| async move {
         answer!(reply, my.fs.get_lock(Handle(handle), lock).await, |found| {
             reply.send(|reply| match found {
@@ -56,14 +53,11 @@ pub(super) fn set(
     wait: bool,
     reply: ReplyEmpty,
 ) {
-    let (handle, lock) = match lock_mode(mode) {
-        Ok(mode) => (Handle(handle), Lock { mode, ..lock }),
-        Err(errno) => return reply.refuse(errno),
-    };
+    let lock = Lock { mode: or_refuse!(reply, lock_mode(mode)), ..lock };
     on.begin(Kind::Lock, by, reply, move |my, reply| async move {
         let set = tokio::select! {
             biased;
-            set = my.fs.set_lock(handle, lock, wait) => set,
+            set = my.fs.set_lock(Handle(handle), lock, wait) => set,
             () = reply.interrupted(), if wait => Err(Errno::Interrupted),
         };
         answer!(reply, set, |granted| {

@@ -7,8 +7,8 @@
 //! sleep. One of the FUSE threads (one per core and at least two, each with its own descriptor)
 //! reads the request through the `fuser` crate, which implements the protocol. `fuser` calls a
 //! method in `filesystem`. That method converts the arguments (`translate`), makes one call of
-//! `client::Fs` (`names`, `attributes`, `content`, `locks`, `listings`) and turns the result into
-//! the reply.
+//! `client::Fs` and turns the result into the reply. The longer handlers are in `names`, `content`,
+//! `listings` and `locks`.
 //!
 //! Most calls are served from memory, where a task on the async runtime would cost more than the
 //! call itself. So each call starts on the FUSE thread (`answer`). If it completes at once, that

@@ -385,12 +385,12 @@ fn begin(
     connection: &Connection,
     numbers: (String, Numbers),
 ) -> io::Result<(Session<Adapter>, Arc<Shared>)> {
-    let (invalidations, queue) = invalidate::queue();
+    let (invalidations, queue) = std::sync::mpsc::channel();
     let notifier = Arc::new(Notifier::new(device.try_clone()?));
     let listening = Listening::new(device.try_clone()?, connection.try_clone()?);
     let shared = Shared::new(Arc::clone(&fs), numbers, Arc::clone(&notifier), invalidations);
     let shared = Arc::new(shared);
-    let adapter = Adapter::new(Arc::clone(&shared), runtime.clone());
+    let adapter = Adapter { mine: Arc::clone(&shared), runtime: runtime.clone() };
     let mut config = Config::default();
     config.n_threads = Some(threads());
     config.clone_fd = true;

@@ -1,9 +1,9 @@
-//! Handlers for FUSE requests that look up, create, rename and remove names.
+//! Handlers for FUSE requests that look up, create and rename names.
 
 use fuser::{INodeNo, ReplyEmpty, ReplyEntry, Request};
 
 use super::adapter::Adapter;
-use super::answer::answer;
+use super::answer::{answer, or_refuse};
 use super::inode_table::NameKey;
 use super::metrics::Kind;
 use super::reader::Reader;
@@ -61,33 +61,6 @@ pub(super) fn make(
     });
 }
 
-pub(super) fn unlink(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: ReplyEmpty) {
-    let (thread, dir, name) = (by.pid(), on.ino(dir), name.to_vec());
-    on.change(
-        Kind::Change,
-        by,
-        reply,
-        vec![(dir, Some(name.clone()))],
-        move |my, reply| async move {
-            answer!(reply, my.unlink((thread, dir, name)).await, |()| reply.ok());
-        },
-    );
-}
-
-pub(super) fn rmdir(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: ReplyEmpty) {
-    let (dir, name) = (on.ino(dir), name.to_vec());
-    on.change(
-        Kind::Change,
-        by,
-        reply,
-        vec![(dir, Some(name.clone()))],
-        move |my, reply| async move {
-            let removed = my.fs.rmdir(dir, &name).await;
-            answer!(reply, my.unless_removed(&[dir], removed).await, |()| reply.ok());
-        },
-    );
-}
-
 pub(super) fn rename(
     on: &Adapter,
     by: &Request,
@@ -96,10 +69,7 @@ pub(super) fn rename(
     flags: u32,
     reply: ReplyEmpty,
 ) {
-    let mode = match translate::rename_mode(flags) {
-        Ok(mode) => mode,
-        Err(errno) => return reply.refuse(errno),
-    };
+    let mode = or_refuse!(reply, translate::rename_mode(flags));
     let (dir, name) = (on.ino(dir), name.to_vec());
     let (new_dir, new_name) = (on.ino(new_dir), new_name.to_vec());
     let changed = vec![(dir, Some(name.clone())), (new_dir, Some(new_name.clone()))];
@@ -124,21 +94,5 @@ pub(super) fn rename(
             }
             reply.ok();
         });
-    });
-}
-
-pub(super) fn link(
-    on: &Adapter,
-    by: &Request,
-    node: INodeNo,
-    (dir, name): Name<'_>,
-    reply: ReplyEntry,
-) {
-    let (ino, dir, name) = (on.ino(node), on.ino(dir), name.to_vec());
-    let changed = vec![(dir, Some(name.clone())), (ino, None)];
-    on.change(Kind::Change, by, reply, changed, move |my, reply| async move {
-        let linked = my.fs.link(ino, dir, &name).await;
-        let linked = my.unless_removed(&[dir], linked).await;
-        answer!(reply, linked, |attr| my.send_entry(reply, &my.named((dir, &name), &attr)));
     });
 }
