@@ -7,10 +7,9 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 
-use super::config::View;
-use super::config::{Config, ConnectError, Remember};
+use super::config::{Config, ConnectError, Remember, View};
 use super::files::Files;
-use super::fs::{Fs, Parts, keep_snapshots};
+use super::fs::{Fs, keep_snapshots};
 use super::grants::Grants;
 use super::locks::Locks;
 use super::net::avoided::Avoided;
@@ -79,7 +78,7 @@ impl Fs {
         let told = Arc::clone(&fs.session);
         link.when_attached(Box::new(move |opened| told.set_policy(&opened.policy)));
         link.attach_with(Box::new(move || {
-            locks.attached();
+            locks.waits.say_again();
             session.doubt_keys();
             let (session, files) = (Arc::clone(&session), Arc::clone(&files));
             async move {
@@ -216,19 +215,13 @@ impl Fs {
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
         vital::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
         let locks = Locks::new(Arc::clone(&session), Arc::clone(&files));
-        vital::spawn(Arc::clone(&locks).keep_waits());
-        let held = (Arc::clone(&files), Arc::clone(&grants), Arc::clone(&locks));
-        vital::spawn(handle_notices(notices, Arc::clone(&session), held));
-        let recovery = Arc::new(Recovery {
-            session: Arc::clone(&session),
-            files: Arc::clone(&files),
-            flusher: Arc::clone(&flusher),
-            grants: Arc::clone(&grants),
-            locks: Arc::clone(&locks),
-        });
+        vital::spawn(Arc::clone(&locks.waits).keep());
+        let recovery = Arc::new(Recovery { session, files, flusher, grants, locks });
+        vital::spawn(handle_notices(notices, Arc::clone(&recovery)));
         vital::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
+        let fs = Self::new(config, &recovery, reader, counts);
         vital::spawn(write_back::run(recovery));
-        Self::from_parts(Parts { config, session, flusher, grants, reader, files, counts, locks })
+        Arc::new(fs)
     }
 
     pub(super) async fn find_root(&self) -> Result<Ino, ConnectError> {
@@ -338,24 +331,21 @@ pub(super) async fn follow_placement(session: Arc<Session>, shards: Arc<dyn Shar
     }
 }
 
-async fn handle_notices(
-    mut notices: mpsc::UnboundedReceiver<Notice>,
-    session: Arc<Session>,
-    (files, grants, locks): (Arc<Files>, Arc<Grants>, Arc<Locks>),
-) {
+async fn handle_notices(mut notices: mpsc::UnboundedReceiver<Notice>, parts: Arc<Recovery>) {
+    let Recovery { session, files, grants, locks, .. } = &*parts;
     while let Some(notice) = notices.recv().await {
         match notice {
             Notice::Recall(mut inos) => {
                 let directories = inos.extract_if(.., |ino| session.steps.lock().recall(*ino));
-                write_back::release(&session, directories.collect());
+                write_back::release(session, directories.collect());
                 if !inos.is_empty() {
                     grants.recall(inos.into_iter().map(|ino| (ino, files.find(ino))).collect());
                 }
             }
             Notice::Invalidate { stamp, inos } => {
-                session.leases.recalled(inos, stamp, &files, session.monotonic());
+                session.leases.recalled(inos, stamp, files, session.monotonic());
             }
-            Notice::LocksFree(tickets) => locks.free(&tickets),
+            Notice::LocksFree(tickets) => locks.waits.free(&tickets),
             Notice::LocksDoubted { ino, doubt } => locks.doubted(ino, doubt),
             // The monitor link has already handled these.
             Notice::Leader { .. } | Notice::Monitors(_) => {}

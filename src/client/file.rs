@@ -179,14 +179,6 @@ impl FileState {
         self.handles > 0 || self.is_referred
     }
 
-    /// Removes and returns the pin if the file is no longer in use, so that the monitors can drop
-    /// it.
-    pub(crate) fn take_pin(&mut self) -> Option<u64> {
-        let pin = if self.is_used() { None } else { self.pin.take() };
-        self.check_invariants();
-        pin
-    }
-
     /// Returns true if the file is open but the monitors may not know, because it was opened under
     /// a shared lease.
     pub(crate) fn is_open_unpinned(&self) -> bool {
@@ -216,6 +208,11 @@ impl FileState {
             .chain(self.buffer.oldest())
             .chain(self.grant.replay().map(|replay| replay.born))
             .min()
+    }
+
+    /// Returns true if the file has bytes in that frozen stripe.
+    pub(crate) fn has_part(&self, seq: FreezeSeq) -> bool {
+        self.frozen.iter().any(|part| part.seq == seq)
     }
 
     /// Whether a frozen part may contain bytes that were replayed.

@@ -169,10 +169,7 @@ impl Files {
 
     /// Returns true if a name of the inode may be in the middle of being removed.
     pub(crate) fn may_be_unlinking(&self, ino: Ino) -> bool {
-        self.unlinking
-            .lock()
-            .iter()
-            .any(|unlinking| unlinking.is_none_or(|unlinking| unlinking == ino))
+        self.unlinking.lock().iter().any(|one| one.is_none_or(|one| one == ino))
     }
 
     /// Returns true if any file is open without the monitors knowing.
@@ -220,32 +217,28 @@ impl Files {
     /// Closes a handle. Returns the file if this was its last handle.
     pub(crate) fn close(&self, handle: Handle, now: Duration) -> Option<Arc<File>> {
         let open = self.handles.write().remove(&handle.0)?;
-        let pin = {
-            let mut state = open.file.state.lock();
-            state.handles -= 1;
-            state.readers -= u32::from(open.mode.read);
-            state.used = now;
-            if state.handles > 0 {
-                return None;
-            }
-            state.take_pin()
-        };
-        if let Some(pin) = pin {
-            self.unpin_later(open.file.ino, pin);
-        }
-        Some(Arc::clone(&open.file))
+        let mut state = open.file.state.lock();
+        state.handles -= 1;
+        state.readers -= u32::from(open.mode.read);
+        state.used = now;
+        self.unpin_if_unused(open.file.ino, &mut state);
+        (state.handles == 0).then(|| Arc::clone(&open.file))
     }
 
     /// Records that the kernel no longer refers to a file.
     pub(crate) fn not_referred(&self, file: &File) {
-        let pin = {
-            let mut state = file.state.lock();
-            let was_referred = std::mem::take(&mut state.is_referred);
-            if was_referred { state.take_pin() } else { None }
-        };
-        if let Some(pin) = pin {
-            self.unpin_later(file.ino, pin);
+        let mut state = file.state.lock();
+        state.is_referred = false;
+        self.unpin_if_unused(file.ino, &mut state);
+    }
+
+    fn unpin_if_unused(&self, ino: Ino, state: &mut FileState) {
+        if !state.is_used()
+            && let Some(generation) = state.pin.take()
+        {
+            self.unpin_later(ino, generation);
         }
+        state.check_invariants();
     }
 
     /// Queues a pin that is no longer needed, for the monitors to drop.
@@ -303,7 +296,7 @@ impl Files {
     pub(crate) async fn sweep(self: Arc<Self>, session: Arc<Session>) {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
-            self.forget_idle(session.monotonic(), |ino| session.leases.knows(ino));
+            self.forget_idle(session.monotonic(), |ino| session.leases.cache.lock().contains(ino));
         }
     }
 

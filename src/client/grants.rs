@@ -153,19 +153,16 @@ impl Grants {
         }
     }
 
-    pub(crate) async fn release(&self, files: Vec<Arc<File>>) {
+    pub(crate) async fn release(&self, mut releasing: Vec<Arc<File>>) {
         let session = self.session.id();
-        let releasing: Vec<Arc<File>> = files
-            .into_iter()
-            .filter(|file| {
-                let mut state = file.state.lock();
-                let may = state.may_release() && state.session == session;
-                if may {
-                    state.grant.release();
-                }
-                may
-            })
-            .collect();
+        releasing.retain(|file| {
+            let mut state = file.state.lock();
+            let may = state.may_release() && state.session == session;
+            if may {
+                state.grant.release();
+            }
+            may
+        });
         if releasing.is_empty() {
             return;
         }

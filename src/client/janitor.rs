@@ -135,15 +135,8 @@ impl Janitor {
             let attach = |session| Attach { session, pins: Vec::new(), more: false };
             std::future::ready(id.map(attach).into_iter().collect()).boxed()
         }));
-        Self {
-            link,
-            credentials,
-            client,
-            _run_lock: run_lock,
-            rewriter: None,
-            avoided: None,
-            session,
-        }
+        let (rewriter, avoided) = (None, None);
+        Self { link, credentials, client, _run_lock: run_lock, rewriter, avoided, session }
     }
 
     async fn work(&mut self) {
@@ -346,14 +339,11 @@ impl Rewriter {
         let moves = Relocate { stripe, epochs: placed.epochs, pieces };
         let moved = self.session.mutate(self.session.id(), Op::Relocate(moves)).await;
         self.session.ids.stripe_done(id);
-        match moved {
-            Ok(Reply::Relocated { pieces }) => {
-                log::debug!("stripe {id} has taken over {pieces} of {} pieces", hints.len());
-                Ok(())
-            }
-            Ok(_) => Err(RewriteError::NotTaken(wrong_reply())),
-            Err(errno) => Err(RewriteError::NotTaken(errno)),
-        }
+        let Reply::Relocated { pieces } = moved.map_err(RewriteError::NotTaken)? else {
+            return Err(RewriteError::NotTaken(wrong_reply()));
+        };
+        log::debug!("stripe {id} has taken over {pieces} of {} pieces", hints.len());
+        Ok(())
     }
 }
 

@@ -13,7 +13,7 @@
 //! needs a [`Lease`].
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -100,11 +100,6 @@ pub(crate) struct Asking<'a> {
 }
 
 impl Leases {
-    /// Registers the kernel, which receives all invalidations from now on.
-    pub(crate) fn kernel_is(&self, kernel: Arc<dyn Kernel>) {
-        assert!(self.kernel.set(kernel).is_ok(), "a filesystem is mounted once");
-    }
-
     /// Begins a cache fill. Call this before sending a request to the monitors.
     pub(crate) fn ask(&self) -> Asking<'_> {
         Asking { leases: self, token: self.cache.lock().begin_fill(), is_answered: false }
@@ -113,10 +108,6 @@ impl Leases {
     /// Returns the cached reply to a query, if there is one.
     pub(crate) fn answer(&self, query: &Query, _: &Lease) -> Option<Result<Answer, Errno>> {
         self.cache.lock().get(query)
-    }
-
-    pub(crate) fn knows(&self, ino: Ino) -> bool {
-        self.cache.lock().contains(ino)
     }
 
     pub(crate) fn attr(&self, ino: Ino, _: &Lease) -> Option<Attr> {
@@ -135,33 +126,6 @@ impl Leases {
 
     pub(crate) fn set_space(&self, space: Space) {
         *self.space.lock() = Some(space);
-    }
-
-    /// Records that the kernel gets these attributes, and returns how long it may cache them.
-    pub(crate) fn tell_attr(&self, attr: &Attr, now: Duration, lease_end: Duration) -> Duration {
-        self.cache.lock().attr_timeout(attr, now, lease_end)
-    }
-
-    /// Records that the kernel gets the result of a lookup, and returns how long it may cache it.
-    pub(crate) fn tell_name(
-        &self,
-        name: (Ino, &[u8]),
-        ino: Option<Ino>,
-        now: Duration,
-        lease_end: Duration,
-    ) -> Duration {
-        self.cache.lock().entry_timeout(name, ino, now, lease_end)
-    }
-
-    /// Returns true if the kernel's entry in `dir` for `ino` is fresh and need not be sent again.
-    pub(crate) fn is_told(&self, dir: Ino, ino: Ino, now: Duration) -> bool {
-        self.cache.lock().is_fresh_in_kernel(dir, ino, now)
-    }
-
-    /// Returns the number of cached inodes, and the number recalled so far.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        let cached = self.cache.lock().count() as u64;
-        (cached, self.recalls.load(Ordering::Relaxed))
     }
 
     pub(super) fn give_back(

@@ -38,31 +38,21 @@ impl Leases {
         self.recalls.fetch_add(inos.len() as u64, Ordering::Relaxed);
         let mut open = Vec::new();
         inos.retain(|ino| {
-            let (is_known, is_being_returned) = {
-                let cache = self.cache.lock();
-                (cache.contains(*ino), cache.is_being_returned(*ino))
-            };
+            let cache = self.cache.lock();
+            let (is_known, is_being_returned) =
+                (cache.contains(*ino), cache.is_being_returned(*ino));
+            drop(cache);
             // An earlier recall is already returning this lease, once the kernel has invalidated
             // it.
             if is_being_returned {
                 return false;
             }
-            match files.find(*ino).map(|file| begin_invalidation(file, is_known)) {
-                Some(PageRecall::Already) => false,
-                Some(PageRecall::Begins(file)) => {
-                    open.push(file);
-                    true
-                }
-                Some(PageRecall::None) | None => true,
-            }
+            files.find(*ino).is_none_or(|file| begin_invalidation(&file, is_known, &mut open))
         });
         if let Some(kernel) = self.kernel.get() {
-            let mut others = Vec::new();
             let mut cache = self.cache.lock();
-            for ino in &inos {
-                let attr = cache.attr(*ino).filter(|attr| attr.kind != FileKind::Regular);
-                others.extend(attr.cloned());
-            }
+            let cached = inos.iter().filter_map(|ino| cache.attr(*ino).cloned());
+            let others = cached.filter(|attr| attr.kind != FileKind::Regular).collect();
             drop(cache);
             kernel.may_lose(others);
         }
@@ -189,27 +179,20 @@ impl Leases {
     }
 }
 
-/// What to do about the pages of a file whose lease was recalled.
-enum PageRecall {
-    /// Drop the pages, and record reads from now on.
-    Begins(Arc<File>),
-    Already,
-    /// The file is closed or has no pages. A new request for a lease may race with the return of
-    /// the old one.
-    None,
-}
-
-fn begin_invalidation(file: Arc<File>, is_cached: bool) -> PageRecall {
+/// Starts to drop the pages of a file whose lease was recalled, and adds the file to `open`.
+/// Returns false if an earlier recall is already doing that.
+fn begin_invalidation(file: &Arc<File>, is_cached: bool, open: &mut Vec<Arc<File>>) -> bool {
     let mut state = file.state.lock();
     if state.lease.recall().is_some() {
-        return PageRecall::Already;
+        return false;
     }
-    if state.handles == 0 || !(state.may_have_pages() || is_cached) {
-        return PageRecall::None;
+    // A file that is closed or has no pages is left alone. A new request for a lease may then race
+    // with the return of the old one.
+    if state.handles > 0 && (state.may_have_pages() || is_cached) {
+        state.lease.begin_recall();
+        open.push(Arc::clone(file));
     }
-    state.lease.begin_recall();
-    drop(state);
-    PageRecall::Begins(file)
+    true
 }
 
 fn end_invalidation(file: &File) {

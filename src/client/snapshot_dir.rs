@@ -74,13 +74,8 @@ fn number(parts: &[u64]) -> Ino {
 impl Shown {
     /// A directory as that snapshot shows it.
     pub(crate) fn root(dir: Ino, snapshot: &SnapshotEntry) -> Self {
-        Self {
-            snapshot: snapshot.id,
-            made: snapshot.time,
-            ino: dir,
-            entered: dir,
-            is_mounted: false,
-        }
+        let (made, snapshot) = (snapshot.time, snapshot.id);
+        Self { snapshot, made, ino: dir, entered: dir, is_mounted: false }
     }
 
     /// The same directory as the root of a mount.

@@ -9,7 +9,7 @@
 //! malicious client can translate IDs however it likes.
 
 use crate::types::{Attr, ClientPolicy, Errno, Gates};
-use crate::wire::mutations::{Op, Reply};
+use crate::wire::mutations::{Create, Op, Reply, TmpFile};
 use crate::wire::queries::Answer;
 
 /// Translates in both directions.
@@ -35,13 +35,8 @@ impl IdMap {
         }
         for op in ops {
             match op {
-                Op::Create(create) => {
-                    create.uid = self.policy.to_cluster(create.uid);
-                    create.gid = self.policy.to_cluster(create.gid);
-                }
-                Op::TmpFile(file) => {
-                    file.uid = self.policy.to_cluster(file.uid);
-                    file.gid = self.policy.to_cluster(file.gid);
+                Op::Create(Create { uid, gid, .. }) | Op::TmpFile(TmpFile { uid, gid, .. }) => {
+                    (*uid, *gid) = (self.policy.to_cluster(*uid), self.policy.to_cluster(*gid));
                 }
                 Op::SetAttr { changes, .. } => {
                     changes.uid = changes.uid.map(|uid| self.policy.to_cluster(uid));

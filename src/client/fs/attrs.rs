@@ -12,7 +12,7 @@ use crate::client::core::grant::Privileges;
 use crate::client::core::losses::{Effect, Name};
 use crate::client::file::{File, FileState};
 use crate::client::grants::Use;
-use crate::client::session::wrong_reply;
+use crate::client::session::unpack;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use crate::wire::mutations::{AttrChanges, Op, Reply};
 use crate::wire::queries::{Answer, Query, Space};
@@ -80,7 +80,7 @@ impl Fs {
             return Ok(attr);
         }
         let session = self.session.id();
-        match self.learn_attr(Query::Attr { ino }).await {
+        match unpack!(Answer::Attr, self.session.query_cached(Query::Attr { ino }).await) {
             Ok(attr) => self.freshen(attr, session).await,
             Err(Errno::Stale) => self.last_of(ino).await.ok_or(Errno::Stale),
             Err(errno) => Err(errno),
@@ -128,10 +128,7 @@ impl Fs {
         {
             return Ok(space);
         }
-        match self.session.query(Query::Space { ino }).await? {
-            Answer::Space(space) => Ok(space),
-            _ => Err(wrong_reply()),
-        }
+        unpack!(Answer::Space, self.session.query(Query::Space { ino }).await)
     }
 
     /// Updates attributes that the monitors sent in the session `told_in` with this mount's newer
@@ -158,7 +155,8 @@ impl Fs {
                 return Ok(attr);
             }
             // The reply predates one of our commits, or its session has ended.
-            (attr, told_in) = (self.ask_attr(Query::Attr { ino: attr.ino }).await?, session);
+            let asked = self.session.query(Query::Attr { ino: attr.ino }).await;
+            (attr, told_in) = (unpack!(Answer::Attr, asked)?, session);
         }
     }
 
@@ -174,21 +172,6 @@ impl Fs {
         file.if_held(&self.session, FileState::overlay).await.flatten()
     }
 
-    /// Returns the attributes that a query asks for, from the cache if possible.
-    pub(super) async fn learn_attr(&self, query: Query) -> Result<Attr, Errno> {
-        match self.session.query_cached(query).await? {
-            Answer::Attr(attr) => Ok(attr),
-            _ => Err(wrong_reply()),
-        }
-    }
-
-    async fn ask_attr(&self, query: Query) -> Result<Attr, Errno> {
-        match self.session.query(query).await? {
-            Answer::Attr(attr) => Ok(attr),
-            _ => Err(wrong_reply()),
-        }
-    }
-
     /// Applies a change whose reply is the updated inode. `names` are the names that it creates.
     pub(super) async fn change_inode(
         &self,
@@ -196,9 +179,8 @@ impl Fs {
         names: &[Name<'_>],
         op: &Op,
     ) -> Result<Attr, Errno> {
-        self.session
-            .change(Effect::Adds(names), |session| self.change_inode_in(session, ino, op))
-            .await
+        let attempt = |session| self.change_inode_in(session, ino, op);
+        self.session.change(Effect::Adds(names), attempt).await
     }
 
     async fn change_inode_in(&self, session: SessionId, ino: Ino, op: &Op) -> Result<Attr, Errno> {
@@ -206,9 +188,7 @@ impl Fs {
             self.save_held(&file).await?;
         }
         let sets_mtime = matches!(op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
-        let Reply::Inode(attr) = self.session.mutate(session, op.clone()).await? else {
-            return Err(wrong_reply());
-        };
+        let attr = unpack!(Reply::Inode, self.session.mutate(session, op.clone()).await)?;
         self.told(session, &attr, if sets_mtime { Changed::Mtime } else { Changed::Others });
         Ok(self.attr_after_change(attr, session).await)
     }

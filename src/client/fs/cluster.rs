@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::Fs;
-use crate::client::session::wrong_reply;
+use crate::client::session::unpack;
 use crate::types::{Errno, Ino};
 use crate::wire::admin::{Request, Response};
 
@@ -23,9 +23,7 @@ impl Fs {
     /// Returns the `health` and `reasons` fields of `okapifs status --json`.
     pub(super) async fn health(&self) -> Result<Vec<u8>, Errno> {
         let question = Request::Status { node: String::new() };
-        let Response::Status(mut status) = self.ask_seldom(&self.status, question).await? else {
-            return Err(wrong_reply());
-        };
+        let mut status = unpack!(Response::Status, self.ask_seldom(&self.status, question).await)?;
         status.reasons.truncate(REASONS_MAX);
         let told = serde_json::json!({ "health": status.health, "reasons": status.reasons });
         Ok(told.to_string().into_bytes())
@@ -38,9 +36,7 @@ impl Fs {
             return Ok(0);
         }
         let question = Request::Outlook { without: Vec::new() };
-        let Response::Outlook(outlook) = self.ask_seldom(&self.outlook, question).await? else {
-            return Err(wrong_reply());
-        };
+        let outlook = unpack!(Response::Outlook, self.ask_seldom(&self.outlook, question).await)?;
         let found = outlook.volumes.iter().find(|one| one.id == volume);
         found.map(|volume| volume.history_days).ok_or(Errno::NoAttribute)
     }

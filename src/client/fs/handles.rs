@@ -10,7 +10,7 @@ use crate::client::core::grant::Grant;
 use crate::client::core::steps::Steps;
 use crate::client::file::{File, FileState};
 use crate::client::files::{OpenFile, Reading};
-use crate::client::session::wrong_reply;
+use crate::client::session::unpack;
 use crate::types::{Attr, Errno, Ino};
 use crate::wire::queries::{Answer, Query};
 
@@ -176,9 +176,7 @@ impl Fs {
             return;
         };
         let mut state = file.state.lock();
-        if state.gone && !state.is_used() {
-            self.flusher.discard(&file, &mut state);
-        }
+        self.flusher.discard_if_gone(&file, &mut state);
         if state.may_release() {
             self.flusher.release_later(&file);
         }
@@ -217,11 +215,7 @@ impl Fs {
         self.session.past.forget(ino);
         let Some(file) = self.files.find(ino) else { return };
         self.files.not_referred(&file);
-        let mut state = file.state.lock();
-        if state.gone && !state.is_used() {
-            self.flusher.discard(&file, &mut state);
-        }
-        drop(state);
+        self.flusher.discard_if_gone(&file, &mut file.state.lock());
         if was_removed {
             self.files.forget_removed(file);
         }
@@ -272,9 +266,7 @@ impl Fs {
         let mut state = file.state.lock();
         // Leave it set if another open has sent its own request meanwhile.
         state.pin.requested.take_if(|asked| *asked == generation);
-        let Answer::Map(told) = answer? else {
-            return Err(wrong_reply());
-        };
+        let told = unpack!(Answer::Map, answer)?;
         if !state.is_used() {
             // The file was closed meanwhile, and the close did not know about this pin.
             self.files.unpin_later(file.ino, generation);
@@ -285,9 +277,7 @@ impl Fs {
         state.check_invariants();
         Ok(())
     }
-}
 
-impl Fs {
     pub(super) fn file_of(&self, handle: Handle) -> Result<(Arc<File>, Ino), Errno> {
         let open = self.files.handle(handle)?;
         Ok((Arc::clone(&open.file), open.file.ino))

@@ -16,7 +16,7 @@ const UNCHANGING: Duration = Duration::from_secs(1);
 impl Fs {
     /// Registers the kernel, which receives all invalidations from now on.
     pub fn kernel_is(&self, kernel: Arc<dyn Kernel>) {
-        self.session.leases.kernel_is(kernel);
+        assert!(self.session.leases.kernel.set(kernel).is_ok(), "a filesystem is mounted once");
     }
 
     /// Records that the kernel gets these attributes, and returns how long it may cache them.
@@ -25,7 +25,7 @@ impl Fs {
             return UNCHANGING;
         }
         let (now, lease_end) = (self.session.monotonic(), self.session.lease_end());
-        self.session.leases.tell_attr(attr, now, lease_end)
+        self.session.leases.cache.lock().attr_timeout(attr, now, lease_end)
     }
 
     /// Records that the kernel gets the result of a lookup, which may be negative, and returns how
@@ -44,7 +44,7 @@ impl Fs {
             _ => {}
         }
         let (now, lease_end) = (self.session.monotonic(), self.session.lease_end());
-        self.session.leases.tell_name((parent, name), ino, now, lease_end)
+        self.session.leases.cache.lock().entry_timeout((parent, name), ino, now, lease_end)
     }
 
     /// Invalidates the kernel's attributes of these inodes, and the given name in each. Called
@@ -59,7 +59,7 @@ impl Fs {
     /// Returns true if the kernel's entry in `dir` for `ino` and its attributes stay fresh for a
     /// while, and need not be sent again. If the kernel has evicted them, it will ask.
     pub fn is_told(&self, dir: Ino, ino: Ino) -> bool {
-        self.session.leases.is_told(dir, ino, self.session.monotonic())
+        self.session.leases.cache.lock().is_fresh_in_kernel(dir, ino, self.session.monotonic())
     }
 
     /// Returns the version of a file's content, if it is cached and this mount has no pending
@@ -80,13 +80,13 @@ impl Fs {
     /// Returns the counters of requests, leases and recalls, one per line.
     pub(super) fn stats(&self) -> String {
         let count = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
-        let (leases, recalls) = self.session.leases.counts();
+        let leases = self.session.leases.cache.lock().count() as u64;
         let lines = [
             ("monitor_calls", count(&self.counts.monitors)),
             ("server_calls", count(&self.counts.servers)),
             ("renewals", count(&self.counts.renewals)),
             ("leases", leases),
-            ("recalls", recalls),
+            ("recalls", count(&self.session.leases.recalls)),
         ];
         lines.iter().map(|(name, number)| format!("{name} {number}\n")).collect()
     }

@@ -2,7 +2,7 @@
 
 use super::{Fs, Handle};
 use crate::client::locks::Granted;
-use crate::client::session::wrong_reply;
+use crate::client::session::unpack;
 use crate::types::{Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest};
 use crate::wire::queries::{Answer, Query};
 
@@ -33,13 +33,10 @@ impl Fs {
         let request = lock.request(ino);
         self.locks.make_way(&request).await;
         self.locks.settle(ino).await;
-        match self.session.query(Query::Lock { session, request }).await? {
-            Answer::Lock(conflict) => Ok(conflict.map(|conflict| {
-                let pid = if conflict.session == session { conflict.pid } else { 0 };
-                Conflict { pid, ..conflict }
-            })),
-            _ => Err(wrong_reply()),
-        }
+        let found =
+            unpack!(Answer::Lock, self.session.query(Query::Lock { session, request }).await)?;
+        let shown_pid = |lock: &Conflict| if lock.session == session { lock.pid } else { 0 };
+        Ok(found.map(|conflict| Conflict { pid: shown_pid(&conflict), ..conflict }))
     }
 
     /// Takes or releases a lock. On a conflict, waits if `wait` is set and otherwise fails with

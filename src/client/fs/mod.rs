@@ -34,6 +34,7 @@ use super::config::{Config, ConnectError, Snapdir, View};
 use super::files::Files;
 use super::grants::Grants;
 use super::locks::Locks;
+use super::recovery::Recovery;
 use super::session::Session;
 use crate::client::net::counts::Counts;
 use crate::client::read::reader::Reader;
@@ -84,17 +85,6 @@ struct Started {
     _run_lock: RunLock,
 }
 
-pub(super) struct Parts {
-    pub(super) config: Config,
-    pub(super) session: Arc<Session>,
-    pub(super) flusher: Arc<Flusher>,
-    pub(super) grants: Arc<Grants>,
-    pub(super) reader: Reader,
-    pub(super) files: Arc<Files>,
-    pub(super) counts: Arc<Counts>,
-    pub(super) locks: Arc<Locks>,
-}
-
 impl Fs {
     /// The inode that the mount shows as its root.
     pub fn root(&self) -> Ino {
@@ -117,26 +107,30 @@ impl Fs {
         self.config.sync_on_close
     }
 
-    pub(super) fn from_parts(parts: Parts) -> Arc<Self> {
-        let is_atime_off = parts.config.no_atime || parts.config.read_only;
-        let accesses = Accesses::new(Arc::clone(&parts.session), is_atime_off);
-        Arc::new(Self {
-            config: parts.config,
-            session: parts.session,
-            flusher: parts.flusher,
-            grants: parts.grants,
-            reader: Arc::new(parts.reader),
-            files: parts.files,
-            counts: parts.counts,
-            locks: parts.locks,
-            accesses,
+    pub(super) fn new(
+        config: Config,
+        parts: &Recovery,
+        reader: Reader,
+        counts: Arc<Counts>,
+    ) -> Self {
+        let is_atime_off = config.no_atime || config.read_only;
+        Self {
+            config,
+            session: Arc::clone(&parts.session),
+            flusher: Arc::clone(&parts.flusher),
+            grants: Arc::clone(&parts.grants),
+            reader: Arc::new(reader),
+            files: Arc::clone(&parts.files),
+            counts,
+            locks: Arc::clone(&parts.locks),
+            accesses: Accesses::new(Arc::clone(&parts.session), is_atime_off),
             ahead: ahead::Ahead::default(),
             removed: Removed::default(),
             root_seen: RootSeen::default(),
             status: cluster::LastAnswer::default(),
             outlook: cluster::LastAnswer::default(),
             started: OnceLock::new(),
-        })
+        }
     }
 
     /// Finds the root of the mount. The lock is kept for as long as the process lives.
@@ -162,11 +156,8 @@ impl Fs {
     }
 
     fn must_be_writable(&self) -> Result<(), Errno> {
-        if self.config.read_only || self.session.read_only() {
-            Err(Errno::ReadOnly)
-        } else {
-            Ok(())
-        }
+        let is_read_only = self.config.read_only || self.session.read_only();
+        if is_read_only { Err(Errno::ReadOnly) } else { Ok(()) }
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::core::losses::{Effect, Name};
 use crate::client::files::{CREATION, Unlinking};
-use crate::client::session::wrong_reply;
+use crate::client::session::{unpack, wrong_reply};
 use crate::types::limits::NAME_MAX;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::metadata::MUTATIONS_MAX;
@@ -24,7 +24,7 @@ impl Fs {
             self.list_ahead(parent).await;
         }
         let session = self.session.id();
-        let found = self.learn_attr(lookup).await;
+        let found = unpack!(Answer::Attr, self.session.query_cached(lookup).await);
         match self.found_in(parent, found).await {
             Err(Errno::NotFound) if name == self.snapdir() && !parent.is_past() => {
                 self.snapshots_of(parent).await
@@ -46,7 +46,7 @@ impl Fs {
         let attempt = |session| async move {
             let ino = self.session.next_inode().await;
             let hold = new.kind == FileKind::Directory && self.session.may_write_back();
-            self.new_inode(session, creation(caller, parent, name, (ino, new.clone()), hold)).await
+            self.new_inode(session, creation(caller, (parent, name), ino, new, hold)).await
         };
         let made = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;
         self.found_in(parent, made).await
@@ -63,7 +63,7 @@ impl Fs {
     ) -> Result<(Attr, Handle), Errno> {
         self.must_be_writable()?;
         let new = NewInode { kind: FileKind::Regular, mode, rdev: 0, target: Vec::new() };
-        let op = |ino| creation(caller, parent, name, (ino, new.clone()), true);
+        let op = |ino| creation(caller, (parent, name), ino, &new, true);
         let attempt = |session| self.create_open(session, &op, open);
         let created = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;
         self.found_in(parent, created).await
@@ -135,9 +135,7 @@ impl Fs {
         let attempt = |session| async move {
             let _losing = self.keep_what_is_open(parent, name).await?;
             let op = Op::Unlink { parent, name: name.to_vec() };
-            let Reply::Removed(removed) = self.session.mutate(session, op).await? else {
-                return Err(wrong_reply());
-            };
+            let removed = unpack!(Reply::Removed, self.session.mutate(session, op).await)?;
             self.unlinked(session, removed);
             Ok(())
         };
@@ -152,9 +150,7 @@ impl Fs {
                 return Ok(());
             }
             let op = Op::Rmdir { parent, name: name.to_vec() };
-            let Reply::Removed(removed) = self.session.mutate(session, op).await? else {
-                return Err(wrong_reply());
-            };
+            let removed = unpack!(Reply::Removed, self.session.mutate(session, op).await)?;
             self.removed.remember(removed.attr);
             Ok(())
         };
@@ -258,10 +254,7 @@ impl Fs {
 
     /// Returns the target of a symbolic link.
     pub async fn readlink(&self, ino: Ino) -> Result<Vec<u8>, Errno> {
-        match self.session.query_cached(Query::ReadLink { ino }).await? {
-            Answer::Bytes(target) => Ok(target),
-            _ => Err(wrong_reply()),
-        }
+        unpack!(Answer::Bytes, self.session.query_cached(Query::ReadLink { ino }).await)
     }
 
     /// Turns `Stale` into `NotFound` if the directory was removed, because programs expect it to
@@ -376,24 +369,8 @@ impl Fs {
     }
 }
 
-fn creation(
-    caller: Caller,
-    parent: Ino,
-    name: &[u8],
-    (ino, new): (Ino, NewInode),
-    open: bool,
-) -> Op {
-    Op::Create(Create {
-        parent,
-        name: name.to_vec(),
-        ino,
-        kind: new.kind,
-        mode: new.mode,
-        umask: caller.umask,
-        uid: caller.uid,
-        gid: caller.gid,
-        rdev: new.rdev,
-        target: new.target,
-        open,
-    })
+fn creation(by: Caller, (parent, name): Name<'_>, ino: Ino, new: &NewInode, open: bool) -> Op {
+    let (Caller { uid, gid, umask }, name) = (by, name.to_vec());
+    let NewInode { kind, mode, rdev, target } = new.clone();
+    Op::Create(Create { parent, name, ino, kind, mode, umask, uid, gid, rdev, target, open })
 }

@@ -11,7 +11,7 @@ use crate::client::core::layers::Source;
 use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
-use crate::client::session::wrong_reply;
+use crate::client::session::unpack;
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
 use crate::wire::mutations::{CloneRange, Op, Reply};
@@ -73,11 +73,7 @@ impl Fs {
         if matches!(what, Allocate::Punch | Allocate::Zero { .. }) {
             self.punch(session, file, range.clone()).await?;
         }
-        let grow = match what {
-            Allocate::Reserve { keep_size } | Allocate::Zero { keep_size } => !keep_size,
-            Allocate::Punch => false,
-        };
-        if grow && range.end > file.state.lock().held_size()? {
+        if !what.keeps_size() && range.end > file.state.lock().held_size()? {
             self.set_size(session, file, range.end, Some(self.session.now())).await?;
         }
         Ok(())
@@ -388,9 +384,7 @@ impl Fs {
         applied: impl FnOnce(&mut FileState, Attr),
     ) -> Result<Attr, Errno> {
         let _changing = file.change();
-        let Reply::Inode(attr) = self.session.mutate(session, op).await? else {
-            return Err(wrong_reply());
-        };
+        let attr = unpack!(Reply::Inode, self.session.mutate(session, op).await)?;
         let mut state = file.state.lock();
         if let Some(replay) = state.grant.replay_mut() {
             // The monitors applied this before the session ended, so the new version is our own.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::{Fs, Listing};
-use crate::client::session::{Session, wrong_reply};
+use crate::client::session::{Session, unpack};
 use crate::client::snapshot_dir::{Shown, SnapshotHold};
 use crate::types::{Attr, Errno, FileKind, Gates, Ino};
 use crate::wire::metadata::MUTATIONS_MAX;
@@ -37,9 +37,8 @@ impl Fs {
         if snapshots.is_empty() {
             return Err(Errno::NotFound);
         }
-        let Answer::Attr(attr) = self.session.query_cached(Query::Attr { ino: dir }).await? else {
-            return Err(wrong_reply());
-        };
+        let attr =
+            unpack!(Answer::Attr, self.session.query_cached(Query::Attr { ino: dir }).await)?;
         Ok(self.session.past.list(&attr, &snapshots))
     }
 
@@ -76,24 +75,16 @@ impl Fs {
         if queries.is_empty() {
             return Err(Errno::Stale);
         }
-        let gates = |answer: Result<Answer, Errno>| match answer? {
-            Answer::Gates(gates) => Ok(gates),
-            _ => Err(wrong_reply()),
-        };
+        let gates = |answer: Result<Answer, Errno>| unpack!(Answer::Gates, answer);
         self.session.query_all(queries).await.into_iter().map(gates).collect()
     }
 
     /// Extracts the attributes from the reply to [`Shown::attr`].
     fn attr_shown(&self, shown: Shown, answer: Result<Answer, Errno>) -> Result<Attr, Errno> {
-        match answer {
-            Ok(Answer::Attr(mut attr)) => {
-                self.session.past.told(shown, &mut attr);
-                Ok(attr)
-            }
-            Ok(_) => Err(wrong_reply()),
-            Err(Errno::Stale) => Err(Errno::NotFound),
-            Err(errno) => Err(errno),
-        }
+        let absent = |errno| if errno == Errno::Stale { Errno::NotFound } else { errno };
+        let mut attr = unpack!(Answer::Attr, answer).map_err(absent)?;
+        self.session.past.told(shown, &mut attr);
+        Ok(attr)
     }
 
     pub(super) async fn list_snapshots(&self, dir: Ino, after: u64) -> Result<Listing, Errno> {

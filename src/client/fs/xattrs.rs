@@ -3,11 +3,12 @@
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use md5::{Digest, Md5};
 
 use super::Fs;
 use crate::client::file::File;
-use crate::client::session::wrong_reply;
+use crate::client::session::{unpack, wrong_reply};
 use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
 use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino};
 use crate::wire::mutations::{AttrChanges, Op, XattrMode};
@@ -32,10 +33,10 @@ impl Fs {
         if self.has_no_xattrs(ino).await {
             return Err(if name == LABEL { Errno::NotSupported } else { Errno::NoAttribute });
         }
-        match self.session.query_cached(Query::GetXattr { ino, name: name.to_vec() }).await? {
-            Answer::Bytes(value) => Ok(value),
-            _ => Err(wrong_reply()),
-        }
+        unpack!(
+            Answer::Bytes,
+            self.session.query_cached(Query::GetXattr { ino, name: name.to_vec() }).await
+        )
     }
 
     /// Returns the names of all extended attributes. `user.okapifs.*` are omitted, so that programs
@@ -44,10 +45,7 @@ impl Fs {
         if self.has_no_xattrs(ino).await {
             return Ok(Vec::new());
         }
-        match self.session.query_cached(Query::ListXattr { ino }).await? {
-            Answer::Names(names) => Ok(names),
-            _ => Err(wrong_reply()),
-        }
+        unpack!(Answer::Names, self.session.query_cached(Query::ListXattr { ino }).await)
     }
 
     /// Returns true if an inode is known to have no extended attributes. The kernel often asks for
@@ -83,9 +81,8 @@ impl Fs {
             return Ok(());
         }
         let (name, value) = (name.to_vec(), value.to_vec());
-        self.change_inode(ino, &[], &Op::SetXattr { ino, name, value, mode, takes_setgid })
-            .await
-            .map(drop)
+        let op = Op::SetXattr { ino, name, value, mode, takes_setgid };
+        self.change_inode(ino, &[], &op).await.map(drop)
     }
 
     /// Removes an extended attribute.
@@ -108,7 +105,7 @@ impl Fs {
 
     async fn our_attribute(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, Errno> {
         match name {
-            b"md5" => Ok(hex(&self.md5(ino).await?)),
+            b"md5" => Ok(HEXLOWER.encode(&self.md5(ino).await?).into_bytes()),
             b"dirty" => Ok(vec![if self.is_dirty(ino) { b'1' } else { b'0' }]),
             b"ino" => {
                 // Commands send this number to the monitors, which must know the inode by then.
@@ -126,7 +123,7 @@ impl Fs {
                 let real = self.session.past.origin(ino).map_or(ino, |(_, real)| real);
                 Ok(format!("{real}.{}", attr.dv.0).into_bytes())
             }
-            b"extents" => Ok(hex(&self.extents_hash(ino).await?)),
+            b"extents" => Ok(HEXLOWER.encode(&self.extents_hash(ino).await?).into_bytes()),
             b"volume" => Ok(self.getattr(ino).await?.volume.directory().to_string().into_bytes()),
             b"health" => self.health().await,
             b"history" => Ok(self.history_days(ino).await?.to_string().into_bytes()),
@@ -220,10 +217,11 @@ impl Fs {
         while at < size {
             let end = size.min(at + MD5_PORTION);
             let parts = self.reader.read(file, at..end, Some(&ahead)).await?;
-            if parts.iter().map(|part| part.len() as u64).sum::<u64>() == 0 {
+            let read: u64 = parts.iter().map(|part| part.len() as u64).sum();
+            if read == 0 {
                 break;
             }
-            at += parts.iter().map(|part| part.len() as u64).sum::<u64>();
+            at += read;
             // Hashing is slow enough to block other tasks on this thread.
             md5 = tokio::task::spawn_blocking(move || {
                 parts.iter().for_each(|part| md5.update(part));
@@ -234,8 +232,4 @@ impl Fs {
         }
         Ok(md5.finalize().into())
     }
-}
-
-fn hex(bytes: &[u8]) -> Vec<u8> {
-    bytes.iter().flat_map(|byte| format!("{byte:02x}").into_bytes()).collect()
 }

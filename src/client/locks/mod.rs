@@ -50,7 +50,7 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_millis(400);
 pub(crate) struct Locks {
     session: Arc<Session>,
     files: Arc<Files>,
-    waits: Arc<Waits>,
+    pub(super) waits: Arc<Waits>,
     /// The files on which a local program holds or wants a lock.
     table: Mutex<HashMap<Ino, Arc<FileLocks>>>,
     /// Lock this after `FileLocks::own`, and before the table in `Files`.
@@ -85,21 +85,6 @@ impl Locks {
             history: Mutex::default(),
             runtime: runtime::Handle::current(),
         })
-    }
-
-    /// Keeps the leader informed of the waiting programs. Never returns.
-    pub(crate) async fn keep_waits(self: Arc<Self>) {
-        self.waits.keep().await;
-    }
-
-    /// Announces all waits again, for a new leader.
-    pub(crate) fn attached(&self) {
-        self.waits.say_again();
-    }
-
-    /// Wakes the waiters with these tickets, which the monitors have told to try again.
-    pub(crate) fn free(&self, tickets: &[u64]) {
-        self.waits.free(tickets);
     }
 
     /// Takes or releases a lock through `handle`. With `wait`, waits indefinitely for conflicting

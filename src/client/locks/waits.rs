@@ -72,7 +72,8 @@ impl Waits {
         Waiter { waits: Arc::clone(self), request, ticket, is_announced: false }
     }
 
-    pub(super) fn free(&self, tickets: &[u64]) {
+    /// Wakes the waiters with these tickets, which the monitors have told to try again.
+    pub(crate) fn free(&self, tickets: &[u64]) {
         let mut state = self.state.lock();
         tickets.iter().for_each(|ticket| state.wake(*ticket, Ok(())));
     }
@@ -84,14 +85,15 @@ impl Waits {
         }
     }
 
-    pub(super) fn say_again(&self) {
+    /// Announces all waits again, for example to a new leader.
+    pub(crate) fn say_again(&self) {
         let mut state = self.state.lock();
         state.waiting.values_mut().for_each(|waiting| waiting.is_said = false);
         self.news.notify_one();
     }
 
     /// Reports new and cancelled waits to the leader. Never returns.
-    pub(super) async fn keep(&self) {
+    pub(crate) async fn keep(self: Arc<Self>) {
         loop {
             if tokio::time::timeout(ANNOUNCE_INTERVAL, self.news.notified()).await.is_err() {
                 self.say_again();

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use super::link::{Monitors, ShardError, Shards};
-use crate::types::{Epoch, Incarnation, PlacementMap, ServerId, ShardHash};
+use super::link::{Get, Monitors, Put, ShardError, Shards};
+use crate::types::{Incarnation, PlacementMap, ServerId};
 use crate::wire::metadata::{Request, Response};
 use crate::wire::shards::ShardId;
 
@@ -54,23 +54,12 @@ impl Monitors for Counted<dyn Monitors> {
 }
 
 impl Shards for Counted<dyn Shards> {
-    fn put(
-        &self,
-        server: ServerId,
-        shard: ShardId,
-        image: Vec<Bytes>,
-    ) -> BoxFuture<'static, Result<(ShardHash, Epoch), ShardError>> {
+    fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put {
         self.counts.servers.fetch_add(1, Ordering::Relaxed);
         self.inner.put(server, shard, image)
     }
 
-    fn get(
-        &self,
-        server: ServerId,
-        shard: ShardId,
-        first: u32,
-        count: u32,
-    ) -> BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>> {
+    fn get(&self, server: ServerId, shard: ShardId, first: u32, count: u32) -> Get {
         self.counts.servers.fetch_add(1, Ordering::Relaxed);
         self.inner.get(server, shard, first, count)
     }

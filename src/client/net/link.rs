@@ -22,24 +22,17 @@ pub(crate) trait Monitors: Send + Sync + 'static {
     fn incarnation(&self) -> Incarnation;
 }
 
+/// Resolves to the hash of the stored shard and the server's epoch.
+pub(crate) type Put = BoxFuture<'static, Result<(ShardHash, Epoch), ShardError>>;
+/// Resolves to the checksums and the blocks, unverified.
+pub(crate) type Get = BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>>;
+
 pub(crate) trait Shards: Send + Sync + 'static {
     /// Stores a shard; `image` is its head and data. Resolves when the shard would survive a power cut.
-    fn put(
-        &self,
-        server: ServerId,
-        shard: ShardId,
-        image: Vec<Bytes>,
-    ) -> BoxFuture<'static, Result<(ShardHash, Epoch), ShardError>>;
+    fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put;
 
-    /// Reads `count` blocks, starting at block `first`. Returns the checksums and the blocks,
-    /// unverified.
-    fn get(
-        &self,
-        server: ServerId,
-        shard: ShardId,
-        first: u32,
-        count: u32,
-    ) -> BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>>;
+    /// Reads `count` blocks, starting at block `first`.
+    fn get(&self, server: ServerId, shard: ShardId, first: u32, count: u32) -> Get;
 
     fn ping(&self, server: ServerId) -> BoxFuture<'static, Result<(), ShardError>>;
 

@@ -210,13 +210,6 @@ impl MonitorLink {
         }
     }
 
-    /// Learns the addresses of all monitors from the reply that opens a session.
-    fn learn_addresses(&self, response: &Response) {
-        if let Response::Session(opened) = response {
-            self.links.learn(&opened.monitors);
-        }
-    }
-
     async fn call_until_answered(&self, request: &Request) -> Response {
         let header = wire::encode(request);
         let timeout = match request {
@@ -227,14 +220,9 @@ impl MonitorLink {
         let mut changes = self.served.subscribe();
         let mut pause = Pause::for_election();
         loop {
-            let served = match changes.wait_for(Option::is_some).await {
-                Ok(served) => served.clone(),
-                // This cannot happen, because `self` owns the sender.
-                Err(_) => None,
-            };
-            let Some(Served { target, number }) = served else {
-                continue;
-            };
+            // The wait cannot fail, because `self` owns the sender.
+            let served = changes.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+            let Some(Served { target, number }) = served else { continue };
             let answer = tokio::select! {
                 // Check for a new target first, so that a reply from the old one is not taken as
                 // current.
@@ -256,7 +244,9 @@ impl MonitorLink {
                 }
                 Ok(response) => {
                     self.level.store(target.connection.level(), Ordering::Relaxed);
-                    self.learn_addresses(&response);
+                    if let Response::Session(opened) = &response {
+                        self.links.learn(&opened.monitors);
+                    }
                     return response;
                 }
                 Err(error) => {

@@ -15,12 +15,12 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::link::{Monitors, ShardError, Shards};
+use super::link::{Get, Monitors, Put, ShardError, Shards};
 use super::tickets::Tickets;
 use crate::crypto::{Credentials, Role};
 use crate::env::system::rpc::{CallError, Connection};
 use crate::types::limits::BLOCK;
-use crate::types::{Epoch, Incarnation, PlacementMap, ServerId, ShardHash};
+use crate::types::{Epoch, Incarnation, PlacementMap, ServerId};
 use crate::wire;
 use crate::wire::shards::{Refusal, Request, Response, ShardId};
 
@@ -206,12 +206,7 @@ impl Server {
 }
 
 impl Shards for ServerLinks {
-    fn put(
-        &self,
-        server: ServerId,
-        shard: ShardId,
-        image: Vec<Bytes>,
-    ) -> BoxFuture<'static, Result<(ShardHash, Epoch), ShardError>> {
+    fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put {
         let call = self.call(server, &Request::Put(shard), image, PUT_TIMEOUT);
         async move {
             match call.await?.0 {
@@ -222,13 +217,7 @@ impl Shards for ServerLinks {
         .boxed()
     }
 
-    fn get(
-        &self,
-        server: ServerId,
-        shard: ShardId,
-        first: u32,
-        count: u32,
-    ) -> BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>> {
+    fn get(&self, server: ServerId, shard: ShardId, first: u32, count: u32) -> Get {
         let request = Request::Get { shard, first, count };
         let call = self.call(server, &request, Vec::new(), GET_TIMEOUT);
         async move {

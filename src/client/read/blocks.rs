@@ -15,14 +15,14 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::core::cache::{Cache, Capacity, Part, Shard};
 use super::core::plan::{ShardRange, shard_ranges};
-use super::fetcher::{Fetcher, Unreadable};
+use super::fetcher::{Fetcher, Span, Unreadable};
 use super::opener::Opener;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::link::Shards;
 use crate::client::session::Session;
 use crate::client::{vital, wait};
+use crate::types::StripeRecord;
 use crate::types::limits::BLOCK;
-use crate::types::{StripeId, StripeRecord};
 
 pub(crate) const CACHE_BYTES: u64 = 96 << 20;
 /// Authentication tags may use an additional 1/`TAGS_PART` of the cache size, which covers 4 GiB of
@@ -42,12 +42,12 @@ pub(crate) enum Unit {
 }
 
 pub(crate) struct Blocks {
-    fetcher: Fetcher,
+    pub(super) fetcher: Fetcher,
     opener: Opener,
     cache: Mutex<Cache>,
     /// Signalled when a prefetch completes or fails.
     prefetched: Notify,
-    prefetching: Arc<Semaphore>,
+    prefetching: Semaphore,
 }
 
 impl Blocks {
@@ -63,7 +63,7 @@ impl Blocks {
             fetcher: Fetcher::new(session, shards, avoided),
             cache: Mutex::new(Cache::new(cache_bytes)),
             prefetched: Notify::new(),
-            prefetching: Arc::new(Semaphore::new(CONCURRENT_PREFETCHES)),
+            prefetching: Semaphore::new(CONCURRENT_PREFETCHES),
         })
     }
 
@@ -84,15 +84,7 @@ impl Blocks {
     ) -> Result<Vec<Bytes>, Unreadable> {
         let ranges = shard_ranges(stripe, offset, length);
         let reads = join_all(ranges.iter().map(|range| self.read_range(stripe, range))).await;
-        let mut all = Vec::new();
-        for bytes in reads {
-            all.extend(bytes?);
-        }
-        Ok(all)
-    }
-
-    pub(crate) fn have_moved(&self, stripes: &[StripeId]) -> bool {
-        self.fetcher.have_moved(stripes)
+        Ok(reads.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
     }
 
     /// Reads a part of a stripe's payload if all of it is cached.
@@ -139,29 +131,19 @@ impl Blocks {
             loop {
                 let claimed = self.cache.lock().claim(shard, &(first..end));
                 let Some(claimed) = claimed else { break };
-                self.spawn_prefetch(stripe, shard, claimed);
+                vital::spawn(Arc::clone(self).fetch_ahead(Arc::clone(stripe), shard, claimed));
             }
         }
     }
 
-    fn spawn_prefetch(
-        self: &Arc<Self>,
-        stripe: &Arc<StripeRecord>,
-        shard: Shard,
-        claimed: Range<u32>,
-    ) {
-        let (blocks, stripe) = (Arc::clone(self), Arc::clone(stripe));
-        vital::spawn(async move {
-            // The semaphore is never closed.
-            let permit = Arc::clone(&blocks.prefetching).acquire_owned().await.ok();
-            // A failed prefetch is not reported. The read that needs the blocks will find the
-            // error.
-            if blocks.fetch(&stripe, shard, &claimed).await.is_err() {
-                blocks.cache.lock().failed(shard, claimed.start);
-            }
-            blocks.prefetched.notify_waiters();
-            drop(permit);
-        });
+    async fn fetch_ahead(self: Arc<Self>, stripe: Arc<StripeRecord>, shard: Shard, at: Range<u32>) {
+        // The semaphore is never closed.
+        let _permit = self.prefetching.acquire().await.ok();
+        // A failed prefetch is not reported. The read that needs the blocks will find the error.
+        if self.fetch(&stripe, shard, &at).await.is_err() {
+            self.cache.lock().failed(shard, at.start);
+        }
+        self.prefetched.notify_waiters();
     }
 
     async fn read_range(
@@ -195,14 +177,10 @@ impl Blocks {
         shard: Shard,
         blocks: &Range<u32>,
     ) -> Result<Bytes, Unreadable> {
-        let count = blocks.end - blocks.start;
+        let span = Span { index: shard.1, first: blocks.start, count: blocks.end - blocks.start };
         let fetched = match stripe.codec.seal() {
-            None => self.fetcher.fetch(stripe, shard.1, blocks.start, count).await?,
-            Some(seal) => {
-                self.opener
-                    .fetch(&self.fetcher, (stripe, seal), shard.1, blocks.start, count)
-                    .await?
-            }
+            None => self.fetcher.fetch(stripe, span).await?,
+            Some(seal) => self.opener.fetch(&self.fetcher, (stripe, seal), span).await?,
         };
         self.cache.lock().arrived(shard, blocks.start, fetched.clone());
         Ok(fetched)

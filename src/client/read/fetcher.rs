@@ -31,6 +31,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Unreadable(pub(crate) StripeId);
 
+/// Consecutive blocks of one shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Span {
+    pub(crate) index: ShardIndex,
+    pub(crate) first: u32,
+    pub(crate) count: u32,
+}
+
 pub(crate) struct Fetcher {
     session: Arc<Session>,
     shards: Arc<dyn Shards>,
@@ -52,16 +60,8 @@ impl Fetcher {
         shards: Arc<dyn Shards>,
         avoided: Arc<Avoided>,
     ) -> Self {
-        Self {
-            session,
-            shards,
-            avoided,
-            latency: Mutex::default(),
-            in_flight: InFlight::default(),
-            damaged: Mutex::default(),
-            late: Mutex::default(),
-            outdated: Mutex::default(),
-        }
+        let (latency, in_flight, damaged, late, outdated) = Default::default();
+        Self { session, shards, avoided, latency, in_flight, damaged, late, outdated }
     }
 
     /// Returns true if one of these stripes was found to have moved since the last call. The caller
@@ -82,38 +82,29 @@ impl Fetcher {
     pub(crate) async fn fetch(
         &self,
         stripe: &StripeRecord,
-        index: ShardIndex,
-        first: u32,
-        count: u32,
+        span: Span,
     ) -> Result<Bytes, Unreadable> {
         let mut all = Vec::new();
-        let mut left = vec![(first, count)];
-        while let Some((first, part)) = left.pop() {
-            match self.fetch_hedged(stripe, index, first, part).await {
-                Ok(blocks) if part == count => return Ok(blocks),
+        let mut left = vec![span];
+        while let Some(part @ Span { first, count, .. }) = left.pop() {
+            match self.fetch_hedged(stripe, part).await {
+                Ok(blocks) if count == span.count => return Ok(blocks),
                 Ok(blocks) => all.extend_from_slice(&blocks),
-                Err(unreadable) if part == 1 || !self.is_damaged(stripe.id) => {
-                    return Err(unreadable);
-                }
+                Err(error) if count == 1 || !self.is_damaged(stripe.id) => return Err(error),
                 Err(_) => {
-                    let half = part / 2;
-                    left.extend([(first + half, part - half), (first, half)]);
+                    let half = count / 2;
+                    left.push(Span { first: first + half, count: count - half, ..part });
+                    left.push(Span { count: half, ..part });
                 }
             }
         }
         Ok(all.into())
     }
 
-    async fn fetch_hedged(
-        &self,
-        stripe: &StripeRecord,
-        index: ShardIndex,
-        first: u32,
-        count: u32,
-    ) -> Result<Bytes, Unreadable> {
-        let unreadable = Unreadable(stripe.id);
-        let direct = async { self.get(stripe, index, first, count).await.map_err(|_| unreadable) };
-        let decoded = self.decode(stripe, index, first, count, None);
+    async fn fetch_hedged(&self, stripe: &StripeRecord, span: Span) -> Result<Bytes, Unreadable> {
+        let (index, unreadable) = (span.index, Unreadable(stripe.id));
+        let direct = async { self.get(stripe, span).await.map_err(|_| unreadable) };
+        let decoded = self.decode(stripe, span, None);
         if !self.is_well(stripe, index) {
             let late = tokio::time::sleep(self.latency.lock().hedge_after());
             return either(decoded, direct, late).await.map(|(blocks, _)| blocks);
@@ -132,19 +123,15 @@ impl Fetcher {
     pub(crate) async fn fetch_without(
         &self,
         stripe: &StripeRecord,
-        index: ShardIndex,
-        first: u32,
-        count: u32,
+        span: Span,
         suspect: ShardIndex,
     ) -> Result<Bytes, Unreadable> {
-        let decoded = self.decode(stripe, index, first, count, Some(suspect));
-        if index == suspect {
+        let decoded = self.decode(stripe, span, Some(suspect));
+        if span.index == suspect {
             return decoded.await;
         }
-        let direct = async {
-            self.get(stripe, index, first, count).await.map_err(|_| Unreadable(stripe.id))
-        };
-        let late = self.is_straggler(stripe, index, self.session.monotonic());
+        let direct = async { self.get(stripe, span).await.map_err(|_| Unreadable(stripe.id)) };
+        let late = self.is_straggler(stripe, span.index, self.session.monotonic());
         either(direct, decoded, late).await.map(|(blocks, _)| blocks)
     }
 
@@ -165,23 +152,20 @@ impl Fetcher {
     async fn decode(
         &self,
         stripe: &StripeRecord,
-        wanted: ShardIndex,
-        first: u32,
-        count: u32,
+        span: Span,
         suspect: Option<ShardIndex>,
     ) -> Result<Bytes, Unreadable> {
         let needed = usize::from(stripe.width.data);
         let mut others: Vec<ShardIndex> = (0..stripe.shards.len())
             .map(|index| ShardIndex(u8::try_from(index).expect("at most 40 shards")))
-            .filter(|index| *index != wanted && Some(*index) != suspect)
+            .filter(|index| *index != span.index && Some(*index) != suspect)
             .collect();
         // Shards are taken from the end of the list, so healthy servers are asked first.
         others.sort_by_key(|index| self.is_well(stripe, *index));
         let mut shards: Vec<Option<Vec<u8>>> = vec![None; stripe.shards.len()];
         let mut present = 0;
         let mut asked = others.split_off(others.len().saturating_sub(needed));
-        let get =
-            |index: ShardIndex| async move { (index, self.get(stripe, index, first, count).await) };
+        let get = |index| async move { (index, self.get(stripe, Span { index, ..span }).await) };
         let mut gets: FuturesUnordered<_> = asked.iter().copied().map(get).collect();
         let (since, hedge_after) =
             (self.session.monotonic(), self.latency.lock().hedge_after() * 2);
@@ -212,18 +196,13 @@ impl Fetcher {
             }
         }
         erasure::reconstruct(stripe.width, &mut shards).map_err(|_| Unreadable(stripe.id))?;
-        let decoded = shards[usize::from(wanted.0)].take();
+        let decoded = shards[usize::from(span.index.0)].take();
         decoded.map(Bytes::from).ok_or(Unreadable(stripe.id))
     }
 
     /// Fetches blocks of one shard from its server and verifies their checksums.
-    async fn get(
-        &self,
-        stripe: &StripeRecord,
-        index: ShardIndex,
-        first: u32,
-        count: u32,
-    ) -> Result<Bytes, ShardError> {
+    async fn get(&self, stripe: &StripeRecord, span: Span) -> Result<Bytes, ShardError> {
+        let Span { index, first, count } = span;
         let shard = ShardId { stripe: stripe.id, index };
         let server = server_of(stripe, index);
         let since = self.session.monotonic();

@@ -12,8 +12,8 @@ use futures::future::try_join_all;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::core::plan::shard_ranges;
-use super::fetcher::{Fetcher, Unreadable};
+use super::core::plan::{ShardRange, shard_ranges};
+use super::fetcher::{Fetcher, Span, Unreadable};
 use crate::client::session::Session;
 use crate::codec::buffers::Buffer;
 use crate::crypto::volume::stripe::StripeKey;
@@ -54,23 +54,21 @@ impl Opener {
         &self,
         fetcher: &Fetcher,
         (stripe, seal): (&StripeRecord, Seal),
-        index: ShardIndex,
-        first: u32,
-        count: u32,
+        span: Span,
     ) -> Result<Bytes, Unreadable> {
-        let number = u32::from(index.0) * (stripe.width.shard_bytes(stripe.length) / BLOCK) + first;
-        let fetch = |index, first, count| fetcher.fetch(stripe, index, first, count);
+        let shard_blocks = stripe.width.shard_bytes(stripe.length) / BLOCK;
+        let number = u32::from(span.index.0) * shard_blocks + span.first;
+        let fetch = |span| fetcher.fetch(stripe, span);
         let tags = self.known.get_or_insert_async(&stripe.id, self.tags(stripe, seal, fetch));
-        let (tags, sealed) = tokio::try_join!(tags, fetch(index, first, count))?;
+        let (tags, sealed) = tokio::try_join!(tags, fetch(span))?;
         if let Some(plain) = tags.open(number, &sealed) {
             return Ok(plain);
         }
         self.known.remove(&stripe.id);
         for suspect in (0..).map(ShardIndex).take(stripe.shards.len()) {
-            let fetch =
-                |index, first, count| fetcher.fetch_without(stripe, index, first, count, suspect);
+            let fetch = |span| fetcher.fetch_without(stripe, span, suspect);
             if let Ok((tags, sealed)) =
-                tokio::try_join!(self.tags(stripe, seal, fetch), fetch(index, first, count))
+                tokio::try_join!(self.tags(stripe, seal, fetch), fetch(span))
                 && let Some(plain) = tags.open(number, &sealed)
             {
                 fetcher.accuse(stripe, suspect);
@@ -85,13 +83,14 @@ impl Opener {
         &self,
         stripe: &StripeRecord,
         seal: Seal,
-        fetch: impl Fn(ShardIndex, u32, u32) -> F,
+        fetch: impl Fn(Span) -> F,
     ) -> Result<Arc<Tags>, Unreadable> {
         let key = self.session.key(seal.key).await.map_err(|_| Unreadable(stripe.id))?;
         let length = stripe.content_bytes() / BLOCK * TAG_BYTES as u32;
         let ranges = shard_ranges(stripe, stripe.content_bytes(), length).into_iter();
-        let fetches: Vec<F> =
-            ranges.map(|range| fetch(range.index, range.first, range.count)).collect();
+        let fetches: Vec<F> = ranges
+            .map(|ShardRange { index, first, count, .. }| fetch(Span { index, first, count }))
+            .collect();
         let tags = try_join_all(fetches).await?.concat();
         let tags = tags.get(..length as usize).ok_or(Unreadable(stripe.id))?.into();
         Ok(Arc::new(Tags { key: StripeKey::new(&key, &seal), tags }))

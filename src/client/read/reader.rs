@@ -28,7 +28,7 @@ use super::fetcher::Unreadable;
 use crate::client::core::contact::Lease;
 use crate::client::core::layers::{Segment, Source};
 use crate::client::file::{File, FileState};
-use crate::client::session::{Session, wrong_reply};
+use crate::client::session::{Session, unpack, wrong_reply};
 use crate::types::{DataVersion, Errno, StripeId};
 use crate::wire::queries::{Answer, MapSlice, Query};
 
@@ -82,14 +82,14 @@ impl Reader {
             }
             match self.fetch(view.segments).await {
                 Ok(parts) => {
-                    if self.blocks.have_moved(&stripes) {
+                    if self.blocks.fetcher.have_moved(&stripes) {
                         file.state.lock().map.forget();
                     }
                     return Ok(parts);
                 }
                 Err(Unreadable(stripe)) => {
                     // Clear the flag, because the stripe's location is queried again anyway.
-                    self.blocks.have_moved(&stripes);
+                    self.blocks.fetcher.have_moved(&stripes);
                     if since.elapsed() > READ_TIMEOUT {
                         log::error!(
                             "inode {}: stripe {stripe} cannot be read: too few of its shards answer",
@@ -273,10 +273,10 @@ impl Reader {
         length: u64,
         known: Option<DataVersion>,
     ) -> Result<MapSlice, Errno> {
-        match self.session.query(Query::Map { ino: file.ino, offset, length, known }).await? {
-            Answer::Map(told) => Ok(told),
-            _ => Err(wrong_reply()),
-        }
+        unpack!(
+            Answer::Map,
+            self.session.query(Query::Map { ino: file.ino, offset, length, known }).await
+        )
     }
 
     /// Fetches all segments that are stored in stripes, concurrently.
@@ -312,13 +312,9 @@ impl Reader {
         size: u64,
         ahead: Option<&Mutex<ReadAhead>>,
     ) {
-        let fetch = |ahead: &Mutex<ReadAhead>| {
-            let capacity = self.blocks.capacity();
-            ahead.lock().on_read(range, size, capacity)
-        };
-        let Some(fetch) = ahead.and_then(fetch) else {
-            return;
-        };
+        let Some(ahead) = ahead else { return };
+        let capacity = self.blocks.capacity();
+        let Some(fetch) = ahead.lock().on_read(range, size, capacity) else { return };
         let segments = {
             let state = file.state.lock();
             let end = state.map.first_unknown(&fetch).unwrap_or(fetch.end);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Session;
-use crate::client::session::wrong_reply;
+use crate::client::session::unpack;
 use crate::crypto::volume::names::NameKey;
 use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId, sealed};
 use crate::wire::queries::{Answer, Query};
@@ -52,9 +52,7 @@ impl Session {
             if self.monitors.level() < sealed::LEVEL {
                 return Ok(Arc::clone(&self.keys.lock().encrypted));
             }
-            let Answer::Encrypted(all) = self.ask_aside(Query::Encrypted).await? else {
-                return Err(wrong_reply());
-            };
+            let all = unpack!(Answer::Encrypted, self.ask_aside(Query::Encrypted).await)?;
             let mut keys = self.keys.lock();
             Arc::make_mut(&mut keys.encrypted).extend(all);
             keys.is_current |= keys.doubts == doubts;
@@ -106,7 +104,7 @@ impl Session {
         let answer = self.ask_aside(Query::Key { volume, birth }).await.inspect_err(|errno| {
             log::warn!("cannot get the key of volume {volume} ({errno}): see `okapifs status`");
         });
-        let Answer::Key(lent) = answer? else { return Err(wrong_reply()) };
+        let lent = unpack!(Answer::Key, answer)?;
         let mut keys = self.keys.lock();
         keys.newest.extend(birth.is_none().then_some((volume, (lent.id, asked))));
         keys.names.extend(lent.names.as_ref().map(|key| (volume, Arc::new(NameKey::new(key)))));

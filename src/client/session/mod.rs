@@ -389,6 +389,18 @@ pub(super) fn wrong_reply() -> Errno {
     Errno::Io
 }
 
+/// Unpacks a `Result` that should hold this variant of a reply. Any other is a [`wrong_reply`].
+macro_rules! unpack {
+    ($variant:path, $result:expr) => {
+        match $result {
+            Ok($variant(value)) => Ok(value),
+            Ok(_) => Err($crate::client::session::wrong_reply()),
+            Err(errno) => Err(errno),
+        }
+    };
+}
+pub(super) use unpack;
+
 fn unexpected(response: &Response) -> Errno {
     log::error!("unexpected response from a monitor: {response:?}");
     Errno::Io

@@ -8,7 +8,7 @@
 //! 3. Names are encrypted, and user IDs in the reply are translated ([`Session::ask_all`]).
 //! 4. The query is sent, and sent again if the session is replaced ([`Session::ask_as_stored`]).
 
-use super::{Session, unexpected, wrong_reply};
+use super::{Session, unexpected, unpack};
 use crate::client::leases::Asking;
 use crate::types::{Attr, Errno, Ino, SessionId};
 use crate::wire::admin;
@@ -179,9 +179,6 @@ impl Session {
         if !self.knows_snapshots() {
             return Ok(Vec::new());
         }
-        match self.query(Query::Snapshots { ino }).await? {
-            Answer::Snapshots(snapshots) => Ok(snapshots),
-            _ => Err(wrong_reply()),
-        }
+        unpack!(Answer::Snapshots, self.query(Query::Snapshots { ino }).await)
     }
 }

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use crate::client::net::link::{Monitors, ShardError, Shards};
+use crate::client::net::link::{Get, Monitors, Put, ShardError, Shards};
 use crate::codec::checksum;
 use crate::codec::shard::Head;
 use crate::types::limits::BLOCK;
@@ -608,12 +608,7 @@ impl FakeShards {
 }
 
 impl Shards for FakeShards {
-    fn put(
-        &self,
-        server: ServerId,
-        shard: ShardId,
-        image: Vec<Bytes>,
-    ) -> BoxFuture<'static, Result<(ShardHash, Epoch), ShardError>> {
+    fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put {
         self.written.lock().insert(server);
         let (mood, shards) = (self.mood(server), Arc::clone(&self.shards));
         async move {
@@ -630,13 +625,7 @@ impl Shards for FakeShards {
         .boxed()
     }
 
-    fn get(
-        &self,
-        server: ServerId,
-        shard: ShardId,
-        first: u32,
-        count: u32,
-    ) -> BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>> {
+    fn get(&self, server: ServerId, shard: ShardId, first: u32, count: u32) -> Get {
         self.gets.fetch_add(1, Ordering::Relaxed);
         let (mood, shards) = (self.mood(server), Arc::clone(&self.shards));
         async move {

@@ -38,10 +38,10 @@ pub(crate) struct Refused(pub(crate) Arc<Frozen>);
 pub(crate) async fn send(
     session: &Arc<Session>,
     flusher: &Flusher,
-    batch: Vec<Ready>,
+    mut batch: Vec<Ready>,
 ) -> Vec<Refused> {
     let asker = session.id();
-    let batch = without_lost((session, asker), flusher, batch);
+    batch.retain_mut(|ready| keep_unless_lost(flusher, asker, ready));
     if batch.is_empty() {
         return Vec::new();
     }
@@ -90,25 +90,21 @@ pub(crate) async fn send(
                 let raw = u64::from(record.width.shard_bytes(record.length));
                 session.spend_credit(ready.frozen.volume, raw * record.width.total() as u64);
                 flusher.spent(ready.frozen.volume, accepted(commit, &outcomes));
-                flusher.frozen_done(&ready.frozen);
             }
-            CommitOutcome::Again => refused.push(Refused(Arc::clone(&ready.frozen))),
-            CommitOutcome::Overwritten => {
-                forget_frozen(flusher, ready);
-                flusher.frozen_done(&ready.frozen);
+            CommitOutcome::Again => {
+                refused.push(Refused(Arc::clone(&ready.frozen)));
+                continue;
             }
-            CommitOutcome::SessionLost => {
-                flusher.set_aside_frozen(&ready.frozen, |_| true);
-                flusher.frozen_done(&ready.frozen);
-            }
+            CommitOutcome::Overwritten => forget_frozen(flusher, ready),
+            CommitOutcome::SessionLost => flusher.set_aside_frozen(&ready.frozen, |_| true),
             CommitOutcome::Lost(errno) => {
                 let id = ready.placed.record.id;
                 log::error!("the commit of stripe {id} failed: {errno}");
                 let told = if errno == Errno::NoSpace { errno } else { Errno::Io };
                 flusher.lose(&ready.frozen, told).await;
-                flusher.frozen_done(&ready.frozen);
             }
         }
+        flusher.frozen_done(&ready.frozen);
     }
     if !refused.is_empty() {
         // The cause may be an outdated placement map, or outdated information about keys.
@@ -120,41 +116,23 @@ pub(crate) async fn send(
 
 /// Removes the pieces that were lost with an earlier session. Under this session's grants, they
 /// could overwrite data that other clients have written since. The state of their files may not
-/// reflect the loss yet.
-fn without_lost(
-    (session, asker): (&Session, SessionId),
-    flusher: &Flusher,
-    batch: Vec<Ready>,
-) -> Vec<Ready> {
-    let is_alive = |ready: &mut Ready| {
-        flusher.set_aside_frozen(&ready.frozen, |state| state.session != asker);
-        let seq = ready.frozen.seq;
-        let files = &ready.frozen.files;
-        let lost = |piece: &StripePiece| {
-            files.get(&piece.ino).is_none_or(|file| {
-                let state = file.state.lock();
-                state.frozen.iter().all(|part| part.seq != seq)
-            })
-        };
-        ready.pieces.retain(|piece| !lost(piece));
-        if ready.pieces.is_empty() {
-            session.ids.stripe_done(ready.placed.record.id);
-            flusher.frozen_done(&ready.frozen);
-        }
-        !ready.pieces.is_empty()
-    };
-    let mut batch = batch;
-    batch.retain_mut(is_alive);
-    batch
+/// reflect the loss yet. Returns true if any piece is left.
+fn keep_unless_lost(flusher: &Flusher, asker: SessionId, ready: &mut Ready) -> bool {
+    let Frozen { seq, files, .. } = &*ready.frozen;
+    flusher.set_aside_frozen(&ready.frozen, |state| state.session != asker);
+    let is_kept = |file: &Arc<File>| file.state.lock().has_part(*seq);
+    ready.pieces.retain(|piece| files.get(&piece.ino).is_some_and(is_kept));
+    if ready.pieces.is_empty() {
+        flusher.session.ids.stripe_done(ready.placed.record.id);
+        flusher.frozen_done(&ready.frozen);
+    }
+    !ready.pieces.is_empty()
 }
 
 /// Builds the commit message and marks the data as sent. From now on, the files may have changed at
 /// the monitors.
 fn announce(ready: &Ready) -> Commit {
-    let mut last: BTreeMap<Ino, usize> = BTreeMap::new();
-    for (at, piece) in ready.pieces.iter().enumerate() {
-        last.insert(piece.ino, at);
-    }
+    let last: BTreeMap<Ino, usize> = ready.pieces.iter().map(|piece| piece.ino).zip(0..).collect();
     let mut files: BTreeMap<Ino, (Option<Timestamp>, bool)> = BTreeMap::new();
     for (ino, file) in &ready.frozen.files {
         let mut state = file.state.lock();
@@ -204,7 +182,7 @@ fn accept(flusher: &Flusher, ready: &Ready, commit: &Commit, outcomes: &[PieceOu
         if let Some(file) = ready.frozen.files.get(&ino) {
             let mut state = file.state.lock();
             for (piece, outcome) in pieces.iter().zip(results) {
-                let is_lost = state.frozen.iter().all(|part| part.seq != ready.frozen.seq);
+                let is_lost = !state.has_part(ready.frozen.seq);
                 // Skip a piece that was lost with an earlier grant, because its outcome says
                 // nothing about the current grant.
                 if !(is_lost && *outcome == PieceOutcome::GrantRevoked) {

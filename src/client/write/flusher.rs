@@ -59,6 +59,7 @@ pub(crate) struct Flusher {
 }
 
 /// The dirty data of one volume.
+#[derive(Default)]
 pub(crate) struct Lane {
     pub(super) volume: VolumeId,
     pub(super) dirty: AtomicU64,
@@ -114,7 +115,7 @@ impl Flusher {
     fn lane(&self, volume: VolumeId) -> Arc<Lane> {
         let mut lanes = self.lanes.lock();
         let lane = lanes.entry(volume).or_insert_with(|| {
-            let lane = Arc::new(Lane::new(volume));
+            let lane = Arc::new(Lane { volume, ..Lane::default() });
             // The receiver is gone only while the process is exiting.
             self.new_lanes.send(Arc::clone(&lane)).ok();
             lane
@@ -214,6 +215,13 @@ impl Flusher {
         self.note(file, state, before);
     }
 
+    /// Discards the dirty data of a file that no program can read any more.
+    pub(crate) fn discard_if_gone(&self, file: &Arc<File>, state: &mut FileState) {
+        if state.gone && !state.is_used() {
+            self.discard(file, state);
+        }
+    }
+
     /// Schedules the release of the grant on a closed file that has become clean.
     pub(crate) fn release_later(&self, file: &Arc<File>) {
         // The receiver is gone only during unmount, which releases all grants.
@@ -236,16 +244,6 @@ impl Flusher {
 }
 
 impl Lane {
-    fn new(volume: VolumeId) -> Self {
-        Self {
-            volume,
-            dirty: AtomicU64::new(0),
-            small: AtomicU64::new(0),
-            lists: Mutex::default(),
-            kick: Notify::new(),
-        }
-    }
-
     /// Signals that a caller is waiting for the data that is already frozen.
     fn commit_now(&self) {
         self.lists.lock().commit_now = true;

@@ -85,16 +85,8 @@ pub(crate) struct StripeBuilder {
 
 impl StripeBuilder {
     pub(crate) fn new(seq: FreezeSeq, which: Which, volume: VolumeId) -> Self {
-        Self {
-            seq,
-            which,
-            packing: Packing::default(),
-            runs: Vec::new(),
-            files: BTreeMap::new(),
-            whole: Vec::new(),
-            volume,
-            done: false,
-        }
+        let (packing, runs, files, whole) = Default::default();
+        Self { seq, which, packing, runs, files, whole, volume, done: false }
     }
 
     /// Returns true if the stripe is full, or if none of the remaining files should be added.

@@ -138,9 +138,7 @@ impl Pipeline {
                 break;
             };
             let mut state = file.state.lock();
-            if state.gone && !state.is_used() {
-                flusher.discard(&file, &mut state);
-            }
+            flusher.discard_if_gone(&file, &mut state);
             let before = state.buffer.weight();
             stripe.add(&file, &mut state);
             let now = state.buffer.weight();

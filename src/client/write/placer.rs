@@ -311,14 +311,15 @@ impl Placer {
                     }
                     Step::Narrow => return None,
                     Step::Placed(places) => {
-                        return Some(placed(
-                            id,
-                            width,
-                            *codec,
-                            payload.len() as u32,
-                            &images,
-                            &places,
-                        ));
+                        let (servers, epochs): (Vec<_>, _) = places.into_iter().unzip();
+                        let place = |(server, image): (_, &ShardImage)| ShardPlace {
+                            server,
+                            hash: image.hash,
+                        };
+                        let shards = servers.into_iter().zip(&images).map(place).collect();
+                        let (codec, length) = (*codec, payload.len() as u32);
+                        let record = Arc::new(StripeRecord { id, width, codec, length, shards });
+                        return Some(Placed { record, epochs });
                     }
                 }
             }
@@ -333,9 +334,7 @@ impl Placer {
         image: &ShardImage,
     ) -> impl Future<Output = (usize, ServerId, Result<Epoch, ShardError>)> + use<> {
         let shard = ShardId { stripe, index: shard_index(index) };
-        let mut bytes = Vec::with_capacity(1 + image.data.len());
-        bytes.push(image.head.clone());
-        bytes.extend(image.data.iter().cloned());
+        let bytes = std::iter::once(&image.head).chain(&image.data).cloned().collect();
         let expected = image.hash;
         let put = self.shards.put(server, shard, bytes);
         let (session, call) =
@@ -345,12 +344,9 @@ impl Placer {
             if matches!(result, Ok(_) | Err(ShardError::Refused(_))) {
                 call.answered(session.monotonic());
             }
-            let result = match result {
-                Ok((hash, epoch)) if hash == expected => Ok(epoch),
-                Ok(_) => Err(ShardError::Damaged),
-                Err(error) => Err(error),
-            };
-            (index, server, result)
+            let verified =
+                |(hash, epoch)| (hash == expected).then_some(epoch).ok_or(ShardError::Damaged);
+            (index, server, result.and_then(verified))
         }
     }
 
@@ -426,21 +422,6 @@ fn gone(map: &PlacementMap, write: &StripeWrite) -> Option<(usize, ServerId)> {
         let entry = map.servers.iter().find(|entry| entry.id == *server);
         entry.is_none_or(|entry| entry.state == ServerState::Down)
     })
-}
-
-fn placed(
-    id: StripeId,
-    width: Width,
-    codec: Codec,
-    length: u32,
-    images: &[ShardImage],
-    places: &[(ServerId, Epoch)],
-) -> Placed {
-    let shards = images.iter().zip(places);
-    let shards =
-        shards.map(|(image, (server, _))| ShardPlace { server: *server, hash: image.hash });
-    let record = StripeRecord { id, width, codec, length, shards: shards.collect() };
-    Placed { record: Arc::new(record), epochs: places.iter().map(|(_, epoch)| *epoch).collect() }
 }
 
 fn shard_index(index: usize) -> ShardIndex {

@@ -66,10 +66,7 @@ impl Flusher {
     pub(crate) fn set_aside_frozen(&self, frozen: &Frozen, is_lost: impl Fn(&FileState) -> bool) {
         for file in frozen.files.values() {
             let mut state = file.state.lock();
-            if !is_lost(&state) {
-                continue;
-            }
-            if state.frozen.iter().all(|part| part.seq != frozen.seq) {
+            if !is_lost(&state) || !state.has_part(frozen.seq) {
                 continue;
             }
             if state.grant.replay().is_none() {
@@ -120,12 +117,11 @@ impl Flusher {
         log::error!("{} written bytes of {count} files are lost: {errno}", frozen.bytes);
         for file in frozen.files.values() {
             let mut state = file.state.lock();
-            let before = state.frozen.len();
-            state.frozen.retain(|part| part.seq != frozen.seq);
-            if state.frozen.len() == before {
+            if !state.has_part(frozen.seq) {
                 // The data was already lost with the session.
                 continue;
             }
+            state.frozen.retain(|part| part.seq != frozen.seq);
             state.grant.not_released();
             self.fail(&mut state, errno);
             drop(state);
