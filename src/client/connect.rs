@@ -8,6 +8,7 @@ use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 
 use super::config::{Config, ConnectError, Remember, View};
+use super::deferred_ops::sender;
 use super::files::Files;
 use super::fs::{Fs, keep_snapshots};
 use super::grants::Grants;
@@ -26,7 +27,6 @@ use super::write::flusher::Flusher;
 use super::write::lost_found::LostFound;
 use super::write::pipeline;
 use super::write::placer::Placer;
-use super::write_back;
 use crate::env::clock::{Clock, SleeplessClock};
 use crate::env::system::lock::RunLock;
 use crate::env::system::node;
@@ -210,7 +210,7 @@ impl Fs {
         vital::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
         vital::spawn(keep_snapshots(Arc::clone(&session)));
         vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
-        vital::spawn(write_back::release_idle(Arc::clone(&session)));
+        vital::spawn(sender::release_idle(Arc::clone(&session)));
         let leases = &session.leases;
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
         vital::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
@@ -220,7 +220,7 @@ impl Fs {
         vital::spawn(handle_notices(notices, Arc::clone(&recovery)));
         vital::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
         let fs = Self::new(config, &recovery, reader, counts);
-        vital::spawn(write_back::run(recovery));
+        vital::spawn(sender::run(recovery));
         Arc::new(fs)
     }
 
@@ -337,7 +337,7 @@ async fn handle_notices(mut notices: mpsc::UnboundedReceiver<Notice>, parts: Arc
         match notice {
             Notice::Recall(mut inos) => {
                 let directories = inos.extract_if(.., |ino| session.steps.lock().recall(*ino));
-                write_back::release(session, directories.collect());
+                sender::release(session, directories.collect());
                 if !inos.is_empty() {
                     grants.recall(inos.into_iter().map(|ino| (ino, files.find(ino))).collect());
                 }

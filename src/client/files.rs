@@ -11,10 +11,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use super::core::grant::Grant;
-use super::core::steps::Steps;
+use super::deferred_ops::delegations::Steps;
 use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
-use super::read::core::readahead::ReadAhead;
+use super::prefetch::readahead::ReadAhead;
 use super::session::Session;
 use super::snapshot_dir::SnapshotHold;
 use super::wait;

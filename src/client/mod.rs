@@ -11,15 +11,17 @@
 //! | the state of a file | `file`, with diagrams in `core::{grant, pin, page_lease}`; the table in `files` |
 //! | acquiring and releasing exclusive grants | `grants` |
 //! | the metadata cache | `core::metadata_cache` (diagram), `leases`, `recalls` |
-//! | deferred metadata operations | `core::steps`, `steps`, and `write_back`, which sends them |
+//! | deferred metadata operations | `deferred_ops` |
+//! | predictors of access | `prefetch` |
 //! | the loss of a session | `core::contact` (diagram), `session`, `recovery` |
 //! | file locks (flock and fcntl) | `locks` |
 //! | connections | `net` |
 //! | compaction and re-encoding | [`janitor`], a client without a mount |
 //!
 //! Decision logic is pure and lives in folders named `core`; the code that acts on the decisions is
-//! next to them. No state has to survive the process, except the data that `write::lost_found`
-//! saves. `vital` spawns the tasks whose panic must end the process.
+//! next to them. `deferred_ops` and `prefetch` have both kinds, and say which files are pure. No
+//! state has to survive the process, except the data that `write::lost_found` saves. `vital` spawns
+//! the tasks whose panic must end the process.
 //!
 //! # Lock order
 //!
@@ -44,6 +46,7 @@
 mod config;
 mod connect;
 mod core;
+mod deferred_ops;
 mod file;
 mod files;
 pub mod fs;
@@ -52,21 +55,20 @@ pub mod janitor;
 mod leases;
 mod locks;
 mod net;
+mod prefetch;
 mod read;
 mod recalls;
 mod recovery;
 mod session;
 mod snapshot_dir;
-mod steps;
 mod vital;
 mod wait;
 mod write;
-mod write_back;
 
 pub use self::core::metadata_cache::{FillToken, Invalidation, MetadataCache};
-pub use self::core::steps::Steps;
 pub use config::{Config, ConnectError, Remember};
 pub(crate) use config::{Snapdir, View};
+pub use deferred_ops::delegations::Steps;
 pub use fs::Fs;
 pub use leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
 

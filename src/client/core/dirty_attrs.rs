@@ -10,7 +10,7 @@
 //!   its `chmod`.
 //!
 //! Any other operation that changes attributes, or could discard the written data, sends the dirty
-//! attributes first (`fs::held`). If the data is lost, they are sent with the next fsync or when
+//! attributes first (`fs::dirty_attrs`). If the data is lost, they are sent with the next fsync or when
 //! the grant is released.
 
 use crate::types::{Attr, FileKind};

@@ -31,15 +31,12 @@ pub(crate) mod lock_history;
 pub(crate) mod locks;
 pub(crate) mod losses;
 pub(crate) mod metadata_cache;
-pub(crate) mod misses;
 pub(crate) mod pace;
 pub(crate) mod page_lease;
 pub(crate) mod pin;
 pub(crate) mod repack;
 pub(crate) mod replay_plan;
 pub(crate) mod slots;
-pub(crate) mod steps;
-pub(crate) mod walk;
 
 use std::ops::Range;
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use super::dirty_attrs::{LostAttrs, merged};
-use super::steps::Unsaved;
+use crate::client::deferred_ops::delegations::Unsaved;
 use crate::types::{DataVersion, Ino, SessionId};
 use crate::wire::steps::Step;
 

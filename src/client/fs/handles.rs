@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
 use crate::client::core::grant::Grant;
-use crate::client::core::steps::Steps;
+use crate::client::deferred_ops::delegations::Steps;
 use crate::client::file::{File, FileState};
 use crate::client::files::{OpenFile, Reading};
 use crate::client::session::unpack;

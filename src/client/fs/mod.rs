@@ -7,12 +7,11 @@
 //! same operation. Each kind of operation has its own file.
 
 mod accessed;
-mod ahead;
 pub(super) mod args;
 mod attrs;
 mod cluster;
+pub(super) mod dirty_attrs;
 mod handles;
-mod held;
 mod kernel_cache;
 mod locks;
 mod names;
@@ -34,6 +33,7 @@ use super::config::{Config, ConnectError, Snapdir, View};
 use super::files::Files;
 use super::grants::Grants;
 use super::locks::Locks;
+use super::prefetch::scans::Ahead;
 use super::recovery::Recovery;
 use super::session::Session;
 use crate::client::net::counts::Counts;
@@ -62,8 +62,8 @@ pub struct Fs {
     pub(super) counts: Arc<Counts>,
     pub(super) locks: Arc<Locks>,
     pub(super) accesses: Arc<Accesses>,
-    ahead: ahead::Ahead,
-    removed: Removed,
+    pub(super) ahead: Ahead,
+    pub(super) removed: Removed,
     root_seen: RootSeen,
     status: cluster::LastAnswer,
     outlook: cluster::LastAnswer,
@@ -124,7 +124,7 @@ impl Fs {
             counts,
             locks: Arc::clone(&parts.locks),
             accesses: Accesses::new(Arc::clone(&parts.session), is_atime_off),
-            ahead: ahead::Ahead::default(),
+            ahead: Ahead::default(),
             removed: Removed::default(),
             root_seen: RootSeen::default(),
             status: cluster::LastAnswer::default(),

@@ -17,13 +17,13 @@ use crate::types::{Attr, Ino, Timestamp};
 use crate::wire::mutations::AttrChanges;
 
 #[derive(Debug, Default)]
-pub(super) struct Removed {
+pub(in crate::client) struct Removed {
     inodes: Mutex<HashMap<Ino, Attr>>,
 }
 
 impl Removed {
     /// Remembers an inode whose last name was removed, or may be soon.
-    pub(super) fn remember(&self, attr: Attr) {
+    pub(in crate::client) fn remember(&self, attr: Attr) {
         self.inodes.lock().insert(attr.ino, Attr { nlink: 0, ..attr });
     }
 

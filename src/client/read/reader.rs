@@ -22,12 +22,12 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use super::blocks::{Blocks, Unit};
-use super::core::neighbours::{Neighbours, SMALL_FILE_MAX};
-use super::core::readahead::ReadAhead;
 use super::fetcher::Unreadable;
 use crate::client::core::contact::Lease;
 use crate::client::core::layers::{Segment, Source};
 use crate::client::file::{File, FileState};
+use crate::client::prefetch::neighbours::{Neighbours, SMALL_FILE_MAX};
+use crate::client::prefetch::readahead::ReadAhead;
 use crate::client::session::{Session, unpack, wrong_reply};
 use crate::types::{DataVersion, Errno, StripeId};
 use crate::wire::queries::{Answer, MapSlice, Query};

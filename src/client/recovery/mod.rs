@@ -21,7 +21,7 @@ use futures::future::join_all;
 use tokio::sync::mpsc;
 
 use super::core::replay_plan::{Change, Item, Plan, Skip};
-use super::core::steps::Unsaved;
+use super::deferred_ops::delegations::Unsaved;
 use super::file::File;
 use super::files::Files;
 use super::grants::Grants;

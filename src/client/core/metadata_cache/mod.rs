@@ -32,9 +32,9 @@
 //!
 //! Above [`WEIGHT_MAX`], the least recently used inodes are evicted.
 
+mod deferred_ops;
 pub(crate) mod footprint;
 mod inode;
-mod stepped;
 #[cfg(test)]
 pub(in crate::client) mod tests;
 
@@ -61,7 +61,7 @@ const CONTENTION_TIMEOUT: Duration = Duration::from_secs(5);
 const WEIGHT_MAX: usize = 1_000_000;
 /// The limit on cached inodes, each of which is a lease in the monitors' memory. It is slightly
 /// below the capacity of a hash table with 2^18 slots.
-pub(super) const INODES_MAX: usize = 220_000;
+pub(crate) const INODES_MAX: usize = 220_000;
 /// Eviction frees 1/`EVICTED_PART` of the limit at once, because finding the oldest entries is
 /// slow.
 const EVICTED_PART: usize = 8;

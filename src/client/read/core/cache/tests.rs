@@ -1,7 +1,7 @@
 //! Tests of the block cache, alone and under sequential readers with read-ahead.
 
 use super::*;
-use crate::client::read::core::readahead::ReadAhead;
+use crate::client::prefetch::readahead::ReadAhead;
 
 const MIB: u64 = 1 << 20;
 const BLOCKS: u32 = 256;

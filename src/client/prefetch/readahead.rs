@@ -13,7 +13,7 @@
 
 use std::ops::Range;
 
-use super::cache::Capacity;
+use crate::client::read::core::cache::Capacity;
 
 const WINDOW_MIN: u64 = 256 << 10;
 const WINDOW_MAX: u64 = 32 << 20;

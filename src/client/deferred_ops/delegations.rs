@@ -1,30 +1,10 @@
-//! Directory delegations: the directories that this mount holds, and the deferred operations
-//! (`Step`s) in them that the monitors have not seen yet.
-//!
-//! `tar`, `cp -r`, `git clone` and builds work in directories that they have just created, and
-//! would wait for the monitors' disks once per file. No other client knows the contents of a new
-//! directory. The mount that creates it therefore holds a delegation until another client accesses
-//! it. The mount changes names and attributes there immediately, and sends these **deferred
-//! operations** shortly afterwards.
-//!
-//! `rm -r` works in existing directories. After a few removals in a row, the mount requests a
-//! delegation for those too, and gets it if no other client knows anything about them. In an
-//! existing directory the mount defers only removals and renames, because a new name may be a lock
-//! file that other clients know about. Once a whole directory has been removed, the same request
-//! also asks for the directories that [come next](super::walk).
-//!
-//! * Every other change by this mount waits until all earlier deferred operations are saved, and a
-//!   query waits for those that affect its result. The cache therefore remains only a cache:
-//!   anything that it evicts can be queried again.
-//! * No operation is deferred while a change to the same inode or directory is in flight, even if
-//!   that change's program was killed and the kernel has released its lock.
-//! * A deferred operation never replaces anything, and always names its inode. It can therefore be
-//!   replayed after a lost session without harming other clients.
+//! The directories that are delegated to this mount, and the deferred operations in them that the
+//! monitors have not seen yet. This is a pure state machine for the rules in [the parent](super).
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-use super::metadata_cache::footprint::{inodes_of, names_of};
+use crate::client::core::metadata_cache::footprint::{inodes_of, names_of};
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::Query;

@@ -1,4 +1,4 @@
-//! Applies deferred operations ([`steps`](crate::client::core::steps)) to the metadata cache, in
+//! Applies [deferred operations](crate::client::deferred_ops) to the metadata cache, in
 //! the same way that the monitors will apply them to their records.
 //!
 //! An inode that a deferred operation creates is cached before the client has a lease on it. The

@@ -1,4 +1,4 @@
-//! Prefetching for programs that scan many small files.
+//! Feeds the predictors for programs that scan many small files, and fetches what they predict.
 //!
 //! Only inodes under a lease are prefetched. A prefetch therefore never recalls a grant from a
 //! writing mount, unless the writing began while the request was in flight.
@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::Fs;
-use crate::client::core::misses::Misses;
-use crate::client::core::walk::Walk;
+use super::in_order::InOrder;
+use super::misses::Misses;
+use super::neighbours::{Neighbours, SMALL_FILE_MAX};
+use super::walk::Walk;
 use crate::client::files::Files;
-use crate::client::read::core::in_order::InOrder;
-use crate::client::read::core::neighbours::{Neighbours, SMALL_FILE_MAX};
+use crate::client::fs::Fs;
 use crate::client::session::Session;
 use crate::client::vital;
 use crate::types::limits::INODE_RANGE;
@@ -23,7 +23,7 @@ use crate::wire::queries::{Answer, DirEntry, Query};
 const HELD_AHEAD_MAX: usize = 32;
 
 #[derive(Default)]
-pub(super) struct Ahead {
+pub(crate) struct Ahead {
     names: Mutex<Misses>,
     /// Files that were created together have inode numbers from the same range.
     ranges: Mutex<Neighbours<u64, 64>>,
@@ -34,7 +34,7 @@ pub(super) struct Ahead {
 
 impl Fs {
     /// Records that a program has listed part of a directory.
-    pub(super) fn listed(&self, dir: Ino, after: u64, entries: &[DirEntry], end: bool) {
+    pub(crate) fn listed(&self, dir: Ino, after: u64, entries: &[DirEntry], end: bool) {
         let found = entries.iter().filter(|entry| entry.kind == FileKind::Directory);
         self.ahead.walk.lock().listed(dir, after, found.map(|entry| entry.ino));
         self.ahead.in_order.lock().listed(dir, after, entries, end);
@@ -42,7 +42,7 @@ impl Fs {
 
     /// Returns further directories to add to a delegation request. A separate request for each
     /// would wait for the monitors' disks every time.
-    pub(super) fn hold_ahead(&self, session: SessionId) -> Vec<Ino> {
+    pub(crate) fn hold_ahead(&self, session: SessionId) -> Vec<Ino> {
         let (mut walk, now) = (self.ahead.walk.lock(), self.session.monotonic());
         let mut steps = self.session.steps.lock();
         walk.take(HELD_AHEAD_MAX, |parent, dir| {
@@ -55,7 +55,7 @@ impl Fs {
 
     /// Called after a lookup missed the cache. Prefetches the directory's entries if that seems
     /// useful.
-    pub(super) async fn list_ahead(&self, dir: Ino) {
+    pub(crate) async fn list_ahead(&self, dir: Ino) {
         let now = self.session.monotonic();
         // Entries that other mounts are changing would only be recalled again.
         let is_kept = !dir.is_past() && !self.session.leases.cache.lock().is_contended(dir, now);
@@ -72,7 +72,7 @@ impl Fs {
 
     /// Called before a read. Fetches the maps of the file and its neighbours together, if the
     /// neighbours seem to be read too.
-    pub(super) async fn map_ahead(&self, ino: Ino) {
+    pub(crate) async fn map_ahead(&self, ino: Ino) {
         let first = ino.0 - ino.0 % INODE_RANGE;
         if !ino.is_past()
             && lacks_small_map(&self.session, &self.files, ino)
@@ -84,7 +84,7 @@ impl Fs {
 
     /// Called for a read at `offset`. Prefetches the next files in the listing in the background,
     /// if the program seems to read in that order.
-    pub(super) fn fetch_next_files(&self, ino: Ino, offset: u64) {
+    pub(crate) fn fetch_next_files(&self, ino: Ino, offset: u64) {
         let next = if offset == 0 { self.ahead.in_order.lock().read(ino) } else { Vec::new() };
         if next.is_empty() {
             return;

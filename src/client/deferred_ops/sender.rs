@@ -1,17 +1,16 @@
-//! Sends [deferred operations](super::core::steps) to the monitors, and returns directory
-//! delegations.
+//! Sends deferred operations to the monitors, and returns directory delegations.
 //!
-//! The same task runs the [replay](super::recovery), so no deferred operation is sent during a
+//! The same task runs the [replay](crate::client::recovery), so no deferred operation is sent during a
 //! replay.
 
 use std::sync::Arc;
 
-use super::core::contact::Contact;
-use super::core::steps::{IDLE, Unsaved};
-use super::files::Files;
-use super::recovery::Recovery;
-use super::session::Session;
-use super::vital;
+use super::delegations::{IDLE, Unsaved};
+use crate::client::core::contact::Contact;
+use crate::client::files::Files;
+use crate::client::recovery::Recovery;
+use crate::client::session::Session;
+use crate::client::vital;
 use crate::types::{Errno, Ino};
 use crate::wire::mutations::Op;
 use crate::wire::steps::Step;

@@ -1,4 +1,4 @@
-//! The shared queue of [deferred operations](super::core::steps) (`Step`s).
+//! The shared queue of deferred operations.
 //!
 //! It synchronizes the calls that add operations, the calls that wait for them to be saved, and the
 //! task that sends them.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
-use super::core::steps::{StepSeq, Steps};
+use super::delegations::{StepSeq, Steps};
 use crate::wire::steps::STEPS_MAX;
 
 /// How long deferred operations are batched when no caller is waiting for them.

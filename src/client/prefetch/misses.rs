@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::metadata_cache::INODES_MAX;
+use crate::client::core::metadata_cache::INODES_MAX;
 use crate::types::Ino;
 use crate::wire::queries::Query;
 

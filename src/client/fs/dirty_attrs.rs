@@ -1,0 +1,95 @@
+//! Attribute changes that this mount applies locally, under a file's grant or a directory's
+//! delegation.
+//!
+//! [`dirty_attrs`](crate::client::core::dirty_attrs) and
+//! [`deferred_ops`](crate::client::deferred_ops) explain why and when.
+
+use super::Fs;
+use crate::client::core::dirty_attrs::{SPECIAL_BITS, merged};
+use crate::client::core::grant::Grant;
+use crate::client::file::{File, FileState};
+use crate::types::{Attr, Errno, Ino};
+use crate::wire::mutations::{AttrChanges, HeldAttrs, Op};
+
+impl Fs {
+    /// Sets attributes locally if the monitors can be told later, and returns the updated
+    /// attributes.
+    pub(super) fn set_held(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
+        if !self.session.may_write_back() {
+            return None;
+        }
+        let Some(file) = self.files.find(ino) else {
+            return self.set_by_step(ino, changes).map(|(_, attr)| attr);
+        };
+        if !is_at_rest(&file.state.lock()) {
+            return self.set_with_commit(&file, changes);
+        }
+        // The kernel blocks writes to a file while its attributes are being set.
+        let (set, attr) = self.set_by_step(ino, changes)?;
+        file.state.lock().base.iter_mut().for_each(|base| set.apply_to(base));
+        Some(attr)
+    }
+
+    fn set_with_commit(&self, file: &File, changes: AttrChanges) -> Option<Attr> {
+        let mut state = file.state.lock();
+        let lease = self.session.lease()?;
+        let base = state.base.as_ref()?;
+        let is_due = state.may_use() && base.size == 0 && !state.is_clean() && is_quiet(&state);
+        // A pending access time would later overwrite the one that is set here.
+        let is_latest = changes.atime.is_none() || state.accessed.is_none();
+        if !(is_due && is_plain(base, changes) && is_latest) {
+            return None;
+        }
+        let newer = HeldAttrs { ino: file.ino, changes, ctime: self.session.now() };
+        let dirty = &mut state.grant.holding_mut()?.attrs;
+        *dirty = Some(Box::new(merged(dirty.as_deref(), newer)));
+        if changes.mtime.is_some() {
+            state.forget_write_times();
+        }
+        state.overlay(&lease)
+    }
+
+    /// Waits until the monitors have the attributes that were [set locally](Self::set_held), and no
+    /// copy of them is in flight that could overtake the caller's next change.
+    pub(super) async fn save_held(&self, file: &File) -> Result<(), Errno> {
+        if !file.state.lock().grant.has_dirty_attrs() {
+            return Ok(());
+        }
+        loop {
+            self.session.wait_for_lease().await;
+            let next = file.when(|state| {
+                let is_ready = state.grant.is_settled() && is_quiet(state);
+                is_ready.then(|| (state.session, state.dirty_attrs()))
+            });
+            let (session, Some(set)) = next.await else { return Ok(()) };
+            let _changing = file.change();
+            let saved = self.session.mutate(session, Op::SetHeld(vec![set])).await;
+            // If the session has ended, the attributes are replayed with the content.
+            if self.session.id() == session {
+                saved?;
+                file.state.lock().attrs_saved(&set);
+            }
+        }
+    }
+}
+
+/// Returns true if the inode has no extended attributes and no special mode bits are involved. An
+/// ACL depends on the mode, and other mounts read it without a recall from the holder.
+pub(crate) fn is_plain(attr: &Attr, changes: AttrChanges) -> bool {
+    attr.xattrs == 0 && (attr.mode | changes.mode.unwrap_or(0)) & SPECIAL_BITS == 0
+}
+
+/// Returns true if the file's state has nothing that the metadata cache lacks.
+fn is_at_rest(state: &FileState) -> bool {
+    (state.may_use() || matches!(state.grant, Grant::None))
+        && state.users == 0
+        && state.is_clean()
+        && is_quiet(state)
+        && !state.grant.has_dirty_attrs()
+        && state.mtime().or(state.accessed).is_none()
+}
+
+/// Returns true if no command about the file is in flight.
+pub(crate) fn is_quiet(state: &FileState) -> bool {
+    state.changing == 0 && !state.is_committing()
+}
