@@ -103,7 +103,7 @@ impl Fs {
         let synced = tokio::select! {
             synced = self.sync_all() => synced,
             () = self.is_stalled() => {
-                let unsaved = self.session.steps.lock().stop();
+                let unsaved = self.session.deferred.lock().stop();
                 for unsaved in unsaved.iter().filter(|unsaved| unsaved.step.parent().is_some()) {
                     log::error!("{} may be lost", recovery::described(&unsaved.step));
                 }
@@ -129,7 +129,7 @@ impl Fs {
     /// not wait for this one. File locks are kept.
     pub async fn suspend(&self) {
         let releasing = async {
-            let directories = self.session.steps.lock().take_idle(Duration::MAX);
+            let directories = self.session.deferred.lock().take_idle(Duration::MAX);
             let releases = directories.into_iter().map(|ino| Op::Release { ino }).collect();
             // If a release is refused, the delegation has already ended with its session.
             self.session.mutate_all(self.session.id(), releases).await;
@@ -336,7 +336,7 @@ async fn handle_notices(mut notices: mpsc::UnboundedReceiver<Notice>, parts: Arc
     while let Some(notice) = notices.recv().await {
         match notice {
             Notice::Recall(mut inos) => {
-                let directories = inos.extract_if(.., |ino| session.steps.lock().recall(*ino));
+                let directories = inos.extract_if(.., |ino| session.deferred.lock().recall(*ino));
                 sender::release(session, directories.collect());
                 if !inos.is_empty() {
                     grants.recall(inos.into_iter().map(|ino| (ino, files.find(ino))).collect());

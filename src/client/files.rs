@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use super::core::grant::Grant;
-use super::deferred_ops::delegations::Steps;
+use super::deferred_ops::delegations::DeferredOps;
 use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
 use super::prefetch::readahead::ReadAhead;
@@ -19,8 +19,8 @@ use super::session::Session;
 use super::snapshot_dir::SnapshotHold;
 use super::wait;
 use crate::types::{Errno, Ino, SessionId};
+use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::metadata::{Attach, MUTATIONS_MAX, PINS_MAX, Request};
-use crate::wire::steps::Step;
 
 /// A closed file without a grant is forgotten after this time, unless a lease keeps its map valid.
 /// Until then, its state lets the client recognize an outdated reply.
@@ -262,8 +262,8 @@ impl Files {
 
     /// Asks the monitors to keep the file that a deferred operation removes, if the kernel still
     /// uses it: through a bind mount, for example.
-    pub(crate) fn pin_if_used(&self, step: &mut Step) {
-        if let Step::Remove { entry, pin, .. } = step {
+    pub(crate) fn pin_if_used(&self, op: &mut DeferredOp) {
+        if let DeferredOp::Remove { entry, pin, .. } = op {
             *pin = self.pins_of(&[entry.ino]).pop().map(|(_, generation)| generation);
         }
     }
@@ -322,7 +322,7 @@ impl Files {
     ) {
         while let Some(pins) = wait::batch(&mut unpinned, UNPIN_BATCH_DELAY).await {
             // A pin in a deferred operation would never be dropped if it arrived after the unpin.
-            session.steps.save(Steps::last).await;
+            session.deferred.save(DeferredOps::last).await;
             for pins in pins.chunks(MUTATIONS_MAX) {
                 session.tell(&Request::Unpin { session: session.id(), pins: pins.to_vec() }).await;
             }

@@ -29,7 +29,7 @@
 //! not every lock.
 //!
 //! ```text
-//! Ahead::walk → StepList::steps → Leases::cache → Files::table → File::state
+//! Ahead::walk → DeferredQueue::ops → Leases::cache → Files::table → File::state
 //! Locks::table → FileLocks::own → Locks::history → Files::table
 //! FileLocks::own → Files::handles → File::state
 //! File::state → Grants::early
@@ -68,7 +68,10 @@ mod write;
 pub use self::core::metadata_cache::{FillToken, Invalidation, MetadataCache};
 pub use config::{Config, ConnectError, Remember};
 pub(crate) use config::{Snapdir, View};
-pub use deferred_ops::delegations::Steps;
+pub use deferred_ops::delegations::DeferredOps;
+/// The name under which this type was released.
+#[doc(hidden)]
+pub use deferred_ops::delegations::DeferredOps as Steps;
 pub use fs::Fs;
 pub use leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
 

@@ -170,7 +170,8 @@ fn enum_at<T: Decode<()>>(
     let mut dictation = ValueSource { asked, widths: Vec::new() };
     match dictation.read::<T>() {
         Err(NoValue::Variant { of, all }) if dictation.widths.len() == at + 1 => {
-            Some((of, all.end() + 1))
+            // The tables keep the name under which an enum was released.
+            Some((if of == "DeferredOp" { "Step" } else { of }, all.end() + 1))
         }
         _ => None,
     }

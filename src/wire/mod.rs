@@ -5,7 +5,7 @@
 //! payload for bulk data that bypasses the encoder. The first frame in each direction is a
 //! [`hello`]. The later messages depend on the two ends:
 //!
-//! * Clients and servers to monitors: [`metadata`]. Within it, [`mutations`], [`steps`] and
+//! * Clients and servers to monitors: [`metadata`]. Within it, [`mutations`], [`deferred_ops`] and
 //!   [`queries`] cover the namespace, [`leases`] the caching of replies, [`locks`] waiting for
 //!   locks, [`servers`] the servers' reports, [`backup`] metadata backups, [`compaction`] the
 //!   janitor, and [`trust`] joining and client permissions.
@@ -25,6 +25,7 @@ pub(crate) mod agent;
 pub(crate) mod backup;
 mod codec;
 pub(crate) mod compaction;
+pub mod deferred_ops;
 pub(crate) mod events;
 #[cfg(test)]
 pub(crate) mod formats;
@@ -42,7 +43,12 @@ pub mod queries;
 pub(crate) mod retention;
 pub mod servers;
 pub mod shards;
-pub mod steps;
 pub(crate) mod trust;
 
 pub use codec::{DecodeError, decode, encode, encode_behind, try_encode};
+
+/// The names under which [`deferred_ops`] was released.
+#[doc(hidden)]
+pub mod steps {
+    pub use super::deferred_ops::{DEFERRED_OPS_MAX as STEPS_MAX, DeferredOp as Step, Named};
+}

@@ -7,9 +7,9 @@
 use bincode::{Decode, Encode};
 
 use super::compaction::Relocate;
+use super::deferred_ops::DeferredOp;
 use super::locks::SetLock;
 use super::queries::SnapshotId;
-use super::steps::Step;
 use crate::types::{
     Attr, DataVersion, Epoch, Errno, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
     StripeRecord, Timestamp, VolumeId, limits, sealed,
@@ -144,12 +144,14 @@ pub enum Op {
     /// Attributes that the holder of these files has shown to its programs already; at most `STRIPE_PIECES_MAX`. A file that the
     /// caller does not hold is left out, as its pieces are by the commit that follows. Answered by [`Reply::Done`].
     SetHeld(Vec<HeldAttrs>),
-    /// Changes in directories that the caller holds, which it has shown to its programs already; at most `STEPS_MAX`. All are
-    /// done or none. The caller gets leases of what they make. Answered by [`Reply::Done`].
-    Steps(Vec<Step>),
-    /// A step that changes a name and was not done, where nothing is held any more. It keeps its time, and what it makes its number,
-    /// which may be one of an evicted session of the same client. Answered by [`Reply::Done`].
-    Redo(Step),
+    /// At most `DEFERRED_OPS_MAX` deferred operations, in directories that are delegated to the
+    /// caller. All are applied or none. The caller gets leases on the inodes that they create.
+    /// Answered by [`Reply::Done`].
+    Steps(Vec<DeferredOp>),
+    /// Replays a deferred operation on a name after its delegation has ended. It keeps its time and
+    /// its inode number, which an evicted session of the same client may have leased. Answered by
+    /// [`Reply::Done`].
+    Redo(DeferredOp),
     /// Hold a directory that is there already, to remove and rename in it. Answered by [`Reply::Held`]; by [`Errno::Busy`] if others
     /// use it. [`Self::Release`] must follow either way.
     Hold { dir: Ino },
@@ -169,13 +171,19 @@ impl Op {
         }
     }
 
-    /// The steps that it is made of.
-    pub fn steps(&self) -> &[Step] {
+    /// Returns the deferred operations that this operation carries.
+    pub fn deferred_ops(&self) -> &[DeferredOp] {
         match self {
-            Self::Steps(steps) => steps,
-            Self::Redo(step) => std::slice::from_ref(step),
+            Self::Steps(ops) => ops,
+            Self::Redo(op) => std::slice::from_ref(op),
             _ => &[],
         }
+    }
+
+    /// The name under which [`Self::deferred_ops`] was released.
+    #[doc(hidden)]
+    pub fn steps(&self) -> &[DeferredOp] {
+        self.deferred_ops()
     }
 
     /// Whether it gives something back that others may wait for. It needs nobody's permission.

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use okapifs::client::{FillToken, MetadataCache, Steps};
+use okapifs::client::{DeferredOps, FillToken, MetadataCache};
 use okapifs::monitor::leases::Leases;
 use okapifs::monitor::namespace::command::{Action, Command, Outcome, Removal};
 use okapifs::monitor::namespace::{apply, caps, query};
@@ -13,11 +13,11 @@ use okapifs::types::{
     Attr, ClusterId, Errno, FileKind, Incarnation, Ino, LeaseStamp, Program, SessionId, Slot,
     SlotSeq, Timestamp, Width,
 };
+use okapifs::wire::deferred_ops::{DeferredOp, Named};
 use okapifs::wire::leases::{Aftermath, Leased, left_by, names_told_by, told_of};
 use okapifs::wire::metadata::ClientInfo;
 use okapifs::wire::mutations::{Create, HeldAttrs, Mutation, Op, RenameMode, Reply};
 use okapifs::wire::queries::{Answer, Query};
-use okapifs::wire::steps::{Named, Step};
 
 /// Where the numbers of inodes begin that clients give to what they make.
 pub(crate) const FIRST: Ino = Ino(1 << 44);
@@ -92,7 +92,7 @@ struct Client {
     calls: Vec<Call>,
     seq: u64,
     counts: Counts,
-    steps: Steps,
+    steps: DeferredOps,
     /// The last step that is saved, and whether the next ones are on their way.
     saved: u64,
     is_sending: bool,
@@ -123,13 +123,13 @@ impl Client {
         let step = match op {
             Op::Create(create) if may_change(create.parent) => {
                 let time = self.cache.make(create, Timestamp::default(), NOW)?.crtime;
-                Step::Make { create: create.clone(), time }
+                DeferredOp::Make { create: create.clone(), time }
             }
             Op::SetAttr { ino, changes } if may_change(*ino) => {
                 let set =
                     HeldAttrs { ino: *ino, changes: *changes, ctime: self.cache.attr(*ino)?.ctime };
                 self.cache.set(&set);
-                Step::Set(set)
+                DeferredOp::Set(set)
             }
             Op::Unlink { parent, name } | Op::Rmdir { parent, name } => {
                 let entry = self.may_unname(*parent, name, matches!(op, Op::Rmdir { .. }))?;
@@ -338,7 +338,7 @@ impl World {
             calls: Vec::new(),
             seq: 0,
             counts: Counts::default(),
-            steps: Steps::default(),
+            steps: DeferredOps::default(),
             saved: 0,
             is_sending: false,
             behind: Vec::new(),
@@ -564,7 +564,7 @@ impl World {
                 return None;
             }
             Call::Sent { token, op } => {
-                for create in op.steps().iter().filter_map(Step::made) {
+                for create in op.deferred_ops().iter().filter_map(DeferredOp::made) {
                     self.leases.grant_to_maker(session, create.ino);
                 }
                 let changed = caps::changed_by_op(&self.store, &op).expect("read");

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::types::{FileKind, Ino};
-use crate::wire::steps::Step;
+use crate::wire::deferred_ops::DeferredOp;
 
 /// After a loss that no call has reported, removals fail for this long, counted from the first
 /// attempt. One failure would not be enough, because `rm -r` continues with the next file.
@@ -85,13 +85,13 @@ impl Losses {
     }
 
     /// A creation, rename or removal is lost.
-    pub(crate) fn note_step(&mut self, step: &Step) {
-        self.note_file(step.ino());
-        let Some(parent) = step.parent() else { return };
-        self.names.extend(step.new_name().map(|name| (parent, name.to_vec())));
+    pub(crate) fn note_op(&mut self, op: &DeferredOp) {
+        self.note_file(op.ino());
+        let Some(parent) = op.parent() else { return };
+        self.names.extend(op.new_name().map(|name| (parent, name.to_vec())));
         self.directories.insert(parent);
         self.has_directory_loss = true;
-        let directory = step.made().filter(|new| new.kind == FileKind::Directory);
+        let directory = op.made().filter(|new| new.kind == FileKind::Directory);
         self.directories.extend(directory.map(|new| new.ino));
     }
 
@@ -172,7 +172,7 @@ impl Losses {
 mod tests {
     use super::*;
     use crate::types::Timestamp;
-    use crate::wire::steps::Named;
+    use crate::wire::deferred_ops::Named;
 
     const DIR: Ino = Ino(5);
     const FILE: Ino = Ino(6);
@@ -181,7 +181,7 @@ mod tests {
         let entry = Named { parent: DIR, name: b"job".to_vec(), ino: FILE };
         let new_name = b"job.taken".to_vec();
         let mut losses = Losses::default();
-        losses.note_step(&Step::Rename { entry, new_name, time: Timestamp::default() });
+        losses.note_op(&DeferredOp::Rename { entry, new_name, time: Timestamp::default() });
         losses
     }
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 use super::dirty_attrs::{LostAttrs, merged};
 use crate::client::deferred_ops::delegations::Unsaved;
 use crate::types::{DataVersion, Ino, SessionId};
-use crate::wire::steps::Step;
+use crate::wire::deferred_ops::DeferredOp;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     /// A creation, rename or removal, and the session in which it was made.
-    Name(Step, SessionId),
+    Name(DeferredOp, SessionId),
     /// All attributes that deferred operations have set on one inode.
     Attrs(Box<LostAttrs>),
     /// All unsaved data of one file.
@@ -47,7 +47,7 @@ pub(crate) struct Plan {
     items: VecDeque<Item>,
     /// For each inode, the time of the last deferred operation that changes the inode or a name in
     /// it.
-    last_step: HashMap<Ino, Duration>,
+    last_op: HashMap<Ino, Duration>,
     /// Changes up to this time were made under a lock that another session may have taken.
     lock_taken_until: Option<Duration>,
     /// When the first lost name change was made.
@@ -55,23 +55,25 @@ pub(crate) struct Plan {
     /// When the first name change that the monitors refused was made.
     first_refused_name: Option<Duration>,
     lost_inodes: HashSet<Ino>,
-    are_steps_in_doubt: bool,
+    are_ops_in_doubt: bool,
 }
 
 impl Plan {
-    /// If `are_steps_in_doubt` is set, the monitors may already have applied the deferred
+    /// If `are_ops_in_doubt` is set, the monitors may already have applied the deferred
     /// operations, so none is repeated.
-    pub(crate) fn new(steps: &[Unsaved], are_steps_in_doubt: bool) -> Self {
-        let first_refused_name =
-            steps.first().filter(|_| are_steps_in_doubt).map(|first| first.taken);
-        let mut plan = Self { are_steps_in_doubt, first_refused_name, ..Self::default() };
+    pub(crate) fn new(ops: &[Unsaved], are_ops_in_doubt: bool) -> Self {
+        let first_refused_name = ops.first().filter(|_| are_ops_in_doubt).map(|first| first.taken);
+        let mut plan = Self { are_ops_in_doubt, first_refused_name, ..Self::default() };
         let mut attrs = BTreeMap::<Ino, (Duration, LostAttrs)>::new();
-        for Unsaved { step, before, session, taken, .. } in steps {
-            for ino in step.parent().into_iter().chain([step.ino()]) {
-                plan.last_step.insert(ino, *taken);
+        for Unsaved { step: op, before, session, taken, .. } in ops {
+            for ino in op.parent().into_iter().chain([op.ino()]) {
+                plan.last_op.insert(ino, *taken);
             }
-            if let Step::Set(set) = step {
-                let base = before.as_deref().expect("steps set attributes of known inodes").clone();
+            if let DeferredOp::Set(set) = op {
+                let base = before
+                    .as_deref()
+                    .expect("deferred operations set attributes of known inodes")
+                    .clone();
                 let (_, lost) =
                     attrs.entry(set.ino).or_insert((*taken, LostAttrs { set: *set, base }));
                 lost.set = merged(Some(&lost.set), *set);
@@ -79,13 +81,13 @@ impl Plan {
             }
             // Replaying this operation changes timestamps, which must not look like another mount's
             // work.
-            let time = step.time();
-            if let Some((_, lost)) = step.parent().and_then(|parent| attrs.get_mut(&parent)) {
+            let time = op.time();
+            if let Some((_, lost)) = op.parent().and_then(|parent| attrs.get_mut(&parent)) {
                 (lost.base.mtime, lost.base.ctime) = (time, time);
                 lost.set.changes.mtime = None;
             }
-            attrs.entry(step.ino()).and_modify(|(_, lost)| lost.base.ctime = time);
-            let change = Change::Name(step.clone(), *session);
+            attrs.entry(op.ino()).and_modify(|(_, lost)| lost.base.ctime = time);
+            let change = Change::Name(op.clone(), *session);
             plan.items.push_back(Item { change, made: *taken, due: *taken });
         }
         let attrs = attrs.into_iter();
@@ -103,7 +105,7 @@ impl Plan {
 
     fn add(&mut self, changes: impl Iterator<Item = (Ino, Duration, Change)>) {
         for (ino, made, change) in changes {
-            let due = self.last_step.get(&ino).map_or(made, |last| made.max(*last));
+            let due = self.last_op.get(&ino).map_or(made, |last| made.max(*last));
             self.items.push_back(Item { change, made, due });
         }
         self.items.make_contiguous().sort_by_key(|item| item.due);
@@ -132,7 +134,7 @@ impl Plan {
 
     /// Returns the reason to skip a change, if there is one.
     pub(crate) fn skips(&self, item: &Item) -> Option<Skip> {
-        if self.are_steps_in_doubt && item.data().is_none() {
+        if self.are_ops_in_doubt && item.data().is_none() {
             return Some(Skip::InDoubt);
         }
         if self.lock_taken_until.is_some_and(|until| item.made <= until) {
@@ -151,7 +153,7 @@ impl Plan {
     /// A change was skipped or refused, or its outcome is unknown.
     pub(crate) fn lost(&mut self, item: &Item) {
         let (ino, is_name) = match &item.change {
-            Change::Name(step, _) => (step.ino(), true),
+            Change::Name(op, _) => (op.ino(), true),
             Change::Attrs(lost) => (lost.set.ino, false),
             Change::Data(ino) => (*ino, false),
         };
@@ -169,7 +171,7 @@ impl Item {
     /// Returns true if the change removes a file that has been written to, which may be the
     /// original of a copy.
     pub(crate) fn removes_content(&self) -> bool {
-        matches!(self.change, Change::Name(Step::Remove { dv, .. }, _) if dv != DataVersion(0))
+        matches!(self.change, Change::Name(DeferredOp::Remove { dv, .. }, _) if dv != DataVersion(0))
     }
 
     fn data(&self) -> Option<Ino> {
@@ -184,7 +186,7 @@ impl Item {
 mod tests {
     use super::*;
     use crate::types::Timestamp;
-    use crate::wire::steps::Named;
+    use crate::wire::deferred_ops::Named;
 
     fn at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
@@ -194,9 +196,9 @@ mod tests {
         Named { parent: Ino::ROOT, name: b"x".to_vec(), ino: Ino(ino) }
     }
 
-    fn unsaved(step: Step, seconds: u64) -> Unsaved {
+    fn unsaved(op: DeferredOp, seconds: u64) -> Unsaved {
         let (session, shown_by) = (SessionId(1), [Ino::ROOT; 3]);
-        Unsaved { step, before: None, session, shown_by, taken: at(seconds) }
+        Unsaved { step: op, before: None, session, shown_by, taken: at(seconds) }
     }
 
     /// File 10 is written at 1 s, file 11 at 2 s and renamed at 3 s, file 12 is removed at 4 s,
@@ -205,11 +207,11 @@ mod tests {
         plan_with_doubt(false)
     }
 
-    fn plan_with_doubt(are_steps_in_doubt: bool) -> Plan {
+    fn plan_with_doubt(are_ops_in_doubt: bool) -> Plan {
         let time = Timestamp::default();
-        let rename = Step::Rename { entry: entry(11), new_name: b"y".to_vec(), time };
-        let remove = Step::Remove { entry: entry(12), dv: DataVersion(1), pin: None, time };
-        let mut plan = Plan::new(&[unsaved(rename, 3), unsaved(remove, 4)], are_steps_in_doubt);
+        let rename = DeferredOp::Rename { entry: entry(11), new_name: b"y".to_vec(), time };
+        let remove = DeferredOp::Remove { entry: entry(12), dv: DataVersion(1), pin: None, time };
+        let mut plan = Plan::new(&[unsaved(rename, 3), unsaved(remove, 4)], are_ops_in_doubt);
         plan.add_data([(Ino(13), at(5)), (Ino(11), at(2)), (Ino(10), at(1))]);
         plan
     }
@@ -219,7 +221,7 @@ mod tests {
         let mut applied = Vec::new();
         while let Some(item) = plan.next().first() {
             let name = match &item.change {
-                Change::Name(step, _) => format!("name {}", step.ino()),
+                Change::Name(op, _) => format!("name {}", op.ino()),
                 Change::Attrs(lost) => format!("attrs {}", lost.set.ino),
                 Change::Data(ino) => format!("data {ino}"),
             };

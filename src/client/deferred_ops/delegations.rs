@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crate::client::core::metadata_cache::footprint::{inodes_of, names_of};
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
+use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp};
 use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::Query;
-use crate::wire::steps::{STEPS_MAX, Step};
 
 /// After this long without a change, the next change is synchronous. A single lock file is
 /// therefore visible to all clients before its program continues.
@@ -32,11 +32,11 @@ const ENTRIES_PER_REMOVAL: u64 = 256;
 const RUN_AFTER_REFUSAL: i64 = -64;
 
 /// The sequence number of a mount's deferred operation, starting at 1.
-pub(crate) type StepSeq = u64;
+pub(crate) type DeferredSeq = u64;
 
-/// A mount's delegations and deferred operations. See the module documentation.
+/// A mount's delegations and deferred operations.
 #[derive(Debug, Default)]
-pub struct Steps {
+pub struct DeferredOps {
     held: HashMap<Ino, Held>,
     /// The parent of each non-directory that was created in a delegated directory and has had no
     /// other name.
@@ -51,7 +51,7 @@ pub struct Steps {
     /// delegated, none is requested in advance.
     is_run_of_tree: bool,
     unsaved: VecDeque<Unsaved>,
-    saved: StepSeq,
+    saved: DeferredSeq,
     last_change: Duration,
 }
 
@@ -93,8 +93,8 @@ enum Busy {
 #[derive(Clone, Debug)]
 pub struct Unsaved {
     /// The operation that is sent to the monitors.
-    pub step: Step,
-    /// For a [`Step::Set`], the inode's previous attributes.
+    pub step: DeferredOp,
+    /// For a [`DeferredOp::Set`], the inode's previous attributes.
     pub(crate) before: Option<Box<Attr>>,
     pub(crate) session: SessionId,
     /// A query about any of these inodes may reflect this operation.
@@ -102,22 +102,23 @@ pub struct Unsaved {
     pub(crate) taken: Duration,
 }
 
-impl Steps {
+impl DeferredOps {
     /// Returns true if a deferred operation may change this inode, or create a name in it.
     pub fn may_change(&self, ino: Ino, session: SessionId, now: Duration) -> bool {
         let dir = self.directory_of(ino);
         self.held.get(&dir).is_some_and(|held| held.reason == Reason::New)
-            && self.may_step(dir, ino, session, now)
+            && self.may_defer_in(dir, ino, session, now)
     }
 
     /// Returns true if a deferred operation may remove or rename the inode's only name, which is in
     /// `dir`.
     pub fn may_unname(&self, dir: Ino, attr: &Attr, session: SessionId, now: Duration) -> bool {
-        self.may_step(dir, attr.ino, session, now)
-            && (attr.kind != FileKind::Directory || self.may_step(attr.ino, attr.ino, session, now))
+        self.may_defer_in(dir, attr.ino, session, now)
+            && (attr.kind != FileKind::Directory
+                || self.may_defer_in(attr.ino, attr.ino, session, now))
     }
 
-    fn may_step(&self, dir: Ino, ino: Ino, session: SessionId, now: Duration) -> bool {
+    fn may_defer_in(&self, dir: Ino, ino: Ino, session: SessionId, now: Duration) -> bool {
         let Some(held) = self.held.get(&dir) else { return false };
         let in_the_way = [Busy::Inode(ino), Busy::Inode(dir), Busy::SubdirectoriesOf(held.parent)];
         self.holds(dir, session)
@@ -170,28 +171,34 @@ impl Steps {
     }
 
     /// Queues a deferred operation. The caller must have checked that it is allowed.
-    pub fn push(&mut self, step: Step, before: Option<Attr>, session: SessionId, now: Duration) {
-        let dir = step.parent().unwrap_or_else(|| self.directory_of(step.ino()));
-        self.note_change(step.left().is_some(), now);
+    pub fn push(
+        &mut self,
+        op: DeferredOp,
+        before: Option<Attr>,
+        session: SessionId,
+        now: Duration,
+    ) {
+        let dir = op.parent().unwrap_or_else(|| self.directory_of(op.ino()));
+        self.note_change(op.left().is_some(), now);
         let held = self.held.get_mut(&dir).expect("it was allowed");
         held.changed = now;
         if held.reason == Reason::Ahead {
             held.reason = Reason::Emptied;
         }
-        let shown_by = [step.ino(), dir, held.parent];
-        match &step {
-            Step::Make { create, .. } if create.holds_directory() => {
+        let shown_by = [op.ino(), dir, held.parent];
+        match &op {
+            DeferredOp::Make { create, .. } if create.holds_directory() => {
                 self.held.insert(create.ino, Held::made_in(dir, session, now));
             }
-            Step::Make { create, .. } => drop(self.made.insert(create.ino, dir)),
-            Step::Remove { entry, .. } => {
+            DeferredOp::Make { create, .. } => drop(self.made.insert(create.ino, dir)),
+            DeferredOp::Remove { entry, .. } => {
                 self.is_run_of_tree |= self.held.contains_key(&entry.ino);
                 self.leave(entry.ino);
             }
-            Step::Set(_) | Step::Rename { .. } => {}
+            DeferredOp::Set(_) | DeferredOp::Rename { .. } => {}
         }
         let before = before.map(Box::new);
-        self.unsaved.push_back(Unsaved { step, before, session, shown_by, taken: now });
+        self.unsaved.push_back(Unsaved { step: op, before, session, shown_by, taken: now });
     }
 
     fn note_change(&mut self, is_of_run: bool, now: Duration) {
@@ -210,7 +217,7 @@ impl Steps {
 
     /// Records that a change is being sent to the monitors. [`Self::end`] must follow. Returns the
     /// last deferred operation that must be saved before the change.
-    pub fn begin(&mut self, op: &Op, session: SessionId, now: Duration) -> StepSeq {
+    pub fn begin(&mut self, op: &Op, session: SessionId, now: Duration) -> DeferredSeq {
         self.busy.extend(busy_by(op));
         match op {
             Op::LeaseInodes | Op::LeaseStripes { .. } | Op::Hold { .. } => return 0,
@@ -290,26 +297,26 @@ impl Steps {
         idle
     }
 
-    pub(crate) fn last(&self) -> StepSeq {
+    pub(crate) fn last(&self) -> DeferredSeq {
         self.saved + self.unsaved.len() as u64
     }
 
     /// Returns the last deferred operation that is visible in the inode or in its listing.
-    pub(crate) fn last_of(&self, ino: Ino) -> StepSeq {
+    pub(crate) fn last_of(&self, ino: Ino) -> DeferredSeq {
         self.last_that(|unsaved| unsaved.shown_by.contains(&ino))
     }
 
-    fn last_that(&self, is_meant: impl FnMut(&Unsaved) -> bool) -> StepSeq {
+    fn last_that(&self, is_meant: impl FnMut(&Unsaved) -> bool) -> DeferredSeq {
         self.unsaved.iter().rposition(is_meant).map_or(0, |at| self.saved + at as u64 + 1)
     }
 
     /// Returns the last deferred operation that must be saved before `query` is sent.
-    pub fn last_before(&self, query: &Query) -> StepSeq {
+    pub fn last_before(&self, query: &Query) -> DeferredSeq {
         match query {
             // A program that empties a directory too large for the cache looks up every name.
             Query::Lookup { parent, name } => {
-                self.last_that(|Unsaved { step, shown_by, .. }| match step.left() {
-                    Some(entry) if entry.parent == *parent => step.names().any(|one| one == name),
+                self.last_that(|Unsaved { step: op, shown_by, .. }| match op.left() {
+                    Some(entry) if entry.parent == *parent => op.names().any(|one| one == name),
                     _ => shown_by.contains(parent),
                 })
             }
@@ -333,12 +340,12 @@ impl Steps {
     /// Returns as many of the oldest deferred operations as fit in one request.
     pub fn batch(&self) -> Vec<Unsaved> {
         let mut bytes = 0;
-        let fits = |Unsaved { step, .. }: &&Unsaved| {
-            bytes += step.names().map(<[u8]>::len).sum::<usize>();
-            bytes += step.made().map_or(0, |new| new.target.len());
+        let fits = |Unsaved { step: op, .. }: &&Unsaved| {
+            bytes += op.names().map(<[u8]>::len).sum::<usize>();
+            bytes += op.made().map_or(0, |new| new.target.len());
             bytes <= BATCH_BYTES_MAX
         };
-        self.unsaved.iter().take(STEPS_MAX).take_while(fits).cloned().collect()
+        self.unsaved.iter().take(DEFERRED_OPS_MAX).take_while(fits).cloned().collect()
     }
 
     /// Stops deferring operations under the current delegations. Returns all unsaved operations.
@@ -349,7 +356,7 @@ impl Steps {
 
     /// Drops the oldest `count` operations, which are saved or never will be. Returns the sequence
     /// number of the last one.
-    pub fn settle(&mut self, count: usize) -> StepSeq {
+    pub fn settle(&mut self, count: usize) -> DeferredSeq {
         self.unsaved.drain(..count);
         self.saved += count as u64;
         self.saved
@@ -376,8 +383,8 @@ mod tests {
     use super::*;
     use crate::client::core::metadata_cache::tests::attr;
     use crate::types::{DataVersion, Timestamp};
+    use crate::wire::deferred_ops::Named;
     use crate::wire::mutations::{Create, Rename, RenameMode};
-    use crate::wire::steps::Named;
 
     const US: SessionId = SessionId(5);
     const NOW: Duration = Duration::from_secs(60);
@@ -401,86 +408,86 @@ mod tests {
         }
     }
 
-    fn make(steps: &mut Steps, ino: Ino, now: Duration) {
+    fn make(ops: &mut DeferredOps, ino: Ino, now: Duration) {
         let create = new(DIR, ino, FileKind::Regular);
-        steps.push(Step::Make { create, time: Timestamp::default() }, None, US, now);
+        ops.push(DeferredOp::Make { create, time: Timestamp::default() }, None, US, now);
     }
 
     /// `DIR` is delegated, and `FILE` was created in it.
-    fn holding() -> Steps {
-        let mut steps = Steps::default();
+    fn holding() -> DeferredOps {
+        let mut ops = DeferredOps::default();
         let mkdir = Op::Create(new(Ino::ROOT, DIR, FileKind::Directory));
-        steps.begin(&mkdir, US, NOW);
-        steps.end(&mkdir, &Ok(Reply::HeldDirectory(attr(DIR, 1))), NOW);
-        make(&mut steps, FILE, NOW);
-        steps
+        ops.begin(&mkdir, US, NOW);
+        ops.end(&mkdir, &Ok(Reply::HeldDirectory(attr(DIR, 1))), NOW);
+        make(&mut ops, FILE, NOW);
+        ops
     }
 
-    fn allowed(steps: &Steps) -> [bool; 2] {
-        [DIR, FILE].map(|ino| steps.may_change(ino, US, NOW))
+    fn allowed(ops: &DeferredOps) -> [bool; 2] {
+        [DIR, FILE].map(|ino| ops.may_change(ino, US, NOW))
     }
 
     #[test]
-    fn no_step_follows_a_pause_a_recall_or_the_end_of_the_session() {
-        let mut steps = holding();
-        assert_eq!(allowed(&steps), [true, true]);
-        assert!(!steps.may_change(Ino::ROOT, US, NOW));
-        assert!(!steps.may_change(DIR, US, NOW + PAUSE));
-        assert!(!steps.may_change(DIR, SessionId(6), NOW));
-        assert!(steps.recall(DIR) && !steps.recall(FILE));
-        assert_eq!(allowed(&steps), [false, false]);
+    fn no_deferred_op_follows_a_pause_a_recall_or_the_end_of_the_session() {
+        let mut ops = holding();
+        assert_eq!(allowed(&ops), [true, true]);
+        assert!(!ops.may_change(Ino::ROOT, US, NOW));
+        assert!(!ops.may_change(DIR, US, NOW + PAUSE));
+        assert!(!ops.may_change(DIR, SessionId(6), NOW));
+        assert!(ops.recall(DIR) && !ops.recall(FILE));
+        assert_eq!(allowed(&ops), [false, false]);
     }
 
     #[test]
     fn a_recall_may_overtake_the_answer_to_mkdir() {
-        let mut steps = Steps::default();
+        let mut ops = DeferredOps::default();
         let mkdir = Op::Create(new(Ino::ROOT, DIR, FileKind::Directory));
-        steps.begin(&mkdir, US, NOW);
-        assert_eq!(steps.take_idle(NOW + IDLE), [], "its release would come before it");
-        assert!(steps.recall(DIR));
-        steps.end(&mkdir, &Ok(Reply::HeldDirectory(attr(DIR, 1))), NOW);
-        assert!(!steps.may_change(DIR, US, NOW));
+        ops.begin(&mkdir, US, NOW);
+        assert_eq!(ops.take_idle(NOW + IDLE), [], "its release would come before it");
+        assert!(ops.recall(DIR));
+        ops.end(&mkdir, &Ok(Reply::HeldDirectory(attr(DIR, 1))), NOW);
+        assert!(!ops.may_change(DIR, US, NOW));
     }
 
     #[test]
-    fn no_step_meets_a_change_that_is_on_its_way() {
-        let mut steps = holding();
+    fn no_deferred_op_meets_a_change_that_is_on_its_way() {
+        let mut ops = holding();
         let (name, new_name) = (b"x".to_vec(), b"y".to_vec());
         let rmdir = Op::Rmdir { parent: Ino::ROOT, name: name.clone() };
-        assert_eq!(steps.begin(&rmdir, US, NOW), 1);
-        assert_eq!(allowed(&steps), [false, false]);
-        steps.end(&rmdir, &Err(Errno::NotEmpty), NOW);
-        assert_eq!(allowed(&steps), [true, true]);
+        assert_eq!(ops.begin(&rmdir, US, NOW), 1);
+        assert_eq!(allowed(&ops), [false, false]);
+        ops.end(&rmdir, &Err(Errno::NotEmpty), NOW);
+        assert_eq!(allowed(&ops), [true, true]);
 
         let mode = RenameMode::Replace;
         let out = Op::Rename(Rename { parent: DIR, name, new_parent: Ino(2), new_name, mode });
-        steps.begin(&out, US, NOW);
-        assert_eq!(allowed(&steps), [false, false]);
-        steps.end(&out, &Ok(Reply::Renamed { moved: vec![attr(FILE, 1)], replaced: None }), NOW);
-        assert_eq!(allowed(&steps), [true, false], "others may know it there");
+        ops.begin(&out, US, NOW);
+        assert_eq!(allowed(&ops), [false, false]);
+        ops.end(&out, &Ok(Reply::Renamed { moved: vec![attr(FILE, 1)], replaced: None }), NOW);
+        assert_eq!(allowed(&ops), [true, false], "others may know it there");
     }
 
     #[test]
-    fn a_question_waits_for_the_steps_that_it_is_about() {
-        let mut steps = holding();
-        make(&mut steps, Ino(12), NOW);
+    fn a_question_waits_for_the_deferred_ops_that_it_is_about() {
+        let mut ops = holding();
+        make(&mut ops, Ino(12), NOW);
         let asked = [FILE, DIR, Ino::ROOT, Ino(99)];
-        assert_eq!(asked.map(|ino| steps.last_of(ino)), [1, 2, 2, 0]);
-        assert_eq!(steps.settle(1), 1);
-        assert_eq!(asked.map(|ino| steps.last_of(ino)), [0, 2, 2, 0]);
+        assert_eq!(asked.map(|ino| ops.last_of(ino)), [1, 2, 2, 0]);
+        assert_eq!(ops.settle(1), 1);
+        assert_eq!(asked.map(|ino| ops.last_of(ino)), [0, 2, 2, 0]);
     }
 
     /// Simulates this many synchronous removals in a row.
-    fn remove(steps: &mut Steps, count: i64) {
+    fn remove(ops: &mut DeferredOps, count: i64) {
         let op = Op::Unlink { parent: DIR, name: b"x".to_vec() };
         for _ in 0..count {
-            steps.begin(&op, US, NOW);
-            steps.end(&op, &Err(Errno::NotFound), NOW);
+            ops.begin(&op, US, NOW);
+            ops.end(&op, &Err(Errno::NotFound), NOW);
         }
     }
 
-    fn asks(steps: &mut Steps, size: u64) -> bool {
-        steps.asks_for(&Attr { size, ..attr(DIR, 1) }, US, NOW)
+    fn asks(ops: &mut DeferredOps, size: u64) -> bool {
+        ops.asks_for(&Attr { size, ..attr(DIR, 1) }, US, NOW)
     }
 
     const HOLD: Op = Op::Hold { dir: DIR };
@@ -488,77 +495,77 @@ mod tests {
 
     #[test]
     fn an_old_directory_is_held_after_a_run_of_removals_and_for_those_only() {
-        let (mut steps, file) =
-            (Steps::default(), Attr { kind: FileKind::Regular, ..attr(FILE, 1) });
-        remove(&mut steps, RUN_MIN - 1);
-        assert!(!asks(&mut steps, 9));
-        remove(&mut steps, 1);
-        assert!(!asks(&mut steps, ENTRIES_PER_REMOVAL) && asks(&mut steps, 9));
-        assert!(!asks(&mut steps, 9) && !steps.may_unname(DIR, &file, US, NOW));
-        steps.end(&HOLD, &HELD, NOW);
-        assert!(steps.may_unname(DIR, &file, US, NOW));
-        assert!(!steps.may_unname(DIR, &Attr { kind: FileKind::Directory, ..file }, US, NOW));
-        assert_eq!(allowed(&steps), [false, false]);
+        let (mut ops, file) =
+            (DeferredOps::default(), Attr { kind: FileKind::Regular, ..attr(FILE, 1) });
+        remove(&mut ops, RUN_MIN - 1);
+        assert!(!asks(&mut ops, 9));
+        remove(&mut ops, 1);
+        assert!(!asks(&mut ops, ENTRIES_PER_REMOVAL) && asks(&mut ops, 9));
+        assert!(!asks(&mut ops, 9) && !ops.may_unname(DIR, &file, US, NOW));
+        ops.end(&HOLD, &HELD, NOW);
+        assert!(ops.may_unname(DIR, &file, US, NOW));
+        assert!(!ops.may_unname(DIR, &Attr { kind: FileKind::Directory, ..file }, US, NOW));
+        assert_eq!(allowed(&ops), [false, false]);
 
         let entry = Named { parent: DIR, name: b"x".to_vec(), ino: FILE };
-        let step =
-            Step::Remove { entry, dv: DataVersion(0), pin: None, time: Timestamp::default() };
-        steps.push(step, None, US, NOW);
+        let op =
+            DeferredOp::Remove { entry, dv: DataVersion(0), pin: None, time: Timestamp::default() };
+        ops.push(op, None, US, NOW);
         let lookup = |(parent, name): (Ino, &str)| Query::Lookup { parent, name: name.into() };
         let asked = [(DIR, "x"), (DIR, "y"), (Ino::ROOT, "y")].map(lookup);
-        assert_eq!(asked.map(|query| steps.last_before(&query)), [1, 0, 1]);
+        assert_eq!(asked.map(|query| ops.last_before(&query)), [1, 0, 1]);
     }
 
     #[test]
     fn only_the_removal_of_a_tree_holds_directories_ahead() {
-        let (mut steps, empty, busy) = (Steps::default(), attr(Ino(20), 1), attr(Ino(21), 1));
-        remove(&mut steps, RUN_MIN);
-        assert!(asks(&mut steps, 9));
-        steps.end(&HOLD, &HELD, NOW);
-        assert!(!steps.is_in_removed_tree(DIR), "only files were removed");
-        assert!(!steps.asks_ahead(&Attr { size: ENTRIES_PER_REMOVAL, ..empty.clone() }, US, NOW));
-        assert!(steps.asks_ahead(&empty, US, NOW) && steps.asks_ahead(&busy, US, NOW));
-        steps.end(&Op::Hold { dir: empty.ino }, &Ok(Reply::Held { parent: DIR }), NOW);
-        steps.end(&Op::Hold { dir: busy.ino }, &Err(Errno::Busy), NOW);
-        assert!(!steps.holds(busy.ino, US) && steps.asks_for(&attr(Ino(22), 1), US, NOW));
+        let (mut ops, empty, busy) = (DeferredOps::default(), attr(Ino(20), 1), attr(Ino(21), 1));
+        remove(&mut ops, RUN_MIN);
+        assert!(asks(&mut ops, 9));
+        ops.end(&HOLD, &HELD, NOW);
+        assert!(!ops.is_in_removed_tree(DIR), "only files were removed");
+        assert!(!ops.asks_ahead(&Attr { size: ENTRIES_PER_REMOVAL, ..empty.clone() }, US, NOW));
+        assert!(ops.asks_ahead(&empty, US, NOW) && ops.asks_ahead(&busy, US, NOW));
+        ops.end(&Op::Hold { dir: empty.ino }, &Ok(Reply::Held { parent: DIR }), NOW);
+        ops.end(&Op::Hold { dir: busy.ino }, &Err(Errno::Busy), NOW);
+        assert!(!ops.holds(busy.ino, US) && ops.asks_for(&attr(Ino(22), 1), US, NOW));
 
         let entry = Named { parent: DIR, name: b"x".to_vec(), ino: empty.ino };
-        let step =
-            Step::Remove { entry, dv: DataVersion(0), pin: None, time: Timestamp::default() };
-        steps.push(step, None, US, NOW);
-        assert!(steps.is_in_removed_tree(DIR) && !steps.is_in_removed_tree(busy.ino));
-        steps.note_change(true, NOW + PAUSE);
-        assert!(!steps.is_in_removed_tree(DIR));
+        let op =
+            DeferredOp::Remove { entry, dv: DataVersion(0), pin: None, time: Timestamp::default() };
+        ops.push(op, None, US, NOW);
+        assert!(ops.is_in_removed_tree(DIR) && !ops.is_in_removed_tree(busy.ino));
+        ops.note_change(true, NOW + PAUSE);
+        assert!(!ops.is_in_removed_tree(DIR));
     }
 
     #[test]
     fn asking_for_a_directory_and_giving_it_back_do_not_cross() {
-        let mut steps = Steps::default();
-        remove(&mut steps, RUN_MIN);
-        assert!(asks(&mut steps, 9));
-        assert!(!steps.recall(DIR) && steps.take_idle(NOW + IDLE).is_empty());
-        steps.end(&HOLD, &HELD, NOW);
-        assert!(!steps.holds(DIR, US) && steps.recall(DIR) && !asks(&mut steps, 9));
-        steps.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
-        assert!(asks(&mut steps, 9));
+        let mut ops = DeferredOps::default();
+        remove(&mut ops, RUN_MIN);
+        assert!(asks(&mut ops, 9));
+        assert!(!ops.recall(DIR) && ops.take_idle(NOW + IDLE).is_empty());
+        ops.end(&HOLD, &HELD, NOW);
+        assert!(!ops.holds(DIR, US) && ops.recall(DIR) && !asks(&mut ops, 9));
+        ops.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
+        assert!(asks(&mut ops, 9));
 
-        steps.end(&HOLD, &Err(Errno::Busy), NOW);
-        assert!(!steps.holds(DIR, US) && steps.recall(DIR));
-        steps.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
-        remove(&mut steps, RUN_MIN);
-        assert!(!asks(&mut steps, 9), "others were there a moment ago");
+        ops.end(&HOLD, &Err(Errno::Busy), NOW);
+        assert!(!ops.holds(DIR, US) && ops.recall(DIR));
+        ops.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
+        remove(&mut ops, RUN_MIN);
+        assert!(!asks(&mut ops, 9), "others were there a moment ago");
     }
 
     #[test]
     fn little_stays_unsaved_and_not_for_long() {
-        let mut steps = holding();
-        make(&mut steps, Ino(12), NOW + AGE_MAX);
-        assert!(!steps.may_change(DIR, US, NOW + AGE_MAX));
-        let mut steps = holding();
-        (1..UNSAVED_MAX as u64).for_each(|number| make(&mut steps, Ino(100 + number), NOW));
-        assert_eq!(allowed(&steps), [false, false]);
-        steps.settle(steps.batch().len());
-        assert_eq!(allowed(&steps), [true, true]);
-        assert_eq!(steps.take_idle(NOW + IDLE), [DIR]);
+        let mut ops = holding();
+        make(&mut ops, Ino(12), NOW + AGE_MAX);
+        assert!(!ops.may_change(DIR, US, NOW + AGE_MAX));
+        let mut ops = holding();
+        (1..UNSAVED_MAX as u64).for_each(|number| make(&mut ops, Ino(100 + number), NOW));
+        assert_eq!(allowed(&ops), [false, false]);
+        ops.settle(ops.batch().len());
+        assert_eq!(allowed(&ops), [true, true]);
+        assert_eq!(ops.take_idle(NOW + IDLE), [DIR]);
     }
 }

@@ -1,31 +1,36 @@
 //! The filesystem operations that can be deferred. Each applies its change to the metadata cache
 //! and queues it, or returns `None` if the caller must ask the monitors.
 
-use super::delegations::Steps;
+use super::delegations::DeferredOps;
 use super::sender;
 use crate::client::core::metadata_cache::MetadataCache;
 use crate::client::file::FileState;
 use crate::client::fs::Fs;
 use crate::client::fs::dirty_attrs::{is_plain, is_quiet};
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
+use crate::wire::deferred_ops::{DeferredOp, Named};
 use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Op};
 use crate::wire::queries::Query;
-use crate::wire::steps::{Named, Step};
 
 impl Fs {
     /// Creates an inode locally, if its directory is delegated. Its number must be leased by
     /// `session`.
     pub(crate) fn make_held(&self, create: &Create, session: SessionId) -> Option<Attr> {
-        let (list, now) = (&self.session.steps, self.session.monotonic());
+        let (queue, now) = (&self.session.deferred, self.session.monotonic());
         let is_held = create.open || create.kind != FileKind::Directory;
-        if !is_held || !self.session.may_write_back() || self.session.id() != session {
+        if !is_held || !self.session.may_defer() || self.session.id() != session {
             return None;
         }
-        let mut steps =
-            Some(list.lock()).filter(|steps| steps.may_change(create.parent, session, now))?;
+        let mut ops =
+            Some(queue.lock()).filter(|ops| ops.may_change(create.parent, session, now))?;
         let attr = self.session.leases.cache.lock().make(create, self.session.now(), now)?;
-        steps.push(Step::Make { create: create.clone(), time: attr.crtime }, None, session, now);
-        list.grown(&steps);
+        ops.push(
+            DeferredOp::Make { create: create.clone(), time: attr.crtime },
+            None,
+            session,
+            now,
+        );
+        queue.grown(&ops);
         self.session.leases.forget_space();
         Some(attr)
     }
@@ -36,20 +41,20 @@ impl Fs {
     pub async fn remove_held(&self, parent: Ino, name: &[u8], is_directory: bool) -> Option<Ino> {
         let is_fit = |attr: &Attr| match attr.kind {
             FileKind::Directory => {
-                is_directory && self.session.steps.lock().holds(attr.ino, self.session.id())
+                is_directory && self.session.deferred.lock().holds(attr.ino, self.session.id())
             }
             _ => !is_directory && self.is_file_state(attr.ino, is_closed_and_saved),
         };
         let attr = self.hold_around(parent, name, is_fit).await?;
-        let (ino, mut steps) = (attr.ino, self.session.steps.lock());
-        let ctime = self.unname(&mut steps, (parent, name, ino), |cache, entry| {
+        let (ino, mut ops) = (attr.ino, self.session.deferred.lock());
+        let ctime = self.unname(&mut ops, (parent, name, ino), |cache, entry| {
             cache.remove(entry, self.session.now(), self.session.monotonic())
         })?;
         if attr.kind == FileKind::Regular {
             // This must happen before the deferred operation can be sent.
             self.refers(ino);
         }
-        drop(steps);
+        drop(ops);
         self.removed.remember(Attr { ctime, ..attr });
         self.session.leases.forget_space();
         Some(ino)
@@ -71,7 +76,7 @@ impl Fs {
         };
         let ino = self.hold_around(parent, name, is_fit).await?.ino;
         let time =
-            self.unname(&mut self.session.steps.lock(), (parent, name, ino), |cache, entry| {
+            self.unname(&mut self.session.deferred.lock(), (parent, name, ino), |cache, entry| {
                 cache.rename(entry, new_name, self.session.now(), self.session.monotonic())
             })?;
         if let Some(file) = self.files.find(ino) {
@@ -88,27 +93,27 @@ impl Fs {
         name: &[u8],
         is_fit: impl Fn(&Attr) -> bool,
     ) -> Option<Attr> {
-        let (list, session) = (&self.session.steps, self.session.id());
+        let (queue, session) = (&self.session.deferred, self.session.id());
         let fit = || {
-            let may = self.session.may_write_back() && !self.session.read_only();
+            let may = self.session.may_defer() && !self.session.read_only();
             let attr = self.session.leases.cache.lock().named_once(parent, name);
             attr.filter(|attr| {
                 may && is_fit(attr) && !self.session.losses().protects((parent, name))
             })
         };
         let (attr, dir) = (fit()?, self.session.cached_attr(parent)?);
-        if !list.lock().asks_for(&dir, session, self.session.monotonic()) {
-            return list.lock().holds(parent, session).then_some(attr);
+        if !queue.lock().asks_for(&dir, session, self.session.monotonic()) {
+            return queue.lock().holds(parent, session).then_some(attr);
         }
         let mut asked = self.hold_ahead(session);
         asked.push(parent);
         // The list of deferred operations records the replies.
         let holds = asked.iter().map(|&dir| Op::Hold { dir }).collect();
         drop(self.session.mutate_all(session, holds).await);
-        let mut steps = list.lock();
-        asked.retain(|dir| !steps.holds(*dir, session) && steps.recall(*dir));
+        let mut ops = queue.lock();
+        asked.retain(|dir| !ops.holds(*dir, session) && ops.recall(*dir));
         sender::release(&self.session, asked);
-        drop(steps);
+        drop(ops);
         fit()
     }
 
@@ -116,20 +121,20 @@ impl Fs {
     /// the operation's time.
     fn unname(
         &self,
-        steps: &mut Steps,
+        ops: &mut DeferredOps,
         (parent, name, ino): (Ino, &[u8], Ino),
-        take: impl FnOnce(&mut MetadataCache, Named) -> Option<Step>,
+        take: impl FnOnce(&mut MetadataCache, Named) -> Option<DeferredOp>,
     ) -> Option<Timestamp> {
         let (session, now) = (self.session.id(), self.session.monotonic());
         let mut cache = self.session.leases.cache.lock();
         let attr = cache.named_once(parent, name).filter(|attr| attr.ino == ino)?;
-        if !steps.may_unname(parent, &attr, session, now) {
+        if !ops.may_unname(parent, &attr, session, now) {
             return None;
         }
-        let step = take(&mut cache, Named { parent, name: name.to_vec(), ino })?;
-        let time = step.time();
-        steps.push(step, None, session, now);
-        self.session.steps.grown(steps);
+        let op = take(&mut cache, Named { parent, name: name.to_vec(), ino })?;
+        let time = op.time();
+        ops.push(op, None, session, now);
+        self.session.deferred.grown(ops);
         Some(time)
     }
 
@@ -140,16 +145,16 @@ impl Fs {
     }
 
     /// Sets attributes locally, if the inode is covered by a delegation.
-    pub(crate) fn set_by_step(&self, ino: Ino, changes: AttrChanges) -> Option<(HeldAttrs, Attr)> {
-        let (list, session, now) =
-            (&self.session.steps, self.session.id(), self.session.monotonic());
-        let mut steps = Some(list.lock()).filter(|steps| steps.may_change(ino, session, now))?;
+    pub(crate) fn set_deferred(&self, ino: Ino, changes: AttrChanges) -> Option<(HeldAttrs, Attr)> {
+        let (queue, session, now) =
+            (&self.session.deferred, self.session.id(), self.session.monotonic());
+        let mut ops = Some(queue.lock()).filter(|ops| ops.may_change(ino, session, now))?;
         let mut cache = self.session.leases.cache.lock();
         let before = cache.attr(ino).filter(|attr| is_plain(attr, changes))?.clone();
         let set = HeldAttrs { ino, changes, ctime: self.session.now().max(before.ctime.next()) };
         cache.set(&set);
-        steps.push(Step::Set(set), Some(before), session, now);
-        list.grown(&steps);
+        ops.push(DeferredOp::Set(set), Some(before), session, now);
+        queue.grown(&ops);
         Some((set, cache.attr(ino)?.clone()))
     }
 }

@@ -9,36 +9,36 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
-use super::delegations::{StepSeq, Steps};
-use crate::wire::steps::STEPS_MAX;
+use super::delegations::{DeferredOps, DeferredSeq};
+use crate::wire::deferred_ops::DEFERRED_OPS_MAX;
 
 /// How long deferred operations are batched when no caller is waiting for them.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
-pub(crate) struct StepList {
+pub(crate) struct DeferredQueue {
     /// Lock this before the metadata cache, and never while a file's state is locked.
-    steps: Mutex<Steps>,
-    saved: watch::Sender<StepSeq>,
+    ops: Mutex<DeferredOps>,
+    saved: watch::Sender<DeferredSeq>,
     /// The latest operation that a caller is waiting for.
     awaited: AtomicU64,
     kick: Notify,
 }
 
-impl StepList {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Steps> {
-        self.steps.lock()
+impl DeferredQueue {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, DeferredOps> {
+        self.ops.lock()
     }
 
     /// Wakes the sending task if necessary. Call this after pushing an operation.
-    pub(crate) fn grown(&self, steps: &Steps) {
-        if matches!(steps.unsaved(), 1 | STEPS_MAX) {
+    pub(crate) fn grown(&self, ops: &DeferredOps) {
+        if matches!(ops.unsaved(), 1 | DEFERRED_OPS_MAX) {
             self.kick.notify_one();
         }
     }
 
     /// Waits until all operations up to the one that `last` returns are saved or lost.
-    pub(crate) async fn save(&self, last: impl FnOnce(&Steps) -> StepSeq) {
+    pub(crate) async fn save(&self, last: impl FnOnce(&DeferredOps) -> DeferredSeq) {
         let last = last(&self.lock());
         if last > *self.saved.borrow() {
             self.awaited.fetch_max(last, Ordering::SeqCst);
@@ -55,7 +55,7 @@ impl StepList {
         }
         let is_awaited = || self.awaited.load(Ordering::SeqCst) > *self.saved.borrow();
         let urgent = async {
-            while !is_awaited() && self.lock().unsaved() < STEPS_MAX {
+            while !is_awaited() && self.lock().unsaved() < DEFERRED_OPS_MAX {
                 self.kick.notified().await;
             }
         };

@@ -12,34 +12,34 @@ use crate::client::recovery::Recovery;
 use crate::client::session::Session;
 use crate::client::vital;
 use crate::types::{Errno, Ino};
+use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
-use crate::wire::steps::Step;
 
 /// Sends deferred operations in order, one request at a time. Never returns.
 pub(crate) async fn run(recovery: Arc<Recovery>) {
     let Recovery { session, files, .. } = &*recovery;
-    let list = &session.steps;
+    let queue = &session.deferred;
     loop {
         let mut batch = tokio::select! {
             biased;
             _ = session.when(Contact::is_replaying) => Vec::new(),
-            () = list.due() => list.lock().batch(),
+            () = queue.due() => queue.lock().batch(),
         };
         let mut are_in_doubt = false;
         if let Some(made_in) = batch.first().map(|unsaved| unsaved.session) {
-            for Unsaved { step, .. } in &mut batch {
-                release_if_closed(files, step);
-                files.pin_if_used(step);
+            for Unsaved { step: op, .. } in &mut batch {
+                release_if_closed(files, op);
+                files.pin_if_used(op);
             }
             let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
             let (_, replies) = session.send(made_in, vec![op], Some(session.leases.ask())).await;
             let [Err(errno)] = replies[..] else {
-                list.settle(batch.len());
+                queue.settle(batch.len());
                 continue;
             };
             are_in_doubt = errno == Errno::Io;
         }
-        batch.extend(list.lock().stop().into_iter().skip(batch.len()));
+        batch.extend(queue.lock().stop().into_iter().skip(batch.len()));
         if !batch.is_empty() {
             log::warn!(
                 "{} metadata operations were refused, and are replayed one by one",
@@ -47,14 +47,14 @@ pub(crate) async fn run(recovery: Arc<Recovery>) {
             );
         }
         let replayed_in = recovery.replay(&batch, are_in_doubt).await;
-        list.settle(batch.len());
+        queue.settle(batch.len());
         recovery.finish(replayed_in).await;
     }
 }
 
 /// Creates a file without a grant or a pin if it is already closed and is empty.
-fn release_if_closed(files: &Files, step: &mut Step) {
-    let Step::Make { create, .. } = step else { return };
+fn release_if_closed(files: &Files, op: &mut DeferredOp) {
+    let DeferredOp::Make { create, .. } = op else { return };
     let Some(file) = files.find(create.ino) else { return };
     let mut state = file.state.lock();
     if !state.is_used() && state.may_release() && !state.grant.has_dirty_attrs() {
@@ -67,7 +67,7 @@ fn release_if_closed(files: &Files, step: &mut Step) {
 pub(crate) async fn release_idle(session: Arc<Session>) {
     loop {
         tokio::time::sleep(IDLE / 2).await;
-        let idle = session.steps.lock().take_idle(session.monotonic());
+        let idle = session.deferred.lock().take_idle(session.monotonic());
         release(&session, idle);
     }
 }

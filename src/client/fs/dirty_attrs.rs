@@ -15,17 +15,17 @@ impl Fs {
     /// Sets attributes locally if the monitors can be told later, and returns the updated
     /// attributes.
     pub(super) fn set_held(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
-        if !self.session.may_write_back() {
+        if !self.session.may_defer() {
             return None;
         }
         let Some(file) = self.files.find(ino) else {
-            return self.set_by_step(ino, changes).map(|(_, attr)| attr);
+            return self.set_deferred(ino, changes).map(|(_, attr)| attr);
         };
         if !is_at_rest(&file.state.lock()) {
             return self.set_with_commit(&file, changes);
         }
         // The kernel blocks writes to a file while its attributes are being set.
-        let (set, attr) = self.set_by_step(ino, changes)?;
+        let (set, attr) = self.set_deferred(ino, changes)?;
         file.state.lock().base.iter_mut().for_each(|base| set.apply_to(base));
         Some(attr)
     }

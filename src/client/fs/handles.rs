@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
 use crate::client::core::grant::Grant;
-use crate::client::deferred_ops::delegations::Steps;
+use crate::client::deferred_ops::delegations::DeferredOps;
 use crate::client::file::{File, FileState};
 use crate::client::files::{OpenFile, Reading};
 use crate::client::session::unpack;
@@ -98,7 +98,7 @@ impl Fs {
         // A file without a name can never be read again, so it need not be durable.
         if durable && !open.file.state.lock().gone {
             self.flusher.flush(&open.file).await;
-            self.save_steps_of(open.file.ino).await;
+            self.save_deferred_of(open.file.ino).await;
         } else if open.file.state.lock().take_rewritten() {
             // Many programs save a file by truncating and rewriting it. The old content is already
             // gone, so flush now to keep a crash from leaving the file empty.
@@ -148,7 +148,7 @@ impl Fs {
         let open = self.files.handle(handle)?;
         self.accesses.hurry();
         self.flusher.flush(&open.file).await;
-        self.save_steps_of(open.file.ino).await;
+        self.save_deferred_of(open.file.ino).await;
         let mut asked = self.save_held(&open.file).await;
         // The grant and the handle's locks may have ended without this mount knowing.
         self.session.when_recovered().await;
@@ -163,8 +163,8 @@ impl Fs {
     }
 
     /// Waits until the monitors have an inode and all deferred operations on it.
-    pub(super) async fn save_steps_of(&self, ino: Ino) {
-        self.session.steps.save(|steps| steps.last_of(ino)).await;
+    pub(super) async fn save_deferred_of(&self, ino: Ino) {
+        self.session.deferred.save(|deferred| deferred.last_of(ino)).await;
     }
 
     /// Closes a handle.
@@ -229,7 +229,7 @@ impl Fs {
         let before: Vec<u64> = files.iter().map(failures).collect();
         let losses = self.session.losses().count();
         self.flusher.flush_all(&files).await;
-        self.session.steps.save(Steps::last).await;
+        self.session.deferred.save(DeferredOps::last).await;
         self.session.when(|contact| contact.recovering_since().is_none()).await;
         let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
         if failed || self.session.losses().count() > losses { Err(Errno::Io) } else { Ok(()) }

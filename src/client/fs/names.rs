@@ -45,7 +45,7 @@ impl Fs {
         let new = &new;
         let attempt = |session| async move {
             let ino = self.session.next_inode().await;
-            let hold = new.kind == FileKind::Directory && self.session.may_write_back();
+            let hold = new.kind == FileKind::Directory && self.session.may_defer();
             self.new_inode(session, creation(caller, (parent, name), ino, new, hold)).await
         };
         let made = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;

@@ -41,7 +41,7 @@ impl Fs {
         let at = written.map_err(|errno| open.take_missed_loss().err().unwrap_or(errno))?;
         if sync || open.mode.sync {
             self.flusher.flush(file).await;
-            self.save_steps_of(file.ino).await;
+            self.save_deferred_of(file.ino).await;
             self.report_synced(handle, &open)?;
         }
         Ok(at)

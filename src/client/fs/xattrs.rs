@@ -109,7 +109,7 @@ impl Fs {
             b"dirty" => Ok(vec![if self.is_dirty(ino) { b'1' } else { b'0' }]),
             b"ino" => {
                 // Commands send this number to the monitors, which must know the inode by then.
-                self.save_steps_of(ino).await;
+                self.save_deferred_of(ino).await;
                 Ok(ino.to_string().into_bytes())
             }
             b"cluster" => Ok(self.session.cluster.to_string().into_bytes()),

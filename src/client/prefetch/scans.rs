@@ -44,12 +44,12 @@ impl Fs {
     /// would wait for the monitors' disks every time.
     pub(crate) fn hold_ahead(&self, session: SessionId) -> Vec<Ino> {
         let (mut walk, now) = (self.ahead.walk.lock(), self.session.monotonic());
-        let mut steps = self.session.steps.lock();
+        let mut deferred = self.session.deferred.lock();
         walk.take(HELD_AHEAD_MAX, |parent, dir| {
             // Only directories under a lease, because no other mount has those delegated.
-            steps.is_in_removed_tree(parent)
+            deferred.is_in_removed_tree(parent)
                 && (self.session.cached_attr(dir))
-                    .is_some_and(|dir| steps.asks_ahead(&dir, session, now))
+                    .is_some_and(|dir| deferred.asks_ahead(&dir, session, now))
         })
     }
 

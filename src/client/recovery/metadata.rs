@@ -9,35 +9,35 @@ use super::{Outcome, Recovery};
 use crate::client::core::dirty_attrs::LostAttrs;
 use crate::client::core::replay_plan::Skip;
 use crate::types::{Errno, FileKind, Ino, SessionId};
+use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{HeldAttrs, Op, Reply};
 use crate::wire::queries::{Answer, Query};
-use crate::wire::steps::Step;
 
 impl Recovery {
     pub(super) async fn replay_name(
         &self,
         session: SessionId,
-        step: &Step,
+        op: &DeferredOp,
         made_in: SessionId,
         skip: Option<Skip>,
     ) -> Outcome {
         if let Some(skip) = skip {
-            return self.lose_name(step, skip);
+            return self.lose_name(op, skip);
         }
-        let mut step = step.clone();
-        if let Step::Make { create, .. } = &mut step {
+        let mut op = op.clone();
+        if let DeferredOp::Make { create, .. } = &mut op {
             // A file from an earlier session gets its grant when its data is replayed.
             create.open &= made_in == session;
         }
-        self.files.pin_if_used(&mut step);
-        match self.send(session, Op::Redo(step.clone())).await {
+        self.files.pin_if_used(&mut op);
+        match self.send(session, Op::Redo(op.clone())).await {
             None => Outcome::Interrupted,
             Some(Ok(_)) => Outcome::Applied,
             Some(Err(Errno::Busy)) => {
-                self.lose_name(&step, "another machine has written to the file or has it open")
+                self.lose_name(&op, "another machine has written to the file or has it open")
             }
-            Some(Err(Errno::Io)) => self.lose_name(&step, Skip::InDoubt),
-            Some(Err(errno)) => self.lose_name(&step, errno),
+            Some(Err(Errno::Io)) => self.lose_name(&op, Skip::InDoubt),
+            Some(Err(errno)) => self.lose_name(&op, errno),
         }
     }
 
@@ -81,12 +81,12 @@ impl Recovery {
         replies.pop().filter(|reply| !self.session.was_not_applied(session, reply))
     }
 
-    fn lose_name(&self, step: &Step, why: impl Display) -> Outcome {
-        log::error!("{} is lost ({why}): check it, and do it again", described(step));
-        self.session.losses().note_step(step);
-        let is_file = step.made().is_none_or(|create| create.kind == FileKind::Regular);
-        if is_file && step.new_name().is_some() {
-            self.fail_file(step.ino());
+    fn lose_name(&self, op: &DeferredOp, why: impl Display) -> Outcome {
+        log::error!("{} is lost ({why}): check it, and do it again", described(op));
+        self.session.losses().note_op(op);
+        let is_file = op.made().is_none_or(|create| create.kind == FileKind::Regular);
+        if is_file && op.new_name().is_some() {
+            self.fail_file(op.ino());
         }
         Outcome::Lost
     }
@@ -113,13 +113,13 @@ pub(super) const OVERTAKEN: &str = "another machine has changed them meanwhile";
 
 /// Describes a deferred operation for the log. It names the inode, because parked data is stored
 /// under that number.
-pub(crate) fn described(step: &Step) -> String {
-    let (ino, text) = (step.ino(), String::from_utf8_lossy);
-    let (deed, name, parent) = match step {
-        Step::Set(_) => return format!("setting attributes of inode {ino}"),
-        Step::Make { create, .. } => ("making".to_owned(), &create.name, create.parent),
-        Step::Remove { entry, .. } => ("removing".to_owned(), &entry.name, entry.parent),
-        Step::Rename { entry, new_name, .. } => {
+pub(crate) fn described(op: &DeferredOp) -> String {
+    let (ino, text) = (op.ino(), String::from_utf8_lossy);
+    let (deed, name, parent) = match op {
+        DeferredOp::Set(_) => return format!("setting attributes of inode {ino}"),
+        DeferredOp::Make { create, .. } => ("making".to_owned(), &create.name, create.parent),
+        DeferredOp::Remove { entry, .. } => ("removing".to_owned(), &entry.name, entry.parent),
+        DeferredOp::Rename { entry, new_name, .. } => {
             (format!("giving the name {:?} to", text(new_name)), &entry.name, entry.parent)
         }
     };

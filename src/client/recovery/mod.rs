@@ -114,9 +114,9 @@ impl Recovery {
     /// Replays these deferred operations and all data that was set aside, and returns the session
     /// in which the replay finished. If `are_in_doubt`, the monitors may have applied the first
     /// operations already.
-    pub(crate) async fn replay(&self, steps: &[Unsaved], are_in_doubt: bool) -> SessionId {
-        let mut plan = Plan::new(steps, are_in_doubt);
-        if !steps.is_empty() {
+    pub(crate) async fn replay(&self, ops: &[Unsaved], are_in_doubt: bool) -> SessionId {
+        let mut plan = Plan::new(ops, are_in_doubt);
+        if !ops.is_empty() {
             self.clear_cache().await;
         }
         let session = loop {
@@ -135,7 +135,7 @@ impl Recovery {
                 break session;
             }
         };
-        if !steps.is_empty() {
+        if !ops.is_empty() {
             // A lookup by another path may have cached an inode halfway through the replay.
             self.clear_cache().await;
         }
@@ -186,7 +186,7 @@ impl Recovery {
 
     async fn replay_one(&self, session: SessionId, change: &Change, skip: Option<Skip>) -> Outcome {
         match change {
-            Change::Name(step, made_in) => self.replay_name(session, step, *made_in, skip).await,
+            Change::Name(op, made_in) => self.replay_name(session, op, *made_in, skip).await,
             Change::Attrs(lost) => self.replay_attrs(session, lost, skip).await,
             Change::Data(ino) => self.replay_data(session, *ino, skip).await,
         }

@@ -110,10 +110,11 @@ impl Session {
 
     async fn mutate_portion(&self, session: SessionId, ops: Vec<Op>) -> Replies {
         let (now, losses_before) = (self.monotonic(), self.losses().count());
-        let last = ops.iter().map(|op| self.steps.lock().begin(op, session, now)).fold(0, Ord::max);
+        let last =
+            ops.iter().map(|op| self.deferred.lock().begin(op, session, now)).fold(0, Ord::max);
         tokio::select! {
             biased;
-            () = self.steps.save(|_| last) => {}
+            () = self.deferred.save(|_| last) => {}
             _ = self.when(|contact| contact.session() != session) => {}
         }
         // The monitors can also refuse deferred operations without ending the session.
@@ -124,8 +125,8 @@ impl Session {
         } else {
             self.send(session, ops, Some(self.leases.ask())).await
         };
-        let (mut steps, now) = (self.steps.lock(), self.monotonic());
-        ops.iter().zip(&replies).for_each(|(op, reply)| steps.end(op, reply, now));
+        let (mut deferred, now) = (self.deferred.lock(), self.monotonic());
+        ops.iter().zip(&replies).for_each(|(op, reply)| deferred.end(op, reply, now));
         replies
     }
 

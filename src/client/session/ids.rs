@@ -99,7 +99,9 @@ impl Session {
             (pools.session, StripeId(pools.open_stripes.done_below(next)))
         };
         let ops = match kind {
-            Kind::Inodes if self.steps.lock().unsaved() > 0 => vec![Op::LeaseInodes; RANGES_AHEAD],
+            Kind::Inodes if self.deferred.lock().unsaved() > 0 => {
+                vec![Op::LeaseInodes; RANGES_AHEAD]
+            }
             Kind::Inodes => vec![Op::LeaseInodes],
             Kind::Stripes => vec![Op::LeaseStripes { done_below }],
         };

@@ -27,7 +27,7 @@ use super::core::credits::{Credits, Spent};
 use super::core::id_map::IdMap;
 use super::core::losses::Losses;
 use super::core::slots::Slots;
-use super::deferred_ops::queue::StepList;
+use super::deferred_ops::queue::DeferredQueue;
 use super::leases::Leases;
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
@@ -79,7 +79,7 @@ pub(crate) struct Session {
 
     // The stages that every request and its reply pass through.
     pub(crate) past: Past,
-    pub(crate) steps: StepList,
+    pub(crate) deferred: DeferredQueue,
     pub(crate) leases: Arc<Leases>,
     id_map: IdMap,
     keys: Mutex<keys::Keys>,
@@ -115,7 +115,7 @@ impl Session {
             credits: Mutex::default(),
             keys: Mutex::default(),
             past: Past::default(),
-            steps: StepList::default(),
+            deferred: DeferredQueue::default(),
             reopening: tokio::sync::Mutex::default(),
             is_read_only: AtomicBool::new(false),
             lost,
@@ -220,7 +220,7 @@ impl Session {
 
     /// Returns true if changes may be deferred. The monitors must accept them exactly as applied
     /// here, so no id mapping or subtree restriction may be in effect.
-    pub(crate) fn may_write_back(&self) -> bool {
+    pub(crate) fn may_defer(&self) -> bool {
         let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
         is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.is_working()
     }

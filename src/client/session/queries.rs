@@ -55,8 +55,10 @@ impl Session {
         // Begin the fill first. A deferred operation is then either saved before the query, or
         // prevents the reply from being cached.
         let asking = self.leases.ask();
-        self.steps
-            .save(|steps| queries.iter().map(|query| steps.last_before(query)).fold(0, Ord::max))
+        self.deferred
+            .save(|deferred| {
+                queries.iter().map(|query| deferred.last_before(query)).fold(0, Ord::max)
+            })
             .await;
         let mut answers = self.ask_all(queries, Some(asking)).await;
         for (answer, shown) in answers.iter_mut().zip(shown) {

@@ -14,9 +14,9 @@ use crate::crypto::random;
 use crate::crypto::volume::names::NameKey;
 use crate::types::limits::NAME_MAX;
 use crate::types::{Errno, Ino, Sealing, VolumeId, sealed};
+use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{Create, Op};
 use crate::wire::queries::{Answer, Query};
-use crate::wire::steps::Step;
 
 /// The volume and name key of each inode in a request, or `None` if its names are not encrypted.
 #[derive(Default)]
@@ -34,7 +34,7 @@ impl Session {
                 let inherited = keys.0[&create.parent].clone();
                 keys.0.insert(create.ino, inherited);
             }
-            for entry in op.steps().iter().filter_map(Step::left) {
+            for entry in op.deferred_ops().iter().filter_map(DeferredOp::left) {
                 self.find_name_key(&mut keys, entry.parent, None).await?;
             }
             for (dir, name) in names_of(op) {
@@ -114,7 +114,7 @@ impl Session {
 fn creations(op: &Op) -> Vec<&Create> {
     match op {
         Op::Create(create) => vec![create],
-        _ => op.steps().iter().filter_map(Step::made).collect(),
+        _ => op.deferred_ops().iter().filter_map(DeferredOp::made).collect(),
     }
 }
 
@@ -141,12 +141,12 @@ impl NameKeys {
         }
     }
 
-    fn seal_step(&self, step: &mut Step) {
-        match step {
-            Step::Make { create, .. } => self.seal_creation(create),
-            Step::Set(_) => {}
-            Step::Remove { entry, .. } => self.seal_name(entry.parent, &mut entry.name),
-            Step::Rename { entry, new_name, .. } => {
+    fn seal_deferred(&self, op: &mut DeferredOp) {
+        match op {
+            DeferredOp::Make { create, .. } => self.seal_creation(create),
+            DeferredOp::Set(_) => {}
+            DeferredOp::Remove { entry, .. } => self.seal_name(entry.parent, &mut entry.name),
+            DeferredOp::Rename { entry, new_name, .. } => {
                 self.seal_name(entry.parent, &mut entry.name);
                 self.seal_name(entry.parent, new_name);
             }
@@ -156,8 +156,8 @@ impl NameKeys {
     fn seal_op(&self, mut op: Op) -> Op {
         match &mut op {
             Op::Create(create) => self.seal_creation(create),
-            Op::Steps(steps) => steps.iter_mut().for_each(|step| self.seal_step(step)),
-            Op::Redo(step) => self.seal_step(step),
+            Op::Steps(deferred) => deferred.iter_mut().for_each(|op| self.seal_deferred(op)),
+            Op::Redo(op) => self.seal_deferred(op),
             Op::Link { parent, name, .. }
             | Op::Unlink { parent, name }
             | Op::Rmdir { parent, name } => self.seal_name(*parent, name),

@@ -8,9 +8,9 @@ use super::keys::{self, IdKind};
 use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Remembered, Txn, exists, get};
 use super::{
-    attrs, caps, commit, early_drops, encryption, events, history, holdings, incarnations, level,
-    locks, monitors, moves, orphans, protection, quota, receipts, relocate, rename, retention,
-    servers, sessions, steps, stripes, sweep, tree, trust, usage, volumes,
+    attrs, caps, commit, deferred_ops, early_drops, encryption, events, history, holdings,
+    incarnations, level, locks, monitors, moves, orphans, protection, quota, receipts, relocate,
+    rename, retention, servers, sessions, stripes, sweep, tree, trust, usage, volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{
@@ -301,9 +301,9 @@ fn operate(
     let keepers = tree::Keepers { pinned_by, author: session, may_free: true };
     let reply = match op {
         Op::Create(create) => tree::create(txn, at, session, create)?,
-        Op::Steps(list) => steps::apply(txn, at, session, list, removes)?,
-        Op::Redo(step) => steps::redo(txn, at, step, keepers)?,
-        Op::Hold { dir } => steps::hold(txn, at, session, *dir)?,
+        Op::Steps(list) => deferred_ops::apply(txn, at, session, list, removes)?,
+        Op::Redo(redone) => deferred_ops::redo(txn, at, redone, keepers)?,
+        Op::Hold { dir } => deferred_ops::hold(txn, at, session, *dir)?,
         Op::TmpFile(file) => tree::create_nameless(txn, at, session, file)?,
         Op::Link { ino, parent, name } => tree::link(txn, at, session, *ino, (*parent, name))?,
         Op::Unlink { parent, name } => tree::unlink(txn, at, *parent, name, keepers)?,

@@ -8,7 +8,7 @@
 //! touches, and recalls those that other sessions hold. `apply` checks again, because a grant may
 //! have been taken in the meantime, and then returns [`Outcome::Held`].
 //!
-//! A session can also hold a directory, as a delegation ([`steps`](super::steps)). The delegation
+//! A session can also hold a directory, as a delegation ([`deferred_ops`](super::deferred_ops)). The delegation
 //! covers the directory's entries, and every non-directory whose only name is in it. Access to such
 //! a file by inode number must recall the delegation too ([`guarded`]).
 //!
@@ -25,9 +25,9 @@ use super::records::Grant;
 use super::txn::{get, scan};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
+use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{Op, RenameMode};
 use crate::wire::queries::Query;
-use crate::wire::steps::Step;
 
 /// Returns the session that holds the exclusive grant of an inode.
 pub fn holder(read: &dyn Read, ino: Ino) -> Result<Option<SessionId>, StoreError> {
@@ -97,7 +97,7 @@ pub fn still_held(read: &dyn Read, grants: &[(Ino, OpSeq)]) -> Result<Vec<Ino>, 
 pub fn subjects(op: &Op) -> Vec<Ino> {
     match op {
         Op::Create(create) => vec![create.ino],
-        Op::Steps(_) | Op::Redo(_) => op.steps().iter().map(Step::ino).collect(),
+        Op::Steps(_) | Op::Redo(_) => op.deferred_ops().iter().map(DeferredOp::ino).collect(),
         Op::Hold { dir } => vec![*dir],
         Op::TmpFile(file) => vec![file.ino],
         Op::Link { ino, .. }
@@ -131,7 +131,8 @@ pub fn directories(op: &Op) -> Vec<Ino> {
     match op {
         Op::Create(create) => vec![create.parent],
         Op::Steps(_) | Op::Redo(_) => {
-            let mut parents: Vec<Ino> = op.steps().iter().filter_map(Step::parent).collect();
+            let mut parents: Vec<Ino> =
+                op.deferred_ops().iter().filter_map(DeferredOp::parent).collect();
             parents.dedup();
             parents
         }
@@ -172,7 +173,7 @@ pub fn guarded(read: &dyn Read, mut inos: Vec<Ino>) -> Result<Vec<Ino>, StoreErr
 fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     match op {
         Op::Create(create) => Ok(vec![create.parent]),
-        Op::Redo(step) => Ok(step.parent().into_iter().chain(left_by_steps(op)).collect()),
+        Op::Redo(redone) => Ok(redone.parent().into_iter().chain(left_by_deferred(op)).collect()),
         Op::Link { ino, parent, .. } => Ok(vec![*ino, *parent]),
         Op::SetAttr { ino, .. }
         | Op::SetXattr { ino, .. }
@@ -239,7 +240,7 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
 /// lease, however, and they report that when they return it.
 pub fn changed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     match op {
-        Op::Steps(_) => return Ok(left_by_steps(op).collect()),
+        Op::Steps(_) => return Ok(left_by_deferred(op).collect()),
         Op::Hold { dir } => return Ok(vec![*dir]),
         _ => {}
     }
@@ -253,8 +254,8 @@ pub fn changed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
 }
 
 /// Returns the inodes that lose a name through the deferred operations in `op`.
-fn left_by_steps(op: &Op) -> impl Iterator<Item = Ino> {
-    op.steps().iter().filter_map(Step::left).map(|entry| entry.ino)
+fn left_by_deferred(op: &Op) -> impl Iterator<Item = Ino> {
+    op.deferred_ops().iter().filter_map(DeferredOp::left).map(|entry| entry.ino)
 }
 
 /// Returns the inodes that the operation renames if it succeeds.
@@ -274,7 +275,7 @@ pub fn moved_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
 /// yet. Exclusive grants are known from the start.
 pub fn waits_for_grace(op: &Op) -> bool {
     match op {
-        Op::Steps(_) => left_by_steps(op).next().is_some(),
+        Op::Steps(_) => left_by_deferred(op).next().is_some(),
         Op::Create(_)
         | Op::Redo(_)
         | Op::Hold { .. }
@@ -308,7 +309,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
 /// Returns true if the operation removes or renames a directory entry.
 pub fn names_anything(op: &Op) -> bool {
     matches!(op, Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_))
-        || left_by_steps(op).next().is_some()
+        || left_by_deferred(op).next().is_some()
 }
 
 /// Returns the inodes that lose a name if the operation succeeds.
@@ -318,7 +319,7 @@ pub fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         Op::Rename(rename) if rename.mode == RenameMode::Replace => {
             (rename.new_parent, &rename.new_name)
         }
-        _ => return Ok(op.steps().iter().filter_map(Step::removed).collect()),
+        _ => return Ok(op.deferred_ops().iter().filter_map(DeferredOp::removed).collect()),
     };
     Ok(Vec::from_iter(inodes::entry(read, parent, name)?.map(|entry| entry.ino)))
 }

@@ -63,6 +63,7 @@ pub mod check;
 pub mod command;
 mod commit;
 mod content;
+mod deferred_ops;
 mod early_drops;
 mod encryption;
 mod events;
@@ -93,7 +94,6 @@ mod sessions;
 mod shelving;
 pub mod snapshot_view;
 mod snapshots;
-mod steps;
 mod stripes;
 mod sweep;
 #[cfg(test)]

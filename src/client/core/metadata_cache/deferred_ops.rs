@@ -10,8 +10,8 @@ use std::time::Duration;
 use super::MetadataCache;
 use super::inode::CachedInode;
 use crate::types::{Attr, FileKind, Ino, LeaseStamp, Timestamp, limits};
+use crate::wire::deferred_ops::{DeferredOp, Named};
 use crate::wire::mutations::{Create, HeldAttrs, Op, check_name};
-use crate::wire::steps::{Named, Step};
 
 impl MetadataCache {
     /// Creates an inode in the cache and returns its attributes, if the cache knows enough to
@@ -52,7 +52,7 @@ impl MetadataCache {
 
     /// Removes an inode that is [named once](Self::named_once), if the cache knows enough to
     /// predict that the monitors will remove it.
-    pub fn remove(&mut self, entry: Named, time: Timestamp, now: Duration) -> Option<Step> {
+    pub fn remove(&mut self, entry: Named, time: Timestamp, now: Duration) -> Option<DeferredOp> {
         let (mut parent, attr) = (self.attr(entry.parent)?.clone(), self.attr(entry.ino)?);
         let is_directory = attr.kind == FileKind::Directory;
         // A volume's snapshots may prevent its removal.
@@ -64,7 +64,7 @@ impl MetadataCache {
         parent.nlink -= u32::from(is_directory);
         self.change_names(parent, &[(&entry.name, None)], time, now);
         self.changed_here(entry.ino, CachedInode::attrs_changed);
-        Some(Step::Remove { entry, dv, pin: None, time })
+        Some(DeferredOp::Remove { entry, dv, pin: None, time })
     }
 
     /// Renames such an inode within its directory, if the cache knows enough to predict that the
@@ -75,7 +75,7 @@ impl MetadataCache {
         new_name: &[u8],
         time: Timestamp,
         now: Duration,
-    ) -> Option<Step> {
+    ) -> Option<DeferredOp> {
         let is_free = self.used(entry.parent)?.name(new_name) == Some(None);
         let is_name = new_name.len() <= limits::NAME_MAX && check_name(new_name).is_ok();
         let (parent, attr) = (self.attr(entry.parent)?.clone(), self.attr(entry.ino)?);
@@ -87,7 +87,7 @@ impl MetadataCache {
         self.changed_here(entry.ino, |inode| {
             inode.attr.iter_mut().for_each(|attr| attr.ctime = time);
         });
-        Some(Step::Rename { entry, new_name: new_name.to_vec(), time })
+        Some(DeferredOp::Rename { entry, new_name: new_name.to_vec(), time })
     }
 
     /// Updates names in a directory, and sets the directory's mtime and ctime to `time`.
@@ -115,9 +115,9 @@ impl MetadataCache {
     }
 
     /// If `op` saved deferred operations, records the leases on the inodes that they created.
-    pub(super) fn steps_saved(&mut self, op: &Op, stamp: LeaseStamp) {
-        let Op::Steps(steps) = op else { return };
-        for create in steps.iter().filter_map(Step::made) {
+    pub(super) fn deferred_saved(&mut self, op: &Op, stamp: LeaseStamp) {
+        let Op::Steps(deferred) = op else { return };
+        for create in deferred.iter().filter_map(DeferredOp::made) {
             self.with(create.ino, |inode| inode.heard = stamp);
         }
     }

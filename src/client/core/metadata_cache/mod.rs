@@ -235,7 +235,7 @@ impl MetadataCache {
             told.partition(|attr| !self.invalidations.is_invalidated(attr.ino, token));
         let stamp = after.leased.stamp;
         told.iter().for_each(|attr| self.entry(attr.ino).heard = stamp);
-        changes.clone().for_each(|(op, _)| self.steps_saved(op, stamp));
+        changes.clone().for_each(|(op, _)| self.deferred_saved(op, stamp));
         let unused_leases = invalidated.iter().filter(|attr| self.has_nothing_of(attr.ino));
         let unused_leases: Vec<_> = unused_leases.map(|attr| (attr.ino, stamp)).collect();
         let invalid = changes.filter_map(|(op, reply)| self.changed(op, reply, now)).collect();

@@ -8,7 +8,7 @@ use super::compaction::{extents_of, kept, look, relocate, relocation, tidy_up};
 use super::model::{Run, STEPS};
 use super::*;
 use crate::env::steady::Aging;
-use crate::wire::steps::{Named, Step};
+use crate::wire::deferred_ops::{DeferredOp, Named};
 
 /// What the blocks of stripes hold. Whoever relocates copies.
 #[derive(Default)]
@@ -585,8 +585,8 @@ fn what_steps_change_and_remove_at_once_is_shown_whole() {
     let (was, snapshot) = (world.tree(None, &contents), world.snapshot(Ino::ROOT, "s"));
     let (entry, time) =
         (|name: &str| Named { parent: Ino::ROOT, name: name.into(), ino }, world.now());
-    let rename = Step::Rename { entry: entry("old"), new_name: b"new".to_vec(), time };
-    let remove = Step::Remove { entry: entry("new"), dv: DataVersion(0), pin: None, time };
+    let rename = DeferredOp::Rename { entry: entry("old"), new_name: b"new".to_vec(), time };
+    let remove = DeferredOp::Remove { entry: entry("new"), dv: DataVersion(0), pin: None, time };
     world.op(0, Op::Hold { dir: Ino::ROOT }).unwrap();
     assert_eq!(world.op(0, Op::Steps(vec![rename, remove])), Ok(Reply::Done));
     world.sweep();

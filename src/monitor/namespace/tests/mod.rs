@@ -4,6 +4,7 @@
 mod attrs;
 mod compaction;
 mod content;
+mod deferred_ops;
 mod encryption;
 mod fences;
 mod formats;
@@ -19,7 +20,6 @@ mod receipts;
 mod released;
 mod retention;
 mod shadow;
-mod steps;
 mod tree;
 mod trust;
 mod volumes;

@@ -1,7 +1,7 @@
 //! Tests of delegations of existing directories.
 
 use super::*;
-use crate::wire::steps::{Named, Step};
+use crate::wire::deferred_ops::{DeferredOp, Named};
 
 const HOLD: Op = Op::Hold { dir: Ino::ROOT };
 const HELD: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
@@ -55,7 +55,7 @@ async fn steps_that_remove_wait_until_everybody_is_back_and_their_sender_is_not_
     one.reattach(&cluster, &monitor, Vec::new()).await;
     reader.reattach(&cluster, &monitor, Vec::new()).await;
     let entry = Named { parent: Ino::ROOT, name: b"file".to_vec(), ino: file };
-    let step = Step::Remove { entry, dv: DataVersion(0), pin: None, time: now() };
+    let step = DeferredOp::Remove { entry, dv: DataVersion(0), pin: None, time: now() };
     let steps = one.request(vec![Op::Steps(vec![step])]);
     let (saved, asked) = (one.begin(&steps), reader.begin(&reader.attr(Ino::ROOT)));
     assert_eq!(one.peer.recalled().await, [Ino::ROOT]);

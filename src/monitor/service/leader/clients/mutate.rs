@@ -24,11 +24,11 @@ use crate::monitor::namespace::{caps, query};
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, room};
 use crate::types::{Errno, FileKind, Ino, SessionId};
+use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::encode;
 use crate::wire::leases::left_by;
 use crate::wire::metadata::{Notice, Refusal, Response};
 use crate::wire::mutations::{Create, Mutation, Op, Reply};
-use crate::wire::steps::Step;
 
 /// Generation of the pin that comes with the creation of a file.
 const CREATION: u64 = 1;
@@ -81,7 +81,7 @@ impl Leadership {
         Ok(Response::mutated(replies, after, common))
     }
 
-    /// Keeps a session from counting as stuck. Its steps may wait for another that is silent, and all that it gives back waits behind
+    /// Keeps a session from counting as stuck. Its deferred operations may wait for another that is silent, and all that it gives back waits behind
     /// them.
     async fn excuse(&self, session: SessionId) -> Infallible {
         loop {
@@ -116,11 +116,13 @@ impl Leadership {
         // Before anybody can see the file, and remove it.
         let created = opened_by(&mutation.op);
         let pins = created.iter().map(|ino| (*ino, CREATION));
-        for (ino, generation) in pins.chain(mutation.op.steps().iter().filter_map(Step::pin)) {
+        for (ino, generation) in
+            pins.chain(mutation.op.deferred_ops().iter().filter_map(DeferredOp::pin))
+        {
             self.state.lock().pins.restore(session, ino, generation);
         }
-        if let Op::Steps(steps) = &mutation.op {
-            self.lease_to_maker(session, steps);
+        if let Op::Steps(deferred) = &mutation.op {
+            self.lease_to_maker(session, deferred);
         }
         let submitted = self.submit(action);
         let leader = Arc::clone(self);
@@ -141,11 +143,11 @@ impl Leadership {
         })
     }
 
-    fn lease_to_maker(&self, session: SessionId, steps: &[Step]) {
+    fn lease_to_maker(&self, session: SessionId, deferred: &[DeferredOp]) {
         let mut state = self.state.lock();
         // One that is not attached forgets all that it believes before it can give a directory back.
         if state.callers.contains_key(&session) {
-            let made = steps.iter().filter_map(Step::made);
+            let made = deferred.iter().filter_map(DeferredOp::made);
             made.for_each(|create| state.leases.grant_to_maker(session, create.ino));
         }
     }
@@ -183,7 +185,7 @@ impl Leadership {
     fn after(&self, session: SessionId, op: &Op, answer: &Result<Reply, Errno>) {
         let is_done = answer.is_ok();
         if matches!(answer, Ok(Reply::Removed(_) | Reply::Renamed { replaced: Some(_), .. }))
-            || is_done && op.steps().iter().any(|step| step.removed().is_some())
+            || is_done && op.deferred_ops().iter().any(|one| one.removed().is_some())
         {
             *self.removed_at.lock() = self.clock.monotonic();
             self.orphaned.notify_one();
@@ -228,6 +230,6 @@ fn opened_by(op: &Op) -> Vec<Ino> {
     match op {
         Op::Create(create) => Vec::from_iter(opened(create)),
         Op::TmpFile(file) => vec![file.ino],
-        _ => op.steps().iter().filter_map(Step::made).filter_map(opened).collect(),
+        _ => op.deferred_ops().iter().filter_map(DeferredOp::made).filter_map(opened).collect(),
     }
 }

@@ -12,9 +12,9 @@ use crate::monitor::namespace::snapshot_view::Past;
 use crate::monitor::namespace::{caps, query};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{ClientPolicy, Errno, Ino, LockMode, VolumeId};
+use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
-use crate::wire::steps::Step;
 
 /// What the sessions of a client are kept to.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -142,7 +142,7 @@ fn changes(op: &Op) -> bool {
 fn named_by_op(op: &Op) -> Vec<Ino> {
     let mut named = caps::directories(op);
     match op {
-        Op::Create(_) | Op::Redo(Step::Make { .. }) => {}
+        Op::Create(_) | Op::Redo(DeferredOp::Make { .. }) => {}
         Op::TmpFile(file) => named.push(file.parent),
         _ => named.extend(caps::subjects(op)),
     }

@@ -9,30 +9,31 @@ use bincode::{Decode, Encode};
 use super::mutations::{Create, HeldAttrs};
 use crate::types::{DataVersion, Ino, Timestamp};
 
-/// Most [`Step`]s in one operation.
-pub const STEPS_MAX: usize = 256;
+/// The maximum number of [`DeferredOp`]s in one request.
+pub const DEFERRED_OPS_MAX: usize = 256;
 
-/// See the module.
+/// A change in a delegated directory.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub enum Step {
-    /// A new inode in a held directory.
+pub enum DeferredOp {
+    /// Creates an inode.
     Make { create: Create, time: Timestamp },
-    /// Attributes of a held directory, or of something else that was made in one.
+    /// Sets attributes of a delegated directory, or of an inode that was created in one.
     Set(HeldAttrs),
-    /// The only name of something goes. If that is a directory, it is held, too, and empty.
+    /// Removes an inode's only name. A directory must be delegated too, and empty.
     Remove {
         entry: Named,
-        /// Of the content that its program wanted to be rid of.
+        /// The version of the content that the program meant to remove.
         dv: DataVersion,
-        /// If it is still in use on the holder's machine: a generation as in [`Query::Open`](super::queries::Query::Open).
+        /// The generation of a pin, as in [`Query::Open`](super::queries::Query::Open), if the file
+        /// is still in use on the holder's machine.
         pin: Option<u64>,
         time: Timestamp,
     },
-    /// Something that is no directory gets another name for its only one: a free one in the same directory.
+    /// Replaces the only name of a non-directory with a free name in the same directory.
     Rename { entry: Named, new_name: Vec<u8>, time: Timestamp },
 }
 
-/// A name in a directory, and what it leads to.
+/// A name in a directory, and the inode that it refers to.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Named {
     pub parent: Ino,
@@ -40,8 +41,8 @@ pub struct Named {
     pub ino: Ino,
 }
 
-impl Step {
-    /// What it makes, changes or removes.
+impl DeferredOp {
+    /// Returns the inode that it creates, changes or removes.
     pub fn ino(&self) -> Ino {
         match self {
             Self::Make { create, .. } => create.ino,
@@ -50,7 +51,7 @@ impl Step {
         }
     }
 
-    /// The directory in which it changes names.
+    /// Returns the directory in which it changes names.
     pub fn parent(&self) -> Option<Ino> {
         self.made().map(|create| create.parent).or(self.left().map(|entry| entry.parent))
     }
@@ -71,7 +72,7 @@ impl Step {
         }
     }
 
-    /// The name that it takes away.
+    /// Returns the name that it removes.
     pub fn left(&self) -> Option<&Named> {
         match self {
             Self::Remove { entry, .. } | Self::Rename { entry, .. } => Some(entry),
@@ -79,7 +80,7 @@ impl Step {
         }
     }
 
-    /// The name that it gives.
+    /// Returns the name that it adds.
     pub(crate) fn new_name(&self) -> Option<&[u8]> {
         match self {
             Self::Make { create, .. } => Some(&create.name),
@@ -88,12 +89,12 @@ impl Step {
         }
     }
 
-    /// The names that it takes away and gives.
+    /// Returns the names that it removes and adds.
     pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.left().map(|entry| &entry.name[..]).into_iter().chain(self.new_name())
     }
 
-    /// What it removes although its holder uses that, and the generation of the pin.
+    /// Returns the removed inode and the generation of its pin, if the holder still uses it.
     pub(crate) fn pin(&self) -> Option<(Ino, u64)> {
         let Self::Remove { entry, pin, .. } = self else { return None };
         pin.map(|generation| (entry.ino, generation))

@@ -1,4 +1,4 @@
-//! Applies deferred operations (`Step`): changes that the holder of a directory's delegation has
+//! Applies deferred operations (`DeferredOp`): changes that the holder of a directory's delegation has
 //! already acknowledged to programs, and sends later.
 //!
 //! While a directory is delegated, no other client knows anything about its contents. So nothing
@@ -18,15 +18,15 @@ use super::tree::Keepers;
 use super::txn::{Txn, get};
 use super::{attrs, caps, history, level, quota, rename, sessions, tree};
 use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
+use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
 use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
-use crate::wire::steps::{Named, STEPS_MAX, Step};
 
 /// Once deferred operations have changed this many records, the files that they remove are left for
 /// later commands to free, because one file may take half of a command.
 const FREED_UP_TO: usize = limits::COMMAND_RECORDS_MAX / 4;
 
 /// From this level on, a replay fails if its effect is there already: the client never repeats a
-/// step that may have been applied, so that effect is another machine's work.
+/// deferred operation that may have been applied, so that effect is another machine's work.
 const STRICT_REDO_LEVEL: u32 = 4;
 
 /// Delegates a directory to a session, unless another session holds it. Volumes with an inode quota
@@ -47,41 +47,43 @@ pub(super) fn apply(
     txn: &mut Txn<'_>,
     at: At,
     session: SessionId,
-    steps: &[Step],
+    ops: &[DeferredOp],
     removes: &[Removal],
 ) -> Result<Reply, Fail> {
-    if steps.len() > STEPS_MAX {
+    if ops.len() > DEFERRED_OPS_MAX {
         return Err(Errno::Invalid.into());
     }
     // Preserve the inodes for snapshots first, because one operation may change an inode before
     // another removes it.
     history::keep_inodes(txn, at, removes.iter().map(|removal| removal.ino))?;
     let mut removes = removes.iter();
-    for step in steps {
-        let at = At { time: step.time(), ..at };
-        if let Some(parent) = step.parent() {
+    for op in ops {
+        let at = At { time: op.time(), ..at };
+        if let Some(parent) = op.parent() {
             must_hold(txn, session, parent)?;
         }
-        match step {
-            Step::Make { create, time } => {
+        match op {
+            DeferredOp::Make { create, time } => {
                 let parent = tree::directory_for(txn, create)?;
                 sessions::use_inode_number(txn, at, session, create.ino)?;
                 tree::make(txn, at, &parent, create, *time)?;
                 tree::hold(txn, at, session, create);
             }
-            Step::Set(set) => {
+            DeferredOp::Set(set) => {
                 let inode = live(txn, set.ino)?;
                 must_hold(txn, session, if inode.is_directory() { set.ino } else { inode.parent })?;
                 attrs::take_over(txn, at, set)?;
             }
-            Step::Remove { entry: name, pin, .. } => {
+            DeferredOp::Remove { entry: name, pin, .. } => {
                 let pinned_by = removes.next().map_or(&[][..], |removal| &removal.pinned_by);
                 let may_free = txn.touched() < FREED_UP_TO;
                 let keepers = Keepers { pinned_by, author: session, may_free };
                 let entry = removable(txn, name)?;
                 remove(txn, at, (name, &entry), *pin, keepers)?;
             }
-            Step::Rename { entry, new_name, .. } => give_name(txn, at, session, entry, new_name)?,
+            DeferredOp::Rename { entry, new_name, .. } => {
+                give_name(txn, at, session, entry, new_name)?
+            }
         }
     }
     Ok(Reply::Done)
@@ -137,21 +139,21 @@ fn give_name(
 pub(super) fn redo(
     txn: &mut Txn<'_>,
     at: At,
-    step: &Step,
+    op: &DeferredOp,
     keepers: Keepers<'_>,
 ) -> Result<Reply, Fail> {
     // Another client may have changed the inode since, and its time must not go backwards.
     let time_of = |txn: &Txn<'_>, ino| -> Result<Timestamp, Fail> {
-        let is_latest = get(txn, &keys::inode(ino))?.is_none_or(|inode| inode.ctime < step.time());
-        Ok(if is_latest { step.time() } else { at.time })
+        let is_latest = get(txn, &keys::inode(ino))?.is_none_or(|inode| inode.ctime < op.time());
+        Ok(if is_latest { op.time() } else { at.time })
     };
-    let parent = step.parent().ok_or(Errno::Invalid)?;
-    let (ctime, at) = (time_of(txn, step.ino())?, At { time: time_of(txn, parent)?, ..at });
+    let parent = op.parent().ok_or(Errno::Invalid)?;
+    let (ctime, at) = (time_of(txn, op.ino())?, At { time: time_of(txn, parent)?, ..at });
     let is_strict = level::level(txn)? >= STRICT_REDO_LEVEL;
-    match step {
-        Step::Make { create, time } => remake(txn, at, keepers.author, (create, *time))?,
-        Step::Set(_) => unreachable!("it has no parent"),
-        Step::Remove { entry: name, dv, pin, .. } => {
+    match op {
+        DeferredOp::Make { create, time } => remake(txn, at, keepers.author, (create, *time))?,
+        DeferredOp::Set(_) => unreachable!("it has no parent"),
+        DeferredOp::Remove { entry: name, dv, pin, .. } => {
             let inode = get(txn, &keys::inode(name.ino))?;
             match inode.filter(|inode| inode.nlink > 0) {
                 Some(inode) if inode.dv != *dv || keepers.are_others() => {
@@ -166,7 +168,7 @@ pub(super) fn redo(
                 None => {}
             }
         }
-        Step::Rename { entry, new_name, .. } => {
+        DeferredOp::Rename { entry, new_name, .. } => {
             let renamed = Named { name: new_name.clone(), ..entry.clone() };
             if is_strict || found(txn, &renamed)?.is_none() {
                 give_name(txn, at, keepers.author, entry, new_name)?;

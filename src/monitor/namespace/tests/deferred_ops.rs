@@ -1,7 +1,7 @@
 //! Tests of directory delegations and deferred operations.
 
 use super::*;
-use crate::wire::steps::{Named, STEPS_MAX, Step};
+use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
 
 const TIME: Timestamp = Timestamp { seconds: 5_000, nanos: 7 };
 
@@ -22,7 +22,9 @@ fn holding() -> (World, Ino) {
 }
 
 fn making(all: &[&Create]) -> Op {
-    Op::Steps(all.iter().map(|new| Step::Make { create: (*new).clone(), time: TIME }).collect())
+    Op::Steps(
+        all.iter().map(|new| DeferredOp::Make { create: (*new).clone(), time: TIME }).collect(),
+    )
 }
 
 #[test]
@@ -65,7 +67,7 @@ fn numbers_of_an_evicted_session_stay_as_long_as_its_replies() {
     let (mut world, dir) = holding();
     let [early, late] = ["early", "late"].map(|name| {
         let create = world.new_inode(dir, name, FileKind::Regular);
-        Op::Redo(Step::Make { create, time: TIME })
+        Op::Redo(DeferredOp::Make { create, time: TIME })
     });
     let session = world.session(0);
     assert_eq!(world.act(Action::CloseSession { session, evicted: true }), Outcome::Done);
@@ -104,12 +106,12 @@ fn holding_old(names: &[&str]) -> (World, Vec<Named>) {
     (world, entries)
 }
 
-fn removing(world: &World, entry: &Named, pin: Option<u64>) -> Step {
-    Step::Remove { entry: entry.clone(), dv: world.stat(entry.ino).dv, pin, time: TIME }
+fn removing(world: &World, entry: &Named, pin: Option<u64>) -> DeferredOp {
+    DeferredOp::Remove { entry: entry.clone(), dv: world.stat(entry.ino).dv, pin, time: TIME }
 }
 
-fn renaming(entry: &Named, new_name: &str) -> Step {
-    Step::Rename { entry: entry.clone(), new_name: new_name.into(), time: TIME }
+fn renaming(entry: &Named, new_name: &str) -> DeferredOp {
+    DeferredOp::Rename { entry: entry.clone(), new_name: new_name.into(), time: TIME }
 }
 
 #[test]
@@ -136,8 +138,8 @@ fn what_steps_remove_stays_for_who_has_it_open() {
     assert_eq!(world.op(1, theirs.clone()), Err(Errno::Stale));
     let other = world.session(1);
     assert_eq!(world.propose(0, theirs, &[other]), Outcome::Mutated(Ok(Reply::Done)));
-    let steps = vec![removing(&world, b, Some(2)), removing(&world, c, None), renaming(d, "a")];
-    assert_eq!(world.op(0, Op::Steps(steps)), Ok(Reply::Done));
+    let ops = vec![removing(&world, b, Some(2)), removing(&world, c, None), renaming(d, "a")];
+    assert_eq!(world.op(0, Op::Steps(ops)), Ok(Reply::Done));
     let links = |file: &Named| {
         world.ask(&Query::Attr { ino: file.ino }).map(|_| world.stat(file.ino).nlink)
     };
@@ -148,15 +150,15 @@ fn what_steps_remove_stays_for_who_has_it_open() {
 
 #[test]
 fn steps_that_free_much_leave_it_to_later_commands() {
-    let names: Vec<String> = (0..STEPS_MAX).map(|number| number.to_string()).collect();
+    let names: Vec<String> = (0..DEFERRED_OPS_MAX).map(|number| number.to_string()).collect();
     let (mut world, files) = holding_old(&Vec::from_iter(names.iter().map(String::as_str)));
     for file in &files {
         world.op(0, Op::Acquire { ino: file.ino }).unwrap();
         (0..6).for_each(|block| drop(world.write(0, &[piece(file.ino, block * BLOCK, BLOCK, 0)])));
     }
-    let steps = files.iter().map(|file| removing(&world, file, None)).collect();
+    let ops = files.iter().map(|file| removing(&world, file, None)).collect();
     // No command of this world may be too large.
-    assert_eq!(world.op(0, Op::Steps(steps)), Ok(Reply::Done));
+    assert_eq!(world.op(0, Op::Steps(ops)), Ok(Reply::Done));
     world.verify();
     for file in files {
         assert_eq!(world.act(Action::Free { ino: file.ino }), Outcome::Done);
@@ -203,13 +205,13 @@ fn a_replay_loses_if_another_session_has_made_the_same_change() {
     let (mut world, files) = holding_old(&["claimed", "removed"]);
     let [claimed, removed] = &files[..] else { panic!() };
     world.act(Action::RaiseFeatureLevel(4));
-    let steps = [renaming(claimed, "claimed.taken"), removing(&world, removed, None)];
+    let ops = [renaming(claimed, "claimed.taken"), removing(&world, removed, None)];
     let session = world.session(0);
     assert_eq!(world.act(Action::CloseSession { session, evicted: true }), Outcome::Done);
     world.clients[0] = world.open_session();
-    for step in steps {
-        assert_eq!(world.op(1, Op::Redo(step.clone())), Ok(Reply::Done));
-        assert_eq!(world.op(0, Op::Redo(step)), Err(Errno::NotFound));
+    for op in ops {
+        assert_eq!(world.op(1, Op::Redo(op.clone())), Ok(Reply::Done));
+        assert_eq!(world.op(0, Op::Redo(op)), Err(Errno::NotFound));
     }
     world.verify();
 }
