@@ -15,7 +15,7 @@ use okapifs::env::sim::SeededRandom;
 use okapifs::env::sim::disk::SimDisk;
 use okapifs::monitor::namespace::check::check;
 use okapifs::monitor::namespace::command::{Action, Command, Outcome, Removal};
-use okapifs::monitor::namespace::{apply, caps, query};
+use okapifs::monitor::namespace::{apply, grants, query};
 use okapifs::monitor::store::Store as _;
 use okapifs::monitor::store::memory::MemoryStore;
 use okapifs::server::store::Store;
@@ -188,7 +188,7 @@ impl World {
     fn mutate(&mut self, op: Op) -> Result<Reply, Errno> {
         self.seq += 1;
         let mutation = Mutation { slot: Slot(0), seq: SlotSeq(self.seq), op };
-        let removes = caps::removed_by_op(&self.state, &mutation.op).expect("the store works");
+        let removes = grants::removed_by_op(&self.state, &mutation.op).expect("the store works");
         let removes: Vec<_> =
             removes.into_iter().map(|ino| Removal { ino, pinned_by: Vec::new() }).collect();
         loop {

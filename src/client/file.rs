@@ -115,7 +115,7 @@ impl File {
 
     /// Answers from the state of a file whose grant this mount holds, or returns `None` if it does
     /// not. The lease and the grant are checked together with the answer, after any wait.
-    pub(crate) async fn if_held<T>(
+    pub(crate) async fn if_granted<T>(
         &self,
         session: &Session,
         answer: impl Fn(&FileState, &Lease) -> T,
@@ -226,7 +226,7 @@ impl FileState {
     }
 
     /// Whether the file is held under the grant of that session.
-    pub(crate) fn is_held_in(&self, session: SessionId) -> bool {
+    pub(crate) fn is_granted_in(&self, session: SessionId) -> bool {
         self.grant.is_held() && self.session == session
     }
 
@@ -242,11 +242,11 @@ impl FileState {
             let frozen = self.frozen.iter().flat_map(FrozenPart::ranges).map(|range| range.end);
             self.base.iter().map(|base| base.size).chain(frozen).max().unwrap_or_default()
         };
-        self.held_size().unwrap_or_else(|_| unheld())
+        self.granted_size().unwrap_or_else(|_| unheld())
     }
 
     /// Returns the size, including dirty data, or [`Errno::Stale`] if the grant has been lost.
-    pub(crate) fn held_size(&self) -> Result<u64, Errno> {
+    pub(crate) fn granted_size(&self) -> Result<u64, Errno> {
         self.grant.holding().map(|holding| holding.size).ok_or(Errno::Stale)
     }
 

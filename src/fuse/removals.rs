@@ -79,7 +79,7 @@ impl Shared {
     /// Removes the name of an inode that is not a directory.
     pub(super) async fn unlink(&self, removal: Removal) -> Result<(), Errno> {
         let (_, dir, name) = &removal;
-        let Some(ino) = self.fs.remove_held(*dir, name, false).await else {
+        let Some(ino) = self.fs.remove_deferred(*dir, name, false).await else {
             self.keep_referred(removal.clone()).await?;
             return self.unless_removed(&[*dir], self.fs.unlink(*dir, name).await).await;
         };

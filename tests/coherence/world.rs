@@ -6,7 +6,7 @@ use std::time::Duration;
 use okapifs::client::{DeferredOps, FillToken, MetadataCache};
 use okapifs::monitor::leases::Leases;
 use okapifs::monitor::namespace::command::{Action, Command, Outcome, Removal};
-use okapifs::monitor::namespace::{apply, caps, query};
+use okapifs::monitor::namespace::{apply, grants, query};
 use okapifs::monitor::store::Store;
 use okapifs::monitor::store::memory::MemoryStore;
 use okapifs::types::{
@@ -159,7 +159,7 @@ impl Client {
 
     /// Asks for the directory in which a change takes a name away, if that is worth it.
     fn hold(&mut self, op: &Op) -> Option<()> {
-        let dir = *caps::directories(op).first().filter(|_| caps::names_anything(op))?;
+        let dir = *grants::directories(op).first().filter(|_| grants::names_anything(op))?;
         let asks = self.steps.asks_for(self.cache.attr(dir)?, self.session, NOW);
         asks.then(|| self.change(Op::Hold { dir }))
     }
@@ -359,7 +359,7 @@ impl World {
 
     /// `None`: something is in the way.
     fn mutate(&mut self, client: usize, op: &Op, moves: Vec<Ino>) -> Option<Result<Reply, Errno>> {
-        let removed = caps::removed_by_op(&self.store, op).expect("read");
+        let removed = grants::removed_by_op(&self.store, op).expect("read");
         let removes =
             removed.into_iter().map(|ino| Removal { ino, pinned_by: Vec::new() }).collect();
         let Client { session, seq, .. } = self.clients[client];
@@ -408,11 +408,13 @@ impl World {
     /// What others hold of what a call waits to touch.
     fn in_the_way(&self, client: &Client, call: &Call) -> Vec<Ino> {
         let touched = match call {
-            Call::Asked { query, .. } => caps::touched_by_query(&self.store, query),
-            Call::Sent { op, .. } | Call::Fenced { op, .. } => caps::touched_by_op(&self.store, op),
+            Call::Asked { query, .. } => grants::touched_by_query(&self.store, query),
+            Call::Sent { op, .. } | Call::Fenced { op, .. } => {
+                grants::touched_by_op(&self.store, op)
+            }
             _ => Ok(Vec::new()),
         };
-        let held = caps::held_by_others(&self.store, client.session, &touched.expect("read"));
+        let held = grants::held_by_others(&self.store, client.session, &touched.expect("read"));
         held.expect("read").into_iter().map(|(ino, _)| ino).collect()
     }
 
@@ -462,7 +464,7 @@ impl World {
             }
             Choice::RecallDirectory(ino) => {
                 self.recalled.push(ino);
-                let holder = caps::holder(&self.store, ino).expect("read");
+                let holder = grants::holder(&self.store, ino).expect("read");
                 let holder = self.clients.iter_mut().find(|one| Some(one.session) == holder);
                 holder.expect("it was in the way").give_up(ino);
             }
@@ -543,12 +545,12 @@ impl World {
                 let since = self.leases.now();
                 let answer = query::answer(&self.store, &query).expect("read");
                 let told = told_of(&query, &answer);
-                let held = caps::held_by_others(&self.store, session, &told).expect("read");
+                let held = grants::held_by_others(&self.store, session, &told).expect("read");
                 let held = held.into_iter().map(|(ino, _)| ino).collect();
                 Call::Read { token, query, answer, held, since }
             }
             Call::Read { token, query, answer, held, since } => {
-                let touched = caps::touched_by_query(&self.store, &query).expect("read");
+                let touched = grants::touched_by_query(&self.store, &query).expect("read");
                 let except =
                     self.lease(session, told_of(&query, &answer), (&held, &touched), since);
                 let leased = Leased { stamp: self.leases.now(), except };
@@ -567,8 +569,8 @@ impl World {
                 for create in op.deferred_ops().iter().filter_map(DeferredOp::made) {
                     self.leases.grant_to_maker(session, create.ino);
                 }
-                let changed = caps::changed_by_op(&self.store, &op).expect("read");
-                let moves = caps::moved_by_op(&self.store, &op).expect("read");
+                let changed = grants::changed_by_op(&self.store, &op).expect("read");
+                let moves = grants::moved_by_op(&self.store, &op).expect("read");
                 self.leases.fence(&changed);
                 if matches!(op, Op::Hold { dir } if self.leases.is_common(session, dir)) {
                     return Some(Call::Applied { token, op, changed, reply: Err(Errno::Busy) });
@@ -585,7 +587,7 @@ impl World {
                 Call::Fenced { token, op, changed, moves, told: true }
             }
             Call::Fenced { token, op, changed, moves, .. } => {
-                let as_found = caps::changed_by_op(&self.store, &op).expect("read") == changed;
+                let as_found = grants::changed_by_op(&self.store, &op).expect("read") == changed;
                 match as_found.then(|| self.mutate(number, &op, moves)).flatten() {
                     Some(reply) => {
                         self.recalled.retain(|ino| op != Op::Hold { dir: *ino });
@@ -616,13 +618,13 @@ impl World {
                 };
                 let left = left_by(&op, &reply);
                 let attrs = left.iter().filter_map(|ino| attr(*ino)).collect();
-                let held = caps::held_by_others(&self.store, session, &left).expect("read");
+                let held = grants::held_by_others(&self.store, session, &left).expect("read");
                 let held = held.into_iter().map(|(ino, _)| ino).collect();
                 Call::Looked { token, op, changed, reply, attrs, held, since }
             }
             Call::Looked { token, op, changed, reply, attrs, held, since } => {
                 let told = attrs.iter().map(|attr| attr.ino).collect();
-                let touched = caps::guarded(&self.store, left_by(&op, &reply)).expect("read");
+                let touched = grants::guarded(&self.store, left_by(&op, &reply)).expect("read");
                 let except = self.lease(session, told, (&held, &touched), since);
                 let leased = Leased { stamp: self.leases.now(), except };
                 let directories = attrs.iter().filter(|attr| attr.kind == FileKind::Directory);
@@ -650,7 +652,7 @@ impl World {
                         None
                     }
                     (Op::Hold { dir }, _) => {
-                        if !client.steps.holds(dir, session) {
+                        if !client.steps.is_delegated(dir, session) {
                             client.give_up(dir);
                         }
                         None
@@ -676,7 +678,8 @@ impl World {
     ) -> Vec<Ino> {
         let mut except = told.clone();
         except.retain(|ino| held.contains(ino) || !self.leases.grant(session, *ino, since));
-        let is_free = caps::held_by_others(&self.store, session, touched).expect("read").is_empty();
+        let is_free =
+            grants::held_by_others(&self.store, session, touched).expect("read").is_empty();
         if is_free { except } else { told }
     }
 
@@ -761,7 +764,8 @@ impl World {
                     ));
                 }
                 let told = told_of(&query, &cached);
-                let held = caps::held_by_others(&self.store, client.session, &told).expect("read");
+                let held =
+                    grants::held_by_others(&self.store, client.session, &told).expect("read");
                 if !held.is_empty() {
                     return Err(format!("client {number} has cached {query:?}, but {held:?}"));
                 }

@@ -37,7 +37,8 @@ pub(crate) type DeferredSeq = u64;
 /// A mount's delegations and deferred operations.
 #[derive(Debug, Default)]
 pub struct DeferredOps {
-    held: HashMap<Ino, Held>,
+    /// The delegated directories.
+    dirs: HashMap<Ino, Delegation>,
     /// The parent of each non-directory that was created in a delegated directory and has had no
     /// other name.
     made: HashMap<Ino, Ino>,
@@ -56,7 +57,7 @@ pub struct DeferredOps {
 }
 
 #[derive(Debug)]
-struct Held {
+struct Delegation {
     parent: Ino,
     /// The session in which operations may be deferred here. `None` means that the delegation can
     /// only be returned.
@@ -67,7 +68,7 @@ struct Held {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Reason {
-    /// This mount has held the directory since its creation.
+    /// The directory has been delegated to this mount since its creation.
     New,
     /// A program is removing or renaming entries in the directory.
     Emptied,
@@ -75,7 +76,7 @@ enum Reason {
     Ahead,
 }
 
-impl Held {
+impl Delegation {
     fn made_in(parent: Ino, session: SessionId, now: Duration) -> Self {
         Self { parent, session: Some(session), reason: Reason::New, changed: now }
     }
@@ -106,7 +107,7 @@ impl DeferredOps {
     /// Returns true if a deferred operation may change this inode, or create a name in it.
     pub fn may_change(&self, ino: Ino, session: SessionId, now: Duration) -> bool {
         let dir = self.directory_of(ino);
-        self.held.get(&dir).is_some_and(|held| held.reason == Reason::New)
+        self.dirs.get(&dir).is_some_and(|entry| entry.reason == Reason::New)
             && self.may_defer_in(dir, ino, session, now)
     }
 
@@ -119,9 +120,9 @@ impl DeferredOps {
     }
 
     fn may_defer_in(&self, dir: Ino, ino: Ino, session: SessionId, now: Duration) -> bool {
-        let Some(held) = self.held.get(&dir) else { return false };
-        let in_the_way = [Busy::Inode(ino), Busy::Inode(dir), Busy::SubdirectoriesOf(held.parent)];
-        self.holds(dir, session)
+        let Some(entry) = self.dirs.get(&dir) else { return false };
+        let in_the_way = [Busy::Inode(ino), Busy::Inode(dir), Busy::SubdirectoriesOf(entry.parent)];
+        self.is_delegated(dir, session)
             && now < self.last_change + PAUSE
             && self.unsaved.len() < UNSAVED_MAX
             && self.unsaved.front().is_none_or(|oldest| now < oldest.taken + AGE_MAX)
@@ -130,9 +131,15 @@ impl DeferredOps {
 
     /// Returns true if the directory is delegated to this session, so that operations in it can be
     /// deferred now or later.
-    pub fn holds(&self, dir: Ino, session: SessionId) -> bool {
-        self.held.get(&dir).is_some_and(|held| held.session == Some(session))
+    pub fn is_delegated(&self, dir: Ino, session: SessionId) -> bool {
+        self.dirs.get(&dir).is_some_and(|entry| entry.session == Some(session))
             && !self.crossing.contains(&dir)
+    }
+
+    /// The name under which [`Self::is_delegated`] was released.
+    #[doc(hidden)]
+    pub fn holds(&self, dir: Ino, session: SessionId) -> bool {
+        self.is_delegated(dir, session)
     }
 
     /// Called before a name in `dir` is removed or renamed. Returns true if the caller should send
@@ -147,7 +154,8 @@ impl DeferredOps {
 
     /// Returns true if `dir` is part of a tree that is being removed.
     pub fn is_in_removed_tree(&self, dir: Ino) -> bool {
-        self.is_run_of_tree && self.held.get(&dir).is_some_and(|held| held.reason != Reason::Ahead)
+        self.is_run_of_tree
+            && self.dirs.get(&dir).is_some_and(|entry| entry.reason != Reason::Ahead)
     }
 
     /// Called when the removal of a tree is about to reach `dir`. Returns true if the caller should
@@ -157,11 +165,12 @@ impl DeferredOps {
     }
 
     fn ask(&mut self, dir: Ino, reason: Reason, session: SessionId, now: Duration) -> bool {
-        if self.held.contains_key(&dir) || !self.crossing.insert(dir) {
+        if self.dirs.contains_key(&dir) || !self.crossing.insert(dir) {
             return false;
         }
         // The reply will supply the real parent.
-        self.held.insert(dir, Held { parent: dir, session: Some(session), reason, changed: now });
+        self.dirs
+            .insert(dir, Delegation { parent: dir, session: Some(session), reason, changed: now });
         true
     }
 
@@ -180,19 +189,19 @@ impl DeferredOps {
     ) {
         let dir = op.parent().unwrap_or_else(|| self.directory_of(op.ino()));
         self.note_change(op.left().is_some(), now);
-        let held = self.held.get_mut(&dir).expect("it was allowed");
-        held.changed = now;
-        if held.reason == Reason::Ahead {
-            held.reason = Reason::Emptied;
+        let entry = self.dirs.get_mut(&dir).expect("it was allowed");
+        entry.changed = now;
+        if entry.reason == Reason::Ahead {
+            entry.reason = Reason::Emptied;
         }
-        let shown_by = [op.ino(), dir, held.parent];
+        let shown_by = [op.ino(), dir, entry.parent];
         match &op {
             DeferredOp::Make { create, .. } if create.holds_directory() => {
-                self.held.insert(create.ino, Held::made_in(dir, session, now));
+                self.dirs.insert(create.ino, Delegation::made_in(dir, session, now));
             }
             DeferredOp::Make { create, .. } => drop(self.made.insert(create.ino, dir)),
             DeferredOp::Remove { entry, .. } => {
-                self.is_run_of_tree |= self.held.contains_key(&entry.ino);
+                self.is_run_of_tree |= self.dirs.contains_key(&entry.ino);
                 self.leave(entry.ino);
             }
             DeferredOp::Set(_) | DeferredOp::Rename { .. } => {}
@@ -212,7 +221,7 @@ impl DeferredOps {
     /// Records that an inode was moved or removed, or has gained another name.
     fn leave(&mut self, ino: Ino) {
         self.made.remove(&ino);
-        self.held.entry(ino).and_modify(|held| held.session = None);
+        self.dirs.entry(ino).and_modify(|entry| entry.session = None);
     }
 
     /// Records that a change is being sent to the monitors. [`Self::end`] must follow. Returns the
@@ -223,7 +232,7 @@ impl DeferredOps {
             Op::LeaseInodes | Op::LeaseStripes { .. } | Op::Hold { .. } => return 0,
             // Record the delegation now, because its recall may overtake the reply.
             Op::Create(new) if new.holds_directory() => {
-                self.held.insert(new.ino, Held::made_in(new.parent, session, now));
+                self.dirs.insert(new.ino, Delegation::made_in(new.parent, session, now));
             }
             _ => {}
         }
@@ -245,25 +254,25 @@ impl DeferredOps {
             let at = self.busy.iter().position(|other| *other == busy).expect("it has begun");
             self.busy.swap_remove(at);
             if let Busy::Inode(ino) = busy {
-                self.held.entry(ino).and_modify(|held| held.changed = now);
+                self.dirs.entry(ino).and_modify(|entry| entry.changed = now);
             }
         }
         match (op, reply) {
             (Op::Create(_), Ok(Reply::HeldDirectory(_))) => {}
-            (Op::Create(new), _) => drop(self.held.remove(&new.ino)),
+            (Op::Create(new), _) => drop(self.dirs.remove(&new.ino)),
             (Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_), Ok(reply)) => {
                 inodes_of(op, reply).into_iter().for_each(|ino| self.leave(ino));
             }
             (Op::Hold { dir }, reply) => {
                 self.crossing.remove(dir);
-                let held = self.held.get_mut(dir).expect("it stays while it is asked for");
-                held.changed = now;
+                let entry = self.dirs.get_mut(dir).expect("it stays while it is asked for");
+                entry.changed = now;
                 // However long the request took, it does not count as a pause by the program.
                 self.last_change = now;
                 match reply {
-                    Ok(Reply::Held { parent }) => held.parent = *parent,
-                    _ if held.reason == Reason::Ahead => held.session = None,
-                    _ => (held.session, self.run) = (None, RUN_AFTER_REFUSAL),
+                    Ok(Reply::Held { parent }) => entry.parent = *parent,
+                    _ if entry.reason == Reason::Ahead => entry.session = None,
+                    _ => (entry.session, self.run) = (None, RUN_AFTER_REFUSAL),
                 }
             }
             (Op::Release { ino }, _) => drop(self.crossing.remove(ino)),
@@ -276,23 +285,23 @@ impl DeferredOps {
     /// then release.
     ///
     /// If the delegation is still being requested, the requesting task releases it when it finds
-    /// that the directory [is not held](Self::holds).
+    /// that the directory [is not delegated](Self::is_delegated).
     pub fn recall(&mut self, ino: Ino) -> bool {
-        let Some(held) = self.held.get_mut(&ino) else { return false };
-        held.session = None;
-        self.crossing.insert(ino) && self.held.remove(&ino).is_some()
+        let Some(entry) = self.dirs.get_mut(&ino) else { return false };
+        entry.session = None;
+        self.crossing.insert(ino) && self.dirs.remove(&ino).is_some()
     }
 
     /// Returns the idle directories, which the caller must release.
     pub(crate) fn take_idle(&mut self, now: Duration) -> Vec<Ino> {
-        let Self { held, made, crossing, busy, .. } = self;
-        let idle = held.extract_if(|ino, held| {
-            held.changed + IDLE <= now
+        let Self { dirs, made, crossing, busy, .. } = self;
+        let idle = dirs.extract_if(|ino, entry| {
+            entry.changed + IDLE <= now
                 && !busy.contains(&Busy::Inode(*ino))
                 && crossing.insert(*ino)
         });
         let idle = idle.map(|(ino, _)| ino).collect();
-        made.retain(|_, dir| held.contains_key(dir));
+        made.retain(|_, dir| dirs.contains_key(dir));
         made.shrink_to(2 * made.len());
         idle
     }
@@ -350,7 +359,7 @@ impl DeferredOps {
 
     /// Stops deferring operations under the current delegations. Returns all unsaved operations.
     pub(crate) fn stop(&mut self) -> Vec<Unsaved> {
-        self.held.values_mut().for_each(|held| held.session = None);
+        self.dirs.values_mut().for_each(|entry| entry.session = None);
         self.unsaved.iter().cloned().collect()
     }
 
@@ -494,7 +503,7 @@ mod tests {
     const HELD: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
 
     #[test]
-    fn an_old_directory_is_held_after_a_run_of_removals_and_for_those_only() {
+    fn an_old_directory_is_delegated_after_a_run_of_removals_and_for_those_only() {
         let (mut ops, file) =
             (DeferredOps::default(), Attr { kind: FileKind::Regular, ..attr(FILE, 1) });
         remove(&mut ops, RUN_MIN - 1);
@@ -517,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_removal_of_a_tree_holds_directories_ahead() {
+    fn only_the_removal_of_a_tree_requests_delegations_ahead() {
         let (mut ops, empty, busy) = (DeferredOps::default(), attr(Ino(20), 1), attr(Ino(21), 1));
         remove(&mut ops, RUN_MIN);
         assert!(asks(&mut ops, 9));
@@ -527,7 +536,7 @@ mod tests {
         assert!(ops.asks_ahead(&empty, US, NOW) && ops.asks_ahead(&busy, US, NOW));
         ops.end(&Op::Hold { dir: empty.ino }, &Ok(Reply::Held { parent: DIR }), NOW);
         ops.end(&Op::Hold { dir: busy.ino }, &Err(Errno::Busy), NOW);
-        assert!(!ops.holds(busy.ino, US) && ops.asks_for(&attr(Ino(22), 1), US, NOW));
+        assert!(!ops.is_delegated(busy.ino, US) && ops.asks_for(&attr(Ino(22), 1), US, NOW));
 
         let entry = Named { parent: DIR, name: b"x".to_vec(), ino: empty.ino };
         let op =
@@ -545,12 +554,12 @@ mod tests {
         assert!(asks(&mut ops, 9));
         assert!(!ops.recall(DIR) && ops.take_idle(NOW + IDLE).is_empty());
         ops.end(&HOLD, &HELD, NOW);
-        assert!(!ops.holds(DIR, US) && ops.recall(DIR) && !asks(&mut ops, 9));
+        assert!(!ops.is_delegated(DIR, US) && ops.recall(DIR) && !asks(&mut ops, 9));
         ops.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
         assert!(asks(&mut ops, 9));
 
         ops.end(&HOLD, &Err(Errno::Busy), NOW);
-        assert!(!ops.holds(DIR, US) && ops.recall(DIR));
+        assert!(!ops.is_delegated(DIR, US) && ops.recall(DIR));
         ops.end(&Op::Release { ino: DIR }, &Ok(Reply::Done), NOW);
         remove(&mut ops, RUN_MIN);
         assert!(!asks(&mut ops, 9), "others were there a moment ago");

@@ -15,10 +15,10 @@ use crate::wire::queries::Query;
 impl Fs {
     /// Creates an inode locally, if its directory is delegated. Its number must be leased by
     /// `session`.
-    pub(crate) fn make_held(&self, create: &Create, session: SessionId) -> Option<Attr> {
+    pub(crate) fn make_deferred(&self, create: &Create, session: SessionId) -> Option<Attr> {
         let (queue, now) = (&self.session.deferred, self.session.monotonic());
-        let is_held = create.open || create.kind != FileKind::Directory;
-        if !is_held || !self.session.may_defer() || self.session.id() != session {
+        let may_defer = create.open || create.kind != FileKind::Directory;
+        if !may_defer || !self.session.may_defer() || self.session.id() != session {
             return None;
         }
         let mut ops =
@@ -38,14 +38,20 @@ impl Fs {
     /// Removes a name locally, if its directory is delegated or can be, and returns the inode. The
     /// monitors will keep the inode, unless [`Self::forget`] is called for it before the removal is
     /// sent. `is_directory` selects rmdir instead of unlink.
-    pub async fn remove_held(&self, parent: Ino, name: &[u8], is_directory: bool) -> Option<Ino> {
+    pub async fn remove_deferred(
+        &self,
+        parent: Ino,
+        name: &[u8],
+        is_directory: bool,
+    ) -> Option<Ino> {
         let is_fit = |attr: &Attr| match attr.kind {
             FileKind::Directory => {
-                is_directory && self.session.deferred.lock().holds(attr.ino, self.session.id())
+                is_directory
+                    && self.session.deferred.lock().is_delegated(attr.ino, self.session.id())
             }
             _ => !is_directory && self.is_file_state(attr.ino, is_closed_and_saved),
         };
-        let attr = self.hold_around(parent, name, is_fit).await?;
+        let attr = self.find_delegated(parent, name, is_fit).await?;
         let (ino, mut ops) = (attr.ino, self.session.deferred.lock());
         let ctime = self.unname(&mut ops, (parent, name, ino), |cache, entry| {
             cache.remove(entry, self.session.now(), self.session.monotonic())
@@ -60,9 +66,15 @@ impl Fs {
         Some(ino)
     }
 
+    /// The name under which [`Self::remove_deferred`] was released.
+    #[doc(hidden)]
+    pub async fn remove_held(&self, parent: Ino, name: &[u8], is_directory: bool) -> Option<Ino> {
+        self.remove_deferred(parent, name, is_directory).await
+    }
+
     /// Renames within a directory locally, if the directory is delegated or can be, and the new
     /// name is free.
-    pub(crate) async fn rename_held(
+    pub(crate) async fn rename_deferred(
         &self,
         parent: Ino,
         name: &[u8],
@@ -74,7 +86,7 @@ impl Fs {
                 && matches!(self.session.cached(&target), Some(Err(Errno::NotFound)))
                 && self.is_file_state(attr.ino, |state| state.grant.is_settled() && is_quiet(state))
         };
-        let ino = self.hold_around(parent, name, is_fit).await?.ino;
+        let ino = self.find_delegated(parent, name, is_fit).await?.ino;
         let time =
             self.unname(&mut self.session.deferred.lock(), (parent, name, ino), |cache, entry| {
                 cache.rename(entry, new_name, self.session.now(), self.session.monotonic())
@@ -87,7 +99,7 @@ impl Fs {
 
     /// Returns the inode with this name, if it has no other name and `is_fit` for a deferred
     /// operation. Requests the directory's delegation if that is worthwhile.
-    async fn hold_around(
+    async fn find_delegated(
         &self,
         parent: Ino,
         name: &[u8],
@@ -103,15 +115,15 @@ impl Fs {
         };
         let (attr, dir) = (fit()?, self.session.cached_attr(parent)?);
         if !queue.lock().asks_for(&dir, session, self.session.monotonic()) {
-            return queue.lock().holds(parent, session).then_some(attr);
+            return queue.lock().is_delegated(parent, session).then_some(attr);
         }
-        let mut asked = self.hold_ahead(session);
+        let mut asked = self.delegations_ahead(session);
         asked.push(parent);
         // The list of deferred operations records the replies.
-        let holds = asked.iter().map(|&dir| Op::Hold { dir }).collect();
-        drop(self.session.mutate_all(session, holds).await);
+        let requests = asked.iter().map(|&dir| Op::Hold { dir }).collect();
+        drop(self.session.mutate_all(session, requests).await);
         let mut ops = queue.lock();
-        asked.retain(|dir| !ops.holds(*dir, session) && ops.recall(*dir));
+        asked.retain(|dir| !ops.is_delegated(*dir, session) && ops.recall(*dir));
         sender::release(&self.session, asked);
         drop(ops);
         fit()

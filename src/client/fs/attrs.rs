@@ -19,7 +19,7 @@ use crate::wire::queries::{Answer, Query, Space};
 
 /// A guard for a file's exclusive grant: see [`Fs::hold`].
 #[derive(Debug)]
-pub struct Held {
+pub struct GrantGuard {
     _use: Use,
 }
 
@@ -75,7 +75,7 @@ impl Fs {
 
     pub(super) async fn attr(&self, ino: Ino) -> Result<Attr, Errno> {
         if let Some(file) = self.files.find(ino)
-            && let Some(attr) = self.held_attr(&file).await
+            && let Some(attr) = self.granted_attr(&file).await
         {
             return Ok(attr);
         }
@@ -143,7 +143,7 @@ impl Fs {
         loop {
             let (mut dv, mut accessed) = (attr.dv, None);
             if let Some(file) = &file {
-                if let Some(held) = self.held_attr(file).await {
+                if let Some(held) = self.granted_attr(file).await {
                     return Ok(held);
                 }
                 let state = file.state.lock();
@@ -168,8 +168,8 @@ impl Fs {
 
     /// Returns the attributes of a file whose grant this mount holds. Waits for a pending release
     /// or replay.
-    pub(super) async fn held_attr(&self, file: &Arc<File>) -> Option<Attr> {
-        file.if_held(&self.session, FileState::overlay).await.flatten()
+    pub(super) async fn granted_attr(&self, file: &Arc<File>) -> Option<Attr> {
+        file.if_granted(&self.session, FileState::overlay).await.flatten()
     }
 
     /// Applies a change whose reply is the updated inode. `names` are the names that it creates.
@@ -185,7 +185,7 @@ impl Fs {
 
     async fn change_inode_in(&self, session: SessionId, ino: Ino, op: &Op) -> Result<Attr, Errno> {
         if let Some(file) = self.files.find(ino) {
-            self.save_held(&file).await?;
+            self.save_dirty_attrs(&file).await?;
         }
         let sets_mtime = matches!(op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
         let attr = unpack!(Reply::Inode, self.session.mutate(session, op.clone()).await)?;
@@ -230,11 +230,11 @@ impl Fs {
 
     /// Takes the exclusive grant of a file. While the guard lives, no other mount can change the
     /// file's content or attributes.
-    pub async fn hold(&self, ino: Ino) -> Result<Held, Errno> {
+    pub async fn hold(&self, ino: Ino) -> Result<GrantGuard, Errno> {
         self.must_be_writable()?;
         let file = self.files.get(ino);
         let hold = |session| self.grants.hold(session, &file);
-        Ok(Held { _use: self.session.change(Effect::Adds(&[]), hold).await? })
+        Ok(GrantGuard { _use: self.session.change(Effect::Adds(&[]), hold).await? })
     }
 
     /// Returns true if this mount holds the file's grant and knows that it has no setuid bit,
@@ -262,7 +262,7 @@ impl Fs {
     }
 
     async fn change_attrs(&self, ino: Ino, changes: AttrChanges) -> Result<Attr, Errno> {
-        if let Some(attr) = self.set_held(ino, changes) {
+        if let Some(attr) = self.set_locally(ino, changes) {
             return Ok(attr);
         }
         let attempt = |session| self.change_attrs_in(session, ino, changes);

@@ -14,7 +14,7 @@ use crate::wire::mutations::{AttrChanges, HeldAttrs, Op};
 impl Fs {
     /// Sets attributes locally if the monitors can be told later, and returns the updated
     /// attributes.
-    pub(super) fn set_held(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
+    pub(super) fn set_locally(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
         if !self.session.may_defer() {
             return None;
         }
@@ -49,9 +49,9 @@ impl Fs {
         state.overlay(&lease)
     }
 
-    /// Waits until the monitors have the attributes that were [set locally](Self::set_held), and no
+    /// Waits until the monitors have the attributes that were [set locally](Self::set_locally), and no
     /// copy of them is in flight that could overtake the caller's next change.
-    pub(super) async fn save_held(&self, file: &File) -> Result<(), Errno> {
+    pub(super) async fn save_dirty_attrs(&self, file: &File) -> Result<(), Errno> {
         if !file.state.lock().grant.has_dirty_attrs() {
             return Ok(());
         }

@@ -149,7 +149,7 @@ impl Fs {
         self.accesses.hurry();
         self.flusher.flush(&open.file).await;
         self.save_deferred_of(open.file.ino).await;
-        let mut asked = self.save_held(&open.file).await;
+        let mut asked = self.save_dirty_attrs(&open.file).await;
         // The grant and the handle's locks may have ended without this mount knowing.
         self.session.when_recovered().await;
         if matches!(open.file.state.lock().grant, Grant::None) {

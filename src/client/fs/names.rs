@@ -45,8 +45,8 @@ impl Fs {
         let new = &new;
         let attempt = |session| async move {
             let ino = self.session.next_inode().await;
-            let hold = new.kind == FileKind::Directory && self.session.may_defer();
-            self.new_inode(session, creation(caller, (parent, name), ino, new, hold)).await
+            let delegate = new.kind == FileKind::Directory && self.session.may_defer();
+            self.new_inode(session, creation(caller, (parent, name), ino, new, delegate)).await
         };
         let made = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;
         self.found_in(parent, made).await
@@ -146,7 +146,7 @@ impl Fs {
     pub async fn rmdir(&self, parent: Ino, name: &[u8]) -> Result<(), Errno> {
         self.must_be_writable()?;
         let attempt = |session| async move {
-            if self.remove_held(parent, name, true).await.is_some() {
+            if self.remove_deferred(parent, name, true).await.is_some() {
                 return Ok(());
             }
             let op = Op::Rmdir { parent, name: name.to_vec() };
@@ -181,7 +181,7 @@ impl Fs {
         mode: RenameMode,
     ) -> Result<(), Errno> {
         let is_plain = parent == new_parent && mode != RenameMode::Exchange;
-        if is_plain && self.rename_held(parent, name, new_name).await.is_some() {
+        if is_plain && self.rename_deferred(parent, name, new_name).await.is_some() {
             return Ok(());
         }
         let may_be_lost = !self.flusher.is_idle() || self.flusher.has_lost_writes();
@@ -268,7 +268,7 @@ impl Fs {
 
     async fn new_inode(&self, session: SessionId, op: Op) -> Result<Attr, Errno> {
         if let Op::Create(create) = &op
-            && let Some(attr) = self.make_held(create, session)
+            && let Some(attr) = self.make_deferred(create, session)
         {
             return Ok(attr);
         }

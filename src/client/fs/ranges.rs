@@ -65,7 +65,7 @@ impl Fs {
     ) -> Result<(), Errno> {
         let (file, _) = &self.file_of(handle)?;
         let _order = file.order.lock().await;
-        self.save_held(file).await?;
+        self.save_dirty_attrs(file).await?;
         let _held = self.grants.hold(session, file).await?;
         if !matches!(what, Allocate::Punch) {
             self.check_room(file, &range).await?;
@@ -73,7 +73,7 @@ impl Fs {
         if matches!(what, Allocate::Punch | Allocate::Zero { .. }) {
             self.punch(session, file, range.clone()).await?;
         }
-        if !what.keeps_size() && range.end > file.state.lock().held_size()? {
+        if !what.keeps_size() && range.end > file.state.lock().granted_size()? {
             self.set_size(session, file, range.end, Some(self.session.now())).await?;
         }
         Ok(())
@@ -82,7 +82,7 @@ impl Fs {
     /// Fails if the servers lack the space for a range. Nothing is reserved, so other writers may
     /// still use up the space.
     async fn check_room(&self, file: &Arc<File>, range: &Range<u64>) -> Result<(), Errno> {
-        let attr = self.held_attr(file).await;
+        let attr = self.granted_attr(file).await;
         let (size, stored) = attr.map_or((0, 0), |attr| (attr.size, attr.stored));
         let behind = range.end - size.clamp(range.start, range.end);
         // Within the current size, up to `stored` bytes may be allocated already.
@@ -173,8 +173,8 @@ impl Fs {
         if to.state.lock().volume() != volume {
             return Err(Errno::CrossVolume);
         }
-        let from_size = from.state.lock().held_size()?;
-        let to_size = to.state.lock().held_size()?;
+        let from_size = from.state.lock().granted_size()?;
+        let to_size = to.state.lock().granted_size()?;
         let range = clonable(range, from_size, to_size)?;
         if range.length > 0 {
             self.flush_or_fail(from).await?;
@@ -198,7 +198,7 @@ impl Fs {
         if to.state.lock().volume() != snapshot.volume {
             return Err(Errno::CrossVolume);
         }
-        let to_size = to.state.lock().held_size()?;
+        let to_size = to.state.lock().granted_size()?;
         let range = CloneRange { from, ..clonable(range, from_size, to_size)? };
         self.share(session, to, range, |range| Op::CloneAsOf { snapshot, range }).await
     }
@@ -248,7 +248,7 @@ impl Fs {
         let file = &self.files.get(ino);
         let attempt = |session| async move {
             let _order = file.order.lock().await;
-            self.save_held(file).await?;
+            self.save_dirty_attrs(file).await?;
             let held = self.grants.hold(session, file).await?;
             let attr = self.set_size(session, file, size, mtime).await;
             drop(held);
@@ -273,7 +273,7 @@ impl Fs {
     ) -> Result<Attr, Errno> {
         let before = {
             let mut state = file.state.lock();
-            if !state.is_held_in(session) {
+            if !state.is_granted_in(session) {
                 return Err(Errno::Stale);
             }
             let (before, size_before) = (state.buffer.weight(), state.size());
@@ -298,7 +298,7 @@ impl Fs {
         let op = Op::Truncate { ino: file.ino, size, mtime };
         self.content_op(session, file, op, truncated).await.inspect_err(|errno| {
             let mut state = file.state.lock();
-            if state.is_held_in(session) {
+            if state.is_granted_in(session) {
                 let size = state.size().max(before);
                 state.set_size(size);
             }
@@ -313,7 +313,7 @@ impl Fs {
         file: &Arc<File>,
         range: Range<u64>,
     ) -> Result<(), Errno> {
-        let size = file.state.lock().held_size()?;
+        let size = file.state.lock().granted_size()?;
         let end = range.end.min(size);
         if range.start >= end {
             return Ok(());
@@ -330,7 +330,7 @@ impl Fs {
         }
         {
             let mut state = file.state.lock();
-            if !state.is_held_in(session) {
+            if !state.is_granted_in(session) {
                 return Err(Errno::Stale);
             }
             let before = state.buffer.weight();
@@ -389,7 +389,7 @@ impl Fs {
         if let Some(replay) = state.grant.replay_mut() {
             // The monitors applied this before the session ended, so the new version is our own.
             replay.committed(attr.dv);
-        } else if state.is_held_in(session) {
+        } else if state.is_granted_in(session) {
             applied(&mut state, attr.clone());
         }
         Ok(attr)

@@ -34,7 +34,7 @@ impl Fs {
             let _order = file.order.lock().await;
             self.files.handle(handle)?.take_missed_loss()?;
             let _held = self.grants.hold(session, file).await?;
-            self.write_held(session, file, place, data).await
+            self.write_granted(session, file, place, data).await
         };
         let written = self.session.change(Effect::Adds(&[]), attempt).await;
         // A single failure reports a loss, whichever check found it.
@@ -76,7 +76,7 @@ impl Fs {
 
     /// Writes into the buffer and returns the offset. The caller holds the file's `order` lock and
     /// grant. Fails with [`Errno::Stale`] if the grant ends with its session.
-    async fn write_held(
+    async fn write_granted(
         &self,
         session: SessionId,
         file: &Arc<File>,
@@ -93,7 +93,7 @@ impl Fs {
         loop {
             let unread: Vec<u64> = {
                 let mut state = file.state.lock();
-                if !state.is_held_in(session) || self.session.id() != session {
+                if !state.is_granted_in(session) || self.session.id() != session {
                     return Err(Errno::Stale);
                 }
                 let is_read = |block: &u64| blocks.iter().any(|(read, _)| read == block);
@@ -143,7 +143,7 @@ impl Fs {
         while at < range.end {
             let count = (range.end - at).min(PORTION);
             let zeros = vec![0; usize::try_from(count).expect("at most a portion")];
-            self.write_held(session, file, Place::At(at), &zeros).await?;
+            self.write_granted(session, file, Place::At(at), &zeros).await?;
             at += count;
         }
         Ok(())

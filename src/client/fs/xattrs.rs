@@ -53,7 +53,7 @@ impl Fs {
     /// every file that is listed.
     async fn has_no_xattrs(&self, ino: Ino) -> bool {
         let held = match self.files.find(ino) {
-            Some(file) => self.held_attr(&file).await,
+            Some(file) => self.granted_attr(&file).await,
             None => None,
         };
         held.or_else(|| self.session.cached_attr(ino)).is_some_and(|attr| attr.xattrs == 0)
@@ -75,7 +75,7 @@ impl Fs {
             && mode == XattrMode::Set
             && let Some(acl) = Acl::parse(value).filter(|acl| !acl.is_extended())
             && self
-                .set_held(ino, AttrChanges { mode: Some(acl.mode()), ..AttrChanges::default() })
+                .set_locally(ino, AttrChanges { mode: Some(acl.mode()), ..AttrChanges::default() })
                 .is_some()
         {
             return Ok(());

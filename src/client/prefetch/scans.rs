@@ -20,7 +20,7 @@ use crate::types::{FileKind, Ino, SessionId};
 use crate::wire::queries::{Answer, DirEntry, Query};
 
 /// The maximum number of directory delegations to request ahead of any removal in them.
-const HELD_AHEAD_MAX: usize = 32;
+const DELEGATIONS_AHEAD_MAX: usize = 32;
 
 #[derive(Default)]
 pub(crate) struct Ahead {
@@ -42,10 +42,10 @@ impl Fs {
 
     /// Returns further directories to add to a delegation request. A separate request for each
     /// would wait for the monitors' disks every time.
-    pub(crate) fn hold_ahead(&self, session: SessionId) -> Vec<Ino> {
+    pub(crate) fn delegations_ahead(&self, session: SessionId) -> Vec<Ino> {
         let (mut walk, now) = (self.ahead.walk.lock(), self.session.monotonic());
         let mut deferred = self.session.deferred.lock();
-        walk.take(HELD_AHEAD_MAX, |parent, dir| {
+        walk.take(DELEGATIONS_AHEAD_MAX, |parent, dir| {
             // Only directories under a lease, because no other mount has those delegated.
             deferred.is_in_removed_tree(parent)
                 && (self.session.cached_attr(dir))

@@ -139,7 +139,7 @@ impl Reader {
             if state.lease.recall().is_some() || !state.grant.is_settled() {
                 return None;
             }
-            state.grant.is_held().then(|| held(&state, range, &lease))
+            state.grant.is_held().then(|| granted_view(&state, range, &lease))
         };
         let view = match held {
             Some(view) => view.ok()?,
@@ -164,7 +164,10 @@ impl Reader {
         // This clock counts only the time in which the machine is awake.
         let since = Instant::now();
         loop {
-            match file.if_held(&self.session, |state, lease| held(state, &range, lease)).await {
+            match file
+                .if_granted(&self.session, |state, lease| granted_view(state, &range, lease))
+                .await
+            {
                 Some(Ok(view)) => return Ok(view),
                 Some(Err(unknown)) => self.load(file, unknown).await?,
                 None => {
@@ -203,7 +206,7 @@ impl Reader {
         }
         state.map.at_version(attr.dv);
         state.rebase(attr);
-        unheld(&state, range)
+        ungranted_view(&state, range)
     }
 
     /// Loads the extent map of a held file, starting at offset `from`.
@@ -231,7 +234,7 @@ impl Reader {
         if *checked > check {
             // A check that was sent after this read began was answered during the wait.
             let state = file.state.lock();
-            if let Some(view) = unheld(&state, range) {
+            if let Some(view) = ungranted_view(&state, range) {
                 return Ok(Some(view));
             }
         }
@@ -263,7 +266,7 @@ impl Reader {
         *checked = this_check;
         // This is also `None` if the reply covered only part of the range. The next query fetches
         // the rest.
-        Ok(unheld(&state, range))
+        Ok(ungranted_view(&state, range))
     }
 
     async fn ask(
@@ -350,11 +353,11 @@ fn stripes_of(segments: &[Segment]) -> Vec<StripeId> {
 }
 
 /// Returns a view of a range of a held file, or the first offset that its map does not cover.
-fn held(state: &FileState, range: &Range<u64>, _: &Lease) -> Result<View, u64> {
+fn granted_view(state: &FileState, range: &Range<u64>, _: &Lease) -> Result<View, u64> {
     compose(state, range, state.size())
 }
 
-fn unheld(state: &FileState, range: &Range<u64>) -> Option<View> {
+fn ungranted_view(state: &FileState, range: &Range<u64>) -> Option<View> {
     let size = state.base.as_ref()?.size;
     if state.grant.is_unheld() { compose(state, range, size).ok() } else { None }
 }

@@ -8,7 +8,7 @@ use super::keys::{self, IdKind};
 use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Remembered, Txn, exists, get};
 use super::{
-    attrs, caps, commit, deferred_ops, early_drops, encryption, events, history, holdings,
+    attrs, commit, deferred_ops, early_drops, encryption, events, grants, history, holdings,
     incarnations, level, locks, monitors, moves, orphans, protection, quota, receipts, relocate,
     rename, retention, servers, sessions, stripes, sweep, tree, trust, usage, volumes,
 };
@@ -208,15 +208,15 @@ fn mutate(
     if let Turn::Not(reply) = turn(batch, session, (mutation.slot, mutation.seq))? {
         return Ok(Outcome::Mutated(reply));
     }
-    let held = caps::held_from(batch, session, &mutation.op)?;
-    let removed = caps::removed_by_op(batch, &mutation.op)?;
+    let held = grants::held_from(batch, session, &mutation.op)?;
+    let removed = grants::removed_by_op(batch, &mutation.op)?;
     let names_are_as_found = removed.into_iter().eq(removes.iter().map(|removal| removal.ino))
-        && caps::moved_by_op(batch, &mutation.op)? == moves;
+        && grants::moved_by_op(batch, &mutation.op)? == moves;
     if !held.is_empty() || !names_are_as_found {
         return Ok(Outcome::Held(held));
     }
     if retention::may_mark(batch, &mutation.op)? {
-        let (dirs, subjects) = (caps::directories(&mutation.op), caps::subjects(&mutation.op));
+        let (dirs, subjects) = (grants::directories(&mutation.op), grants::subjects(&mutation.op));
         retention::mark(batch, at, dirs.into_iter().chain(subjects))?;
     }
 
@@ -303,7 +303,7 @@ fn operate(
         Op::Create(create) => tree::create(txn, at, session, create)?,
         Op::Steps(list) => deferred_ops::apply(txn, at, session, list, removes)?,
         Op::Redo(redone) => deferred_ops::redo(txn, at, redone, keepers)?,
-        Op::Hold { dir } => deferred_ops::hold(txn, at, session, *dir)?,
+        Op::Hold { dir } => deferred_ops::delegate(txn, at, session, *dir)?,
         Op::TmpFile(file) => tree::create_nameless(txn, at, session, file)?,
         Op::Link { ino, parent, name } => tree::link(txn, at, session, *ino, (*parent, name))?,
         Op::Unlink { parent, name } => tree::unlink(txn, at, *parent, name, keepers)?,

@@ -16,7 +16,7 @@ use super::keys;
 use super::records::{Entry, Grant, Inode};
 use super::tree::Keepers;
 use super::txn::{Txn, get};
-use super::{attrs, caps, history, level, quota, rename, sessions, tree};
+use super::{attrs, grants, history, level, quota, rename, sessions, tree};
 use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
 use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
 use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
@@ -31,9 +31,14 @@ const STRICT_REDO_LEVEL: u32 = 4;
 
 /// Delegates a directory to a session, unless another session holds it. Volumes with an inode quota
 /// have no delegations.
-pub(super) fn hold(txn: &mut Txn<'_>, at: At, session: SessionId, dir: Ino) -> Result<Reply, Fail> {
+pub(super) fn delegate(
+    txn: &mut Txn<'_>,
+    at: At,
+    session: SessionId,
+    dir: Ino,
+) -> Result<Reply, Fail> {
     let Inode { parent, volume, .. } = directory(txn, dir)?;
-    let is_taken = caps::holder(txn, dir)?.is_some_and(|holder| holder != session);
+    let is_taken = grants::holder(txn, dir)?.is_some_and(|holder| holder != session);
     if is_taken || quota::files_max(txn, volume)?.is_some() {
         return Err(Errno::Busy.into());
     }
@@ -60,7 +65,7 @@ pub(super) fn apply(
     for op in ops {
         let at = At { time: op.time(), ..at };
         if let Some(parent) = op.parent() {
-            must_hold(txn, session, parent)?;
+            check_delegated(txn, session, parent)?;
         }
         match op {
             DeferredOp::Make { create, time } => {
@@ -71,7 +76,11 @@ pub(super) fn apply(
             }
             DeferredOp::Set(set) => {
                 let inode = live(txn, set.ino)?;
-                must_hold(txn, session, if inode.is_directory() { set.ino } else { inode.parent })?;
+                check_delegated(
+                    txn,
+                    session,
+                    if inode.is_directory() { set.ino } else { inode.parent },
+                )?;
                 attrs::take_over(txn, at, set)?;
             }
             DeferredOp::Remove { entry: name, pin, .. } => {
@@ -89,8 +98,8 @@ pub(super) fn apply(
     Ok(Reply::Done)
 }
 
-fn must_hold(txn: &Txn<'_>, session: SessionId, directory: Ino) -> Result<(), Fail> {
-    if caps::holder(txn, directory)? == Some(session) { Ok(()) } else { Err(Errno::Stale.into()) }
+fn check_delegated(txn: &Txn<'_>, session: SessionId, directory: Ino) -> Result<(), Fail> {
+    if grants::holder(txn, directory)? == Some(session) { Ok(()) } else { Err(Errno::Stale.into()) }
 }
 
 /// Returns the entry, if that name still refers to that inode.

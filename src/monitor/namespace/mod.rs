@@ -11,7 +11,7 @@
 //! A command is a batch of actions. Each action gets an `OpSeq` and works on an overlay (`txn`)
 //! that includes the changes of the earlier actions. A client's mutation must pass three checks:
 //! its session is open, it is the next one in its slot, and no other session exclusively holds an
-//! inode that it touches ([`caps`]). Then the operation runs, on the tree (`tree`, `rename`), on
+//! inode that it touches ([`grants`]). Then the operation runs, on the tree (`tree`, `rename`), on
 //! attributes (`attrs`), on content (`content` and `commit`, which both edit maps with `extents`),
 //! or on the location of content (`relocate`). After a change of content, the stripes' references
 //! are updated (`stripes`). The reply is stored in the slot together with the changes, so a retried
@@ -58,7 +58,6 @@ mod acl;
 mod apply;
 mod attrs;
 pub(crate) mod backup;
-pub mod caps;
 pub mod check;
 pub mod command;
 mod commit;
@@ -70,6 +69,7 @@ mod events;
 mod extents;
 mod fail;
 mod gates;
+pub mod grants;
 mod history;
 mod holdings;
 mod incarnations;
@@ -106,6 +106,9 @@ mod usage;
 mod volumes;
 
 pub use apply::apply;
+/// The name under which this module was released.
+#[doc(hidden)]
+pub use grants as caps;
 pub use keys::SMALL;
 pub use sessions::REPLIES_KEPT;
 /// The name under which this module was released.

@@ -22,7 +22,7 @@ use super::records::{Monitor, MonitorState, Pending, Protection, Timer, Volume};
 use super::snapshot_view::Past;
 use super::thinning::DAY;
 use super::txn::{Txn, exists, get, scan};
-use super::{caps, events, keys, snapshots};
+use super::{events, grants, keys, snapshots};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{Ino, MonitorId, OpSeq, StorageClass, VolumeChanges, VolumeId};
 use crate::wire::admin::counted;
@@ -332,7 +332,7 @@ pub(crate) fn protections(read: &dyn Read) -> Result<Vec<retention::Protection>,
 pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
     let inos = match op {
         Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_) => {
-            [caps::removed_by_op(read, op)?, caps::moved_by_op(read, op)?].concat()
+            [grants::removed_by_op(read, op)?, grants::moved_by_op(read, op)?].concat()
         }
         Op::Truncate { ino, .. }
         | Op::Punch { ino, .. }

@@ -121,7 +121,7 @@ fn moving_changes_where_bytes_lie_and_nothing_else() {
     // Another client holds the file, and need not let go of it.
     assert_eq!(relocate(&mut world, 1, &extents), Ok(Reply::Relocated { pieces: 1 }));
     assert_eq!(world.stat(file), before);
-    assert_eq!(caps::holder(&world.store, file).unwrap(), Some(world.session(0)));
+    assert_eq!(grants::holder(&world.store, file).unwrap(), Some(world.session(0)));
     let (_, moved) = extents_of(&world, file)[0];
     let births = extents.iter().map(|(_, extent)| extent.birth);
     assert_eq!((moved.length, Some(moved.birth)), (4 * BLOCK as u32 + 10, births.max()));

@@ -58,7 +58,7 @@ fn nothing_is_held_where_files_are_counted() {
     assert_eq!(world.act(Action::SetVolume { directory: Ino::ROOT, changes }), Outcome::Done);
     let mkdir = world.new_inode(Ino::ROOT, "e", FileKind::Directory);
     let made = attr(world.op(0, Op::Create(mkdir)));
-    assert_eq!(caps::holder(&world.store, made.ino).unwrap(), None);
+    assert_eq!(grants::holder(&world.store, made.ino).unwrap(), None);
     assert_eq!(world.op(0, Op::Hold { dir: made.ino }), Err(Errno::Busy));
 }
 
@@ -124,9 +124,9 @@ fn a_held_directory_guards_what_has_its_only_name_there() {
     for op in [Op::Acquire { ino: only }, link] {
         assert_eq!(world.propose(1, op, &[]), Outcome::Held(vec![dir]));
     }
-    let touched = |ino| caps::touched_by_query(&world.store, &Query::Attr { ino }).unwrap();
+    let touched = |ino| grants::touched_by_query(&world.store, &Query::Attr { ino }).unwrap();
     assert_eq!([only, linked].map(touched), [vec![only, dir], vec![linked]]);
-    let changed = caps::changed_by_op(&world.store, &Op::Acquire { ino: only });
+    let changed = grants::changed_by_op(&world.store, &Op::Acquire { ino: only });
     assert_eq!(changed.unwrap(), [only], "nobody has to forget the directory");
 }
 

@@ -1,7 +1,7 @@
 //! Tests of exactly-once mutations, fencing, grants and garbage detection.
 
 use super::*;
-use crate::monitor::namespace::caps;
+use crate::monitor::namespace::grants;
 use crate::monitor::namespace::query::{garbage, missing, range_closed};
 use crate::monitor::namespace::records::Session;
 
@@ -152,7 +152,7 @@ fn each_piece_is_judged_by_itself() {
     assert!(is_accepted(&outcomes[0]));
     assert_eq!(outcomes[1], PieceOutcome::GrantRevoked);
     assert_eq!(outcomes[2], PieceOutcome::FileGone);
-    assert_eq!(caps::holder(&world.store, mine).unwrap(), None);
+    assert_eq!(grants::holder(&world.store, mine).unwrap(), None);
     let again = world.write(0, &[piece(mine, 0, 10, 0)]).1;
     assert_eq!(again, [PieceOutcome::GrantRevoked]);
     world.verify();
@@ -271,15 +271,15 @@ fn what_another_session_holds_is_not_touched() {
     assert_eq!(world.op(1, truncate(file, 0)), Err(Errno::Stale));
     let list = |attrs| Query::ReadDir { dir: Ino::ROOT, after: 0, limit: 9, attrs };
     let touched = |query| {
-        let inos = caps::touched_by_query(&world.store, &query).unwrap();
-        caps::held_by_others(&world.store, world.session(1), &inos).unwrap()
+        let inos = grants::touched_by_query(&world.store, &query).unwrap();
+        grants::held_by_others(&world.store, world.session(1), &inos).unwrap()
     };
     let holder = world.session(0);
     assert_eq!(touched(list(true)), [], "a listing leaves out the attributes of what is held");
     assert_eq!(touched(list(false)), []);
     assert_eq!(touched(Query::Attr { ino: file }), [(file, holder)]);
     assert_eq!(touched(Query::Attr { ino: other }), []);
-    assert_eq!(caps::holder(&world.store, file).unwrap(), Some(holder));
+    assert_eq!(grants::holder(&world.store, file).unwrap(), Some(holder));
 
     world.op(0, Op::Release { ino: file }).unwrap();
     world.op(1, set).unwrap();
@@ -353,9 +353,9 @@ fn the_end_of_a_session_looks_at_the_grants_of_others_a_portion_at_a_time() {
     let file = world.file(1, "behind all of them");
     let close = Action::CloseSession { session: world.session(1), evicted: true };
     assert_eq!(world.act(close.clone()), Outcome::Partly);
-    assert_eq!(caps::holder(&world.store, file).unwrap(), Some(world.session(1)));
+    assert_eq!(grants::holder(&world.store, file).unwrap(), Some(world.session(1)));
     assert_eq!(world.act(close.clone()), Outcome::Done);
-    assert_eq!(caps::holder(&world.store, file).unwrap(), None);
+    assert_eq!(grants::holder(&world.store, file).unwrap(), None);
     world.verify();
 }
 

@@ -26,10 +26,10 @@ mod volumes;
 mod work;
 
 use super::apply;
-use super::caps;
 use super::check::{Checked, check, state_hash};
 use super::command::{Action, Command, Outcome};
 use super::command::{Applied, Removal};
+use super::grants;
 use super::query;
 use crate::monitor::store::{Pair, Read, Slice, Store, memory::MemoryStore};
 use crate::types::*;
@@ -165,10 +165,10 @@ impl World {
     /// Proposes an operation once.
     fn propose(&mut self, client: usize, op: Op, pinned_by: &[SessionId]) -> Outcome {
         let Client { session, seq, .. } = self.clients[client];
-        let removed = caps::removed_by_op(&self.store, &op).unwrap();
+        let removed = grants::removed_by_op(&self.store, &op).unwrap();
         let removal = |ino| Removal { ino, pinned_by: pinned_by.to_vec() };
         let removes = removed.into_iter().map(removal).collect();
-        let moves = caps::moved_by_op(&self.store, &op).unwrap();
+        let moves = grants::moved_by_op(&self.store, &op).unwrap();
         let mutation = Mutation { slot: Slot(3), seq: SlotSeq(seq + 1), op };
         let outcome = self.act(Action::mutate(session, mutation, removes, moves));
         if matches!(outcome, Outcome::Mutated(_)) {

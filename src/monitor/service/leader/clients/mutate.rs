@@ -20,7 +20,7 @@ use futures::future::maybe_done;
 use super::order;
 use super::recall::Fence;
 use crate::monitor::namespace::command::{Action, Outcome, Removal};
-use crate::monitor::namespace::{caps, query};
+use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, room};
 use crate::types::{Errno, FileKind, Ino, SessionId};
@@ -196,7 +196,7 @@ impl Leadership {
             // What follows there is to be refused to its program.
             Op::Steps(_) if self.member.short_of_room.load(Ordering::Relaxed) => {
                 if let Some(caller) = self.state.lock().callers.get(&session) {
-                    caller.notify(encode(&Notice::Recall(caps::directories(op))));
+                    caller.notify(encode(&Notice::Recall(grants::directories(op))));
                 }
             }
             Op::Commit(commit) => {

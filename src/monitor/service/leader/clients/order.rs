@@ -15,7 +15,7 @@
 
 use std::collections::HashSet;
 
-use crate::monitor::namespace::caps;
+use crate::monitor::namespace::grants;
 use crate::wire::mutations::Mutation;
 
 /// The changes in the order in which they are to be begun, each with its place in the request.
@@ -23,7 +23,7 @@ pub(crate) fn of_work(mutations: Vec<Mutation>) -> Vec<(usize, Mutation)> {
     let mut named = HashSet::new();
     let (mut first, mut then) = (Vec::new(), Vec::new());
     for (place, mutation) in mutations.into_iter().enumerate() {
-        let inos = caps::subjects(&mutation.op);
+        let inos = grants::subjects(&mutation.op);
         if mutation.op.gives_back() && !inos.iter().any(|ino| named.contains(ino)) {
             first.push((place, mutation));
         } else {

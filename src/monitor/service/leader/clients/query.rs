@@ -8,7 +8,7 @@
 
 use std::collections::HashSet;
 
-use crate::monitor::namespace::{caps, query};
+use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{Errno, FileKind, Ino, LeaseStamp, SessionId};
@@ -44,7 +44,8 @@ impl Leadership {
                 answers.push(Err(errno));
                 continue;
             }
-            self.wait_for_holders(session, || caps::touched_by_query(&*self.store, query)).await?;
+            self.wait_for_holders(session, || grants::touched_by_query(&*self.store, query))
+                .await?;
             let (answer, unleased, shared) = self.ask(session, query, budget).await?;
             answers.push(answer);
             except.extend(unleased);
@@ -59,11 +60,11 @@ impl Leadership {
         let mut touched = Vec::new();
         for query in queries {
             if self.hidden(session, query)?.is_none() {
-                touched.extend(caps::touched_by_query(&*self.store, query)?);
+                touched.extend(grants::touched_by_query(&*self.store, query)?);
             }
         }
-        let grants = caps::grants_of(&*self.store, &touched)?;
-        self.wait_for_holders(session, || caps::still_held(&*self.store, &grants)).await
+        let grants = grants::grants_of(&*self.store, &touched)?;
+        self.wait_for_holders(session, || grants::still_held(&*self.store, &grants)).await
     }
 
     /// `budget`: bytes that a map or a listing may take.
@@ -115,7 +116,7 @@ impl Leadership {
             self.state.lock().snapshot_reads.note(query, self.clock.monotonic());
         }
         let told = told_of(query, &answer);
-        let touched = || caps::touched_by_query(&*self.store, query);
+        let touched = || grants::touched_by_query(&*self.store, query);
         let unleased = self.lease(session, told, &held, touched, since)?;
         let common = self.common(session, names_told_by(query, &answer))?;
         Ok((answer, unleased, common))
@@ -140,7 +141,7 @@ impl Leadership {
         }
         let told: Vec<_> = attrs.iter().map(|attr| attr.ino).collect();
         let held = held_by_others(&*state, session, &told)?;
-        let touched = || caps::guarded(&*self.store, left);
+        let touched = || grants::guarded(&*self.store, left);
         let except = self.lease(session, told, &held, touched, since)?;
         let directories = attrs.iter().filter(|attr| attr.kind == FileKind::Directory);
         let common = self.common(session, directories.map(|attr| attr.ino).collect())?;
@@ -181,7 +182,7 @@ impl Leadership {
             };
             told.iter().copied().filter(refused).collect()
         };
-        let is_free = caps::held_by_others(&*self.store, session, &touched()?)?.is_empty();
+        let is_free = grants::held_by_others(&*self.store, session, &touched()?)?.is_empty();
         Ok(if is_free { unleased } else { told })
     }
 
@@ -198,5 +199,5 @@ fn held_by_others(
     session: SessionId,
     inos: &[Ino],
 ) -> Result<HashSet<Ino>, StoreError> {
-    Ok(caps::held_by_others(state, session, inos)?.into_iter().map(|(ino, _)| ino).collect())
+    Ok(grants::held_by_others(state, session, inos)?.into_iter().map(|(ino, _)| ino).collect())
 }

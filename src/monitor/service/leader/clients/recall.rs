@@ -33,8 +33,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::monitor::namespace::caps;
 use crate::monitor::namespace::command::Removal;
+use crate::monitor::namespace::grants;
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::StoreError;
@@ -69,8 +69,8 @@ impl Fence {
 
     /// Nobody gets a lease of what the operation changes, as names lead now.
     fn new(leader: &Arc<Leadership>, op: &Op) -> Result<Self, Refusal> {
-        let changed = caps::changed_by_op(&*leader.store, op)?;
-        let moves = caps::moved_by_op(&*leader.store, op)?;
+        let changed = grants::changed_by_op(&*leader.store, op)?;
+        let moves = grants::moved_by_op(&*leader.store, op)?;
         let mut fence = Self::around(leader, changed);
         fence.moves = moves;
         Ok(fence)
@@ -91,10 +91,10 @@ impl Fence {
     /// Nobody opens what loses a name. `false`: names lead elsewhere by now.
     fn fence_opens(&mut self, op: &Op) -> Result<bool, Refusal> {
         let store = &*self.leader.store;
-        if caps::changed_by_op(store, op)? != self.changed {
+        if grants::changed_by_op(store, op)? != self.changed {
             return Ok(false);
         }
-        for ino in caps::removed_by_op(store, op)? {
+        for ino in grants::removed_by_op(store, op)? {
             let pinned_by = self.leader.state.lock().pins.fence(ino);
             self.removals.push(Removal { ino, pinned_by });
         }
@@ -124,7 +124,7 @@ impl Leadership {
         session: SessionId,
         op: &Op,
     ) -> Result<Fence, Refusal> {
-        if caps::waits_for_grace(op) {
+        if grants::waits_for_grace(op) {
             self.wait_for_grace().await?;
         }
         if let Op::Lock(SetLock { request, ticket: None }) = op {
@@ -136,12 +136,12 @@ impl Leadership {
             Op::Acquire { ino } => Some(Turn::wait(self, session, *ino).await?),
             _ => None,
         };
-        let touched = || caps::touched_by_op(&*self.store, op);
+        let touched = || grants::touched_by_op(&*self.store, op);
         loop {
             self.wait_for_holders(session, touched).await?;
             let mut fence = Fence::new(self, op)?;
             let is_free = self.wait_for_leases(session, &fence.changed, touched).await?;
-            if is_free && (!caps::names_anything(op) || fence.fence_opens(op)?) {
+            if is_free && (!grants::names_anything(op) || fence.fence_opens(op)?) {
                 fence.turn = turn;
                 return Ok(fence);
             }
@@ -167,8 +167,8 @@ impl Leadership {
         volume: VolumeId,
         kind: FileKind,
     ) -> Result<bool, Refusal> {
-        let grants = caps::grants_in(&*self.store, volume, kind)?;
-        self.wait_for_holders(NOBODY, || caps::still_held(&*self.store, &grants)).await?;
+        let grants = grants::grants_in(&*self.store, volume, kind)?;
+        self.wait_for_holders(NOBODY, || grants::still_held(&*self.store, &grants)).await?;
         Ok(!grants.is_empty())
     }
 
@@ -187,7 +187,7 @@ impl Leadership {
         let mut waiting = Waiting { leader: self, recalled: BTreeSet::new() };
         self.wait_past(|in_the_way| {
             let inos = touched()?;
-            let held = caps::held_by_others(&*self.store, session, &inos)?;
+            let held = grants::held_by_others(&*self.store, session, &inos)?;
             let is_free = held.is_empty();
             *in_the_way = held.first().map(|(ino, _)| *ino);
             waiting.recall(&held, &[]);
@@ -206,7 +206,7 @@ impl Leadership {
         let mut waiting = Waiting { leader: self, recalled: BTreeSet::new() };
         self.wait_past(|in_the_way| {
             let inos = touched()?;
-            if !caps::held_by_others(&*self.store, session, &inos)?.is_empty() {
+            if !grants::held_by_others(&*self.store, session, &inos)?.is_empty() {
                 return Ok(Some(false));
             }
             let leased = self.state.lock().leases.held_by_others(session, changed);
@@ -297,7 +297,7 @@ impl Turn {
         let number = leader.state.lock().grant_queues.queue(ino, now());
         let turn = Self { leader: Arc::clone(leader), ino, number };
         let may_go = || leader.state.lock().grant_queues.may_go(ino, number, now());
-        let holder = || caps::holder(&*leader.store, ino).map_err(Refusal::from);
+        let holder = || grants::holder(&*leader.store, ino).map_err(Refusal::from);
         leader
             .wait_past(|in_the_way| {
                 *in_the_way = Some(ino);

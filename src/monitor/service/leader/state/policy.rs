@@ -9,7 +9,7 @@
 //! may look up only the next name on the path.
 
 use crate::monitor::namespace::snapshot_view::Past;
-use crate::monitor::namespace::{caps, query};
+use crate::monitor::namespace::{grants, query};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{ClientPolicy, Errno, Ino, LockMode, VolumeId};
 use crate::wire::deferred_ops::DeferredOp;
@@ -140,11 +140,11 @@ fn changes(op: &Op) -> bool {
 
 /// The inodes that an operation names and that are there already.
 fn named_by_op(op: &Op) -> Vec<Ino> {
-    let mut named = caps::directories(op);
+    let mut named = grants::directories(op);
     match op {
         Op::Create(_) | Op::Redo(DeferredOp::Make { .. }) => {}
         Op::TmpFile(file) => named.push(file.parent),
-        _ => named.extend(caps::subjects(op)),
+        _ => named.extend(grants::subjects(op)),
     }
     named
 }
