@@ -99,12 +99,12 @@ impl Authority {
     }
 
     /// Reads back [`Self::cert_pem`] and [`Self::seal_key`].
-    pub(crate) fn unseal(
+    pub(crate) fn decrypt(
         cert_pem: &str,
         sealed: &[u8],
         key: &SealKey,
     ) -> Result<Self, AuthorityError> {
-        let opened = key.open(SEALED_AS, sealed)?;
+        let opened = key.decrypt(SEALED_AS, sealed)?;
         let key_pem =
             String::from_utf8(opened).map_err(|error| AuthorityError::Key(error.to_string()))?;
         Self::from_pem(cert_pem, &key_pem)
@@ -156,8 +156,8 @@ impl Authority {
     }
 
     /// The authority's private key, sealed.
-    pub(crate) fn seal_key(&self, key: &SealKey) -> Vec<u8> {
-        key.seal(SEALED_AS, self.key_pem().as_bytes())
+    pub(crate) fn encrypted_key(&self, key: &SealKey) -> Vec<u8> {
+        key.encrypt(SEALED_AS, self.key_pem().as_bytes())
     }
 
     /// By what a joiner knows the authority.

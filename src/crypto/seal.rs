@@ -22,22 +22,22 @@ const VERSION: u8 = 1;
 const KEY_BYTES: usize = 32;
 const HEAD_BYTES: usize = 1 + NONCE_LEN;
 
-/// A key that seals and opens secrets.
+/// A key that encrypts and decrypts secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SealKey([u8; KEY_BYTES]);
 
-/// Why a sealed secret stays closed.
+/// The reason why a secret cannot be decrypted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SealError {
-    /// The text is no key.
+    /// The text is not a key.
     #[error(
         "that is not a sealing key, which has 64 hexadecimal digits; copy it again from another monitor"
     )]
     NoKey,
-    /// Another key sealed it, or it was damaged.
+    /// The secret was encrypted with another key, or is damaged.
     #[error("the sealing key belongs to another cluster: copy it again from another monitor")]
     OtherKey,
-    /// The secret was sealed by a later version.
+    /// The secret was encrypted by a later version.
     #[error("the secret was sealed by a later version of okapifs: update this one")]
     OtherVersion,
 }
@@ -69,27 +69,27 @@ impl SealKey {
         Ok(Self(key))
     }
 
-    pub(crate) fn seal(&self, purpose: &str, secret: &[u8]) -> Vec<u8> {
+    pub(crate) fn encrypt(&self, purpose: &str, secret: &[u8]) -> Vec<u8> {
         let mut nonce = [0; NONCE_LEN];
-        // A key seals a few secrets in its life: no two of them get the same by chance.
+        // A key encrypts only a few secrets, so random nonces do not collide.
         random::fill(&mut nonce);
-        let mut sealed = vec![VERSION];
-        sealed.extend_from_slice(&nonce);
+        let mut encrypted = vec![VERSION];
+        encrypted.extend_from_slice(&nonce);
         let mut body = secret.to_vec();
         let nonce = Nonce::assume_unique_for_key(nonce);
         self.cipher()
             .seal_in_place_append_tag(nonce, Aad::from(purpose.as_bytes()), &mut body)
             .expect("a secret is shorter than 64 GiB");
-        sealed.append(&mut body);
-        sealed
+        encrypted.append(&mut body);
+        encrypted
     }
 
-    /// Opens what [`Self::seal`] made for the same purpose.
-    pub(crate) fn open(&self, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
-        if sealed.first().is_some_and(|version| *version != VERSION) {
+    /// Decrypts a secret that was [encrypted](Self::encrypt) for the same purpose.
+    pub(crate) fn decrypt(&self, purpose: &str, encrypted: &[u8]) -> Result<Vec<u8>, SealError> {
+        if encrypted.first().is_some_and(|version| *version != VERSION) {
             return Err(SealError::OtherVersion);
         }
-        let (head, body) = sealed.split_at_checked(HEAD_BYTES).ok_or(SealError::OtherKey)?;
+        let (head, body) = encrypted.split_at_checked(HEAD_BYTES).ok_or(SealError::OtherKey)?;
         let nonce = Nonce::try_assume_unique_for_key(&head[1..]).expect("a nonce is that long");
         let mut body = body.to_vec();
         let secret = self
@@ -117,21 +117,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_opens_with_its_key_for_its_purpose_only() {
+    fn a_secret_decrypts_with_its_key_for_its_purpose_only() {
         let (key, other) = (SealKey::generate(), SealKey::generate());
-        let sealed = key.seal("ca", b"secret");
-        assert_eq!(key.open("ca", &sealed), Ok(b"secret".to_vec()));
-        assert_eq!(key.open("else", &sealed), Err(SealError::OtherKey));
-        assert_eq!(other.open("ca", &sealed), Err(SealError::OtherKey));
-        for at in 0..sealed.len() {
-            let mut damaged = sealed.clone();
+        let encrypted = key.encrypt("ca", b"secret");
+        assert_eq!(key.decrypt("ca", &encrypted), Ok(b"secret".to_vec()));
+        assert_eq!(key.decrypt("else", &encrypted), Err(SealError::OtherKey));
+        assert_eq!(other.decrypt("ca", &encrypted), Err(SealError::OtherKey));
+        for at in 0..encrypted.len() {
+            let mut damaged = encrypted.clone();
             damaged[at] ^= 1;
-            key.open("ca", &damaged).expect_err("damaged");
+            key.decrypt("ca", &damaged).expect_err("damaged");
         }
-        for length in 0..sealed.len() {
-            key.open("ca", &sealed[..length]).expect_err("cut off");
+        for length in 0..encrypted.len() {
+            key.decrypt("ca", &encrypted[..length]).expect_err("cut off");
         }
-        assert_ne!(sealed, key.seal("ca", b"secret"), "a nonce is never used twice");
+        assert_ne!(encrypted, key.encrypt("ca", b"secret"), "a nonce is never used twice");
     }
 
     #[test]

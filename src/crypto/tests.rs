@@ -112,14 +112,14 @@ fn a_certificate_is_replaced_by_one_of_its_own_only() {
 fn an_authority_opens_with_its_sealing_key() {
     let ca = authority(7);
     let key = seal::SealKey::generate();
-    let sealed = ca.seal_key(&key);
-    let opened = Authority::unseal(ca.cert_pem(), &sealed, &key).expect("opened");
+    let sealed = ca.encrypted_key(&key);
+    let opened = Authority::decrypt(ca.cert_pem(), &sealed, &key).expect("opened");
     assert_eq!(opened.key_pem(), ca.key_pem());
     let other = seal::SealKey::generate();
-    let refused = Authority::unseal(ca.cert_pem(), &sealed, &other);
+    let refused = Authority::decrypt(ca.cert_pem(), &sealed, &other);
     assert!(matches!(refused, Err(AuthorityError::Sealed(_))));
     let theirs = authority(8);
-    let refused = Authority::unseal(theirs.cert_pem(), &sealed, &key);
+    let refused = Authority::decrypt(theirs.cert_pem(), &sealed, &key);
     assert!(matches!(refused, Err(AuthorityError::KeyMismatch)));
 }
 

@@ -85,7 +85,7 @@ impl Begun {
         }
         let founding = Founding {
             authority: self.authority.cert_pem().to_owned(),
-            sealed_key: self.authority.seal_key(&self.seal),
+            sealed_key: self.authority.encrypted_key(&self.seal),
             members,
             token,
         };

@@ -107,10 +107,10 @@ impl Stripes {
             match &tags[(number / TAGS - first / TAGS) as usize] {
                 Some(tags) => {
                     let tag = &tags[(number % TAGS) as usize * TAG_BYTES..][..TAG_BYTES];
-                    block.take_if(|bytes| !key.open(number, bytes, tag));
+                    block.take_if(|bytes| !key.decrypt(number, bytes, tag));
                 }
                 None => {
-                    key.open_unchecked(number, bytes);
+                    key.decrypt_unchecked(number, bytes);
                     unchecked.push(number - first);
                 }
             }

@@ -110,7 +110,7 @@ impl Tree<'_, '_> {
             rest.clear();
         } else if let Some(key) = self.name_key(&inode)? {
             for (_, name) in &mut rest {
-                self.open(name, &path, |name| key.open_name(ino, name));
+                self.open(name, &path, |name| key.decrypt_name(ino, name));
             }
         }
         rest.sort_unstable_by(|one, other| other.cmp(one));
@@ -143,7 +143,7 @@ impl Tree<'_, '_> {
             if sealed::covers_xattr(inode.volume, ino, name)
                 && let Some(key) = self.name_key(inode)?
             {
-                self.open(value, path, |value| key.open_value(ino, name, value));
+                self.open(value, path, |value| key.decrypt_value(ino, name, value));
             }
         }
         Ok(xattrs)
@@ -179,7 +179,7 @@ impl Tree<'_, '_> {
             _ => {
                 let mut inode = inode.clone();
                 if let Some(key) = self.name_key(&inode)?.filter(|_| !inode.target.is_empty()) {
-                    self.open(&mut inode.target, &path, |target| key.open_target(ino, target));
+                    self.open(&mut inode.target, &path, |target| key.decrypt_target(ino, target));
                 }
                 let made = make_special(&path, &inode);
                 let is_made = self.output.made(&path, made)?.is_some();

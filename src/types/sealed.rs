@@ -2,10 +2,10 @@
 //! length of ciphertexts.
 //!
 //! ```text
-//! payload of a sealed stripe   d sealed blocks, then ⌈d/256⌉ blocks of their tags, 16 bytes each
-//! a sealed name                "=" base64url(tag:16, the name padded with zeros to a multiple of 16)
-//! a sealed target of a link    base64url(tag:16, the target)
-//! a sealed value of an xattr   tag:16, the value
+//! payload of a stripe   d encrypted blocks, then ⌈d/256⌉ blocks of their tags, 16 bytes each
+//! name                  "=" base64url(tag:16, the name padded with zeros to a multiple of 16)
+//! symlink target        base64url(tag:16, the target)
+//! value of an xattr     tag:16, the value
 //! ```
 
 use std::fmt;
@@ -20,7 +20,7 @@ use super::{Ino, OpSeq, VolumeId};
 
 /// From this level on there are encrypted volumes.
 pub const LEVEL: u32 = 3;
-/// Bytes that prove a block, a name or a value to be what was sealed.
+/// The length of the authentication tag of a block, a name or a value.
 pub const TAG_BYTES: usize = 16;
 /// Longest payload of any stripe.
 pub const PAYLOAD_BYTES_MAX: u32 = payload_bytes(STRIPE_BYTES_MAX);
@@ -29,13 +29,13 @@ pub(crate) const NAME_MARK: u8 = b'=';
 pub(crate) const NAME_PADDING: usize = 16;
 const TAGS_PER_BLOCK: u32 = BLOCK / TAG_BYTES as u32;
 
-/// What of a volume is encrypted.
+/// The parts of a volume that are encrypted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sealing {
-    /// What files contain.
+    /// The contents of files.
     Contents,
-    /// That, and names, targets of links and values of extended attributes.
+    /// Contents, names, symlink targets and values of extended attributes.
     ContentsAndNames,
 }
 
@@ -47,11 +47,11 @@ pub struct KeyId {
     pub birth: OpSeq,
 }
 
-/// How a stripe was sealed.
+/// The key and salt with which a stripe was encrypted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode)]
 pub struct Seal {
     pub key: KeyId,
-    /// Drawn for this payload: with it, it has a key of its own.
+    /// Random for each payload, so that each has its own key.
     pub salt: [u8; 16],
 }
 
@@ -71,24 +71,24 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// How long the payload is in which so many bytes are sealed.
+/// Returns the length of the encrypted payload for this many bytes of content.
 pub const fn payload_bytes(content: u32) -> u32 {
     let blocks = content.div_ceil(BLOCK);
     (blocks + blocks.div_ceil(TAGS_PER_BLOCK)) * BLOCK
 }
 
-/// Where the tags begin in a sealed payload of that length.
+/// Returns the offset of the tags in an encrypted payload of that length.
 pub fn content_bytes(payload: u32) -> u32 {
     let blocks = payload / BLOCK;
     (blocks - blocks.div_ceil(TAGS_PER_BLOCK + 1)) * BLOCK
 }
 
-/// How many bytes were sealed into that text.
+/// Returns the length of the plaintext of an encrypted name or target.
 pub(crate) fn text_bytes(text: &[u8]) -> usize {
     (text.len() * 3 / 4).saturating_sub(TAG_BYTES)
 }
 
-/// Whether that has the shape of a sealed name.
+/// Returns true if this has the form of an encrypted name.
 pub(crate) fn is_name(name: &[u8]) -> bool {
     let [NAME_MARK, text @ ..] = name else { return false };
     let length = text_bytes(text);
@@ -97,8 +97,8 @@ pub(crate) fn is_name(name: &[u8]) -> bool {
         && text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
 }
 
-/// Whether the value of that attribute is sealed where names are. Monitors have to read ACLs, and the volume's own directory is older
-/// than its key.
+/// Returns true if this attribute's value is encrypted in a volume that encrypts names. Monitors
+/// have to read ACLs, and the volume's own directory is older than its key.
 pub(crate) fn covers_xattr(volume: VolumeId, ino: Ino, name: &[u8]) -> bool {
     ino != volume.directory() && name != ACCESS_ACL && name != DEFAULT_ACL
 }

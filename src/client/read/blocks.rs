@@ -15,8 +15,8 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::core::cache::{Cache, Capacity, Part, Shard};
 use super::core::plan::{ShardRange, shard_ranges};
+use super::decryptor::Decryptor;
 use super::fetcher::{Fetcher, Span, Unreadable};
-use super::opener::Opener;
 use crate::client::net::avoided::Avoided;
 use crate::client::net::link::Shards;
 use crate::client::session::Session;
@@ -43,7 +43,7 @@ pub(crate) enum Unit {
 
 pub(crate) struct Blocks {
     pub(super) fetcher: Fetcher,
-    opener: Opener,
+    decryptor: Decryptor,
     cache: Mutex<Cache>,
     /// Signalled when a prefetch completes or fails.
     prefetched: Notify,
@@ -59,7 +59,7 @@ impl Blocks {
         cache_bytes: u64,
     ) -> Arc<Self> {
         Arc::new(Self {
-            opener: Opener::new(Arc::clone(&session), cache_bytes / TAGS_PART),
+            decryptor: Decryptor::new(Arc::clone(&session), cache_bytes / TAGS_PART),
             fetcher: Fetcher::new(session, shards, avoided),
             cache: Mutex::new(Cache::new(cache_bytes)),
             prefetched: Notify::new(),
@@ -180,7 +180,7 @@ impl Blocks {
         let span = Span { index: shard.1, first: blocks.start, count: blocks.end - blocks.start };
         let fetched = match stripe.codec.seal() {
             None => self.fetcher.fetch(stripe, span).await?,
-            Some(seal) => self.opener.fetch(&self.fetcher, (stripe, seal), span).await?,
+            Some(seal) => self.decryptor.fetch(&self.fetcher, (stripe, seal), span).await?,
         };
         self.cache.lock().arrived(shard, blocks.start, fetched.clone());
         Ok(fetched)

@@ -2,11 +2,11 @@
 //!
 //! * [`reader`]: resolves a range into dirty bytes, holes and parts of stripes, and reads ahead.
 //! * [`blocks`]: caches the blocks of stripes.
-//! * [`opener`]: decrypts the blocks of encrypted stripes.
+//! * [`decryptor`]: decrypts the blocks of encrypted stripes.
 //! * [`fetcher`]: fetches blocks from their servers, or decodes them from the other shards.
 
 pub(super) mod blocks;
 pub(super) mod core;
+mod decryptor;
 pub(super) mod fetcher;
-mod opener;
 pub(super) mod reader;

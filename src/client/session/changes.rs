@@ -139,8 +139,8 @@ impl Session {
         asking: Option<Asking<'_>>,
     ) -> (Vec<Op>, Replies) {
         let count = ops.len();
-        let sealed = match self.seal_names(&ops).await {
-            Ok(sealed) => sealed,
+        let encrypted = match self.encrypt_names(&ops).await {
+            Ok(encrypted) => encrypted,
             Err(errno) => return (ops, vec![Err(errno); count]),
         };
         // Leasing stripe ids may use the reserved slots too, because commits need those ids.
@@ -149,8 +149,8 @@ impl Session {
             self.when(|contact| !contact.is_forgetting()).await;
             return (ops, vec![Err(Errno::Stale); count]);
         };
-        let (ops, plain) = match sealed {
-            Some(sealed) => (sealed, Some(ops)),
+        let (ops, plain) = match encrypted {
+            Some(encrypted) => (encrypted, Some(ops)),
             None => (ops, None),
         };
         let mutation =

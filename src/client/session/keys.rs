@@ -62,7 +62,7 @@ impl Session {
     /// Returns the key for new data in a volume, or `None` if the volume is not encrypted. While
     /// the monitors cannot decrypt their keys this waits, as it would for servers, because the
     /// writes were already accepted.
-    pub(crate) async fn sealing_key(
+    pub(crate) async fn encryption_key(
         &self,
         volume: VolumeId,
     ) -> Result<Option<(KeyId, Secret)>, Errno> {

@@ -9,10 +9,10 @@
 //! it, and [`ids`] leases numbers for new inodes and stripes in advance.
 
 mod changes;
+mod encrypted_names;
 mod ids;
 mod keys;
 mod queries;
-mod sealed_names;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

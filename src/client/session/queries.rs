@@ -78,8 +78,8 @@ impl Session {
         let asked = async {
             let keys = self.name_keys_of_queries(&queries).await?;
             let (mut answers, leased, common) =
-                self.ask_as_stored(keys.seal_queries(&queries)).await?;
-            keys.open_answers(&queries, &mut answers);
+                self.ask_as_stored(keys.encrypt_queries(&queries)).await?;
+            keys.decrypt_answers(&queries, &mut answers);
             let answers = self.id_map.answers(answers);
             if let Some(asking) = asking {
                 asking.answered(&queries, &answers, (&leased, &common));

@@ -4,12 +4,12 @@
 mod attrs;
 mod commits;
 mod content;
+mod encrypted;
 mod fakes;
 mod janitor;
 mod links;
 mod locks;
 mod reading;
 mod recovery;
-mod sealed;
 mod tickets;
 mod whole;

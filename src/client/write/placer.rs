@@ -96,7 +96,7 @@ impl Placer {
         pieces: &[StripePiece],
     ) -> Result<Placed, Errno> {
         let length = u32::try_from(payload.len()).expect("a stripe's length fits");
-        let payload = &self.sealed(volume, payload).await?;
+        let payload = &self.encrypt(volume, payload).await?;
         let began = self.session.monotonic();
         let mut wanted = Wanted { volume, length, asked: began };
         let (mut complained, mut was_freeing, mut full_since) = (false, true, None);
@@ -177,12 +177,12 @@ impl Placer {
     }
 
     /// Returns the codec and payload to store for this content, encrypted if the volume has a key.
-    async fn sealed(&self, volume: VolumeId, content: &Bytes) -> Result<(Codec, Bytes), Errno> {
-        let Some((id, key)) = self.session.sealing_key(volume).await? else {
+    async fn encrypt(&self, volume: VolumeId, content: &Bytes) -> Result<(Codec, Bytes), Errno> {
+        let Some((id, key)) = self.session.encryption_key(volume).await? else {
             return Ok((Codec::ReedSolomon, content.clone()));
         };
         let mut payload = Buffer::new(sealed::payload_bytes(content.len() as u32) as usize);
-        let seal = stripe::seal((id, &key), content, &mut payload);
+        let seal = stripe::encrypt((id, &key), content, &mut payload);
         Ok((Codec::Sealed(seal), payload.freeze()))
     }
 

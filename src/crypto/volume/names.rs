@@ -23,41 +23,41 @@ impl NameKey {
         Self(Zeroizing::new([&mac.0[..], &ctr.0[..]].concat()))
     }
 
-    pub(crate) fn seal_name(&self, dir: Ino, name: &[u8]) -> Vec<u8> {
+    pub(crate) fn encrypt_name(&self, dir: Ino, name: &[u8]) -> Vec<u8> {
         let mut padded = name.to_vec();
         padded.resize(name.len().next_multiple_of(NAME_PADDING), 0);
-        [&[NAME_MARK], BASE64.encode(&self.seal(b"name", dir, &padded)).as_bytes()].concat()
+        [&[NAME_MARK], BASE64.encode(&self.encrypt(b"name", dir, &padded)).as_bytes()].concat()
     }
 
-    pub(crate) fn open_name(&self, dir: Ino, sealed: &[u8]) -> Option<Vec<u8>> {
-        let sealed = BASE64.decode(sealed.strip_prefix(&[NAME_MARK])?).ok()?;
-        let mut name = self.open(b"name", dir, &sealed)?;
+    pub(crate) fn decrypt_name(&self, dir: Ino, encrypted: &[u8]) -> Option<Vec<u8>> {
+        let encrypted = BASE64.decode(encrypted.strip_prefix(&[NAME_MARK])?).ok()?;
+        let mut name = self.decrypt(b"name", dir, &encrypted)?;
         name.truncate(name.iter().rposition(|byte| *byte != 0)? + 1);
         Some(name)
     }
 
-    pub(crate) fn seal_target(&self, link: Ino, target: &[u8]) -> Vec<u8> {
-        BASE64.encode(&self.seal(b"target", link, target)).into_bytes()
+    pub(crate) fn encrypt_target(&self, link: Ino, target: &[u8]) -> Vec<u8> {
+        BASE64.encode(&self.encrypt(b"target", link, target)).into_bytes()
     }
 
-    pub(crate) fn open_target(&self, link: Ino, sealed: &[u8]) -> Option<Vec<u8>> {
-        self.open(b"target", link, &BASE64.decode(sealed).ok()?)
+    pub(crate) fn decrypt_target(&self, link: Ino, encrypted: &[u8]) -> Option<Vec<u8>> {
+        self.decrypt(b"target", link, &BASE64.decode(encrypted).ok()?)
     }
 
-    pub(crate) fn seal_value(&self, ino: Ino, name: &[u8], value: &[u8]) -> Vec<u8> {
-        self.seal(&[b"xattr ", name].concat(), ino, value)
+    pub(crate) fn encrypt_value(&self, ino: Ino, name: &[u8], value: &[u8]) -> Vec<u8> {
+        self.encrypt(&[b"xattr ", name].concat(), ino, value)
     }
 
-    pub(crate) fn open_value(&self, ino: Ino, name: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        self.open(&[b"xattr ", name].concat(), ino, sealed)
+    pub(crate) fn decrypt_value(&self, ino: Ino, name: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+        self.decrypt(&[b"xattr ", name].concat(), ino, encrypted)
     }
 
-    fn seal(&self, what: &[u8], of: Ino, plain: &[u8]) -> Vec<u8> {
+    fn encrypt(&self, what: &[u8], of: Ino, plain: &[u8]) -> Vec<u8> {
         self.cipher().encrypt([what, &of.0.to_le_bytes()], plain).expect("two headers are few")
     }
 
-    fn open(&self, what: &[u8], of: Ino, sealed: &[u8]) -> Option<Vec<u8>> {
-        self.cipher().decrypt([what, &of.0.to_le_bytes()], sealed).ok()
+    fn decrypt(&self, what: &[u8], of: Ino, encrypted: &[u8]) -> Option<Vec<u8>> {
+        self.cipher().decrypt([what, &of.0.to_le_bytes()], encrypted).ok()
     }
 
     fn cipher(&self) -> Aes256Siv {

@@ -10,11 +10,11 @@ use crate::types::{KeyId, Seal, Secret, limits};
 
 const BLOCK: usize = limits::BLOCK as usize;
 
-/// Opens the blocks of one stripe.
+/// Decrypts the blocks of one stripe.
 pub(crate) struct StripeKey(LessSafeKey);
 
-/// Seals `content` into `payload`, which is as long as `sealed::payload_bytes` says.
-pub(crate) fn seal((id, key): (KeyId, &Secret), content: &[u8], payload: &mut [u8]) -> Seal {
+/// Encrypts `content` into `payload`, which is as long as `sealed::payload_bytes` says.
+pub(crate) fn encrypt((id, key): (KeyId, &Secret), content: &[u8], payload: &mut [u8]) -> Seal {
     let mut seal = Seal { key: id, salt: [0; 16] };
     random::fill(&mut seal.salt);
     let key = StripeKey::new(key, &seal);
@@ -35,16 +35,17 @@ impl StripeKey {
         Self(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key.0).expect("32 bytes")))
     }
 
-    /// Opens a block where it lies. Whether it and its tag are what was sealed at that place; if not, it is spoiled.
+    /// Decrypts a block in place. Returns false, and leaves garbage, unless the block and its tag
+    /// were encrypted at that position.
     #[must_use]
-    pub(crate) fn open(&self, number: u32, block: &mut [u8], tag: &[u8]) -> bool {
+    pub(crate) fn decrypt(&self, number: u32, block: &mut [u8], tag: &[u8]) -> bool {
         Tag::try_from(tag).is_ok_and(|tag| {
             self.0.open_in_place_separate_tag(nonce(number), Aad::empty(), tag, block, 0..).is_ok()
         })
     }
 
-    /// Opens a block whose tag is lost. GCM adds a key stream, so to add it again takes it away.
-    pub(crate) fn open_unchecked(&self, number: u32, block: &mut [u8]) {
+    /// Decrypts a block whose tag is lost. GCM XORs a key stream, so encrypting again decrypts.
+    pub(crate) fn decrypt_unchecked(&self, number: u32, block: &mut [u8]) {
         // A second tag under one nonce would let others forge more: it goes nowhere.
         let _tag = self.apply(number, block);
     }

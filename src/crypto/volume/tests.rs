@@ -1,7 +1,7 @@
 //! Tests that encrypted data decrypts in its own location and in no other.
 
 use super::names::NameKey;
-use super::stripe::{StripeKey, seal};
+use super::stripe::{StripeKey, encrypt};
 use super::*;
 use crate::types::sealed::{self, TAG_BYTES};
 use crate::types::{Ino, OpSeq, Seal};
@@ -19,39 +19,41 @@ fn formats_of_what_is_sealed_are_the_standard_constructions() {
     let mut block = HEX.decode(b"4d48dd06956d2efb3aa62d97329487fbca8484a53f").unwrap();
     let tag = block.split_off(5);
     let key = StripeKey::new(&master().of_contents(ID), &Seal { key: ID, salt: [4; 16] });
-    assert!(key.open(5, &mut block, &tag) && block == b"okapi");
-    let name = NameKey::new(&master().of_names(ID.volume)).seal_name(Ino(6), b"okapi");
+    assert!(key.decrypt(5, &mut block, &tag) && block == b"okapi");
+    let name = NameKey::new(&master().of_names(ID.volume)).encrypt_name(Ino(6), b"okapi");
     assert_eq!(name, b"=47MHQn7dZXmvLhvdqHM9QvU6DifMtlV0aM-rUOAsMk4");
 }
 
 #[test]
-fn a_block_opens_only_at_its_place_in_its_stripe() {
+fn a_block_decrypts_only_at_its_place_in_its_stripe() {
     let (key, content) = (master().of_contents(ID), vec![7; 2 * 4096 + 1]);
     let [(one, payload), (other, again)] = [(); 2].map(|()| {
         let mut payload = vec![0xee; sealed::payload_bytes(content.len() as u32) as usize];
-        (StripeKey::new(&key, &seal((ID, &key), &content, &mut payload)), payload)
+        (StripeKey::new(&key, &encrypt((ID, &key), &content, &mut payload)), payload)
     });
     assert!(payload[..4096] != again[..4096] && payload[..4096] != payload[4096..8192]);
     assert!(payload[3 * (4096 + TAG_BYTES)..].iter().all(|byte| *byte == 0), "old memory");
     let (block, tag) = (&payload[4096..8192], &payload[3 * 4096 + TAG_BYTES..][..TAG_BYTES]);
-    assert!(!one.open(0, &mut block.to_vec(), tag) && !other.open(1, &mut block.to_vec(), tag));
+    assert!(
+        !one.decrypt(0, &mut block.to_vec(), tag) && !other.decrypt(1, &mut block.to_vec(), tag)
+    );
     let [mut checked, mut unchecked] = [block.to_vec(), block.to_vec()];
-    assert!(one.open(1, &mut checked, tag));
-    one.open_unchecked(1, &mut unchecked);
+    assert!(one.decrypt(1, &mut checked, tag));
+    one.decrypt_unchecked(1, &mut unchecked);
     assert!(checked == content[..4096] && unchecked == checked);
 }
 
 #[test]
-fn names_of_all_lengths_open_in_their_directory_only() {
+fn names_of_all_lengths_decrypt_in_their_directory_only() {
     let key = NameKey::new(&master().of_names(ID.volume));
     for length in 1..=255 {
         let plain = vec![length; length.into()];
-        let name = key.seal_name(Ino(1), &plain);
+        let name = key.encrypt_name(Ino(1), &plain);
         assert!(sealed::is_name(&name) && !sealed::is_name(&plain), "{length}");
-        assert_eq!(key.open_name(Ino(2), &name), None);
-        assert_eq!(key.open_target(Ino(1), &name[1..]), None);
-        assert_eq!(sealed::text_bytes(&key.seal_target(Ino(1), &plain)), plain.len());
-        assert_eq!(key.open_name(Ino(1), &name), Some(plain));
+        assert_eq!(key.decrypt_name(Ino(2), &name), None);
+        assert_eq!(key.decrypt_target(Ino(1), &name[1..]), None);
+        assert_eq!(sealed::text_bytes(&key.encrypt_target(Ino(1), &plain)), plain.len());
+        assert_eq!(key.decrypt_name(Ino(1), &name), Some(plain));
     }
 }
 

@@ -58,7 +58,7 @@ impl Issuer {
         let sealed = query::authority(state)?.ok_or(IssuerError::NoAuthority)?;
         let no_key = || IssuerError::NoSealKey(self.dir.join("tls"));
         let key = credentials::load_seal_key(&self.dir)?.ok_or_else(no_key)?;
-        let opened = Authority::unseal(&sealed.certificate, &sealed.sealed_key, &key)?;
+        let opened = Authority::decrypt(&sealed.certificate, &sealed.sealed_key, &key)?;
         Ok(Arc::clone(self.authority.get_or_init(|| Arc::new(opened))))
     }
 

@@ -36,7 +36,7 @@ impl Cluster {
         };
         let founding = Founding {
             authority: cluster.authority.cert_pem().to_owned(),
-            sealed_key: cluster.authority.seal_key(&seal),
+            sealed_key: cluster.authority.encrypted_key(&seal),
             members: vec![admin],
             token: None,
         };

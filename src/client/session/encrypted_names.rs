@@ -25,7 +25,7 @@ pub(super) struct NameKeys(HashMap<Ino, Option<(VolumeId, Arc<NameKey>)>>);
 impl Session {
     /// Returns the operations with their names encrypted, or `None` if none of them needs
     /// encryption.
-    pub(super) async fn seal_names(&self, ops: &[Op]) -> Result<Option<Vec<Op>>, Errno> {
+    pub(super) async fn encrypt_names(&self, ops: &[Op]) -> Result<Option<Vec<Op>>, Errno> {
         let mut keys = NameKeys::default();
         for op in ops {
             for create in creations(op) {
@@ -48,7 +48,7 @@ impl Session {
             }
         }
         let is_any = keys.0.values().any(Option::is_some);
-        Ok(is_any.then(|| ops.iter().map(|op| keys.seal_op(op.clone())).collect()))
+        Ok(is_any.then(|| ops.iter().map(|op| keys.encrypt_op(op.clone())).collect()))
     }
 
     pub(super) async fn name_keys_of_queries(&self, queries: &[Query]) -> Result<NameKeys, Errno> {
@@ -128,46 +128,46 @@ impl NameKeys {
         sealed::covers_xattr(*volume, ino, name).then_some(key)
     }
 
-    fn seal_name(&self, dir: Ino, name: &mut Vec<u8>) {
+    fn encrypt_name(&self, dir: Ino, name: &mut Vec<u8>) {
         if let Some(key) = self.of(dir) {
-            *name = key.seal_name(dir, name);
+            *name = key.encrypt_name(dir, name);
         }
     }
 
-    fn seal_creation(&self, create: &mut Create) {
-        self.seal_name(create.parent, &mut create.name);
+    fn encrypt_creation(&self, create: &mut Create) {
+        self.encrypt_name(create.parent, &mut create.name);
         if let Some(key) = self.of(create.parent).filter(|_| !create.target.is_empty()) {
-            create.target = key.seal_target(create.ino, &create.target);
+            create.target = key.encrypt_target(create.ino, &create.target);
         }
     }
 
-    fn seal_deferred(&self, op: &mut DeferredOp) {
+    fn encrypt_deferred(&self, op: &mut DeferredOp) {
         match op {
-            DeferredOp::Make { create, .. } => self.seal_creation(create),
+            DeferredOp::Make { create, .. } => self.encrypt_creation(create),
             DeferredOp::Set(_) => {}
-            DeferredOp::Remove { entry, .. } => self.seal_name(entry.parent, &mut entry.name),
+            DeferredOp::Remove { entry, .. } => self.encrypt_name(entry.parent, &mut entry.name),
             DeferredOp::Rename { entry, new_name, .. } => {
-                self.seal_name(entry.parent, &mut entry.name);
-                self.seal_name(entry.parent, new_name);
+                self.encrypt_name(entry.parent, &mut entry.name);
+                self.encrypt_name(entry.parent, new_name);
             }
         }
     }
 
-    fn seal_op(&self, mut op: Op) -> Op {
+    fn encrypt_op(&self, mut op: Op) -> Op {
         match &mut op {
-            Op::Create(create) => self.seal_creation(create),
-            Op::Steps(deferred) => deferred.iter_mut().for_each(|op| self.seal_deferred(op)),
-            Op::Redo(op) => self.seal_deferred(op),
+            Op::Create(create) => self.encrypt_creation(create),
+            Op::Steps(deferred) => deferred.iter_mut().for_each(|op| self.encrypt_deferred(op)),
+            Op::Redo(op) => self.encrypt_deferred(op),
             Op::Link { parent, name, .. }
             | Op::Unlink { parent, name }
-            | Op::Rmdir { parent, name } => self.seal_name(*parent, name),
+            | Op::Rmdir { parent, name } => self.encrypt_name(*parent, name),
             Op::Rename(rename) => {
-                self.seal_name(rename.parent, &mut rename.name);
-                self.seal_name(rename.new_parent, &mut rename.new_name);
+                self.encrypt_name(rename.parent, &mut rename.name);
+                self.encrypt_name(rename.new_parent, &mut rename.new_name);
             }
             Op::SetXattr { ino, name, value, .. } => {
                 if let Some(key) = self.of_xattr(*ino, name) {
-                    *value = key.seal_value(*ino, name, value);
+                    *value = key.encrypt_value(*ino, name, value);
                 }
             }
             _ => {}
@@ -175,23 +175,23 @@ impl NameKeys {
         op
     }
 
-    pub(super) fn seal_queries(&self, queries: &[Query]) -> Vec<Query> {
-        let mut sealed = queries.to_vec();
-        sealed.iter_mut().for_each(|query| self.seal_query(query));
-        sealed
+    pub(super) fn encrypt_queries(&self, queries: &[Query]) -> Vec<Query> {
+        let mut encrypted = queries.to_vec();
+        encrypted.iter_mut().for_each(|query| self.encrypt_query(query));
+        encrypted
     }
 
-    fn seal_query(&self, query: &mut Query) {
+    fn encrypt_query(&self, query: &mut Query) {
         match query {
-            Query::AsOf { query, .. } => self.seal_query(query),
-            Query::Lookup { parent, name } => self.seal_name(*parent, name),
+            Query::AsOf { query, .. } => self.encrypt_query(query),
+            Query::Lookup { parent, name } => self.encrypt_name(*parent, name),
             _ => {}
         }
     }
 
-    pub(super) fn open_answers(&self, queries: &[Query], answers: &mut [Result<Answer, Errno>]) {
+    pub(super) fn decrypt_answers(&self, queries: &[Query], answers: &mut [Result<Answer, Errno>]) {
         for (query, answer) in queries.iter().zip(answers) {
-            if answer.as_mut().is_ok_and(|answer| self.open(query, answer).is_none()) {
+            if answer.as_mut().is_ok_and(|answer| self.decrypt(query, answer).is_none()) {
                 log::error!(
                     "metadata from the monitors cannot be decrypted, so it was altered there: {query:?}"
                 );
@@ -200,24 +200,24 @@ impl NameKeys {
         }
     }
 
-    fn open(&self, query: &Query, answer: &mut Answer) -> Option<()> {
+    fn decrypt(&self, query: &Query, answer: &mut Answer) -> Option<()> {
         match (query, answer) {
-            (Query::AsOf { query, .. }, answer) => self.open(query, answer)?,
+            (Query::AsOf { query, .. }, answer) => self.decrypt(query, answer)?,
             (Query::ReadDir { dir, .. }, Answer::Entries { entries, .. }) => {
                 if let Some(key) = self.of(*dir) {
                     for entry in entries {
-                        entry.name = key.open_name(*dir, &entry.name)?;
+                        entry.name = key.decrypt_name(*dir, &entry.name)?;
                     }
                 }
             }
             (Query::ReadLink { ino }, Answer::Bytes(target)) => {
                 if let Some(key) = self.of(*ino) {
-                    *target = key.open_target(*ino, target)?;
+                    *target = key.decrypt_target(*ino, target)?;
                 }
             }
             (Query::GetXattr { ino, name }, Answer::Bytes(value)) => {
                 if let Some(key) = self.of_xattr(*ino, name) {
-                    *value = key.open_value(*ino, name, value)?;
+                    *value = key.decrypt_value(*ino, name, value)?;
                 }
             }
             _ => {}

@@ -21,7 +21,7 @@ use crate::types::limits::BLOCK;
 use crate::types::sealed::TAG_BYTES;
 use crate::types::{Seal, ShardIndex, StripeId, StripeRecord};
 
-pub(super) struct Opener {
+pub(super) struct Decryptor {
     session: Arc<Session>,
     known: Cache<StripeId, Arc<Tags>, BySize>,
 }
@@ -41,7 +41,7 @@ impl Weighter<StripeId, Arc<Tags>> for BySize {
     }
 }
 
-impl Opener {
+impl Decryptor {
     pub(super) fn new(session: Arc<Session>, cache_bytes: u64) -> Self {
         Self {
             session,
@@ -60,16 +60,16 @@ impl Opener {
         let number = u32::from(span.index.0) * shard_blocks + span.first;
         let fetch = |span| fetcher.fetch(stripe, span);
         let tags = self.known.get_or_insert_async(&stripe.id, self.tags(stripe, seal, fetch));
-        let (tags, sealed) = tokio::try_join!(tags, fetch(span))?;
-        if let Some(plain) = tags.open(number, &sealed) {
+        let (tags, ciphertext) = tokio::try_join!(tags, fetch(span))?;
+        if let Some(plain) = tags.decrypt(number, &ciphertext) {
             return Ok(plain);
         }
         self.known.remove(&stripe.id);
         for suspect in (0..).map(ShardIndex).take(stripe.shards.len()) {
             let fetch = |span| fetcher.fetch_without(stripe, span, suspect);
-            if let Ok((tags, sealed)) =
+            if let Ok((tags, ciphertext)) =
                 tokio::try_join!(self.tags(stripe, seal, fetch), fetch(span))
-                && let Some(plain) = tags.open(number, &sealed)
+                && let Some(plain) = tags.decrypt(number, &ciphertext)
             {
                 fetcher.accuse(stripe, suspect);
                 self.known.insert(stripe.id, tags);
@@ -100,13 +100,13 @@ impl Opener {
 impl Tags {
     /// Decrypts payload blocks, starting at block `first`. Blocks after the end of the content are
     /// copied unchanged, because no extent refers to them.
-    fn open(&self, first: u32, sealed: &[u8]) -> Option<Bytes> {
-        let mut plain = Buffer::new(sealed.len());
+    fn decrypt(&self, first: u32, ciphertext: &[u8]) -> Option<Bytes> {
+        let mut plain = Buffer::new(ciphertext.len());
         let mut tags = self.tags.chunks(TAG_BYTES).skip(first as usize);
-        let blocks = plain.chunks_mut(BLOCK as usize).zip(sealed.chunks(BLOCK as usize));
-        for (number, (block, sealed)) in (first..).zip(blocks) {
-            block.copy_from_slice(sealed);
-            if tags.next().is_some_and(|tag| !self.key.open(number, block, tag)) {
+        let blocks = plain.chunks_mut(BLOCK as usize).zip(ciphertext.chunks(BLOCK as usize));
+        for (number, (block, ciphertext)) in (first..).zip(blocks) {
+            block.copy_from_slice(ciphertext);
+            if tags.next().is_some_and(|tag| !self.key.decrypt(number, block, tag)) {
                 return None;
             }
         }
