@@ -70,10 +70,7 @@ impl Plan {
                 plan.last_op.insert(ino, *taken);
             }
             if let DeferredOp::Set(set) = op {
-                let base = before
-                    .as_deref()
-                    .expect("deferred operations set attributes of known inodes")
-                    .clone();
+                let base = before.as_deref().expect("a `Set` has its base").clone();
                 let (_, lost) =
                     attrs.entry(set.ino).or_insert((*taken, LostAttrs { set: *set, base }));
                 lost.set = merged(Some(&lost.set), *set);

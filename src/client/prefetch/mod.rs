@@ -1,10 +1,10 @@
-//! Predictors of what a program will access next.
+//! Predictors of a program's next accesses.
 //!
-//! A program that reads one thing at a time would wait for a monitor or a server each time. Each
-//! predictor recognizes one pattern of access, and says what to fetch before it is needed. None
-//! changes the result of a call, and none fetches anything for a program that picks scattered files.
+//! A program that reads one file or block at a time would wait for a monitor or a server each time.
+//! Each predictor recognizes one pattern of access, so that the client can fetch ahead. None
+//! changes the result of a call, and none fetches for a program that picks scattered files.
 //!
-//! | predictor | workload | what is fetched |
+//! | predictor | workload | prefetches |
 //! |---|---|---|
 //! | [`readahead`] | reading a large file in sequence | the next part of the file |
 //! | [`neighbours`] | `tar -c` or `grep -r` over small files | files that were written with them |

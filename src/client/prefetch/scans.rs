@@ -1,4 +1,4 @@
-//! Feeds the predictors for programs that scan many small files, and fetches what they predict.
+//! Feeds the predictors for programs that scan many small files, and acts on them.
 //!
 //! Only inodes under a lease are prefetched. A prefetch therefore never recalls a grant from a
 //! writing mount, unless the writing began while the request was in flight.

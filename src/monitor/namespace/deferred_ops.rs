@@ -1,5 +1,5 @@
-//! Applies deferred operations (`DeferredOp`): changes that the holder of a directory's delegation has
-//! already acknowledged to programs, and sends later.
+//! Applies deferred operations: changes that the holder of a directory's delegation has already
+//! acknowledged to programs, and sends later.
 //!
 //! While a directory is delegated, no other client knows anything about its contents. So nothing
 //! can conflict with deferred operations and refuse them, which matters because the calling

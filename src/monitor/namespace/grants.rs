@@ -8,9 +8,9 @@
 //! touches, and recalls those that other sessions hold. `apply` checks again, because a grant may
 //! have been taken in the meantime, and then returns [`Outcome::Held`].
 //!
-//! A session can also hold a directory, as a delegation ([`deferred_ops`](super::deferred_ops)). The delegation
-//! covers the directory's entries, and every non-directory whose only name is in it. Access to such
-//! a file by inode number must recall the delegation too ([`guarded`]).
+//! A directory is delegated in the same way ([`deferred_ops`](super::deferred_ops)).
+//! The delegation covers the directory's entries, and every non-directory whose only name is in it.
+//! Access to such a file by inode number must recall the delegation too ([`guarded`]).
 //!
 //! Under shared leases, other clients cache an inode without asking again (see
 //! [`leases`](crate::monitor::leases)). This module also lists the inodes whose cached state an

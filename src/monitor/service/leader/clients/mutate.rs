@@ -81,8 +81,8 @@ impl Leadership {
         Ok(Response::mutated(replies, after, common))
     }
 
-    /// Keeps a session from counting as stuck. Its deferred operations may wait for another that is silent, and all that it gives back waits behind
-    /// them.
+    /// Keeps a session from counting as stuck. Its deferred operations may wait for a silent
+    /// session, and everything that it gives back waits behind them.
     async fn excuse(&self, session: SessionId) -> Infallible {
         loop {
             tokio::time::sleep(EXCUSE_INTERVAL).await;
