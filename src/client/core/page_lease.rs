@@ -130,3 +130,20 @@ impl PageLease {
         Some(left)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recall_records_reads_and_then_blocks_them() {
+        let mut lease = PageLease::default();
+        lease.begin_recall();
+        assert!(!lease.obtained() && lease.begin_caching(&(2..8)).is_some());
+        assert_eq!(lease.block_reads(), Some(2..8));
+        assert_eq!(lease.begin_caching(&(4..6)), None);
+        assert_eq!(lease.without_waiting(&(2..8)), Some(vec![2..4, 6..8]));
+        lease.end_recall();
+        assert!(!lease.covers_pages() && lease.obtained());
+    }
+}

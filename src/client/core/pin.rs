@@ -62,3 +62,18 @@ impl Pin {
         self.generation().inspect(|_| self.state = State::None)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_reply_keeps_the_newer_generation() {
+        let mut pin = Pin { requested: Some(9), ..Pin::default() };
+        pin.reported(5);
+        assert!(!pin.is_confirmed());
+        pin.confirmed(3);
+        assert!(pin.is_confirmed());
+        assert_eq!([pin.take(), pin.take(), pin.latest()], [Some(5), None, Some(9)]);
+    }
+}
