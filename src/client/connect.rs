@@ -265,9 +265,9 @@ pub(super) async fn reach(config: &Config) -> Result<Reached, ConnectError> {
     let (link, notices) =
         MonitorLink::connect(&config.monitors, credentials, CONNECT_TIMEOUT).await?;
     let known = Arc::clone(&link);
-    vital::spawn(renewal.keep(move || known.addresses()));
+    vital::spawn(renewal.keep(move || known.links.addresses()));
     if let Some(remember) = config.remember.clone() {
-        vital::spawn(save_monitors(link.reached(), remember));
+        vital::spawn(save_monitors(link.links.reached(), remember));
     }
     let client = ClientInfo {
         node: node.id,

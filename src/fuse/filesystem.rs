@@ -230,7 +230,8 @@ impl Filesystem for Adapter {
             if let Err(errno) = reader.may_open(&my.fs, ino, flags.0).await {
                 return reply.error(errno);
             }
-            answer!(reply, my.open(ino, mode).await, |opened| {
+            answer!(reply, my.fs.open(ino, mode).await, |handle| {
+                let opened = my.opened(ino, handle, mode);
                 let delivery = reply.send(|reply| reply.opened(opened.0, opened.1));
                 my.close_unless(delivery, ino, opened).await;
             });

@@ -251,12 +251,6 @@ impl Shared {
         self.fs.setattr(ino, changes).await
     }
 
-    /// Opens a file and decides how the kernel treats it.
-    pub(super) async fn open(&self, ino: Ino, mode: OpenMode) -> Result<Opened, Errno> {
-        let handle = self.fs.open(ino, mode).await?;
-        Ok(self.opened(ino, handle, mode))
-    }
-
     /// Replies to a request that has created and opened a file, with or without a name.
     pub(super) async fn created(
         &self,

@@ -184,8 +184,7 @@ impl Fs {
         if is_plain && self.rename_deferred(parent, name, new_name).await.is_some() {
             return Ok(());
         }
-        let may_be_lost = !self.flusher.is_idle() || self.flusher.has_lost_writes();
-        if mode == RenameMode::Replace && may_be_lost {
+        if mode == RenameMode::Replace && !self.flusher.is_all_saved() {
             self.commit_before_replacing(parent, name, new_parent, new_name).await?;
         }
         let _losing = match mode {

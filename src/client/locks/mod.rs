@@ -234,7 +234,7 @@ impl Locks {
         request: LockRequest,
         ticket: Option<u64>,
     ) -> Result<Granted, Errno> {
-        let file = self.of(request.ino);
+        let file = Arc::clone(self.table.lock().entry(request.ino).or_default());
         let turn = Arc::clone(&file.order).lock_owned().await;
         if file.own.lock().is_met(&request) {
             // This answer comes from memory, so the lock must still be ours.
@@ -343,10 +343,6 @@ impl Locks {
         });
         // The caller waits no longer than this, but the release continues.
         drop(tokio::time::timeout(UNLOCK_TIMEOUT, work).await);
-    }
-
-    fn of(&self, ino: Ino) -> Arc<FileLocks> {
-        Arc::clone(self.table.lock().entry(ino).or_default())
     }
 
     fn find(&self, ino: Ino) -> Option<Arc<FileLocks>> {

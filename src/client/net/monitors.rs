@@ -52,7 +52,7 @@ type AttachWith = Box<dyn Fn() -> BoxFuture<'static, Vec<Attach>> + Send + Sync>
 type Attached = Box<dyn Fn(&SessionOpened) + Send + Sync>;
 
 pub(crate) struct MonitorLink {
-    links: MonitorLinks,
+    pub(crate) links: MonitorLinks,
     served: watch::Sender<Option<Served>>,
     attach: OnceLock<AttachWith>,
     attached: OnceLock<Attached>,
@@ -88,15 +88,6 @@ impl MonitorLink {
         });
         vital::spawn(Arc::clone(&link).keep());
         Ok((link, told))
-    }
-
-    pub(crate) fn addresses(&self) -> Vec<String> {
-        self.links.addresses()
-    }
-
-    /// Watches the `host:port` of each monitor that was reached at its advertised address.
-    pub(crate) fn reached(&self) -> watch::Receiver<Vec<String>> {
-        self.links.reached()
     }
 
     /// Sets the callback that produces the `Attach` messages for each new leader. Its future
@@ -158,8 +149,10 @@ impl MonitorLink {
         let mut outage = OutageLog::default();
         // This cannot fail, because `self` owns the sender.
         while failure.changed().await.is_ok() {
-            if let Some(error) = &*failure.borrow_and_update() {
-                outage.about(error);
+            if let Some(error) = &*failure.borrow_and_update()
+                && !std::mem::replace(&mut outage.0, true)
+            {
+                log::warn!("no monitor can be reached, waiting: {error}");
             }
         }
         std::future::pending::<()>().await;
@@ -276,17 +269,9 @@ impl Monitors for MonitorLink {
     }
 }
 
-/// Logs once that the monitors are unreachable, and logs their return when it is dropped.
+/// Whether an outage has been logged. If so, dropping this logs the monitors' return.
 #[derive(Default)]
 struct OutageLog(bool);
-
-impl OutageLog {
-    fn about(&mut self, error: &ConnectError) {
-        if !std::mem::replace(&mut self.0, true) {
-            log::warn!("no monitor can be reached, waiting: {error}");
-        }
-    }
-}
 
 impl Drop for OutageLog {
     fn drop(&mut self) {

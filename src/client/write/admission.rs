@@ -147,10 +147,6 @@ impl Flusher {
         }
     }
 
-    pub(crate) fn spent(&self, volume: VolumeId, bytes: u64) {
-        self.budgets.lock().spent(volume, bytes);
-    }
-
     /// Runs forever, and returns unused reservations to the monitors.
     pub(crate) async fn return_reservations(self: Arc<Self>) {
         loop {

@@ -89,7 +89,7 @@ pub(crate) async fn send(
                 let record = &ready.placed.record;
                 let raw = u64::from(record.width.shard_bytes(record.length));
                 session.spend_credit(ready.frozen.volume, raw * record.width.total() as u64);
-                flusher.spent(ready.frozen.volume, accepted(commit, &outcomes));
+                flusher.budgets.lock().spent(ready.frozen.volume, accepted(commit, &outcomes));
             }
             CommitOutcome::Again => {
                 refused.push(Refused(Arc::clone(&ready.frozen)));

@@ -232,8 +232,11 @@ impl Flusher {
         self.budgets.lock().all_uncommitted()
     }
 
-    pub(crate) fn is_idle(&self) -> bool {
-        self.uncommitted() == 0 && self.replays.load(Ordering::Relaxed) == 0
+    /// Returns true if all written data is committed, and none has ever been lost.
+    pub(crate) fn is_all_saved(&self) -> bool {
+        self.uncommitted() == 0
+            && self.replays.load(Ordering::Relaxed) == 0
+            && !self.has_lost_writes.load(Ordering::Relaxed)
     }
 
     /// Stops counting a frozen stripe's bytes as uncommitted, because its outcome is final.

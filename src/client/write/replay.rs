@@ -143,8 +143,4 @@ impl Flusher {
         state.used = self.session.monotonic();
         self.fail(state, errno);
     }
-
-    pub(crate) fn has_lost_writes(&self) -> bool {
-        self.has_lost_writes.load(Ordering::Relaxed)
-    }
 }
