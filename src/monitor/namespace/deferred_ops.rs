@@ -91,7 +91,7 @@ pub(super) fn apply(
                 remove(txn, at, (name, &entry), *pin, keepers)?;
             }
             DeferredOp::Rename { entry, new_name, .. } => {
-                give_name(txn, at, session, entry, new_name)?
+                give_name(txn, at, session, entry, new_name)?;
             }
         }
     }
