@@ -76,6 +76,9 @@ pub trait DiskFile: Send + Sync {
     /// What the operating system says; any part may be written then.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
+    /// Truncates the file, or extends it with zeros. Durable with the next [`Self::sync`].
+    fn set_length(&self, length: u64) -> io::Result<()>;
+
     /// Makes everything written before durable, the file's length included.
     ///
     /// # Errors

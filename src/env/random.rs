@@ -12,6 +12,12 @@ pub trait Random: Send + Sync + 'static {
         u64::from_le_bytes(bytes)
     }
 
+    /// A number in `0..end`. The bias is negligible for the small ranges that tests use.
+    #[cfg(test)]
+    fn below(&self, end: u64) -> u64 {
+        self.u64() % end
+    }
+
     /// 128 random bits: enough for an identity that must never be made twice.
     fn u128(&self) -> u128 {
         let mut bytes = [0; 16];

@@ -21,7 +21,7 @@ use super::throttle::Throttle;
 use crate::crypto::Credentials;
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::{Random, SystemRandom};
-use crate::env::system::disk::SystemDisk;
+use crate::env::system::disk;
 use crate::env::system::lock::{DirLock, LockError, Turns};
 use crate::env::system::monitors::MonitorLinks;
 use crate::env::system::renewal::Renewal;
@@ -157,7 +157,7 @@ async fn stay_member(
     // Monitors have nothing to tell a server unasked but who leads, which the links see to.
     let (links, _) = MonitorLinks::start(&task.monitors, credentials, known);
     let links = Arc::new(links);
-    let disk = Arc::new(SystemDisk::new(Path::new(&task.register.dir)));
+    let disk = disk::at(Path::new(&task.register.dir));
     let backup = backup::keep(disk, Arc::clone(&task.shared), Arc::clone(&links));
     let known = Arc::clone(&links);
     tokio::select! {
@@ -169,7 +169,7 @@ async fn stay_member(
 
 /// Reads the directory, which may take a while, on a thread that may wait.
 async fn open_store(config: &Config) -> Result<Store, RunError> {
-    let disk = Arc::new(SystemDisk::new(&config.dir));
+    let disk = disk::at(&config.dir);
     let (cluster, capacity) = (config.credentials.identity().cluster, config.capacity);
     let opening = tokio::task::spawn_blocking(move || Store::open(disk, cluster, capacity));
     let opened = opening.await.map_err(io::Error::other)?;

@@ -28,6 +28,7 @@ pub struct SimDisk {
     state: Arc<Mutex<State>>,
 }
 
+#[derive(Clone)]
 struct State {
     files: BTreeMap<u64, Contents>,
     next_file: u64,
@@ -40,13 +41,14 @@ struct State {
     generation: u64,
     steps_left: Option<u64>,
     steps: u64,
+    syncs: u64,
     is_sync_lost: bool,
     /// Directories that cannot be read, and what the filesystem says.
     bad_dirs: BTreeMap<String, i32>,
     capacity: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Contents {
     seen: Vec<u8>,
     durable: Vec<u8>,
@@ -60,9 +62,10 @@ struct Contents {
     bad_inode: Option<i32>,
 }
 
+#[derive(Clone)]
 enum Write {
     Bytes { offset: usize, bytes: Vec<u8> },
-    Cut,
+    Length(usize),
 }
 
 /// A change of names in one directory, atomic.
@@ -87,6 +90,7 @@ impl SimDisk {
                 generation: 0,
                 steps_left: None,
                 steps: 0,
+                syncs: 0,
                 is_sync_lost: false,
                 bad_dirs: BTreeMap::new(),
                 capacity,
@@ -128,6 +132,20 @@ impl SimDisk {
     /// How many changes and syncs there were since the disk was made.
     pub fn steps(&self) -> u64 {
         self.state.lock().steps
+    }
+
+    /// How many syncs of files there were since the disk was made.
+    #[cfg(test)]
+    pub(crate) fn syncs(&self) -> u64 {
+        self.state.lock().syncs
+    }
+
+    /// Returns an independent disk with the same contents and unsynced changes, which does not fail.
+    #[cfg(test)]
+    pub(crate) fn copy(&self) -> Self {
+        Self {
+            state: Arc::new(Mutex::new(State { steps_left: None, ..self.state.lock().clone() })),
+        }
     }
 
     /// Flips a bit of a file, as rot does: neither seen nor synced by anybody.
@@ -270,7 +288,7 @@ impl Contents {
     fn sync(&mut self) {
         for write in std::mem::take(&mut self.writes) {
             match write {
-                Write::Cut => self.durable.clear(),
+                Write::Length(length) => self.durable.resize(length, 0),
                 Write::Bytes { offset, bytes } => put(&mut self.durable, offset, &bytes),
             }
         }
@@ -279,8 +297,8 @@ impl Contents {
     fn crash(&mut self, dice: &mut Dice) {
         for write in std::mem::take(&mut self.writes) {
             match write {
-                Write::Cut if dice.throw() => self.durable.clear(),
-                Write::Cut => {}
+                Write::Length(length) if dice.throw() => self.durable.resize(length, 0),
+                Write::Length(_) => {}
                 Write::Bytes { offset, bytes } => self.tear(offset, &bytes, dice),
             }
         }
@@ -372,7 +390,7 @@ impl Disk for SimDisk {
             let contents = state.files.get_mut(&file).expect("named files exist");
             contents.seen.clear();
             contents.preallocate = 0;
-            contents.writes.push(Write::Cut);
+            contents.writes.push(Write::Length(0));
         } else {
             let file = state.next_file;
             state.next_file += 1;
@@ -511,7 +529,16 @@ impl DiskFile for Handle {
         })
     }
 
+    fn set_length(&self, length: u64) -> io::Result<()> {
+        self.with(true, |file, _| {
+            file.seen.resize(length as usize, 0);
+            file.writes.push(Write::Length(length as usize));
+            Ok(())
+        })
+    }
+
     fn sync(&self) -> io::Result<()> {
+        self.disk.state.lock().syncs += 1;
         let is_lost = std::mem::take(&mut self.disk.state.lock().is_sync_lost);
         self.with(true, |file, _| {
             if is_lost {

@@ -27,6 +27,11 @@ const ALIGNMENT: usize = 4096;
 /// Shorter reads go through the page cache, whose read-ahead and hits outweigh its copy there.
 const DIRECT_READ_MIN: usize = 256 << 10;
 
+/// Returns the disk whose root is `dir`.
+pub(crate) fn at(dir: &Path) -> Arc<dyn Disk> {
+    Arc::new(SystemDisk::new(dir))
+}
+
 /// The files below one directory.
 pub(crate) struct SystemDisk {
     root: PathBuf,
@@ -167,6 +172,10 @@ impl DiskFile for Opened {
         }
     }
 
+    fn set_length(&self, length: u64) -> io::Result<()> {
+        self.cached.set_len(length)
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.cached.sync_data()
     }
@@ -203,7 +212,7 @@ fn allocate(file: &File, mode: libc::c_int, offset: u64, length: u64) -> io::Res
 }
 
 /// Writes what waits to be written to a file, and forgets what the kernel has of it in memory from `offset` on.
-pub(crate) fn forget_pages(file: &File, offset: u64) -> io::Result<()> {
+fn forget_pages(file: &File, offset: u64) -> io::Result<()> {
     if let Err(error) = file.sync_data() {
         // What was lost is what is to be forgotten.
         log::warn!("the disk did not store all data written to a file: {error}");

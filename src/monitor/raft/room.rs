@@ -18,8 +18,8 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use crate::env::disk::{Disk, DiskSpace};
-use crate::env::system::disk::SystemDisk;
+use crate::env::disk::DiskSpace;
+use crate::env::system::disk;
 use crate::types::DiskRoom;
 
 /// The part of the reserve that is never written to: what the store may write of what it was given before.
@@ -38,7 +38,7 @@ pub(crate) struct Gauge {
 impl Gauge {
     /// For the disk of that directory.
     pub(crate) fn of(dir: &Path) -> Self {
-        let disk = SystemDisk::new(dir);
+        let disk = disk::at(dir);
         Self::new(move || disk.space())
     }
 

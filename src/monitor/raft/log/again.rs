@@ -14,7 +14,7 @@
 use std::io;
 use std::path::Path;
 
-use super::files::{Files, SystemFiles, remove_left};
+use super::files::Files;
 use crate::env::disk::is_full;
 
 /// The copy's name until it takes the file's place.
@@ -22,7 +22,7 @@ const NAME: &str = "again";
 
 /// Makes sure that the disk has what a file reads as. With `lays_out` the zeros at its end are written too, if there is
 /// room, and not left out as a hole.
-pub(super) fn write_again(files: &dyn Files, name: &str, lays_out: bool) -> io::Result<()> {
+pub(super) fn write_again(files: &Files, name: &str, lays_out: bool) -> io::Result<()> {
     let bytes = files.read(name)?;
     let written = without_zeros(&bytes);
     if written.is_empty() {
@@ -38,7 +38,7 @@ pub(super) fn write_again(files: &dyn Files, name: &str, lays_out: bool) -> io::
     log::warn!(
         "{name} is not copied, because the disk is full: entries that are not on the disk are discarded"
     );
-    remove_left(files, NAME)?;
+    files.remove_left(NAME)?;
     files.forget_pages(name)
 }
 
@@ -47,7 +47,7 @@ pub(in crate::monitor) fn write_file_again(path: &Path) -> io::Result<()> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    write_again(&SystemFiles::open(dir)?, &name.to_string_lossy(), false)
+    write_again(&Files::open(dir)?, &name.to_string_lossy(), false)
 }
 
 /// All but the zeros at the end: most of a file that is laid out ahead, so they are compared a block at a time.
@@ -59,8 +59,8 @@ fn without_zeros(bytes: &[u8]) -> &[u8] {
     last.map_or(&[], |last| &bytes[..=last])
 }
 
-fn replace(files: &dyn Files, name: &str, content: &[u8], length: u64) -> io::Result<()> {
-    remove_left(files, NAME)?;
+fn replace(files: &Files, name: &str, content: &[u8], length: u64) -> io::Result<()> {
+    files.remove_left(NAME)?;
     files.write_at(NAME, 0, content)?;
     files.truncate(NAME, length)?;
     files.sync(NAME)?;

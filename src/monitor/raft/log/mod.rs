@@ -25,8 +25,6 @@
 //! This module does not depend on openraft.
 
 mod again;
-#[cfg(test)]
-mod fake;
 mod files;
 mod full_disk;
 mod index;
@@ -49,8 +47,9 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 
 use super::room::Gauge;
+use crate::env::system::disk;
 pub(in crate::monitor) use again::write_file_again;
-use files::{Files, SystemFiles};
+use files::Files;
 use full_disk::FullDisk;
 use index::{Index, Place};
 pub(super) use record::{Position, Record};
@@ -88,18 +87,18 @@ pub(crate) enum LogError {
 
 /// Whether there is a log in `dir`.
 pub(super) fn exists(dir: &Path) -> bool {
-    dir.join(vote::NAME).exists()
+    Files::on(disk::at(dir)).list().is_ok_and(|names| names.iter().any(|name| name == vote::NAME))
 }
 
 /// Makes an empty log in `dir`, durably.
 pub(super) fn make(dir: &Path) -> Result<(), LogError> {
-    let files = SystemFiles::open(dir)?;
+    let files = Files::open(dir)?;
     Ok(vote::save(&files, None, None)?)
 }
 
 /// Has the log in `dir` begin behind `at`, durably: of what was in it only the vote stays. Nobody may have it open.
 pub(super) fn begin_behind(dir: &Path, at: Option<Position>) -> Result<(), LogError> {
-    let files = SystemFiles::open(dir)?;
+    let files = Files::open(dir)?;
     let (vote, _) = vote::load(&files)?;
     for name in files.list()?.iter().filter(|name| name.ends_with(SEGMENT)) {
         files.remove(name)?;
@@ -113,7 +112,7 @@ pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The log. All changes happen in the order in which they are asked for.
 pub(super) struct Log {
-    files: Arc<dyn Files>,
+    files: Arc<Files>,
     index: Arc<Mutex<Index>>,
     jobs: mpsc::Sender<Job>,
     /// Whether it is about to be closed: nobody waits for room any more.
@@ -124,13 +123,13 @@ pub(super) struct Log {
 impl Log {
     /// Opens the log in `dir`, or makes an empty one there; `gauge` measures its disk.
     pub(super) fn open(dir: &Path, config: LogConfig, gauge: Arc<Gauge>) -> Result<Self, LogError> {
-        let files: Arc<dyn Files> = Arc::new(SystemFiles::open(dir)?);
+        let files: Arc<Files> = Arc::new(Files::open(dir)?);
         let spare = Spare::ahead(Arc::clone(&files), config.segment_bytes)?;
         Self::open_files(files, config, spare, gauge)
     }
 
     fn open_files(
-        files: Arc<dyn Files>,
+        files: Arc<Files>,
         config: LogConfig,
         spare: Spare,
         gauge: Arc<Gauge>,

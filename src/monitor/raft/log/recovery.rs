@@ -21,7 +21,7 @@ struct Scanned {
 }
 
 /// Reads the log, and cuts off what a power cut left behind its end.
-pub(super) fn recover(files: &dyn Files, cache_bytes: usize) -> Result<Index, LogError> {
+pub(super) fn recover(files: &Files, cache_bytes: usize) -> Result<Index, LogError> {
     spare::forget(files)?;
     let (vote, purged) = vote::load(files)?;
     let mut segments: VecDeque<Segment> = VecDeque::new();
@@ -69,7 +69,7 @@ pub(super) fn recover(files: &dyn Files, cache_bytes: usize) -> Result<Index, Lo
 
 /// The first indices of all segments that hold more than purged entries, ascending; the others are removed. (A
 /// purge is durable before its segments go, and their names may go in any order.)
-fn live_segments(files: &dyn Files, purged: Option<Position>) -> Result<Vec<u64>, LogError> {
+fn live_segments(files: &Files, purged: Option<Position>) -> Result<Vec<u64>, LogError> {
     let mut firsts: Vec<u64> =
         files.list()?.iter().filter_map(|name| name.strip_suffix(".log")?.parse().ok()).collect();
     firsts.sort_unstable();
@@ -139,7 +139,7 @@ fn check_beginning(segments: &VecDeque<Segment>, purged: Option<Position>) -> Re
 }
 
 /// Removes what a purge had not removed yet when the process ended.
-fn remove_purged(files: &dyn Files, index: &mut Index, purged: Position) -> Result<(), LogError> {
+fn remove_purged(files: &Files, index: &mut Index, purged: Position) -> Result<(), LogError> {
     for first in index.purge(purged) {
         files.remove(&segment_name(first))?;
     }

@@ -16,7 +16,7 @@ use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
 
-use super::files::{Files, remove_left};
+use super::files::Files;
 
 /// The spare's name until it is a segment.
 const NAME: &str = "spare";
@@ -45,14 +45,14 @@ pub(super) struct Spare {
 /// What the thread has.
 #[derive(Clone)]
 struct Layer {
-    files: Arc<dyn Files>,
+    files: Arc<Files>,
     bytes: u64,
     state: Arc<Mutex<State>>,
 }
 
 impl Spare {
     /// Spares of that many bytes, made by a thread.
-    pub(super) fn ahead(files: Arc<dyn Files>, bytes: u64) -> io::Result<Self> {
+    pub(super) fn ahead(files: Arc<Files>, bytes: u64) -> io::Result<Self> {
         let layer = Layer { files, bytes, state: Arc::new(Mutex::new(State::None)) };
         let (wake, woken) = sync_channel(1);
         let thread = {
@@ -66,7 +66,7 @@ impl Spare {
 
     /// Spares that are made in the moment in which they are wanted.
     #[cfg(test)]
-    pub(super) fn at_once(files: Arc<dyn Files>, bytes: u64) -> Self {
+    pub(super) fn at_once(files: Arc<Files>, bytes: u64) -> Self {
         let layer = Layer { files, bytes, state: Arc::new(Mutex::new(State::None)) };
         Self { layer, wake: None, thread: None }
     }
@@ -146,6 +146,6 @@ impl Layer {
 }
 
 /// Removes a spare that another process has left.
-pub(super) fn forget(files: &dyn Files) -> io::Result<()> {
-    remove_left(files, NAME)
+pub(super) fn forget(files: &Files) -> io::Result<()> {
+    files.remove_left(NAME)
 }

@@ -7,17 +7,37 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::fake::{FakeFiles, Random};
 use super::*;
 use crate::env::disk::DiskSpace;
+use crate::env::random::Random;
+use crate::env::sim::SeededRandom;
+use crate::env::sim::disk::SimDisk;
 use crate::monitor::raft::tests::roomy;
 use crate::wire::formats::{Format, check};
 
 const SMALL: LogConfig = LogConfig { segment_bytes: 2048, cache_bytes: 1000 };
 
-fn open(files: &Arc<FakeFiles>) -> Result<Log, LogError> {
-    let spare = Spare::at_once(files.clone(), SMALL.segment_bytes);
-    Log::open_files(files.clone(), SMALL, spare, roomy())
+fn new_disk() -> SimDisk {
+    SimDisk::new(1 << 40)
+}
+
+fn files_on(disk: &SimDisk) -> Arc<Files> {
+    Arc::new(Files::on(Arc::new(disk.clone())))
+}
+
+fn open(disk: &SimDisk) -> Result<Log, LogError> {
+    open_with(disk, roomy())
+}
+
+fn open_with(disk: &SimDisk, gauge: Arc<Gauge>) -> Result<Log, LogError> {
+    let files = files_on(disk);
+    Log::open_files(files.clone(), SMALL, Spare::at_once(files, SMALL.segment_bytes), gauge)
+}
+
+fn after_power_cut(disk: &SimDisk, seed: u64) -> SimDisk {
+    let copy = disk.copy();
+    copy.crash(seed);
+    copy
 }
 
 fn at(index: u64, term: u64) -> Position {
@@ -52,8 +72,8 @@ fn all(log: &Log) -> Vec<Record> {
 
 #[test]
 fn entries_are_read_back_from_memory_and_from_disk() {
-    let files = Arc::new(FakeFiles::default());
-    let log = open(&files).unwrap();
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
     for first in (0..100).step_by(5) {
         append(&log, entries(first..first + 5, 1)).unwrap();
     }
@@ -65,18 +85,18 @@ fn entries_are_read_back_from_memory_and_from_disk() {
     assert_eq!(log.cached(100..200), Some(Vec::new()));
     log.close();
 
-    let log = open(&files).unwrap();
+    let log = open(&disk).unwrap();
     assert_eq!(all(&log), entries(0..100, 1));
     append(&log, entries(100..103, 2)).unwrap();
     assert_eq!(log.last(), Some(at(102, 2)));
     log.close();
-    assert_eq!(all(&open(&files).unwrap()).len(), 103);
+    assert_eq!(all(&open(&disk).unwrap()).len(), 103);
 }
 
 #[test]
 fn entries_can_be_read_before_they_are_durable_and_share_a_sync() {
-    let files = Arc::new(FakeFiles::default());
-    let log = open(&files).unwrap();
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
     // While the thread is held in the first callback, the others wait.
     let (release, held) = mpsc::channel::<()>();
     log.append(
@@ -89,50 +109,46 @@ fn entries_can_be_read_before_they_are_durable_and_share_a_sync() {
     let waiting: Vec<_> =
         (1..9).map(|index| ask(|done| log.append(entries(index..index + 1, 1), done))).collect();
     assert_eq!(all(&log), entries(0..9, 1));
-    let before = files.syncs();
+    let before = disk.syncs();
     release.send(()).unwrap();
     for waiting in waiting {
         waiting.recv().unwrap().unwrap();
     }
-    assert!(
-        files.syncs() - before <= 4,
-        "8 entries of ~1 KiB took {} syncs",
-        files.syncs() - before
-    );
+    assert!(disk.syncs() - before <= 4, "8 entries of ~1 KiB took {} syncs", disk.syncs() - before);
 }
 
 #[test]
 fn conflicting_entries_are_cut_off_and_stay_cut_off() {
     for first in [0, 1, 17, 30, 59, 60] {
-        let files = Arc::new(FakeFiles::default());
-        let log = open(&files).unwrap();
+        let disk = new_disk();
+        let log = open(&disk).unwrap();
         append(&log, entries(0..60, 1)).unwrap();
         ask(|done| log.truncate(first, done)).recv().unwrap().unwrap();
         assert_eq!(all(&log), entries(0..first, 1));
         append(&log, entries(first..first + 20, 2)).unwrap();
         log.close();
         let expected = [entries(0..first, 1), entries(first..first + 20, 2)].concat();
-        assert_eq!(all(&open(&files).unwrap()), expected, "cut at {first}");
+        assert_eq!(all(&open(&disk).unwrap()), expected, "cut at {first}");
     }
 }
 
 #[test]
 fn purged_entries_are_gone_and_their_segments_too() {
-    let files = Arc::new(FakeFiles::default());
-    let log = open(&files).unwrap();
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
     append(&log, entries(0..60, 1)).unwrap();
-    let segments = |files: &FakeFiles| files.list().unwrap().len();
-    let before = segments(&files);
+    let segments = |disk: &SimDisk| disk.files().len();
+    let before = segments(&disk);
     let purgeable = log.purgeable(3000).unwrap();
     assert!((30..60).contains(&purgeable.index), "{purgeable:?}");
     ask(|done| log.purge(purgeable, done)).recv().unwrap().unwrap();
     let kept = purgeable.index + 1;
     assert_eq!(all(&log), entries(kept..60, 1));
-    assert!(segments(&files) < before);
+    assert!(segments(&disk) < before);
     append(&log, entries(60..62, 1)).unwrap();
     log.close();
 
-    let log = open(&files).unwrap();
+    let log = open(&disk).unwrap();
     assert_eq!(log.purged(), Some(purgeable));
     assert_eq!(all(&log), entries(kept..62, 1));
     assert_eq!(log.purgeable(1 << 30), None);
@@ -141,15 +157,15 @@ fn purged_entries_are_gone_and_their_segments_too() {
     assert_eq!(log.last(), Some(at(500, 3)));
     append(&log, entries(501..503, 3)).unwrap();
     log.close();
-    let log = open(&files).unwrap();
+    let log = open(&disk).unwrap();
     assert_eq!(log.purged(), Some(at(500, 3)));
     assert_eq!(all(&log), entries(501..503, 3));
 }
 
 #[test]
 fn the_vote_is_durable_and_what_is_committed_is_remembered() {
-    let files = Arc::new(FakeFiles::default());
-    let log = open(&files).unwrap();
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
     assert_eq!(log.vote(), None);
     let vote = |term| Vote { term, leader: 7, committed: term == 2 };
     ask(|done| log.save_vote(vote(1), done)).recv().unwrap().unwrap();
@@ -159,7 +175,7 @@ fn the_vote_is_durable_and_what_is_committed_is_remembered() {
     ask(|done| log.save_vote(vote(2), done)).recv().unwrap().unwrap();
     ask(|done| log.purge(at(1, 1), done)).recv().unwrap().unwrap();
     for seed in 0..20 {
-        let log = open(&Arc::new(files.after_power_cut(&mut Random(seed)))).unwrap();
+        let log = open(&after_power_cut(&disk, seed)).unwrap();
         assert_eq!(log.vote(), Some(vote(2)));
         assert_eq!(log.committed(), Some(at(3, 1)));
         assert_eq!(all(&log), entries(2..6, 1));
@@ -192,7 +208,7 @@ impl Promised {
     }
 
     /// Does something to the log; false when the power is gone.
-    fn step(&mut self, log: &Log, random: &mut Random) -> bool {
+    fn step(&mut self, log: &Log, random: &SeededRandom) -> bool {
         match random.below(8) {
             0 => {
                 let vote = Vote {
@@ -228,7 +244,7 @@ impl Promised {
     }
 
     /// A few appends that may share a sync.
-    fn append(&mut self, log: &Log, random: &mut Random) -> bool {
+    fn append(&mut self, log: &Log, random: &SeededRandom) -> bool {
         let mut waiting = Vec::new();
         for _ in 0..=random.below(3) {
             let first = self.asked.len() as u64;
@@ -249,11 +265,11 @@ impl Promised {
 #[test]
 fn whatever_sync_the_power_goes_at_all_that_was_acknowledged_is_there() {
     for seed in 0..300 {
-        let random = &mut Random(seed);
-        let mut files = Arc::new(FakeFiles::default());
+        let random = &SeededRandom::new(seed);
+        let mut disk = new_disk();
         let mut promised = Promised::default();
         for _ in 0..4 {
-            let log = open(&files).unwrap();
+            let log = open(&disk).unwrap();
             promised.check(&log, seed);
             // What was found is durable from now on, whatever it was before.
             promised.acknowledged = log.last().map_or(0, |last| last.index as usize + 1);
@@ -263,32 +279,32 @@ fn whatever_sync_the_power_goes_at_all_that_was_acknowledged_is_there() {
             promised.purged = log.purged().map(|at| at.index);
             promised.asked_purged = promised.purged;
 
-            files.cut_power_after(1 + random.below(40) as u32);
+            disk.fail_after(random.below(100));
             while promised.step(&log, random) {}
             log.close();
-            files = Arc::new(match random.below(4) {
-                0 => files.after_kill(),
-                _ => files.after_power_cut(random),
-            });
+            disk = match random.below(4) {
+                0 => disk.copy(),
+                _ => after_power_cut(&disk, random.u64()),
+            };
         }
     }
 }
 
 #[test]
 fn damage_to_what_was_acknowledged_is_told_not_cut() {
-    let files = Arc::new(FakeFiles::default());
-    let log = open(&files).unwrap();
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
     for index in 0..40 {
         append(&log, entries(index..index + 1, 1)).unwrap();
     }
     log.close();
-    let names: Vec<_> = files.list().unwrap();
+    let names: Vec<_> = disk.files();
     let newest = names.iter().rfind(|name| name.ends_with(".log")).unwrap();
     let mut told = 0;
     for name in names.iter().filter(|name| name.ends_with(".log")) {
-        for byte in (0..files.read(name).unwrap().len()).step_by(7) {
-            let damaged = Arc::new(files.after_kill());
-            damaged.flip(name, byte);
+        for byte in (0..files_on(&disk).read(name).unwrap().len()).step_by(7) {
+            let damaged = disk.copy();
+            damaged.flip(name, byte, 6);
             match open(&damaged) {
                 Err(LogError::Damaged(what)) => {
                     assert!(what.contains(name.as_str()), "{what}");
@@ -311,12 +327,12 @@ fn damage_to_what_was_acknowledged_is_told_not_cut() {
 
 #[test]
 fn a_disk_that_failed_once_is_not_trusted_again() {
-    let files = Arc::new(FakeFiles::default());
-    let log = open(&files).unwrap();
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
     append(&log, entries(0..3, 1)).unwrap();
-    files.cut_power_after(1);
+    disk.fail_after(1);
     append(&log, entries(3..4, 1)).unwrap_err();
-    files.cut_power_after(1000);
+    disk.outlive();
     append(&log, entries(4..5, 1)).unwrap_err();
     ask(|done| log.truncate(2, done)).recv().unwrap().unwrap_err();
     log.close();
@@ -326,9 +342,9 @@ fn a_disk_that_failed_once_is_not_trusted_again() {
 #[test]
 fn what_a_failed_sync_has_lost_is_not_believed_by_the_next_process() {
     for (seed, is_full) in (0..60).flat_map(|seed| [(seed, false), (seed, true)]) {
-        let random = &mut Random(seed);
-        let files = Arc::new(FakeFiles::default());
-        let log = open(&files).unwrap();
+        let random = &SeededRandom::new(seed);
+        let disk = new_disk();
+        let log = open(&disk).unwrap();
         let acknowledged = 1 + random.below(30);
         // Its end is no different from that of a file that was laid out ahead.
         let zeros = Record { position: at(acknowledged, 1), body: Bytes::from_static(&[0; 9]) };
@@ -336,28 +352,24 @@ fn what_a_failed_sync_has_lost_is_not_believed_by_the_next_process() {
         expected.push(zeros);
         append(&log, expected.clone()).unwrap();
         let acknowledged = acknowledged + 1;
-        files.lose_next_sync();
+        disk.lose_next_sync();
         append(&log, entries(acknowledged..acknowledged + 3, 1)).unwrap_err();
         log.close();
 
         // The machine may die at any moment in which the next process puts things right.
-        let files = Arc::new(files.after_kill());
-        files.cut_power_after(seed as u32 % 6);
-        drop(open(&files));
-        let files = Arc::new(if seed % 2 == 0 {
-            files.after_kill()
-        } else {
-            files.after_power_cut(random)
-        });
-        files.fill_up(is_full);
-        let log = open(&files).unwrap();
-        files.fill_up(false);
+        let disk = disk.copy();
+        disk.fail_after(seed / 2 % 10);
+        drop(open(&disk));
+        let disk = if seed % 2 == 0 { disk.copy() } else { after_power_cut(&disk, random.u64()) };
+        disk.fill(is_full);
+        let log = open(&disk).unwrap();
+        disk.fill(false);
         let found = log.last().unwrap().index + 1;
         assert!(found >= acknowledged, "seed {seed}: an acknowledged entry is lost");
         append(&log, entries(found..found + 3, 1)).unwrap();
         append(&log, entries(found + 3..found + 5, 1)).unwrap();
         log.close();
-        let log = open(&Arc::new(files.after_power_cut(random))).unwrap();
+        let log = open(&after_power_cut(&disk, random.u64())).unwrap();
         expected.extend(entries(acknowledged..found + 5, 1));
         assert_eq!(all(&log), expected, "seed {seed}");
     }
@@ -387,38 +399,38 @@ fn another_version_and_a_missing_segment_are_told() {
 
 #[test]
 fn a_segment_that_was_laid_out_ahead_is_filled_before_and_after_a_restart() {
-    let files = Arc::new(FakeFiles::default());
-    let log = open(&files).unwrap();
-    let newest = |files: &FakeFiles| files.read(&name_of_newest(files)).unwrap();
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
+    let newest = |disk: &SimDisk| files_on(disk).read(&name_of_newest(disk)).unwrap();
     let ends_with_zeros = |bytes: &[u8]| bytes.ends_with(&[0; 512]);
     let mut end = 0;
     // The first segment grows; the second was laid out meanwhile.
-    while files.list().unwrap().iter().filter(|name| name.ends_with(".log")).count() < 2 {
+    while disk.files().iter().filter(|name| name.ends_with(".log")).count() < 2 {
         append(&log, entries(end..end + 1, 1)).unwrap();
         end += 1;
     }
-    assert_eq!(newest(&files).len() as u64, SMALL.segment_bytes);
-    assert!(ends_with_zeros(&newest(&files)));
+    assert_eq!(newest(&disk).len() as u64, SMALL.segment_bytes);
+    assert!(ends_with_zeros(&newest(&disk)));
     log.close();
 
     for _ in 0..3 {
-        let log = open(&files).unwrap();
-        assert_eq!(newest(&files).len() as u64, SMALL.segment_bytes, "the zeros were cut off");
+        let log = open(&disk).unwrap();
+        assert_eq!(newest(&disk).len() as u64, SMALL.segment_bytes, "the zeros were cut off");
         assert_eq!(all(&log), entries(0..end, 1));
         append(&log, entries(end..end + 1, 1)).unwrap();
         end += 1;
         log.close();
     }
     // Anything else behind the end is cut off: what is written later must not run into it.
-    let torn = Arc::new(files.after_kill());
-    torn.flip(&name_of_newest(&torn), SMALL.segment_bytes as usize - 8);
+    let torn = disk.copy();
+    torn.flip(&name_of_newest(&torn), SMALL.segment_bytes as usize - 8, 6);
     let log = open(&torn).unwrap();
     assert!((newest(&torn).len() as u64) < SMALL.segment_bytes);
     assert_eq!(all(&log), entries(0..end, 1));
 }
 
-fn name_of_newest(files: &FakeFiles) -> String {
-    let names = files.list().unwrap();
+fn name_of_newest(disk: &SimDisk) -> String {
+    let names = disk.files();
     names.into_iter().rfind(|name| name.ends_with(".log")).unwrap()
 }
 
@@ -428,20 +440,20 @@ const A_MOMENT: Duration = Duration::from_millis(300);
 #[test]
 fn a_write_without_room_is_done_again_when_there_is_some() {
     for first in [0, 3, 40] {
-        let files = Arc::new(FakeFiles::default());
-        let log = open(&files).unwrap();
+        let disk = new_disk();
+        let log = open(&disk).unwrap();
         append(&log, entries(0..first, 1)).unwrap();
-        files.fill_up(true);
+        disk.fill(true);
         let appended = ask(|done| log.append(entries(first..first + 20, 1), done));
         let vote = Vote { term: 9, leader: 1, committed: false };
         let voted = ask(|done| log.save_vote(vote, done));
         appended.recv_timeout(A_MOMENT).expect_err("it waits");
-        files.fill_up(false);
+        disk.fill(false);
         appended.recv().unwrap().unwrap();
         voted.recv().unwrap().unwrap();
         append(&log, entries(first + 20..first + 25, 1)).unwrap();
-        let files = Arc::new(files.after_power_cut(&mut Random(first)));
-        let again = open(&files).unwrap();
+        let disk = after_power_cut(&disk, first);
+        let again = open(&disk).unwrap();
         assert_eq!(all(&again), entries(0..first + 25, 1));
         assert_eq!(again.vote(), Some(vote));
     }
@@ -449,27 +461,26 @@ fn a_write_without_room_is_done_again_when_there_is_some() {
 
 #[test]
 fn the_last_of_a_disk_is_not_touched() {
-    let files = Arc::new(FakeFiles::default());
+    let disk = new_disk();
     let free = Arc::new(AtomicU64::new(1));
     let measured = Arc::clone(&free);
     let gauge = Gauge::new(move || {
         Ok(DiskSpace { total_bytes: 6400, free_bytes: measured.load(Ordering::Relaxed) })
     });
-    let spare = Spare::at_once(files.clone(), SMALL.segment_bytes);
-    let log = Log::open_files(files.clone(), SMALL, spare, Arc::new(gauge)).unwrap();
-    let before = files.syncs();
+    let log = open_with(&disk, Arc::new(gauge)).unwrap();
+    let before = disk.syncs();
     let appended = ask(|done| log.append(entries(0..3, 1), done));
     appended.recv_timeout(A_MOMENT).expect_err("it waits");
-    assert_eq!(files.syncs(), before);
+    assert_eq!(disk.syncs(), before);
     free.store(6400, Ordering::Relaxed);
     appended.recv().unwrap().unwrap();
 }
 
 #[test]
 fn a_log_that_waits_for_room_can_be_closed() {
-    let files = Arc::new(FakeFiles::default());
-    let log = open(&files).unwrap();
-    files.fill_up(true);
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
+    disk.fill(true);
     let appended = ask(|done| log.append(entries(0..3, 1), done));
     log.close();
     appended.recv().unwrap().expect_err("it was never written");

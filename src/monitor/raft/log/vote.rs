@@ -31,11 +31,7 @@ struct Saved {
 }
 
 /// Saves both durably.
-pub(super) fn save(
-    files: &dyn Files,
-    vote: Option<Vote>,
-    purged: Option<Position>,
-) -> io::Result<()> {
+pub(super) fn save(files: &Files, vote: Option<Vote>, purged: Option<Position>) -> io::Result<()> {
     let rest = wire::encode(&Saved { vote, purged });
     let crc = u32::try_from(checksum(CrcAlgorithm::Crc32Iscsi, &rest)).expect("32 bits");
     let bytes = [MAGIC.as_slice(), &VERSION.to_le_bytes(), &crc.to_le_bytes(), &rest].concat();
@@ -49,7 +45,7 @@ pub(super) fn save(
 }
 
 /// Reads what was saved last.
-pub(super) fn load(files: &dyn Files) -> Result<(Option<Vote>, Option<Position>), LogError> {
+pub(super) fn load(files: &Files) -> Result<(Option<Vote>, Option<Position>), LogError> {
     let bytes = match files.read(NAME) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, None)),
         other => other?,

@@ -74,7 +74,7 @@ fn again(result: &io::Result<()>) -> io::Result<()> {
 
 /// What the thread owns.
 pub(super) struct Writer {
-    files: Arc<dyn Files>,
+    files: Arc<Files>,
     spare: Spare,
     index: Arc<Mutex<Index>>,
     segment_bytes: u64,
@@ -92,7 +92,7 @@ pub(super) struct Writer {
 impl Writer {
     /// A writer for a recovered log.
     pub(super) fn new(
-        files: Arc<dyn Files>,
+        files: Arc<Files>,
         spare: Spare,
         index: Arc<Mutex<Index>>,
         segment_bytes: u64,
