@@ -31,6 +31,7 @@ use crate::env::clock::{Clock, SleeplessClock};
 use crate::env::system::lock::RunLock;
 use crate::env::system::node;
 use crate::env::system::renewal::Renewal;
+use crate::env::task;
 use crate::types::{Errno, FileKind, Ino, Program, SessionId};
 use crate::wire::metadata::{ClientInfo, Notice, Request, Response};
 use crate::wire::mutations::Op;
@@ -288,7 +289,7 @@ async fn save_monitors(mut reached: watch::Receiver<Vec<String>>, remember: Reme
         tokio::time::sleep(MONITOR_LIST_DELAY).await;
         let (monitors, remember) = (reached.borrow_and_update().clone(), Arc::clone(&remember));
         if !monitors.is_empty() {
-            drop(tokio::task::spawn_blocking(move || remember(&monitors)).await);
+            drop(task::blocking(move || remember(&monitors)).await);
         }
         if reached.changed().await.is_err() {
             return;

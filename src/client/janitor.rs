@@ -21,7 +21,6 @@ use futures::FutureExt;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::config::{Config, ConnectError};
@@ -38,6 +37,7 @@ use super::write::placer::Placer;
 use crate::crypto::Credentials;
 use crate::env::clock::SystemClock;
 use crate::env::system::lock::RunLock;
+use crate::env::task::JoinSet;
 use crate::types::{Errno, StripeId, StripePiece, StripeRecord, VolumeId, Width};
 use crate::wire::compaction::{Portion, Relocate};
 use crate::wire::metadata::{Attach, ClientInfo, Refusal, Request, Response};

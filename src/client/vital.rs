@@ -10,13 +10,15 @@ use std::panic::AssertUnwindSafe;
 use futures::FutureExt;
 use tokio::task::JoinHandle;
 
+use crate::env::task;
+
 /// Spawns a task, and aborts the process if the task panics.
 pub(super) fn spawn<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     // Unwind safety does not matter, because the process aborts after a panic.
     let work = AssertUnwindSafe(work).catch_unwind();
-    tokio::spawn(async move {
+    task::spawn(async move {
         work.await.unwrap_or_else(|_| {
             log::error!("the mount cannot continue after that error: its process exits");
             std::process::abort()

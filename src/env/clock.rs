@@ -4,6 +4,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
+use super::simulated;
 use crate::types::Timestamp;
 
 /// How times are shown to people: `2026-12-20 18:00:00 +01:00`.
@@ -69,6 +70,7 @@ impl Clock for SleeplessClock {
     }
 
     fn monotonic(&self) -> Duration {
+        simulated!(_ => super::sim::world::get().elapsed());
         let since_boot = clock_gettime(ClockId::Boottime);
         Duration::try_from(since_boot).expect("it counts from the boot on")
     }

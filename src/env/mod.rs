@@ -13,3 +13,27 @@ pub mod random;
 pub mod sim;
 pub(crate) mod steady;
 pub mod system;
+pub(crate) mod task;
+pub(crate) mod worker;
+
+/// In the simulator, returns this value from the calling function; the pattern gets the simulated
+/// process. Outside `cfg(test)` it expands to nothing.
+macro_rules! simulated {
+    ($process:pat => $value:expr) => {
+        #[cfg(test)]
+        if let Some($process) = $crate::env::sim::process::current() {
+            return $value;
+        }
+    };
+}
+use simulated;
+
+/// Returns `usual`, or `small` in a simulation that shrinks sizes to make rare paths common.
+pub(crate) fn knob<T>(usual: T, small: T) -> T {
+    if has_small_sizes() { small } else { usual }
+}
+
+fn has_small_sizes() -> bool {
+    simulated!(_ => sim::world::get().has_small_sizes);
+    false
+}

@@ -9,4 +9,6 @@ pub(crate) mod raft;
 mod service;
 pub mod store;
 
+#[cfg(test)]
+pub(crate) use service::run_with;
 pub(crate) use service::{Bootstrap, Config, Milestone, RunError, run};

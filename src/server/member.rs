@@ -14,6 +14,7 @@ use super::store::Identity;
 use crate::crypto::Credentials;
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::rpc::ConnectError;
+use crate::env::task;
 use crate::types::{Program, ServerId};
 use crate::wire::lending::Lending;
 use crate::wire::metadata::{Refusal, Request, Response};
@@ -283,8 +284,7 @@ impl MemberTask {
 
     async fn usage(&self) -> Result<Usage, CallFailure> {
         let shared = Arc::clone(&self.shared);
-        let asked =
-            tokio::task::spawn_blocking(move || shared.store.usage((shared.sharers)())).await;
+        let asked = task::blocking(move || shared.store.usage((shared.sharers)())).await;
         asked.map_err(std::io::Error::other).flatten().map_err(|error| {
             CallFailure::Later(format!("the disk does not report its free space: {error}"))
         })
@@ -292,7 +292,7 @@ impl MemberTask {
 
     async fn trouble(&self) -> Option<String> {
         let shared = Arc::clone(&self.shared);
-        let asked = tokio::task::spawn_blocking(move || shared.store.trouble()).await;
+        let asked = task::blocking(move || shared.store.trouble()).await;
         asked.unwrap_or_else(|panic| Some(panic.to_string()))
     }
 
@@ -348,7 +348,7 @@ impl MemberTask {
             return false;
         }
         let shared = Arc::clone(&self.shared);
-        let writing = tokio::task::spawn_blocking(move || shared.store.set_identity(now));
+        let writing = task::blocking(move || shared.store.set_identity(now));
         if let Err(error) = writing.await.map_err(std::io::Error::other).flatten() {
             log::error!("the server's identity cannot be written: {error}");
         }

@@ -17,13 +17,13 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
 
 use super::shared::Shared;
 use super::sources::Sources;
 use crate::codec::restore::{is_whole, restore, restore_damaged};
 use crate::crypto::Credentials;
 use crate::env::system::panics;
+use crate::env::task::{self, JoinSet};
 use crate::types::{ServerId, ShardIndex};
 use crate::wire::servers::{Restore, Restores};
 use crate::wire::shards::{ShardId, Verdict};
@@ -287,6 +287,6 @@ impl Inner {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(|| panics::contain(work)).await;
+    let done = task::blocking(|| panics::contain(work)).await;
     done.ok().flatten().ok_or_else(|| "the server panicked; see its log".to_owned())
 }

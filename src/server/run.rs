@@ -27,6 +27,7 @@ use crate::env::system::monitors::MonitorLinks;
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::{BindError, Listener};
 use crate::env::system::{Node, node, raise_descriptor_limit};
+use crate::env::task;
 use crate::types::ServerId;
 
 pub(crate) use super::member::JoinError;
@@ -171,7 +172,7 @@ async fn stay_member(
 async fn open_store(config: &Config) -> Result<Store, RunError> {
     let disk = disk::at(&config.dir);
     let (cluster, capacity) = (config.credentials.identity().cluster, config.capacity);
-    let opening = tokio::task::spawn_blocking(move || Store::open(disk, cluster, capacity));
+    let opening = task::blocking(move || Store::open(disk, cluster, capacity));
     let opened = opening.await.map_err(io::Error::other)?;
     opened.map_err(|error| RunError::Store { dir: config.dir.clone(), error })
 }

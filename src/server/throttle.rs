@@ -27,6 +27,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 use super::served::{Call, Served};
 use crate::env::clock::Clock;
 use crate::env::system::lock::{Turn, Turns};
+use crate::env::task;
 
 /// How often it looks whether clients are served still, and whether other servers on this filesystem have rested.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -96,7 +97,7 @@ impl Throttle {
         let right = if is_urgent { None } else { self.wait().await };
         let ended = right.map(|right| {
             let (ended, told) = oneshot::channel();
-            tokio::spawn(Arc::clone(self).rest_behind(right, self.clock.monotonic(), told));
+            task::spawn(Arc::clone(self).rest_behind(right, self.clock.monotonic(), told));
             ended
         });
         Piece { clock: Arc::clone(&self.clock), ended }

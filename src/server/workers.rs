@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::env::system::panics::contain;
+use crate::env::task;
 
 /// A thread ends when it has had nothing to do for so long.
 const IDLE: Duration = Duration::from_secs(1);
@@ -40,7 +41,7 @@ impl Workers {
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Panicked> {
         let runtime = self.runtime.as_ref().expect("taken only when dropped");
-        runtime.spawn_blocking(|| contain(job)).await.ok().flatten().ok_or(Panicked)
+        task::blocking_on(runtime.handle(), || contain(job)).await.ok().flatten().ok_or(Panicked)
     }
 }
 

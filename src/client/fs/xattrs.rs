@@ -9,6 +9,7 @@ use md5::{Digest, Md5};
 use super::Fs;
 use crate::client::file::File;
 use crate::client::session::{unpack, wrong_reply};
+use crate::env::task;
 use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
 use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino};
 use crate::wire::mutations::{AttrChanges, Op, XattrMode};
@@ -223,7 +224,7 @@ impl Fs {
             }
             at += read;
             // Hashing is slow enough to block other tasks on this thread.
-            md5 = tokio::task::spawn_blocking(move || {
+            md5 = task::blocking(move || {
                 parts.iter().for_each(|part| md5.update(part));
                 md5
             })

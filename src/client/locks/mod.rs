@@ -39,6 +39,7 @@ use super::session::Session;
 use super::vital;
 use crate::client::core::lock_history::{LockHistory, WasHeld};
 use crate::client::core::locks::OwnLocks;
+use crate::env::task;
 use crate::types::{Errno, Ino, LockKind, LockOwner, LockRange, LockRequest, SessionId};
 use crate::wire::locks::SetLock;
 use crate::wire::metadata::Request;
@@ -389,7 +390,7 @@ impl Drop for Granted {
         }
         let (locks, file) = (Arc::clone(&self.locks), Arc::clone(&self.file));
         let (turn, handle, session) = (self.turn.take(), self.handle, self.session);
-        self.locks.runtime.spawn(async move {
+        task::spawn_on(&self.locks.runtime, async move {
             if let Err(errno) = locks.change(&file, (session, handle), &undo, None).await {
                 log::debug!("an unwanted lock has gone with its file or its session: {errno}");
             }

@@ -13,6 +13,7 @@ use super::core::commit_queue::FreezeSeq;
 use super::core::pack::Packing;
 use super::core::run_buffer::RunBuffer;
 use crate::client::file::{File, FileState, FrozenPart};
+use crate::env::task;
 use crate::types::{Ino, StripePiece, VolumeId};
 
 /// Files up to this size have their MD5 computed during the flush.
@@ -66,7 +67,7 @@ impl Frozen {
         }
         let whole = self.whole.clone();
         let digest = |(ino, bytes): (Ino, Bytes)| (ino, Md5::digest(&bytes).into());
-        let digests = tokio::task::spawn_blocking(move || whole.into_iter().map(digest).collect());
+        let digests = task::blocking(move || whole.into_iter().map(digest).collect());
         digests.await.unwrap_or_default()
     }
 }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use super::core::replay::Replay;
 use crate::client::config::Config;
+use crate::env::task;
 use crate::types::Ino;
 
 /// Run files in this directory do not survive a reboot.
@@ -43,7 +44,7 @@ impl LostFound {
     /// Parks the bytes and logs where they are. `reason` says why they are not in their file.
     pub(crate) async fn keep(&self, ino: Ino, replay: Replay, reason: String) {
         let (dir, bytes) = (self.dir.clone(), replay.bytes());
-        let written = tokio::task::spawn_blocking(move || write(&dir, ino, &replay)).await;
+        let written = task::blocking(move || write(&dir, ino, &replay)).await;
         let mountpoint = &self.mountpoint;
         match written.map_err(io::Error::other).flatten() {
             Ok(path) => log::error!(

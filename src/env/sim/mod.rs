@@ -1,8 +1,19 @@
 //! A deterministic environment for tests, in which the test or a seed drives every implementation.
+//!
+//! The clock, the disk and the generator serve single tests. `world`, `process`, `net` and `libc`
+//! are the machines on which the simulator (`crate::sim`) runs a whole cluster.
 
 mod clock;
 pub mod disk;
+#[cfg(test)]
+pub(crate) mod libc;
+#[cfg(test)]
+pub(crate) mod net;
+#[cfg(test)]
+pub(crate) mod process;
 mod random;
+#[cfg(test)]
+pub(crate) mod world;
 
 pub use clock::ManualClock;
 pub use random::SeededRandom;

@@ -21,6 +21,7 @@ use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::codec::buffers::Buffer;
 use crate::env::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
+use crate::env::simulated;
 
 /// Unit of direct access: offset, length and memory are multiples of it.
 const ALIGNMENT: usize = 4096;
@@ -29,6 +30,7 @@ const DIRECT_READ_MIN: usize = 256 << 10;
 
 /// Returns the disk whose root is `dir`.
 pub(crate) fn at(dir: &Path) -> Arc<dyn Disk> {
+    simulated!(process => Arc::new(process.machine.disk(dir)));
     Arc::new(SystemDisk::new(dir))
 }
 

@@ -12,6 +12,8 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use crate::env::simulated;
+
 /// Longest content of a lock file that is looked at, in bytes: a process id.
 const PID_BYTES_MAX: u64 = 20;
 
@@ -103,6 +105,7 @@ pub(crate) struct Turn {
 impl Turns {
     /// The turns of the filesystem that has `dir`.
     pub(crate) fn on_filesystem_of(dir: &Path) -> io::Result<Self> {
+        simulated!(_ => Ok(Self::in_dir(dir)));
         let mut root = dir.canonicalize()?;
         let device = root.metadata()?.dev();
         while let Some(parent) = root.parent()

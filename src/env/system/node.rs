@@ -3,6 +3,8 @@
 use std::fs;
 use std::io;
 
+use crate::env::simulated;
+
 /// A machine between two boots. Two processes on the same `id` and `boot` can see one another's locks; another
 /// boot means that all earlier processes are dead.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,6 +23,7 @@ pub struct Node {
 ///
 /// When `/proc` is not mounted.
 pub fn node() -> io::Result<Node> {
+    simulated!(process => Ok(process.machine.node()));
     let host = line("/proc/sys/kernel/hostname")?;
     let boot = line("/proc/sys/kernel/random/boot_id")?;
     // A container image may come without a machine id, or with an empty one.

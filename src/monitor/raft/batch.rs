@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::{ProposeError, Raft};
+use crate::env::task;
 use crate::monitor::namespace::command::{Action, Command, Outcome};
 use crate::types::Timestamp;
 use crate::wire;
@@ -53,7 +54,7 @@ impl Batcher {
     pub(crate) fn start(raft: Raft, now: impl Fn() -> Timestamp + Send + 'static) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
         let packer = Packer { raft, now, waiting, in_flight: Arc::new(watch::Sender::new(0)) };
-        drop(tokio::spawn(packer.run()));
+        drop(task::spawn(packer.run()));
         Self { queue }
     }
 
@@ -173,7 +174,7 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
             in_flight.send_modify(|count| *count -= 1);
             answer(pack.answers, outcomes);
         };
-        drop(tokio::spawn(landing));
+        drop(task::spawn(landing));
     }
 }
 

@@ -13,6 +13,7 @@ use openraft::{LogId, ServerState};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{Core, Metrics, ProposeError, not_leader, stopped_proposal, why_stopped};
+use crate::env::task;
 
 /// The term in which this member leads.
 type Answer = Result<u64, ProposeError>;
@@ -25,7 +26,7 @@ impl Confirm {
     /// Starts asking for `core`. Needs a tokio runtime.
     pub(super) fn start(core: Core) -> Self {
         let (queue, mut waiting) = mpsc::unbounded_channel::<oneshot::Sender<Answer>>();
-        drop(tokio::spawn(async move {
+        drop(task::spawn(async move {
             while let Some(first) = waiting.recv().await {
                 let mut round = vec![first];
                 round.extend(std::iter::from_fn(|| waiting.try_recv().ok()));

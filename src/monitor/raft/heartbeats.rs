@@ -12,7 +12,6 @@ use std::time::Duration;
 use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::elections::{Decision, Elections, Timing, View};
@@ -23,6 +22,7 @@ use super::transport::Transport;
 use super::types;
 use super::{Core, Metrics};
 use crate::env::random::SystemRandom;
+use crate::env::task::{self, JoinSet};
 use crate::types::{DiskRoom, MonitorId, Position};
 use crate::wire::peers::{Answer, Ask, Heartbeat, NOBODY, StateHash, Vote};
 
@@ -105,7 +105,7 @@ impl Heartbeats {
 
     /// Sends and counts heartbeats until Raft stops.
     pub(super) async fn run(self: Arc<Self>) {
-        drop(tokio::spawn(Arc::clone(&self).watch_core()));
+        drop(task::spawn(Arc::clone(&self).watch_core()));
         // The set aborts the task when this function returns.
         let mut watching_room = JoinSet::new();
         watching_room.spawn(watch_room(Arc::clone(&self.gauge)));
@@ -229,7 +229,7 @@ impl Heartbeats {
         let last = self.log.last();
         for to in self.others(view.voters.iter().flatten()) {
             let heartbeats = Arc::clone(self);
-            drop(tokio::spawn(async move {
+            drop(task::spawn(async move {
                 let asked = heartbeats.ask(to, Ask::Poll { last }, heartbeats.timing.poll).await;
                 if let Some(Answer::Polled(would)) = asked {
                     heartbeats.elections.lock().poll_answered(to, would);
@@ -258,7 +258,7 @@ impl Heartbeats {
         for to in self.others(members.iter()) {
             let (heartbeats, ask, view) =
                 (Arc::clone(self), Ask::Heartbeat(heartbeat.clone()), view.clone());
-            drop(tokio::spawn(async move {
+            drop(task::spawn(async move {
                 if let Some(Answer::HeartbeatReply { term: theirs, applied, hash, room }) =
                     heartbeats.ask(to, ask, heartbeats.timing.deaf).await
                 {
@@ -299,7 +299,7 @@ impl Heartbeats {
             log::error!("this monitor stops: {why}");
             self.fault.send_replace(Some(why));
             let core = self.core.clone();
-            drop(tokio::spawn(async move {
+            drop(task::spawn(async move {
                 if let Err(panic) = core.shutdown().await {
                     log::error!("Raft panicked: {panic}");
                 }
@@ -353,7 +353,7 @@ async fn watch_room(gauge: Arc<Gauge>) {
     loop {
         let looking = Arc::clone(&gauge);
         // The next look will do as well.
-        drop(tokio::task::spawn_blocking(move || looking.look()).await);
+        drop(task::blocking(move || looking.look()).await);
         tokio::time::sleep(ROOM_INTERVAL).await;
     }
 }

@@ -13,6 +13,7 @@ use super::Raft;
 use super::log::Log;
 use super::snapshot::Transfers;
 use super::types::TypeConfig;
+use crate::env::knob;
 
 /// Persist when the log has grown by this many bytes ...
 const PERSIST_BYTES: u64 = 32 << 20;
@@ -48,8 +49,8 @@ impl Keeper {
             log: Arc::clone(&raft.inner.log),
             persisted,
             transfers: Arc::clone(&raft.inner.transfers),
-            persist_bytes: PERSIST_BYTES,
-            keep_bytes: KEEP_BYTES,
+            persist_bytes: knob(PERSIST_BYTES, 16 << 10),
+            keep_bytes: knob(KEEP_BYTES, 16 << 10),
             keep_bytes_for_transfer: KEEP_BYTES_FOR_TRANSFER,
             covered: 0,
             ticks: 0,

@@ -33,6 +33,7 @@ mod log;
 mod membership;
 mod network;
 mod room;
+mod runtime;
 mod snapshot;
 mod state;
 mod status;
@@ -46,7 +47,6 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use openraft::error::{
     ClientWriteError, Fatal, ForwardToLeader, InitializeError, RaftError as CoreError,
@@ -76,6 +76,8 @@ use storage::LogStorage;
 pub(crate) use transport::{Transport, Unreached};
 use types::{Peer, Proposal, TypeConfig};
 
+use crate::env::task;
+use crate::env::worker::Thread;
 use crate::monitor::namespace::command::{Applied, Command, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store, StoreError};
@@ -203,7 +205,7 @@ struct Inner {
     heartbeats: Arc<Heartbeats>,
     receiver: Receiver,
     transfers: Arc<Transfers>,
-    apply: Mutex<Option<(oneshot::Receiver<()>, JoinHandle<()>)>>,
+    apply: Mutex<Option<(oneshot::Receiver<()>, Thread)>>,
 }
 
 impl Raft {
@@ -222,7 +224,7 @@ impl Raft {
         let tuning = Tuning::default();
         let (raft, persisted) = Self::start_with(config, tuning, store, machine, transport).await?;
         let keeper = Keeper::new(&raft, persisted);
-        drop(tokio::spawn(keeper.run()));
+        drop(task::spawn(keeper.run()));
         Ok(raft)
     }
 
@@ -279,7 +281,7 @@ impl Raft {
             apply: Mutex::new(Some((apply_ended, thread))),
             core,
         };
-        drop(tokio::spawn(heartbeats.run()));
+        drop(task::spawn(heartbeats.run()));
         Ok((Self { inner: Arc::new(inner) }, watch_persisted))
     }
 
@@ -408,12 +410,10 @@ impl Raft {
         if let Some((ended, thread)) = apply {
             // Nothing is ever sent: the thread drops its end when it is through.
             drop(ended.await);
-            if thread.join().is_err() {
-                ::log::error!("the thread that applies commands panicked");
-            }
+            thread.join();
         }
         let (log, store) = (self.inner.log.clone(), self.inner.store.clone());
-        let closed = tokio::task::spawn_blocking(move || {
+        let closed = task::blocking(move || {
             log.close();
             store.persist()
         });
@@ -433,7 +433,7 @@ async fn open(
     gauge: Arc<Gauge>,
     store: Arc<dyn Store>,
 ) -> Result<(Arc<Log>, Option<LogId<u64>>), RaftError> {
-    let opened = tokio::task::spawn_blocking(move || {
+    let opened = task::blocking(move || {
         let mut log = Log::open(&dir, log_config, Arc::clone(&gauge))?;
         let (applied, _) = state::applied_state(store.as_ref())?;
         store.persist()?;

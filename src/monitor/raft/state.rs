@@ -16,8 +16,7 @@
 #![expect(clippy::result_large_err, reason = "the error is openraft's")]
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
+use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use openraft::storage::RaftStateMachine;
@@ -31,6 +30,8 @@ use super::Machine;
 use super::hashes::{self, Hashes};
 use super::snapshot::StateImage;
 use super::types::{self, Entry, Peer, StorageError, StoredMembers, TypeConfig};
+use crate::env::task;
+use crate::env::worker::{self, Event, Next, Queue, Thread};
 use crate::monitor::namespace::command::{Command, Outcome};
 use crate::monitor::store::{Batch, Read, Slice, Store, StoreError};
 use crate::types::{MonitorId, Position};
@@ -106,7 +107,7 @@ fn meta(read: &dyn Read) -> Result<Meta, StoreError> {
 pub(super) struct StateMachine {
     store: Arc<dyn Store>,
     persisted: watch::Sender<Option<LogId<u64>>>,
-    jobs: mpsc::Sender<Job>,
+    jobs: Queue<Job>,
 }
 
 /// What the thread that applies is asked for.
@@ -124,15 +125,12 @@ impl StateMachine {
         hashes: Arc<Hashes>,
         persisted: watch::Sender<Option<LogId<u64>>>,
         ended: oneshot::Sender<()>,
-    ) -> Result<(Self, JoinHandle<()>), StoreError> {
-        let (jobs, waiting) = mpsc::channel();
+    ) -> Result<(Self, Thread), StoreError> {
         let hash = load_hash(store.as_ref(), &hashes)?;
-        let applier = Applier { store: store.clone(), machine, hash, hashes };
-        let thread = std::thread::Builder::new().name("raft-apply".into()).spawn(move || {
-            applier.run(&waiting);
-            drop(ended);
-        });
-        let thread = thread.map_err(|error| StoreError(format!("no thread to apply: {error}")))?;
+        let mut applier = Applier { store: store.clone(), machine, hash, hashes, _ended: ended };
+        let started = worker::start("raft-apply", Next::Job, move |event, _| applier.step(event));
+        let (jobs, thread) =
+            started.map_err(|error| StoreError(format!("no thread to apply: {error}")))?;
         let machine = Self { store, persisted, jobs };
         Ok((machine, thread))
     }
@@ -201,7 +199,7 @@ pub(super) struct Persister {
 impl RaftSnapshotBuilder<TypeConfig> for Persister {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
         let store = self.store.clone();
-        let persisted = tokio::task::spawn_blocking(move || {
+        let persisted = task::blocking(move || {
             // What is told is read before the persist begins: all of it is covered.
             let frozen = store.snapshot();
             let meta = meta(frozen.as_ref())?;
@@ -224,19 +222,20 @@ struct Applier {
     /// After the last entry.
     hash: u64,
     hashes: Arc<Hashes>,
+    _ended: oneshot::Sender<()>,
 }
 
 impl Applier {
-    fn run(mut self, waiting: &mpsc::Receiver<Job>) {
-        while let Ok(job) = waiting.recv() {
-            // An answer that nobody waits for any more: openraft is being shut down.
-            match job {
-                Job::Apply(entries, answer) => drop(answer.send(self.apply_all(entries))),
-                Job::Install(meta, image, answer) => {
-                    drop(answer.send(self.install(&meta, &image)));
-                }
+    fn step(&mut self, event: Event<Job>) -> Next {
+        // An answer has no receiver if openraft is shutting down.
+        match event {
+            Event::Job(Job::Apply(entries, answer)) => drop(answer.send(self.apply_all(entries))),
+            Event::Job(Job::Install(meta, image, answer)) => {
+                drop(answer.send(self.install(&meta, &image)));
             }
+            Event::Timeout | Event::Closed => {}
         }
+        Next::Job
     }
 
     fn apply_all(&mut self, entries: Vec<Entry>) -> Result<Vec<Vec<Outcome>>, StorageError> {

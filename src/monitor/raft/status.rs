@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use super::transport::Transport;
 use super::{Core, Metrics};
+use crate::env::task;
 use crate::types::{MonitorId, MonitorRole};
 
 /// Who leads, as this monitor sees it.
@@ -87,6 +88,6 @@ pub(super) fn follow(
             });
         }
     };
-    drop(tokio::spawn(following));
+    drop(task::spawn(following));
     told
 }

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use super::log::{Done, Log, LogError, Record};
 use super::types::{self, Entry, StorageError, TypeConfig};
+use crate::env::task;
 
 /// Entries in a message to a follower have no more bytes than this together, unless it is one.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -54,7 +55,7 @@ async fn read_with(
     read: impl FnOnce() -> Result<Vec<Record>, LogError> + Send + 'static,
 ) -> Result<Vec<Record>, StorageError> {
     let failed = |error: AnyError| StorageIOError::read_logs(error);
-    let records = tokio::task::spawn_blocking(read).await;
+    let records = task::blocking(read).await;
     let records = records.map_err(|panic| failed(AnyError::new(&panic)))?;
     Ok(records.map_err(|error| failed(AnyError::new(&error)))?)
 }

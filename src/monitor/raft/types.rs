@@ -21,6 +21,7 @@ use openraft::{
 };
 
 use super::log::{Position, Record};
+use super::runtime::Runtime;
 use super::snapshot::StateImage;
 use crate::monitor::namespace::command::{Command, Outcome};
 use crate::wire::peers::{self, NOBODY, Vote};
@@ -34,6 +35,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = Peer,
         SnapshotData = StateImage,
+        AsyncRuntime = Runtime,
 );
 
 pub(super) type Entry = openraft::Entry<TypeConfig>;

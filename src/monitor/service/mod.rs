@@ -41,6 +41,8 @@ mod vault;
 
 pub(crate) use self::config::{Bootstrap, Config, Milestone, RunError};
 pub(crate) use self::run::run;
+#[cfg(test)]
+pub(crate) use self::run::run_with;
 use crate::monitor::store::StoreError;
 use crate::wire::metadata::Refusal;
 

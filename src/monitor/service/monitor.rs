@@ -15,7 +15,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use super::connections::{Connections, Leader};
 use super::consensus::Consensus;
@@ -25,6 +24,7 @@ use super::member::Member;
 use super::origin::Relays;
 use crate::crypto::Credentials;
 use crate::env::clock::Clock;
+use crate::env::task::JoinSet;
 use crate::monitor::backup::Recorder;
 use crate::monitor::metrics;
 use crate::monitor::raft::RaftStatus;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 
 use super::config::{Config, RunError};
 use super::connections;
@@ -27,12 +27,13 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::system::lock::DirLock;
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::Listener;
+use crate::env::task::{self, JoinSet};
 use crate::monitor::backup::Recorder;
 use crate::monitor::namespace::{self, query};
 use crate::monitor::raft::batch::Batcher;
 use crate::monitor::raft::{self, Gauge, Raft, RaftConfig};
-use crate::monitor::store::Store;
 use crate::monitor::store::disk::DiskStore;
+use crate::monitor::store::{Store, StoreError};
 use crate::types::{DiskRoom, MonitorId, Program};
 
 /// How long a monitor that starts waits for a leader before it answers anybody.
@@ -46,9 +47,21 @@ pub(crate) async fn run(
     ready: impl FnOnce(SocketAddr) + Send,
     shutdown: watch::Receiver<bool>,
 ) -> Result<(), RunError> {
+    let dir = config.dir.join("store");
+    let open_store = move || Ok(Arc::new(DiskStore::open_with(&dir, namespace::SMALL)?) as _);
+    run_with(config, open_store, ready, shutdown).await
+}
+
+/// Like [`run`], with the store that `open_store` returns once the disk has space.
+pub(crate) async fn run_with(
+    config: Config,
+    open_store: impl FnOnce() -> Result<Arc<dyn Store>, StoreError> + Send,
+    ready: impl FnOnce(SocketAddr) + Send,
+    shutdown: watch::Receiver<bool>,
+) -> Result<(), RunError> {
     let _lock = DirLock::take(&config.dir)?;
     let tls = config.dir.join("tls");
-    let ended = serve(config, ready, shutdown).await;
+    let ended = serve(config, open_store, ready, shutdown).await;
     // It may have been away when the leader had old parts of the master key dropped.
     if matches!(ended, Err(RunError::Removed { .. }))
         && let Err(error) = part_files::wipe_all(tls.clone()).await
@@ -63,6 +76,7 @@ pub(crate) async fn run(
 
 async fn serve(
     config: Config,
+    open_store: impl FnOnce() -> Result<Arc<dyn Store>, StoreError> + Send,
     ready: impl FnOnce(SocketAddr) + Send,
     mut shutdown: watch::Receiver<bool>,
 ) -> Result<(), RunError> {
@@ -77,8 +91,7 @@ async fn serve(
         _ = shutdown.wait_for(|stop| *stop) => return Ok(()),
     }
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let disk = Arc::new(DiskStore::open_with(&config.dir.join("store"), namespace::SMALL)?);
-    let recorder = Arc::new(Recorder::new(disk, Arc::clone(&clock))?);
+    let recorder = Arc::new(Recorder::new(open_store()?, Arc::clone(&clock))?);
     let store: Arc<dyn Store> = Arc::clone(&recorder) as Arc<dyn Store>;
     join::check_level(&config, &*store)?;
     let program = Program::this().held_at(config.hold_level.unwrap_or(u32::MAX));
@@ -127,8 +140,8 @@ async fn serve(
     let consensus = Arc::new(Group { raft: raft.clone(), log });
     let credentials = (config.credentials.clone(), identity.incarnation);
     let monitor = Arc::new(Monitor::new(member, recorder, clock, consensus, credentials));
-    let mut following = tokio::spawn(monitor::follow_elections(Arc::clone(&monitor)));
-    let introducing = tokio::spawn(connections::keep_introduced(
+    let mut following = task::spawn(monitor::follow_elections(Arc::clone(&monitor)));
+    let introducing = task::spawn(connections::keep_introduced(
         Arc::clone(&peers),
         Arc::clone(&monitor.connections),
     ));
@@ -185,7 +198,7 @@ async fn begin(
     let dispatcher = Arc::new(Dispatcher::new(Arc::clone(peers)));
     let credentials = config.credentials.clone();
     let serving =
-        tokio::spawn(listener.serve(credentials, incarnation, Arc::clone(&dispatcher), shutdown));
+        task::spawn(listener.serve(credentials, incarnation, Arc::clone(&dispatcher), shutdown));
     let log_dir = config.dir.join("raft");
     let id = join::settle(config, peers, &log_dir).await?;
     peers.links.is_member(id);

@@ -22,6 +22,7 @@ use self::file::Backup;
 use super::shared::Shared;
 use crate::env::disk::Disk;
 use crate::env::system::monitors::MonitorLinks;
+use crate::env::task;
 use crate::wire::backup::Turn;
 use crate::wire::metadata::{Request, Response};
 
@@ -120,5 +121,5 @@ impl Keeper {
 async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    task::blocking(work).await.map_err(io::Error::other)?
 }

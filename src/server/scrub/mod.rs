@@ -17,13 +17,13 @@ mod state;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use self::pace::Pace;
 use self::state::ScrubState;
 use super::shared::Shared;
 use crate::env::system::panics;
+use crate::env::worker::{self, Event, Next, Queue};
 use crate::types::ShardIndex;
 use crate::wire::shards::{ShardId, Verdict};
 
@@ -38,7 +38,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Scrubs in the background, until it is dropped.
 pub(super) struct Scrubber {
-    _is_wanted: mpsc::Sender<()>,
+    _is_wanted: Queue<()>,
 }
 
 /// How closely shards are looked at.
@@ -71,14 +71,15 @@ impl Scrubber {
         period: Option<Duration>,
     ) -> io::Result<Self> {
         let mut scrub = Scrub::new(shared, dir, period);
-        let (is_wanted, wanted) = mpsc::channel::<()>();
-        let thread = std::thread::Builder::new().name("scrub".into());
-        thread.spawn(move || {
-            // A panic costs the shard that it was about: the walk is past it.
-            let mut go_on = || panics::contain(|| scrub.go_on()).unwrap_or(PANIC_DELAY);
-            while wanted.recv_timeout(go_on()) == Err(RecvTimeoutError::Timeout) {}
-            scrub.note();
-        })?;
+        let (is_wanted, _) =
+            worker::start("scrub", Next::JobOrAfter(Duration::ZERO), move |event, _| {
+                if let Event::Closed = event {
+                    scrub.note();
+                    return Next::Stop;
+                }
+                // A panic costs only the shard that caused it, because the walk is already past it.
+                Next::JobOrAfter(panics::contain(|| scrub.go_on()).unwrap_or(PANIC_DELAY))
+            })?;
         Ok(Self { _is_wanted: is_wanted })
     }
 }

@@ -27,6 +27,7 @@ use super::packs::{self, PACKS};
 use super::segment::{self, ImageState};
 use crate::codec::shard::{BadShard, HEADER_BYTES, Header};
 use crate::env::disk::{Access, DirItem, Disk, is_damage, is_full, is_read_only};
+use crate::env::task;
 use crate::types::ClusterId;
 use crate::types::limits::BLOCK;
 use crate::wire::shards::ShardId;
@@ -134,7 +135,7 @@ fn scan_files(disk: &dyn Disk, cluster: ClusterId, found: &mut Found) -> io::Res
     let directories = Mutex::new(subdirectories(disk)?);
     let results = Mutex::new((found, Ok(())));
     std::thread::scope(|scope| {
-        for _ in 0..THREADS {
+        for _ in 0..task::threads(THREADS) {
             scope.spawn(|| {
                 loop {
                     let Some(dir) = directories.lock().pop() else {

@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::task::JoinSet;
 
 pub(crate) use self::ask::AskError;
 pub(crate) use self::pause::Pause;
 use self::route::{Choice, Route};
 use crate::crypto::Credentials;
 use crate::env::system::rpc::{ConnectError, Connection};
+use crate::env::task::JoinSet;
 use crate::types::Incarnation;
 use crate::wire::metadata::{Notice, Request};
 use crate::wire::{decode, encode};

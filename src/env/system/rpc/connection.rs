@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::io::BufReader;
-use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_rustls::{TlsConnector, TlsStream};
@@ -21,6 +20,7 @@ use super::errors::{CallError, ConnectError, Target};
 use super::link::{Duplex, Link, ReceiveError, Stream, buffered, encrypted};
 use super::{clock_step, hello, local, socket};
 use crate::crypto::{Credentials, Invited, Role};
+use crate::env::task;
 use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 use crate::wire::frame::{FrameError, Kind};
 use crate::wire::hello::{Hello, Welcome};
@@ -65,7 +65,7 @@ impl Connection {
         let (connection, notices) = Self::open_within(timeout, address, greeted).await?;
         if credentials.identity().role != Role::Client {
             let link = Arc::clone(&connection.0.link);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 tokio::select! {
                     () = stepped => link.close(),
                     () = link.closed() => {}
@@ -189,7 +189,7 @@ impl Connection {
         let link = Link::start(stream);
         let pending = Arc::new(Pending::new());
         let (notices, received) = mpsc::unbounded_channel();
-        tokio::spawn(receive(Arc::clone(&link), Arc::clone(&pending), notices));
+        task::spawn(receive(Arc::clone(&link), Arc::clone(&pending), notices));
         let inner = Inner { link, pending, next_id: AtomicU64::new(1), agreed };
         (Self(Arc::new(inner)), received)
     }
@@ -244,13 +244,8 @@ async fn greet(
     .await
 }
 
-async fn dial(
-    target: Target<'_>,
-    address: SocketAddr,
-) -> Result<BufReader<TcpStream>, ConnectError> {
-    let connected = TcpStream::connect(address).await;
-    let tcp = connected.and_then(|tcp| socket::configure(&tcp).map(|()| tcp));
-    tcp.map(buffered).map_err(|error| target.failed(&error))
+async fn dial(target: Target<'_>, address: SocketAddr) -> Result<BufReader<Stream>, ConnectError> {
+    socket::connect(address).await.map(buffered).map_err(|error| target.failed(&error))
 }
 
 /// The same, as somebody with nothing but an invitation.

@@ -21,13 +21,13 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_rustls::TlsStream;
 
 use super::socket::DEAD_AFTER;
 use crate::codec::buffers::Buffer;
+use crate::env::task;
 use crate::types::limits::{FRAME_HEADER_MAX, FRAME_PAYLOAD_MAX};
 use crate::wire::frame::{FrameError, Kind, PREFIX_BYTES, Prefix};
 
@@ -50,7 +50,7 @@ const SEND_INLINE_MAX: usize = 32 << 10;
 const SLICES_MAX: usize = 32;
 
 /// TLS for all that follows.
-pub(super) fn encrypted(mut stream: TlsStream<BufReader<TcpStream>>) -> Stream {
+pub(super) fn encrypted(mut stream: TlsStream<impl Duplex + 'static>) -> Stream {
     match &mut stream {
         TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(Some(ENCRYPTED_BYTES_MAX)),
         TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(Some(ENCRYPTED_BYTES_MAX)),
@@ -59,7 +59,7 @@ pub(super) fn encrypted(mut stream: TlsStream<BufReader<TcpStream>>) -> Stream {
 }
 
 /// Prepares a socket for TLS, whose library reads 4 KiB at a time.
-pub(super) fn buffered(stream: TcpStream) -> BufReader<TcpStream> {
+pub(super) fn buffered<T: Duplex>(stream: T) -> BufReader<T> {
     BufReader::with_capacity(READ_BYTES, stream)
 }
 
@@ -127,7 +127,7 @@ impl Link {
             pump,
             closed: watch::Sender::new(false),
         });
-        tokio::spawn(Arc::clone(&link).run_pump());
+        task::spawn(Arc::clone(&link).run_pump());
         link
     }
 

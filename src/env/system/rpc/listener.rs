@@ -7,28 +7,28 @@
 
 use std::future::Future;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::OptionFuture;
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use futures::StreamExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use super::bound::{Bound, Socket};
 use super::errors::BindError;
 use super::limited_log::LimitedLog;
 use super::link::{Duplex, Link, ReceiveError, Stream, buffered, encrypted};
 use super::{
     CONNECTIONS_MAX, GUEST_CALL_BYTES_MAX, GUEST_TIME, GUESTS_MAX, HELLO_TIMEOUT, IN_FLIGHT_BYTES,
-    call_cost, hello, local, socket,
+    call_cost, hello, local,
 };
 use crate::crypto::{Credentials, Identity, Peer, Role};
 use crate::env::system::panics;
+use crate::env::task::{self, JoinSet};
 use crate::types::{Incarnation, Levels};
 use crate::wire::frame::{FrameError, Kind, Prefix};
 use crate::wire::hello::{Hello, Welcome, clocks_agree};
@@ -131,22 +131,16 @@ impl Caller {
 /// A bound port, not served yet.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    socket: std::net::TcpListener,
-    twin: Option<std::os::unix::net::UnixListener>,
+    bound: Bound,
     address: SocketAddr,
 }
 
 impl Listener {
     /// Binds `HOST:PORT`; port 0 takes any free one ([`Self::local_address`] says which).
     pub(crate) fn bind(address: &str) -> Result<Self, BindError> {
-        let failed = |error: io::Error| BindError::new(address, &error);
-        let socket = std::net::TcpListener::bind(address).map_err(failed)?;
-        socket.set_nonblocking(true).map_err(failed)?;
-        let address = socket.local_addr().map_err(failed)?;
-        let twin = local::listen(address)
-            .inspect_err(|error| log::info!("processes of this host will use TCP, too: {error}"))
-            .ok();
-        Ok(Self { socket, twin, address })
+        let (bound, address) =
+            Bound::new(address).map_err(|error| BindError::new(address, &error))?;
+        Ok(Self { bound, address })
     }
 
     /// Where it listens.
@@ -167,8 +161,7 @@ impl Listener {
         service: Arc<S>,
         mut shutdown: watch::Receiver<bool>,
     ) -> io::Result<()> {
-        let socket = TcpListener::from_std(self.socket)?;
-        let twin = self.twin.map(UnixListener::from_std).transpose()?;
+        let mut incoming = self.bound.incoming()?;
         let port = Arc::new(Port {
             credentials,
             incarnation,
@@ -179,46 +172,29 @@ impl Listener {
         });
         let mut connections = JoinSet::new();
         loop {
-            tokio::select! {
-                           biased;
-                           () = requested(&mut shutdown) => break,
-                           Some(_) = connections.join_next() => {}
-                           accepted = accept(&socket, twin.as_ref()) => match accepted {
-                               Ok(_) if connections.len() >= CONNECTIONS_MAX => {
-                                   port.limited_log.warn("a connection was refused: there are too many already");
-                               }
-                               Ok((stream, address)) => {
-                                   let port = Arc::clone(&port);
-                                   let connection = port.connection(stream, address, shutdown.clone());
-            connections.spawn(panics::contain_future(connection));
-                               }
-                               Err(error) => {
-                                   port.limited_log.warn(&format!("a connection could not be accepted: {error}"));
-                                   tokio::time::sleep(ACCEPT_PAUSE).await;
-                               }
-                           }
-                       }
+            let accepted = tokio::select! {
+                biased;
+                () = requested(&mut shutdown) => break,
+                Some(_) = connections.join_next() => continue,
+                Some(accepted) = incoming.next() => accepted,
+            };
+            match accepted {
+                Ok(_) if connections.len() >= CONNECTIONS_MAX => {
+                    port.limited_log.warn("a connection was refused: there are too many already");
+                }
+                Ok((socket, address)) => {
+                    let connection =
+                        Arc::clone(&port).connection(socket, address, shutdown.clone());
+                    connections.spawn(panics::contain_future(connection));
+                }
+                Err(error) => {
+                    port.limited_log.warn(&format!("a connection could not be accepted: {error}"));
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
         }
         while connections.join_next().await.is_some() {}
         Ok(())
-    }
-}
-
-enum Socket {
-    Tcp(TcpStream),
-    Unix(UnixStream),
-}
-
-/// The next connection, and where it comes from.
-async fn accept(
-    port: &TcpListener,
-    twin: Option<&UnixListener>,
-) -> io::Result<(Socket, SocketAddr)> {
-    tokio::select! {
-        accepted = port.accept() => accepted.map(|(tcp, address)| (Socket::Tcp(tcp), address)),
-        Some(accepted) = OptionFuture::from(twin.map(UnixListener::accept)) => {
-            Ok((Socket::Unix(accepted?.0), (Ipv4Addr::LOCALHOST, 0).into()))
-        }
     }
 }
 
@@ -288,8 +264,7 @@ impl<S: Service> Port<S> {
     async fn greet(&self, socket: Socket) -> io::Result<Option<(Stream, Peer, u32)>> {
         match socket {
             Socket::Tcp(tcp) => {
-                socket::configure(&tcp)?;
-                let greeted = self.shake_hands(buffered(tcp)).await?;
+                let greeted = self.shake_hands(buffered(tcp?)).await?;
                 Ok(greeted.map(|(tls, peer, level)| (encrypted(tls.into()), peer, level)))
             }
             // It comes again by TCP.
@@ -369,7 +344,7 @@ impl<S: Service> Port<S> {
             let bulk = !payload.is_empty();
             let service = Arc::clone(&self.service);
             let caller = Arc::clone(caller);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let link = &caller.link;
                 let call = service.call(Arc::clone(&caller), header, payload);
                 // After a panic, the caller must not wait for an answer.

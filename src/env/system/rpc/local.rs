@@ -24,6 +24,7 @@ use tokio::net::UnixStream;
 use tokio_rustls::{client, server};
 
 use super::link::{Duplex, Stream};
+use crate::env::simulated;
 
 /// What may be on its way. The more, the fewer times the two ends wake one another.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
@@ -43,6 +44,7 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<UnixListener> {
 
 /// Connects to the twin of that port, if it is on this host and ours.
 pub(super) async fn connect(address: SocketAddr) -> Option<UnixStream> {
+    simulated!(_ => None);
     if !is_here(address).unwrap_or(false) {
         return None;
     }

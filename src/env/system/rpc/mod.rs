@@ -33,6 +33,7 @@
 //! accepting end sends replies and notices. Between processes of one user on one host, TLS ends
 //! after the welcome (`local`).
 
+mod bound;
 mod clock_step;
 mod connection;
 mod errors;
@@ -52,6 +53,8 @@ pub use connection::Connection;
 pub(crate) use errors::{BindError, CallError, ConnectError};
 pub(crate) use limited_log::LimitedLog;
 pub(crate) use listener::{Answer, Caller, Guest, Listener, Service};
+#[cfg(test)]
+pub(crate) use socket::DEAD_AFTER;
 
 /// How long an accepted connection may take for TLS and the hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

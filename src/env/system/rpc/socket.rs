@@ -1,23 +1,33 @@
-//! Sets the options of TCP sockets.
+//! Opens TCP connections, and sets the options of their sockets.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
 
+use super::link::Stream;
+use crate::env::simulated;
+
 /// How long sent bytes may stay unacknowledged, and an idle peer's kernel silent, before the connection is
 /// given up.
-pub(super) const DEAD_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(10);
 const PROBE_AFTER: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
+pub(super) async fn connect(address: SocketAddr) -> io::Result<Stream> {
+    simulated!(process => Ok(Box::new(crate::env::sim::net::connect(&process, address).await?)));
+    configured(TcpStream::connect(address).await?)
+}
+
 /// Sends small messages at once, and notices a peer whose host is gone within ten seconds. Buffer sizes are
 /// left to the kernel, which adapts them; setting them would only stop it.
-pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
+pub(super) fn configured(stream: TcpStream) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
-    Ok(sockopt::set_tcp_user_timeout(stream, DEAD_AFTER.as_millis() as u32)?)
+    sockopt::set_socket_keepalive(&stream, true)?;
+    sockopt::set_tcp_keepidle(&stream, PROBE_AFTER)?;
+    sockopt::set_tcp_keepintvl(&stream, PROBE_INTERVAL)?;
+    sockopt::set_tcp_user_timeout(&stream, DEAD_AFTER.as_millis() as u32)?;
+    Ok(Box::new(stream))
 }

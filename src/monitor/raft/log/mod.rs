@@ -42,12 +42,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
-use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
 
 use super::room::Gauge;
+use crate::env::knob;
 use crate::env::system::disk;
+use crate::env::worker::{self, Next, Queue, Thread};
 pub(in crate::monitor) use again::write_file_again;
 use files::Files;
 use full_disk::FullDisk;
@@ -68,7 +69,7 @@ pub(super) struct LogConfig {
 
 impl Default for LogConfig {
     fn default() -> Self {
-        Self { segment_bytes: 16 << 20, cache_bytes: 4 << 20 }
+        Self { segment_bytes: knob(16 << 20, 16 << 10), cache_bytes: knob(4 << 20, 4 << 10) }
     }
 }
 
@@ -114,10 +115,10 @@ pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 pub(super) struct Log {
     files: Arc<Files>,
     index: Arc<Mutex<Index>>,
-    jobs: mpsc::Sender<Job>,
+    jobs: Queue<Job>,
     /// Whether it is about to be closed: nobody waits for room any more.
     is_closing: Arc<AtomicBool>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<Option<Thread>>,
 }
 
 impl Log {
@@ -136,14 +137,13 @@ impl Log {
     ) -> Result<Self, LogError> {
         let index = recovery::recover(files.as_ref(), config.cache_bytes)?;
         let index = Arc::new(Mutex::new(index));
-        let (jobs, waiting) = mpsc::channel();
         let is_closing = Arc::new(AtomicBool::new(false));
         let full_disk = FullDisk { gauge, is_closing: Arc::clone(&is_closing) };
-        let writer =
+        let mut writer =
             Writer::new(files.clone(), spare, index.clone(), config.segment_bytes, full_disk);
-        let thread = std::thread::Builder::new()
-            .name("raft-log".into())
-            .spawn(move || writer.run(&waiting))?;
+        let (jobs, thread) = worker::start("raft-log", Next::Job, move |event, waiting| {
+            writer.step(event, waiting)
+        })?;
         Ok(Self { files, index, jobs, is_closing, thread: Mutex::new(Some(thread)) })
     }
 
@@ -257,11 +257,7 @@ impl Log {
     pub(super) fn close(&self) {
         self.stop_waiting();
         self.send(Job::Close);
-        if let Some(thread) = self.thread.lock().take()
-            && thread.join().is_err()
-        {
-            log::error!("the thread of the Raft log panicked");
-        }
+        self.thread.lock().take().into_iter().for_each(Thread::join);
     }
 
     fn send(&self, job: Job) {

@@ -11,12 +11,11 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
 
 use super::files::Files;
+use crate::env::worker::{self, Event, Next, Queue, Thread};
 
 /// The spare's name until it is a segment.
 const NAME: &str = "spare";
@@ -38,8 +37,8 @@ enum State {
 pub(super) struct Spare {
     layer: Layer,
     /// Wakes the thread; without one, who wants a spare makes it.
-    wake: Option<SyncSender<()>>,
-    thread: Option<JoinHandle<()>>,
+    wake: Option<Queue<()>>,
+    thread: Option<Thread>,
 }
 
 /// What the thread has.
@@ -54,13 +53,13 @@ impl Spare {
     /// Spares of that many bytes, made by a thread.
     pub(super) fn ahead(files: Arc<Files>, bytes: u64) -> io::Result<Self> {
         let layer = Layer { files, bytes, state: Arc::new(Mutex::new(State::None)) };
-        let (wake, woken) = sync_channel(1);
-        let thread = {
-            let layer = layer.clone();
-            std::thread::Builder::new()
-                .name("raft-log-spare".into())
-                .spawn(move || layer.run(&woken))?
-        };
+        let writer = layer.clone();
+        let (wake, thread) = worker::start("raft-log-spare", Next::Job, move |event, _| {
+            if let Event::Job(()) = event {
+                writer.lay_out();
+            }
+            Next::Job
+        })?;
         Ok(Self { layer, wake: Some(wake), thread: Some(thread) })
     }
 
@@ -82,7 +81,7 @@ impl Spare {
         }
         match &self.wake {
             // A thread that is gone was told to end.
-            Some(wake) => drop(wake.try_send(())),
+            Some(wake) => wake.send(()).unwrap_or(()),
             None => self.layer.lay_out(),
         }
     }
@@ -104,21 +103,11 @@ impl Drop for Spare {
     fn drop(&mut self) {
         *self.layer.state.lock() = State::Closed;
         drop(self.wake.take());
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            log::error!("the thread that preallocates segments of the Raft log panicked");
-        }
+        self.thread.take().into_iter().for_each(Thread::join);
     }
 }
 
 impl Layer {
-    fn run(&self, woken: &Receiver<()>) {
-        while woken.recv().is_ok() {
-            self.lay_out();
-        }
-    }
-
     fn lay_out(&self) {
         let result = self.write_zeros();
         let mut state = self.state.lock();

@@ -13,6 +13,7 @@ use super::record::{self, Position, Record};
 use super::spare::Spare;
 use super::vote::{self, Vote};
 use super::{Done, segment_name};
+use crate::env::worker::{Event, Next};
 use crate::monitor::metrics;
 
 /// Most bytes of entries that are written with one sync.
@@ -115,12 +116,13 @@ impl Writer {
         }
     }
 
-    /// Works until the log is closed.
-    pub(super) fn run(mut self, waiting: &mpsc::Receiver<Job>) {
-        let mut next = waiting.recv().ok();
+    /// Does a job, together with the appends that wait behind it.
+    pub(super) fn step(&mut self, event: Event<Job>, waiting: &mpsc::Receiver<Job>) -> Next {
+        let Event::Job(first) = event else { return Next::Stop };
+        let mut next = Some(first);
         while let Some(job) = next.take() {
             if matches!(job, Job::Close) {
-                return;
+                return Next::Stop;
             }
             let mut group = vec![job];
             next = gather(&mut group, waiting);
@@ -128,8 +130,8 @@ impl Writer {
             for job in group {
                 job.finish(&result);
             }
-            next = next.or_else(|| waiting.recv().ok());
         }
+        Next::Job
     }
 
     /// Does a group of jobs; a group of more than one are all appends.

@@ -12,6 +12,7 @@ use super::super::room::Gauge;
 use super::super::state;
 use super::super::types;
 use super::{Spool, StateImage};
+use crate::env::task;
 use crate::types::DiskRoom;
 use crate::wire::peers::{Answer, Chunk, Spooled, StateEnd, Vote};
 
@@ -148,7 +149,7 @@ fn install(
     };
     log::info!("taking over a whole state: entry {}, {} bytes", end.applied.index, spool.written());
     let (tell, outcome) = watch::channel(None);
-    drop(tokio::spawn(async move {
+    drop(task::spawn(async move {
         let snapshot = Snapshot { meta, snapshot: Box::new(StateImage::Spooled(spool)) };
         let installed = core.install_full_snapshot(types::openraft_vote(vote), snapshot).await;
         let installed = installed.map(|response| types::vote(&response.vote));
@@ -161,6 +162,6 @@ fn install(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = task::blocking(work).await;
     done.map_err(|panic| panic.to_string())?.map_err(|error| error.to_string())
 }

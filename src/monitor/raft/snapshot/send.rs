@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use openraft::Snapshot;
-use tokio::sync::mpsc;
 
 use super::super::network::Route;
 use super::super::state;
@@ -11,23 +10,20 @@ use super::super::transport::Unreached;
 use super::super::types::{self, TypeConfig};
 use super::spool::{Checksum, write_pair};
 use super::{StateImage, Transfers};
+use crate::env::knob;
 use crate::env::random::{Random, SystemRandom};
-use crate::monitor::store::StoreError;
+use crate::env::task;
+use crate::monitor::store::{Read, StoreError, prefix_end};
 use crate::wire::peers::{Answer, Ask, Chunk, Spooled, StateEnd, Vote};
 
 /// A chunk holds at least so many bytes, unless it is the last.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Chunks read ahead of the network.
-const CHUNKS_IN_FLIGHT: usize = 2;
 /// How long the answer to one chunk is waited for.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often one chunk is sent before the whole is given up ...
 const TRIES_MAX: u32 = 5;
 /// ... and how long between two tries, or two questions whether it is installed.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-
-/// A piece of the state as it was read.
-type Piece = Result<Vec<u8>, StoreError>;
 
 /// Sends a whole state; gives the receiver's vote when it is its state.
 pub(in super::super) async fn send(
@@ -43,13 +39,16 @@ pub(in super::super) async fn send(
         crc: 0,
     };
     log::info!("sending the whole state up to entry {}", applied.index);
-    let (pieces, mut read) = mpsc::channel(CHUNKS_IN_FLIGHT);
-    // It ends by itself when nobody takes what it reads.
-    drop(tokio::task::spawn_blocking(move || read_out(&snapshot.snapshot, &pieces)));
+    let StateImage::Frozen(state) = *snapshot.snapshot else {
+        return Err(failed("it is not this member's own state"));
+    };
+    let mut reading = Some(task::blocking(move || read_chunk(state, Vec::new())));
     let mut transfer = Transfer { route, vote, id: SystemRandom.u64(), offset: 0 };
     let mut checksum = Checksum::new();
-    while let Some(piece) = read.recv().await {
-        let bytes = piece.map_err(failed)?;
+    while let Some(read) = reading {
+        let (bytes, rest) = read.await.map_err(failed)?.map_err(failed)?;
+        // The next chunk is read while this one is sent.
+        reading = rest.map(|(state, from)| task::blocking(move || read_chunk(state, from)));
         checksum.update(&bytes);
         if let Some(vote) = transfer.send(bytes, None).await? {
             return Ok(vote);
@@ -67,25 +66,24 @@ pub(in super::super) async fn send(
     }
 }
 
-/// Reads the pairs out, a chunk at a time, for as long as somebody takes them.
-fn read_out(image: &StateImage, pieces: &mpsc::Sender<Piece>) {
-    let mut bytes = Vec::new();
-    let told = image.pairs().and_then(|pairs| {
-        for pair in pairs {
-            write_pair(&mut bytes, &pair?);
-            if bytes.len() >= CHUNK_BYTES
-                && pieces.blocking_send(Ok(std::mem::take(&mut bytes))).is_err()
-            {
-                return Ok(());
-            }
+/// A frozen state, and the first key that is still to be sent.
+type Rest = (Box<dyn Read + Send>, Vec<u8>);
+
+/// Reads one chunk of pairs, beginning at the key `from`.
+fn read_chunk(
+    state: Box<dyn Read + Send>,
+    from: Vec<u8>,
+) -> Result<(Vec<u8>, Option<Rest>), StoreError> {
+    let (mut bytes, mut next) = (Vec::new(), None);
+    for pair in state.scan(&from, &prefix_end(&[])) {
+        let pair = pair?;
+        if bytes.len() >= knob(CHUNK_BYTES, 1 << 10) {
+            next = Some(pair.0.to_vec());
+            break;
         }
-        Ok(())
-    });
-    let last = told.map(|()| bytes);
-    if !matches!(&last, Ok(bytes) if bytes.is_empty()) {
-        // Nobody is there any more when the transfer was given up.
-        drop(pieces.blocking_send(last));
+        write_pair(&mut bytes, &pair);
     }
+    Ok((bytes, next.map(|next| (state, next))))
 }
 
 /// A state on its way.

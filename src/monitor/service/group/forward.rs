@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use crate::crypto::{Credentials, Identity};
 use crate::env::system::rpc::{Caller, Connection, IN_FLIGHT_BYTES, call_cost};
+use crate::env::task;
 use crate::monitor::service::connections::{Connections, Leader};
 use crate::types::Incarnation;
 use crate::wire::metadata::Request as Call;
@@ -146,7 +147,7 @@ impl Forwarding {
         let Some(link) = self.link.lock().clone() else { return };
         if link.known.lock().remove(&caller.id) {
             let request = encode(&Request::ForwardClosed { origin: caller.id });
-            tokio::spawn(async move {
+            task::spawn(async move {
                 // With the connection the leader forgets all of them.
                 drop(link.connection.call(request, Vec::new(), ANSWER_TIMEOUT).await);
             });
@@ -171,7 +172,7 @@ impl Forwarding {
         match opened {
             Ok((connection, told)) => {
                 let connections = Arc::clone(&self.connections);
-                tokio::spawn(pass_back_while_it_answers(connections, connection.clone(), told));
+                task::spawn(pass_back_while_it_answers(connections, connection.clone(), told));
                 let (leader, known) = (leader.clone(), Mutex::default());
                 let credit = Semaphore::new(WAITING_BYTES);
                 let link = Arc::new(Link { leader, connection, known, credit });

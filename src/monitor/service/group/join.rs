@@ -30,6 +30,7 @@ use crate::crypto::Role;
 use crate::crypto::seal::SealKey;
 use crate::env::system::credentials;
 use crate::env::system::rpc::{ConnectError, Connection};
+use crate::env::task;
 use crate::monitor::founding;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
@@ -173,7 +174,7 @@ pub(crate) async fn found(
 /// its next start, before it has applied its log.
 pub(crate) async fn persist(peers: &Peers) -> Result<(), RunError> {
     let store = Arc::clone(&peers.store);
-    let persisted = tokio::task::spawn_blocking(move || store.persist()).await;
+    let persisted = task::blocking(move || store.persist()).await;
     Ok(persisted.map_err(io::Error::other)??)
 }
 

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use crate::crypto::Credentials;
 use crate::env::system::rpc::{CallError, Connection};
+use crate::env::task;
 use crate::monitor::namespace::records::{Monitor, MonitorState};
 use crate::monitor::raft::{Transport, Unreached};
 use crate::types::{Incarnation, MonitorId, OpSeq};
@@ -274,7 +275,7 @@ impl Inner {
             if begins {
                 let (inner, link) = (Arc::clone(self), Arc::clone(link));
                 let address = address.to_owned();
-                drop(tokio::spawn(async move { inner.connect(&link, address).await }));
+                drop(task::spawn(async move { inner.connect(&link, address).await }));
             }
             match &*watch.borrow_and_update() {
                 State::Up(up) => return Ok(Arc::clone(up)),

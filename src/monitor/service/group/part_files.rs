@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 use crate::env::system::files::{sync_dir, write_atomic};
+use crate::env::task;
 use crate::wire::keys::{Dealing, Part, PartsOrder};
 use crate::wire::{decode, encode};
 
@@ -19,7 +20,7 @@ const MAGIC: &[u8] = b"OKAPIKP1";
 
 /// Does what the leader says. The parts that are there afterwards, and whole.
 pub(super) async fn obey(dir: PathBuf, order: PartsOrder) -> io::Result<Vec<Part>> {
-    tokio::task::spawn_blocking(move || {
+    task::blocking(move || {
         if let PartsOrder::Keep(part) = &order {
             write(&dir, part)?;
         }

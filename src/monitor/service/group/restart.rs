@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::peers::Peers;
@@ -21,6 +20,7 @@ use crate::crypto::{Credentials, Role};
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::rpc::Connection;
+use crate::env::task::JoinSet;
 use crate::monitor::raft::Raft;
 use crate::types::{Incarnation, MonitorId};
 use crate::wire::agent::{Outcome, Request, Response};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::crypto::Identity;
 use crate::crypto::volume::MasterKey;
 use crate::env::system::panics;
+use crate::env::task;
 use crate::monitor::namespace::check::{self, Checked};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
@@ -156,7 +157,7 @@ impl Leadership {
     ) -> Result<Response, Refusal> {
         let (leader, fence) = (Arc::clone(self), self.fence_directory(directory).await?);
         // The fence falls when it is applied, even if nobody waits for the answer any more.
-        let begun = tokio::spawn(async move {
+        let begun = task::spawn(async move {
             let _alone = leader.new_volume.write().await;
             let outcome = leader.submit(action).await?;
             leader.tell_encryption(VolumeId::of(directory))?;
@@ -227,7 +228,7 @@ impl Leadership {
         work: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Refusal> {
         let store = Arc::clone(&self.store);
-        let done = tokio::task::spawn_blocking(move || panics::contain(|| work(&*store))).await;
+        let done = task::blocking(move || panics::contain(|| work(&*store))).await;
         Ok(done.ok().flatten().ok_or(Refusal::NoLeader)??)
     }
 

@@ -19,6 +19,7 @@ use futures::future::maybe_done;
 
 use super::order;
 use super::recall::Fence;
+use crate::env::task;
 use crate::monitor::namespace::command::{Action, Outcome, Removal};
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::state::sessions::Wanted;
@@ -61,7 +62,7 @@ impl Leadership {
             let proposed = self.propose(session, &mutation, fence)?;
             drop(volumes_stay);
             let in_parts = goes_in_parts(&mutation.op);
-            let settling = tokio::spawn(Arc::clone(self).settle(session, mutation, proposed));
+            let settling = task::spawn(Arc::clone(self).settle(session, mutation, proposed));
             let mut settled = Box::pin(maybe_done(settling));
             if in_parts {
                 settled.as_mut().await;

@@ -1,0 +1,256 @@
+//! The simulated network: TCP connections as pairs of byte pipes with latency and bounded buffers.
+//!
+//! A cut stalls one direction between two machines. As with our socket options on a real network,
+//! a connection that is stalled for [`DEAD_AFTER`] breaks at both ends. A killed process closes its
+//! connections; a machine that loses power leaves them stalled for good.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+
+use super::process::Process;
+use super::world;
+use crate::env::random::Random;
+use crate::env::system::rpc::DEAD_AFTER;
+
+/// How many bytes a pipe holds before the sender has to wait.
+const BUFFER_BYTES: usize = 2 << 20;
+/// How often an unanswered SYN is sent again, and stalled connections are looked for.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The connections that arrive at a port, with the addresses of their peers.
+pub(crate) type Port = UnboundedReceiver<(Socket, SocketAddr)>;
+
+#[derive(Default)]
+pub(crate) struct Network {
+    ports: BTreeMap<SocketAddr, UnboundedSender<(Socket, SocketAddr)>>,
+    /// How many faults cut the direction from one machine to another.
+    cuts: BTreeMap<(IpAddr, IpAddr), u32>,
+    connections: Vec<Weak<Mutex<Connection>>>,
+}
+
+struct Connection {
+    /// `pipes[end]` carries what `ends[end]` sends.
+    pipes: [Pipe; 2],
+    ends: [IpAddr; 2],
+    stalled_since: Option<Instant>,
+    /// One of the machines lost power, so nothing is ever delivered again.
+    is_orphaned: bool,
+    is_broken: bool,
+}
+
+#[derive(Default)]
+struct Pipe {
+    /// The writes with their times of arrival. An empty one is the end of the stream.
+    chunks: VecDeque<(Instant, Bytes)>,
+    bytes: usize,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+impl Network {
+    pub(crate) fn cut(&mut self, from: IpAddr, to: IpAddr) {
+        *self.cuts.entry((from, to)).or_default() += 1;
+    }
+
+    /// Undoes one [`Self::cut`].
+    pub(crate) fn mend(&mut self, from: IpAddr, to: IpAddr) {
+        *self.cuts.get_mut(&(from, to)).expect("it was cut") -= 1;
+        self.each_of(from, Connection::wake);
+    }
+
+    /// Breaks all connections of a machine at once, and loses the bytes in them.
+    pub(crate) fn reset(&self, machine: IpAddr) {
+        self.each_of(machine, Connection::break_off);
+    }
+
+    /// Stalls the connections of a machine for good, because it has lost power.
+    pub(crate) fn orphan(&self, machine: IpAddr) {
+        self.each_of(machine, |connection| connection.is_orphaned = true);
+    }
+
+    fn each_of(&self, machine: IpAddr, act: impl Fn(&mut Connection)) {
+        for connection in self.connections.iter().filter_map(Weak::upgrade) {
+            let mut connection = connection.lock();
+            if connection.ends.contains(&machine) {
+                act(&mut connection);
+            }
+        }
+    }
+
+    fn is_cut(&self, from: IpAddr, to: IpAddr) -> bool {
+        self.cuts.get(&(from, to)).is_some_and(|faults| *faults > 0)
+    }
+
+    fn is_cut_either_way(&self, [one, other]: [IpAddr; 2]) -> bool {
+        self.is_cut(one, other) || self.is_cut(other, one)
+    }
+}
+
+/// Breaks the connections that stay stalled. Runs for the whole simulation.
+pub(crate) async fn time_out_connections() {
+    loop {
+        sleep(RETRY_INTERVAL).await;
+        let mut network = world::get().network.lock();
+        network.connections.retain(|connection| connection.strong_count() > 0);
+        for connection in network.connections.iter().filter_map(Weak::upgrade) {
+            let mut connection = connection.lock();
+            if !connection.is_orphaned && !network.is_cut_either_way(connection.ends) {
+                connection.stalled_since = None;
+            } else if connection.stalled_since.get_or_insert_with(Instant::now).elapsed()
+                >= DEAD_AFTER
+            {
+                connection.break_off();
+            }
+        }
+    }
+}
+
+pub(in crate::env) fn listen(process: &Process, address: SocketAddr) -> Port {
+    assert_eq!(address.ip(), process.machine.ip, "a process listens on its own machine");
+    let (arrivals, port) = unbounded_channel();
+    world::get().network.lock().ports.insert(address, arrivals);
+    port
+}
+
+/// Waits for as long as the machines are cut apart; callers have their own timeouts.
+pub(in crate::env) async fn connect(process: &Process, address: SocketAddr) -> io::Result<Socket> {
+    let (network, ends) = (&world::get().network, [process.machine.ip, address.ip()]);
+    sleep(latency()).await;
+    while network.lock().is_cut_either_way(ends) {
+        sleep(RETRY_INTERVAL).await;
+    }
+    let connection = Arc::new(Mutex::new(Connection {
+        pipes: Default::default(),
+        ends,
+        stalled_since: None,
+        is_orphaned: false,
+        is_broken: false,
+    }));
+    network.lock().connections.push(Arc::downgrade(&connection));
+    let [ours, theirs] = [0, 1].map(|end| Socket {
+        connection: Arc::clone(&connection),
+        end,
+        arrival: Box::pin(sleep(Duration::ZERO)),
+    });
+    let port = network.lock().ports.get(&address).cloned();
+    let accepted = port.and_then(|port| port.send((theirs, (ends[0], 0).into())).ok());
+    accepted.map(|()| ours).ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
+}
+
+/// One or two milliseconds, and sometimes as long as a retransmission takes.
+fn latency() -> Duration {
+    let random = &world::get().latency;
+    Duration::from_millis(1 + random.below(if random.below(100) == 0 { 200 } else { 2 }))
+}
+
+impl Connection {
+    fn wake(&mut self) {
+        for Pipe { reader, writer, .. } in &mut self.pipes {
+            reader.take().into_iter().chain(writer.take()).for_each(Waker::wake);
+        }
+    }
+
+    fn break_off(&mut self) {
+        self.is_broken = true;
+        self.wake();
+    }
+}
+
+impl Pipe {
+    fn push(&mut self, bytes: Bytes) {
+        self.bytes += bytes.len();
+        self.chunks.push_back((Instant::now() + latency(), bytes));
+        self.reader.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+/// One end of a connection.
+pub(crate) struct Socket {
+    connection: Arc<Mutex<Connection>>,
+    end: usize,
+    arrival: Pin<Box<Sleep>>,
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { connection, end, arrival } = self.get_mut();
+        let mut connection = connection.lock();
+        if connection.is_broken {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        let (from, to) = (connection.ends[1 - *end], connection.ends[*end]);
+        let is_stalled = connection.is_orphaned || world::get().network.lock().is_cut(from, to);
+        let pipe = &mut connection.pipes[1 - *end];
+        pipe.reader = Some(context.waker().clone());
+        let Some((due, bytes)) = pipe.chunks.front_mut().filter(|_| !is_stalled) else {
+            return Poll::Pending;
+        };
+        if *due > Instant::now() {
+            arrival.set(sleep_until(*due));
+            ready!(arrival.as_mut().poll(context));
+        }
+        let length = bytes.len().min(into.remaining());
+        into.put_slice(&bytes[..length]);
+        bytes.advance(length);
+        if bytes.is_empty() && length > 0 {
+            pipe.chunks.pop_front();
+        }
+        pipe.bytes -= length;
+        pipe.writer.take().into_iter().for_each(Waker::wake);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let mut connection = self.connection.lock();
+        if connection.is_broken {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        let (ends, pipe) = (connection.ends, &mut connection.pipes[self.end]);
+        if pipe.bytes >= BUFFER_BYTES {
+            pipe.writer = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        if !bytes.is_empty() {
+            // The bytes are encrypted, so their tail depends on all of them.
+            world::get().record((ends, bytes.len(), bytes.last_chunk::<16>()));
+            pipe.push(Bytes::copy_from_slice(bytes));
+        }
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.connection.lock().pipes[self.end].push(Bytes::new());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        self.connection.lock().pipes[self.end].push(Bytes::new());
+    }
+}

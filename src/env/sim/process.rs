@@ -1,0 +1,248 @@
+//! Simulated machines and processes.
+//!
+//! All processes share one thread. Each task belongs to the process that started it, and
+//! [`current`] returns that process while the task is polled. The tasks of a paused process are not
+//! polled, and those of a killed process are dropped.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::disk::SimDisk;
+use super::libc::{self, View};
+use super::world;
+use crate::env::random::Random;
+use crate::env::system::Node;
+use crate::env::worker::{self, Next, Step};
+
+const DISK_BYTES: u64 = 1 << 40;
+/// One poll in this many is postponed, so that tasks that are ready run in varying order.
+const POSTPONED_ONE_IN: u64 = 16;
+
+static NEXT_PID: AtomicI32 = AtomicI32::new(1);
+static NEXT_TASK: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    static CURRENT: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
+}
+
+/// Returns the simulated process whose task is running; `None` outside the simulator.
+pub(crate) fn current() -> Option<Arc<Process>> {
+    CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
+}
+
+pub(crate) struct Machine {
+    pub(crate) name: String,
+    pub(crate) ip: IpAddr,
+    pub(crate) hardware: Mutex<Hardware>,
+}
+
+#[derive(Default)]
+pub(crate) struct Hardware {
+    /// One for each directory that a process has used as a disk.
+    pub(crate) disks: BTreeMap<PathBuf, SimDisk>,
+    pub(crate) boots: u64,
+    /// The longest time that a slow disk adds to a job.
+    pub(crate) disk_delay_ms: u64,
+    pub(crate) clock_ahead: Duration,
+}
+
+impl Machine {
+    pub(crate) fn new(name: &str, ip: IpAddr) -> Arc<Self> {
+        Arc::new(Self { name: name.to_owned(), ip, hardware: Mutex::default() })
+    }
+
+    pub(crate) fn disk(&self, dir: &Path) -> SimDisk {
+        let disks = &mut self.hardware.lock().disks;
+        disks.entry(dir.to_owned()).or_insert_with(|| SimDisk::new(DISK_BYTES)).clone()
+    }
+
+    pub(crate) fn node(&self) -> Node {
+        let boot = self.hardware.lock().boots.to_string();
+        Node { id: self.name.clone(), boot, host: self.name.clone() }
+    }
+
+    /// Waits for as long as the disk takes for one job.
+    async fn wait_for_disk(&self) {
+        let longest = 1 + self.hardware.lock().disk_delay_ms;
+        match world::get().disks.below(longest + 1) {
+            0 => tokio::task::yield_now().await,
+            delay => tokio::time::sleep(Duration::from_millis(delay)).await,
+        }
+    }
+}
+
+pub(crate) struct Process {
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) pid: i32,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    pauses: u32,
+    is_dead: bool,
+    tasks: BTreeMap<u64, Waker>,
+}
+
+impl Process {
+    pub(crate) fn new(machine: &Arc<Machine>) -> Arc<Self> {
+        let pid = NEXT_PID.fetch_add(1, Ordering::Relaxed);
+        Arc::new(Self { machine: Arc::clone(machine), pid, state: Mutex::default() })
+    }
+
+    /// Starts a task. If the process is killed, the task is dropped and the handle never resolves.
+    pub(crate) fn spawn<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        tokio::spawn(Owned::by(Some(Arc::clone(self)), work))
+    }
+
+    /// Runs a job in one piece, between two delays.
+    pub(crate) fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> JoinHandle<T> {
+        let machine = Arc::clone(&self.machine);
+        self.spawn(async move {
+            machine.wait_for_disk().await;
+            let done = job();
+            machine.wait_for_disk().await;
+            done
+        })
+    }
+
+    /// Runs a worker as a task. The result must be sent a message with each job.
+    pub(crate) fn worker<J: Send + 'static>(
+        self: &Arc<Self>,
+        waiting: Receiver<J>,
+        first: Next,
+        mut step: impl Step<J>,
+    ) -> UnboundedSender<()> {
+        let (machine, (bell, mut rung)) = (Arc::clone(&self.machine), unbounded_channel());
+        self.spawn(async move {
+            let mut next = first;
+            loop {
+                let deadline = match next {
+                    Next::Job => None,
+                    Next::JobOrAfter(time) => Some(Instant::now() + time),
+                    Next::Stop => return,
+                };
+                let received = loop {
+                    match (waiting.try_recv(), deadline) {
+                        (Ok(job), _) => break Ok(job),
+                        (Err(TryRecvError::Disconnected), _) => {
+                            break Err(RecvTimeoutError::Disconnected);
+                        }
+                        (_, None) => _ = rung.recv().await,
+                        (_, Some(deadline)) => {
+                            if tokio::time::timeout_at(deadline, rung.recv()).await.is_err() {
+                                break Err(RecvTimeoutError::Timeout);
+                            }
+                        }
+                    }
+                };
+                machine.wait_for_disk().await;
+                next = worker::dispatch(&mut step, received, &waiting);
+            }
+        });
+        bell
+    }
+
+    /// Like SIGSTOP. Pauses nest.
+    pub(crate) fn pause(&self) {
+        self.state.lock().pauses += 1;
+    }
+
+    pub(crate) fn resume(&self) {
+        let mut state = self.state.lock();
+        state.pauses -= 1;
+        state.tasks.values().for_each(Waker::wake_by_ref);
+    }
+
+    /// Like SIGKILL. The tasks are dropped before simulated time advances.
+    pub(crate) fn kill(&self) {
+        let mut state = self.state.lock();
+        state.is_dead = true;
+        std::mem::take(&mut state.tasks).into_values().for_each(Waker::wake);
+    }
+
+    pub(crate) fn is_dead(&self) -> bool {
+        self.state.lock().is_dead
+    }
+
+    /// Runs `work` as this process.
+    fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+        let clock_ahead = self.machine.hardware.lock().clock_ahead;
+        libc::show(View { elapsed: world::get().elapsed(), clock_ahead, pid: self.pid });
+        let before = CURRENT.replace(Some(Arc::clone(self)));
+        let done = work();
+        CURRENT.set(before);
+        done
+    }
+}
+
+/// Makes a future a task of the current process, if there is one.
+pub(in crate::env) fn owned<F: Future>(work: F) -> Owned<F> {
+    Owned::by(current(), work)
+}
+
+pub(in crate::env) struct Owned<F> {
+    process: Option<Arc<Process>>,
+    id: u64,
+    /// `None` once the process is dead.
+    work: Option<Pin<Box<F>>>,
+}
+
+impl<F> Owned<F> {
+    fn by(process: Option<Arc<Process>>, work: F) -> Self {
+        Self { process, id: NEXT_TASK.fetch_add(1, Ordering::Relaxed), work: Some(Box::pin(work)) }
+    }
+}
+
+impl<F: Future> Future for Owned<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let Self { process, id, work: slot } = self.get_mut();
+        let Some(work) = slot else { return Poll::Pending };
+        let Some(process) = process else { return work.as_mut().poll(context) };
+        if process.is_dead() {
+            process.enter(|| *slot = None);
+            return Poll::Pending;
+        }
+        let mut state = process.state.lock();
+        state.tasks.entry(*id).or_insert_with(|| context.waker().clone());
+        if state.pauses > 0 {
+            return Poll::Pending;
+        }
+        drop(state);
+        if world::get().scheduler.below(POSTPONED_ONE_IN) == 0 {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        process.enter(|| work.as_mut().poll(context))
+    }
+}
+
+impl<F> Drop for Owned<F> {
+    /// Destructors may start tasks, which must belong to the same process.
+    fn drop(&mut self) {
+        let Some(process) = &self.process else { return };
+        process.state.lock().tasks.remove(&self.id);
+        process.enter(|| self.work = None);
+    }
+}

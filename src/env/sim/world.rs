@@ -1,0 +1,63 @@
+//! The state that all simulated machines share: time, randomness, the network and the trace.
+//!
+//! An operating system process runs at most one simulation, so this state is global.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::SeededRandom;
+use super::net::Network;
+use crate::env::random::Random;
+
+static WORLD: OnceLock<World> = OnceLock::new();
+
+pub(crate) struct World {
+    /// See [`knob`](crate::env::knob).
+    pub(crate) has_small_sizes: bool,
+    pub(crate) network: Mutex<Network>,
+    /// Each purpose has its own stream, so that a changed plan shifts little else.
+    pub(crate) scheduler: SeededRandom,
+    pub(crate) disks: SeededRandom,
+    pub(super) latency: SeededRandom,
+    began: Instant,
+    trace: Mutex<DefaultHasher>,
+}
+
+/// Creates the world. The caller runs in a paused tokio runtime, after [`super::libc::interpose`].
+pub(crate) fn create(seed: u64, has_small_sizes: bool) -> &'static World {
+    let seeds = SeededRandom::new(seed);
+    WORLD.get_or_init(|| World {
+        has_small_sizes,
+        network: Mutex::default(),
+        scheduler: SeededRandom::new(seeds.u64()),
+        disks: SeededRandom::new(seeds.u64()),
+        latency: SeededRandom::new(seeds.u64()),
+        began: Instant::now(),
+        trace: Mutex::default(),
+    })
+}
+
+pub(crate) fn get() -> &'static World {
+    WORLD.get().expect("only a simulation has simulated processes")
+}
+
+impl World {
+    /// The simulated time since the world was created.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// Adds an event and its time to the trace.
+    pub(crate) fn record(&self, event: impl Hash) {
+        (self.elapsed(), event).hash(&mut *self.trace.lock());
+    }
+
+    /// A hash of all recorded events. Two runs of one plan must give the same hash.
+    pub(crate) fn trace(&self) -> u64 {
+        self.trace.lock().finish()
+    }
+}
