@@ -113,8 +113,8 @@ pub fn leased_stripes(
     Ok(spans)
 }
 
-/// Returns those of a server's shards that can never be needed. Shards whose deletion has already
-/// been ordered are omitted.
+/// Returns those of a server's shards that can never be needed: their stripe is dead, or can no
+/// longer be committed. Shards whose deletion has already been ordered are omitted.
 pub fn garbage(
     read: &dyn Read,
     server: ServerId,
@@ -122,10 +122,12 @@ pub fn garbage(
 ) -> Result<Vec<ShardId>, StoreError> {
     let mut garbage = Vec::new();
     for &(shard, _) in present {
-        let is_unknown = !exists(read, &keys::stripe(shard.stripe))?
-            && range_closed(read, shard.stripe)?
-            && !exists(read, &keys::dead_shard(server, shard))?;
-        if is_unknown {
+        // A dead stripe has orders only for the places that it named, not for stray copies.
+        let is_unneeded = match get(read, &keys::stripe(shard.stripe))? {
+            Some(stripe) => !stripe.is_live(),
+            None => range_closed(read, shard.stripe)?,
+        };
+        if is_unneeded && !exists(read, &keys::dead_shard(server, shard))? {
             garbage.push(shard);
         }
     }

@@ -224,6 +224,8 @@ fn garbage_is_decided_and_not_guessed() {
     // delete.
     assert_eq!(garbage(&world.store, server, &present).unwrap(), []);
     assert_eq!(world.reap_list(server), [shard(dead, 0)]);
+    let stray = shard(dead, 1);
+    assert_eq!(garbage(&world.store, server, &[(stray, hash(dead))]).unwrap(), [stray]);
 
     world.lease_stripes(0, StripeId(uncommitted.0 + 1));
     assert!(range_closed(&world.store, uncommitted).unwrap());

@@ -6,7 +6,7 @@ use crate::monitor::service::leader::state::servers::ORDERS_MAX;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::Read;
-use crate::types::{Epoch, ServerId, TicketKey};
+use crate::types::{Epoch, ServerId, ShardHash, TicketKey};
 use crate::wire::events::EventKind;
 use crate::wire::lending;
 use crate::wire::metadata::{Refusal, Response};
@@ -136,7 +136,7 @@ impl Leadership {
             let garbage = query::garbage(read, server, present)?;
             Ok((to, missing, garbage, query::surplus(read, server, present)?))
         };
-        let (to, missing, garbage, mut surplus) = self.on_snapshot(compared).await?;
+        let (to, missing, mut garbage, mut surplus) = self.on_snapshot(compared).await?;
         if !missing.is_empty() {
             log::error!("server {server} is missing {} shards that it should have", missing.len());
             self.note_damage(server, missing.len())?;
@@ -147,7 +147,11 @@ impl Leadership {
             surplus.retain(|shard| !state.servers.is_lost(*shard));
         }
         if !surplus.is_empty() {
+            let copies = Vec::from_iter(surplus.iter().map(|shard| (*shard, ShardHash::default())));
             self.submit(Action::Surplus { server, shards: surplus }).await?;
+            // The command ignores a copy whose stripe has died since the comparison.
+            garbage
+                .extend(self.on_snapshot(move |read| query::garbage(read, server, &copies)).await?);
         }
         let now = self.clock.monotonic();
         self.state.lock().servers.listed(server, epoch, from, to, missing, now);
