@@ -184,18 +184,18 @@ fn until_unmounted(
             let giving_way = this.give_way(asked_to_give_way, &mounted);
             tokio::pin!(giving_way);
             tokio::select! {
-                            ended = &mut end => {
-                                // A successor may have unmounted it without having reported success yet.
-            // Returning now would kill that successor.
-                                tokio::select! {
-                                    () = this.has_tried() => {}
-                                    () = &mut giving_way => {}
-                                }
-                                return ended?.context("the connection to the kernel broke");
-                            }
-                            asked = asked_to_end() => asked?,
-                            () = &mut giving_way => {}
-                        }
+                ended = &mut end => {
+                    // A successor may have unmounted it without having reported success yet.
+                    // Returning now would kill that successor.
+                    tokio::select! {
+                        () = this.has_tried() => {}
+                        () = &mut giving_way => {}
+                    }
+                    return ended?.context("the connection to the kernel broke");
+                }
+                asked = asked_to_end() => asked?,
+                () = &mut giving_way => {}
+            }
         }
         unmount(mounted, end).await?;
         works
