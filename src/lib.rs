@@ -48,6 +48,7 @@
 //! | `mount` | the mount daemon, its guard, and its replacement during an upgrade | `mount` |
 //! | `node` | provisioning of a node, and the startup of its processes | `node` |
 //! | `gui` | the web UI and its HTTP API | `gui` |
+//! | `sim` | the deterministic simulator of a whole cluster (tests only) | `sim` |
 //! | [`cli`] | the command line, with one file per command | [`cli`] |
 //!
 //! # Public items
@@ -81,6 +82,8 @@ mod rescue;
 mod restore;
 #[doc(hidden)]
 pub mod server;
+#[cfg(test)]
+mod sim;
 mod text;
 #[doc(hidden)]
 pub mod types;

@@ -31,6 +31,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("metrics", "base monitor config admin"),
     ("mount", "base client fuse agent text config"),
     ("node", "base monitor server client fuse agent text config admin metrics mount"),
+    ("sim", "base monitor server client agent config admin node"),
     ("gui", "base fuse restore config admin metrics"),
     ("cli", "base server fuse agent rescue restore text config admin metrics mount node gui"),
 ];
@@ -52,6 +53,7 @@ const AT_HOME: &[(&str, &[&str])] = &[
             "mount/",
             "node/",
             "gui/",
+            "sim/",
             "cli/",
         ],
     ),
@@ -234,6 +236,34 @@ fn crates_are_named_only_at_home() {
                     problems.push(format!("src/{}:{number}: names {name}", source.path));
                 }
             }
+        }
+    }
+    none(problems);
+}
+
+/// A task or thread that starts elsewhere would outlive its simulated process, and see real disks.
+#[test]
+fn simulated_code_starts_tasks_and_threads_through_env() {
+    let simulated = ["monitor/", "server/", "client/", "env/system/rpc/", "env/system/monitors/"];
+    // The simulator replaces the on-disk store.
+    let exempt = ["monitor/store/", "/tests/", "/fake.rs"];
+    let direct =
+        ["tokio::spawn", "spawn_blocking", "task::JoinSet;", "thread::spawn", "thread::Builder"];
+    let mut problems = Vec::new();
+    for source in sources() {
+        let path = &source.path;
+        if simulated.iter().any(|dir| path.starts_with(dir))
+            && !exempt.iter().any(|part| path.contains(part))
+        {
+            let is_direct = |line: &str| {
+                !line.contains("env::") && direct.iter().any(|name| line.contains(name))
+            };
+            let found = source.shipped_code().filter(|(_, line)| is_direct(line));
+            problems.extend(
+                found.map(|(number, _)| {
+                    format!("src/{path}:{number}: use env::task or env::worker")
+                }),
+            );
         }
     }
     none(problems);

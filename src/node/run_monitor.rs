@@ -44,7 +44,7 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
     })
 }
 
-fn config(dir: &Path, file: &MonitorFile, daemon: &Daemon) -> anyhow::Result<Config> {
+pub(crate) fn config(dir: &Path, file: &MonitorFile, daemon: &Daemon) -> anyhow::Result<Config> {
     let (credentials, bootstrap) = match &file.new_cluster {
         None => (find::credentials(dir)?, None),
         Some(new) => {

@@ -33,7 +33,7 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
     })
 }
 
-pub(super) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
+pub(crate) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
     Ok(Config {
         dir: std::path::absolute(dir)?,
         listen: file.listen.clone(),

@@ -161,6 +161,13 @@ impl Fs {
     }
 }
 
+#[cfg(test)]
+impl Fs {
+    pub(crate) fn session_id(&self) -> crate::types::SessionId {
+        self.session.id()
+    }
+}
+
 impl fmt::Debug for Fs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Fs").field("session", &self.session.id()).finish_non_exhaustive()

@@ -28,6 +28,9 @@ const BUFFER_BYTES: usize = 2 << 20;
 /// How often an unanswered SYN is sent again, and stalled connections are looked for.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// On a flaky machine, one write in this many breaks its connection.
+const FLAKY_ONE_IN: u64 = 12;
+
 /// The connections that arrive at a port, with the addresses of their peers.
 pub(crate) type Port = UnboundedReceiver<(Socket, SocketAddr)>;
 
@@ -36,6 +39,8 @@ pub(crate) struct Network {
     ports: BTreeMap<SocketAddr, UnboundedSender<(Socket, SocketAddr)>>,
     /// How many faults cut the direction from one machine to another.
     cuts: BTreeMap<(IpAddr, IpAddr), u32>,
+    /// The machines whose connections break at random, once for each such fault.
+    pub(crate) flaky: Vec<IpAddr>,
     connections: Vec<Weak<Mutex<Connection>>>,
 }
 
@@ -223,6 +228,15 @@ impl AsyncWrite for Socket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut connection = self.connection.lock();
+        let is_flaky = world::get()
+            .network
+            .lock()
+            .flaky
+            .iter()
+            .any(|machine| connection.ends.contains(machine));
+        if is_flaky && world::get().latency.below(FLAKY_ONE_IN) == 0 {
+            connection.break_off();
+        }
         if connection.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }

@@ -111,6 +111,11 @@ impl Process {
         tokio::spawn(Owned::by(Some(Arc::clone(self)), work))
     }
 
+    /// Runs a future as this process, inside the calling task.
+    pub(crate) async fn run<T>(self: &Arc<Self>, work: impl Future<Output = T>) -> T {
+        Owned::by(Some(Arc::clone(self)), work).await
+    }
+
     /// Runs a job in one piece, between two delays.
     pub(crate) fn blocking<T: Send + 'static>(
         self: &Arc<Self>,

@@ -1,0 +1,174 @@
+//! Checks of the cluster as a whole: what `status` claims during the faults, and everything else
+//! once the faults are healed and the programs have ended.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use tokio::time::{Instant, sleep};
+
+use super::cluster::{Cluster, Host};
+use super::report::Checker;
+use crate::admin::{Admin, payload};
+use crate::client::Fs;
+use crate::env::random::Random;
+use crate::env::sim::world;
+use crate::monitor::namespace::{check, query};
+use crate::server::store::Store;
+use crate::types::{Errno, Ino, ServerState, ShardIndex, StripeId};
+use crate::wire::admin::{Request, Response};
+use crate::wire::shards::{ShardId, Verdict};
+
+/// How long the cluster may take for each step of coming to rest.
+const REST_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits until `condition` succeeds, and fails the run with its last error if it never does.
+pub(super) async fn eventually(
+    checker: Checker,
+    mut condition: impl AsyncFnMut() -> anyhow::Result<()>,
+) {
+    let since = Instant::now();
+    while let Err(error) = condition().await {
+        if since.elapsed() > REST_TIMEOUT {
+            checker.fail(format_args!("after {REST_TIMEOUT:?} without faults: {error:#}"));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Succeeds if `status` reports that all members are up and all stripes have their redundancy.
+pub(super) async fn is_healthy(cluster: &Cluster, admin: &Admin) -> anyhow::Result<()> {
+    let status = admin.status().await?;
+    let states = status
+        .monitors
+        .iter()
+        .map(|one| one.state)
+        .chain(status.servers.iter().map(|one| one.state));
+    let up = states.filter(|state| *state == ServerState::Up).count() + cluster.mounts().len();
+    ensure!(up == cluster.hosts.len(), "only {up} machines are up: {:?}", status.reasons);
+    let is_known = admin.losses(&[]).await?.unsure.is_empty();
+    ensure!(is_known && status.stripes.at_risk == 0, "{:?}: {:?}", status.stripes, status.reasons);
+    Ok(())
+}
+
+/// Checks again and again that `status` counts every stripe that has less parity than it should.
+pub(super) async fn watch_status(cluster: &Cluster, admin: &Admin, parity: u8) -> ! {
+    let narrow = || {
+        let stripes = cluster.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX));
+        let stripes = stripes.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe);
+        BTreeSet::from_iter(
+            stripes.filter(|stripe| stripe.width.parity < parity).map(|stripe| stripe.id),
+        )
+    };
+    loop {
+        sleep(3 * POLL_INTERVAL).await;
+        let before = narrow();
+        let Ok(status) = admin.status().await else { continue };
+        let throughout = before.intersection(&narrow()).count() as u64;
+        if status.stripes.at_risk < throughout {
+            Checker::Redundancy.fail(format_args!(
+                "{throughout} stripes lack parity, but status says {:?}",
+                status.stripes
+            ));
+        }
+    }
+}
+
+pub(super) async fn check(cluster: &Cluster, admin: &Admin, dirs: &[Ino]) {
+    eventually(Checker::Liveness, async || is_healthy(cluster, admin).await).await;
+    if let Err(error) = shards_are_durable(cluster) {
+        Checker::Redundancy.fail(format_args!("status reports full redundancy, but {error:#}"));
+    }
+    eventually(Checker::State, async || states_agree(cluster)).await;
+    eventually(Checker::Liveness, async || remove_all(cluster, admin, dirs).await).await;
+    for mount in cluster.mounts() {
+        mount.call(|fs| async move { fs.shutdown().await }).await;
+        mount.process.kill();
+    }
+    eventually(Checker::Leaks, async || nothing_is_left(cluster)).await;
+    eventually(Checker::State, async || states_agree(cluster)).await;
+}
+
+/// Opens the shards that a server would find after a power cut.
+fn after_power_cut(cluster: &Cluster, host: &Host) -> anyhow::Result<Store> {
+    let disk = host.machine.disk(&cluster.dir.of(&host.machine.name)).copy();
+    disk.crash(world::get().disks.u64());
+    let id = cluster.newest(query::cluster)?.context("there is no cluster")?.id;
+    Ok(Store::open(Arc::new(disk), id, None)?)
+}
+
+fn shards_are_durable(cluster: &Cluster) -> anyhow::Result<()> {
+    let (stripes, _) =
+        cluster.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX))?;
+    for host in cluster.of_role("server") {
+        let store = after_power_cut(cluster, host)?;
+        for (stripe, _) in &stripes {
+            let places = (0..)
+                .zip(&stripe.shards)
+                .filter(|(_, place)| Some(place.server) == store.identity().server);
+            for (count, (index, place)) in places.enumerate() {
+                let (id, name) =
+                    (ShardId { stripe: stripe.id, index: ShardIndex(index) }, &host.machine.name);
+                let verdict = store.verify(id, true);
+                ensure!(
+                    verdict == Verdict::Present { hash: place.hash },
+                    "{id:?} on {name} is {verdict:?}"
+                );
+                ensure!(count == 0, "{name} has two shards of stripe {}", stripe.id);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn states_agree(cluster: &Cluster) -> anyhow::Result<()> {
+    let checked = cluster.newest(|state| check::check(state, &[], u64::MAX))?;
+    if !checked.problems.is_empty() {
+        Checker::State.fail(checked.problems.join("\n"));
+    }
+    let newest = cluster.newest(check::state_hash)?;
+    for host in cluster.of_role("monitor") {
+        let own = check::state_hash(&*host.state.lock().store)?;
+        ensure!(own == newest, "{} has another state than the leader", host.machine.name);
+    }
+    Ok(())
+}
+
+/// Removes all files, and the history that still shows them.
+async fn remove_all(cluster: &Cluster, admin: &Admin, dirs: &[Ino]) -> anyhow::Result<()> {
+    admin.have_done(&Request::SetHistory { directory: Ino::ROOT, days: 0 }).await?;
+    for snapshot in payload!(admin.ask(&Request::Snapshots).await?, Response::Snapshots)? {
+        admin
+            .have_done(&Request::DeleteSnapshot { directory: Ino::ROOT, name: snapshot.name })
+            .await?;
+    }
+    let dirs = dirs.to_vec();
+    let remove = move |fs: Arc<Fs>| async move {
+        for dir in dirs {
+            let entries = fs.readdir(dir, 0, u32::MAX, false).await?.entries;
+            for entry in entries {
+                fs.unlink(dir, &entry.name).await?;
+            }
+        }
+        Ok::<(), Errno>(())
+    };
+    Ok(cluster.mounts()[0].call(remove).await.context("the mount died")??)
+}
+
+fn nothing_is_left(cluster: &Cluster) -> anyhow::Result<()> {
+    let (stripes, _) = cluster.newest(|state| query::live_stripes(state, StripeId(0), 1))?;
+    ensure!(stripes.is_empty(), "a stripe is still alive: {stripes:?}");
+    for host in cluster.of_role("server") {
+        let store = after_power_cut(cluster, host)?;
+        let shard = store.next_whole(ShardId::default());
+        ensure!(
+            store.count() == 0,
+            "{} still has {} shards, such as {shard:?}",
+            host.machine.name,
+            store.count()
+        );
+    }
+    Ok(())
+}

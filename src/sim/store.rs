@@ -1,0 +1,62 @@
+//! A monitor's store in memory, which a crash sets back to any batch since the last `persist`.
+
+use parking_lot::Mutex;
+
+use crate::env::random::Random;
+use crate::monitor::store::memory::MemoryStore;
+use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError, prefix_end};
+
+#[derive(Default)]
+pub(super) struct SimStore {
+    visible: MemoryStore,
+    durable: MemoryStore,
+    /// The batches that `visible` has and `durable` lacks.
+    unsaved: Mutex<Vec<Batch>>,
+}
+
+impl SimStore {
+    /// Returns the store that the next process finds.
+    pub(super) fn after_crash(&self, random: &impl Random) -> Result<Self, StoreError> {
+        let (next, unsaved) = (Self::default(), self.unsaved.lock());
+        next.replace(all(&self.durable))?;
+        for batch in &unsaved[..random.below(unsaved.len() as u64 + 1) as usize] {
+            next.write(batch)?;
+        }
+        Ok(next)
+    }
+}
+
+fn all(store: &MemoryStore) -> Incoming<'_> {
+    store.scan(&[], &prefix_end(&[]))
+}
+
+impl Read for SimStore {
+    fn get(&self, key: &[u8]) -> Result<Option<Slice>, StoreError> {
+        self.visible.get(key)
+    }
+
+    fn scan<'a>(&'a self, from: &[u8], to: &[u8]) -> Pairs<'a> {
+        self.visible.scan(from, to)
+    }
+}
+
+impl Store for SimStore {
+    fn write(&self, batch: &Batch) -> Result<(), StoreError> {
+        self.unsaved.lock().push(batch.clone());
+        self.visible.write(batch)
+    }
+
+    fn persist(&self) -> Result<(), StoreError> {
+        self.unsaved.lock().drain(..).try_for_each(|batch| self.durable.write(&batch))
+    }
+
+    fn snapshot(&self) -> Box<dyn Read + Send> {
+        self.visible.snapshot()
+    }
+
+    fn replace(&self, pairs: Incoming<'_>) -> Result<(), StoreError> {
+        self.visible.replace(pairs)?;
+        self.unsaved.lock().clear();
+        self.durable.replace(all(&self.visible))
+    }
+}
