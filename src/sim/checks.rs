@@ -8,15 +8,15 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::time::{Instant, sleep};
 
+use super::checker::Checker;
 use super::cluster::{Cluster, Host};
-use super::report::Checker;
-use crate::admin::{Admin, payload};
+use crate::admin::payload;
 use crate::client::Fs;
 use crate::env::random::Random;
 use crate::env::sim::world;
 use crate::monitor::namespace::{check, query};
 use crate::server::store::Store;
-use crate::types::{Errno, Ino, ServerState, ShardIndex, StripeId};
+use crate::types::{Errno, FileKind, Ino, ServerState, ShardIndex, StripeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::shards::{ShardId, Verdict};
 
@@ -38,8 +38,14 @@ pub(super) async fn eventually(
     }
 }
 
-/// Succeeds if `status` reports that all members are up and all stripes have their redundancy.
-pub(super) async fn is_healthy(cluster: &Cluster, admin: &Admin) -> anyhow::Result<()> {
+/// Waits until `status` reports that all running members are up and all stripes have their
+/// redundancy.
+pub(super) async fn wait_until_healthy(cluster: &Cluster) {
+    eventually(Checker::Liveness, async || is_healthy(cluster).await).await;
+}
+
+async fn is_healthy(cluster: &Cluster) -> anyhow::Result<()> {
+    let admin = &cluster.admin;
     let status = admin.status().await?;
     let states = status
         .monitors
@@ -47,14 +53,16 @@ pub(super) async fn is_healthy(cluster: &Cluster, admin: &Admin) -> anyhow::Resu
         .map(|one| one.state)
         .chain(status.servers.iter().map(|one| one.state));
     let up = states.filter(|state| *state == ServerState::Up).count() + cluster.mounts().len();
-    ensure!(up == cluster.hosts.len(), "only {up} machines are up: {:?}", status.reasons);
+    let running = cluster.hosts.iter().filter(|host| host.is_running()).count();
+    ensure!(up == running, "only {up} machines are up: {:?}", status.reasons);
     let is_known = admin.losses(&[]).await?.unsure.is_empty();
     ensure!(is_known && status.stripes.at_risk == 0, "{:?}: {:?}", status.stripes, status.reasons);
     Ok(())
 }
 
 /// Checks again and again that `status` counts every stripe that has less parity than it should.
-pub(super) async fn watch_status(cluster: &Cluster, admin: &Admin, parity: u8) -> ! {
+pub(super) async fn watch_status(cluster: &Cluster) -> ! {
+    let (admin, parity) = (&cluster.admin, cluster.shape.parity);
     let narrow = || {
         let stripes = cluster.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX));
         let stripes = stripes.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe);
@@ -76,13 +84,18 @@ pub(super) async fn watch_status(cluster: &Cluster, admin: &Admin, parity: u8) -
     }
 }
 
-pub(super) async fn check(cluster: &Cluster, admin: &Admin, dirs: &[Ino]) {
-    eventually(Checker::Liveness, async || is_healthy(cluster, admin).await).await;
+/// Checks that the cluster is healthy, that its shards are durable, and that its monitors agree.
+pub(super) async fn check_at_rest(cluster: &Cluster) {
+    wait_until_healthy(cluster).await;
     if let Err(error) = shards_are_durable(cluster) {
         Checker::Redundancy.fail(format_args!("status reports full redundancy, but {error:#}"));
     }
     eventually(Checker::State, async || states_agree(cluster)).await;
-    eventually(Checker::Liveness, async || remove_all(cluster, admin, dirs).await).await;
+}
+
+/// Removes everything and unmounts, and checks that nothing is left.
+pub(super) async fn check_leaks(cluster: &Cluster) {
+    eventually(Checker::Liveness, async || remove_all(cluster).await).await;
     for mount in cluster.mounts() {
         mount.call(|fs| async move { fs.shutdown().await }).await;
         mount.process.kill();
@@ -102,7 +115,7 @@ fn after_power_cut(cluster: &Cluster, host: &Host) -> anyhow::Result<Store> {
 fn shards_are_durable(cluster: &Cluster) -> anyhow::Result<()> {
     let (stripes, _) =
         cluster.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX))?;
-    for host in cluster.of_role("server") {
+    for host in cluster.of_role("server").filter(|host| host.is_running()) {
         let store = after_power_cut(cluster, host)?;
         for (stripe, _) in &stripes {
             let places = (0..)
@@ -129,7 +142,7 @@ fn states_agree(cluster: &Cluster) -> anyhow::Result<()> {
         Checker::State.fail(checked.problems.join("\n"));
     }
     let newest = cluster.newest(check::state_hash)?;
-    for host in cluster.of_role("monitor") {
+    for host in cluster.of_role("monitor").filter(|host| host.is_running()) {
         let own = check::state_hash(&*host.state.lock().store)?;
         ensure!(own == newest, "{} has another state than the leader", host.machine.name);
     }
@@ -137,19 +150,22 @@ fn states_agree(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Removes all files, and the history that still shows them.
-async fn remove_all(cluster: &Cluster, admin: &Admin, dirs: &[Ino]) -> anyhow::Result<()> {
+async fn remove_all(cluster: &Cluster) -> anyhow::Result<()> {
+    let admin = &cluster.admin;
     admin.have_done(&Request::SetHistory { directory: Ino::ROOT, days: 0 }).await?;
     for snapshot in payload!(admin.ask(&Request::Snapshots).await?, Response::Snapshots)? {
         admin
             .have_done(&Request::DeleteSnapshot { directory: Ino::ROOT, name: snapshot.name })
             .await?;
     }
-    let dirs = dirs.to_vec();
-    let remove = move |fs: Arc<Fs>| async move {
-        for dir in dirs {
-            let entries = fs.readdir(dir, 0, u32::MAX, false).await?.entries;
-            for entry in entries {
-                fs.unlink(dir, &entry.name).await?;
+    let remove = |fs: Arc<Fs>| async move {
+        let mut dirs = vec![Ino::ROOT];
+        while let Some(dir) = dirs.pop() {
+            for entry in fs.readdir(dir, 0, u32::MAX, false).await?.entries {
+                match entry.kind {
+                    FileKind::Directory => dirs.push(entry.ino),
+                    _ => fs.unlink(dir, &entry.name).await?,
+                }
             }
         }
         Ok::<(), Errno>(())
@@ -160,7 +176,7 @@ async fn remove_all(cluster: &Cluster, admin: &Admin, dirs: &[Ino]) -> anyhow::R
 fn nothing_is_left(cluster: &Cluster) -> anyhow::Result<()> {
     let (stripes, _) = cluster.newest(|state| query::live_stripes(state, StripeId(0), 1))?;
     ensure!(stripes.is_empty(), "a stripe is still alive: {stripes:?}");
-    for host in cluster.of_role("server") {
+    for host in cluster.of_role("server").filter(|host| host.is_running()) {
         let store = after_power_cut(cluster, host)?;
         let shard = store.next_whole(ShardId::default());
         ensure!(

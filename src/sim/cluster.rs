@@ -3,18 +3,21 @@
 //! Configuration files, keys and lock files are real, in the working directory. Each monitor's
 //! machine also runs a janitor. Like an agent, a [`Host`] restarts a process that exits.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use anyhow::ensure;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::plan::Plan;
-use super::report::Checker;
+use super::checker::Checker;
+use super::checks::{self, eventually};
 use super::store::SimStore;
+use crate::admin::{Admin, payload};
 use crate::agent::daemon::Daemon;
 use crate::client::{self, Fs, janitor};
 use crate::config::node_dir::{NodeDir, make_dir};
@@ -25,15 +28,30 @@ use crate::env::sim::world;
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store};
 use crate::node::{create, run_monitor, run_server};
-use crate::types::{SessionId, Width};
+use crate::types::{Ino, SessionId, Width};
+use crate::wire::admin::{Request, Response};
 use crate::{monitor, server};
 
-/// The machine from which the simulator administers the cluster.
-pub(super) const ADMINISTRATOR: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 1, 1));
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 
+/// The machines of a cluster, and the settings of its root volume.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Shape {
+    pub(super) monitors: u16,
+    pub(super) servers: u16,
+    /// Further servers, which are switched off until [`Host::end_outage`].
+    pub(super) spare_servers: u16,
+    pub(super) mounts: u16,
+    pub(super) data: u8,
+    pub(super) parity: u8,
+    pub(super) is_encrypted: bool,
+}
+
 pub(super) struct Cluster {
+    pub(super) shape: Shape,
     pub(super) dir: NodeDir,
+    /// An administrator on the machine on which the test runs.
+    pub(super) admin: Admin,
     pub(super) hosts: Vec<Arc<Host>>,
 }
 
@@ -66,39 +84,84 @@ pub(super) struct Mount {
     pub(super) first_session: SessionId,
 }
 
-impl Cluster {
-    /// Writes the directories of all members, and starts their processes.
-    pub(super) fn start(plan: &Plan) -> anyhow::Result<Self> {
-        // The path is sent in messages, so it must be the same in every run.
-        let dir = NodeDir::new(Path::new("/proc/self/cwd/cluster"))?;
-        let host = |(name, number): (String, u8)| {
-            let machine = Machine::new(&name, [10, 0, 0, number].into());
-            Arc::new(Host { machine, dir: dir.clone(), state: Mutex::default() })
-        };
-        let hosts = plan.machines().into_iter().zip(1..).map(host).collect();
-        let cluster = Self { dir, hosts };
-        cluster.configure(plan)?;
-        cluster.hosts.iter().for_each(Host::start);
-        Ok(cluster)
+impl Shape {
+    pub(super) const SMALL: Self = Self {
+        monitors: 1,
+        servers: 3,
+        spare_servers: 0,
+        mounts: 2,
+        data: 2,
+        parity: 1,
+        is_encrypted: false,
+    };
+
+    /// The names of all machines.
+    pub(super) fn machines(self) -> Vec<String> {
+        let servers = self.servers + self.spare_servers;
+        let roles = [("monitor", self.monitors), ("server", servers), ("mount", self.mounts)];
+        let named =
+            |(role, count): (&'static str, u16)| (1..=count).map(move |n| format!("{role}-{n}"));
+        roles.into_iter().flat_map(named).collect()
     }
 
-    fn configure(&self, plan: &Plan) -> anyhow::Result<()> {
-        let monitors: Vec<String> = self.of_role("monitor").map(|host| host.address()).collect();
-        let (dir, width) = (&self.dir, Width { data: plan.data, parity: plan.parity });
-        let begun = create::begin(dir, width, &monitors[0])?;
-        ClientFile { monitors: monitors.clone() }.save(&dir.client())?;
-        create::add_monitors(dir, plan.monitors.into(), &monitors[0])?;
-        for host in self.of_role("monitor") {
+    /// Writes the directories of all members.
+    fn configure(self, dir: &NodeDir, hosts: &[Arc<Host>]) -> anyhow::Result<()> {
+        let (monitors, servers) = hosts.split_at(self.monitors.into());
+        let addresses = Vec::from_iter(monitors.iter().map(|host| host.address()));
+        let begun =
+            create::begin(dir, Width { data: self.data, parity: self.parity }, &addresses[0])?;
+        ClientFile { monitors: addresses.clone() }.save(&dir.client())?;
+        create::add_monitors(dir, self.monitors.into(), &addresses[0])?;
+        for host in monitors {
             let home = dir.of(&host.machine.name);
             let mut file = MonitorFile { listen: host.address(), ..MonitorFile::load(&home)? };
             file.monitors =
-                monitors.iter().filter(|other| **other != file.listen).cloned().collect();
+                addresses.iter().filter(|other| **other != file.listen).cloned().collect();
             file.save(&home)?;
         }
-        let address = |number| self.host(&format!("server-{number}")).address();
-        create::add_servers(dir, plan.servers.into(), str::to_owned, address)?;
+        let address = |number| servers[number as usize - 1].address();
+        create::add_servers(
+            dir,
+            (self.servers + self.spare_servers).into(),
+            str::to_owned,
+            address,
+        )?;
         begun.found(dir, None)?;
         make_dir(&dir.run(), 0o755)
+    }
+}
+
+impl Cluster {
+    /// Starts all machines, and waits until the cluster is healthy and mounted.
+    pub(super) async fn start(shape: Shape) -> anyhow::Result<Self> {
+        // The path is sent in messages, so it must be the same in every run.
+        let dir = NodeDir::new(Path::new("/proc/self/cwd/cluster"))?;
+        let host = |(name, number): (String, u32)| {
+            let machine = Machine::new(&name, Ipv4Addr::from((10 << 24) + number).into());
+            let state = Mutex::new(HostState { outages: 1, ..HostState::default() });
+            Arc::new(Host { machine, dir: dir.clone(), state })
+        };
+        let hosts = Vec::from_iter(shape.machines().into_iter().zip(1..).map(host));
+        shape.configure(&dir, &hosts)?;
+        let first_spare = usize::from(shape.monitors + shape.servers);
+        let spares = first_spare..first_spare + usize::from(shape.spare_servers);
+        let used = hosts.iter().enumerate().filter(|(at, _)| !spares.contains(at));
+        used.for_each(|(_, host)| host.end_outage());
+        let are_mounted = async || {
+            let mounted = hosts.iter().filter(|host| host.state.lock().mount.is_some()).count();
+            ensure!(mounted == usize::from(shape.mounts), "only {mounted} mounts are up");
+            Ok(())
+        };
+        eventually(Checker::Liveness, are_mounted).await;
+        let cluster = Self { shape, admin: Admin::of_node(&dir).await?, dir, hosts };
+        checks::wait_until_healthy(&cluster).await;
+        if shape.is_encrypted {
+            let admin = &cluster.admin;
+            let key = payload!(admin.ask(&Request::MasterKey).await?, Response::MasterKey)?;
+            admin.have_done(&Request::KeyIsSaved(key)).await?;
+            admin.have_done(&Request::Encrypt { directory: Ino::ROOT }).await?;
+        }
+        Ok(cluster)
     }
 
     pub(super) fn host(&self, name: &str) -> &Arc<Host> {
@@ -112,6 +175,11 @@ impl Cluster {
     /// The mounts that are up.
     pub(super) fn mounts(&self) -> Vec<Mount> {
         self.hosts.iter().filter_map(|host| host.state.lock().mount.clone()).collect()
+    }
+
+    /// The running process of `mount-NUMBER`.
+    pub(super) fn mount(&self, number: u16) -> Mount {
+        self.host(&format!("mount-{number}")).state.lock().mount.clone().expect("it is mounted")
     }
 
     /// Answers a question from the newest state that any monitor has ever had.
@@ -155,7 +223,7 @@ impl HostState {
 }
 
 impl Host {
-    fn address(&self) -> String {
+    pub(super) fn address(&self) -> String {
         format!("{}:7001", self.machine.ip)
     }
 
@@ -171,6 +239,16 @@ impl Host {
         if self.state.lock().outages == 0 {
             self.start();
         }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.state.lock().outages == 0
+    }
+
+    pub(super) async fn restart(self: &Arc<Self>) {
+        self.begin_outage();
+        sleep(RESTART_DELAY).await;
+        self.end_outage();
     }
 
     /// Loses the unsynced changes on all disks. The processes are dead already.
@@ -210,9 +288,7 @@ impl Host {
                 Checker::Crash.fail(format_args!("{} exited: {ended}", host.machine.name));
             }
             log::info!("the process exited: {ended}");
-            host.begin_outage();
-            sleep(RESTART_DELAY).await;
-            host.end_outage();
+            host.restart().await;
         });
     }
 
@@ -251,7 +327,7 @@ impl Host {
         std::future::pending().await
     }
 
-    fn client_config(&self, mountpoint: &str) -> anyhow::Result<client::Config> {
+    pub(super) fn client_config(&self, mountpoint: &str) -> anyhow::Result<client::Config> {
         let cluster = find::configured(&self.dir.client())?;
         Ok(client::Config {
             monitors: cluster.monitors,

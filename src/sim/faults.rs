@@ -1,15 +1,17 @@
-//! Injects a fault into the cluster, and heals it when its time is over.
+//! The faults that the simulator can inject into a cluster, and how each is healed.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::cluster::{ADMINISTRATOR, Cluster, Host};
-use super::plan::{Fault, Kind};
+use super::cluster::{Cluster, Host};
 use crate::env::random::Random;
+use crate::env::sim::process::Process;
+use crate::env::sim::run::HOME;
 use crate::env::sim::world;
 
 /// The longest delay that a slow disk adds to a job.
@@ -19,97 +21,149 @@ const CLOCK_AHEAD: Duration = Duration::from_secs(20);
 /// How long a disk that fails in a job stays powered.
 const DYING: Duration = Duration::from_millis(300);
 
-pub(super) async fn inject(cluster: &Cluster, fault: &Fault) {
-    sleep(Duration::from_millis(fault.at_ms)).await;
-    log::warn!("FAULT {fault:?}");
-    let hosts: Vec<&Arc<Host>> = fault.machines.iter().map(|name| cluster.host(name)).collect();
-    let lasts = Duration::from_millis(fault.lasts_ms);
-    let struck = join_all(hosts.iter().map(|host| strike(host, fault.kind, lasts)));
-    tokio::join!(cut(links(cluster, &hosts, fault.kind), lasts), struck);
-    log::warn!("HEALED {fault:?}");
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Fault {
+    pub(super) kind: Kind,
+    /// Names of machines: `monitor-1`, `server-2`, `mount-1`.
+    pub(super) machines: Vec<String>,
+    /// The machines on the other side of a cut. If there are none, all others are.
+    pub(super) peers: Vec<String>,
 }
 
-/// Returns the directions between machines that a fault cuts.
-fn links(cluster: &Cluster, hosts: &[&Arc<Host>], kind: Kind) -> Vec<(IpAddr, IpAddr)> {
-    let is_hit = |ip: IpAddr| hosts.iter().any(|host| host.machine.ip == ip);
-    let all = || cluster.hosts.iter().map(|host| host.machine.ip).chain([ADMINISTRATOR]);
-    let pairs = all().flat_map(|from| all().map(move |to| (from, to)));
-    let is_cut = |&(from, to): &(IpAddr, IpAddr)| match kind {
-        Kind::Partition => is_hit(from) != is_hit(to),
-        Kind::CutOutgoing => is_hit(from),
-        Kind::CutIncoming => is_hit(to),
-        Kind::CutLink => is_hit(from) && is_hit(to),
-        Kind::PowerCut | Kind::Wipe => is_hit(from) || is_hit(to),
-        _ => false,
-    };
-    pairs.filter(|(from, to)| from != to).filter(is_cut).collect()
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum Kind {
+    Kill,
+    PowerCut,
+    /// The disk fails in the middle of a job, and the power goes a moment later.
+    PowerCutInJob,
+    Pause,
+    /// Nothing passes between the machines and their peers.
+    Cut,
+    /// The machines hear their peers, but are not heard.
+    CutOutgoing,
+    CutIncoming,
+    /// All connections break, and can be opened again at once.
+    Reset,
+    /// Connections keep breaking while messages are sent, so requests and replies get lost.
+    Flaky,
+    SlowDisk,
+    /// One sync fails and loses its pages. The process is restarted when the fault ends.
+    FailedSync,
+    /// The clock is ahead by less than the cluster tolerates.
+    ClockAhead,
+    /// A server comes back from a power cut with an empty disk.
+    Wipe,
 }
 
-async fn cut(links: Vec<(IpAddr, IpAddr)>, lasts: Duration) {
-    let network = &world::get().network;
-    links.iter().for_each(|&(from, to)| network.lock().cut(from, to));
-    sleep(lasts).await;
-    links.iter().for_each(|&(from, to)| network.lock().mend(from, to));
+impl Fault {
+    pub(super) fn new(kind: Kind, machines: &[&str]) -> Self {
+        Self { kind, machines: owned(machines), peers: Vec::new() }
+    }
+
+    /// Limits a cut to the links with these machines.
+    pub(super) fn from(self, peers: &[&str]) -> Self {
+        Self { peers: owned(peers), ..self }
+    }
+
+    /// Injects the fault, runs `script`, and heals the fault.
+    pub(super) async fn during<T>(&self, cluster: &Cluster, script: impl Future<Output = T>) -> T {
+        log::warn!("FAULT {self}");
+        let hosts = Vec::from_iter(self.machines.iter().map(|name| cluster.host(name)));
+        let (links, network) = (self.links(cluster), &world::get().network);
+        if self.kind == Kind::PowerCutInJob {
+            hosts.iter().for_each(|host| fail_in_job(host));
+            sleep(DYING).await;
+        }
+        links.iter().for_each(|&(from, to)| network.lock().cut(from, to));
+        let struck = Vec::from_iter(hosts.iter().map(|host| strike(host, self.kind)));
+        let done = script.await;
+        links.iter().for_each(|&(from, to)| network.lock().mend(from, to));
+        join_all(hosts.iter().zip(struck).map(|(host, struck)| heal(host, self.kind, struck)))
+            .await;
+        log::warn!("HEALED {self}");
+        done
+    }
+
+    /// Returns the directions between machines that the fault cuts.
+    fn links(&self, cluster: &Cluster) -> Vec<(IpAddr, IpAddr)> {
+        let ips = |names: &[String]| {
+            Vec::from_iter(names.iter().map(|name| cluster.host(name).machine.ip))
+        };
+        let (hit, mut peers) = (ips(&self.machines), ips(&self.peers));
+        let is_dark = matches!(self.kind, Kind::PowerCut | Kind::PowerCutInJob | Kind::Wipe);
+        if peers.is_empty() {
+            peers.extend(cluster.hosts.iter().map(|host| host.machine.ip).chain([HOME]));
+        }
+        peers.retain(|ip| !hit.contains(ip));
+        let outgoing = hit.iter().flat_map(|from| peers.iter().map(move |to| (*from, *to)));
+        let incoming = outgoing.clone().map(|(from, to)| (to, from));
+        match self.kind {
+            Kind::CutOutgoing => outgoing.collect(),
+            Kind::CutIncoming => incoming.collect(),
+            kind if kind == Kind::Cut || is_dark => outgoing.chain(incoming).collect(),
+            _ => Vec::new(),
+        }
+    }
 }
 
-/// The part of a fault that concerns one machine.
-async fn strike(host: &Arc<Host>, kind: Kind, lasts: Duration) {
-    let (world, hardware) = (world::get(), &host.machine.hardware);
+impl std::fmt::Display for Fault {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?} of {}", self.kind, self.machines.join(", "))?;
+        if self.peers.is_empty() { Ok(()) } else { write!(f, " from {}", self.peers.join(", ")) }
+    }
+}
+
+fn owned(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+fn fail_in_job(host: &Host) {
+    host.state.lock().has_disk_failed = true;
+    let steps = || world::get().disks.below(8);
+    host.machine.hardware.lock().disks.values().for_each(|disk| disk.fail_after(steps()));
+}
+
+/// Begins the part of a fault that concerns one machine. Returns the processes that it has met.
+fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
+    let (network, hardware) = (&world::get().network, &host.machine.hardware);
+    let processes = host.state.lock().processes.clone();
     match kind {
-        Kind::Kill => kill(host, lasts).await,
-        Kind::PowerCut | Kind::Wipe => cut_power(host, kind, lasts).await,
-        Kind::PowerCutInJob => {
-            host.state.lock().has_disk_failed = true;
-            hardware.lock().disks.values().for_each(|disk| disk.fail_after(world.disks.below(8)));
-            sleep(DYING.min(lasts / 2)).await;
-            cut_power(host, kind, lasts - DYING.min(lasts / 2)).await;
+        Kind::Kill => host.begin_outage(),
+        Kind::PowerCut | Kind::PowerCutInJob | Kind::Wipe => {
+            network.lock().orphan(host.machine.ip);
+            host.begin_outage();
+            host.lose_power();
         }
-        Kind::Pause => {
-            let processes = host.state.lock().processes.clone();
-            processes.iter().for_each(|process| process.pause());
-            sleep(lasts).await;
-            processes.iter().for_each(|process| process.resume());
-        }
-        Kind::Reset => world.network.lock().reset(host.machine.ip),
-        Kind::Flaky => {
-            world.network.lock().flaky.push(host.machine.ip);
-            sleep(lasts).await;
-            let flaky = &mut world.network.lock().flaky;
-            flaky.remove(flaky.iter().position(|ip| *ip == host.machine.ip).expect("it was added"));
-        }
-        Kind::SlowDisk => {
-            hardware.lock().disk_delay_ms += SLOW_DISK_MS;
-            sleep(lasts).await;
-            hardware.lock().disk_delay_ms -= SLOW_DISK_MS;
-        }
+        Kind::Pause => processes.iter().for_each(|process| process.pause()),
+        Kind::Reset => network.lock().reset(host.machine.ip),
+        Kind::Flaky => network.lock().flaky.push(host.machine.ip),
+        Kind::SlowDisk => hardware.lock().disk_delay_ms += SLOW_DISK_MS,
         Kind::FailedSync => {
             host.state.lock().has_disk_failed = true;
             hardware.lock().disks.values().for_each(|disk| disk.lose_next_sync());
-            sleep(lasts).await;
-            kill(host, Duration::from_millis(10)).await;
         }
-        Kind::ClockAhead => {
-            hardware.lock().clock_ahead = CLOCK_AHEAD;
-            sleep(lasts).await;
-            hardware.lock().clock_ahead = Duration::ZERO;
-        }
-        Kind::Partition | Kind::CutOutgoing | Kind::CutIncoming | Kind::CutLink => {}
+        Kind::ClockAhead => hardware.lock().clock_ahead = CLOCK_AHEAD,
+        Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming => {}
     }
+    processes
 }
 
-async fn kill(host: &Arc<Host>, lasts: Duration) {
-    host.begin_outage();
-    sleep(lasts).await;
-    host.end_outage();
-}
-
-async fn cut_power(host: &Arc<Host>, kind: Kind, lasts: Duration) {
-    world::get().network.lock().orphan(host.machine.ip);
-    host.begin_outage();
-    host.lose_power();
-    sleep(lasts).await;
-    if kind == Kind::Wipe {
-        host.machine.hardware.lock().disks.clear();
+async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
+    let hardware = &host.machine.hardware;
+    match kind {
+        Kind::Kill | Kind::PowerCut | Kind::PowerCutInJob => host.end_outage(),
+        Kind::Wipe => {
+            hardware.lock().disks.clear();
+            host.end_outage();
+        }
+        Kind::Pause => struck.iter().for_each(|process| process.resume()),
+        Kind::Flaky => {
+            let flaky = &mut world::get().network.lock().flaky;
+            flaky.remove(flaky.iter().position(|ip| *ip == host.machine.ip).expect("it was added"));
+        }
+        Kind::SlowDisk => hardware.lock().disk_delay_ms -= SLOW_DISK_MS,
+        Kind::FailedSync => host.restart().await,
+        Kind::ClockAhead => hardware.lock().clock_ahead = Duration::ZERO,
+        Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming | Kind::Reset => {}
     }
-    host.end_outage();
 }

@@ -12,13 +12,14 @@
 
 #![allow(clippy::print_stdout, reason = "a run reports to the process that started it")]
 
+mod checker;
 mod checks;
 mod cluster;
 mod faults;
 mod model;
 mod plan;
 mod program;
-mod report;
 mod run;
+mod scenarios;
 mod search;
 mod store;

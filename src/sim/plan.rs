@@ -7,6 +7,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::cluster::Shape;
+use super::faults::{Fault, Kind};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 
@@ -19,16 +21,11 @@ const DURATIONS_MS: [u64; 8] = [100, 1000, 3000, 6000, 12_000, 15_000, 20_000, 4
 pub(super) struct Plan {
     /// Decides the keys, the latencies, the order of tasks and what a power cut tears.
     pub(super) seed: u64,
-    pub(super) monitors: u8,
-    pub(super) servers: u8,
-    pub(super) mounts: u8,
-    pub(super) data: u8,
-    pub(super) parity: u8,
+    pub(super) shape: Shape,
     /// See [`crate::env::knob`].
     pub(super) has_small_sizes: bool,
-    pub(super) is_encrypted: bool,
     pub(super) programs: Vec<Program>,
-    pub(super) faults: Vec<Fault>,
+    pub(super) faults: Vec<Timed>,
 }
 
 /// A program that makes one call at a time, each on any mount.
@@ -61,39 +58,10 @@ pub(super) enum Call {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Fault {
+pub(super) struct Timed {
     pub(super) at_ms: u64,
     pub(super) lasts_ms: u64,
-    pub(super) kind: Kind,
-    /// Names of machines: `monitor-1`, `server-2`, `mount-1`.
-    pub(super) machines: Vec<String>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Kind {
-    Kill,
-    PowerCut,
-    /// The disk fails in the middle of a job, and the power goes a moment later.
-    PowerCutInJob,
-    Pause,
-    /// The machines reach one another, but no other machine.
-    Partition,
-    /// The machines hear the others, but are not heard.
-    CutOutgoing,
-    CutIncoming,
-    /// Only the link between the first two machines is cut.
-    CutLink,
-    /// All connections break, and can be opened again at once.
-    Reset,
-    /// Connections keep breaking while messages are sent, so requests and replies get lost.
-    Flaky,
-    SlowDisk,
-    /// One sync fails and loses its pages. The process is restarted when the fault ends.
-    FailedSync,
-    /// The clock is ahead by less than the cluster tolerates.
-    ClockAhead,
-    /// A server comes back with an empty disk.
-    Wipe,
+    pub(super) fault: Fault,
 }
 
 impl Plan {
@@ -102,26 +70,21 @@ impl Plan {
         let (data, parity) = pick(&random, &[(1, 1), (2, 1), (2, 1), (2, 2), (3, 2)]);
         let mut plan = Self {
             seed,
-            monitors: pick(&random, &[1, 3, 3, 3, 5]),
-            servers: data + parity + pick(&random, &[0, 1, 2]),
-            mounts: pick(&random, &[2, 3, 4]),
-            data,
-            parity,
+            shape: Shape {
+                monitors: pick(&random, &[1, 3, 3, 3, 5]),
+                servers: u16::from(data + parity) + pick(&random, &[0, 1, 2]),
+                mounts: pick(&random, &[2, 3, 4]),
+                data,
+                parity,
+                is_encrypted: random.below(4) == 0,
+                ..Shape::SMALL
+            },
             has_small_sizes: random.below(2) == 0,
-            is_encrypted: random.below(4) == 0,
             programs: (0..=2 + random.below(4)).map(|_| Program::new(&random)).collect(),
             faults: Vec::new(),
         };
         plan.add_faults(&random);
         plan
-    }
-
-    /// The names of all machines.
-    pub(super) fn machines(&self) -> Vec<String> {
-        let roles = [("monitor", self.monitors), ("server", self.servers), ("mount", self.mounts)];
-        let named =
-            |(role, count): (&'static str, u8)| (1..=count).map(move |n| format!("{role}-{n}"));
-        roles.into_iter().flat_map(named).collect()
     }
 
     /// The time at which the last fault is healed.
@@ -136,10 +99,9 @@ impl Plan {
             PowerCut,
             PowerCutInJob,
             Pause,
-            Partition,
+            Cut,
             CutOutgoing,
             CutIncoming,
-            CutLink,
             Reset,
             Flaky,
             SlowDisk,
@@ -148,22 +110,20 @@ impl Plan {
         ];
         let kinds = about_half(random, &all);
         let of_role = |role: &str| {
-            Vec::from_iter(self.machines().into_iter().filter(|name| name.starts_with(role)))
+            Vec::from_iter(self.shape.machines().into_iter().filter(|name| name.starts_with(role)))
         };
         let roles = ["monitor", "server", "mount"].map(of_role);
         let any = || pick(random, &pick(random, &roles));
-        let fault = |kind, machines| Fault {
+        let fault = |kind, machines| Timed {
             at_ms: random.below(FAULTS_MS),
             lasts_ms: pick(random, &DURATIONS_MS) * (80 + random.below(41)) / 100,
-            kind,
-            machines,
+            fault: Fault { kind, machines, peers: Vec::new() },
         };
         let mut faults = Vec::new();
         for _ in 0..=random.below(12) {
             let kind = pick(random, &kinds);
             let mut machines = match random.below(10) {
-                _ if kind == CutLink => vec![any(), any()],
-                0 => self.machines(),
+                0 => self.shape.machines(),
                 1 => pick(random, &roles),
                 2 | 3 => vec![any(), any()],
                 _ => vec![any()],
@@ -181,7 +141,7 @@ impl Plan {
 }
 
 impl Program {
-    fn new(random: &SeededRandom) -> Self {
+    pub(super) fn new(random: &SeededRandom) -> Self {
         let mut calls = about_half(
             random,
             &[
@@ -219,8 +179,8 @@ fn about_half<T: Copy>(random: &SeededRandom, choices: &[T]) -> Vec<T> {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seed, monitors, servers, mounts, data, parity, .. } = self;
-        let encrypted = if self.is_encrypted { ", encrypted" } else { "" };
+        let (seed, Shape { monitors, servers, mounts, data, parity, .. }) = (self.seed, self.shape);
+        let encrypted = if self.shape.is_encrypted { ", encrypted" } else { "" };
         let sizes = if self.has_small_sizes { ", small Raft log" } else { "" };
         writeln!(
             f,
@@ -229,13 +189,9 @@ impl fmt::Display for Plan {
         for Program { calls, sectors, .. } in &self.programs {
             writeln!(f, "  a program on a file of up to {sectors} sectors: {calls:?}")?;
         }
-        for Fault { at_ms, lasts_ms, kind, machines } in &self.faults {
+        for Timed { at_ms, lasts_ms, fault } in &self.faults {
             let [at, lasts] = [at_ms, lasts_ms].map(|ms| *ms as f64 / 1e3);
-            writeln!(
-                f,
-                "  {at:.3} s after the start: {kind:?} of {} for {lasts:.3} s",
-                machines.join(", ")
-            )?;
+            writeln!(f, "  {at:.3} s after the start: {fault} for {lasts:.3} s")?;
         }
         Ok(())
     }

@@ -13,14 +13,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
 use super::model::{Model, SECTOR, Writer};
 use super::plan::{self, Call, pick};
-use super::report::{Checker, now};
 use crate::admin::Admin;
 use crate::client::Fs;
 use crate::client::fs::{Caller, Handle, Lock, OpenMode, Place, SetAttr};
 use crate::env::random::Random;
+use crate::env::sim::run::now;
 use crate::env::sim::{SeededRandom, world};
 use crate::types::limits::SNAPDIR;
 use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange, SessionId};

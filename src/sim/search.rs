@@ -1,35 +1,21 @@
 //! Runs plans, each in a child process, and shrinks a plan that fails.
-//!
-//! A process of its own gives each run the same statics and thread-locals. The child is this test
-//! binary, started with the plan in [`PLAN_VARIABLE`].
 
-use std::fs::{self, File};
 use std::ops::Range;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
 use super::plan::Plan;
-use super::report::{BROKEN, PASSED};
+use crate::env::sim::run::{INPUT_VARIABLE, Outcome, in_child, input};
 
 /// The seeds that `cargo test` runs.
 const USUAL_SEEDS: Range<u64> = 0..4;
-const PLAN_VARIABLE: &str = "OKAPIFS_PLAN";
-/// A run that takes this long in real time is stuck in a loop or on a lock.
-const WATCHDOG: Duration = Duration::from_secs(900);
 /// One seed in this many runs twice, to check that runs are deterministic.
 const REPEATED_ONE_IN: u64 = 20;
 
-/// What a run printed, and the checker that it broke.
-struct Outcome {
-    output: String,
-    broken: Option<String>,
-}
-
 #[test]
 fn random_plans_keep_every_promise() {
-    if let Ok(plan) = std::env::var(PLAN_VARIABLE) {
+    if let Some(plan) = input() {
         super::run::run(serde_json::from_str(&plan).expect("OKAPIFS_PLAN is a plan as JSON"));
     }
     let seeds = Mutex::new(std::env::var("OKAPIFS_SEEDS").map_or(USUAL_SEEDS, |text| parse(&text)));
@@ -54,7 +40,7 @@ fn random_plans_keep_every_promise() {
     let (plan, outcome) = shrink(plan, outcome);
     let json = serde_json::to_string(&plan).expect("it is plain data");
     panic!(
-        "the seeds {seeds:?} fail. The first, shrunk:\n{plan}{}\nTo repeat it, set {PLAN_VARIABLE}='{json}'",
+        "the seeds {seeds:?} fail. The first, shrunk:\n{plan}{}\nTo repeat it, set {INPUT_VARIABLE}='{json}'",
         outcome.output
     );
 }
@@ -81,30 +67,8 @@ fn try_seed(seed: u64) -> Result<(), (Plan, Outcome)> {
 }
 
 fn run(plan: &Plan) -> Outcome {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let path = dir.path().join("output");
-    let output = File::create(&path).expect("the directory is writable");
-    let mut child = Command::new(std::env::current_exe().expect("/proc is mounted"))
-        .args(["--exact", "sim::search::random_plans_keep_every_promise", "--nocapture", "--quiet"])
-        .env(PLAN_VARIABLE, serde_json::to_string(plan).expect("it is plain data"))
-        .current_dir(dir.path())
-        .stderr(output.try_clone().expect("a descriptor is free"))
-        .stdout(output)
-        .spawn()
-        .expect("the test binary can be started");
-    let since = Instant::now();
-    while child.try_wait().expect("it is our child").is_none() {
-        if since.elapsed() > WATCHDOG {
-            child.kill().expect("it is our child");
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let output = fs::read_to_string(path).expect("it is text").replace("\nrunning 1 test\n", "");
-    let word_after =
-        |mark: &str| output.lines().find_map(|line| line.strip_prefix(mark)?.split(' ').next());
-    let broken =
-        word_after(PASSED).is_none().then(|| word_after(BROKEN).unwrap_or("Watchdog").to_owned());
-    Outcome { output, broken }
+    let json = serde_json::to_string(plan).expect("it is plain data");
+    in_child("sim::search::random_plans_keep_every_promise", &json)
 }
 
 /// Drops faults and programs, one at a time, as long as the same checker still fails.

@@ -288,7 +288,7 @@ impl Contents {
     fn sync(&mut self) {
         for write in std::mem::take(&mut self.writes) {
             match write {
-                Write::Length(length) => self.durable.resize(length, 0),
+                Write::Length(length) => resize(&mut self.durable, length),
                 Write::Bytes { offset, bytes } => put(&mut self.durable, offset, &bytes),
             }
         }
@@ -297,7 +297,7 @@ impl Contents {
     fn crash(&mut self, dice: &mut Dice) {
         for write in std::mem::take(&mut self.writes) {
             match write {
-                Write::Length(length) if dice.throw() => self.durable.resize(length, 0),
+                Write::Length(length) if dice.throw() => resize(&mut self.durable, length),
                 Write::Length(_) => {}
                 Write::Bytes { offset, bytes } => self.tear(offset, &bytes, dice),
             }
@@ -334,10 +334,16 @@ impl Dice {
     }
 }
 
+/// Like `Vec::resize`, which sets one byte at a time in an unoptimized build.
+fn resize(file: &mut Vec<u8>, length: usize) {
+    file.truncate(length);
+    file.extend_from_slice(&vec![0; length - file.len()]);
+}
+
 fn put(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     let end = offset + bytes.len();
     if file.len() < end {
-        file.resize(end, 0);
+        resize(file, end);
     }
     file[offset..end].copy_from_slice(bytes);
 }
@@ -531,7 +537,7 @@ impl DiskFile for Handle {
 
     fn set_length(&self, length: u64) -> io::Result<()> {
         self.with(true, |file, _| {
-            file.seen.resize(length as usize, 0);
+            resize(&mut file.seen, length as usize);
             file.writes.push(Write::Length(length as usize));
             Ok(())
         })

@@ -1,7 +1,7 @@
 //! A deterministic environment for tests, in which the test or a seed drives every implementation.
 //!
-//! The clock, the disk and the generator serve single tests. `world`, `process`, `net` and `libc`
-//! are the machines on which the simulator (`crate::sim`) runs a whole cluster.
+//! The clock, the disk and the generator serve single tests. The other modules are the machines on
+//! which the simulator (`crate::sim`) runs a whole cluster, and `run::simulate` any other test.
 
 mod clock;
 pub mod disk;
@@ -12,6 +12,8 @@ pub(crate) mod net;
 #[cfg(test)]
 pub(crate) mod process;
 mod random;
+#[cfg(test)]
+pub(crate) mod run;
 #[cfg(test)]
 pub(crate) mod world;
 

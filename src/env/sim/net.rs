@@ -1,8 +1,9 @@
 //! The simulated network: TCP connections as pairs of byte pipes with latency and bounded buffers.
 //!
-//! A cut stalls one direction between two machines. As with our socket options on a real network,
-//! a connection that is stalled for [`DEAD_AFTER`] breaks at both ends. A killed process closes its
-//! connections; a machine that loses power leaves them stalled for good.
+//! A cut stalls one direction between two machines. When it is mended, the stalled bytes still wait
+//! for TCP's next retransmission. As with our socket options on a real network, a connection that
+//! is stalled for [`DEAD_AFTER`] breaks at both ends. A killed process closes its connections; a
+//! machine that loses power leaves them stalled for good.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -27,7 +28,8 @@ use crate::env::system::rpc::DEAD_AFTER;
 const BUFFER_BYTES: usize = 2 << 20;
 /// How often an unanswered SYN is sent again, and stalled connections are looked for.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
+/// Linux's first retransmission timeout on a fast network. Each further one is twice as long.
+const RETRANSMIT_AFTER: Duration = Duration::from_millis(200);
 /// On a flaky machine, one write in this many breaks its connection.
 const FLAKY_ONE_IN: u64 = 12;
 
@@ -71,7 +73,14 @@ impl Network {
     /// Undoes one [`Self::cut`].
     pub(crate) fn mend(&mut self, from: IpAddr, to: IpAddr) {
         *self.cuts.get_mut(&(from, to)).expect("it was cut") -= 1;
-        self.each_of(from, Connection::wake);
+        self.each_of(from, |connection| {
+            if let Some(end) = connection.ends.iter().position(|ip| *ip == from)
+                && connection.ends[1 - end] == to
+            {
+                connection.pipes[end].await_retransmission();
+                connection.wake();
+            }
+        });
     }
 
     /// Breaks all connections of a machine at once, and loses the bytes in them.
@@ -121,11 +130,15 @@ pub(crate) async fn time_out_connections() {
     }
 }
 
-pub(in crate::env) fn listen(process: &Process, address: SocketAddr) -> Port {
+/// Also returns the address, in which port 0 is replaced by one that was never used.
+pub(in crate::env) fn listen(process: &Process, mut address: SocketAddr) -> (Port, SocketAddr) {
     assert_eq!(address.ip(), process.machine.ip, "a process listens on its own machine");
-    let (arrivals, port) = unbounded_channel();
-    world::get().network.lock().ports.insert(address, arrivals);
-    port
+    let ((arrivals, port), ports) = (unbounded_channel(), &mut world::get().network.lock().ports);
+    if address.port() == 0 {
+        address.set_port(32_768 + ports.len() as u16);
+    }
+    ports.insert(address, arrivals);
+    (port, address)
 }
 
 /// Waits for as long as the machines are cut apart; callers have their own timeouts.
@@ -173,6 +186,15 @@ impl Connection {
 }
 
 impl Pipe {
+    fn await_retransmission(&mut self) {
+        let Some((due, _)) = self.chunks.front_mut() else { return };
+        let (mut timeout, now) = (RETRANSMIT_AFTER, Instant::now());
+        while *due < now {
+            *due += timeout;
+            timeout = (timeout * 2).min(DEAD_AFTER);
+        }
+    }
+
     fn push(&mut self, bytes: Bytes) {
         self.bytes += bytes.len();
         self.chunks.push_back((Instant::now() + latency(), bytes));

@@ -31,7 +31,8 @@ impl Bound {
     pub(super) fn new(address: &str) -> io::Result<(Self, SocketAddr)> {
         simulated!(process => {
             let address = address.parse().map_err(io::Error::other)?;
-            Ok((Self::Simulated(crate::env::sim::net::listen(&process, address)), address))
+            let (port, address) = crate::env::sim::net::listen(&process, address);
+            Ok((Self::Simulated(port), address))
         });
         let port = std::net::TcpListener::bind(address)?;
         port.set_nonblocking(true)?;

@@ -1,0 +1,37 @@
+//! The checkers, by whose names a failed run says which promise it has broken.
+
+use std::fmt::Display;
+
+use crate::env::sim::run;
+
+/// The kinds of promises that a run can break.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Checker {
+    /// A read returned bytes or a size that the writes before it cannot explain.
+    Content,
+    /// A name was missing, or was there after its removal.
+    Names,
+    /// Two mounts had the same lock, or a free lock was refused.
+    Locks,
+    /// A snapshot did not show the file as it was, or changed afterwards.
+    Snapshots,
+    /// A call failed, and no documented exception explains it.
+    Errors,
+    /// The cluster did not make progress after all faults were healed.
+    Liveness,
+    /// A shard that a stripe names would not survive a power cut, or `status` claims too much.
+    Redundancy,
+    /// The monitors' states differ, or contradict themselves.
+    State,
+    /// Something is still allocated after all files were removed.
+    Leaks,
+    /// A process panicked, or exited although its disk works.
+    Crash,
+}
+
+impl Checker {
+    /// Ends the run as failed.
+    pub(super) fn fail(self, what: impl Display) -> ! {
+        run::fail(format_args!("{self:?}"), what)
+    }
+}

@@ -1,0 +1,1 @@
+//! Scenarios of one client's calls, against real monitors and servers.

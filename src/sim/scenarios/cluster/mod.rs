@@ -1,0 +1,1 @@
+//! Scenarios in which machines fail, join and leave.

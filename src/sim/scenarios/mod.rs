@@ -1,0 +1,5 @@
+//! Scenarios: tests that script one story in the simulated cluster.
+
+mod client;
+mod cluster;
+mod found;
