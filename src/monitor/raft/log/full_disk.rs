@@ -1,11 +1,11 @@
-//! Makes the log's writer wait for free space when the disk is full.
+//! Decides when the log's writer must wait for free space.
 //!
 //! After a failed write the log normally accepts no more writes, because the state of the file's
 //! pages is unknown. But a full disk will have space again, and a monitor that exited because of it
-//! would only restart and exit again. So the writer thread waits before a write that does not fit,
-//! and after a write that failed for lack of space. It then repeats the failed write in full, so
-//! the result of the partial write does not matter. Callers that wait for those entries wait too,
-//! and the other members see this one as slow.
+//! would only restart and exit again. So the writer postpones a job that would use the last of the
+//! disk, or that failed for lack of space. It later repeats the failed write in full, so the result
+//! of the partial write does not matter. Callers that wait for those entries wait too, and the
+//! other members see this one as slow.
 
 use std::io;
 use std::sync::Arc;
@@ -16,41 +16,41 @@ use super::super::room::Gauge;
 use crate::env::disk::is_full;
 use crate::types::DiskRoom;
 
-/// How often is looked whether there is room.
-const ROOM_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a postponed job is tried again.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct FullDisk {
-    pub(super) gauge: Arc<Gauge>,
-    pub(super) is_closing: Arc<AtomicBool>,
+    gauge: Arc<Gauge>,
+    /// A log that is closing waits for nothing.
+    is_closing: Arc<AtomicBool>,
+    is_waiting: bool,
 }
 
 impl FullDisk {
-    /// Waits until the disk is not full.
-    pub(super) fn wait_for_room(&self) {
-        if self.gauge.seen() == DiskRoom::Full {
-            self.wait_while(|| self.gauge.look() == DiskRoom::Full);
-        }
+    pub(super) fn new(gauge: Arc<Gauge>, is_closing: Arc<AtomicBool>) -> Self {
+        Self { gauge, is_closing, is_waiting: false }
     }
 
-    /// Writes; again and again, if there is no room. `write` can be done twice.
-    pub(super) fn write<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        let mut written = write();
-        if written.as_ref().is_err_and(is_full) {
-            self.wait_while(|| {
-                written = write();
-                written.as_ref().is_err_and(is_full)
-            });
-        }
-        written
+    /// Fails like a write if only the last of the disk is free.
+    pub(super) fn check(&self) -> io::Result<()> {
+        let is_full = self.gauge.seen() == DiskRoom::Full && self.gauge.look() == DiskRoom::Full;
+        if is_full && self.may_wait() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
-    fn wait_while(&self, mut is_full: impl FnMut() -> bool) {
-        log::error!(
-            "the disk of the Raft log is full: nothing is added until it has free space again"
-        );
-        while !self.is_closing.load(Ordering::Relaxed) && is_full() {
-            std::thread::sleep(ROOM_INTERVAL);
+    /// Returns true if the job with this result must be tried again.
+    pub(super) fn postpones(&mut self, result: &io::Result<()>) -> bool {
+        let must_wait = result.as_ref().is_err_and(is_full) && self.may_wait();
+        match (std::mem::replace(&mut self.is_waiting, must_wait), must_wait) {
+            (false, true) => log::error!(
+                "the disk of the Raft log is full: nothing is added until it has free space again"
+            ),
+            (true, false) if result.is_ok() => log::info!("the Raft log is written again"),
+            _ => {}
         }
-        log::info!("the Raft log is written again");
+        must_wait
+    }
+
+    fn may_wait(&self) -> bool {
+        !self.is_closing.load(Ordering::Relaxed)
     }
 }

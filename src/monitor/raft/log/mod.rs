@@ -9,7 +9,7 @@
 //! read back from their segment. When the persisted state covers a whole segment, [`Log::purge`]
 //! removes the file.
 //!
-//! A full disk is not an error: the thread waits until there is space ([`full_disk`]).
+//! A full disk is not an error: the thread postpones its jobs until there is space ([`full_disk`]).
 //!
 //! A power cut may leave arbitrary bytes after the last sync. Recovery ([`recovery`]) truncates
 //! such a torn tail, but never an acknowledged entry. Every record states how far the log was
@@ -138,7 +138,7 @@ impl Log {
         let index = recovery::recover(files.as_ref(), config.cache_bytes)?;
         let index = Arc::new(Mutex::new(index));
         let is_closing = Arc::new(AtomicBool::new(false));
-        let full_disk = FullDisk { gauge, is_closing: Arc::clone(&is_closing) };
+        let full_disk = FullDisk::new(gauge, Arc::clone(&is_closing));
         let mut writer =
             Writer::new(files.clone(), spare, index.clone(), config.segment_bytes, full_disk);
         let (jobs, thread) = worker::start("raft-log", Next::Job, move |event, waiting| {

@@ -460,6 +460,19 @@ fn a_write_without_room_is_done_again_when_there_is_some() {
 }
 
 #[test]
+fn a_purge_that_waited_for_space_removes_its_segments() {
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
+    append(&log, entries(0..100, 1)).unwrap();
+    disk.fill(true);
+    let purged = ask(|done| log.purge(at(90, 1), done));
+    purged.recv_timeout(A_MOMENT).expect_err("it waits");
+    disk.fill(false);
+    purged.recv().unwrap().unwrap();
+    assert!(!disk.files().contains(&segment_name(0)));
+}
+
+#[test]
 fn the_last_of_a_disk_is_not_touched() {
     let disk = new_disk();
     let free = Arc::new(AtomicU64::new(1));

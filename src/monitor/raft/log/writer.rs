@@ -7,7 +7,7 @@ use std::sync::{Arc, mpsc};
 use parking_lot::Mutex;
 
 use super::files::Files;
-use super::full_disk::FullDisk;
+use super::full_disk::{FullDisk, RETRY_INTERVAL};
 use super::index::{Index, Segment};
 use super::record::{self, Position, Record};
 use super::spare::Spare;
@@ -86,6 +86,12 @@ pub(super) struct Writer {
     committed: Option<Position>,
     /// Bytes of the group that is being written.
     buffer: Vec<u8>,
+    /// How many entries of that group have been put into the buffer.
+    buffered: usize,
+    /// The jobs that wait for free space.
+    postponed: Vec<Job>,
+    /// The segments that a purge has yet to remove.
+    obsolete: Vec<u64>,
     /// After an error nothing is known of the file's pages any more: no later write can be trusted.
     failed: Option<String>,
 }
@@ -112,32 +118,39 @@ impl Writer {
             durable,
             committed,
             buffer: Vec::new(),
+            buffered: 0,
+            postponed: Vec::new(),
+            obsolete: Vec::new(),
             failed: None,
         }
     }
 
-    /// Does a job, together with the appends that wait behind it.
+    /// Does the jobs that wait, in their order, until none is left or the disk is full.
     pub(super) fn step(&mut self, event: Event<Job>, waiting: &mpsc::Receiver<Job>) -> Next {
-        let Event::Job(first) = event else { return Next::Stop };
-        let mut next = Some(first);
-        while let Some(job) = next.take() {
-            if matches!(job, Job::Close) {
-                return Next::Stop;
-            }
-            let mut group = vec![job];
-            next = gather(&mut group, waiting);
-            let result = self.work(&group);
-            for job in group {
-                job.finish(&result);
-            }
+        let mut jobs = std::mem::take(&mut self.postponed);
+        if let Event::Job(job) = event {
+            jobs.push(job);
         }
-        Next::Job
+        loop {
+            jobs.extend(waiting.try_iter());
+            let group = match jobs.first() {
+                None => return Next::Job,
+                Some(Job::Close) => return Next::Stop,
+                Some(_) => group_length(&jobs),
+            };
+            let Some(result) = self.work(&jobs[..group]) else {
+                self.postponed = jobs;
+                return Next::JobOrAfter(RETRY_INTERVAL);
+            };
+            jobs.drain(..group).for_each(|job| job.finish(&result));
+        }
     }
 
-    /// Does a group of jobs; a group of more than one are all appends.
-    fn work(&mut self, group: &[Job]) -> io::Result<()> {
+    /// Does one job, or a group of appends. Returns `None` if the disk is full; the next call then
+    /// continues with the same jobs.
+    fn work(&mut self, group: &[Job]) -> Option<io::Result<()>> {
         if let Some(failed) = &self.failed {
-            return Err(io::Error::other(failed.clone()));
+            return Some(Err(io::Error::other(failed.clone())));
         }
         let result = match group {
             [Job::Truncate { first, .. }] => self.truncate(*first),
@@ -145,11 +158,15 @@ impl Writer {
             [Job::Vote { vote, .. }] => self.vote(*vote),
             appends => self.append(appends),
         };
+        // A truncation needs no space, and cannot be continued.
+        if !matches!(group, [Job::Truncate { .. }]) && self.full_disk.postpones(&result) {
+            return None;
+        }
         if let Err(error) = &result {
             log::error!("the Raft log cannot be written: {error}");
             self.failed = Some(format!("the Raft log failed before: {error}"));
         }
-        result
+        Some(result)
     }
 
     fn append(&mut self, group: &[Job]) -> io::Result<()> {
@@ -157,12 +174,14 @@ impl Writer {
             Job::Append { records, .. } => records.as_slice(),
             _ => &[],
         });
-        self.full_disk.wait_for_room();
-        self.buffer.clear();
-        for record in records {
+        self.full_disk.check()?;
+        for record in records.skip(self.buffered) {
             self.buffer_entry(record)?;
+            self.buffered += 1;
         }
-        self.flush()
+        self.flush()?;
+        self.buffered = 0;
+        Ok(())
     }
 
     /// Adds an entry to the buffer, in a new segment if the newest is full.
@@ -208,10 +227,8 @@ impl Writer {
             let newest = index.segments.back().expect("entries are in a segment");
             (segment_name(newest.first), newest.bytes)
         };
-        self.full_disk.write(|| {
-            self.files.write_at(&name, offset, &self.buffer)?;
-            metrics::LOG_SYNCS.time(|| self.files.sync(&name))
-        })?;
+        self.files.write_at(&name, offset, &self.buffer)?;
+        metrics::LOG_SYNCS.time(|| self.files.sync(&name))?;
         let mut index = self.index.lock();
         let newest = index.segments.back_mut().expect("still there");
         newest.bytes += self.buffer.len() as u64;
@@ -231,12 +248,10 @@ impl Writer {
     /// Begins a segment. Its header is durable before anything is written behind it.
     fn begin_segment(&self, first: u64) -> io::Result<()> {
         let name = segment_name(first);
-        self.full_disk.write(|| {
-            self.spare.become_segment(&name)?;
-            self.files.write_at(&name, 0, &record::segment_head(first))?;
-            self.files.sync(&name)?;
-            self.files.sync_dir()
-        })?;
+        self.spare.become_segment(&name)?;
+        self.files.write_at(&name, 0, &record::segment_head(first))?;
+        self.files.sync(&name)?;
+        self.files.sync_dir()?;
         self.index.lock().segments.push_back(Segment::new(first));
         Ok(())
     }
@@ -264,13 +279,15 @@ impl Writer {
 
     /// Where the log begins is durable before any segment goes.
     fn purge(&mut self, upto: Position) -> io::Result<()> {
-        let (gone, vote, purged) = {
+        let (vote, purged) = {
             let mut index = self.index.lock();
-            (index.purge(upto), index.vote, index.purged)
+            self.obsolete.extend(index.purge(upto));
+            (index.vote, index.purged)
         };
-        self.full_disk.write(|| vote::save(self.files.as_ref(), vote, purged))?;
-        for first in gone {
-            self.files.remove(&segment_name(first))?;
+        vote::save(self.files.as_ref(), vote, purged)?;
+        while let Some(first) = self.obsolete.first() {
+            self.files.remove(&segment_name(*first))?;
+            self.obsolete.remove(0);
         }
         self.durable = self.durable.max(upto.index + 1);
         Ok(())
@@ -278,28 +295,23 @@ impl Writer {
 
     fn vote(&self, vote: Vote) -> io::Result<()> {
         let purged = self.index.lock().purged;
-        self.full_disk.write(|| vote::save(self.files.as_ref(), Some(vote), purged))?;
+        vote::save(self.files.as_ref(), Some(vote), purged)?;
         self.index.lock().vote = Some(vote);
         Ok(())
     }
 }
 
-/// Adds the appends that wait to a group that begins with one; gives the job that ended it.
-fn gather(group: &mut Vec<Job>, waiting: &mpsc::Receiver<Job>) -> Option<Job> {
-    let mut bytes = match group.first() {
-        Some(Job::Append { records, .. }) => body_bytes(records),
-        _ => return None,
-    };
-    while bytes < GROUP_BYTES {
-        match waiting.try_recv().ok()? {
-            Job::Append { records, done } => {
-                bytes += body_bytes(&records);
-                group.push(Job::Append { records, done });
-            }
-            other => return Some(other),
+/// Returns how many of the first jobs share one sync: a run of appends, or any other job alone.
+fn group_length(jobs: &[Job]) -> usize {
+    let mut bytes = 0;
+    let appends = jobs.iter().take_while(|job| match job {
+        Job::Append { records, .. } if bytes < GROUP_BYTES => {
+            bytes += body_bytes(records);
+            true
         }
-    }
-    None
+        _ => false,
+    });
+    appends.count().max(1)
 }
 
 fn body_bytes(records: &[Record]) -> usize {
