@@ -42,14 +42,23 @@ pub(crate) fn simulate<F: AsyncFnOnce() + Send + 'static>(test: F) {
     simulate_as::<F>(test);
 }
 
+/// Like [`simulate`], with the small sizes of [`knob`](crate::env::knob).
+pub(crate) fn simulate_with_small_sizes<F: AsyncFnOnce() + Send + 'static>(test: F) {
+    run_test::<F>(true, test);
+}
+
 /// Like [`simulate`], for the test that has defined the closure `F`.
 pub(crate) fn simulate_as<F>(test: impl AsyncFnOnce() + Send + 'static) {
+    run_test::<F>(false, test);
+}
+
+fn run_test<F>(has_small_sizes: bool, test: impl AsyncFnOnce() + Send + 'static) {
     let seed = std::env::var("OKAPIFS_SCHEDULE");
     let seed = seed.map_or(0, |seed| seed.parse().expect("OKAPIFS_SCHEDULE is a number"));
     let path = std::any::type_name::<F>().trim_end_matches("::{{closure}}");
     let name = path.split_once("::").expect("a path begins with the crate").1;
     match input() {
-        Some(input) if input == name => enter(seed, false, async || {
+        Some(input) if input == name => enter(seed, has_small_sizes, async || {
             if tokio::time::timeout(SCRIPT_TIMEOUT, test()).await.is_err() {
                 fail("Liveness", format_args!("the test still waits after {SCRIPT_TIMEOUT:?}"));
             }
