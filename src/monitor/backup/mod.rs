@@ -36,7 +36,7 @@ const WORTHWHILE_BYTES: u64 = 2 << 20;
 const PART_BYTES: u64 = 1 << 20;
 
 /// The store of a monitor, which remembers the latest changes that were made to it.
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
     ring: Mutex<Ring>,

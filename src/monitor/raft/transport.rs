@@ -1,7 +1,6 @@
 //! The trait through which Raft members exchange requests and replies.
 //!
-//! The monitor's service implements it with its connections. Tests use an in-memory network whose
-//! links can be cut.
+//! The monitor's service implements it with its connections.
 
 use std::time::Duration;
 

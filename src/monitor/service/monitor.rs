@@ -39,7 +39,7 @@ pub(crate) struct Monitor {
     pub(crate) member: Arc<Member>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) consensus: Arc<dyn Consensus>,
+    pub(crate) consensus: Arc<Consensus>,
     /// `None` while another monitor leads.
     pub(crate) leadership: watch::Sender<Option<Arc<Leadership>>>,
     pub(crate) connections: Arc<Connections>,
@@ -52,7 +52,7 @@ impl Monitor {
         member: Member,
         recorder: Arc<Recorder>,
         clock: Arc<dyn Clock>,
-        consensus: Arc<dyn Consensus>,
+        consensus: Arc<Consensus>,
         (credentials, incarnation): (Credentials, Incarnation),
     ) -> Self {
         let connections = Arc::new(Connections::default());

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::config::{Config, RunError};
 use super::connections;
-use super::consensus::Group;
+use super::consensus::Consensus;
 use super::dispatch::Dispatcher;
 use super::group::links::Links;
 use super::group::part_files;
@@ -49,14 +49,15 @@ pub(crate) async fn run(
 ) -> Result<(), RunError> {
     let dir = config.dir.join("store");
     let open_store = move || Ok(Arc::new(DiskStore::open_with(&dir, namespace::SMALL)?) as _);
-    run_with(config, open_store, ready, shutdown).await
+    run_with(config, open_store, |(address, _)| ready(address), shutdown).await
 }
 
-/// Like [`run`], with the store that `open_store` returns once the disk has space.
+/// Like [`run`], with the store that `open_store` returns once the disk has space. `ready` also
+/// gets the monitor, which tests inspect.
 pub(crate) async fn run_with(
     config: Config,
     open_store: impl FnOnce() -> Result<Arc<dyn Store>, StoreError> + Send,
-    ready: impl FnOnce(SocketAddr) + Send,
+    ready: impl FnOnce((SocketAddr, Arc<Monitor>)) + Send,
     shutdown: watch::Receiver<bool>,
 ) -> Result<(), RunError> {
     let _lock = DirLock::take(&config.dir)?;
@@ -77,7 +78,7 @@ pub(crate) async fn run_with(
 async fn serve(
     config: Config,
     open_store: impl FnOnce() -> Result<Arc<dyn Store>, StoreError> + Send,
-    ready: impl FnOnce(SocketAddr) + Send,
+    ready: impl FnOnce((SocketAddr, Arc<Monitor>)) + Send,
     mut shutdown: watch::Receiver<bool>,
 ) -> Result<(), RunError> {
     let listener = Listener::bind(&config.listen)?;
@@ -137,7 +138,7 @@ async fn serve(
         rebuild_after: config.rebuild_after,
         away_max: config.away_max,
     };
-    let consensus = Arc::new(Group { raft: raft.clone(), log });
+    let consensus = Arc::new(Consensus { raft: raft.clone(), log });
     let credentials = (config.credentials.clone(), identity.incarnation);
     let monitor = Arc::new(Monitor::new(member, recorder, clock, consensus, credentials));
     let mut following = task::spawn(monitor::follow_elections(Arc::clone(&monitor)));
@@ -146,7 +147,7 @@ async fn serve(
         Arc::clone(&monitor.connections),
     ));
     dispatcher.open(Arc::clone(&monitor));
-    ready(address);
+    ready((address, Arc::clone(&monitor)));
     let ended = tokio::select! {
         // The sender lives in the caller; if it is gone, there is nobody left to run for.
         _ = shutdown.wait_for(|stop| *stop) => Ok(()),

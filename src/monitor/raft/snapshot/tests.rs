@@ -1,4 +1,4 @@
-//! Tests of the spool file. Complete transfers are tested with whole groups in `raft::tests`.
+//! Tests of the spool file. Complete transfers are tested in `service::tests::consensus`.
 
 use std::fs::OpenOptions;
 

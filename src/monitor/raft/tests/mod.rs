@@ -11,8 +11,6 @@ use tempfile::TempDir;
 
 use super::batch::{ACTIONS_MAX, BYTES_MAX};
 use super::*;
-mod group;
-mod groups;
 use crate::env::disk::DiskSpace;
 use crate::env::fixtures::copy_dir;
 use crate::monitor::namespace::command::Action;

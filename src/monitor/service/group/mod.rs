@@ -8,5 +8,3 @@ pub(crate) mod part_files;
 pub(crate) mod parts;
 pub(crate) mod peers;
 pub(crate) mod restart;
-#[cfg(test)]
-mod tests;

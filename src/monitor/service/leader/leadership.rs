@@ -61,7 +61,7 @@ pub(crate) struct Leadership {
     pub(crate) duties: tokio::sync::Mutex<()>,
     /// Written while a volume begins, read while a file is made: see [`Self::tell_encryption`].
     pub(crate) new_volume: tokio::sync::RwLock<()>,
-    consensus: Arc<dyn Consensus>,
+    consensus: Arc<Consensus>,
     over: watch::Sender<bool>,
 }
 
@@ -72,7 +72,7 @@ impl Leadership {
         member: Arc<Member>,
         recorder: Arc<Recorder>,
         clock: Arc<dyn Clock>,
-        consensus: Arc<dyn Consensus>,
+        consensus: Arc<Consensus>,
     ) -> Result<Self, StoreError> {
         let store = Arc::clone(&recorder) as Arc<dyn Store>;
         let state = Mutex::new(State::recover(&*store, term, clock.monotonic())?);

@@ -19,14 +19,14 @@ impl rpc::Service for Says {
     }
 }
 
-/// Why the monitor 7 takes itself for expelled when a peer answers a message of Raft so.
+/// Returns why monitor 7 considers itself expelled after this answer to a Raft message.
 async fn expelled_by(answer: Response) -> Option<Expulsion> {
     let cluster = Cluster::new();
     let listener = Listener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_address().to_string();
     let (_shutdown, stop) = watch::channel(false);
     let peer = cluster.credentials(Role::Monitor, "m1");
-    tokio::spawn(listener.serve(peer, Incarnation(1), Arc::new(Says(answer)), stop));
+    task::spawn(listener.serve(peer, Incarnation(1), Arc::new(Says(answer)), stop));
     let links = Links::new(cluster.credentials(Role::Monitor, "m7"));
     links.is_member(MonitorId(7));
     let asked = links.ask(MonitorId(1), &address, Ask::Poll { last: None }, LONG);
@@ -35,19 +35,21 @@ async fn expelled_by(answer: Response) -> Option<Expulsion> {
     expelled.borrow().clone()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_who_was_removed_ends() {
-    let by = OpSeq(40);
-    let removed = |id| Response::Removed { id: MonitorId(id), by };
-    let why = "a frame that could not be read".to_owned();
-    for harmless in [
-        Response::Refused(why.clone()),
-        Response::Unable(why),
-        Response::Done,
-        Response::NotLeader { here: None, leader: None },
-        removed(8),
-    ] {
-        assert_eq!(expelled_by(harmless.clone()).await, None, "{harmless:?}");
-    }
-    assert_eq!(expelled_by(removed(7)).await, Some(Expulsion::Removed(by)));
+#[test]
+fn a_monitor_exits_only_if_it_was_removed() {
+    simulate(async || {
+        let by = OpSeq(40);
+        let removed = |id| Response::Removed { id: MonitorId(id), by };
+        let why = "a frame that could not be read".to_owned();
+        for harmless in [
+            Response::Refused(why.clone()),
+            Response::Unable(why),
+            Response::Done,
+            Response::NotLeader { here: None, leader: None },
+            removed(8),
+        ] {
+            assert_eq!(expelled_by(harmless.clone()).await, None, "{harmless:?}");
+        }
+        assert_eq!(expelled_by(removed(7)).await, Some(Expulsion::Removed(by)));
+    });
 }

@@ -7,7 +7,7 @@ const HOLD: Op = Op::Hold { dir: Ino::ROOT };
 const HELD: Result<Reply, Errno> = Ok(Reply::Held { parent: Ino::ROOT });
 const RELEASE: Op = Op::Release { ino: Ino::ROOT };
 
-/// Two clients, of which the second has a file open that is neither held nor leased.
+/// Opens two clients. The second has a file open, without a grant or a lease.
 async fn beside_a_file(cluster: &Cluster, monitor: &Running) -> (Client, Client, Ino) {
     let (one, mut other) =
         (Client::open(cluster, monitor).await, Client::open(cluster, monitor).await);
@@ -24,51 +24,55 @@ async fn forget(client: &Client, ino: Ino, answer: Response) {
     assert_eq!(client.peer.call(&Request::GiveBack(back)).await, Response::Done);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_held_of_which_others_know_or_that_they_have_asked_for() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let (mut one, other, file) = beside_a_file(&cluster, &monitor).await;
-    for ino in [Ino::ROOT, file] {
-        let answer = other.peer.call(&other.attr(ino)).await;
-        assert_eq!(one.mutate(HOLD).await, Err(Errno::Busy));
+#[test]
+fn a_directory_that_others_cache_or_have_asked_for_is_not_delegated() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let (mut one, other, file) = beside_a_file(&cluster, &monitor).await;
+        for ino in [Ino::ROOT, file] {
+            let answer = other.peer.call(&other.attr(ino)).await;
+            assert_eq!(one.mutate(HOLD).await, Err(Errno::Busy));
+            one.mutate(RELEASE).await.unwrap();
+            forget(&other, ino, answer).await;
+        }
+        assert_eq!(one.mutate(HOLD).await, HELD);
+        let asked = other.begin(&other.attr(file));
+        assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
         one.mutate(RELEASE).await.unwrap();
-        forget(&other, ino, answer).await;
-    }
-    assert_eq!(one.mutate(HOLD).await, HELD);
-    let asked = other.begin(&other.attr(file));
-    assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
-    one.mutate(RELEASE).await.unwrap();
-    forget(&other, file, asked.await.unwrap()).await;
-    assert_eq!(one.mutate(HOLD).await, Err(Errno::Busy));
-    monitor.stop().await;
+        forget(&other, file, asked.await.unwrap()).await;
+        assert_eq!(one.mutate(HOLD).await, Err(Errno::Busy));
+        monitor.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn steps_that_remove_wait_until_everybody_is_back_and_their_sender_is_not_blamed() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let (mut one, mut other, file) = beside_a_file(&cluster, &monitor).await;
-    let mut reader = Client::open(&cluster, &monitor).await;
-    assert_eq!(one.mutate(HOLD).await, HELD);
-    monitor.stop().await;
+#[test]
+fn deferred_removals_wait_for_all_clients_without_penalty_for_their_sender() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let (mut one, mut other, file) = beside_a_file(&cluster, &monitor).await;
+        let mut reader = Client::open(&cluster, &monitor).await;
+        assert_eq!(one.mutate(HOLD).await, HELD);
+        monitor.stop().await;
 
-    let monitor = cluster.start().await;
-    one.reattach(&cluster, &monitor, Vec::new()).await;
-    reader.reattach(&cluster, &monitor, Vec::new()).await;
-    let entry = Named { parent: Ino::ROOT, name: b"file".to_vec(), ino: file };
-    let step = DeferredOp::Remove { entry, dv: DataVersion(0), pin: None, time: now() };
-    let steps = one.request(vec![Op::Steps(vec![step])]);
-    let (saved, asked) = (one.begin(&steps), reader.begin(&reader.attr(Ino::ROOT)));
-    assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
-    tokio::time::sleep(RECALL_TIMEOUT + Duration::from_secs(1)).await;
-    let renewed = one.peer.call(&one.renewal()).await;
-    assert!(matches!(&renewed, Response::Renewed(renewed) if renewed.prolonged), "{renewed:?}");
-    assert!(!saved.is_finished());
+        let monitor = cluster.start().await;
+        one.reattach(&cluster, &monitor, Vec::new()).await;
+        reader.reattach(&cluster, &monitor, Vec::new()).await;
+        let entry = Named { parent: Ino::ROOT, name: b"file".to_vec(), ino: file };
+        let step = DeferredOp::Remove { entry, dv: DataVersion(0), pin: None, time: now() };
+        let steps = one.request(vec![Op::Steps(vec![step])]);
+        let (saved, asked) = (one.begin(&steps), reader.begin(&reader.attr(Ino::ROOT)));
+        assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
+        sleep(RECALL_TIMEOUT + Duration::from_secs(1)).await;
+        let renewed = one.peer.call(&one.renewal()).await;
+        assert!(matches!(&renewed, Response::Renewed(renewed) if renewed.prolonged), "{renewed:?}");
+        assert!(!saved.is_finished());
 
-    other.reattach(&cluster, &monitor, vec![(file, 1)]).await;
-    saved.await.unwrap();
-    one.mutate(RELEASE).await.unwrap();
-    asked.await.unwrap();
-    let kept = other.ask(Query::Attr { ino: file }).await;
-    assert!(matches!(&kept, Ok(Answer::Attr(attr)) if attr.nlink == 0), "{kept:?}");
-    monitor.stop().await;
+        other.reattach(&cluster, &monitor, vec![(file, 1)]).await;
+        saved.await.unwrap();
+        one.mutate(RELEASE).await.unwrap();
+        asked.await.unwrap();
+        let kept = other.ask(Query::Attr { ino: file }).await;
+        assert!(matches!(&kept, Ok(Answer::Attr(attr)) if attr.nlink == 0), "{kept:?}");
+        monitor.stop().await;
+    });
 }

@@ -4,9 +4,9 @@ use super::*;
 use crate::types::ShardIndex;
 use crate::wire::shards::ShardId;
 
-/// Heartbeats of a server with room until it is told to make that shard.
+/// Sends a server's heartbeats until it is told to rebuild the shard.
 async fn ordered((peer, server, epoch): &(Peer, ServerId, Epoch), shard: ShardId) {
-    let since = std::time::Instant::now();
+    let since = Instant::now();
     loop {
         let usage = Usage { used_bytes: 0, capacity_bytes: 1 << 40 };
         let told = peer.heartbeat(Heartbeat { usage, ..quiet_heartbeat(*server, *epoch) }).await;
@@ -14,27 +14,29 @@ async fn ordered((peer, server, epoch): &(Peer, ServerId, Epoch), shard: ShardId
             return;
         }
         assert!(since.elapsed() < LONG, "shard {shard:?} is not asked for");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        sleep(Duration::from_millis(20)).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_made_and_lost_again_is_asked_for_again() {
-    let (cluster, at) = Cluster::new().started().await;
-    let servers = servers(&cluster, &at).await;
-    let mut client = Client::open(&cluster, &at).await;
-    let file = client.create(b"file").await;
-    let stripe = StripeId(client.stripes.start);
-    client.mutate(commit(&servers, stripe, file)).await.unwrap();
+#[test]
+fn a_shard_that_is_rebuilt_and_lost_again_is_rebuilt_again() {
+    simulate(async || {
+        let (cluster, at) = Cluster::new().started().await;
+        let servers = servers(&cluster, &at).await;
+        let mut client = Client::open(&cluster, &at).await;
+        let file = client.create(b"file").await;
+        let stripe = StripeId(client.stripes.start);
+        client.mutate(commit(&servers, stripe, file)).await.unwrap();
 
-    let (peer, server, epoch) = &servers[0];
-    let shard = ShardId { stripe, index: ShardIndex(0) };
-    let usage = Usage { used_bytes: 0, capacity_bytes: 1 << 40 };
-    let lost = Heartbeat { usage, lost: vec![shard], ..quiet_heartbeat(*server, *epoch) };
-    peer.call(&Request::Heartbeat(lost.clone())).await;
-    ordered(&servers[0], shard).await;
-    // Made, and found damaged before anybody was told.
-    peer.call(&Request::Heartbeat(Heartbeat { restored: vec![shard], ..lost })).await;
-    ordered(&servers[0], shard).await;
-    at.stop().await;
+        let (peer, server, epoch) = &servers[0];
+        let shard = ShardId { stripe, index: ShardIndex(0) };
+        let usage = Usage { used_bytes: 0, capacity_bytes: 1 << 40 };
+        let lost = Heartbeat { usage, lost: vec![shard], ..quiet_heartbeat(*server, *epoch) };
+        peer.call(&Request::Heartbeat(lost.clone())).await;
+        ordered(&servers[0], shard).await;
+        // The shard is rebuilt, and found damaged again before the next heartbeat.
+        peer.call(&Request::Heartbeat(Heartbeat { restored: vec![shard], ..lost })).await;
+        ordered(&servers[0], shard).await;
+        at.stop().await;
+    });
 }

@@ -1,14 +1,18 @@
-//! Tests of a complete monitor over loopback, with small scripted clients.
+//! Tests of complete monitors in the simulator, with small scripted clients and servers.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
 mod administration;
 mod attachments;
+mod cluster;
+mod consensus;
 mod crowds;
 mod doors;
 mod expulsion;
@@ -17,20 +21,23 @@ mod janitors;
 mod leaderships;
 mod locks;
 mod losses;
+mod membership;
 mod owners;
 mod restored;
 mod tickets;
 mod trust;
 
+use self::cluster::{Cluster, Monitors, Running, until};
 use super::*;
 use crate::crypto::{Authority, Credentials, Role};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::fixtures::issue;
 use crate::env::random::{Random, SystemRandom};
+use crate::env::sim::run::simulate;
 use crate::env::system::rpc::Connection;
+use crate::env::task;
 use crate::monitor::service::leader::state::sessions::{LEASE, RECALL_TIMEOUT, SESSION_TIMEOUT};
-use crate::monitor::store::Store;
-use crate::types::{ClusterId, Incarnation, MonitorId, Width};
+use crate::types::{ClusterId, DiskRoom, Incarnation, MonitorId, Width};
 use crate::types::{
     Codec, DataVersion, Epoch, Errno, FileKind, Ino, Program, ServerId, SessionId, ShardHash,
     ShardPlace, Slot, SlotSeq, StripeId, StripePiece, StripeRecord, Timestamp,
@@ -48,84 +55,13 @@ use crate::wire::{decode, encode};
 const LONG: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId(0xabc);
 const WIDTH: Width = Width { data: 1, parity: 1 };
-pub(super) const BOOTSTRAP: Bootstrap =
-    Bootstrap { cluster: CLUSTER, incarnation: Incarnation(1), width: WIDTH, min_copies: 2 };
+/// The answer to a ping from a monitor with free space.
+const ALIVE: Response = Response::Alive(DiskRoom::Enough);
+const NO_LEADER: Response = Response::Refused(Refusal::NoLeader);
 const MIB: usize = 1 << 20;
 
 fn now() -> Timestamp {
     SystemClock::new().now()
-}
-
-/// A cluster: its certificates, and the directory of its monitor.
-pub(super) struct Cluster {
-    authority: Authority,
-    pub(super) dir: tempfile::TempDir,
-}
-
-impl Cluster {
-    pub(super) fn new() -> Self {
-        let authority = Authority::create(CLUSTER, now()).unwrap();
-        Self { authority, dir: tempfile::tempdir().unwrap() }
-    }
-
-    pub(super) fn credentials(&self, role: Role, name: &str) -> Credentials {
-        issue(&self.authority, role, name, now())
-    }
-
-    async fn start(&self) -> Running {
-        self.start_as(self.credentials(Role::Monitor, "one")).await
-    }
-
-    /// Starts the monitor, and returns the cluster with it.
-    async fn started(self) -> (Self, Running) {
-        let running = self.start().await;
-        (self, running)
-    }
-
-    async fn start_as(&self, credentials: Credentials) -> Running {
-        let config = Config { bootstrap: Some(BOOTSTRAP), ..config(self.dir.path(), credentials) };
-        Running::start(config).await
-    }
-}
-
-pub(super) struct Running {
-    pub(super) address: SocketAddr,
-    shutdown: watch::Sender<bool>,
-    task: JoinHandle<Result<(), RunError>>,
-}
-
-/// The settings of a new monitor that knows no others and remembers nothing.
-pub(super) fn config(dir: &Path, credentials: Credentials) -> Config {
-    Config {
-        dir: dir.to_owned(),
-        listen: "127.0.0.1:0".to_owned(),
-        id: None,
-        monitors: Vec::new(),
-        agent: None,
-        start: 0,
-        replace_after: None,
-        rebuild_after: None,
-        away_max: None,
-        hold_level: None,
-        credentials,
-        bootstrap: None,
-        remember: Box::new(|_| Ok(())),
-    }
-}
-
-impl Running {
-    pub(super) async fn start(config: Config) -> Self {
-        let (tell, told) = oneshot::channel();
-        let (shutdown, stop) = watch::channel(false);
-        let task = tokio::spawn(run(config, move |address| tell.send(address).unwrap(), stop));
-        let Ok(address) = told.await else { panic!("it has ended: {:?}", task.await) };
-        Self { address, shutdown, task }
-    }
-
-    pub(super) async fn stop(self) {
-        self.shutdown.send_replace(true);
-        self.task.await.unwrap().unwrap();
-    }
 }
 
 /// One connection.
@@ -140,7 +76,11 @@ impl Peer {
     }
 
     async fn connect_as(credentials: &Credentials, at: &Running) -> Self {
-        let (address, any) = (at.address.to_string(), Incarnation(0));
+        Self::open(credentials, at.address).await
+    }
+
+    async fn open(credentials: &Credentials, address: SocketAddr) -> Self {
+        let (address, any) = (address.to_string(), Incarnation(0));
         let opened = Connection::open(&address, credentials, Role::Monitor, any, LONG).await;
         let (connection, notices) = opened.unwrap();
         Self { connection, notices }
@@ -156,10 +96,22 @@ impl Peer {
         reply
     }
 
-    /// What a monitor says unasked, but for who leads and where all of them are.
+    /// Returns the term and the address in the next notice of a leader.
+    async fn announced_leader(&mut self) -> (u64, String) {
+        loop {
+            let notice = timeout(LONG, self.notices.recv()).await.unwrap().unwrap();
+            match decode(&notice).unwrap() {
+                Notice::Leader { term, address } => return (term, address),
+                Notice::Monitors(_) => {}
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    /// Returns the next notice that is not about the leader or the monitors' addresses.
     async fn noticed(&mut self) -> Vec<u8> {
         loop {
-            let notice = tokio::time::timeout(LONG, self.notices.recv()).await.unwrap().unwrap();
+            let notice = timeout(LONG, self.notices.recv()).await.unwrap().unwrap();
             if !matches!(decode(&notice).unwrap(), Notice::Leader { .. } | Notice::Monitors(_)) {
                 return notice;
             }
@@ -211,7 +163,7 @@ impl Client {
         first..first + count
     }
 
-    /// Each in the next slot.
+    /// Builds a request that puts each operation into the next slot.
     fn request(&mut self, ops: Vec<Op>) -> Request {
         let mut mutation = |op| {
             let (round, slot) = (self.sent / 256, self.sent % 256);
@@ -226,15 +178,15 @@ impl Client {
         let request = self.request(ops);
         match self.peer.call(&request).await {
             Response::Mutated(replies, after) => {
-                self.believe_nothing(after).await;
+                self.return_leases(after).await;
                 replies
             }
             other => panic!("{other:?}"),
         }
     }
 
-    /// Whoever changes one of these later need not ask for the lease.
-    async fn believe_nothing(&self, after: Aftermath) {
+    /// Returns the leases that came with a reply, so that later changes need not revoke them.
+    async fn return_leases(&self, after: Aftermath) {
         let Aftermath { attrs, leased } = after;
         if !attrs.is_empty() {
             let leases = attrs.iter().map(|attr| (attr.ino, leased.stamp)).collect();
@@ -261,9 +213,9 @@ impl Client {
         }
     }
 
-    /// Asks and does not wait.
+    /// Sends a request in the background.
     fn begin(&self, request: &Request) -> JoinHandle<Response> {
-        tokio::spawn(ask(self.peer.connection.clone(), encode(request)))
+        task::spawn(ask(self.peer.connection.clone(), encode(request)))
     }
 
     fn attr(&self, ino: Ino) -> Request {
@@ -315,7 +267,7 @@ fn create(ino: Ino, parent: Ino, name: &[u8]) -> Op {
     })
 }
 
-/// Whether the answer to one removal is that the file has no name left, and nobody else has it open.
+/// Returns true if a removal took the file's last name, and no other client has the file open.
 fn is_last_name_of(file: Ino, replies: &[Result<Reply, Errno>]) -> bool {
     let [Ok(Reply::Removed(Removed { attr, open_elsewhere: false }))] = replies else {
         return false;
@@ -349,12 +301,12 @@ fn register(name: &str, witnessed: Witnessed) -> Register {
     }
 }
 
-/// Two servers; commits may name them.
+/// Registers two servers, which commits can name.
 async fn servers(cluster: &Cluster, at: &Running) -> Vec<(Peer, ServerId, Epoch)> {
     vec![server(cluster, at, "a").await, server(cluster, at, "b").await]
 }
 
-/// A server of that name, in a domain of its own.
+/// Registers a server in a failure domain of its own.
 async fn server(cluster: &Cluster, at: &Running, name: &str) -> (Peer, ServerId, Epoch) {
     let peer = Peer::connect(cluster, at, Role::Server, name).await;
     let register = register(name, Witnessed::default());
@@ -364,7 +316,7 @@ async fn server(cluster: &Cluster, at: &Running, name: &str) -> (Peer, ServerId,
     (peer, done.server, done.epoch)
 }
 
-/// Of a server that lives and has nothing to tell.
+/// The heartbeat of a server that has nothing to report.
 fn quiet_heartbeat(server: ServerId, epoch: Epoch) -> Heartbeat {
     Heartbeat {
         server,
@@ -401,301 +353,327 @@ fn commit(servers: &[(Peer, ServerId, Epoch)], stripe: StripeId, ino: Ino) -> Op
     })
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_of_one_request_are_done_in_their_order() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let servers = servers(&cluster, &monitor).await;
-    let mut client = Client::open(&cluster, &monitor).await;
-    let file = client.create(b"file").await;
-    for _ in 0..20 {
-        // The same bytes, written ten times: what was written last must win. Then the grant is given back.
-        let stripes: Vec<StripeId> = client.stripes.by_ref().take(10).map(StripeId).collect();
-        let mut ops: Vec<Op> = stripes.iter().map(|id| commit(&servers, *id, file)).collect();
-        ops.push(Op::Release { ino: file });
-        ops.push(Op::Acquire { ino: file });
-        let replies = client.mutate_all(ops).await;
-        let mut last = DataVersion(0);
-        for reply in &replies[..10] {
-            let Ok(Reply::Committed(pieces)) = reply else { panic!("{reply:?}") };
-            let [PieceOutcome::Accepted { dv, .. }] = pieces[..] else { panic!("{pieces:?}") };
-            assert!(dv > last, "{dv:?} after {last:?}");
-            last = dv;
+#[test]
+fn the_mutations_of_a_request_are_applied_in_order() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let servers = servers(&cluster, &monitor).await;
+        let mut client = Client::open(&cluster, &monitor).await;
+        let file = client.create(b"file").await;
+        for _ in 0..20 {
+            // Ten writes to the same bytes, of which the last must win. Then the grant is returned.
+            let stripes: Vec<StripeId> = client.stripes.by_ref().take(10).map(StripeId).collect();
+            let mut ops: Vec<Op> = stripes.iter().map(|id| commit(&servers, *id, file)).collect();
+            ops.push(Op::Release { ino: file });
+            ops.push(Op::Acquire { ino: file });
+            let replies = client.mutate_all(ops).await;
+            let mut last = DataVersion(0);
+            for reply in &replies[..10] {
+                let Ok(Reply::Committed(pieces)) = reply else { panic!("{reply:?}") };
+                let [PieceOutcome::Accepted { dv, .. }] = pieces[..] else { panic!("{pieces:?}") };
+                assert!(dv > last, "{dv:?} after {last:?}");
+                last = dv;
+            }
+            assert_eq!(replies[10], Ok(Reply::Done));
+            assert!(replies[11].is_ok());
+            let map = Query::Map { ino: file, offset: 0, length: 4096, known: None };
+            let Ok(Answer::Map(map)) = client.ask(map).await else { panic!("no map") };
+            assert_eq!(map.extents.unwrap().extents[0].stripe, *stripes.last().unwrap());
         }
-        assert_eq!(replies[10], Ok(Reply::Done));
-        assert!(replies[11].is_ok());
-        let map = Query::Map { ino: file, offset: 0, length: 4096, known: None };
-        let Ok(Answer::Map(map)) = client.ask(map).await else { panic!("no map") };
-        assert_eq!(map.extents.unwrap().extents[0].stripe, *stripes.last().unwrap());
-    }
-    monitor.stop().await;
+        monitor.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_overtakes_a_truncate_that_takes_several_commands() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let servers = servers(&cluster, &monitor).await;
-    let mut client = Client::open(&cluster, &monitor).await;
-    let file = client.create(b"file").await;
-    // More extents than one command cuts: every other block of two stripes.
-    for part in 0..2u64 {
-        let id = StripeId(client.stripes.next().unwrap());
-        let Op::Commit(mut many) = commit(&servers, id, file) else { panic!("a commit") };
-        let one = many.pieces[0];
-        many.pieces = (0..900)
-            .map(|at: u32| {
-                let file_offset = (part * 900 + u64::from(at)) * 8192;
-                let stripe_offset = at * 4096;
-                CommitPiece {
-                    piece: StripePiece { file_offset, stripe_offset, ..one.piece },
-                    ..one
+#[test]
+fn nothing_overtakes_a_truncate_that_takes_several_commands() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let servers = servers(&cluster, &monitor).await;
+        let mut client = Client::open(&cluster, &monitor).await;
+        let file = client.create(b"file").await;
+        // Writing every other block makes more extents than one command can truncate.
+        for part in 0..2u64 {
+            let id = StripeId(client.stripes.next().unwrap());
+            let Op::Commit(mut many) = commit(&servers, id, file) else { panic!("a commit") };
+            let one = many.pieces[0];
+            many.pieces = (0..900)
+                .map(|at: u32| {
+                    let file_offset = (part * 900 + u64::from(at)) * 8192;
+                    let stripe_offset = at * 4096;
+                    CommitPiece {
+                        piece: StripePiece { file_offset, stripe_offset, ..one.piece },
+                        ..one
+                    }
+                })
+                .collect();
+            many.stripe.length = 900 * 4096;
+            client.mutate(Op::Commit(many)).await.unwrap();
+        }
+        let truncate = Op::Truncate { ino: file, size: 0, mtime: None };
+        let replies = client.mutate_all(vec![truncate, Op::Release { ino: file }]).await;
+        let Ok(Reply::Inode(attr)) = &replies[0] else { panic!("{replies:?}") };
+        assert_eq!(attr.size, 0);
+        assert_eq!(replies[1], Ok(Reply::Done));
+        monitor.stop().await;
+    });
+}
+
+#[test]
+fn names_that_are_too_long_for_the_store_are_refused() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut client = Client::open(&cluster, &monitor).await;
+        let file = client.create(b"file").await;
+        let long = vec![b'n'; 70_000];
+        let ops = vec![
+            unlink(&long),
+            create(Ino(client.inodes.next().unwrap()), Ino::ROOT, &long),
+            Op::Link { ino: file, parent: Ino::ROOT, name: long.clone() },
+            Op::Rmdir { parent: Ino::ROOT, name: long.clone() },
+            Op::RemoveXattr { ino: file, name: long.clone() },
+            set_xattr(file, &long, Vec::new()),
+        ];
+        for reply in client.mutate_all(ops).await {
+            assert!(reply.is_err(), "{reply:?}");
+        }
+        let query = Query::Lookup { parent: Ino::ROOT, name: long.clone() };
+        assert_eq!(client.ask(query).await, Err(Errno::NameTooLong));
+        let query = Query::GetXattr { ino: file, name: long };
+        assert_eq!(client.ask(query).await, Err(Errno::NoAttribute));
+        client.create(b"another").await;
+        monitor.stop().await;
+        cluster.start().await.stop().await;
+    });
+}
+
+#[test]
+fn a_mutation_that_is_too_long_for_the_log_is_refused() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut client = Client::open(&cluster, &monitor).await;
+        let file = client.create(b"file").await;
+        let limit = crate::types::limits::FRAME_HEADER_MAX as usize;
+        for spare in [200, 80, 70, MIB] {
+            let request = client.request(vec![set_xattr(file, b"user.a", vec![0; limit - spare])]);
+            let Some(header) = crate::wire::try_encode(&request) else { continue };
+            let answer = ask(client.peer.connection.clone(), header).await;
+            assert!(
+                matches!(answer, Response::Refused(Refusal::Malformed(_)))
+                    || matches!(&answer, Response::Mutated(no, _) if no == &[Err(Errno::TooBig)]),
+                "{answer:?}"
+            );
+        }
+        client.create(b"another").await;
+        monitor.stop().await;
+    });
+}
+
+#[test]
+fn a_query_whose_answer_is_too_long_is_refused() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut client = Client::open(&cluster, &monitor).await;
+        let (ino, name) = (client.create(b"file").await, b"user.a".to_vec());
+        let value = vec![7; crate::types::limits::XATTR_VALUE_MAX];
+        client.mutate(set_xattr(ino, &name, value)).await.unwrap();
+        let queries = vec![Query::GetXattr { ino, name }; 100];
+        let request = Request::Query { session: client.session, queries };
+        let answer = client.peer.call(&request).await;
+        assert!(matches!(answer, Response::Refused(Refusal::Malformed(_))), "{answer:?}");
+        let paths = Request::Admin(admin::Request::Paths(vec![ino; 500_000]));
+        let answer = client.peer.call(&paths).await;
+        assert!(matches!(answer, Response::Refused(Refusal::Malformed(_))), "{answer:?}");
+        monitor.stop().await;
+    });
+}
+
+#[test]
+fn a_reader_waits_for_the_writer_to_release() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut writer = Client::open(&cluster, &monitor).await;
+        let reader = Client::open(&cluster, &monitor).await;
+        let file = writer.create(b"file").await;
+        let answer = reader.begin(&reader.attr(file));
+        assert_eq!(writer.peer.recalled().await, [file]);
+        assert!(!answer.is_finished());
+        writer.mutate(Op::Release { ino: file }).await.unwrap();
+        let Response::Answers(answers, _) = answer.await.unwrap() else { panic!("no answer") };
+        assert!(matches!(answers[..], [Ok(Answer::Attr(_))]));
+        monitor.stop().await;
+    });
+}
+
+#[test]
+fn a_former_holder_is_not_penalized_for_the_next_holders_recall() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut first = Client::open(&cluster, &monitor).await;
+        let mut second = Client::open(&cluster, &monitor).await;
+        let reader = Client::open(&cluster, &monitor).await;
+        let file = first.create(b"file").await;
+        // The second client waits for the first, and the reader waits for any holder.
+        let acquire = second.request(vec![Op::Acquire { ino: file }]);
+        let acquired = second.begin(&acquire);
+        assert_eq!(first.peer.recalled().await, [file]);
+        let answer = reader.begin(&reader.attr(file));
+        first.mutate(Op::Release { ino: file }).await.unwrap();
+        acquired.await.unwrap();
+        if !answer.is_finished() {
+            // The second client is recalled now. The first only renews, past the recall timeout.
+            let until = Instant::now() + RECALL_TIMEOUT + Duration::from_secs(2);
+            while Instant::now() < until {
+                sleep(Duration::from_secs(1)).await;
+                for client in [&first, &reader] {
+                    let renewed = client.peer.call(&client.renewal()).await;
+                    let Response::Renewed(renewed) = renewed else { panic!("{renewed:?}") };
+                    assert!(renewed.prolonged);
                 }
-            })
-            .collect();
-        many.stripe.length = 900 * 4096;
-        client.mutate(Op::Commit(many)).await.unwrap();
-    }
-    let truncate = Op::Truncate { ino: file, size: 0, mtime: None };
-    let replies = client.mutate_all(vec![truncate, Op::Release { ino: file }]).await;
-    let Ok(Reply::Inode(attr)) = &replies[0] else { panic!("{replies:?}") };
-    assert_eq!(attr.size, 0);
-    assert_eq!(replies[1], Ok(Reply::Done));
-    monitor.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_too_long_for_the_store_are_refused_and_stop_nobody() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut client = Client::open(&cluster, &monitor).await;
-    let file = client.create(b"file").await;
-    let long = vec![b'n'; 70_000];
-    let ops = vec![
-        unlink(&long),
-        create(Ino(client.inodes.next().unwrap()), Ino::ROOT, &long),
-        Op::Link { ino: file, parent: Ino::ROOT, name: long.clone() },
-        Op::Rmdir { parent: Ino::ROOT, name: long.clone() },
-        Op::RemoveXattr { ino: file, name: long.clone() },
-        set_xattr(file, &long, Vec::new()),
-    ];
-    for reply in client.mutate_all(ops).await {
-        assert!(reply.is_err(), "{reply:?}");
-    }
-    let query = Query::Lookup { parent: Ino::ROOT, name: long.clone() };
-    assert_eq!(client.ask(query).await, Err(Errno::NameTooLong));
-    let query = Query::GetXattr { ino: file, name: long };
-    assert_eq!(client.ask(query).await, Err(Errno::NoAttribute));
-    client.create(b"another").await;
-    monitor.stop().await;
-    cluster.start().await.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_too_long_for_the_log_is_refused_and_stops_nobody() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut client = Client::open(&cluster, &monitor).await;
-    let file = client.create(b"file").await;
-    let limit = crate::types::limits::FRAME_HEADER_MAX as usize;
-    for spare in [200, 80, 70, MIB] {
-        let request = client.request(vec![set_xattr(file, b"user.a", vec![0; limit - spare])]);
-        let Some(header) = crate::wire::try_encode(&request) else { continue };
-        let answer = ask(client.peer.connection.clone(), header).await;
-        assert!(
-            matches!(answer, Response::Refused(Refusal::Malformed(_)))
-                || matches!(&answer, Response::Mutated(no, _) if no == &[Err(Errno::TooBig)]),
-            "{answer:?}"
-        );
-    }
-    client.create(b"another").await;
-    monitor.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_that_is_too_long_is_refused_instead_of_never_coming() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut client = Client::open(&cluster, &monitor).await;
-    let (ino, name) = (client.create(b"file").await, b"user.a".to_vec());
-    let value = vec![7; crate::types::limits::XATTR_VALUE_MAX];
-    client.mutate(set_xattr(ino, &name, value)).await.unwrap();
-    let queries = vec![Query::GetXattr { ino, name }; 100];
-    let request = Request::Query { session: client.session, queries };
-    let answer = client.peer.call(&request).await;
-    assert!(matches!(answer, Response::Refused(Refusal::Malformed(_))), "{answer:?}");
-    let paths = Request::Admin(admin::Request::Paths(vec![ino; 500_000]));
-    let answer = client.peer.call(&paths).await;
-    assert!(matches!(answer, Response::Refused(Refusal::Malformed(_))), "{answer:?}");
-    monitor.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_waits_for_the_writer_to_release() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut writer = Client::open(&cluster, &monitor).await;
-    let reader = Client::open(&cluster, &monitor).await;
-    let file = writer.create(b"file").await;
-    let answer = reader.begin(&reader.attr(file));
-    assert_eq!(writer.peer.recalled().await, [file]);
-    assert!(!answer.is_finished());
-    writer.mutate(Op::Release { ino: file }).await.unwrap();
-    let Response::Answers(answers, _) = answer.await.unwrap() else { panic!("no answer") };
-    assert!(matches!(answers[..], [Ok(Answer::Attr(_))]));
-    monitor.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_is_not_blamed_for_what_its_successor_holds() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut first = Client::open(&cluster, &monitor).await;
-    let mut second = Client::open(&cluster, &monitor).await;
-    let reader = Client::open(&cluster, &monitor).await;
-    let file = first.create(b"file").await;
-    // The second comes to wait for the first, and the reader for whoever holds it.
-    let acquire = second.request(vec![Op::Acquire { ino: file }]);
-    let acquired = second.begin(&acquire);
-    assert_eq!(first.peer.recalled().await, [file]);
-    let answer = reader.begin(&reader.attr(file));
-    first.mutate(Op::Release { ino: file }).await.unwrap();
-    acquired.await.unwrap();
-    if !answer.is_finished() {
-        // Recalled from the second now; the first does nothing, alive, for longer than a recall may take.
-        let until = tokio::time::Instant::now() + RECALL_TIMEOUT + Duration::from_secs(2);
-        while tokio::time::Instant::now() < until {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            for client in [&first, &reader] {
-                let renewed = client.peer.call(&client.renewal()).await;
-                let Response::Renewed(renewed) = renewed else { panic!("{renewed:?}") };
-                assert!(renewed.prolonged);
             }
         }
-    }
-    answer.await.unwrap();
-    monitor.stop().await;
+        answer.await.unwrap();
+        monitor.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_ends_with_its_connection_and_a_retry_is_done_once() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut writer = Client::open(&cluster, &monitor).await;
-    let mut other = Client::open(&cluster, &monitor).await;
-    let file = writer.create(b"file").await;
-    let remove = other.request(vec![unlink(b"file")]);
-    let waiting = other.begin(&remove);
-    assert_eq!(writer.peer.recalled().await, [file]);
-    other.peer.connection.close();
-    assert!(waiting.await.is_err(), "the connection is gone");
-    let attached = other.reattach(&cluster, &monitor, Vec::new()).await;
-    assert!(matches!(attached, Response::Session(_)), "{attached:?}");
-    let again = other.begin(&remove);
-    writer.mutate(Op::Release { ino: file }).await.unwrap();
-    let Response::Mutated(replies, _) = again.await.unwrap() else { panic!("no reply") };
-    let [Ok(Reply::Removed(removed))] = &replies[..] else { panic!("{replies:?}") };
-    assert_eq!((removed.attr.ino, removed.attr.nlink), (file, 0));
-    assert!(removed.open_elsewhere);
-    let Response::Mutated(same, _) = other.peer.call(&remove).await else { panic!("no reply") };
-    assert_eq!(same, replies);
-    monitor.stop().await;
+#[test]
+fn a_call_ends_with_its_connection_and_a_retry_is_done_once() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut writer = Client::open(&cluster, &monitor).await;
+        let mut other = Client::open(&cluster, &monitor).await;
+        let file = writer.create(b"file").await;
+        let remove = other.request(vec![unlink(b"file")]);
+        let connection = other.peer.connection.clone();
+        let (lost, ()) = tokio::join!(connection.call(encode(&remove), Vec::new(), LONG), async {
+            assert_eq!(writer.peer.recalled().await, [file]);
+            connection.close();
+        });
+        lost.expect_err("the connection is gone");
+        let attached = other.reattach(&cluster, &monitor, Vec::new()).await;
+        assert!(matches!(attached, Response::Session(_)), "{attached:?}");
+        let again = other.begin(&remove);
+        writer.mutate(Op::Release { ino: file }).await.unwrap();
+        let Response::Mutated(replies, _) = again.await.unwrap() else { panic!("no reply") };
+        let [Ok(Reply::Removed(removed))] = &replies[..] else { panic!("{replies:?}") };
+        assert_eq!((removed.attr.ino, removed.attr.nlink), (file, 0));
+        assert!(removed.open_elsewhere);
+        let Response::Mutated(same, _) = other.peer.call(&remove).await else { panic!("no reply") };
+        assert_eq!(same, replies);
+        monitor.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_is_created_and_open_outlives_its_name() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut client = Client::open(&cluster, &monitor).await;
-    let file = client.create(b"file").await;
-    client.mutate(unlink(b"file")).await.unwrap();
-    let Ok(Answer::Attr(attr)) = client.ask(Query::Attr { ino: file }).await else {
-        panic!("it is open and gone");
-    };
-    assert_eq!(attr.nlink, 0);
-    let unpin = Request::Unpin { session: client.session, pins: vec![(file, 1)] };
-    assert_eq!(client.peer.call(&unpin).await, Response::Done);
-    assert_eq!(client.ask(Query::Attr { ino: file }).await, Err(Errno::Stale));
-    monitor.stop().await;
+#[test]
+fn a_file_that_is_created_and_open_outlives_its_name() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut client = Client::open(&cluster, &monitor).await;
+        let file = client.create(b"file").await;
+        client.mutate(unlink(b"file")).await.unwrap();
+        let Ok(Answer::Attr(attr)) = client.ask(Query::Attr { ino: file }).await else {
+            panic!("it is open and gone");
+        };
+        assert_eq!(attr.nlink, 0);
+        let unpin = Request::Unpin { session: client.session, pins: vec![(file, 1)] };
+        assert_eq!(client.peer.call(&unpin).await, Response::Done);
+        assert_eq!(client.ask(Query::Attr { ino: file }).await, Err(Errno::Stale));
+        monitor.stop().await;
+    });
 }
 
-/// A client that hears nothing asks again on a new connection, and both calls arrive, the first perhaps last.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_arrives_after_the_file_was_closed_does_not_open_it() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut client = Client::open(&cluster, &monitor).await;
-    let file = Ino(client.inodes.next().unwrap());
-    let create = client.request(vec![create(file, Ino::ROOT, b"file")]);
-    let queries = vec![Query::Open { ino: file, generation: 2 }];
-    let open = Request::Query { session: client.session, queries };
-    let opening = [&create, &open];
-    for request in opening {
-        client.peer.call(request).await;
-    }
-    client.mutate(Op::Release { ino: file }).await.unwrap();
-    let unpin = Request::Unpin { session: client.session, pins: vec![(file, 2)] };
-    assert_eq!(client.peer.call(&unpin).await, Response::Done);
-    for request in opening {
-        client.peer.call(request).await;
-    }
-    client.mutate(unlink(b"file")).await.unwrap();
-    assert_eq!(client.ask(Query::Attr { ino: file }).await, Err(Errno::Stale));
-    monitor.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_restart_removals_wait_until_everybody_is_back() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut holder = Client::open(&cluster, &monitor).await;
-    let mut other = Client::open(&cluster, &monitor).await;
-    let file = holder.create(b"file").await;
-    holder.mutate(Op::Release { ino: file }).await.unwrap();
-    let Response::Session(before) = other.reattach(&cluster, &monitor, Vec::new()).await else {
-        panic!("not attached");
-    };
-    monitor.stop().await;
-
-    let monitor = cluster.start().await;
-    let Response::Session(after) = other.reattach(&cluster, &monitor, Vec::new()).await else {
-        panic!("not attached");
-    };
-    assert!(after.placement.version > before.placement.version);
-    let removal = other.request(vec![unlink(b"file")]);
-    let removed = other.begin(&removal);
-    // It is in work before the one behind it is answered.
-    other.ask(Query::Space { ino: Ino::ROOT }).await.unwrap();
-    assert!(!removed.is_finished());
-    holder.reattach(&cluster, &monitor, vec![(file, 1)]).await;
-    removed.await.unwrap();
-    assert!(holder.ask(Query::Attr { ino: file }).await.is_ok(), "it is open");
-
-    // The leader dies again, and the holder closes the file: whether or not the leader before knew.
-    monitor.stop().await;
-    let monitor = cluster.start().await;
-    holder.reattach(&cluster, &monitor, Vec::new()).await;
-    let unpin = Request::Unpin { session: holder.session, pins: vec![(file, 1)] };
-    assert_eq!(holder.peer.call(&unpin).await, Response::Done);
-    assert_eq!(holder.ask(Query::Attr { ino: file }).await, Err(Errno::Stale));
-    monitor.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_restart_a_client_that_does_not_return_holds_others_up_no_longer_than_a_lease() {
-    let (cluster, monitor) = Cluster::new().started().await;
-    let mut dead = Client::open(&cluster, &monitor).await;
-    let mut other = Client::open(&cluster, &monitor).await;
-    let file = dead.create(b"file").await;
-    monitor.stop().await;
-
-    let monitor = cluster.start().await;
-    let started = tokio::time::Instant::now();
-    other.reattach(&cluster, &monitor, Vec::new()).await;
-    let removal = other.request(vec![unlink(b"file")]);
-    let removed = other.begin(&removal);
-    let renewing = async {
-        loop {
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            other.peer.call(&other.renewal()).await;
+/// A client that gets no reply retries on a new connection, and the first call may arrive last.
+#[test]
+fn a_delayed_duplicate_does_not_reopen_a_closed_file() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut client = Client::open(&cluster, &monitor).await;
+        let file = Ino(client.inodes.next().unwrap());
+        let create = client.request(vec![create(file, Ino::ROOT, b"file")]);
+        let queries = vec![Query::Open { ino: file, generation: 2 }];
+        let open = Request::Query { session: client.session, queries };
+        let opening = [&create, &open];
+        for request in opening {
+            client.peer.call(request).await;
         }
-    };
-    let removed = tokio::select! {
-        removed = removed => removed.unwrap(),
-        () = renewing => unreachable!(),
-    };
-    let Response::Mutated(replies, _) = removed else { panic!("no reply: {removed:?}") };
-    assert!(is_last_name_of(file, &replies), "{replies:?}");
-    let took = started.elapsed();
-    assert!(took > LEASE && took < SESSION_TIMEOUT + Duration::from_secs(5), "{took:?}");
-    monitor.stop().await;
+        client.mutate(Op::Release { ino: file }).await.unwrap();
+        let unpin = Request::Unpin { session: client.session, pins: vec![(file, 2)] };
+        assert_eq!(client.peer.call(&unpin).await, Response::Done);
+        for request in opening {
+            client.peer.call(request).await;
+        }
+        client.mutate(unlink(b"file")).await.unwrap();
+        assert_eq!(client.ask(Query::Attr { ino: file }).await, Err(Errno::Stale));
+        monitor.stop().await;
+    });
+}
+
+#[test]
+fn after_a_restart_removals_wait_until_all_clients_have_attached() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut holder = Client::open(&cluster, &monitor).await;
+        let mut other = Client::open(&cluster, &monitor).await;
+        let file = holder.create(b"file").await;
+        holder.mutate(Op::Release { ino: file }).await.unwrap();
+        let Response::Session(before) = other.reattach(&cluster, &monitor, Vec::new()).await else {
+            panic!("not attached");
+        };
+        monitor.stop().await;
+
+        let monitor = cluster.start().await;
+        let Response::Session(after) = other.reattach(&cluster, &monitor, Vec::new()).await else {
+            panic!("not attached");
+        };
+        assert!(after.placement.version > before.placement.version);
+        let removal = other.request(vec![unlink(b"file")]);
+        let removed = other.begin(&removal);
+        // The removal has begun by the time that a later call is answered.
+        other.ask(Query::Space { ino: Ino::ROOT }).await.unwrap();
+        assert!(!removed.is_finished());
+        holder.reattach(&cluster, &monitor, vec![(file, 1)]).await;
+        removed.await.unwrap();
+        assert!(holder.ask(Query::Attr { ino: file }).await.is_ok(), "it is open");
+
+        // After another restart, closing the file frees it even though the holder did not list it.
+        monitor.stop().await;
+        let monitor = cluster.start().await;
+        holder.reattach(&cluster, &monitor, Vec::new()).await;
+        let unpin = Request::Unpin { session: holder.session, pins: vec![(file, 1)] };
+        assert_eq!(holder.peer.call(&unpin).await, Response::Done);
+        assert_eq!(holder.ask(Query::Attr { ino: file }).await, Err(Errno::Stale));
+        monitor.stop().await;
+    });
+}
+
+#[test]
+fn after_a_restart_a_dead_client_delays_others_only_until_its_session_expires() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut dead = Client::open(&cluster, &monitor).await;
+        let mut other = Client::open(&cluster, &monitor).await;
+        let file = dead.create(b"file").await;
+        monitor.stop().await;
+
+        let monitor = cluster.start().await;
+        let started = Instant::now();
+        other.reattach(&cluster, &monitor, Vec::new()).await;
+        let removal = other.request(vec![unlink(b"file")]);
+        let removed = other.begin(&removal);
+        let renewing = async {
+            loop {
+                sleep(Duration::from_secs(2)).await;
+                other.peer.call(&other.renewal()).await;
+            }
+        };
+        let removed = tokio::select! {
+            removed = removed => removed.unwrap(),
+            () = renewing => unreachable!(),
+        };
+        let Response::Mutated(replies, _) = removed else { panic!("no reply: {removed:?}") };
+        assert!(is_last_name_of(file, &replies), "{replies:?}");
+        let took = started.elapsed();
+        assert!(took > LEASE && took < SESSION_TIMEOUT + Duration::from_secs(5), "{took:?}");
+        monitor.stop().await;
+    });
 }

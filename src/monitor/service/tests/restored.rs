@@ -6,54 +6,58 @@ use crate::types::OpSeq;
 
 const FIRST: OpSeq = OpSeq(2 << 44);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leased_numbers_before_it_was_noticed_has_to_open_another_session() {
-    let (cluster, at) = Cluster::new().started().await;
-    let servers = servers(&cluster, &at).await;
-    let mut client = Client::open(&cluster, &at).await;
-    let file = client.create(b"file").await;
-    let witnessed = Witnessed { state: OpSeq(FIRST.0 - 1000), ..Witnessed::default() };
-    let (peer, ..) = &servers[0];
-    let answer = peer.call(&Request::Register(register("a", witnessed))).await;
-    let Response::Registered(registered) = answer else { panic!("{answer:?}") };
-    assert!(registered.state >= FIRST);
+#[test]
+fn a_session_that_leased_ids_before_the_restore_was_noticed_is_closed() {
+    simulate(async || {
+        let (cluster, at) = Cluster::new().started().await;
+        let servers = servers(&cluster, &at).await;
+        let mut client = Client::open(&cluster, &at).await;
+        let file = client.create(b"file").await;
+        let witnessed = Witnessed { state: OpSeq(FIRST.0 - 1000), ..Witnessed::default() };
+        let (peer, ..) = &servers[0];
+        let answer = peer.call(&Request::Register(register("a", witnessed))).await;
+        let Response::Registered(registered) = answer else { panic!("{answer:?}") };
+        assert!(registered.state >= FIRST);
 
-    let since = std::time::Instant::now();
-    let closed = Response::Refused(Refusal::SessionClosed);
-    while client.peer.call(&client.attr(Ino::ROOT)).await != closed {
-        assert!(since.elapsed() < LONG, "the old session goes on");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let mut client = Client::open(&cluster, &at).await;
-    assert_eq!((client.inodes.start, client.stripes.start), (FIRST.0, FIRST.0));
-    assert!(client.mutate(Op::Acquire { ino: file }).await.is_ok(), "nobody holds it any more");
-    at.stop().await;
+        let since = Instant::now();
+        let closed = Response::Refused(Refusal::SessionClosed);
+        while client.peer.call(&client.attr(Ino::ROOT)).await != closed {
+            assert!(since.elapsed() < LONG, "the old session goes on");
+            sleep(Duration::from_millis(20)).await;
+        }
+        let mut client = Client::open(&cluster, &at).await;
+        assert_eq!((client.inodes.start, client.stripes.start), (FIRST.0, FIRST.0));
+        assert!(client.mutate(Op::Acquire { ino: file }).await.is_ok(), "nobody holds it any more");
+        at.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_is_said_to_delete_again_when_it_says_so() {
-    let (cluster, at) = Cluster::new().started().await;
-    let mut servers = servers(&cluster, &at).await;
-    let admin = Peer::connect(&cluster, &at, Role::Client, "admin").await;
-    let allow = |name: &str| {
-        let request = Request::Admin(admin::Request::AllowDeleting { name: name.to_owned() });
-        tokio::spawn(ask(admin.connection.clone(), encode(&request)))
-    };
-    let (gone, ..) = servers.pop().unwrap();
-    gone.connection.close();
-    let answer = allow("b").await.unwrap();
-    let Response::Refused(Refusal::Malformed(why)) = answer else { panic!("{answer:?}") };
-    assert!(why.contains("b does not answer"), "{why}");
+#[test]
+fn allowing_deletes_returns_once_the_server_confirms() {
+    simulate(async || {
+        let (cluster, at) = Cluster::new().started().await;
+        let mut servers = servers(&cluster, &at).await;
+        let admin = Peer::connect(&cluster, &at, Role::Client, "admin").await;
+        let allow = |name: &str| {
+            let request = Request::Admin(admin::Request::AllowDeleting { name: name.to_owned() });
+            task::spawn(ask(admin.connection.clone(), encode(&request)))
+        };
+        let (gone, ..) = servers.pop().unwrap();
+        gone.connection.close();
+        let answer = allow("b").await.unwrap();
+        let Response::Refused(Refusal::Malformed(why)) = answer else { panic!("{answer:?}") };
+        assert!(why.contains("b does not answer"), "{why}");
 
-    let (peer, server, epoch) = &servers[0];
-    let heartbeat = |deletes| Heartbeat { deletes, ..quiet_heartbeat(*server, *epoch) };
-    peer.heartbeat(heartbeat(false)).await;
-    let allowed = allow("a");
-    while !peer.heartbeat(heartbeat(false)).await.allow_deleting {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    assert!(!allowed.is_finished(), "it has not said so");
-    peer.heartbeat(heartbeat(true)).await;
-    assert_eq!(allowed.await.unwrap(), Response::Admin(admin::Response::Done));
-    at.stop().await;
+        let (peer, server, epoch) = &servers[0];
+        let heartbeat = |deletes| Heartbeat { deletes, ..quiet_heartbeat(*server, *epoch) };
+        peer.heartbeat(heartbeat(false)).await;
+        let allowed = allow("a");
+        while !peer.heartbeat(heartbeat(false)).await.allow_deleting {
+            sleep(Duration::from_millis(20)).await;
+        }
+        assert!(!allowed.is_finished(), "it has not said so");
+        peer.heartbeat(heartbeat(true)).await;
+        assert_eq!(allowed.await.unwrap(), Response::Admin(admin::Response::Done));
+        at.stop().await;
+    });
 }
