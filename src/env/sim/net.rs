@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -169,7 +170,8 @@ pub(in crate::env) async fn connect(process: &Process, address: SocketAddr) -> i
 /// One or two milliseconds, and sometimes as long as a retransmission takes.
 fn latency() -> Duration {
     let random = &world::get().latency;
-    Duration::from_millis(1 + random.below(if random.below(100) == 0 { 200 } else { 2 }))
+    let is_spike = random.below(100) == 0 && !world::get().is_calm.load(Ordering::Relaxed);
+    Duration::from_millis(1 + random.below(if is_spike { 200 } else { 2 }))
 }
 
 impl Connection {

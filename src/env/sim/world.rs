@@ -4,6 +4,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -19,6 +20,8 @@ pub(crate) struct World {
     /// See [`knob`](crate::env::knob).
     pub(crate) has_small_sizes: bool,
     pub(crate) network: Mutex<Network>,
+    /// Turns the network's latency spikes off, for tests in which no server may seem to stall.
+    pub(crate) is_calm: AtomicBool,
     /// Each purpose has its own stream, so that a changed plan shifts little else.
     pub(crate) scheduler: SeededRandom,
     pub(crate) disks: SeededRandom,
@@ -33,6 +36,7 @@ pub(crate) fn create(seed: u64, has_small_sizes: bool) -> &'static World {
     WORLD.get_or_init(|| World {
         has_small_sizes,
         network: Mutex::default(),
+        is_calm: AtomicBool::new(false),
         scheduler: SeededRandom::new(seeds.u64()),
         disks: SeededRandom::new(seeds.u64()),
         latency: SeededRandom::new(seeds.u64()),
