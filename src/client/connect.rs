@@ -63,11 +63,20 @@ impl Fs {
         config: Config,
         view: &View,
     ) -> Result<Arc<Self>, ConnectError> {
+        Self::connect_through(config, view, |link| link).await
+    }
+
+    /// Like [`Self::connect_with`], but lets a test `wrap` the link to the monitors.
+    pub(crate) async fn connect_through(
+        config: Config,
+        view: &View,
+        wrap: impl FnOnce(Arc<dyn Monitors>) -> Arc<dyn Monitors>,
+    ) -> Result<Arc<Self>, ConnectError> {
         let Reached { link, notices, client, run_lock } = reach(&config).await?;
         let credentials = config.credentials.clone();
         let counts = Arc::default();
         let monitors: Arc<dyn Monitors> =
-            Counted::<dyn Monitors>::new(Arc::clone(&link) as Arc<dyn Monitors>, &counts);
+            Counted::<dyn Monitors>::new(wrap(Arc::clone(&link) as _), &counts);
         close_dead_sessions(&*monitors, &client).await;
         let clock: Arc<dyn Clock> = Arc::new(SleeplessClock);
         let (session, lost) = Session::open(Arc::clone(&monitors), clock, client).await?;
@@ -186,7 +195,7 @@ impl Fs {
     }
 
     /// Builds the client from its parts and starts the background tasks.
-    pub(super) fn assemble(
+    fn assemble(
         config: Config,
         session: Arc<Session>,
         (shards, counts): (Arc<dyn Shards>, Arc<Counts>),

@@ -111,7 +111,7 @@ struct Janitor {
 
 /// The reason why a portion was not rewritten.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RewriteError {
+pub(crate) enum RewriteError {
     #[error("the monitors refuse the janitor: {0}")]
     Refused(#[from] Refusal),
     /// A stripe written now would soon have to be rewritten again.
@@ -209,7 +209,7 @@ impl Janitor {
     }
 }
 
-pub(super) struct Rewriter {
+pub(crate) struct Rewriter {
     session: Arc<Session>,
     avoided: Arc<Avoided>,
     placer: Placer,
@@ -219,7 +219,7 @@ pub(super) struct Rewriter {
 }
 
 impl Rewriter {
-    pub(super) fn new(
+    pub(crate) fn new(
         session: Arc<Session>,
         shards: Arc<dyn Shards>,
         avoided: Arc<Avoided>,
@@ -235,7 +235,7 @@ impl Rewriter {
     }
 
     /// Rewrites a portion, except for extents that are overwritten meanwhile or cannot be read.
-    pub(super) async fn rewrite(&self, portion: Portion) -> Result<(), RewriteError> {
+    pub(crate) async fn rewrite(&self, portion: Portion) -> Result<(), RewriteError> {
         // The volume's width or key may have just changed, which may be the reason for this work.
         self.session.renew().await;
         self.session.doubt_keys();

@@ -54,7 +54,7 @@ mod grants;
 pub mod janitor;
 mod leases;
 mod locks;
-mod net;
+pub(crate) mod net;
 mod prefetch;
 mod read;
 mod recalls;
@@ -63,7 +63,7 @@ mod session;
 mod snapshot_dir;
 mod vital;
 mod wait;
-mod write;
+pub(crate) mod write;
 
 pub use self::core::metadata_cache::{FillToken, Invalidation, MetadataCache};
 pub use config::{Config, ConnectError, Remember};

@@ -27,7 +27,7 @@ use crate::wire::mutations::{Op, Reply};
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The reads that must still be reported to the monitors.
-pub(in crate::client) struct Accesses {
+pub(crate) struct Accesses {
     session: Arc<Session>,
     /// The mount is `noatime` or read-only.
     is_off: bool,
@@ -42,7 +42,7 @@ impl Accesses {
         Arc::new(Self { session, is_off, untold: Mutex::default(), telling: Default::default() })
     }
 
-    pub(in crate::client) async fn tell(&self) {
+    pub(crate) async fn tell(&self) {
         let _one = self.telling.lock().await;
         let reads = std::mem::take(&mut *self.untold.lock());
         if reads.is_empty() {

@@ -25,7 +25,7 @@ pub struct GrantGuard {
 
 /// The part of an inode that a change affected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::client) enum Changed {
+pub(crate) enum Changed {
     Names,
     /// Attributes, including the mtime.
     Mtime,
@@ -194,7 +194,7 @@ impl Fs {
     }
 
     /// Stores the updated inode from the monitors' reply to a change in `session`.
-    pub(in crate::client) fn told(&self, session: SessionId, attr: &Attr, changed: Changed) {
+    pub(crate) fn told(&self, session: SessionId, attr: &Attr, changed: Changed) {
         if let Some(file) = self.files.find(attr.ino) {
             let (mut state, mut attr) = (file.state.lock(), attr.clone());
             if self.session.id() != session {

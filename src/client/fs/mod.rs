@@ -45,7 +45,7 @@ use crate::types::{Attr, Errno, Ino};
 use crate::wire::queries::Space;
 
 pub use args::{Allocate, Caller, Handle, Listing, NewInode, OpenMode, Place, Seek, SetAttr};
-pub(super) use attrs::Changed;
+pub(crate) use attrs::Changed;
 pub use locks::Lock;
 pub(super) use snapshots::keep_snapshots;
 
@@ -54,14 +54,14 @@ pub use super::snapshot_dir::SnapshotHold;
 /// A mounted filesystem.
 pub struct Fs {
     pub(super) config: Config,
-    pub(super) session: Arc<Session>,
-    pub(super) flusher: Arc<Flusher>,
+    pub(crate) session: Arc<Session>,
+    pub(crate) flusher: Arc<Flusher>,
     pub(super) grants: Arc<Grants>,
     pub(super) reader: Arc<Reader>,
-    pub(super) files: Arc<Files>,
-    pub(super) counts: Arc<Counts>,
+    pub(crate) files: Arc<Files>,
+    pub(crate) counts: Arc<Counts>,
     pub(super) locks: Arc<Locks>,
-    pub(super) accesses: Arc<Accesses>,
+    pub(crate) accesses: Arc<Accesses>,
     pub(super) ahead: Ahead,
     pub(super) removed: Removed,
     root_seen: RootSeen,

@@ -1,4 +1,4 @@
-//! The client's network interface: two small traits, so that tests can substitute fakes.
+//! The client's network interface: two small traits, so that calls can be counted or delayed.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;

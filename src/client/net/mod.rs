@@ -5,10 +5,10 @@
 //! * [`in_flight`], [`avoided`]: detection of slow servers, and the servers that get no new data.
 //! * [`counts`]: request counters.
 
-pub(super) mod avoided;
+pub(crate) mod avoided;
 pub(super) mod counts;
 pub(super) mod in_flight;
-pub(super) mod link;
+pub(crate) mod link;
 pub(super) mod monitors;
-pub(super) mod servers;
-pub(super) mod tickets;
+pub(crate) mod servers;
+pub(crate) mod tickets;

@@ -1,15 +1,4 @@
-//! Tests of the client: a file's content against a model, and the whole client against a fake
-//! cluster.
+//! Tests of parts of the client. The whole client is tested in the simulator's scenarios.
 
-mod attrs;
-mod commits;
 mod content;
-mod encrypted;
-mod fakes;
-mod janitor;
 mod links;
-mod locks;
-mod reading;
-mod recovery;
-mod tickets;
-mod whole;

@@ -17,10 +17,10 @@
 //! * [`lost_found`]: saves data on this machine when it can no longer be committed.
 
 pub(super) mod admission;
-pub(super) mod commit;
-pub(super) mod core;
+pub(crate) mod commit;
+pub(crate) mod core;
 pub(super) mod flusher;
-pub(super) mod freeze;
+pub(crate) mod freeze;
 pub(super) mod lost_found;
 pub(super) mod pipeline;
 pub(super) mod placer;

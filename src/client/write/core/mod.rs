@@ -6,6 +6,6 @@ pub(in crate::client) mod commit_queue;
 pub(in crate::client) mod full_servers;
 pub(in crate::client) mod pack;
 pub(in crate::client) mod placement;
-pub(in crate::client) mod replay;
+pub(crate) mod replay;
 pub(in crate::client) mod run_buffer;
 pub(in crate::client) mod stripe_write;

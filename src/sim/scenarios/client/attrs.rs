@@ -1,0 +1,136 @@
+//! Scenarios of dirty attributes, which are sent with a file's first commit.
+
+use tokio::join;
+
+use super::harness::Client;
+use super::tap::{Stage, is_commit};
+use crate::client::fs::{Changed, Handle, SetAttr};
+use crate::types::{Attr, Errno, Ino, Timestamp};
+
+const LONG_AGO: Timestamp = Timestamp { seconds: 1000, nanos: 7 };
+/// The mode, the owner and the mtime that [`unpack`] sets.
+const UNPACKED: (u16, u32, Timestamp) = (0o400, 7, LONG_AGO);
+
+stories! { dirty_attributes_reach_the_monitors_in_order:
+    attributes_survive_any_outcome_of_the_first_commit,
+    a_replay_keeps_the_owner_that_another_mount_has_set,
+    a_replay_widens_no_mode_and_gives_no_setuid_file_away,
+    fsync_or_the_release_saves_the_attributes_of_lost_data,
+    an_mtime_that_is_set_during_a_replay_stays,
+    attributes_survive_the_truncation_of_their_data,
+    attributes_overtake_no_later_change,
+    a_late_rename_reply_does_not_restore_old_attributes,
+    attributes_of_committed_content_are_saved_at_once,
+}
+
+/// Creates a file as tar does.
+async fn unpack(client: &Client<'_>) -> (Ino, Handle) {
+    let (ino, handle) = client.create().await;
+    client.write(handle, 0, b"secret").await;
+    let first = SetAttr { mtime: Some(LONG_AGO), uid: Some(7), ..SetAttr::default() };
+    client.fs.setattr(ino, first).await.unwrap();
+    assert_eq!(fields(&client.fs.setattr(ino, chmod(0o400)).await.unwrap()), UNPACKED);
+    (ino, handle)
+}
+
+fn chmod(mode: u16) -> SetAttr {
+    SetAttr { mode: Some(mode), ..SetAttr::default() }
+}
+
+fn fields(attr: &Attr) -> (u16, u32, Timestamp) {
+    (attr.mode, attr.uid, attr.mtime)
+}
+
+async fn attributes_survive_any_outcome_of_the_first_commit(client: &Client<'_>) {
+    let cases = [(false, 0, false), (true, 0, false), (false, 1, false), (false, 0, true)];
+    for (is_evicted, refusals, loses_reply) in cases.into_iter().chain([(false, 1, true)]) {
+        let (ino, handle) = unpack(client).await;
+        assert_ne!(client.saved(ino).mode, 0o400, "chmod has not waited for the monitors");
+        if is_evicted {
+            client.evict().await;
+        }
+        let evict = async {
+            if loses_reply {
+                client.evict_at(Stage::Reply, is_commit).await;
+            }
+        };
+        join!(client.refuse_commits(refusals), evict, client.fs.fsync(handle)).2.unwrap();
+        assert_eq!(fields(&client.saved(ino)), UNPACKED);
+        assert_eq!(fields(&client.fs.getattr(ino).await.unwrap()), UNPACKED);
+        client.close(ino, handle).await;
+    }
+}
+
+async fn a_replay_keeps_the_owner_that_another_mount_has_set(client: &Client<'_>) {
+    let (ino, handle) = unpack(client).await;
+    let chown = SetAttr { uid: Some(8), ..SetAttr::default() };
+    client.evict_and(client.other().fs.setattr(ino, chown)).await;
+    assert_eq!(client.fs.fsync(handle).await, Err(Errno::Io), "our owner is lost");
+    assert_eq!(fields(&client.saved(ino)), (0o400, 8, LONG_AGO));
+}
+
+async fn a_replay_widens_no_mode_and_gives_no_setuid_file_away(client: &Client<'_>) {
+    for mode in [0o644, 0o4755] {
+        let (ino, handle) = unpack(client).await;
+        client.fs.setattr(ino, chmod(0o666)).await.unwrap();
+        client.evict_and(client.other().fs.setattr(ino, chmod(mode))).await;
+        assert_eq!(client.fs.fsync(handle).await, Err(Errno::Io), "our mode is lost");
+        let saved = client.saved(ino);
+        assert_eq!((saved.mode, saved.uid == 7), (mode, mode == 0o644));
+    }
+}
+
+async fn fsync_or_the_release_saves_the_attributes_of_lost_data(client: &Client<'_>) {
+    for is_synced in [true, false] {
+        let (ino, handle) = unpack(client).await;
+        let file = client.fs.files.get(ino);
+        client.fs.flusher.discard(&file, &mut file.state.lock());
+        match is_synced {
+            true => client.fs.fsync(handle).await.unwrap(),
+            false => client.close(ino, handle).await,
+        }
+        assert_eq!(fields(&client.saved(ino)), UNPACKED);
+    }
+}
+
+async fn an_mtime_that_is_set_during_a_replay_stays(client: &Client<'_>) {
+    let (ino, handle) = client.create().await;
+    client.write(handle, 0, b"content").await;
+    client.evict().await;
+    client.fs.session.renew().await;
+    client.fs.setattr(ino, SetAttr { mtime: Some(LONG_AGO), ..SetAttr::default() }).await.unwrap();
+    client.fs.fsync(handle).await.unwrap();
+    assert_eq!(client.saved(ino).mtime, LONG_AGO);
+}
+
+async fn attributes_survive_the_truncation_of_their_data(client: &Client<'_>) {
+    let (ino, _) = unpack(client).await;
+    client.truncate(ino, 0).await.unwrap();
+    let saved = client.saved(ino);
+    assert!(saved.mode == 0o400 && saved.mtime > LONG_AGO, "{saved:?}");
+}
+
+async fn attributes_overtake_no_later_change(client: &Client<'_>) {
+    let (ino, handle) = unpack(client).await;
+    client.write(handle, 0, b"later").await;
+    client.fs.setattr(ino, chmod(0o4755)).await.unwrap();
+    client.fs.fsync(handle).await.unwrap();
+    let saved = client.saved(ino);
+    assert!((saved.mode, saved.uid) == (0o4755, 7) && saved.mtime > LONG_AGO, "{saved:?}");
+}
+
+async fn a_late_rename_reply_does_not_restore_old_attributes(client: &Client<'_>) {
+    let (ino, handle) = unpack(client).await;
+    let reply = client.saved(ino);
+    client.fs.fsync(handle).await.unwrap();
+    client.fs.told(client.fs.session_id(), &reply, Changed::Names);
+    assert_eq!(fields(&client.fs.getattr(ino).await.unwrap()), UNPACKED);
+}
+
+async fn attributes_of_committed_content_are_saved_at_once(client: &Client<'_>) {
+    let (ino, handle) = unpack(client).await;
+    client.fs.fsync(handle).await.unwrap();
+    client.write(handle, 6, b"more").await;
+    client.fs.setattr(ino, chmod(0o200)).await.unwrap();
+    assert_eq!(client.saved(ino).mode, 0o200);
+}

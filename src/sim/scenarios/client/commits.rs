@@ -1,0 +1,172 @@
+//! Scenarios of commits that the monitors refuse.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::join;
+
+use super::harness::{Client, content, soon, until};
+use super::tap::{Stage, is_commit};
+use crate::client::fs::Handle;
+use crate::client::write::commit::{self, Ready};
+use crate::client::write::freeze::{StripeBuilder, Which};
+use crate::types::{Errno, Ino, VolumeId};
+use crate::wire::mutations::{Op, RenameMode, Reserve};
+
+/// The client gives a stripe up when this many of its commits were refused.
+const TOO_OFTEN: usize = 9;
+
+stories! { refused_commits_are_repeated_or_reported:
+    a_refused_stripe_is_written_again_beneath_newer_data,
+    overwritten_data_does_not_return_with_the_next_session,
+    data_of_a_revoked_grant_is_not_committed_under_the_next,
+    a_piece_over_the_quota_does_not_keep_the_grant,
+    a_file_whose_data_was_lost_replaces_no_other_file,
+    a_file_is_usable_after_its_last_commit_failed,
+    replayed_data_over_the_quota_is_parked,
+    replayed_data_that_is_refused_too_often_is_parked,
+}
+
+impl Client<'_> {
+    /// Overwrites a file's first block with `seq`, and stores it in a stripe of that number.
+    async fn place(&self, ino: Ino, handle: Handle, seq: u8) -> Ready {
+        self.write(handle, 0, &[seq; 4096]).await;
+        let file = self.fs.files.get(ino);
+        let mut stripe = StripeBuilder::new(seq.into(), Which::Urgent, VolumeId::ROOT);
+        stripe.add(&file, &mut file.state.lock());
+        let frozen = Arc::new(stripe.finish(true).unwrap());
+        let (pieces, placer) = (frozen.pieces(), &self.fs.flusher.placer);
+        let placed = placer.place(frozen.volume, &frozen.payload, &pieces).await.unwrap();
+        Ready { frozen, placed, pieces, md5s: BTreeMap::new() }
+    }
+
+    /// Commits stripes, and checks that none has to be placed again.
+    async fn commit(&self, stripes: Vec<Ready>) {
+        assert!(commit::send(&self.fs.session, &self.fs.flusher, stripes).await.is_empty());
+    }
+
+    /// Gives something back to the monitors, while the client believes that it still has it.
+    async fn take_away(&self, op: Op) {
+        self.fs.session.mutate(self.fs.session_id(), op).await.unwrap();
+    }
+}
+
+async fn a_refused_stripe_is_written_again_beneath_newer_data(client: &Client<'_>) {
+    let (ino, handle) = client.create().await;
+    let (file, mut data) = (client.fs.files.get(ino), content(100_000));
+    client.write(handle, 0, &data).await;
+    let overwrite = async {
+        client.fs.flusher.start_flush(&file);
+        until(|| !file.state.lock().frozen.is_empty()).await;
+        client.write(handle, 4096, &[9; 8192]).await;
+        client.fs.fsync(handle).await.unwrap();
+    };
+    join!(client.refuse_commits(2), overwrite);
+    data[4096..12_288].fill(9);
+    client.check(ino, &data).await;
+    client.close(ino, handle).await;
+    client.check(ino, &data).await;
+}
+
+/// The older of two stripes is refused, and the reply is lost.
+async fn overwritten_data_does_not_return_with_the_next_session(client: &Client<'_>) {
+    let (ino, handle) = client.create().await;
+    let older = client.place(ino, handle, 1).await;
+    client.restart(older.placed.record.shards[0].server).await;
+    let stripes = vec![older, client.place(ino, handle, 2).await];
+    join!(client.evict_at(Stage::Reply, is_commit), client.commit(stripes));
+    client.fs.fsync(handle).await.unwrap();
+    client.check(ino, &[2; 4096]).await;
+}
+
+/// Other mounts may have written to the file between the two grants.
+async fn data_of_a_revoked_grant_is_not_committed_under_the_next(client: &Client<'_>) {
+    let (ino, handle) = client.create().await;
+    let first = client.place(ino, handle, 1).await;
+    let second = client.place(ino, handle, 2).await;
+    client.take_away(Op::Release { ino }).await;
+    client.commit(vec![first]).await;
+    client.write(handle, 4096, &[3; 4096]).await;
+    assert!(client.is_held(ino));
+    client.commit(vec![second]).await;
+    assert_eq!(client.fs.fsync(handle).await, Err(Errno::Io));
+    client.check(ino, &[[0; 4096], [3; 4096]].concat()).await;
+}
+
+/// A commit has two pieces of the file. The first is refused, and the second releases the grant.
+async fn a_piece_over_the_quota_does_not_keep_the_grant(client: &Client<'_>) {
+    let dir = client.volume_with_quota(14_000).await;
+    let (ino, handle) = client.create_in(dir, "file").await;
+    client.write(handle, 0, &[1; 8192]).await;
+    client.write(handle, 1 << 20, &[2; 4096]).await;
+    client.fs.release(handle).await;
+    let take_space = async {
+        let _commit = client.tap.hold(Stage::Request, is_commit).await;
+        let volume = client.saved(ino).volume;
+        client.take_away(Op::Reserve(Reserve { volume, bytes: 0, ahead: 0 })).await;
+        client.use_up_quota(dir, 8192).await;
+    };
+    assert_eq!(join!(take_space, client.fs.sync_all()).1, Err(Errno::Io));
+    assert_eq!((client.saved(ino).stored, client.is_held(ino)), (4096, false));
+    assert!(client.fs.files.find(ino).is_none_or(|file| !file.state.lock().grant.is_held()));
+}
+
+/// The data is lost in the background, so no program knows.
+async fn a_file_whose_data_was_lost_replaces_no_other_file(client: &Client<'_>) {
+    let fs = &client.fs;
+    let (_, good) = client.create_in(Ino::ROOT, "good").await;
+    client.write(good, 0, b"old").await;
+    fs.fsync(good).await.unwrap();
+    let (ino, handle) = client.create_in(Ino::ROOT, "new").await;
+    client.write(handle, 0, b"new").await;
+    fs.release(handle).await;
+    let file = fs.files.get(ino);
+    client.refuse_commits(TOO_OFTEN).await;
+    file.when(|state| state.failures.last.is_some().then_some(())).await;
+    let replace = || fs.rename(Ino::ROOT, b"new", Ino::ROOT, b"good", RenameMode::Replace);
+    assert_eq!(replace().await, Err(Errno::Io));
+    fs.sync_all().await.expect("this sync loses nothing");
+    fs.tell_losses().expect_err("the earlier loss is reported");
+    fs.tell_losses().expect("it is reported once");
+    assert_eq!(replace().await, Err(Errno::Io), "the data is still missing");
+
+    client.truncate(ino, 0).await.unwrap();
+    let handle = client.open(ino).await;
+    client.write(handle, 0, b"new").await;
+    fs.flush(handle, true).await.unwrap();
+    assert_eq!(replace().await, Ok(()), "the file was written again");
+}
+
+async fn a_file_is_usable_after_its_last_commit_failed(client: &Client<'_>) {
+    let (ino, handle) = client.create().await;
+    client.write(handle, 0, &content(5000)).await;
+    client.fs.release(handle).await;
+    assert_eq!(join!(client.refuse_commits(TOO_OFTEN), client.fs.sync_all()).1, Err(Errno::Io));
+    soon(async {
+        let handle = client.open(ino).await;
+        client.fs.flush(handle, false).await.expect_err("close reports the loss");
+        client.fs.fsync(handle).await.expect_err("that close may have been a child's");
+        client.write(handle, 0, b"again").await;
+        client.fs.fsync(handle).await.unwrap();
+        client.close(ino, handle).await;
+    })
+    .await;
+}
+
+async fn replayed_data_over_the_quota_is_parked(client: &Client<'_>) {
+    let dir = client.volume_with_quota(4096).await;
+    let (ino, handle) = client.create_in(dir, "file").await;
+    client.write(handle, 0, b"accepted").await;
+    client.evict_and(client.use_up_quota(dir, 4096)).await;
+    assert_eq!(client.fs.fsync(handle).await, Err(Errno::OverQuota));
+    assert_eq!(client.parked(ino), b"accepted");
+}
+
+async fn replayed_data_that_is_refused_too_often_is_parked(client: &Client<'_>) {
+    let (ino, handle) = client.create().await;
+    client.write(handle, 0, b"accepted").await;
+    client.evict().await;
+    client.fs.session.renew().await;
+    assert_eq!(join!(client.refuse_commits(TOO_OFTEN), client.fs.fsync(handle)).1, Err(Errno::Io));
+    assert_eq!(client.parked(ino), b"accepted");
+}

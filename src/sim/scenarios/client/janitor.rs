@@ -1,0 +1,149 @@
+//! Scenarios of the janitor's rewriter, with portions that the story chooses.
+
+use std::sync::Arc;
+
+use super::harness::{Client, SERVERS, content, until};
+use crate::client::janitor::{RewriteError, Rewriter};
+use crate::client::net::avoided::Avoided;
+use crate::monitor::namespace::query;
+use crate::sim::faults::{Fault, Kind};
+use crate::types::{Errno, Ino, VolumeId};
+use crate::wire::admin::Request;
+use crate::wire::compaction::Portion;
+use crate::wire::queries::{Answer, Extents, Query};
+
+stories! { rewritten_data_stays_readable:
+    a_grant_holder_reads_a_file_that_was_rewritten,
+    the_rewriter_gives_up_on_a_removed_volume,
+    a_stripe_is_not_rewritten_without_a_gain,
+    an_unreadable_stripe_does_not_keep_its_neighbours_from_being_rewritten,
+    every_version_in_a_snapshot_is_rewritten,
+}
+
+impl Client<'_> {
+    /// Returns a rewriter that works in the other mount's session.
+    fn rewriter(&self) -> Rewriter {
+        let session = Arc::clone(&self.other().fs.session);
+        let links = self.server_links(&session.tickets);
+        Rewriter::new(session, Arc::clone(&links), Avoided::new(links))
+    }
+
+    /// Returns all extents of a file, and those that only snapshots show.
+    fn portion(&self, ino: Ino) -> Portion {
+        let Extents { extents, mut stripes, .. } = self.extents(ino);
+        let mut extents = Vec::from_iter(extents.into_iter().map(|extent| (ino, extent)));
+        let volume = VolumeId::ROOT;
+        for snapshot in self.cluster.newest(|state| query::snapshots(state, volume)).unwrap() {
+            let query = Box::new(Query::Map { ino, offset: 0, length: u64::MAX, known: None });
+            let query = Query::AsOf { snapshot: snapshot.id, query };
+            let answer = self.cluster.newest(|state| query::answer(state, &query)).unwrap();
+            let Ok(Answer::Map(map)) = answer else { panic!("{answer:?}") };
+            let old = map.extents.unwrap();
+            extents.extend(old.extents.into_iter().map(|extent| (ino.past(), extent)));
+            stripes.extend(old.stripes);
+        }
+        stripes.sort_by_key(|stripe| stripe.id);
+        stripes.dedup();
+        Portion { volume, extents, stripes, is_urgent: false, is_busy: false }
+    }
+
+    /// Rewrites a file, and waits until the servers have deleted its old shards.
+    async fn rewrite(&self, ino: Ino) {
+        let portion = self.portion(ino);
+        self.rewriter().rewrite(portion.clone()).await.unwrap();
+        for (server, old) in
+            SERVERS.iter().flat_map(|server| portion.stripes.iter().map(move |old| (server, old)))
+        {
+            until(|| self.find_shard(server, old).is_none()).await;
+        }
+    }
+}
+
+async fn a_grant_holder_reads_a_file_that_was_rewritten(client: &Client<'_>) {
+    let mut data = content(300_000);
+    let (ino, handle) = client.synced(&data).await;
+    for at in (4096..data.len()).step_by(10 * 4096) {
+        client.write(handle, at as u64, &[9; 4096]).await;
+        data[at..at + 4096].fill(9);
+    }
+    client.fs.fsync(handle).await.unwrap();
+    assert!(client.extents(ino).extents.len() > 10);
+
+    client.rewrite(ino).await;
+    assert_eq!(client.extents(ino).extents.len(), 1);
+    assert!(client.is_held(ino), "the grant was not recalled");
+    // This write must read the rest of its block.
+    client.write(handle, 200_010, &[7; 100]).await;
+    data[200_010..200_110].fill(7);
+    client.check(ino, &data).await;
+    client.close(ino, handle).await;
+
+    // Now the client only caches the map.
+    client.rewrite(ino).await;
+    client.check(ino, &data).await;
+}
+
+async fn the_rewriter_gives_up_on_a_removed_volume(client: &Client<'_>) {
+    let (ino, _) = client.synced(b"content").await;
+    let portion = Portion { volume: VolumeId(99), ..client.portion(ino) };
+    let outcome = client.rewriter().rewrite(portion).await;
+    assert!(matches!(outcome, Err(RewriteError::NotTaken(Errno::Stale))), "{outcome:?}");
+}
+
+async fn a_stripe_is_not_rewritten_without_a_gain(client: &Client<'_>) {
+    let rewrites = async {
+        let ((ino, _), rewriter) = (client.synced(&content(100_000)).await, client.rewriter());
+        let rewrite = || rewriter.rewrite(Portion { is_urgent: true, ..client.portion(ino) });
+        rewrite().await.expect("only an attempt shows that the server hangs");
+        let stripes = client.stripes(ino);
+        for _ in 0..2 {
+            let outcome = rewrite().await;
+            assert!(matches!(outcome, Err(RewriteError::Stalled)), "{outcome:?}");
+            assert_eq!(client.stripes(ino), stripes);
+        }
+    };
+    Fault::new(Kind::Pause, &["server-3"]).during(client.cluster, rewrites).await;
+}
+
+async fn an_unreadable_stripe_does_not_keep_its_neighbours_from_being_rewritten(
+    client: &Client<'_>,
+) {
+    let (ino, handle) = client.create().await;
+    for number in 0..3 {
+        client.write(handle, number << 16, &content(1 << 16)).await;
+        client.fs.fsync(handle).await.unwrap();
+    }
+    let old = client.stripes(ino);
+    SERVERS.iter().for_each(|server| client.flip(server, &old[0], 0..u32::MAX, 1));
+    let outcome = client.rewriter().rewrite(client.portion(ino)).await;
+    assert!(matches!(outcome, Err(RewriteError::Unreadable(id)) if id == old[0].id), "{outcome:?}");
+    let (kept, new): (Vec<_>, Vec<_>) =
+        client.stripes(ino).into_iter().partition(|stripe| old.contains(stripe));
+    assert_eq!((&kept[..], new.len()), (&old[..1], 1));
+}
+
+async fn every_version_in_a_snapshot_is_rewritten(client: &Client<'_>) {
+    let (ino, handle) = client.create_in(Ino::ROOT, "file").await;
+    let version = |number: u8| vec![number; 5 * 4096];
+    for number in 1..=3 {
+        client.write(handle, 0, &version(number)).await;
+        client.fs.fsync(handle).await.unwrap();
+        if number < 3 {
+            let name = format!("v{number}");
+            client.administer(Request::CreateSnapshot { directory: Ino::ROOT, name }).await;
+        }
+    }
+    client.close(ino, handle).await;
+    assert_eq!(client.portion(ino).stripes.len(), 3);
+
+    client.rewrite(ino).await;
+    assert_eq!(client.portion(ino).stripes.len(), 1);
+    client.check(ino, &version(3)).await;
+    for number in 1..=2 {
+        let mut old = Ino::ROOT;
+        for name in [".snapshot", &format!("v{number}"), "file"] {
+            old = client.fs.lookup(old, name.as_bytes()).await.unwrap().ino;
+        }
+        client.check(old, &version(number)).await;
+    }
+}

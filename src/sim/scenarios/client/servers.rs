@@ -1,0 +1,172 @@
+//! Scenarios of writing while servers are dead, hung or full, and of the tickets that they demand.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::join;
+use tokio::time::{sleep, timeout};
+
+use super::harness::{Client, SERVERS, calm_down, content, soon, until, waits};
+use crate::client::fs::Place;
+use crate::client::net::avoided::Avoided;
+use crate::client::net::link::ShardError;
+use crate::client::net::tickets::Tickets;
+use crate::env::metrics::Page;
+use crate::server::metrics;
+use crate::sim::cluster::Shape;
+use crate::sim::faults::{Fault, Kind};
+use crate::sim::run::scenario;
+use crate::types::{Errno, ServerChanges, ShardIndex, VolumeChanges};
+use crate::wire::admin::Request;
+use crate::wire::shards::{Refusal, ShardId};
+
+stories! { writes_work_around_servers:
+    a_refused_ticket_is_replaced_and_the_call_is_repeated_once,
+    full_servers_are_asked_again_before_a_write_fails,
+    a_server_that_has_space_again_makes_the_next_stripe_wide,
+    a_restarted_server_is_no_longer_avoided,
+    a_hung_server_makes_stripes_narrower,
+    a_dead_server_makes_stripes_narrower,
+}
+
+impl Client<'_> {
+    /// Fills or frees a server's disk, and waits until the client's placement map shows that.
+    async fn report_disk(&self, server: &str, is_full: bool) {
+        self.disk(server).fill(is_full);
+        // This is long enough for a heartbeat.
+        sleep(Duration::from_millis(1500)).await;
+        self.fs.session.renew().await;
+        let (address, map) = (self.cluster.host(server).address(), self.fs.session.placement());
+        let entry = map.servers.iter().find(|entry| entry.address == address).unwrap();
+        assert_eq!(entry.free_bytes == 0, is_full);
+    }
+}
+
+/// Returns the number of reads that all servers have answered or refused.
+fn gets() -> u64 {
+    let mut page = Page::default();
+    metrics::page(&mut page);
+    let text = page.text();
+    let count = text.lines().find_map(|line| line.split_once("_count{op=\"get\"} "));
+    count.unwrap().1.parse().unwrap()
+}
+
+async fn a_refused_ticket_is_replaced_and_the_call_is_repeated_once(client: &Client<'_>) {
+    let stripe = client.stripes(client.closed(b"content").await).remove(0);
+    let (server, tickets) = (stripe.shards[0].server, Arc::new(Tickets::default()));
+    let links = client.server_links(&tickets);
+    let get = || links.get(server, ShardId { stripe: stripe.id, index: ShardIndex(0) }, 0, 1);
+    let (good, receive) =
+        (|| client.fs.session.tickets.of(server).1, |set| tickets.received(set, Duration::ZERO));
+    let supply = async |set, gets_before| {
+        tickets.wanted().await;
+        assert_eq!(gets(), gets_before);
+        receive(set);
+    };
+
+    receive(Vec::new());
+    join!(get(), supply(good(), 1)).0.expect("the second set is good");
+    assert_eq!(gets(), 2);
+
+    // The tickets are shown once, so the next read reaches the server without any reply from it.
+    let mute = Fault::new(Kind::CutOutgoing, &[&client.host(server).machine.name]);
+    join!(mute.during(client.cluster, until(|| gets() == 3)), get()).1.unwrap();
+
+    receive(Vec::new());
+    let refused = join!(get(), supply(Vec::new(), 4)).0;
+    assert_eq!((refused, gets()), (Err(ShardError::Refused(Refusal::NoTicket)), 5));
+
+    receive(good());
+    get().await.expect("new tickets are shown before the server refuses anything");
+    assert_eq!(gets(), 6);
+}
+
+async fn full_servers_are_asked_again_before_a_write_fails(client: &Client<'_>) {
+    let data = content(100_000);
+    for server in ["server-2", "server-3"] {
+        client.disk(server).fill(true);
+        let ino = client.closed(&data).await;
+        assert_eq!(client.widths(ino), [(1, 1)], "narrower, and just as safe");
+        client.check(ino, &data).await;
+        client.report_disk(server, false).await;
+    }
+    let (_, handle) = client.create().await;
+    client.write(handle, 0, &data).await;
+    SERVERS[1..].iter().for_each(|server| client.disk(server).fill(true));
+    assert_eq!(client.fs.fsync(handle).await, Err(Errno::NoSpace));
+    client.report_disk("server-2", false).await;
+    client.closed(&data).await;
+    client.report_disk("server-3", false).await;
+}
+
+async fn a_server_that_has_space_again_makes_the_next_stripe_wide(client: &Client<'_>) {
+    client.disk("server-2").fill(true);
+    assert_eq!(client.widths(client.closed(&content(100_000)).await), [(1, 1)]);
+    client.report_disk("server-2", false).await;
+    assert_eq!(client.widths(client.closed(&content(100_000)).await), [(2, 1)]);
+}
+
+async fn a_restarted_server_is_no_longer_avoided(client: &Client<'_>) {
+    let session = &client.fs.session;
+    let (avoided, map) = (Avoided::new(client.server_links(&session.tickets)), session.placement());
+    let [restarted, other] = [map.servers[0].id, map.servers[1].id];
+    avoided.add(restarted, &map);
+    avoided.add(other, &map);
+    client.restart(restarted).await;
+    let map = session.placement();
+    assert_eq!(avoided.all(&map), [other]);
+    assert!(avoided.contains(other, &map) && !avoided.contains(restarted, &map));
+}
+
+async fn a_hung_server_makes_stripes_narrower(client: &Client<'_>) {
+    write_without_a_server(client, Kind::Pause).await;
+}
+
+async fn a_dead_server_makes_stripes_narrower(client: &Client<'_>) {
+    write_without_a_server(client, Kind::Kill).await;
+}
+
+async fn write_without_a_server(client: &Client<'_>, kind: Kind) {
+    let data = content(600_000);
+    let write = async {
+        let ino = timeout(Duration::from_secs(4), client.closed(&data)).await.unwrap();
+        assert_eq!(client.widths(ino), [(1, 1)]);
+        client.check(ino, &data).await;
+    };
+    Fault::new(kind, &["server-2"]).during(client.cluster, write).await;
+}
+
+#[test]
+fn a_volume_without_servers_or_space_blocks_no_other_volume() {
+    scenario(Shape { servers: 4, mounts: 1, ..Shape::SMALL }, async |cluster| {
+        calm_down(cluster).await;
+        Client::with(cluster, "writer", write_to_three_volumes).await;
+    });
+}
+
+async fn write_to_three_volumes(client: &Client<'_>) {
+    let volume_on = async |server: &str, class: &str| {
+        let (name, class) = (server.to_owned(), Some(class.parse().unwrap()));
+        let changes = ServerChanges { class, ..ServerChanges::default() };
+        client.administer(Request::SetServer { name, changes }).await;
+        let (data, parity) = (Some(1), Some(0));
+        client.volume(VolumeChanges { data, parity, class, ..VolumeChanges::default() }).await
+    };
+    let ssd = volume_on("server-3", "ssd").await;
+    let archive = volume_on("server-4", "archive").await;
+    client.report_disk("server-4", true).await;
+    let write = async {
+        let (_, waiting) = client.create_in(ssd, "file").await;
+        client.write(waiting, 0, &content(9 << 20)).await;
+        waits(client.fs.fsync(waiting)).await;
+
+        let (ino, _) = soon(client.synced(&content(100_000))).await;
+        client.check(ino, &content(100_000)).await;
+
+        let (_, full) = client.create_in(archive, "file").await;
+        let written = client.fs.write(full, Place::At(0), Bytes::from_static(b"more"), false);
+        assert_eq!(soon(written).await, Err(Errno::NoSpace));
+    };
+    Fault::new(Kind::Kill, &["server-3"]).during(client.cluster, write).await;
+}
