@@ -1,32 +1,26 @@
-//! Tests of bit rot, of processes that die between two steps, and of monitors restored to an older
-//! state. Incomplete or damaged data must be detected, and needed data must never be deleted.
+//! Tests of bit rot and of read-only disks, on a real filesystem.
+//!
+//! `src/sim/scenarios/cluster/damage.rs` covers crashes and restored monitors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, send, status_of, success, text};
+use crate::common::cluster::{Cluster, send, text};
 use crate::common::disks::ReadOnly;
 use crate::common::files::{Random, files_below};
 use crate::common::runner::{long, tests};
-use crate::common::{stays, wait_for};
+use crate::common::wait_for;
 
 /// How long healing may take on a machine that is busy with other things.
 const HEALED: Duration = Duration::from_secs(120);
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const BLOCK: usize = 4096;
 
-tests![
-    all_that_rots_is_found_and_made_anew,
-    what_all_servers_have_lost_some_of_is_made_anew,
-    a_disk_that_takes_no_writes_is_read,
-    what_dies_in_the_middle_leaves_nothing,
-    monitors_from_an_older_backup_delete_nothing
-];
+tests![all_that_rots_is_found_and_made_anew, a_disk_that_takes_no_writes_is_read];
 
 /// So filesystems become when their disk fails, and then their shards may be those that are needed.
 fn a_disk_that_takes_no_writes_is_read() {
@@ -100,33 +94,6 @@ fn all_that_rots_is_found_and_made_anew() {
     println!("{damaged} shards were damaged, found and made anew");
 }
 
-/// No shard of a stripe is whole, but each lacks another block: nothing is lost.
-fn what_all_servers_have_lost_some_of_is_made_anew() {
-    let mut cluster = Cluster::new(3, 2, 1);
-    let elsewhere = cluster.add_mount();
-    send(cluster.unit_pid("janitor"), libc::SIGKILL);
-    let content = Random::new(5).bytes(3 << 20);
-    let mut file = File::create(cluster.mnt().join("file")).expect("made");
-    file.write_all(&content).and_then(|()| file.sync_all()).expect("written");
-    drop(file);
-    cluster.assert_clean();
-    let mut row = 0;
-    for name in SERVERS {
-        for file in files_below(&cluster.root().join(name)) {
-            for (_, Image { path, offset, head, .. }) in images(&file) {
-                let file = File::options().write(true).open(path).expect("opened");
-                file.write_all_at(&[7; 8], (offset + head + row * BLOCK) as u64).expect("written");
-                row += 1;
-            }
-        }
-    }
-    let read = fs::read(elsewhere.join("file")).expect("enough is left");
-    assert!(read == content, "wrong bytes");
-    wait_for("all is made anew", HEALED, || {
-        cluster.okapifs(&["check", "--data"]).status.success().then_some(())
-    });
-}
-
 /// A shard as it lies on a disk: the file, where in it, and how long its head and all of it are.
 struct Image {
     path: PathBuf,
@@ -195,130 +162,4 @@ fn images(path: &Path) -> Vec<(u64, Image)> {
         found.push((stripe, Image { path, offset, head, bytes: head + data, is_alone }));
     }
     found
-}
-
-/// Mounts and servers are killed while files are written and synced. What was synced is there, and of what was not nothing
-/// is left on any disk.
-fn what_dies_in_the_middle_leaves_nothing() {
-    let mut cluster = Cluster::supervised(3, 2, 1);
-    let victim = cluster.add_mount();
-    cluster.without_history();
-    let seed = u64::from(std::process::id());
-    println!("seed {seed}");
-    let mut random = Random::new(seed);
-    let mut synced: Vec<(String, Vec<u8>)> = Vec::new();
-    for round in 0..if long() { 20 } else { 4 } {
-        let (writes, is_mount) = (random.below(60) + 1, round % 2 == 0);
-        let content = random.bytes(200_000);
-        let mut written = 0;
-        for number in 0.. {
-            let name = format!("{round}-{number}");
-            let done = File::create(victim.join(&name)).and_then(|mut file| {
-                file.write_all(&content)?;
-                if written == writes {
-                    // On its way to the servers, or to the monitors, or there.
-                    let pid = match is_mount {
-                        true => cluster.mount_pid(1),
-                        false => cluster.server_pid(SERVERS[round % 3]),
-                    };
-                    send(pid, libc::SIGKILL);
-                }
-                file.sync_all()
-            });
-            written += 1;
-            match done {
-                Ok(()) => synced.push((name, content.clone())),
-                // The mount is dead.
-                Err(_) => break,
-            }
-            if written > writes + 5 {
-                break;
-            }
-        }
-        cluster.wait_healthy();
-    }
-    for (name, content) in &synced {
-        assert!(fs::read(cluster.mnt().join(name)).expect("read") == *content, "{name}");
-    }
-    println!("{} files were synced", synced.len());
-    cluster.wait_redundant(HEALED);
-    cluster.assert_clean();
-    success(Command::new("sh").arg("-c").arg(r#"rm -f "$0"/*"#).arg(cluster.mnt()));
-    wait_for("nothing is left on any disk", HEALED, || (used(&cluster) == 0).then_some(()));
-}
-
-/// Bytes of shards on all servers.
-fn used(cluster: &Cluster) -> u64 {
-    let status = cluster.status();
-    let servers = status["servers"].as_array().expect("a list").iter();
-    servers.map(|server| server["used_bytes"].as_u64().expect("a number")).sum()
-}
-
-/// The monitor's directory is put back to what it was before files were written, while everything else goes on: it does not
-/// know their stripes, and gives their numbers to no other.
-fn monitors_from_an_older_backup_delete_nothing() {
-    let mut cluster = Cluster::supervised(3, 2, 1);
-    let elsewhere = cluster.add_mount();
-    let mut random = Random::new(3);
-    let content = random.bytes(3 << 20);
-    for name in ["old", "grows"] {
-        fs::write(cluster.mnt().join(name), &content).expect("written");
-    }
-    cluster.sync();
-    cluster.down();
-    let (monitor, backup) = (cluster.root().join("monitor-1"), cluster.scratch().join("backup"));
-    success(Command::new("cp").arg("-a").arg(&monitor).arg(&backup));
-    cluster.up();
-    let forgotten = random.bytes(3 << 20);
-    fs::write(cluster.mnt().join("new"), &forgotten).expect("written");
-    let mut grows = File::options().append(true).open(cluster.mnt().join("grows")).expect("opened");
-    grows.write_all(&forgotten).expect("written");
-    drop(grows);
-    cluster.sync();
-    // Younger than these monitors will be, and known here.
-    let known = File::open(elsewhere.join("grows")).expect("opened");
-    assert_eq!(known.metadata().expect("open").len(), 6 << 20);
-    assert!(fs::read(elsewhere.join("new")).expect("read") == forgotten);
-    let before = used(&cluster);
-    let pid = cluster.unit_pid("monitor-1");
-    fs::rename(&monitor, cluster.scratch().join("abandoned")).expect("put aside");
-    fs::rename(&backup, &monitor).expect("put back");
-    send(pid, libc::SIGKILL);
-
-    // Nothing while the monitor is away.
-    let deletes = |cluster: &Cluster| {
-        let status = status_of(&cluster.root())?;
-        let servers = status["servers"].as_array()?.iter();
-        Some(servers.filter(|server| server["deletes"] == true).count())
-    };
-    wait_for("servers notice", HEALED, || (deletes(&cluster) == Some(0)).then_some(()));
-    assert_eq!(known.metadata().expect("nobody waits for what is forgotten").len(), 3 << 20);
-    let mounts = [cluster.mnt(), elsewhere];
-    for mount in &mounts {
-        assert!(fs::read(mount.join("old")).expect("read") == content);
-        wait_for("the new file is forgotten", HEALED, || {
-            (!mount.join("new").exists()).then_some(())
-        });
-    }
-    let mut write_and_read = |name: &str| {
-        let content = random.bytes(3 << 20);
-        fs::write(mounts[0].join(name), &content).expect("written");
-        cluster.sync();
-        for mount in &mounts {
-            assert!(fs::read(mount.join(name)).expect("read") == content, "{name} has wrong bytes");
-        }
-    };
-    write_and_read("newer");
-    stays("nothing is deleted", Duration::from_secs(5), || used(&cluster) >= before);
-    assert!(cluster.status()["reasons"].to_string().contains("okapifs server allow-deleting"));
-    for name in SERVERS {
-        cluster.have_done(&["server", "allow-deleting", name]);
-    }
-    assert_eq!(deletes(&cluster), Some(3), "they delete again");
-    write_and_read("newest");
-    wait_for("what was forgotten is deleted", HEALED, || {
-        // There were as many bytes as four files have that are there now, and half as many are forgotten.
-        (used(&cluster) < before * 5 / 4).then_some(())
-    });
-    cluster.assert_clean();
 }

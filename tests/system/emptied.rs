@@ -17,10 +17,8 @@ tests![
     a_run_of_removals_and_renames_waits_for_nobody,
     the_directories_of_a_removed_tree_are_held_many_at_a_time,
     what_is_removed_in_a_run_stays_for_who_uses_it,
-    where_others_look_each_removal_is_safe_at_once,
     a_mount_that_slept_removes_nothing_of_others,
-    a_run_goes_on_while_leaders_die,
-    a_killed_mount_has_removed_without_a_gap
+    a_run_goes_on_while_leaders_die
 ];
 
 const HANGS: Duration = Duration::from_secs(60);
@@ -134,17 +132,6 @@ fn what_is_removed_in_a_run_stays_for_who_uses_it() {
     cluster.assert_clean();
 }
 
-/// Hosts that claim jobs by renaming or removing them all know the directory.
-fn where_others_look_each_removal_is_safe_at_once() {
-    let mut cluster = Cluster::new(3, 2, 1);
-    let (dir, two) = (fill(&cluster, 100), cluster.add_mount());
-    shell(&two, "ls d");
-    let mount = cluster.mount_pid(0);
-    (0..100).for_each(|number| remove(&dir, number));
-    send(mount, libc::SIGKILL);
-    assert_eq!(shell(&two, "ls d"), "");
-}
-
 fn a_mount_that_slept_removes_nothing_of_others() {
     let mut cluster = Cluster::new(3, 2, 1);
     let two = cluster.add_mount();
@@ -200,21 +187,5 @@ fn a_run_goes_on_while_leaders_die() {
         (round..200).map(|number| format!("{number}.{round}:{number}\n")).collect();
     assert_eq!(shell(&two.join("d"), "grep '' * | sort -n"), expected);
     assert!(!cluster.mount_log().contains(REFUSED));
-    cluster.assert_clean();
-}
-
-fn a_killed_mount_has_removed_without_a_gap() {
-    let cluster = Cluster::supervised(3, 2, 1);
-    let (dir, mount) = (fill(&cluster, 400), cluster.mount_pid(0));
-    (0..300).for_each(|number| remove(&dir, number));
-    File::open(&dir).and_then(|dir| dir.sync_all()).expect("synced");
-    (300..400).for_each(|number| remove(&dir, number));
-    send(mount, libc::SIGKILL);
-    let left = wait_for("it is mounted again", HANGS, || fs::read_dir(&dir).ok()).count() as u64;
-    println!("{left} are left");
-    assert!(left <= 100, "{left} are left");
-    for number in (400 - left..400).map(|number| number.to_string()) {
-        assert_eq!(fs::read_to_string(dir.join(&number)).expect("there"), number);
-    }
     cluster.assert_clean();
 }

@@ -5,25 +5,20 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::cluster::{Cluster, send};
 use crate::common::files::{Random, assert_same, make_tree};
-use crate::common::hosts::{CLIENT, Hosts};
 use crate::common::mounts::{count, shell, two_mounts};
 use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 
 tests![
-    a_mount_that_slept_completes_its_tree,
-    who_has_lost_a_lock_hears_of_it,
     random_names_are_as_on_a_local_disk,
     a_tree_is_saved_as_it_was_shown,
     others_see_each_name_at_once,
-    a_killed_mount_loses_only_its_last_names,
-    synced_names_and_lone_lock_files_are_safe,
     what_is_moved_in_stays_open_elsewhere,
     a_killed_move_is_not_overtaken_by_a_removal,
     commands_know_what_was_just_made,
@@ -31,8 +26,6 @@ tests![
 ];
 
 const HANGS: Duration = Duration::from_secs(60);
-/// Longer than the pause after which a change waits for the monitors.
-const PAUSE: Duration = Duration::from_millis(200);
 /// What a mount logs when the monitors do not take its steps.
 const REFUSED: &str = "metadata operations were refused";
 
@@ -111,108 +104,6 @@ fn while_writing(dir: &Path, meanwhile: impl FnOnce()) -> (u64, io::Result<()>) 
         writer.join().expect("no panic")
     });
     (written(), ended)
-}
-
-fn a_mount_that_slept_completes_its_tree() {
-    let (cluster, one, two) = two_mounts();
-    let mount = cluster.mount_pid(0);
-    let (written, ended) = while_writing(&one.join("d"), || {
-        send(mount, libc::SIGSTOP);
-        let made = fs::write(two.join("d/other"), "other");
-        send(mount, libc::SIGCONT);
-        made.expect("it is made when the session of the sleeper has ended");
-    });
-    ended.expect("the program notices nothing");
-    cluster.sync();
-    println!("steps were replayed: {}", cluster.mount_log().contains(REFUSED));
-    for number in (0..written).map(|number| number.to_string()) {
-        let path = two.join("d").join(&number);
-        let is = fs::metadata(&path).expect("there");
-        assert_eq!((is.mode() & 0o777, is.mtime()), (0o775, 0), "{number} of {written}");
-        assert_eq!(fs::read_to_string(path).expect("read"), number);
-    }
-    assert_eq!(fs::read_dir(one.join("d")).expect("listed").count() as u64, written + 1);
-    cluster.assert_clean();
-}
-
-fn who_has_lost_a_lock_hears_of_it() {
-    let mut hosts = Hosts::start();
-    let (here, there) = (hosts.mnt(), hosts.mount(4));
-    let attempt = |name: u64| {
-        let [here, there] = [&here, &there].map(|mount| mount.join(name.to_string()));
-        let (made, is_cut) = (AtomicU64::new(0), AtomicBool::new(false));
-        let next = || made.load(Ordering::SeqCst);
-        thread::scope(|scope| {
-            scope.spawn(|| {
-                fs::create_dir(&here).expect("made");
-                // Until it has to wait for the monitors; what that one comes to is of no interest.
-                while !is_cut.load(Ordering::SeqCst)
-                    && fs::create_dir(here.join(next().to_string())).is_ok()
-                {
-                    made.fetch_add(1, Ordering::SeqCst);
-                }
-            });
-            wait_for("locks are made", HANGS, || (next() > 10).then_some(()));
-            hosts.net.cut(CLIENT);
-            let saved = fs::read_dir(&there).map_or(u64::MAX, |listed| listed.count() as u64);
-            let lock = (saved < next()).then(|| saved.to_string());
-            lock.iter().for_each(|lock| fs::create_dir(there.join(lock)).expect("it is free"));
-            is_cut.store(true, Ordering::SeqCst);
-            hosts.net.heal();
-            lock.map(|lock| (here.clone(), lock))
-        })
-    };
-    // A program that has paused just then has waited for the monitors, and lost nothing.
-    let (dir, lock) = (0..10).find_map(attempt).expect("a name was answered and not saved");
-    let errno = |done: io::Result<()>| done.err().and_then(|error| error.raw_os_error());
-    let sync = |dir: &Path| errno(File::open(dir).and_then(|dir| dir.sync_all()));
-    // It returns when the replay is over, and fails if that was not before.
-    sync(&here);
-    assert_eq!([sync(&dir), sync(&dir)], [Some(libc::EIO), None]);
-    let remove = || errno(fs::remove_dir(dir.join(&lock)));
-    assert_eq!([remove(), remove()], [Some(libc::EIO), None]);
-}
-
-fn a_killed_mount_loses_only_its_last_names() {
-    let cluster = Cluster::supervised(3, 2, 1);
-    let (dir, mount) = (cluster.mnt().join("d"), cluster.mount_pid(0));
-    let now = || SystemTime::UNIX_EPOCH + SystemTime::UNIX_EPOCH.elapsed().expect("after 1970");
-    let mut killed = now();
-    let (written, _) = while_writing(&dir, || {
-        // More than may be unsaved, so that losing all is no way to pass.
-        wait_for("files are written", HANGS, || dir.join("1500").exists().then_some(()));
-        killed = now();
-        send(mount, libc::SIGKILL);
-    });
-    let there = wait_for("it is mounted again", HANGS, || fs::read_dir(&dir).ok()).count() as u64;
-    let saved = fs::metadata(&dir).and_then(|dir| dir.modified()).expect("there");
-    println!("{there} of {written} are there, up to {:?} before", killed.duration_since(saved));
-    assert!((0..there).all(|number| dir.join(number.to_string()).exists()), "there is a gap");
-    assert!(written <= there + 1024, "{there} of {written}");
-    cluster.assert_clean();
-}
-
-fn synced_names_and_lone_lock_files_are_safe() {
-    let cluster = Cluster::new(3, 2, 1);
-    for name in ["file", "directory", "lock"] {
-        let (dir, all) = (cluster.mnt().join(name), cluster.pids());
-        fs::create_dir_all(dir.join("below")).expect("made");
-        let make = || File::create_new(dir.join("below/f"));
-        match name {
-            "file" => make().and_then(|file| file.sync_all()),
-            "directory" => make().and_then(|_| File::open(&dir)?.sync_all()),
-            _ => {
-                thread::sleep(PAUSE);
-                make().map(drop)
-            }
-        }
-        .expect("made");
-        // At once: to look for them takes longer than steps gather.
-        all.iter().for_each(|pid| send(*pid, libc::SIGSTOP));
-        cluster.kill_everything();
-        cluster.up();
-        assert_eq!(make().expect_err(name).kind(), ErrorKind::AlreadyExists, "{name}");
-    }
 }
 
 fn what_is_moved_in_stays_open_elsewhere() {

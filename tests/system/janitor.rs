@@ -1,5 +1,6 @@
-//! Tests that the janitor compacts and re-encodes stripes automatically while the cluster is in
-//! use.
+//! Measures how the janitor compacts a file that is overwritten at random.
+//!
+//! `src/sim/scenarios/cluster/janitor.rs` covers re-encoding.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -18,66 +19,12 @@ const BLOCK: usize = 4096;
 /// How long tidying up a few stripes may take on a slow machine.
 const SOON: Duration = Duration::from_secs(300);
 
-tests![
-    what_was_written_without_a_server_is_widened,
-    random_overwrites_take_bounded_room_and_are_read_fast,
-    another_width_is_that_of_old_data_soon
-];
+tests![random_overwrites_take_bounded_room_and_are_read_fast];
 
-/// How a file lies: how many extents it has, and the width of each of its stripes.
-fn layout(file: &Path) -> (usize, Vec<String>) {
+/// How many extents a file has.
+fn extents(file: &Path) -> usize {
     let told = success(Command::new(OKAPIFS).arg("where").arg(file));
-    let extents = told.lines().filter(|line| line.trim_start().starts_with("bytes ")).count();
-    let stripes = told.lines().filter(|line| line.contains(" payload, "));
-    let widths = stripes.map(|line| line.split(", ").nth(1).expect("a width").to_owned());
-    (extents, widths.collect())
-}
-
-fn wait_for_width(file: &Path, width: &str) {
-    wait_until(&format!("{} is {width}", file.display()), SOON, || {
-        let (_, widths) = layout(file);
-        let all = widths.iter().all(|is| is == width);
-        if all { Ok(()) } else { Err(widths.join(" ")) }
-    });
-}
-
-fn what_was_written_without_a_server_is_widened() {
-    let cluster = Cluster::new(3, 2, 1);
-    cluster.signal_server("server-3", libc::SIGKILL);
-    cluster.wait_server("server-3", false);
-    let content = Random::new(1).bytes(20 * MIB);
-    let big = cluster.mnt().join("big");
-    fs::write(&big, &content).expect("written");
-    for n in 0..100 {
-        fs::write(cluster.mnt().join(format!("small{n}")), &content[..n * 500]).expect("written");
-    }
-    cluster.sync();
-    let (_, widths) = layout(&big);
-    assert!(widths.iter().all(|width| width == "1+1"), "{widths:?}");
-
-    cluster.up();
-    wait_for_width(&big, "2+1");
-    wait_for_width(&cluster.mnt().join("small99"), "2+1");
-    assert!(fs::read(&big).expect("read") == content);
-    for n in 0..100 {
-        let small = fs::read(cluster.mnt().join(format!("small{n}"))).expect("read");
-        assert!(small == content[..n * 500], "small{n}");
-    }
-    cluster.assert_clean();
-}
-
-fn another_width_is_that_of_old_data_soon() {
-    let cluster = Cluster::new(3, 2, 1);
-    let content = Random::new(2).bytes(10 * MIB);
-    let file = cluster.mnt().join("file");
-    fs::write(&file, &content).expect("written");
-    cluster.sync();
-    wait_for_width(&file, "2+1");
-    let set = ["volume", "set", "--data", "1", "--parity", "2"];
-    success(Command::new(OKAPIFS).args(set).arg(cluster.mnt()));
-    wait_for_width(&file, "1+2");
-    assert!(fs::read(&file).expect("read") == content);
-    cluster.assert_clean();
+    told.lines().filter(|line| line.trim_start().starts_with("bytes ")).count()
 }
 
 /// Bytes that all servers have written to their disks so far.
@@ -147,13 +94,13 @@ fn random_overwrites_take_bounded_room_and_are_read_fast() {
         most as f64 / raw as f64
     );
     assert!(amplification < 4.0, "{amplification}");
-    let scattered = layout(&cluster.mnt().join("file")).0;
+    let scattered = extents(&cluster.mnt().join("file"));
 
     let idle = Instant::now();
     let few = 4 + size / (2 * MIB);
     let at_most = SOON + time / 2;
     wait_until("the file is gathered", at_most, || {
-        let (extents, _) = layout(&cluster.mnt().join("file"));
+        let extents = extents(&cluster.mnt().join("file"));
         if extents <= few { Ok(()) } else { Err(format!("{extents} extents")) }
     });
     println!("{scattered} extents became {few} or fewer within {:?}", idle.elapsed());

@@ -1,5 +1,6 @@
-//! Tests of computers that lend their disks and go offline at times. Other machines are unaffected,
-//! and the lenders' data is still there when they return.
+//! Tests of `okapifs lend` and `okapifs suspend`, and of the lent server that runs beside a mount.
+//!
+//! `src/sim/scenarios/cluster/lending.rs` covers the cluster while all lenders are away.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -13,15 +14,10 @@ use serde_json::Value;
 use crate::common::cluster::{OKAPIFS, pids_in, send, success, text};
 use crate::common::files::{assert_same, copy, files_below, make_tree};
 use crate::common::hosts::Hosts;
-use crate::common::ledger::{self, Errors};
 use crate::common::runner::tests;
-use crate::common::{stays, wait_for, wait_until};
+use crate::common::{wait_for, wait_until};
 
-tests![
-    all_leave_and_come_back,
-    who_sleeps_keeps_nobody_waiting,
-    who_lends_nothing_any_more_is_drained
-];
+tests![who_sleeps_keeps_nobody_waiting, who_lends_nothing_any_more_is_drained];
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Less than it takes to give up a mount that has fallen silent.
@@ -118,53 +114,6 @@ fn wait_away(hosts: &Hosts, count: usize) {
     });
 }
 
-fn all_leave_and_come_back() {
-    let (mut hosts, pcs) = with_lenders(6..=10);
-    let (volume, source, said) = scratch(&hosts, ["4", "4"]);
-    assert!(said.contains("4 of the 5 lending computers may be away"), "{said}");
-    assert!(said.contains("lent-pc6") && said.contains("--encrypt"), "{said}");
-    let shards = || pcs.iter().map(Pc::shard_files).collect::<Vec<_>>();
-    let of_tree = shards();
-    fs::write(volume.join("removed"), vec![7; 4 << 20]).expect("written");
-    sync(&volume);
-    assert_ne!(shards(), of_tree);
-
-    let programs = ledger::start(&hosts.mnt(), "meanwhile", Errors::Never);
-    programs.work_on(50);
-    copy(&source, &hosts.mnt().join("before"));
-    pcs.iter().for_each(|pc| drop(success(pc.okapifs(&hosts, &["umount"]).arg(&pc.mount))));
-    pcs.iter().for_each(|pc| hosts.net.cut(pc.host));
-    copy(&source, &hosts.mnt().join("while they leave"));
-    wait_away(&hosts, 5);
-    programs.work_on(50);
-    println!("while five lenders left: {}", programs.finish());
-    assert!(pcs.iter().all(|pc| !pc.disk().join("lent/backup/metadata").exists()));
-
-    // At night, and on a mount that has nothing cached.
-    let large = hosts.mount(4).join("scratch/tree/large");
-    assert_eq!(fs::read(&large).expect_err("away").raw_os_error(), Some(libc::EHOSTDOWN));
-    for command in [&["why", &large.to_string_lossy()][..], &["status"]] {
-        let said = admin(&hosts, command);
-        assert!(said.contains("lent-pc10 has been away for"), "{said}");
-    }
-    admin(&hosts, &["safe-to-stop", "server-4"]);
-    fs::remove_file(volume.join("removed")).expect("removed");
-    let is_calm = |status: Value| status["health"] == "ok" && status["rebuild"].is_null();
-    stays("nothing is missed", Duration::from_secs(17), || hosts.status().is_some_and(is_calm));
-
-    hosts.net.heal();
-    for pc in &pcs {
-        let since = Instant::now();
-        hosts.mount_as(pc.host, &pc.config);
-        pc.wait_up(&hosts);
-        println!("back after {:?}", since.elapsed());
-    }
-    assert_same(&source, large.parent().expect("in the tree"));
-    assert_same(&source, &hosts.mnt().join("while they leave"));
-    wait_for("they have the tree alone", PATIENCE, || (shards() == of_tree).then_some(()));
-    hosts.assert_clean();
-}
-
 fn who_sleeps_keeps_nobody_waiting() {
     let (mut hosts, pcs) = with_lenders(6..=6);
     let (pc, other) = (&pcs[0], hosts.mnt());
@@ -200,8 +149,20 @@ fn who_sleeps_keeps_nobody_waiting() {
 fn who_lends_nothing_any_more_is_drained() {
     let (mut hosts, pcs) = with_lenders(6..=8);
     // Each has a shard of each stripe, which has no other place.
-    let (volume, source, _) = scratch(&hosts, ["4", "4"]);
+    let (volume, source, said) = scratch(&hosts, ["4", "4"]);
+    assert!(said.contains("2 of the 3 lending computers may be away"), "{said}");
+    assert!(said.contains("lent-pc6") && said.contains("--encrypt"), "{said}");
     let pc = &pcs[0];
+
+    success(pc.okapifs(&hosts, &["umount"]).arg(&pc.mount));
+    wait_away(&hosts, 1);
+    for command in [&["why", &volume.join("tree/large").to_string_lossy()][..], &["status"]] {
+        let said = admin(&hosts, command);
+        assert!(said.contains("lent-pc6 has been away for"), "{said}");
+    }
+    hosts.mount_as(pc.host, &pc.config);
+    pc.wait_up(&hosts);
+
     hosts.start_janitor();
     let volume = volume.to_str().expect("text");
     for mixing in [

@@ -222,12 +222,6 @@ impl Cluster {
         fs::remove_dir_all(gone).expect("removed");
     }
 
-    /// Changes a line of a server's configuration, and has it started again with that.
-    pub(crate) fn configure_server(&self, name: &str, key: &str, value: &str) {
-        self.configure(&format!("{name}/server.toml"), key, value);
-        send(self.server_pid(name), libc::SIGKILL);
-    }
-
     /// Changes a line of a monitor's configuration, and has it started again with that.
     pub(crate) fn configure_monitor(&self, name: &str, key: &str, value: &str) {
         self.configure(&format!("{name}/monitor.toml"), key, value);
@@ -251,16 +245,6 @@ impl Cluster {
             let status = status_of(&self.root()).ok_or(Value::Null)?;
             let is_whole = status["stripes"]["at_risk"] == 0 && status["rebuild"].is_null();
             if is_whole { Ok(()) } else { Err(status) }
-        });
-    }
-
-    /// Waits until a server is in that failure domain.
-    pub(crate) fn wait_server_domain(&self, name: &str, domain: &str) {
-        wait_for(&format!("{name} is in {domain}"), DETECTION, || {
-            let status = status_of(&self.root())?;
-            let mut servers = status["servers"].as_array()?.iter();
-            let server = servers.find(|server| server["name"] == name)?;
-            (server["domain"] == domain && server["state"] == "up").then_some(())
         });
     }
 

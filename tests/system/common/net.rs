@@ -79,7 +79,7 @@ impl Net {
     }
 
     /// `to` no longer hears `from`.
-    pub(crate) fn deafen(&self, to: usize, from: usize) {
+    fn deafen(&self, to: usize, from: usize) {
         let from = self.ip(from);
         self.on(&self.space(to), &format!("nft add rule inet cut heard ip saddr {from} drop"));
     }

@@ -66,7 +66,6 @@ impl fmt::Display for Waits {
 }
 
 /// The rounds of one program: 0, 1, 2 … until all is to end, at least one.
-#[derive(Clone, Default)]
 pub(crate) struct Rounds {
     ends: Arc<AtomicBool>,
     begun: Arc<AtomicU64>,

@@ -2,7 +2,7 @@
 //!
 //! The standard runner supports neither custom flags nor tests that discover at run time that they
 //! cannot run. `cargo test --test system -- --help` lists the flags. A test's name begins with the
-//! name of its file, as in `rebuild::one_of_three_is_lost`.
+//! name of its file, as in `network::members_are_parted`.
 //!
 //! A test that cannot run on this machine calls [`skip`], and is reported as ignored. If
 //! [`NO_SKIPS`] is set, as it is in `.ci/run`, the test fails instead.

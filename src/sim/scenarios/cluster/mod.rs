@@ -1,1 +1,63 @@
 //! Scenarios in which machines fail, join and leave.
+
+mod damage;
+mod files;
+mod janitor;
+mod killed_mounts;
+mod lending;
+mod network;
+mod rebuild;
+mod workload;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::ensure;
+use tokio::time::{Instant, sleep};
+
+use crate::admin::check::Check;
+use crate::config::find;
+use crate::sim::checker::Checker;
+use crate::sim::checks::eventually;
+use crate::sim::cluster::Cluster;
+use crate::wire::admin::{ServerStatus, Status};
+
+const MIB: usize = 1 << 20;
+
+/// Waits until `status` meets the condition.
+async fn wait_for_status(cluster: &Cluster, what: &str, condition: impl Fn(&Status) -> bool) {
+    eventually(Checker::Liveness, async || {
+        let status = cluster.admin.status().await?;
+        ensure!(condition(&status), "still waiting until {what}: {status:#?}");
+        Ok(())
+    })
+    .await;
+}
+
+/// Asserts that `status` keeps meeting the condition for this many seconds.
+async fn assert_stays(cluster: &Cluster, seconds: u64, condition: impl Fn(&Status) -> bool) {
+    let end = Instant::now() + Duration::from_secs(seconds);
+    while Instant::now() < end {
+        let status = cluster.admin.status().await.unwrap();
+        assert!(condition(&status), "{status:#?}");
+        sleep(Duration::from_millis(500)).await;
+    }
+}
+
+fn server<'a>(status: &'a Status, name: &str) -> Option<&'a ServerStatus> {
+    status.servers.iter().find(|server| server.name == name)
+}
+
+/// The size of the shards on all servers.
+fn used_bytes(status: &Status) -> u64 {
+    status.servers.iter().map(|server| server.used_bytes).sum()
+}
+
+/// Runs `okapifs check --data`, and fails if it finds a problem.
+async fn check_data(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut check = Check::begin(&find::configured(&cluster.dir.client())?, true).await?;
+    check.records().await?;
+    check.stripes().await?;
+    ensure!(check.conclude() == ExitCode::SUCCESS, "`check --data` has found problems");
+    Ok(())
+}

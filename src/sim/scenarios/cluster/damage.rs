@@ -1,0 +1,146 @@
+//! Bit rot, processes that die between two steps, and monitors that are restored from an old
+//! backup. Damage must be repaired, garbage must be deleted, and needed data must be kept.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use tokio::time::sleep;
+
+use super::files::{Files, content};
+use super::{MIB, assert_stays, check_data, used_bytes, wait_for_status};
+use crate::env::disk::{Access, Disk};
+use crate::env::random::{Random, SystemRandom};
+use crate::sim::checker::Checker;
+use crate::sim::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
+use crate::sim::cluster::Shape;
+use crate::sim::run::scenario;
+use crate::types::{Errno, Ino};
+use crate::wire::admin::{Request, Status};
+
+/// No shard of the stripe is intact, but each has lost a different block.
+#[test]
+fn a_stripe_with_damage_in_every_shard_is_read_and_repaired() {
+    scenario(Shape::SMALL, async |cluster| {
+        Files::on(cluster, 1).fill("file", MIB).await;
+        check_data(cluster).await.unwrap();
+        for (block, host) in (1..).zip(cluster.of_role("server")) {
+            let disk = host.machine.disk(&cluster.dir.of(&host.machine.name));
+            let shard = disk.files().into_iter().find(|path| path.starts_with("shards/")).unwrap();
+            let length = disk.open(&shard, Access::Cached).unwrap().length().unwrap();
+            disk.flip(&shard, length as usize - block * 4096, 0);
+        }
+        Files::on(cluster, 2).assert_filled("file", MIB).await;
+        eventually(Checker::Redundancy, async || check_data(cluster).await).await;
+        check_at_rest(cluster).await;
+    });
+}
+
+#[test]
+fn a_crash_during_fsync_keeps_synced_files_and_leaks_nothing() {
+    const SIZE: usize = 200_000;
+    scenario(Shape::SMALL, async |cluster| {
+        let no_history = Request::SetHistory { directory: Ino::ROOT, days: 0 };
+        cluster.admin.have_done(&no_history).await.unwrap();
+        let (reader, mut synced) = (Files::on(cluster, 2), Vec::new());
+        reader.mkdir("d").await.unwrap();
+        for (round, victim) in ["mount-1", "server-2", "mount-1", "server-1"].iter().enumerate() {
+            let writer = Files::on(cluster, 1);
+            let write = async {
+                for path in (0..8).map(|number| format!("d/{round}-{number}")) {
+                    match writer.write_synced(&path, &content(&path, SIZE)).await {
+                        Ok(()) => synced.push(path),
+                        Err(errno) => return assert!(writer.0.process.is_dead(), "{errno}"),
+                    }
+                }
+            };
+            tokio::join!(write, async {
+                sleep(Duration::from_millis(20 + SystemRandom.below(80))).await;
+                cluster.host(victim).restart().await;
+            });
+            wait_until_healthy(cluster).await;
+        }
+        for path in &synced {
+            reader.assert_filled(path, SIZE).await;
+        }
+        check_at_rest(cluster).await;
+        for name in reader.list("d").await.unwrap() {
+            reader.unlink(&format!("d/{name}")).await.unwrap();
+        }
+        wait_for_status(cluster, "all shards are deleted", |status| used_bytes(status) == 0).await;
+        check_leaks(cluster).await;
+    });
+}
+
+/// The monitor forgets files while servers and mounts keep running. It must not reuse their stripe
+/// IDs, and the servers must keep their shards until an administrator agrees.
+#[test]
+fn a_monitor_restored_from_an_old_backup_deletes_nothing() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (admin, monitor) = (&cluster.admin, cluster.host("monitor-1"));
+        for name in ["old", "grows"] {
+            Files::on(cluster, 1).fill(name, MIB).await;
+        }
+        for mount in cluster.mounts() {
+            mount.call(|fs| async move { fs.shutdown().await }).await;
+        }
+        cluster.hosts.iter().for_each(|host| host.begin_outage());
+        let store = monitor.state.lock().store.after_crash(&SystemRandom).unwrap();
+        let mut disks = monitor.machine.hardware.lock().disks.clone();
+        disks.values_mut().for_each(|disk| *disk = disk.copy());
+        cluster.hosts.iter().for_each(|host| host.end_outage());
+        wait_until_healthy(cluster).await;
+
+        let mounts = [Files::on(cluster, 1), Files::on(cluster, 2)];
+        let [writer, reader] = &mounts;
+        writer.fill("new", MIB).await;
+        let grows = writer.open("grows").await.unwrap();
+        writer.write_at(grows, MIB, &content("more", MIB)).await.unwrap();
+        writer.close(grows).await.and(writer.sync().await).unwrap();
+        reader.open("grows").await.unwrap();
+        let ino = reader.stat("grows").await.unwrap().ino;
+        let size = || reader.call(move |fs| async move { Ok(fs.getattr(ino).await?.size) });
+        assert_eq!(size().await, Ok(2 * MIB as u64));
+        reader.assert_filled("new", MIB).await;
+        let with_parity = |mebibytes: usize| (mebibytes * MIB * 3 / 2) as u64;
+        wait_for_status(cluster, "the usage is known", |now| used_bytes(now) >= with_parity(4))
+            .await;
+
+        monitor.begin_outage();
+        monitor.state.lock().store = store.into();
+        monitor.machine.hardware.lock().disks = disks;
+        monitor.end_outage();
+
+        let deleting = |status: &Status| status.servers.iter().filter(|one| one.deletes).count();
+        wait_for_status(cluster, "no server deletes", |status| deleting(status) == 0).await;
+        assert_eq!(size().await, Ok(MIB as u64));
+        for mount in &mounts {
+            mount.assert_filled("old", MIB).await;
+            eventually(Checker::Names, async || {
+                ensure!(mount.stat("new").await == Err(Errno::NotFound), "`new` is still there");
+                Ok(())
+            })
+            .await;
+        }
+        let write_and_read = async |name| {
+            writer.fill(name, MIB).await;
+            for mount in &mounts {
+                mount.assert_filled(name, MIB).await;
+            }
+        };
+        write_and_read("newer").await;
+        assert_stays(cluster, 5, |status| used_bytes(status) >= with_parity(4)).await;
+        let status = admin.status().await.unwrap();
+        assert!(status.reasons.concat().contains("okapifs server allow-deleting"), "{status:?}");
+        for server in status.servers {
+            admin.have_done(&Request::AllowDeleting { name: server.name }).await.unwrap();
+        }
+        assert_eq!(deleting(&admin.status().await.unwrap()), 3);
+        write_and_read("newest").await;
+        // Four of the six mebibytes that were written are still in files.
+        wait_for_status(cluster, "the forgotten shards are deleted", |status| {
+            used_bytes(status) < with_parity(5)
+        })
+        .await;
+        check_data(cluster).await.unwrap();
+    });
+}
