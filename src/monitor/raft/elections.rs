@@ -181,6 +181,11 @@ impl Elections {
         }
     }
 
+    /// Returns true if the leader's heartbeats have stopped for longer than any election timeout.
+    pub(super) fn misses_leader(&self, now: Duration) -> bool {
+        self.last_heartbeat.is_some_and(|last| now > last + self.timing.silence.1)
+    }
+
     /// A member has answered the heartbeat of this leader.
     pub(super) fn on_heartbeat_reply(&mut self, now: Duration, from: u64) {
         if let State::Leading { heard } = &mut self.state {

@@ -175,6 +175,10 @@ impl Heartbeats {
         Answer::HeartbeatReply { term, applied, hash, room: self.room() }
     }
 
+    pub(super) fn misses_leader(&self) -> bool {
+        self.elections.lock().misses_leader(self.now())
+    }
+
     /// Whether this member would vote for that one.
     pub(super) fn would_vote(&self, from: u64, last: Option<Position>) -> bool {
         let mine = self.log.last();

@@ -361,6 +361,12 @@ impl Raft {
         is_allowed.then_some(()).ok_or(ProposeError::TooNew)
     }
 
+    /// Returns true if the leader's heartbeats no longer arrive. [`Self::status`] keeps naming that
+    /// leader for as long as the other members follow it.
+    pub(crate) fn misses_leader(&self) -> bool {
+        self.inner.heartbeats.misses_leader()
+    }
+
     /// Who leads; changes are seen in the receiver.
     pub(crate) fn status(&self) -> watch::Receiver<RaftStatus> {
         self.inner.leadership.clone()

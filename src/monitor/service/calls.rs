@@ -31,6 +31,8 @@ impl Service for Monitor {
         }
         let header = match self.leadership().await {
             Some(leader) => leader.serve(&Origin::Direct(caller), &header).await,
+            // The caller should try another monitor, and not wait for a second timeout here.
+            None if self.consensus.raft.misses_leader() => no_leader(),
             None => self.forwarding.call(&caller, header).await.unwrap_or_else(no_leader),
         };
         Answer { header, payload: Vec::new() }

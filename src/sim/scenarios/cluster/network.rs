@@ -68,6 +68,19 @@ fn programs_keep_running_when_a_monitor_is_cut_off() {
     });
 }
 
+/// A follower that has lost the leader too must not keep the mount waiting for a second timeout.
+#[test]
+fn a_mount_works_around_a_cut_link_to_the_leaders_machine() {
+    scenario(Shape { parity: 2, ..SHAPE }, async |cluster| {
+        for peers in [&["mount-1"][..], &["mount-1", "monitor-2", "server-2"]] {
+            let cut = Fault::new(Kind::Cut, &["monitor-1", "server-1"]).from(peers);
+            let waited = wait_during(cluster, &peers.join("+"), cut).await;
+            assert!(waited <= FAILOVER, "a call took {waited:?}");
+            sleep(OUTAGE).await;
+        }
+    });
+}
+
 #[test]
 fn only_the_majority_side_of_a_partition_makes_progress() {
     scenario(SHAPE, async |cluster| {
