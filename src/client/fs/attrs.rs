@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{Fs, SetAttr};
+use crate::client::core::grant::Grant;
 use crate::client::core::grant::Privileges;
 use crate::client::core::losses::{Effect, Name};
 use crate::client::file::{File, FileState};
@@ -189,8 +190,21 @@ impl Fs {
         }
         let sets_mtime = matches!(op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
         let attr = unpack!(Reply::Inode, self.session.mutate(session, op.clone()).await)?;
-        self.told(session, &attr, if sets_mtime { Changed::Mtime } else { Changed::Others });
+        if !self.is_overtaken_by_grant(&attr).await {
+            self.told(session, &attr, if sets_mtime { Changed::Mtime } else { Changed::Others });
+        }
         Ok(self.attr_after_change(attr, session).await)
+    }
+
+    /// Waits for a grant that is on its way, because it brings attributes too, which may be older
+    /// than `attr`. Returns true if they are newer.
+    async fn is_overtaken_by_grant(&self, attr: &Attr) -> bool {
+        let is_acquiring = |state: &FileState| matches!(state.grant, Grant::Acquiring);
+        let file = self.files.find(attr.ino).filter(|file| is_acquiring(&file.state.lock()));
+        let Some(file) = file else { return false };
+        let is_newer = |base: &Attr| base.birth > attr.birth;
+        file.when(|state| (!is_acquiring(state)).then(|| state.base.as_ref().is_some_and(is_newer)))
+            .await
     }
 
     /// Stores the updated inode from the monitors' reply to a change in `session`.
