@@ -152,7 +152,7 @@ impl Fs {
         let mut asked = self.save_dirty_attrs(&open.file).await;
         // The grant and the handle's locks may have ended without this mount knowing.
         self.session.when_recovered().await;
-        if matches!(open.file.state.lock().grant, Grant::None) {
+        if open.file.state.lock().grant.is_unheld() {
             // The grant's holder commits before the monitors answer this query. If the reply is
             // cached, no mount holds the grant.
             asked = self.session.query_cached(Query::Attr { ino: open.file.ino }).await.map(drop);

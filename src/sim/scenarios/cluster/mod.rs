@@ -6,6 +6,7 @@ mod janitor;
 mod killed_mounts;
 mod lending;
 mod network;
+mod races;
 mod rebuild;
 mod workload;
 

@@ -1,0 +1,50 @@
+//! Calls that race on one mount. Random plans have found these bugs.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::files::Files;
+use crate::client::fs::SetAttr;
+use crate::sim::cluster::Shape;
+use crate::sim::faults::{Fault, Kind};
+use crate::sim::run::scenario;
+
+/// The grant for the write brings attributes from before the chmod, and its reply may be handled
+/// after that of the chmod.
+#[test]
+fn a_chmod_is_not_hidden_by_a_write_that_takes_the_grant() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (racing, other) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        racing.write_synced("file", b"old").await.unwrap();
+        let (ino, file) =
+            (racing.stat("file").await.unwrap().ino, racing.open("file").await.unwrap());
+        for mode in 0o600..0o700 {
+            assert_eq!(other.stat("file").await.unwrap().size, 3, "it takes the grant away");
+            let changes = SetAttr { mode: Some(mode), ..SetAttr::default() };
+            let chmod = racing.call(move |fs| async move { fs.setattr(ino, changes).await });
+            tokio::try_join!(racing.write_at(file, 0, b"new"), chmod).unwrap();
+            assert_eq!(racing.stat("file").await.unwrap().mode, mode);
+        }
+    });
+}
+
+#[test]
+fn fsync_waits_for_another_mounts_writes_while_a_write_waits_for_the_grant() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (holder, racing) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        holder.write_synced("file", b"old").await.unwrap();
+        let (file, held) = (racing.open("file").await.unwrap(), holder.open("file").await.unwrap());
+        holder.write_at(held, 0, b"new").await.unwrap();
+        let fsync = async {
+            sleep(Duration::from_millis(100)).await;
+            timeout(Duration::from_secs(2), racing.fsync(file)).await
+        };
+        let cut = Fault::new(Kind::Cut, &["mount-1"]);
+        let (synced, written) =
+            tokio::join!(cut.during(cluster, fsync), racing.write_at(file, 3, b"er"));
+        assert!(synced.is_err(), "fsync has returned although the first write was not durable");
+        written.unwrap();
+        assert_eq!(racing.read_all(file).await.unwrap(), b"newer");
+    });
+}
