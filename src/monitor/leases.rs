@@ -25,7 +25,7 @@
 //!
 //! [`told_of`]: crate::wire::leases::told_of
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use crate::types::{Ino, LeaseStamp, SessionId};
 
@@ -42,6 +42,8 @@ pub struct Leases {
     clock: LeaseStamp,
     /// What each session has, and when it was given.
     sessions: BTreeMap<SessionId, HashMap<Ino, LeaseStamp>>,
+    /// The same leases by inode, so that a change need not visit every session.
+    holders: BTreeSet<(Ino, SessionId)>,
     /// Inodes that are being changed, and by how many changes.
     fences: HashMap<Ino, u32>,
     changes: Changes,
@@ -61,7 +63,8 @@ impl Leases {
     pub fn new(term: u64) -> Self {
         let clock = LeaseStamp(term << TERM_SHIFT);
         let changes = Changes { forgotten: clock, ..Changes::default() };
-        Self { clock, sessions: BTreeMap::new(), fences: HashMap::new(), changes }
+        let (sessions, holders, fences) = Default::default();
+        Self { clock, sessions, holders, fences, changes }
     }
 
     /// The time, by this table's own clock.
@@ -78,8 +81,7 @@ impl Leases {
         if leases.len() >= SESSION_MAX && !leases.contains_key(&ino) {
             return false;
         }
-        self.clock.0 += 1;
-        leases.insert(ino, self.clock);
+        self.grant_to_maker(session, ino);
         true
     }
 
@@ -87,6 +89,7 @@ impl Leases {
     pub fn grant_to_maker(&mut self, session: SessionId, ino: Ino) {
         self.clock.0 += 1;
         self.sessions.entry(session).or_default().insert(ino, self.clock);
+        self.holders.insert((ino, session));
     }
 
     /// These are about to be changed: nobody gets a lease of them until [`Self::unfence`].
@@ -112,19 +115,17 @@ impl Leases {
 
     /// Who, besides `author`, has a lease of any of these.
     pub fn held_by_others(&self, author: SessionId, inos: &[Ino]) -> Vec<(Ino, SessionId)> {
-        let others = self.sessions.iter().filter(|(session, _)| **session != author);
-        others
-            .flat_map(|(session, leases)| {
-                let held = inos.iter().filter(|ino| leases.contains_key(ino));
-                held.map(|ino| (*ino, *session))
-            })
-            .collect()
+        inos.iter().flat_map(|ino| self.others(author, *ino)).collect()
     }
 
     /// Whether anybody besides `session` has a lease of `ino`.
     pub fn is_common(&self, session: SessionId, ino: Ino) -> bool {
-        let mut others = self.sessions.iter().filter(|(other, _)| **other != session);
-        others.any(|(_, leases)| leases.contains_key(&ino))
+        self.others(session, ino).next().is_some()
+    }
+
+    fn others(&self, session: SessionId, ino: Ino) -> impl Iterator<Item = (Ino, SessionId)> {
+        let holders = self.holders.range((ino, SessionId(0))..=(ino, SessionId(u64::MAX)));
+        holders.copied().filter(move |(_, holder)| *holder != session)
     }
 
     /// Whether anybody besides `session` has a lease of anything.
@@ -138,17 +139,20 @@ impl Leases {
             && leases.get(&ino).is_some_and(|given| *given <= heard)
         {
             leases.remove(&ino);
+            self.holders.remove(&(ino, session));
         }
     }
 
     /// `session` is gone, or believes nothing any more.
     pub fn forget(&mut self, session: SessionId) {
-        self.sessions.remove(&session);
+        for ino in self.sessions.remove(&session).into_iter().flat_map(HashMap::into_keys) {
+            self.holders.remove(&(ino, session));
+        }
     }
 
     /// How many there are.
     pub fn count(&self) -> usize {
-        self.sessions.values().map(HashMap::len).sum()
+        self.holders.len()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Raises the process's limit on open files and connections.
+//! Reads and raises the process's limit on open files and connections.
 
 use std::io;
 
@@ -13,4 +13,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub(crate) fn raise_descriptor_limit() -> io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     Ok(setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?)
+}
+
+pub(super) fn descriptor_limit() -> usize {
+    getrlimit(Resource::Nofile)
+        .current
+        .and_then(|limit| limit.try_into().ok())
+        .unwrap_or(usize::MAX)
 }

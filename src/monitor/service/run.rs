@@ -25,6 +25,7 @@ use super::monitor::{self, Monitor};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::lock::DirLock;
+use crate::env::system::raise_descriptor_limit;
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::Listener;
 use crate::env::task::{self, JoinSet};
@@ -61,6 +62,9 @@ pub(crate) async fn run_with(
     shutdown: watch::Receiver<bool>,
 ) -> Result<(), RunError> {
     let _lock = DirLock::take(&config.dir)?;
+    if let Err(error) = raise_descriptor_limit() {
+        log::warn!("cannot raise the limit on open files: {error}");
+    }
     let tls = config.dir.join("tls");
     let ended = serve(config, open_store, ready, shutdown).await;
     // It may have been away when the leader had old parts of the master key dropped.

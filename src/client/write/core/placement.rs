@@ -138,7 +138,7 @@ fn copysets<'a>(domains: &BTreeMap<&'a str, Vec<&ServerEntry>>, count: usize) ->
     let mut groups = Vec::new();
     for permutation in 0..PERMUTATIONS {
         let mut order: Vec<&str> = domains.keys().copied().collect();
-        order.sort_by_key(|domain| hash(domain, permutation));
+        order.sort_by_cached_key(|domain| hash(domain, permutation));
         let circle = order.iter().copied().chain(order.iter().copied());
         let circle: Vec<&str> = circle.collect();
         groups.extend((0..order.len()).step_by(count).map(|at| circle[at..at + count].to_vec()));

@@ -27,6 +27,7 @@ use super::{
     call_cost, hello, local,
 };
 use crate::crypto::{Credentials, Identity, Peer, Role};
+use crate::env::system::descriptors::descriptor_limit;
 use crate::env::system::panics;
 use crate::env::task::{self, JoinSet};
 use crate::types::{Incarnation, Levels};
@@ -179,8 +180,12 @@ impl Listener {
                 Some(accepted) = incoming.next() => accepted,
             };
             match accepted {
-                Ok(_) if connections.len() >= CONNECTIONS_MAX => {
-                    port.limited_log.warn("a connection was refused: there are too many already");
+                Ok(_) if connections.len() >= CONNECTIONS_MAX.min(descriptor_limit() / 2) => {
+                    port.limited_log.warn(&format!(
+                        "a connection was refused, because {} are open already; raise the limit on \
+                         open files (`ulimit -Hn`) if the cluster has that many members",
+                        connections.len()
+                    ));
                 }
                 Ok((socket, address)) => {
                     let connection =

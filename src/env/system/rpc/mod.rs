@@ -58,8 +58,9 @@ pub(crate) use socket::DEAD_AFTER;
 
 /// How long an accepted connection may take for TLS and the hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many connections a listener holds at a time.
-pub const CONNECTIONS_MAX: usize = 1024;
+/// How many connections a listener holds at a time. Every server, mount and agent connects to each
+/// monitor. A listener also leaves half of the process's descriptors for files.
+pub const CONNECTIONS_MAX: usize = 16_384;
 /// How many of them may be guests, who have no valid certificate.
 pub const GUESTS_MAX: usize = 32;
 /// How long a guest may stay.
