@@ -36,6 +36,7 @@ use super::session::{Session, wrong_reply};
 use super::write::placer::Placer;
 use crate::crypto::Credentials;
 use crate::env::clock::SystemClock;
+use crate::env::sometimes;
 use crate::env::system::lock::RunLock;
 use crate::env::task::JoinSet;
 use crate::types::{Errno, StripeId, StripePiece, StripeRecord, VolumeId, Width};
@@ -177,6 +178,7 @@ impl Janitor {
     }
 
     async fn rewrite(&mut self, portion: Portion) -> Result<(), RewriteError> {
+        sometimes!("the janitor rewrites data");
         let rewriter = match self.rewriter.take() {
             Some(rewriter) => rewriter,
             None => self.open().await?,

@@ -28,6 +28,16 @@ macro_rules! simulated {
 }
 use simulated;
 
+/// Marks a path that the simulator must reach sometimes, and at which it can inject a fault. The
+/// names are listed in `sim::marks`. Outside `cfg(test)` it expands to nothing.
+macro_rules! sometimes {
+    ($name:literal) => {
+        #[cfg(test)]
+        $crate::env::sim::process::reach($name);
+    };
+}
+pub(crate) use sometimes;
+
 /// Returns `usual`, or `small` in a simulation that shrinks sizes to make rare paths common.
 pub(crate) fn knob<T>(usual: T, small: T) -> T {
     if has_small_sizes() { small } else { usual }

@@ -22,6 +22,7 @@ use super::shared::Shared;
 use super::sources::Sources;
 use crate::codec::restore::{is_whole, restore, restore_damaged};
 use crate::crypto::Credentials;
+use crate::env::sometimes;
 use crate::env::system::panics;
 use crate::env::task::{self, JoinSet};
 use crate::types::{ServerId, ShardIndex};
@@ -191,6 +192,7 @@ impl Inner {
 
     /// Stores a shard. One that has waited for clients may not be wanted any more.
     async fn put(&self, wanted: &Restore, image: Bytes) -> Result<(), String> {
+        sometimes!("a shard is rebuilt");
         let shard = wanted.shard();
         if !self.is_wanted(wanted) {
             return Err(UNWANTED.to_owned());

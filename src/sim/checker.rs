@@ -9,7 +9,7 @@ use crate::env::sim::run;
 pub(super) enum Checker {
     /// A read returned bytes or a size that the writes before it cannot explain.
     Content,
-    /// A name was missing, or was there after its removal.
+    /// No order of the calls on a tree explains their answers.
     Names,
     /// Two mounts had the same lock, or a free lock was refused.
     Locks,
@@ -17,6 +17,8 @@ pub(super) enum Checker {
     Snapshots,
     /// A call failed, and no documented exception explains it.
     Errors,
+    /// A single fault delayed a call for longer than the manual says.
+    Latency,
     /// The cluster did not make progress after all faults were healed.
     Liveness,
     /// A shard that a stripe names would not survive a power cut, or `status` claims too much.

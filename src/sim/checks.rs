@@ -115,7 +115,10 @@ fn after_power_cut(cluster: &Cluster, host: &Host) -> anyhow::Result<Store> {
 fn shards_are_durable(cluster: &Cluster) -> anyhow::Result<()> {
     let (stripes, _) =
         cluster.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX))?;
-    for host in cluster.of_role("server").filter(|host| host.is_running()) {
+    // docs/design.md: `status` overlooks rot until a server has found it.
+    for host in
+        cluster.of_role("server").filter(|host| host.is_running() && !host.state.lock().has_rotted)
+    {
         let store = after_power_cut(cluster, host)?;
         for (stripe, _) in &stripes {
             let places = (0..)
@@ -152,18 +155,24 @@ fn states_agree(cluster: &Cluster) -> anyhow::Result<()> {
 /// Removes all files, and the history that still shows them.
 async fn remove_all(cluster: &Cluster) -> anyhow::Result<()> {
     let admin = &cluster.admin;
-    admin.have_done(&Request::SetHistory { directory: Ino::ROOT, days: 0 }).await?;
+    for volume in payload!(admin.ask(&Request::Volumes).await?, Response::Volumes)? {
+        admin.have_done(&Request::SetHistory { directory: volume.id.directory(), days: 0 }).await?;
+    }
     for snapshot in payload!(admin.ask(&Request::Snapshots).await?, Response::Snapshots)? {
         admin
             .have_done(&Request::DeleteSnapshot { directory: Ino::ROOT, name: snapshot.name })
             .await?;
     }
     let remove = |fs: Arc<Fs>| async move {
-        let mut dirs = vec![Ino::ROOT];
-        while let Some(dir) = dirs.pop() {
-            for entry in fs.readdir(dir, 0, u32::MAX, false).await?.entries {
+        let mut dirs = vec![(Ino::ROOT, 0)];
+        while let Some((dir, after)) = dirs.pop() {
+            let listing = fs.readdir(dir, after, u32::MAX, false).await?;
+            dirs.extend(
+                listing.entries.last().filter(|_| !listing.end).map(|last| (dir, last.next)),
+            );
+            for entry in listing.entries {
                 match entry.kind {
-                    FileKind::Directory => dirs.push(entry.ino),
+                    FileKind::Directory => dirs.push((entry.ino, 0)),
                     _ => fs.unlink(dir, &entry.name).await?,
                 }
             }

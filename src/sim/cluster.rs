@@ -5,7 +5,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use super::checker::Checker;
 use super::checks::{self, eventually};
+use super::kernel::SimKernel;
 use super::store::SimStore;
 use crate::admin::{Admin, payload};
 use crate::agent::daemon::Daemon;
@@ -69,6 +70,7 @@ pub(super) struct HostState {
     outages: u32,
     /// A disk has returned an error, so its process may exit.
     pub(super) has_disk_failed: bool,
+    pub(super) has_rotted: bool,
     pub(super) store: Arc<SimStore>,
     /// The newest state that a crash took from the store.
     lost_state: Option<Box<dyn Read + Send>>,
@@ -82,6 +84,7 @@ pub(super) struct Mount {
     /// Only the process may hold it, because its destructors must run as that process.
     pub(super) fs: Weak<Fs>,
     pub(super) first_session: SessionId,
+    kernel: Arc<OnceLock<Arc<SimKernel>>>,
 }
 
 impl Shape {
@@ -147,12 +150,7 @@ impl Cluster {
         let spares = first_spare..first_spare + usize::from(shape.spare_servers);
         let used = hosts.iter().enumerate().filter(|(at, _)| !spares.contains(at));
         used.for_each(|(_, host)| host.end_outage());
-        let are_mounted = async || {
-            let mounted = hosts.iter().filter(|host| host.state.lock().mount.is_some()).count();
-            ensure!(mounted == usize::from(shape.mounts), "only {mounted} mounts are up");
-            Ok(())
-        };
-        eventually(Checker::Liveness, are_mounted).await;
+        eventually(Checker::Liveness, async || are_mounted(&hosts)).await;
         let cluster = Self { shape, admin: Admin::of_node(&dir).await?, dir, hosts };
         checks::wait_until_healthy(&cluster).await;
         if shape.is_encrypted {
@@ -177,6 +175,10 @@ impl Cluster {
         self.hosts.iter().filter_map(|host| host.state.lock().mount.clone()).collect()
     }
 
+    pub(super) fn are_mounted(&self) -> anyhow::Result<()> {
+        are_mounted(&self.hosts)
+    }
+
     /// The running process of `mount-NUMBER`.
     pub(super) fn mount(&self, number: u16) -> Mount {
         self.host(&format!("mount-{number}")).state.lock().mount.clone().expect("it is mounted")
@@ -193,6 +195,15 @@ impl Cluster {
     pub(super) fn has_session(&self, session: SessionId) -> bool {
         self.newest(|state| query::session(state, session).expect("it is in memory").is_some())
     }
+}
+
+fn are_mounted(hosts: &[Arc<Host>]) -> anyhow::Result<()> {
+    for host in
+        hosts.iter().filter(|host| host.machine.name.starts_with("mount") && host.is_running())
+    {
+        ensure!(host.state.lock().mount.is_some(), "{} is not mounted", host.machine.name);
+    }
+    Ok(())
 }
 
 /// The number of changes that a state has seen.
@@ -322,8 +333,12 @@ impl Host {
             }
             sleep(RESTART_DELAY).await;
         };
-        self.state.lock().mount =
-            Some(Mount { process, fs: Arc::downgrade(&fs), first_session: fs.session_id() });
+        self.state.lock().mount = Some(Mount {
+            process,
+            fs: Arc::downgrade(&fs),
+            first_session: fs.session_id(),
+            kernel: Arc::default(),
+        });
         std::future::pending().await
     }
 
@@ -345,9 +360,15 @@ impl Host {
 }
 
 impl Mount {
-    /// The process ID and the current session.
-    pub(super) async fn writer(&self) -> Option<(i32, SessionId)> {
-        Some((self.process.pid, self.call(|fs| async move { fs.session_id() }).await?))
+    /// The session that the mount believes to have.
+    pub(super) fn session(&self) -> SessionId {
+        self.fs.upgrade().map_or(self.first_session, |fs| fs.session_id())
+    }
+
+    /// The mount's kernel. A mount that is never asked for it has none.
+    pub(super) fn kernel(&self) -> Arc<SimKernel> {
+        let attach = || self.fs.upgrade().map_or_else(Arc::default, |fs| SimKernel::of(&fs));
+        Arc::clone(self.kernel.get_or_init(attach))
     }
 
     /// Runs a call in the mount's process. Returns `None` if the process dies first.

@@ -20,6 +20,8 @@ const SLOW_DISK_MS: u64 = 400;
 const CLOCK_AHEAD: Duration = Duration::from_secs(20);
 /// How long a disk that fails in a job stays powered.
 const DYING: Duration = Duration::from_millis(300);
+const DAYS_AWAY: Duration = Duration::from_secs(3 * 86_400);
+const ROTTEN_BITS: usize = 100;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Fault {
@@ -37,6 +39,10 @@ pub(super) enum Kind {
     /// The disk fails in the middle of a job, and the power goes a moment later.
     PowerCutInJob,
     Pause,
+    /// The machines are paused, and their kernels do not answer either.
+    Sleep,
+    /// The machines are cut off like with `CutIncoming`, and days pass before they come back.
+    AwayForDays,
     /// Nothing passes between the machines and their peers.
     Cut,
     /// The machines hear their peers, but are not heard.
@@ -53,6 +59,10 @@ pub(super) enum Kind {
     ClockAhead,
     /// A server comes back from a power cut with an empty disk.
     Wipe,
+    /// Bits flip in a server's shards. Healing does not undo that.
+    Rot,
+    /// Another program takes all free space on the disk.
+    FullDisk,
 }
 
 impl Fault {
@@ -77,6 +87,11 @@ impl Fault {
         links.iter().for_each(|&(from, to)| network.lock().cut(from, to));
         let struck = Vec::from_iter(hosts.iter().map(|host| strike(host, self.kind)));
         let done = script.await;
+        if self.kind == Kind::AwayForDays {
+            // Running through days would take minutes, so all machines sleep through them.
+            tokio::time::advance(DAYS_AWAY).await;
+            sleep(Duration::from_secs(40)).await;
+        }
         links.iter().for_each(|&(from, to)| network.lock().mend(from, to));
         join_all(hosts.iter().zip(struck).map(|(host, struck)| heal(host, self.kind, struck)))
             .await;
@@ -90,7 +105,8 @@ impl Fault {
             Vec::from_iter(names.iter().map(|name| cluster.host(name).machine.ip))
         };
         let (hit, mut peers) = (ips(&self.machines), ips(&self.peers));
-        let is_dark = matches!(self.kind, Kind::PowerCut | Kind::PowerCutInJob | Kind::Wipe);
+        let is_dark =
+            matches!(self.kind, Kind::PowerCut | Kind::PowerCutInJob | Kind::Wipe | Kind::Sleep);
         if peers.is_empty() {
             peers.extend(cluster.hosts.iter().map(|host| host.machine.ip).chain([HOME]));
         }
@@ -99,7 +115,7 @@ impl Fault {
         let incoming = outgoing.clone().map(|(from, to)| (to, from));
         match self.kind {
             Kind::CutOutgoing => outgoing.collect(),
-            Kind::CutIncoming => incoming.collect(),
+            Kind::CutIncoming | Kind::AwayForDays => incoming.collect(),
             kind if kind == Kind::Cut || is_dark => outgoing.chain(incoming).collect(),
             _ => Vec::new(),
         }
@@ -134,7 +150,7 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
             host.begin_outage();
             host.lose_power();
         }
-        Kind::Pause => processes.iter().for_each(|process| process.pause()),
+        Kind::Pause | Kind::Sleep => processes.iter().for_each(|process| process.pause()),
         Kind::Reset => network.lock().reset(host.machine.ip),
         Kind::Flaky => network.lock().flaky.push(host.machine.ip),
         Kind::SlowDisk => hardware.lock().disk_delay_ms += SLOW_DISK_MS,
@@ -143,7 +159,16 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
             hardware.lock().disks.values().for_each(|disk| disk.lose_next_sync());
         }
         Kind::ClockAhead => hardware.lock().clock_ahead = CLOCK_AHEAD,
-        Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming => {}
+        Kind::Rot => {
+            host.state.lock().has_rotted = true;
+            hardware
+                .lock()
+                .disks
+                .values()
+                .for_each(|disk| disk.rot(&world::get().disks, ROTTEN_BITS));
+        }
+        Kind::FullDisk => hardware.lock().disks.values().for_each(|disk| disk.fill(true)),
+        Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming | Kind::AwayForDays => {}
     }
     processes
 }
@@ -156,7 +181,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
             hardware.lock().disks.clear();
             host.end_outage();
         }
-        Kind::Pause => struck.iter().for_each(|process| process.resume()),
+        Kind::Pause | Kind::Sleep => struck.iter().for_each(|process| process.resume()),
         Kind::Flaky => {
             let flaky = &mut world::get().network.lock().flaky;
             flaky.remove(flaky.iter().position(|ip| *ip == host.machine.ip).expect("it was added"));
@@ -164,6 +189,12 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         Kind::SlowDisk => hardware.lock().disk_delay_ms -= SLOW_DISK_MS,
         Kind::FailedSync => host.restart().await,
         Kind::ClockAhead => hardware.lock().clock_ahead = Duration::ZERO,
-        Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming | Kind::Reset => {}
+        Kind::FullDisk => hardware.lock().disks.values().for_each(|disk| disk.fill(false)),
+        Kind::Cut
+        | Kind::CutOutgoing
+        | Kind::CutIncoming
+        | Kind::AwayForDays
+        | Kind::Reset
+        | Kind::Rot => {}
     }
 }

@@ -1,12 +1,13 @@
 //! The deterministic simulator: a whole cluster in one thread, on simulated time, disks and network.
 //!
 //! A seed becomes a [`plan`]: a cluster, programs that use it, and faults. [`run`] starts the real
-//! monitors, servers, janitors and clients on simulated machines ([`cluster`]), injects the
-//! [`faults`] while each [`program`] compares every answer with a [`model`], heals everything, and
-//! [`checks`] the cluster at rest. The same plan always gives the same run. [`search`] runs plans in
-//! child processes and shrinks those that fail.
+//! monitors, servers, janitors and clients on simulated machines ([`cluster`]), and injects the
+//! [`faults`] while the [`programs`] record a [`history`] of their calls. It then heals everything,
+//! compares the histories with the [`models`], and [`checks`] the cluster at rest. The same plan
+//! always gives the same run. [`search`] runs many plans and shrinks those that fail, and the
+//! [`scenarios`] script single stories.
 //!
-//! The machines are in [`crate::env::sim`]. Only fjall ([`store`]), the agent and the kernel are
+//! The machines are in [`crate::env::sim`]. Only fjall ([`store`]), the agent and the [`kernel`] are
 //! replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
 //! `docs/reliability.md` lists what the simulator checks and what it cannot see.
 
@@ -16,9 +17,11 @@ mod checker;
 mod checks;
 mod cluster;
 mod faults;
-mod model;
+mod history;
+mod kernel;
+mod models;
 mod plan;
-mod program;
+mod programs;
 mod run;
 mod scenarios;
 mod search;

@@ -1,7 +1,8 @@
 //! A plan: the cluster, the programs and the faults of one run, as plain data.
 //!
 //! Each seed switches off about half of the kinds of calls and faults, so that the others meet more
-//! often (swarm testing; Groce et al., 2012).
+//! often (swarm testing; Groce et al., 2012). It also picks one of three kinds of day: a storm of
+//! overlapping faults, mounts that stay away, or single faults that must delay nobody for long.
 
 use std::fmt;
 
@@ -9,13 +10,22 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::Shape;
 use super::faults::{Fault, Kind};
+use super::programs::Spec;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
+use crate::env::sim::marks::{MARKS, UNSAVED};
 
 /// Faults begin within this time after the cluster is ready.
-const FAULTS_MS: u64 = 60_000;
+pub(super) const FAULTS_MS: u64 = 60_000;
+/// In a fault, these stand for the latest leader and for the machine that has reached the mark.
+pub(super) const LEADER: &str = "leader";
+pub(super) const MARKED: &str = "marked";
 /// Durations of faults, around the timeouts for servers (3 s), leases (12 s) and sessions (15 s).
 const DURATIONS_MS: [u64; 8] = [100, 1000, 3000, 6000, 12_000, 15_000, 20_000, 40_000];
+/// Longer than any timeout that is counted in minutes.
+const LONG_ABSENCE_MS: u64 = 12 * 60_000;
+/// docs/reliability.md promises "about 3 s" for a monitor, a server or a link.
+const SINGLE_FAULT_BOUND_MS: u64 = 4000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Plan {
@@ -24,81 +34,59 @@ pub(super) struct Plan {
     pub(super) shape: Shape,
     /// See [`crate::env::knob`].
     pub(super) has_small_sizes: bool,
-    pub(super) programs: Vec<Program>,
+    /// How long a call may take.
+    pub(super) bound_ms: Option<u64>,
+    pub(super) programs: Vec<Spec>,
     pub(super) faults: Vec<Timed>,
-}
-
-/// A program that makes one call at a time, each on any mount.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Program {
-    pub(super) seed: u64,
-    pub(super) calls: Vec<Call>,
-    /// The largest size of its file, in sectors.
-    pub(super) sectors: u64,
-    /// The longest pause between two calls.
-    pub(super) pause_ms: u64,
-    /// It changes to another mount before one call in this many.
-    pub(super) moves_one_in: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Call {
-    Write,
-    Read,
-    Truncate,
-    Fsync,
-    /// Releases the file's lock if this mount has it, and otherwise tries to take it.
-    Lock,
-    /// Replaces the program's snapshot by a new one, or reads the file in it.
-    Snapshot,
-    Lookup,
-    Rename,
-    /// Removes the file while it is open, and continues with a new one.
-    Unlink,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Timed {
     pub(super) at_ms: u64,
+    /// From that time on, the fault waits until a process reaches this mark.
+    pub(super) mark: Option<String>,
     pub(super) lasts_ms: u64,
     pub(super) fault: Fault,
 }
 
+/// Draws the faults for a cluster.
+struct Weather<'a> {
+    random: &'a SeededRandom,
+    shape: Shape,
+}
+
 impl Plan {
     pub(super) fn of(seed: u64) -> Self {
-        let random = SeededRandom::new(seed);
-        let (data, parity) = pick(&random, &[(1, 1), (2, 1), (2, 1), (2, 2), (3, 2)]);
-        let mut plan = Self {
-            seed,
-            shape: Shape {
-                monitors: pick(&random, &[1, 3, 3, 3, 5]),
-                servers: u16::from(data + parity) + pick(&random, &[0, 1, 2]),
-                mounts: pick(&random, &[2, 3, 4]),
-                data,
-                parity,
-                is_encrypted: random.below(4) == 0,
-                ..Shape::SMALL
-            },
-            has_small_sizes: random.below(2) == 0,
-            programs: (0..=2 + random.below(4)).map(|_| Program::new(&random)).collect(),
-            faults: Vec::new(),
+        let random = &SeededRandom::new(seed);
+        let (data, parity) = pick(random, &[(1, 1), (2, 1), (2, 1), (2, 2), (3, 2)]);
+        let (monitors, spares) = (pick(random, &[1, 3, 3, 3, 5]), pick(random, &[0, 1, 2]));
+        let (servers, mounts) = (u16::from(data + parity) + spares, pick(random, &[2, 3, 4]));
+        let is_encrypted = random.below(4) == 0;
+        let shape = Shape { monitors, servers, mounts, data, parity, is_encrypted, ..Shape::SMALL };
+        let weather = Weather { random, shape };
+        let (mut faults, bound_ms) = match random.below(8) {
+            0 if monitors > 1 && servers > 2 => {
+                (weather.single_faults(), Some(SINGLE_FAULT_BOUND_MS))
+            }
+            0..4 => (weather.absences(), None),
+            _ => (weather.storm(), None),
         };
-        plan.add_faults(&random);
-        plan
+        faults.sort_by_key(|fault| fault.at_ms);
+        let programs = (0..=2 + random.below(4)).map(|_| Spec::new(random)).collect();
+        Self { seed, shape, has_small_sizes: random.below(2) == 0, bound_ms, programs, faults }
     }
+}
 
-    /// The time at which the last fault is healed.
-    pub(super) fn healed_ms(&self) -> u64 {
-        self.faults.iter().map(|fault| fault.at_ms + fault.lasts_ms).fold(FAULTS_MS, u64::max)
-    }
-
-    fn add_faults(&mut self, random: &SeededRandom) {
+impl Weather<'_> {
+    /// Faults of any kind that overlap freely, and at most one that destroys data.
+    fn storm(&self) -> Vec<Timed> {
         use Kind::*;
         let all = [
             Kill,
             PowerCut,
             PowerCutInJob,
             Pause,
+            Sleep,
             Cut,
             CutOutgoing,
             CutIncoming,
@@ -108,62 +96,106 @@ impl Plan {
             FailedSync,
             ClockAhead,
         ];
-        let kinds = about_half(random, &all);
-        let of_role = |role: &str| {
-            Vec::from_iter(self.shape.machines().into_iter().filter(|name| name.starts_with(role)))
-        };
-        let roles = ["monitor", "server", "mount"].map(of_role);
-        let any = || pick(random, &pick(random, &roles));
-        let fault = |kind, machines| Timed {
-            at_ms: random.below(FAULTS_MS),
-            lasts_ms: pick(random, &DURATIONS_MS) * (80 + random.below(41)) / 100,
-            fault: Fault { kind, machines, peers: Vec::new() },
-        };
-        let mut faults = Vec::new();
-        for _ in 0..=random.below(12) {
-            let kind = pick(random, &kinds);
-            let mut machines = match random.below(10) {
-                0 => self.shape.machines(),
-                1 => pick(random, &roles),
-                2 | 3 => vec![any(), any()],
-                _ => vec![any()],
-            };
-            machines.dedup();
-            faults.push(fault(kind, machines));
+        let (random, kinds) = (self.random, about_half(self.random, &all));
+        let mut faults =
+            Vec::from_iter((0..=random.below(12)).map(|_| self.any_fault(pick(random, &kinds))));
+        // Every write has at least two copies, so one damaged disk never loses data.
+        if random.below(3) > 0 {
+            faults.push(self.on_a_server(pick(random, &[Wipe, Wipe, Rot])));
         }
-        // Every write has at least two copies, so one lost disk never loses data.
-        if random.below(3) == 0 {
-            faults.push(fault(Wipe, vec![pick(random, &roles[1])]));
-        }
-        faults.sort_by_key(|fault| fault.at_ms);
-        self.faults = faults;
+        faults
     }
-}
 
-impl Program {
-    pub(super) fn new(random: &SeededRandom) -> Self {
-        let mut calls = about_half(
-            random,
-            &[
-                Call::Truncate,
-                Call::Lock,
-                Call::Snapshot,
-                Call::Fsync,
-                Call::Lookup,
-                Call::Rename,
-                Call::Unlink,
-            ],
-        );
-        calls.extend([Call::Write, Call::Write, Call::Read, Call::Read]);
-        let (sectors, pause_ms) =
-            pick(random, &[(4, 300), (40, 300), (40, 2000), (400, 1000), (3000, 3000)]);
-        Self {
-            seed: random.u64(),
-            calls,
-            sectors,
-            pause_ms,
-            moves_one_in: pick(random, &[1, 3, 10]),
+    /// Mounts lose their sessions while they have unsaved changes, beside a few other faults.
+    fn absences(&self) -> Vec<Timed> {
+        use Kind::*;
+        let random = self.random;
+        let absence = |at_ms, kind, lasts_ms| {
+            let (mark, fault) =
+                (Some(pick(random, UNSAVED).to_owned()), Fault::new(kind, &[MARKED]));
+            Timed { at_ms, mark, lasts_ms, fault }
+        };
+        let kind = || pick(random, &[Cut, Cut, CutIncoming, CutOutgoing, Sleep, PowerCut]);
+        let short = |_| absence(random.below(FAULTS_MS), kind(), 16_000 + random.below(14_000));
+        let mut faults = Vec::from_iter((0..2 + random.below(4)).map(short));
+        let others = [Kill, PowerCut, Pause, Cut, Flaky];
+        let count = random.below(3);
+        faults.extend((0..count).map(|_| self.any_fault(pick(random, &others))));
+        // While the other servers are up and can take every stripe, a full disk fails no write.
+        if count == 0 && self.shape.servers > u16::from(self.shape.parity) + 1 {
+            faults.push(self.on_a_server(FullDisk));
         }
+        match random.below(8) {
+            0 => faults.push(absence(
+                FAULTS_MS,
+                pick(random, &[Cut, CutIncoming, Sleep]),
+                LONG_ABSENCE_MS,
+            )),
+            1 => faults.push(absence(FAULTS_MS, AwayForDays, 20_000)),
+            _ => {}
+        }
+        faults
+    }
+
+    /// One host, or its links to some others, fails at a time. A host has a monitor and a server.
+    fn single_faults(&self) -> Vec<Timed> {
+        use Kind::*;
+        let random = self.random;
+        let fault = |at_ms| {
+            let kind =
+                pick(random, &[Kill, PowerCut, Pause, Cut, Cut, Cut, CutOutgoing, CutIncoming]);
+            let machines = about_half(
+                random,
+                &[pick(random, &[LEADER.to_owned(), self.one("monitor")]), self.one("server")],
+            );
+            let peers = pick(
+                random,
+                &[Vec::new(), about_half(random, &[self.one("monitor"), self.one("mount")])],
+            );
+            let lasts_ms = 1000 + random.below(9000);
+            Timed { at_ms, mark: None, lasts_ms, fault: Fault { kind, machines, peers } }
+        };
+        [2000, 28_000, 54_000].map(fault).into()
+    }
+
+    fn any_fault(&self, kind: Kind) -> Timed {
+        let random = self.random;
+        let mark = (random.below(2) == 0)
+            .then(|| pick(random, pick(random, &[MARKS, UNSAVED])).to_owned());
+        let role = || pick(random, &["monitor", "server", "mount"]);
+        let any = || match random.below(4) {
+            0 => LEADER.to_owned(),
+            1 if mark.is_some() => MARKED.to_owned(),
+            _ => self.one(role()),
+        };
+        let machines = match random.below(10) {
+            0 => self.shape.machines(),
+            1 => self.all(role()),
+            2..5 => vec![any(), any()],
+            _ => vec![any()],
+        };
+        let is_cut = matches!(kind, Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming);
+        let peers = Vec::from_iter((is_cut && random.below(3) == 0).then(any));
+        let lasts_ms = pick(random, &DURATIONS_MS) * (80 + random.below(41)) / 100;
+        Timed {
+            at_ms: random.below(FAULTS_MS),
+            mark,
+            lasts_ms,
+            fault: Fault { kind, machines, peers },
+        }
+    }
+
+    fn on_a_server(&self, kind: Kind) -> Timed {
+        let (timed, fault) = (self.any_fault(kind), Fault::new(kind, &[&self.one("server")]));
+        Timed { fault, lasts_ms: pick(self.random, &[10, timed.lasts_ms]), ..timed }
+    }
+
+    fn all(&self, role: &str) -> Vec<String> {
+        self.shape.machines().into_iter().filter(|name| name.starts_with(role)).collect()
+    }
+
+    fn one(&self, role: &str) -> String {
+        pick(self.random, &self.all(role))
     }
 }
 
@@ -172,8 +204,8 @@ pub(super) fn pick<T: Clone>(random: &SeededRandom, choices: &[T]) -> T {
 }
 
 /// Returns at least one of the choices.
-fn about_half<T: Copy>(random: &SeededRandom, choices: &[T]) -> Vec<T> {
-    let kept = choices.iter().copied().filter(|_| random.below(2) == 0).collect::<Vec<T>>();
+pub(super) fn about_half<T: Clone>(random: &SeededRandom, choices: &[T]) -> Vec<T> {
+    let kept = Vec::from_iter(choices.iter().filter(|_| random.below(2) == 0).cloned());
     if kept.is_empty() { vec![pick(random, choices)] } else { kept }
 }
 
@@ -181,17 +213,18 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seed, Shape { monitors, servers, mounts, data, parity, .. }) = (self.seed, self.shape);
         let encrypted = if self.shape.is_encrypted { ", encrypted" } else { "" };
-        let sizes = if self.has_small_sizes { ", small Raft log" } else { "" };
+        let sizes = if self.has_small_sizes { ", small sizes" } else { "" };
         writeln!(
             f,
             "seed {seed}: monitors {monitors}, servers {servers}, mounts {mounts}, stripes {data}+{parity}{sizes}{encrypted}"
         )?;
-        for Program { calls, sectors, .. } in &self.programs {
-            writeln!(f, "  a program on a file of up to {sectors} sectors: {calls:?}")?;
+        for program in &self.programs {
+            writeln!(f, "  a program: {:?}", program.work)?;
         }
-        for Timed { at_ms, lasts_ms, fault } in &self.faults {
+        for Timed { at_ms, mark, lasts_ms, fault } in &self.faults {
             let [at, lasts] = [at_ms, lasts_ms].map(|ms| *ms as f64 / 1e3);
-            writeln!(f, "  {at:.3} s after the start: {fault} for {lasts:.3} s")?;
+            let when = mark.as_ref().map_or(String::new(), |mark| format!(", as soon as {mark}"));
+            writeln!(f, "  {at:.3} s after the start{when}: {fault} for {lasts:.3} s")?;
         }
         Ok(())
     }

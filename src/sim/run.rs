@@ -1,36 +1,48 @@
 //! One run of a plan or a scenario, from the first boot to the last check.
 
+use std::cell::Cell;
 use std::time::Duration;
 
-use anyhow::Context;
 use futures::future::{join, join_all};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
-use super::checks;
+use super::checks::{self, eventually};
 use super::cluster::{Cluster, Shape};
-use super::plan::{self, Plan, Timed};
-use super::program::{History, Program, ROOT};
-use crate::client::fs::NewInode;
-use crate::env::sim::SeededRandom;
+use super::faults::Fault;
+use super::history::History;
+use super::plan::{FAULTS_MS, LEADER, MARKED, Plan, Timed};
+use super::programs::{Program, Spec};
 use crate::env::sim::run::{enter, simulate_as};
-use crate::types::{Errno, FileKind, Ino};
+use crate::env::sim::{marks, world};
 
 /// How long calls may still take once all faults are healed.
 const LIVENESS: Duration = Duration::from_secs(60);
+/// How long a fault waits for its mark. Then it is left out.
+const MARK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The janitor rewrites only data that has been left alone for a while.
+const JANITOR_TIME: Duration = Duration::from_secs(8);
 
 /// Runs the plan in the working directory, and exits the process with the outcome.
 pub(super) fn run(plan: Plan) -> ! {
     enter(plan.seed, plan.has_small_sizes, async move || {
         let cluster = &start(plan.shape).await;
-        let faults = plan.faults.iter().map(|Timed { at_ms, lasts_ms, fault }| async {
-            sleep(Duration::from_millis(*at_ms)).await;
-            fault.during(cluster, sleep(Duration::from_millis(*lasts_ms))).await;
-        });
-        let healed = Duration::from_millis(plan.healed_ms());
-        join(work(cluster, &plan.programs, healed), join_all(faults)).await;
+        let faults = join_all(plan.faults.iter().map(|fault| inject(cluster, fault)));
+        let (bound, minute) =
+            (plan.bound_ms.map(Duration::from_millis), Duration::from_millis(FAULTS_MS));
+        let (programs, _) =
+            work(cluster, &plan.programs, bound, join(faults, async { sleep(minute).await })).await;
+        sleep(JANITOR_TIME).await;
         checks::check_at_rest(cluster).await;
+        // A new process has nothing cached, so it reads what the servers have now.
+        cluster.host("mount-1").restart().await;
+        eventually(Checker::Liveness, async || cluster.are_mounted()).await;
+        for program in &programs {
+            in_time(program, program.finish(&cluster.mount(1))).await;
+            program.judge();
+        }
         checks::check_leaks(cluster).await;
+        world::get().marks.print();
     })
 }
 
@@ -39,49 +51,91 @@ pub(super) fn scenario<F: AsyncFnOnce(&Cluster) + Send + 'static>(shape: Shape, 
     simulate_as::<F>(async move || script(&start(shape).await).await);
 }
 
-async fn start(shape: Shape) -> Cluster {
+/// Runs `script` while one program of each kind uses all mounts and checks every answer.
+pub(super) async fn under_load<T>(cluster: &Cluster, script: impl Future<Output = T>) -> T {
+    work(cluster, &Spec::usual(), None, script).await.1
+}
+
+pub(super) async fn start(shape: Shape) -> Cluster {
     let started = Cluster::start(shape).await;
     started
         .unwrap_or_else(|error| Checker::Errors.fail(format_args!("without any fault: {error:#}")))
 }
 
-/// Runs `script` while a few programs use all mounts and check every answer.
-pub(super) async fn under_load<T>(cluster: &Cluster, script: impl Future<Output = T>) -> T {
-    let programs = [1, 2].map(|seed| plan::Program::new(&SeededRandom::new(seed)));
-    join(script, work(cluster, &programs, Duration::from_secs(20))).await.0
+/// Runs the programs for as long as `script` runs, and judges their answers.
+async fn work<'a, T>(
+    cluster: &'a Cluster,
+    specs: &'a [Spec],
+    bound: Option<Duration>,
+    script: impl Future<Output = T>,
+) -> (Vec<Program<'a>>, T) {
+    let (mut programs, is_over) = (Vec::new(), &Cell::new(false));
+    for spec in specs {
+        programs.push(Program::new(spec, History::new(cluster, bound)).await);
+    }
+    log::warn!("START");
+    let script = async {
+        let done = script.await;
+        is_over.set(true);
+        done
+    };
+    let driven = specs.iter().zip(&programs).map(async |(spec, program)| {
+        let driving = spec.drive(program, is_over);
+        tokio::pin!(driving);
+        while !is_over.get() {
+            if timeout(Duration::from_secs(1), &mut driving).await.is_ok() {
+                return;
+            }
+        }
+        in_time(program, driving).await;
+    });
+    let done = tokio::select! {
+        (done, _) = join(script, join_all(driven)) => done,
+        never = checks::watch_status(cluster) => never,
+    };
+    eventually(Checker::Liveness, async || cluster.are_mounted()).await;
+    for program in &programs {
+        for mount in cluster.mounts() {
+            in_time(program, program.finish(&mount)).await;
+        }
+        program.judge();
+    }
+    (programs, done)
 }
 
-async fn work(cluster: &Cluster, programs: &[plan::Program], time: Duration) {
-    let dirs = make_directories(cluster, programs.len()).await.expect("nothing has failed yet");
-    let healed = Instant::now() + time;
-    let programs = programs.iter().zip(&dirs).map(|(program, dir)| async move {
-        let history = History::default();
-        let running = Program::new(cluster, &cluster.admin, program, &history, *dir).run(healed);
-        if timeout_at(healed + LIVENESS, running).await.is_err() {
-            Checker::Liveness.fail(format_args!(
-                "a call still waits {LIVENESS:?} after the last fault:\n{}",
-                history.last_lines()
-            ));
-        }
-    });
-    tokio::select! {
-        _ = join_all(programs) => {}
-        never = checks::watch_status(cluster) => never,
+async fn in_time(program: &Program<'_>, calls: impl Future<Output = ()>) {
+    if timeout(LIVENESS, calls).await.is_err() {
+        let (history, why) = (
+            program.history(),
+            format_args!("a call still waits {LIVENESS:?} after the last fault"),
+        );
+        history.fail(Checker::Liveness, history.now(), why);
     }
 }
 
-/// Makes a directory for each program, durably.
-async fn make_directories(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<Ino>> {
-    let mount = cluster.mounts().remove(0);
-    let made = mount.call(move |fs| async move {
-        let mut dirs = Vec::new();
-        for number in 0..count {
-            let new =
-                NewInode { kind: FileKind::Directory, mode: 0o755, rdev: 0, target: Vec::new() };
-            dirs.push(fs.make(ROOT, Ino::ROOT, format!("d{number}").as_bytes(), new).await?.ino);
-        }
-        fs.sync_all().await?;
-        Ok::<Vec<Ino>, Errno>(dirs)
-    });
-    Ok(made.await.context("the mount died")??)
+async fn inject(cluster: &Cluster, Timed { at_ms, mark, lasts_ms, fault }: &Timed) {
+    sleep(Duration::from_millis(*at_ms)).await;
+    let marks = &world::get().marks;
+    let marked = match mark {
+        Some(mark) => match timeout(MARK_TIMEOUT, marks.next(mark)).await {
+            Ok(machine) => machine,
+            Err(_) => return,
+        },
+        None => String::new(),
+    };
+    let resolve = |names: &[String]| {
+        let resolve = |name: &String| match name.as_str() {
+            MARKED => marked.clone(),
+            LEADER => marks.last(marks::LEADS).expect("the cluster has started"),
+            _ => name.clone(),
+        };
+        let names = std::collections::BTreeSet::from_iter(names.iter().map(resolve));
+        Vec::from_iter(names)
+    };
+    let fault = Fault {
+        kind: fault.kind,
+        machines: resolve(&fault.machines),
+        peers: resolve(&fault.peers),
+    };
+    fault.during(cluster, async { sleep(Duration::from_millis(*lasts_ms)).await }).await;
 }

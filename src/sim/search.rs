@@ -1,33 +1,43 @@
 //! Runs plans, each in a child process, and shrinks a plan that fails.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
 use super::plan::Plan;
+use crate::env::sim::marks::{self, REACHED};
 use crate::env::sim::run::{INPUT_VARIABLE, Outcome, in_child, input};
 
 /// The seeds that `cargo test` runs.
 const USUAL_SEEDS: Range<u64> = 0..4;
-/// One seed in this many runs twice, to check that runs are deterministic.
+/// One seed in this many runs twice, to check that runs are deterministic. `OKAPIFS_TWICE` makes
+/// all of them.
 const REPEATED_ONE_IN: u64 = 20;
+/// A search of this many seeds must reach every mark.
+const SEEDS_FOR_ALL_MARKS: u64 = 1000;
 
 #[test]
 fn random_plans_keep_every_promise() {
     if let Some(plan) = input() {
         super::run::run(serde_json::from_str(&plan).expect("OKAPIFS_PLAN is a plan as JSON"));
     }
-    let seeds = Mutex::new(std::env::var("OKAPIFS_SEEDS").map_or(USUAL_SEEDS, |text| parse(&text)));
-    let failures = Mutex::new(Vec::new());
+    let seeds = std::env::var("OKAPIFS_SEEDS").map_or(USUAL_SEEDS, |text| parse(&text));
+    let (is_long, seeds) = (seeds.end - seeds.start >= SEEDS_FOR_ALL_MARKS, Mutex::new(seeds));
+    let (failures, unreached) =
+        (Mutex::new(Vec::new()), Mutex::new(BTreeSet::from_iter(marks::all())));
     let next = || seeds.lock().next();
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some(seed) = next() {
-                    if let Err(failure) = try_seed(seed) {
-                        failures.lock().push(failure);
+                    let (plan, outcome) = try_seed(seed);
+                    for mark in outcome.output.lines().filter_map(|line| line.strip_prefix(REACHED))
+                    {
+                        unreached.lock().remove(mark);
                     }
+                    failures.lock().extend(outcome.broken.is_some().then_some((plan, outcome)));
                 }
             });
         }
@@ -35,7 +45,14 @@ fn random_plans_keep_every_promise() {
     let mut failures = failures.into_inner();
     failures.sort_by_key(|(plan, _)| plan.seed);
     let seeds: Vec<u64> = failures.iter().map(|(plan, _)| plan.seed).collect();
-    let Some((plan, outcome)) = failures.into_iter().next() else { return };
+    let Some((plan, outcome)) = failures.into_iter().next() else {
+        let unreached = unreached.into_inner();
+        println!("marks that no seed has reached: {unreached:?}");
+        return assert!(
+            !is_long || unreached.is_empty(),
+            "add a call or a fault that reaches them"
+        );
+    };
     println!("shrinking the plan of seed {}", plan.seed);
     let (plan, outcome) = shrink(plan, outcome);
     let json = serde_json::to_string(&plan).expect("it is plain data");
@@ -52,18 +69,21 @@ fn parse(seeds: &str) -> Range<u64> {
     range.filter(|range| !range.is_empty()).expect("write OKAPIFS_SEEDS=FIRST..END, such as 17..18")
 }
 
-fn try_seed(seed: u64) -> Result<(), (Plan, Outcome)> {
+fn try_seed(seed: u64) -> (Plan, Outcome) {
     let (plan, since) = (Plan::of(seed), Instant::now());
     let mut outcome = run(&plan);
-    println!("seed {seed} ({:.1?}): {}", since.elapsed(), outcome.output.trim());
-    if seed.is_multiple_of(REPEATED_ONE_IN) && outcome.broken.is_none() {
+    let shown = Vec::from_iter(outcome.output.lines().filter(|line| !line.starts_with(REACHED)));
+    println!("seed {seed} ({:.1?}): {}", since.elapsed(), shown.join("\n").trim());
+    let is_repeated =
+        seed.is_multiple_of(REPEATED_ONE_IN) || std::env::var_os("OKAPIFS_TWICE").is_some();
+    if is_repeated && outcome.broken.is_none() {
         let again = run(&plan).output;
         if again != outcome.output {
             let output = format!("Two runs differ; compare their logs:\n{}{again}", outcome.output);
             outcome = Outcome { output, broken: Some("Determinism".to_owned()) };
         }
     }
-    if outcome.broken.is_some() { Err((plan, outcome)) } else { Ok(()) }
+    (plan, outcome)
 }
 
 fn run(plan: &Plan) -> Outcome {

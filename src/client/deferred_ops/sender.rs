@@ -11,6 +11,7 @@ use crate::client::files::Files;
 use crate::client::recovery::Recovery;
 use crate::client::session::Session;
 use crate::client::vital;
+use crate::env::sometimes;
 use crate::types::{Errno, Ino};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
@@ -31,6 +32,7 @@ pub(crate) async fn run(recovery: Arc<Recovery>) {
                 release_if_closed(files, op);
                 files.pin_if_used(op);
             }
+            sometimes!("deferred operations are sent");
             let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
             let (_, replies) = session.send(made_in, vec![op], Some(session.leases.ask())).await;
             let [Err(errno)] = replies[..] else {

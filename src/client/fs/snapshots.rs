@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::{Fs, Listing};
 use crate::client::session::{Session, unpack};
 use crate::client::snapshot_dir::{Shown, SnapshotHold};
+use crate::env::sometimes;
 use crate::types::{Attr, Errno, FileKind, Gates, Ino};
 use crate::wire::metadata::MUTATIONS_MAX;
 use crate::wire::queries::{Answer, DirEntry, OPEN_SNAPSHOT_INTERVAL, Query};
@@ -44,6 +45,7 @@ impl Fs {
 
     /// Returns the attributes of a directory in the snapshot of that name.
     pub(super) async fn shown(&self, dir: Ino, name: &[u8]) -> Result<Attr, Errno> {
+        sometimes!("a snapshot is opened");
         let shown = self.find_snapshot(dir, name).await?;
         self.attr_shown(shown, self.session.query(shown.attr()).await)
     }

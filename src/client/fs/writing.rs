@@ -12,6 +12,7 @@ use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::files::OpenFile;
 use crate::client::write::admission::{Admission, Claim, Growth};
+use crate::env::sometimes;
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Errno, SessionId};
 
@@ -101,6 +102,7 @@ impl Fs {
                 if missing.iter().all(is_read) {
                     self.fill(file, &mut state, &blocks);
                     self.put(file, &mut state, offset, data);
+                    sometimes!("a write is buffered");
                     return Ok(offset);
                 }
                 missing.into_iter().filter(|block| !is_read(block)).collect()

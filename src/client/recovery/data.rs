@@ -10,6 +10,7 @@ use super::{Outcome, Recovery};
 use crate::client::core::replay_plan::Skip;
 use crate::client::file::File;
 use crate::client::write::core::replay::Replay;
+use crate::env::sometimes;
 use crate::types::{Attr, Errno, Ino, OpSeq, SessionId};
 use crate::wire::mutations::{Op, Reply};
 
@@ -65,6 +66,7 @@ impl Recovery {
         state.grant.replay().filter(|replay| replay.is_based_on(attr.dv))?;
         let replay = self.flusher.take_replay(&mut state)?;
         let overtaken = replay.attrs.as_ref().filter(|attrs| !attrs.survive_over(&attr));
+        sometimes!("data is replayed");
         log::warn!("inode {}: replaying {} unsaved bytes", file.ino, replay.bytes());
         self.grants.granted(file, &mut state, attr, session);
         self.flusher.restore(file, &mut state, &replay);
@@ -83,6 +85,7 @@ impl Recovery {
             state.grant.replay_mut().filter(|_| is_wanted).map(Replay::take)
         };
         let outcome = if let Some(replay) = replay {
+            sometimes!("data is parked");
             self.flusher.lost_found.keep(file.ino, replay, why.to_string()).await;
             self.flusher.fail_replay(file.ino, &mut file.state.lock(), Errno::Io);
             Outcome::Lost

@@ -8,6 +8,7 @@ use std::fmt::Display;
 use super::{Outcome, Recovery};
 use crate::client::core::dirty_attrs::LostAttrs;
 use crate::client::core::replay_plan::Skip;
+use crate::env::sometimes;
 use crate::types::{Errno, FileKind, Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{HeldAttrs, Op, Reply};
@@ -30,6 +31,7 @@ impl Recovery {
             create.open &= made_in == session;
         }
         self.files.pin_if_used(&mut op);
+        sometimes!("a name is replayed");
         match self.send(session, Op::Redo(op.clone())).await {
             None => Outcome::Interrupted,
             Some(Ok(_)) => Outcome::Applied,
@@ -83,6 +85,7 @@ impl Recovery {
 
     fn lose_name(&self, op: &DeferredOp, why: impl Display) -> Outcome {
         log::error!("{} is lost ({why}): check it, and do it again", described(op));
+        sometimes!("a name is lost");
         self.session.losses().note_op(op);
         let is_file = op.made().is_none_or(|create| create.kind == FileKind::Regular);
         if is_file && op.new_name().is_some() {

@@ -18,6 +18,7 @@ use crate::client::core::losses::Effect;
 use crate::client::core::slots::{self, Taken};
 use crate::client::leases::Asking;
 use crate::client::{snapshot_dir, vital, wait};
+use crate::env::sometimes;
 use crate::types::{Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::mutations::{Mutation, Op, Reply};
@@ -157,6 +158,7 @@ impl Session {
             |(op, taken): (Op, &Taken)| Mutation { slot: taken.slot, seq: taken.seq, op };
         let mutations = ops.into_iter().zip(&taken).map(mutation).collect();
         let (request, sent) = (Request::Mutate { session, mutations }, self.monotonic());
+        sometimes!("a change is sent");
         let response = self.monitors.call(&request).await.in_full();
         let Request::Mutate { mutations, .. } = request else { unreachable!("made above") };
         let ops =
@@ -199,6 +201,7 @@ impl Session {
         sent: Duration,
     ) -> Option<Replies> {
         let operations: Vec<_> = taken.iter().map(|taken| (taken.slot, taken.seq)).collect();
+        sometimes!("old replies are requested");
         let mut session = evicted;
         let replies = loop {
             self.reopen(session).await;
@@ -232,6 +235,7 @@ impl Session {
 }
 
 fn refused_after_loss() -> Errno {
+    sometimes!("a change is refused after a loss");
     log::error!(
         "a change fails with EIO, because it may depend on a change or a lock that this mount has \
          lost; check the earlier errors in this log, then try again"

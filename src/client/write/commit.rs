@@ -16,6 +16,7 @@ use super::freeze::Frozen;
 use super::placer::Placed;
 use crate::client::file::{File, FileState};
 use crate::client::session::{Session, wrong_reply};
+use crate::env::sometimes;
 use crate::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
 use crate::wire::mutations::{Commit, CommitPiece, HeldAttrs, Op, PieceOutcome, Reply};
 
@@ -314,6 +315,7 @@ fn retract(ready: &Ready, newer: &[(Ino, Range<u64>)], errno: Errno) -> CommitOu
         return CommitOutcome::Lost(errno);
     }
     let id = ready.placed.record.id;
+    sometimes!("a commit is refused");
     log::warn!("the commit of stripe {id} was refused ({errno}): it is written again");
     for file in ready.frozen.files.values() {
         let mut state = file.state.lock();

@@ -22,6 +22,7 @@ use crate::client::session::Session;
 use crate::codec::buffers::Buffer;
 use crate::codec::shard::{self, ShardImage, StripeIdent};
 use crate::crypto::volume::stripe;
+use crate::env::sometimes;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{
     Codec, Epoch, Errno, PlacementMap, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
@@ -157,6 +158,7 @@ impl Placer {
                 && let Some(placed) =
                     self.attempt(wanted, id, width, &servers, payload, pieces).await
             {
+                sometimes!("a stripe is placed");
                 self.space_timeout.lock().found_room();
                 return Ok(placed);
             }
@@ -301,6 +303,7 @@ impl Placer {
             for step in write.on(event, self.session.monotonic(), &cluster) {
                 match step {
                     Step::Put(index, server) => {
+                        sometimes!("a spare server takes a shard");
                         // The first server may still end up storing the shard too.
                         self.session.ids.mark_garbage(id);
                         puts.push(self.put(id, index, server, &images[index]));
@@ -363,6 +366,7 @@ impl Placer {
                 if self.full.lock().note(server, self.session.monotonic()) {
                     log::warn!("server {server} is full: new data goes to others");
                 }
+                sometimes!("a server is full");
                 Event::Full(index, server)
             }
             Err(error) => {

@@ -11,6 +11,7 @@ use super::flusher::Flusher;
 use super::freeze::Frozen;
 use crate::client::core::dirty_attrs::LostAttrs;
 use crate::client::file::{File, FileState};
+use crate::env::sometimes;
 use crate::types::{Errno, Ino};
 
 impl Flusher {
@@ -103,6 +104,7 @@ impl Flusher {
                 })
             };
             if let Some(refused) = refused {
+                sometimes!("the cluster refuses replayed data");
                 let why = format!("the cluster has refused the replay ({errno})");
                 self.lost_found.keep(file.ino, refused, why).await;
                 self.fail_replay(file.ino, &mut file.state.lock(), errno);

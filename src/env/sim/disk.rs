@@ -163,6 +163,22 @@ impl SimDisk {
         }
     }
 
+    /// Flips bits at random in the files of 4 KiB or more. Most are near the start of a file,
+    /// because the rest of it may be unused.
+    #[cfg(test)]
+    pub(crate) fn rot(&self, random: &impl crate::env::random::Random, bits: usize) {
+        let length = |path: &String| {
+            let state = self.state.lock();
+            state.files[&state.names[path].expect("a file")].seen.len() as u64
+        };
+        let files = Vec::from_iter(self.files().into_iter().filter(|path| length(path) >= 4096));
+        for _ in 0..bits * files.len().min(1) {
+            let path = &files[random.below(files.len() as u64) as usize];
+            let byte = random.below(length(path).min(4096 << random.below(10)));
+            self.flip(path, byte as usize, random.below(8) as u32);
+        }
+    }
+
     /// Lets a file's inode become damaged: it can be neither opened nor renamed nor removed, and nothing takes its place. The
     /// filesystem says so with `errno`.
     ///

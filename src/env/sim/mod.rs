@@ -8,6 +8,8 @@ pub mod disk;
 #[cfg(test)]
 pub(crate) mod libc;
 #[cfg(test)]
+pub(crate) mod marks;
+#[cfg(test)]
 pub(crate) mod net;
 #[cfg(test)]
 pub(crate) mod process;

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-use super::process::Process;
+use super::process::{self, Process};
 use super::world;
 use crate::env::random::Random;
 use crate::env::system::rpc::DEAD_AFTER;
@@ -273,6 +273,10 @@ impl AsyncWrite for Socket {
             // The bytes are encrypted, so their tail depends on all of them.
             world::get().record((ends, bytes.len(), bytes.last_chunk::<16>()));
             pipe.push(Bytes::copy_from_slice(bytes));
+            process::current().expect("only processes have sockets").machine.count(|work| {
+                work.sends += 1;
+                work.bytes_sent += bytes.len() as u64;
+            });
         }
         Poll::Ready(Ok(bytes.len()))
     }

@@ -43,10 +43,27 @@ pub(crate) fn current() -> Option<Arc<Process>> {
     CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
 }
 
+/// Records that the current process has reached a mark. Does nothing outside the simulator.
+pub(crate) fn reach(mark: &str) {
+    if let Some(process) = current() {
+        world::get().marks.reach(mark, &process.machine.name);
+    }
+}
+
 pub(crate) struct Machine {
     pub(crate) name: String,
     pub(crate) ip: IpAddr,
     pub(crate) hardware: Mutex<Hardware>,
+}
+
+/// The work of a machine since a test began to count it.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Work {
+    /// Real processor time, which no simulated process can see.
+    pub(crate) processor: Duration,
+    /// Writes to sockets. One write can carry several messages.
+    pub(crate) sends: u64,
+    pub(crate) bytes_sent: u64,
 }
 
 #[derive(Default)]
@@ -57,6 +74,7 @@ pub(crate) struct Hardware {
     /// The longest time that a slow disk adds to a job.
     pub(crate) disk_delay_ms: u64,
     pub(crate) clock_ahead: Duration,
+    pub(crate) work: Option<Work>,
 }
 
 impl Machine {
@@ -72,6 +90,10 @@ impl Machine {
     pub(crate) fn node(&self) -> Node {
         let boot = self.hardware.lock().boots.to_string();
         Node { id: self.name.clone(), boot, host: self.name.clone() }
+    }
+
+    pub(super) fn count(&self, add: impl FnOnce(&mut Work)) {
+        self.hardware.lock().work.as_mut().map(add);
     }
 
     /// Waits for as long as the disk takes for one job.
@@ -191,13 +213,23 @@ impl Process {
 
     /// Runs `work` as this process.
     fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
-        let clock_ahead = self.machine.hardware.lock().clock_ahead;
+        let Hardware { clock_ahead, work: counted, .. } = *self.machine.hardware.lock();
+        let since = counted.map(|_| processor_time());
         libc::show(View { elapsed: world::get().elapsed(), clock_ahead, pid: self.pid });
         let before = CURRENT.replace(Some(Arc::clone(self)));
         let done = work();
         CURRENT.set(before);
+        if let Some(since) = since {
+            self.machine.count(|work| work.processor += processor_time() - since);
+        }
         done
     }
+}
+
+/// rustix asks the kernel directly, so this clock is not simulated.
+fn processor_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    time.try_into().expect("it is not negative")
 }
 
 /// Makes a future a task of the current process, if there is one.

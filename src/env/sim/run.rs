@@ -31,7 +31,7 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Unoptimized futures need more than the default.
 const STACK_BYTES: usize = 64 << 20;
 
-/// What a run printed, and what it has broken.
+/// The output of a run, and the checker that has failed it.
 pub(crate) struct Outcome {
     pub(crate) output: String,
     pub(crate) broken: Option<String>,

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::SeededRandom;
+use super::marks::Marks;
 use super::net::Network;
 use crate::env::random::Random;
 
@@ -20,6 +21,7 @@ pub(crate) struct World {
     /// See [`knob`](crate::env::knob).
     pub(crate) has_small_sizes: bool,
     pub(crate) network: Mutex<Network>,
+    pub(crate) marks: Marks,
     /// Turns the network's latency spikes off, for tests in which no server may seem to stall.
     pub(crate) is_calm: AtomicBool,
     /// Each purpose has its own stream, so that a changed plan shifts little else.
@@ -36,6 +38,7 @@ pub(crate) fn create(seed: u64, has_small_sizes: bool) -> &'static World {
     WORLD.get_or_init(|| World {
         has_small_sizes,
         network: Mutex::default(),
+        marks: Marks::default(),
         is_calm: AtomicBool::new(false),
         scheduler: SeededRandom::new(seeds.u64()),
         disks: SeededRandom::new(seeds.u64()),

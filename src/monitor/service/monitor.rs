@@ -24,6 +24,7 @@ use super::member::Member;
 use super::origin::Relays;
 use crate::crypto::Credentials;
 use crate::env::clock::Clock;
+use crate::env::sometimes;
 use crate::env::task::JoinSet;
 use crate::monitor::backup::Recorder;
 use crate::monitor::metrics;
@@ -95,7 +96,10 @@ impl Monitor {
                 Err(error) => Err(error.to_string()),
             };
             match recovered {
-                Ok(leadership) => return Arc::new(leadership),
+                Ok(leadership) => {
+                    sometimes!("a monitor begins to lead");
+                    return Arc::new(leadership);
+                }
                 Err(why) => log::debug!("elected in term {term}, not ready to lead: {why}"),
             }
             tokio::time::sleep(RETRY_DELAY).await;

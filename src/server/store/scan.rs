@@ -27,6 +27,7 @@ use super::packs::{self, PACKS};
 use super::segment::{self, ImageState};
 use crate::codec::shard::{BadShard, HEADER_BYTES, Header};
 use crate::env::disk::{Access, DirItem, Disk, is_damage, is_full, is_read_only};
+use crate::env::sometimes;
 use crate::env::task;
 use crate::types::ClusterId;
 use crate::types::limits::BLOCK;
@@ -286,6 +287,7 @@ fn scan_segment(
                 is_kept = true;
             }
             ImageState::BadBlocks(..) => {
+                sometimes!("a torn shard is dropped");
                 log::warn!("{path}: shard {} of stripe {} is torn", id.index, id.stripe);
                 found.lost.push(id);
                 torn.push(record);

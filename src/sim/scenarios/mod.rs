@@ -2,5 +2,5 @@
 
 mod client;
 mod cluster;
-mod found;
 mod monitors;
+mod scale;

@@ -1,5 +1,5 @@
 //! Tests of what the metadata cache keeps, and what it must not keep when messages are reordered.
-//! `tests/coherence.rs` tests several clients together.
+//! The simulator (`crate::sim`) tests several clients together.
 
 use super::*;
 use crate::types::{DataVersion, FileKind, OpSeq, Timestamp, VolumeId};

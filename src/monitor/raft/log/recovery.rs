@@ -11,6 +11,7 @@ use super::files::Files;
 use super::index::{Index, Segment};
 use super::record::{self, Position, SegmentHead};
 use super::{LogError, again, segment_name, spare, vote};
+use crate::env::sometimes;
 
 /// What a segment holds.
 struct Scanned {
@@ -48,6 +49,7 @@ pub(super) fn recover(files: &Files, cache_bytes: usize) -> Result<Index, LogErr
             )));
         }
         if found.torn {
+            sometimes!("a torn log entry is dropped");
             log::warn!(
                 "{name}: cut off an unacknowledged end behind entry {}",
                 found.segment.next().saturating_sub(1)

@@ -12,6 +12,7 @@ use super::super::room::Gauge;
 use super::super::state;
 use super::super::types;
 use super::{Spool, StateImage};
+use crate::env::sometimes;
 use crate::env::task;
 use crate::types::DiskRoom;
 use crate::wire::peers::{Answer, Chunk, Spooled, StateEnd, Vote};
@@ -147,6 +148,7 @@ fn install(
         last_membership: state::decoded_members(&end.members).map_err(|error| error.to_string())?,
         snapshot_id: last_log_id.to_string(),
     };
+    sometimes!("a monitor receives the whole state");
     log::info!("taking over a whole state: entry {}, {} bytes", end.applied.index, spool.written());
     let (tell, outcome) = watch::channel(None);
     drop(task::spawn(async move {

@@ -24,6 +24,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::crypto::{Credentials, Identity};
+use crate::env::sometimes;
 use crate::env::system::rpc::{Caller, Connection, IN_FLIGHT_BYTES, call_cost};
 use crate::env::task;
 use crate::monitor::service::connections::{Connections, Leader};
@@ -112,6 +113,7 @@ impl Forwarding {
                 link.known.lock().remove(&origin);
                 return None;
             }
+            sometimes!("a call is forwarded");
             let identity = caller.identity.dns_name();
             link.pass_on(&Request::Forward(Forward { origin, identity }), header).await
         })

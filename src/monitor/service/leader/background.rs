@@ -13,6 +13,7 @@ use tokio::time::MissedTickBehavior;
 use super::state::evicted;
 use super::storage::rebuild;
 use super::{Leadership, events, room, standby};
+use crate::env::sometimes;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, StoreError};
@@ -98,6 +99,7 @@ async fn keep_time(leader: &Leadership) {
         };
         for session in expired {
             let why = "it was silent, or did not release leases that other mounts were waiting for";
+            sometimes!("a session is evicted");
             leader.note_eviction(session, why);
             log::warn!(
                 "session {session} is silent or does not release leases that other mounts are waiting for: evicted"

@@ -1,0 +1,88 @@
+//! The marks that [`sometimes!`](crate::env::sometimes) puts on paths in the code.
+//!
+//! A plan can have a fault strike at the moment when a process reaches a mark. A long search fails
+//! if it never reaches one of them, because the simulator then no longer tests that path.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+/// Begins each line of a run's output that names a mark which it has reached.
+pub(crate) const REACHED: &str = "REACHED ";
+pub(crate) const LEADS: &str = "a monitor begins to lead";
+
+/// The marks at which a mount has something that the monitors lack.
+pub(crate) const UNSAVED: &[&str] = &[
+    "a write is buffered",
+    "a stripe is placed",
+    "deferred operations are sent",
+    "a change is sent",
+];
+
+/// All other marks.
+pub(crate) const MARKS: &[&str] = &[
+    LEADS,
+    "a torn log entry is dropped",
+    "a monitor receives the whole state",
+    "a call is forwarded",
+    "a session is evicted",
+    "old replies are requested",
+    "data is replayed",
+    "data is parked",
+    "the cluster refuses replayed data",
+    "a name is replayed",
+    "a name is lost",
+    "a change is refused after a loss",
+    "a commit is refused",
+    "a snapshot is opened",
+    "a spare server takes a shard",
+    "a server is full",
+    "a shard is rebuilt",
+    "a torn shard is dropped",
+    "the janitor rewrites data",
+];
+
+#[derive(Default)]
+pub(crate) struct Marks(Mutex<BTreeMap<&'static str, Mark>>);
+
+#[derive(Default)]
+struct Mark {
+    /// The machine that has reached it last.
+    last: Option<String>,
+    waiting: Vec<oneshot::Sender<String>>,
+}
+
+pub(crate) fn all() -> impl Iterator<Item = &'static str> {
+    UNSAVED.iter().chain(MARKS).copied()
+}
+
+fn listed(name: &str) -> &'static str {
+    all().find(|mark| *mark == name).expect("add every mark to MARKS")
+}
+
+impl Marks {
+    pub(super) fn reach(&self, name: &str, machine: &str) {
+        let mut marks = self.0.lock();
+        let mark = marks.entry(listed(name)).or_default();
+        mark.last = Some(machine.to_owned());
+        // A fault may have stopped waiting.
+        mark.waiting.drain(..).for_each(|waiter| drop(waiter.send(machine.to_owned())));
+    }
+
+    /// Waits until a process reaches the mark, and returns the name of its machine.
+    pub(crate) async fn next(&self, name: &str) -> String {
+        let (waiter, reached) = oneshot::channel();
+        self.0.lock().entry(listed(name)).or_default().waiting.push(waiter);
+        reached.await.expect("the world keeps the sender")
+    }
+
+    pub(crate) fn last(&self, name: &str) -> Option<String> {
+        self.0.lock().get(name)?.last.clone()
+    }
+
+    #[allow(clippy::print_stdout, reason = "a run reports to the process that started it")]
+    pub(crate) fn print(&self) {
+        all().filter(|name| self.last(name).is_some()).for_each(|name| println!("{REACHED}{name}"));
+    }
+}

@@ -1,0 +1,176 @@
+//! Makes a program's calls, and records when each began and ended, and what it returned.
+//!
+//! This module judges what is the same for all calls: whether an error has an excuse, and whether
+//! the call took too long. The [models](super::models) judge the answers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt::{Debug, Display};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::checker::Checker;
+use super::cluster::{Cluster, Mount};
+use crate::client::Fs;
+use crate::env::sim::run::now;
+use crate::env::sim::world;
+use crate::types::{Errno, SessionId};
+
+/// How many lines of the history a failure shows.
+const LINES_SHOWN: usize = 40;
+/// The request of a mount that has died can still be applied until its session has ended.
+const IN_FLIGHT_AFTER_DEATH: Duration = Duration::from_secs(20);
+/// docs/reliability.md, "Not guaranteed": a read fails after this long without enough shards. A
+/// write of part of a block has to read too.
+const UNREADABLE_AFTER: Duration = Duration::from_secs(30);
+
+/// The number of a line in the history. Ticks order all beginnings and ends of calls.
+pub(super) type Tick = usize;
+
+/// One session of a mount's process. Unsaved changes last as long as their owner does.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Owner {
+    pub(super) pid: i32,
+    pub(super) session: SessionId,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Fate {
+    Intact,
+    /// The session has ended, and the process may replay its changes.
+    Evicted,
+    Dead,
+}
+
+/// When a call ran, and for whom.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Span {
+    pub(super) began: Tick,
+    pub(super) ended: Tick,
+    /// The owner when the call began, and when it ended.
+    pub(super) first: Owner,
+    pub(super) by: Owner,
+}
+
+type Changes = Vec<(Tick, Fate)>;
+
+pub(super) struct History<'a> {
+    pub(super) cluster: &'a Cluster,
+    /// How long a call may take, if the faults are ones for which the manual gives a bound.
+    bound: Option<Duration>,
+    lines: RefCell<Vec<String>>,
+    calls: Cell<u32>,
+    /// Every owner so far, with the ticks at which its fate has changed.
+    owners: RefCell<BTreeMap<Owner, (Mount, Changes)>>,
+}
+
+impl<'a> History<'a> {
+    pub(super) fn new(cluster: &'a Cluster, bound: Option<Duration>) -> Self {
+        let (lines, calls, owners) = Default::default();
+        Self { cluster, bound, lines, calls, owners }
+    }
+
+    /// Makes a call. Its answer is `None` if the outcome is unknown: the mount has died, or the
+    /// call has failed with EIO as the manual allows. Any other error must be among `expected`.
+    pub(super) async fn call<T, F>(
+        &self,
+        mount: &Mount,
+        what: impl Display,
+        expected: &[Errno],
+        call: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
+    ) -> (Span, Option<Result<T, Errno>>)
+    where
+        T: Debug + Send + 'static,
+        F: Future<Output = Result<T, Errno>> + Send,
+    {
+        let name = format!(
+            "{} call {}",
+            mount.process.machine.name,
+            self.calls.replace(self.calls.get() + 1)
+        );
+        let (first, since) = (self.owner(mount, mount.session()), Instant::now());
+        let began = self.note(format_args!("{name}: {what}"));
+        let is_sent = !mount.process.is_dead();
+        let answered =
+            mount.call(|fs| async move { (call(Arc::clone(&fs)).await, fs.session_id()) });
+        let Some((answer, session)) = answered.await else {
+            if is_sent {
+                sleep(IN_FLIGHT_AFTER_DEATH).await;
+            }
+            let ended = self.note(format_args!("{name} has died with its mount"));
+            return (Span { began, ended, first, by: first }, None);
+        };
+        let by = self.owner(mount, session);
+        let ended = self.note(format_args!("{name} returns {answer:?}"));
+        if let Some(bound) = self.bound.filter(|bound| since.elapsed() > *bound) {
+            self.fail(
+                Checker::Latency,
+                ended,
+                format_args!("{name} took {:?}, more than {bound:?}", since.elapsed()),
+            );
+        }
+        let answer = match answer {
+            // docs/mounting.md, "Network outages": a mount reports lost changes with EIO.
+            Err(Errno::Io) if !self.cluster.has_session(mount.first_session) => None,
+            Err(Errno::Io) if since.elapsed() >= UNREADABLE_AFTER => None,
+            Err(errno) if !expected.contains(&errno) => {
+                self.fail(Checker::Errors, ended, format_args!("{name} has failed: {errno}"))
+            }
+            answer => Some(answer),
+        };
+        (Span { began, ended, first, by }, answer)
+    }
+
+    /// Adds a line, and looks for owners that are gone.
+    pub(super) fn note(&self, text: impl Display) -> Tick {
+        let (text, mut lines) = (text.to_string(), self.lines.borrow_mut());
+        log::info!("{text}");
+        world::get().record(&text);
+        for (owner, (mount, changes)) in self.owners.borrow_mut().iter_mut() {
+            let (fate, lost) = match changes.last() {
+                Some((_, Fate::Dead)) => continue,
+                _ if mount.process.is_dead() => (Fate::Dead, "process"),
+                None if !self.cluster.has_session(owner.session) => (Fate::Evicted, "session"),
+                _ => continue,
+            };
+            changes.push((lines.len(), fate));
+            lines.push(format!("{:>9} {} has lost its {lost}", now(), mount.process.machine.name));
+        }
+        lines.push(format!("{:>9} {text}", now()));
+        lines.len() - 1
+    }
+
+    /// The span of an administrator's request, which belongs to no mount.
+    pub(super) fn span_without_mount(&self, began: Tick, ended: Tick) -> Span {
+        let by = Owner { pid: 0, session: SessionId(0) };
+        Span { began, ended, first: by, by }
+    }
+
+    pub(super) fn fate(&self, owner: Owner, at: Tick) -> Fate {
+        let changes = &self.owners.borrow()[&owner].1;
+        changes.iter().rfind(|(tick, _)| *tick <= at).map_or(Fate::Intact, |(_, fate)| *fate)
+    }
+
+    /// Returns true once any owner is gone.
+    pub(super) fn has_losses(&self) -> bool {
+        self.owners.borrow().values().any(|(_, changes)| !changes.is_empty())
+    }
+
+    pub(super) fn now(&self) -> Tick {
+        self.lines.borrow().len().saturating_sub(1)
+    }
+
+    /// Ends the run, and shows the calls up to that tick.
+    pub(super) fn fail(&self, checker: Checker, at: Tick, what: impl Display) -> ! {
+        let lines = self.lines.borrow()[at.saturating_sub(LINES_SHOWN)..=at].join("\n");
+        checker.fail(format_args!("{what}\nThe program's last calls:\n{lines}"))
+    }
+
+    fn owner(&self, mount: &Mount, session: SessionId) -> Owner {
+        let owner = Owner { pid: mount.process.pid, session };
+        self.owners.borrow_mut().entry(owner).or_insert_with(|| (mount.clone(), Vec::new()));
+        owner
+    }
+}

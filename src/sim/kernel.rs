@@ -1,0 +1,111 @@
+//! A stand-in for the kernel's caches of names and attributes.
+//!
+//! It keeps every answer for as long as the client allows, until the client invalidates it. So a
+//! missing invalidation, or a timeout beyond the lease, shows as a stale answer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::client::{Fs, Kernel, Stale};
+use crate::types::{Attr, Errno, Ino};
+
+/// An inode's attributes, or a name in a directory.
+type Key = (Ino, Option<Vec<u8>>);
+
+#[derive(Default)]
+pub(super) struct SimKernel(Mutex<Caches>);
+
+#[derive(Default)]
+struct Caches {
+    /// The answers with their expiry. `None` is a negative entry.
+    answers: BTreeMap<Key, (Option<Attr>, Instant)>,
+    /// The inodes that this mount is changing, once for each call.
+    changing: Vec<Ino>,
+}
+
+impl SimKernel {
+    pub(super) fn of(fs: &Fs) -> Arc<Self> {
+        let kernel = Arc::new(Self::default());
+        fs.kernel_is(kernel.clone());
+        kernel
+    }
+
+    pub(super) async fn lookup(
+        &self,
+        fs: &Fs,
+        dir: Ino,
+        name: &[u8],
+    ) -> Result<Option<Attr>, Errno> {
+        let key = (dir, Some(name.to_vec()));
+        if let Some(cached) = self.cached(&key) {
+            return Ok(cached);
+        }
+        let found = match fs.lookup(dir, name).await {
+            Err(Errno::NotFound) => None,
+            found => Some(found?),
+        };
+        self.keep(key, found.clone(), fs.tell_name(dir, name, found.as_ref().map(|attr| attr.ino)));
+        Ok(found)
+    }
+
+    pub(super) async fn getattr(&self, fs: &Fs, ino: Ino) -> Result<Attr, Errno> {
+        if let Some(Some(cached)) = self.cached(&(ino, None)) {
+            return Ok(cached);
+        }
+        let attr = fs.getattr(ino).await?;
+        self.keep((ino, None), Some(attr.clone()), fs.tell_attr(&attr));
+        Ok(attr)
+    }
+
+    /// Runs a change of these inodes. A kernel knows of its own changes, so it is not told.
+    pub(super) async fn changing<T>(&self, inos: &[Ino], change: impl Future<Output = T>) -> T {
+        self.0.lock().changing.extend(inos);
+        self.0.lock().answers.retain(|(ino, _), _| !inos.contains(ino));
+        let done = change.await;
+        let changing = &mut self.0.lock().changing;
+        for ino in inos {
+            changing
+                .swap_remove(changing.iter().position(|other| other == ino).expect("it was added"));
+        }
+        done
+    }
+
+    fn cached(&self, key: &Key) -> Option<Option<Attr>> {
+        let (answer, expiry) = self.0.lock().answers.get(key)?.clone();
+        (Instant::now() < expiry).then_some(answer)
+    }
+
+    fn keep(&self, key: Key, answer: Option<Attr>, time: Duration) {
+        let mut caches = self.0.lock();
+        if !caches.changing.contains(&key.0) {
+            caches.answers.insert(key, (answer, Instant::now() + time));
+        }
+    }
+}
+
+impl Kernel for SimKernel {
+    fn forget(&self, stale: Vec<Stale>) -> BoxFuture<'static, ()> {
+        for Stale { ino, names, .. } in stale {
+            for name in names.into_iter().map(Some).chain([None]) {
+                self.0.lock().answers.remove(&(ino, name));
+            }
+        }
+        async {}.boxed()
+    }
+
+    fn hear_out(&self) -> BoxFuture<'static, ()> {
+        async {}.boxed()
+    }
+
+    fn forget_entirely(&self, _: Vec<Ino>) -> BoxFuture<'static, ()> {
+        async {}.boxed()
+    }
+
+    fn may_lose(&self, _: Vec<Attr>) {}
+}

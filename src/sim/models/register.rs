@@ -1,0 +1,385 @@
+//! The model of one value of a file: a range of its content, its size or its mode.
+//!
+//! The model keeps the last value that is *saved*, and the writes after it. The rules are those of
+//! `docs/coherence.md` and `docs/mounting.md`:
+//!
+//! 1. Every mount sees a write as soon as it has returned.
+//! 2. A write is saved once fsync has returned, or another mount has seen or overwritten it. A saved write is
+//!    never lost, and the writes before it never come back.
+//! 3. Exception to 1: a write that is not saved may be missing if its mount has died or lost its
+//!    session, or if the write or a later call on that file and mount has failed.
+//! 4. One mount at a time has the file's lock, until it unlocks or loses its session.
+//! 5. A write that was made under the lock is not replayed after another mount has had the lock.
+//!    The next fsync on its mount fails, unless another call has failed first.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use super::{Fates, Model};
+use crate::client::fs::Handle;
+use crate::sim::history::{Fate, Owner, Span};
+
+/// How many of the latest writes keep their exact values.
+const EXACT_WRITES: usize = 4;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::sim) enum Call {
+    Write(u64),
+    /// Raises the value to at least this, as a write does with the size.
+    Extend(u64),
+    /// A write begins that will fail. From now on, a read may show any of these values.
+    Attempt(RangeInclusive<u64>),
+    /// That write has failed, and the next write hides it.
+    Abandon(RangeInclusive<u64>),
+    /// Has several values if only a part of a lost write was saved.
+    Read(BTreeSet<u64>),
+    /// A snapshot is incomplete if a mount was out of reach (docs/snapshots.md).
+    Snapshot {
+        values: BTreeSet<u64>,
+        is_complete: bool,
+    },
+    Sync,
+    Failed,
+    Lock {
+        handle: Handle,
+        is_granted: bool,
+    },
+    Unlock(Handle),
+    /// A lock call whose outcome is unknown, or a close, which unlocks a moment later.
+    MayBeLocked(Handle),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::sim) struct Register {
+    /// The saved value, and then the later writes.
+    writes: Vec<Write>,
+    /// The values of the failing writes that are in progress.
+    attempts: Vec<RangeInclusive<u64>>,
+    /// The handle that got the lock last, unless it may have released it.
+    holder: Option<(Owner, Handle)>,
+    /// The processes that have lost a write, and have not been told.
+    untold: BTreeSet<i32>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Write {
+    /// A size is known only within these bounds if an earlier write may be lost.
+    least: u64,
+    most: u64,
+    /// `None` once it is saved.
+    by: Option<Owner>,
+    /// If such a write is lost in part, the size is smaller.
+    extends: bool,
+    standing: Standing,
+}
+
+/// From the one that allows the fewest answers to the one that allows the most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Standing {
+    /// It was made under the lock, and another mount has had the lock since.
+    LockLost,
+    UnderLock,
+    Plain,
+    /// A call has failed, so a later fsync says nothing about this write.
+    Doubted,
+}
+
+impl Register {
+    pub(in crate::sim) fn new(value: u64) -> Self {
+        let saved = Write {
+            least: value,
+            most: value,
+            by: None,
+            extends: false,
+            standing: Standing::Plain,
+        };
+        Self { writes: vec![saved], attempts: Vec::new(), holder: None, untold: BTreeSet::new() }
+    }
+
+    /// Returns the writes that a read may see, each with its position and the values it may show.
+    fn visible(&self, is_intact: &impl Fn(Owner) -> bool) -> Vec<(usize, RangeInclusive<u64>)> {
+        let is_certain = |write: &Write| {
+            write.by.is_none_or(|by| write.standing != Standing::Doubted && is_intact(by))
+        };
+        let oldest = self.writes.iter().rposition(is_certain).expect("the first is saved");
+        let values = |write: &Write| match write.extends && !is_certain(write) {
+            true => 0..=write.most,
+            false => write.least..=write.most,
+        };
+        self.writes.iter().map(values).enumerate().skip(oldest).collect()
+    }
+
+    /// Returns the positions of the earliest and the latest write that can explain these values.
+    fn explain(
+        &self,
+        values: &BTreeSet<u64>,
+        is_intact: &impl Fn(Owner) -> bool,
+    ) -> Option<(usize, usize)> {
+        let visible = self.visible(is_intact);
+        let (mut earliest, mut latest) = (usize::MAX, 0);
+        for value in values {
+            let showing =
+                || visible.iter().filter(|(_, values)| values.contains(value)).map(|(at, _)| *at);
+            (earliest, latest) =
+                (earliest.min(showing().next()?), latest.max(showing().next_back()?));
+        }
+        Some((earliest, latest))
+    }
+
+    fn read(
+        &mut self,
+        values: &BTreeSet<u64>,
+        reader: i32,
+        is_intact: &impl Fn(Owner) -> bool,
+    ) -> Option<()> {
+        let (earliest, latest) = self.explain(values, is_intact)?;
+        let lost =
+            self.writes.extract_if(latest + 1.., |write| write.standing == Standing::LockLost);
+        self.untold.extend(lost.filter_map(|write| Some(write.by?.pid)));
+        if self.writes[earliest].by.is_none_or(|by| by.pid != reader) {
+            let (seen, may_grow) =
+                (*values.first()?, self.writes[earliest].by.is_some_and(|by| !is_intact(by)));
+            self.save(earliest);
+            let saved = &mut self.writes[0];
+            (saved.least, saved.most) = (
+                seen,
+                if may_grow || saved.extends && latest > earliest { saved.most } else { seen },
+            );
+        }
+        Some(())
+    }
+
+    fn write(&mut self, by: Owner, (least, most): (u64, u64), extends: bool) {
+        let has_lock = self.holder.is_some_and(|(holder, _)| holder == by);
+        let standing = if has_lock { Standing::UnderLock } else { Standing::Plain };
+        self.writes.push(Write { least, most, by: Some(by), extends, standing });
+        // A long run of unsaved writes would multiply the states, so the older ones become a range.
+        if let Some(at) = self.writes.len().checked_sub(EXACT_WRITES)
+            && let [.., older, newer] = &mut self.writes[..at]
+            && (older.by, older.standing) == (newer.by, newer.standing)
+        {
+            (older.least, older.most) = (older.least.min(newer.least), older.most.max(newer.most));
+            older.extends |= newer.extends;
+            self.writes.remove(at - 1);
+        }
+    }
+
+    fn sync(&mut self, pid: i32, is_intact: &impl Fn(Owner) -> bool) -> Option<()> {
+        let is_saved = |write: &Write| {
+            write.by.is_none_or(|by| {
+                write.standing != Standing::Doubted && (by.pid == pid || is_intact(by))
+            })
+        };
+        self.save(self.writes.iter().rposition(is_saved).expect("the first is saved"));
+        (!self.untold.contains(&pid)).then_some(())
+    }
+
+    fn save(&mut self, at: usize) {
+        // Doubted writes that follow one another may have been applied in any order.
+        let run = self.writes[..=at]
+            .iter()
+            .rev()
+            .take_while(|write| write.standing == Standing::Doubted)
+            .count();
+        let first = at + 1 - run.max(1);
+        self.writes.swap(first, at);
+        self.writes.drain(..first);
+        (self.writes[0].by, self.writes[0].standing) = (None, Standing::Plain);
+    }
+
+    fn fail(&mut self, pid: i32) {
+        self.untold.remove(&pid);
+        self.restate(|by, _| (by.pid == pid).then_some(Standing::Doubted));
+    }
+
+    fn lock(
+        &mut self,
+        handle: Handle,
+        by: Owner,
+        is_intact: &impl Fn(Owner) -> bool,
+    ) -> Option<()> {
+        let before = self.holder.replace((by, handle));
+        if before.is_some_and(|holder| holder != (by, handle) && is_intact(holder.0)) {
+            return None;
+        }
+        self.restate(|writer, standing| {
+            (writer.pid != by.pid && standing == Standing::UnderLock).then_some(Standing::LockLost)
+        });
+        Some(())
+    }
+
+    fn unlock(&mut self, pid: i32, handle: Handle) {
+        self.holder.take_if(|holder| (holder.0.pid, holder.1) == (pid, handle));
+        self.restate(|by, standing| {
+            (by.pid == pid && standing == Standing::UnderLock).then_some(Standing::Plain)
+        });
+    }
+
+    fn restate(&mut self, new: impl Fn(Owner, Standing) -> Option<Standing>) {
+        for write in &mut self.writes {
+            write.standing =
+                write.by.and_then(|by| new(by, write.standing)).unwrap_or(write.standing);
+        }
+    }
+
+    fn apply(&mut self, call: &Call, by: Owner, is_intact: &impl Fn(Owner) -> bool) -> Option<()> {
+        if let Call::Write(_) | Call::Extend(_) = call {
+            // The writer has taken the file from the mount that wrote before it.
+            let (oldest, _) = self.visible(is_intact)[0];
+            if self.writes[oldest].by.is_some_and(|other| other.pid != by.pid) {
+                self.save(oldest);
+            }
+        }
+        match *call {
+            Call::Write(value) => self.write(by, (value, value), false),
+            Call::Extend(to) => {
+                let visible = self.visible(is_intact).into_iter().map(|(_, sizes)| sizes);
+                let sizes = Vec::from_iter(visible.chain(self.attempts.iter().cloned()));
+                let least = sizes.iter().map(|sizes| *sizes.start()).min()?;
+                let most = sizes.iter().map(|sizes| *sizes.end()).max()?;
+                self.write(by, (least.max(to), most.max(to)), true);
+            }
+            Call::Attempt(ref values) => self.attempts.push(values.clone()),
+            Call::Abandon(ref values) => {
+                self.attempts.remove(self.attempts.iter().position(|attempt| attempt == values)?);
+                let ((least, most), standing) = (values.clone().into_inner(), Standing::Doubted);
+                self.writes.push(Write {
+                    least,
+                    most,
+                    by: Some(by),
+                    extends: least < most,
+                    standing,
+                });
+            }
+            Call::Read(ref values) | Call::Snapshot { ref values, .. }
+                if self
+                    .attempts
+                    .iter()
+                    .any(|attempt| values.iter().any(|value| attempt.contains(value))) => {}
+            Call::Read(ref values) => self.read(values, by.pid, is_intact)?,
+            Call::Snapshot { ref values, is_complete } => {
+                self.explain(values, &|owner| is_complete && is_intact(owner))?;
+            }
+            Call::Sync => self.sync(by.pid, is_intact)?,
+            Call::Failed => self.fail(by.pid),
+            Call::Lock { handle, is_granted: true } => self.lock(handle, by, is_intact)?,
+            Call::Lock { is_granted: false, .. } => _ = self.holder?,
+            Call::Unlock(handle) => self.unlock(by.pid, handle),
+            Call::MayBeLocked(handle) => {
+                self.unlock(by.pid, handle);
+                self.fail(by.pid);
+            }
+        }
+        Some(())
+    }
+}
+
+impl Model for Register {
+    type Call = Call;
+
+    fn step(&self, call: &Call, span: Span, fates: Fates<'_>) -> Vec<Self> {
+        let (mut next, is_intact) =
+            (self.clone(), |owner| fates(owner, span.ended) == Fate::Intact);
+        Vec::from_iter(next.apply(call, span.by, &is_intact).map(|()| next))
+    }
+
+    fn is_observation(call: &Call) -> bool {
+        matches!(
+            call,
+            Call::Read(_)
+                | Call::Snapshot { .. }
+                | Call::Sync
+                | Call::Lock { is_granted: false, .. }
+        )
+    }
+
+    fn covers(&self, other: &Self) -> bool {
+        // More history before the saved value, and more or later doubted writes, allow more answers.
+        let (mut ours, mut doubted) = (self.writes.iter().rev().peekable(), Vec::new());
+        let is_matched = |theirs: &Write| {
+            doubted.extend(std::iter::from_fn(|| {
+                ours.next_if(|write| write.standing == Standing::Doubted)
+            }));
+            match theirs.standing {
+                Standing::Doubted => doubted.iter().any(|write| write.covers(theirs)),
+                _ => ours.next().is_some_and(|write| write.covers(theirs)),
+            }
+        };
+        (self.holder, &self.attempts) == (other.holder, &other.attempts)
+            && other.writes.iter().rev().all(is_matched)
+            && self.untold.is_subset(&other.untold)
+    }
+}
+
+impl Write {
+    fn covers(&self, other: &Self) -> bool {
+        let is_like =
+            (self.by, self.extends) == (other.by, other.extends) && self.standing >= other.standing;
+        let is_doubted = self.standing == Standing::Doubted;
+        let least = |write: &Self| if is_doubted && write.extends { 0 } else { write.least };
+        least(self) <= least(other)
+            && self.most >= other.most
+            && (other.by.is_none() || is_doubted || is_like)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::models::{span, unexplained};
+
+    const LOCK: Call = Call::Lock { handle: Handle(1), is_granted: true };
+
+    fn read(value: u64) -> Call {
+        Call::Read([value].into())
+    }
+
+    /// Each call is made by the process of that number, after the call before it has returned.
+    fn is_explained(gone: &[i32], calls: &[(i32, Call)]) -> bool {
+        let timed = |(at, (pid, call)): (usize, &(i32, Call))| {
+            (span(*pid, 1, 2 * at, 2 * at + 1), call.clone())
+        };
+        let calls = Vec::from_iter(calls.iter().enumerate().map(timed));
+        unexplained(Register::new(0), &calls, &|owner, _| {
+            if gone.contains(&owner.pid) { Fate::Evicted } else { Fate::Intact }
+        })
+        .is_none()
+    }
+
+    #[test]
+    fn a_write_may_be_missing_only_while_it_is_unsaved_and_its_session_is_gone() {
+        assert!(!is_explained(&[], &[(1, Call::Write(5)), (2, read(0))]));
+        assert!(is_explained(&[1], &[(1, Call::Write(5)), (2, read(0)), (2, read(5))]));
+        assert!(!is_explained(&[1], &[(1, Call::Write(5)), (2, read(5)), (2, read(0))]));
+        assert!(!is_explained(&[1], &[(1, Call::Write(5)), (1, Call::Sync), (2, read(0))]));
+        assert!(is_explained(
+            &[1],
+            &[(1, Call::Write(5)), (1, Call::Failed), (1, Call::Sync), (2, read(0))]
+        ));
+        assert!(!is_explained(&[1], &[(1, Call::Write(5)), (2, Call::Write(6)), (2, read(5))]));
+    }
+
+    #[test]
+    fn a_write_under_a_lost_lock_stays_lost_and_is_reported() {
+        let lost = [(1, LOCK), (1, Call::Write(5)), (2, LOCK), (2, read(0))];
+        assert!(is_explained(&[1], &lost) && !is_explained(&[], &lost[..3]));
+        for wrong in [(2, read(5)), (1, Call::Sync)] {
+            assert!(!is_explained(&[1], &[&lost[..], &[wrong]].concat()));
+        }
+    }
+
+    #[test]
+    fn a_call_in_progress_takes_effect_once_at_any_moment() {
+        let is_explained = |values: [u64; 2]| {
+            let calls = [
+                (span(1, 1, 0, 9), Call::Write(5)),
+                (span(2, 1, 1, 2), read(values[0])),
+                (span(2, 1, 3, 4), Call::Write(6)),
+                (span(2, 1, 5, 6), read(values[1])),
+            ];
+            unexplained(Register::new(0), &calls, &|_, _| Fate::Intact).is_none()
+        };
+        assert!(is_explained([0, 5]) && is_explained([5, 6]) && is_explained([0, 6]));
+        assert!(!is_explained([5, 5]) && !is_explained([0, 0]));
+    }
+}

@@ -1,0 +1,241 @@
+//! A program that writes many files once, clones and removes some, and reads them back later.
+//!
+//! No file is written twice, so the rules are short. A synced file is never lost. Data that a mount
+//! has accepted is in its file or parked, unless that mount's process has died (docs/mounting.md).
+//! An open file outlives its name, unless its mount loses the session.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, read_path};
+use crate::client::Fs;
+use crate::client::fs::Place;
+use crate::env::random::Random;
+use crate::env::sim::SeededRandom;
+use crate::sim::checker::Checker;
+use crate::sim::cluster::Mount;
+use crate::sim::history::{Fate, History};
+use crate::sim::plan::pick;
+use crate::types::{Errno, Ino, Limit, VolumeChanges};
+use crate::wire::admin::Request;
+
+const QUOTA_BYTES: u64 = 1 << 20;
+const SIZES: [u64; 4] = [100, 10_000, 100_000, 400_000];
+/// A removed file stays open for up to this long, so that a fault can meet an orphan.
+const ORPHAN_MS: u64 = 3000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(in crate::sim) enum Step {
+    Store,
+    StoreAndSync,
+    Verify,
+    Remove,
+    /// Removes a file while it is open, and reads it a while later.
+    Orphan,
+}
+
+pub(super) const ALWAYS: &[Step] = &[Step::Store, Step::Store, Step::Verify];
+pub(super) const OPTIONAL: &[Step] = &[Step::StoreAndSync, Step::Remove, Step::Orphan];
+
+pub(in crate::sim) struct Archive<'a> {
+    pub(super) history: History<'a>,
+    random: SeededRandom,
+    steps: &'a [Step],
+    dir: Ino,
+    /// The errors that a full volume may cause.
+    full: &'static [Errno],
+    last_number: Cell<u64>,
+    /// The files whose writes have succeeded, by their numbers, which are also their names.
+    files: RefCell<BTreeMap<u64, Stored>>,
+}
+
+#[derive(Clone)]
+struct Stored {
+    ino: Ino,
+    bytes: usize,
+    /// The mount that has written it, until it is known to be saved.
+    unsaved_on: Option<Mount>,
+}
+
+impl<'a> Archive<'a> {
+    pub(super) async fn new(
+        history: History<'a>,
+        random: SeededRandom,
+        dir: Ino,
+        has_quota: bool,
+        steps: &'a [Step],
+    ) -> Self {
+        if has_quota {
+            let changes = VolumeChanges {
+                bytes_max: Some(Limit::AtMost(QUOTA_BYTES)),
+                ..VolumeChanges::default()
+            };
+            let created = history
+                .cluster
+                .admin
+                .have_done(&Request::CreateVolume { directory: dir, changes })
+                .await;
+            created.expect("nothing has failed yet");
+        }
+        let full: &[Errno] = if has_quota { &[Errno::OverQuota] } else { &[] };
+        Self {
+            history,
+            random,
+            steps,
+            dir,
+            full,
+            last_number: Cell::new(0),
+            files: RefCell::default(),
+        }
+    }
+
+    pub(super) async fn step(&self, mount: &Mount) {
+        let saved = Vec::from_iter(
+            self.files
+                .borrow()
+                .iter()
+                .filter(|(_, file)| file.unsaved_on.is_none())
+                .map(|(number, _)| *number),
+        );
+        let all = Vec::from_iter(self.files.borrow().keys().copied());
+        match pick(&self.random, self.steps) {
+            Step::Store => self.store(mount, false).await,
+            Step::StoreAndSync => self.store(mount, true).await,
+            Step::Verify if !all.is_empty() => {
+                _ = self.verify(mount, pick(&self.random, &all)).await;
+            }
+            Step::Remove if !saved.is_empty() => {
+                self.remove(mount, pick(&self.random, &saved)).await;
+            }
+            Step::Orphan if !saved.is_empty() => {
+                self.orphan(mount, pick(&self.random, &saved)).await;
+            }
+            Step::Verify | Step::Remove | Step::Orphan => {}
+        }
+    }
+
+    pub(super) async fn finish(&self, mount: &Mount) {
+        self.history.call(mount, "sync", self.full, |fs| async move { fs.sync_all().await }).await;
+        let files = self.files.borrow().clone();
+        for (number, file) in files {
+            match &file.unsaved_on {
+                Some(writer) if writer.process.pid != mount.process.pid => {}
+                Some(_) if self.verify(mount, number).await == Some(false) => {
+                    self.find_parked(number, &file);
+                }
+                _ => _ = self.verify(mount, number).await,
+            }
+        }
+    }
+
+    async fn store(&self, mount: &Mount, syncs: bool) {
+        let (dir, number) = (self.dir, self.last_number.get() + 1);
+        self.last_number.set(number);
+        let bytes = 8 + self.random.below(pick(&self.random, &SIZES)) as usize;
+        let data = content(number, 0..bytes);
+        let store = move |fs: Arc<Fs>| async move {
+            let (attr, handle) =
+                fs.create(ROOT, dir, number.to_string().as_bytes(), 0o644, READ_WRITE).await?;
+            let written = fs.write(handle, Place::At(0), data, syncs).await;
+            fs.release(handle).await;
+            written.map(|_| attr.ino)
+        };
+        let what =
+            format!("store {bytes} bytes as {number}{}", if syncs { ", with O_SYNC" } else { "" });
+        if let Some(Ok(ino)) = self.history.call(mount, what, self.full, store).await.1 {
+            let unsaved_on = (!syncs).then(|| mount.clone());
+            self.files.borrow_mut().insert(number, Stored { ino, bytes, unsaved_on });
+        }
+    }
+
+    /// Reads a file, and returns whether it is whole. A saved file must be.
+    async fn verify(&self, mount: &Mount, number: u64) -> Option<bool> {
+        let (dir, file) = (self.dir, self.files.borrow().get(&number)?.clone());
+        let read = move |fs| read_path(fs, dir, vec![number.to_string()]);
+        let (span, answer) = self
+            .history
+            .call(mount, format!("read {number}"), &[Errno::NotFound, Errno::Stale], read)
+            .await;
+        let is_whole = answer?.is_ok_and(|Content(bytes)| bytes == content(number, 0..file.bytes));
+        let mut files = self.files.borrow_mut();
+        // Another step may have removed it meanwhile.
+        let unsaved_on = &mut files.get_mut(&number)?.unsaved_on;
+        let may_be_lost = |writer: &Mount| {
+            writer.process.is_dead() || !self.history.cluster.has_session(writer.first_session)
+        };
+        if !is_whole && !file.unsaved_on.as_ref().is_some_and(may_be_lost) {
+            self.history.fail(
+                Checker::Content,
+                span.ended,
+                format_args!("the file {number} is not as it was written"),
+            );
+        }
+        unsaved_on.take_if(|writer| is_whole && writer.process.pid != mount.process.pid);
+        Some(is_whole)
+    }
+
+    fn find_parked(&self, number: u64, file: &Stored) {
+        let path = self.history.cluster.dir.run().join(format!("parked/inode-{}-0", file.ino));
+        if !std::fs::read(&path)
+            .is_ok_and(|parked| parked.starts_with(&content(number, 0..file.bytes)))
+        {
+            let why = format_args!(
+                "the data of the file {number} is neither in that file nor in {}",
+                path.display()
+            );
+            self.history.fail(Checker::Content, self.history.now(), why);
+        }
+        self.files.borrow_mut().remove(&number);
+    }
+
+    async fn remove(&self, mount: &Mount, number: u64) {
+        let dir = self.dir;
+        self.files.borrow_mut().remove(&number);
+        let unlink =
+            move |fs: Arc<Fs>| async move { fs.unlink(dir, number.to_string().as_bytes()).await };
+        self.history.call(mount, format!("remove {number}"), &[], unlink).await;
+    }
+
+    async fn orphan(&self, mount: &Mount, number: u64) {
+        let Some(Stored { ino, bytes, .. }) = self.files.borrow_mut().remove(&number) else {
+            return;
+        };
+        let open = move |fs: Arc<Fs>| async move { fs.open(ino, READ_WRITE).await };
+        let (opened, Some(Ok(handle))) =
+            self.history.call(mount, format!("open {number}"), &[], open).await
+        else {
+            return;
+        };
+        let mounts = self.history.cluster.mounts();
+        self.remove(
+            &if mounts.is_empty() { mount.clone() } else { pick(&self.random, &mounts) },
+            number,
+        )
+        .await;
+        sleep(Duration::from_millis(self.random.below(ORPHAN_MS))).await;
+        let read = move |fs: Arc<Fs>| async move {
+            let read = fs.read(handle, 0, TRANSFER_MAX as u32).await;
+            fs.release(handle).await;
+            read.map(|parts| Content(parts.concat()))
+        };
+        let (span, answer) = self
+            .history
+            .call(mount, format!("read the removed {number}"), &[Errno::Stale], read)
+            .await;
+        match answer {
+            Some(Ok(Content(read))) if read == content(number, 0..bytes) => {}
+            Some(Err(_)) if self.history.fate(opened.first, span.ended) != Fate::Intact => {}
+            Some(_) => self.history.fail(
+                Checker::Content,
+                span.ended,
+                "an open file has not outlived its name",
+            ),
+            None => {}
+        }
+    }
+}

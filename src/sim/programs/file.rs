@@ -1,0 +1,497 @@
+//! A program that writes, reads, locks and snapshots one file from all mounts.
+//!
+//! The file is divided into cells at random offsets, and every write covers whole cells. Each cell,
+//! the size and the mode are judged separately, each as a [`Register`].
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, prepared, read_path};
+use crate::client::Fs;
+use crate::client::fs::{Allocate, Handle, Lock, Place, SetAttr};
+use crate::env::random::Random;
+use crate::env::sim::SeededRandom;
+use crate::sim::checker::Checker;
+use crate::sim::cluster::Mount;
+use crate::sim::history::{History, Span};
+use crate::sim::models::register::{Call, Register};
+use crate::sim::models::unexplained;
+use crate::sim::plan::pick;
+use crate::types::limits::{BLOCK, SNAPDIR};
+use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange};
+use crate::wire::admin::{Request, Response};
+
+const CELLS: usize = 12;
+/// The size and the mode follow the cells in the list of registers.
+const SIZE: usize = CELLS;
+const MODE: usize = CELLS + 1;
+const SNAPSHOTS_MAX: usize = 3;
+const NAME: &str = "file";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(in crate::sim) enum Step {
+    Write,
+    Read,
+    Stat,
+    Truncate,
+    PunchHole,
+    Chmod,
+    Fsync,
+    /// Releases the file's lock if this mount has it. Otherwise tries to take it, and reads.
+    Lock,
+    /// Creates, reads or deletes a snapshot.
+    Snapshot,
+}
+
+pub(super) const ALWAYS: &[Step] = &[Step::Write, Step::Write, Step::Read, Step::Stat];
+pub(super) const OPTIONAL: &[Step] =
+    &[Step::Truncate, Step::PunchHole, Step::Chmod, Step::Fsync, Step::Lock, Step::Snapshot];
+
+pub(in crate::sim) struct File<'a> {
+    pub(super) history: History<'a>,
+    random: SeededRandom,
+    steps: &'a [Step],
+    dir: Ino,
+    ino: Ino,
+    /// Where each cell begins, and where the last ends.
+    bounds: Vec<usize>,
+    /// The cells of each write. Write 0 is the hole that the file begins with.
+    writes: RefCell<Vec<Range<usize>>>,
+    /// Numbers the modes and the snapshots.
+    counter: Cell<u16>,
+    /// The handle of each mount's process, and whether it was last asked to lock.
+    handles: RefCell<BTreeMap<i32, (Handle, bool)>>,
+    has_closed: Cell<bool>,
+    snapshots: RefCell<BTreeMap<String, Snapshot>>,
+    calls: RefCell<[Vec<(Span, Call)>; CELLS + 2]>,
+}
+
+struct Snapshot {
+    created: Span,
+    is_complete: bool,
+    first_read: Option<Vec<u8>>,
+}
+
+impl<'a> File<'a> {
+    pub(super) async fn new(
+        history: History<'a>,
+        random: SeededRandom,
+        dir: Ino,
+        bytes: usize,
+        steps: &'a [Step],
+    ) -> Self {
+        let mut bounds = BTreeSet::from([0, bytes]);
+        while bounds.len() <= CELLS {
+            // The shortest piece of a cell must still identify its write.
+            let unit = pick(&random, &[8, BLOCK as usize]);
+            bounds.insert(random.below(bytes as u64) as usize / unit * unit);
+        }
+        let create = move |fs: Arc<Fs>| async move {
+            let (attr, handle) = fs.create(ROOT, dir, NAME.as_bytes(), 0, READ_WRITE).await?;
+            fs.release(handle).await;
+            fs.sync_all().await.map(|()| attr.ino)
+        };
+        let ino =
+            prepared(history.call(&history.cluster.mounts()[0], "create", &[], create).await.1);
+        let (bounds, writes) =
+            (Vec::from_iter(bounds), RefCell::new(Vec::from([const { 0..CELLS }])));
+        let (counter, handles, has_closed, snapshots, calls) = Default::default();
+        Self {
+            history,
+            random,
+            steps,
+            dir,
+            ino,
+            bounds,
+            writes,
+            counter,
+            handles,
+            has_closed,
+            snapshots,
+            calls,
+        }
+    }
+
+    pub(super) async fn step(&self, mount: &Mount) {
+        let Some(handle) = self.open(mount).await else { return };
+        let first = self.random.below(CELLS as u64) as usize;
+        let count = 1 + self.random.below(pick(&self.random, &[1, CELLS - first]) as u64) as usize;
+        match pick(&self.random, self.steps) {
+            Step::Write => self.write(mount, handle, first..first + count).await,
+            Step::Read => self.read(mount, handle).await,
+            Step::Stat => self.stat(mount, handle).await,
+            Step::Truncate => self.truncate(mount, handle, first).await,
+            Step::PunchHole => self.punch(mount, handle, first..first + count).await,
+            Step::Chmod => self.chmod(mount, handle).await,
+            Step::Fsync => self.fsync(mount, handle).await,
+            Step::Lock => self.lock(mount, handle).await,
+            Step::Snapshot => self.snapshot(mount).await,
+        }
+    }
+
+    pub(super) async fn finish(&self, mount: &Mount) {
+        // The first fsync may report a loss, and the program then opens the file again.
+        for _ in 0..2 {
+            let Some(handle) = self.open(mount).await else { continue };
+            self.fsync(mount, handle).await;
+        }
+        let Some(handle) = self.open(mount).await else { return };
+        self.read(mount, handle).await;
+        self.stat(mount, handle).await;
+        self.close(mount, handle).await;
+        let names = Vec::from_iter(self.snapshots.borrow().keys().cloned());
+        for name in names {
+            self.read_snapshot(mount, name).await;
+        }
+    }
+
+    pub(super) fn judge(&self) {
+        let fates = |owner, at| self.history.fate(owner, at);
+        let calls = self.calls.borrow();
+        let wrong = |(register, calls): (usize, &Vec<(Span, Call)>)| {
+            let calls = Vec::from_iter(calls.iter().filter(|call| !is_torn(call, calls)).cloned());
+            let (span, call) = unexplained(Register::new(0), &calls, &fates)?;
+            Some((span.ended, register, call.clone()))
+        };
+        let first = calls.iter().enumerate().filter_map(wrong).min_by_key(|(at, ..)| *at);
+        let Some((at, register, call)) = first else { return };
+        let checker = match call {
+            Call::Lock { .. } => Checker::Locks,
+            Call::Snapshot { .. } => Checker::Snapshots,
+            _ => Checker::Content,
+        };
+        let what = match register {
+            SIZE => "the size".to_owned(),
+            MODE => "the mode".to_owned(),
+            cell => format!("the write in bytes {:?}", self.bytes(&(cell..cell + 1))),
+        };
+        self.history.fail(
+            checker,
+            at,
+            format_args!("no order of the calls explains the last one: {call:?} of {what}"),
+        );
+    }
+
+    async fn write(&self, mount: &Mount, handle: Handle, cells: Range<usize>) {
+        let (number, range) = (self.writes.borrow().len() as u64, self.bytes(&cells));
+        self.writes.borrow_mut().push(cells.clone());
+        let (place, bytes) = (Place::At(range.start as u64), content(number, range.clone()));
+        let what = format!("write {number} to bytes {range:?}");
+        let write =
+            move |fs: Arc<Fs>| async move { fs.write(handle, place, bytes, false).await.map(drop) };
+        self.change(mount, handle, what, write, |register| match register {
+            SIZE => Some(Call::Extend(range.end as u64)),
+            cell => cells.contains(&cell).then_some(Call::Write(number)),
+        })
+        .await;
+    }
+
+    async fn truncate(&self, mount: &Mount, handle: Handle, cells: usize) {
+        let size = self.bounds[cells] as u64;
+        let truncate = self.setattr(SetAttr { size: Some(size), ..SetAttr::default() });
+        self.change(mount, handle, format!("truncate to {size}"), truncate, |register| {
+            match register {
+                SIZE => Some(Call::Write(size)),
+                cell => (cells..CELLS).contains(&cell).then_some(Call::Write(0)),
+            }
+        })
+        .await;
+    }
+
+    async fn punch(&self, mount: &Mount, handle: Handle, cells: Range<usize>) {
+        let range = self.bytes(&cells);
+        let (offset, length) = (range.start as u64, range.len() as u64);
+        let punch = move |fs: Arc<Fs>| async move {
+            fs.fallocate(handle, offset, length, Allocate::Punch).await
+        };
+        self.change(mount, handle, format!("punch a hole in bytes {range:?}"), punch, |cell| {
+            cells.contains(&cell).then_some(Call::Write(0))
+        })
+        .await;
+    }
+
+    async fn chmod(&self, mount: &Mount, handle: Handle) {
+        let mode = self.next_number() % 0o1000;
+        let chmod = self.setattr(SetAttr { mode: Some(mode), ..SetAttr::default() });
+        self.change(mount, handle, format!("set the mode to {mode}"), chmod, |register| {
+            (register == MODE).then_some(Call::Write(mode.into()))
+        })
+        .await;
+    }
+
+    fn setattr(
+        &self,
+        changes: SetAttr,
+    ) -> impl FnOnce(Arc<Fs>) -> futures::future::BoxFuture<'static, Result<(), Errno>> + use<>
+    {
+        let ino = self.ino;
+        move |fs| Box::pin(async move { fs.setattr(ino, changes).await.map(drop) })
+    }
+
+    /// Makes a change. `effect` says what it means to a register.
+    async fn change<F: Future<Output = Result<(), Errno>> + Send>(
+        &self,
+        mount: &Mount,
+        handle: Handle,
+        what: String,
+        change: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
+        effect: impl Fn(usize) -> Option<Call>,
+    ) {
+        let (kernel, ino) = (mount.kernel(), self.ino);
+        let change = move |fs| async move { kernel.changing(&[ino], change(fs)).await };
+        let (span, done) = self
+            .call(mount, handle, what, change, |register, done| done.and(effect(register)))
+            .await;
+        let attempted = |register| match effect(register).filter(|_| done.is_none())? {
+            Call::Extend(to) => Some(0..=to),
+            Call::Write(value) => Some(value..=value),
+            _ => None,
+        };
+        self.record(Span { ended: span.began, ..span }, |register| {
+            attempted(register).map(Call::Attempt)
+        });
+        self.record(Span { began: span.ended, ..span }, |register| {
+            attempted(register).map(Call::Abandon)
+        });
+    }
+
+    async fn read(&self, mount: &Mount, handle: Handle) {
+        let read = move |fs: Arc<Fs>| async move {
+            let cached = fs.try_read(handle, 0, TRANSFER_MAX as u32);
+            let parts = match cached {
+                Some(parts) => parts?,
+                None => fs.read(handle, 0, TRANSFER_MAX as u32).await?,
+            };
+            Ok(Content(parts.concat()))
+        };
+        self.call(mount, handle, "read", read, |register, read| {
+            self.values(register, &read?.0).map(Call::Read)
+        })
+        .await;
+    }
+
+    async fn stat(&self, mount: &Mount, handle: Handle) {
+        let (kernel, ino) = (mount.kernel(), self.ino);
+        let stat = move |fs: Arc<Fs>| async move {
+            kernel.getattr(&fs, ino).await.map(|attr| (attr.size, attr.mode))
+        };
+        self.call(
+            mount,
+            handle,
+            "get the size and the mode",
+            stat,
+            |register, stat| match register {
+                SIZE => Some(Call::Read([stat?.0].into())),
+                MODE => Some(Call::Read([stat?.1.into()].into())),
+                _ => None,
+            },
+        )
+        .await;
+    }
+
+    async fn fsync(&self, mount: &Mount, handle: Handle) {
+        let fsync = move |fs: Arc<Fs>| async move { fs.fsync(handle).await };
+        self.call(mount, handle, "fsync", fsync, |_, done| done.map(|()| Call::Sync)).await;
+    }
+
+    async fn lock(&self, mount: &Mount, handle: Handle) {
+        let pid = mount.process.pid;
+        let locks = self.handles.borrow().get(&pid) != Some(&(handle, true));
+        let (owner, mode) = (LockOwner(handle.0), locks.then_some(LockMode::Exclusive));
+        let lock = Lock { kind: LockKind::Flock, owner, pid: 1, range: LockRange::WHOLE, mode };
+        let set = move |fs: Arc<Fs>| async move {
+            match fs.set_lock(handle, lock, false).await.map(|granted| granted.keep()) {
+                Err(Errno::WouldBlock) => Ok(false),
+                set => set.map(|()| true),
+            }
+        };
+        let effect = |_, is_set: Option<&bool>| match is_set {
+            // A replay borrows locks, and a close releases its lock only a moment later.
+            Some(false) if self.history.has_losses() || self.has_closed.get() => None,
+            Some(&is_granted) if locks => Some(Call::Lock { handle, is_granted }),
+            Some(_) => Some(Call::Unlock(handle)),
+            None => Some(Call::MayBeLocked(handle)),
+        };
+        let (_, is_set) =
+            self.call(mount, handle, if locks { "lock" } else { "unlock" }, set, effect).await;
+        let has_lock = locks && is_set == Some(true);
+        self.handles
+            .borrow_mut()
+            .entry(pid)
+            .and_modify(|open| open.1 = has_lock && open.0 == handle);
+        if has_lock {
+            self.read(mount, handle).await;
+        }
+    }
+
+    /// A snapshot that cannot be created or deleted now is left to the cleanup at the end.
+    async fn snapshot(&self, mount: &Mount) {
+        let (admin, directory) = (&self.history.cluster.admin, Ino::ROOT);
+        let names = Vec::from_iter(self.snapshots.borrow().keys().cloned());
+        if names.len() < SNAPSHOTS_MAX {
+            let name = format!("s{}-in-{}", self.next_number(), self.dir);
+            let began = self.history.note(format_args!("create the snapshot {name}"));
+            let created = admin
+                .change(Request::CreateSnapshot { directory, name: name.clone() })
+                .await
+                .map_err(|error| error.to_string());
+            let ended = self.history.note(format_args!("the snapshot {name}: {created:?}"));
+            let Ok(created) = created else { return };
+            let is_complete = !matches!(created, Response::SnapshotCreated { absent_mounts } if !absent_mounts.is_empty());
+            let created = self.history.span_without_mount(began, ended);
+            self.snapshots
+                .borrow_mut()
+                .insert(name, Snapshot { created, is_complete, first_read: None });
+        } else if self.random.below(4) > 0 {
+            self.read_snapshot(mount, pick(&self.random, &names)).await;
+        } else {
+            let name = pick(&self.random, &names);
+            self.snapshots.borrow_mut().remove(&name);
+            let deleted =
+                admin.have_done(&Request::DeleteSnapshot { directory, name: name.clone() }).await;
+            self.history.note(format_args!("the snapshot {name} is deleted: {}", deleted.is_ok()));
+        }
+    }
+
+    async fn read_snapshot(&self, mount: &Mount, name: String) {
+        let (dir, path) = (self.dir, vec![SNAPDIR.to_owned(), name.clone(), NAME.to_owned()]);
+        let (what, deleted) = (format!("read {}", path.join("/")), [Errno::NotFound, Errno::Stale]);
+        let (span, read) =
+            self.history.call(mount, what, &deleted, move |fs| read_path(fs, dir, path)).await;
+        let mut snapshots = self.snapshots.borrow_mut();
+        let (Some(snapshot), Some(read)) = (snapshots.get_mut(&name), read) else { return };
+        match (read, &snapshot.first_read) {
+            (Ok(Content(bytes)), None) => {
+                let is_complete = snapshot.is_complete;
+                self.record(snapshot.created, |register| {
+                    self.values(register, &bytes)
+                        .map(|values| Call::Snapshot { values, is_complete })
+                });
+                snapshot.first_read = Some(bytes);
+            }
+            (Ok(Content(bytes)), Some(first)) if bytes == *first => {}
+            _ => self.history.fail(
+                Checker::Snapshots,
+                span.ended,
+                format_args!("the snapshot {name} has changed"),
+            ),
+        }
+    }
+
+    /// Returns what a read of the whole file says about a register. [`u64::MAX`] is garbage.
+    fn values(&self, register: usize, file: &[u8]) -> Option<BTreeSet<u64>> {
+        let cell = match register {
+            SIZE => return Some([file.len() as u64].into()),
+            MODE => return None,
+            cell => cell,
+        };
+        let writes = self.writes.borrow();
+        let writer = |range: Range<usize>| {
+            let mut candidates =
+                (0..writes.len()).rev().filter(|write| writes[*write].contains(&cell));
+            candidates
+                .find(|write| file[range.clone()] == content(*write as u64, range.clone()))
+                .map(|write| write as u64)
+        };
+        let Range { start, end } = self.bytes(&(cell..cell + 1));
+        let present = start..end.min(file.len());
+        let mut values = BTreeSet::from_iter((file.len() < end).then_some(0));
+        if let Some(whole) = (!present.is_empty()).then(|| writer(present.clone())) {
+            let block = BLOCK as usize;
+            let blocks = (start / block..present.end.div_ceil(block))
+                .map(|at| start.max(at * block)..present.end.min((at + 1) * block));
+            match whole {
+                Some(write) => values.extend([write]),
+                None => values.extend(blocks.map(|block| writer(block).unwrap_or(u64::MAX))),
+            }
+        }
+        Some(values)
+    }
+
+    /// Returns the file's handle on that mount, which stays open until a call on it fails.
+    async fn open(&self, mount: &Mount) -> Option<Handle> {
+        let (pid, ino) = (mount.process.pid, self.ino);
+        if let Some((handle, _)) = self.handles.borrow().get(&pid) {
+            return Some(*handle);
+        }
+        let open = move |fs: Arc<Fs>| async move { fs.open(ino, READ_WRITE).await };
+        let handle = self.history.call(mount, "open", &[], open).await.1?.ok()?;
+        let first = self.handles.borrow_mut().entry(pid).or_insert((handle, false)).0;
+        if first != handle {
+            mount.call(move |fs| async move { fs.release(handle).await }).await;
+        }
+        Some(first)
+    }
+
+    async fn close(&self, mount: &Mount, handle: Handle) {
+        let pid = mount.process.pid;
+        if self.handles.borrow().get(&pid).is_none_or(|open| open.0 != handle) {
+            return;
+        }
+        self.handles.borrow_mut().remove(&pid);
+        self.has_closed.set(true);
+        let close = move |fs: Arc<Fs>| async move {
+            fs.release(handle).await;
+            Ok(())
+        };
+        let (span, _) = self.history.call(mount, "close", &[], close).await;
+        self.record(span, |_| Some(Call::MayBeLocked(handle)));
+    }
+
+    /// Makes a call, and records its `effect` on each register. After a failure it closes the file,
+    /// because a handle that has lost a lock stays unusable.
+    async fn call<T, F>(
+        &self,
+        mount: &Mount,
+        handle: Handle,
+        what: impl std::fmt::Display,
+        call: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
+        effect: impl Fn(usize, Option<&T>) -> Option<Call>,
+    ) -> (Span, Option<T>)
+    where
+        T: Debug + Send + 'static,
+        F: Future<Output = Result<T, Errno>> + Send,
+    {
+        // Another step may close the handle meanwhile.
+        let (span, answer) = self.history.call(mount, what, &[Errno::BadHandle], call).await;
+        let answer = answer.and_then(Result::ok);
+        self.record(span, |register| {
+            effect(register, answer.as_ref()).or(answer.is_none().then_some(Call::Failed))
+        });
+        if answer.is_none() {
+            self.close(mount, handle).await;
+        }
+        (span, answer)
+    }
+
+    fn record(&self, span: Span, effect: impl Fn(usize) -> Option<Call>) {
+        for (register, calls) in self.calls.borrow_mut().iter_mut().enumerate() {
+            calls.extend(effect(register).map(|call| (span, call)));
+        }
+    }
+
+    fn bytes(&self, cells: &Range<usize>) -> Range<usize> {
+        self.bounds[cells.start]..self.bounds[cells.end]
+    }
+
+    fn next_number(&self) -> u16 {
+        self.counter.set(self.counter.get() + 1);
+        self.counter.get()
+    }
+}
+
+/// A read may see a part of a change that is in progress, because only single blocks are atomic.
+fn is_torn((span, call): &(Span, Call), calls: &[(Span, Call)]) -> bool {
+    let (Call::Read(values) | Call::Snapshot { values, .. }) = call else { return false };
+    let overlaps = |(other, call): &(Span, Call)| {
+        matches!(call, Call::Write(value) if values.contains(value))
+            && other.began < span.ended
+            && span.began < other.ended
+    };
+    values.len() > 1 && !values.contains(&u64::MAX) && calls.iter().any(overlaps)
+}

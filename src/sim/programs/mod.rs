@@ -1,0 +1,262 @@
+//! The programs that use the cluster during the faults, and the loop that drives them.
+//!
+//! Each program works in its own directory, from all mounts. It may have several calls in progress,
+//! and it goes on with other mounts while one of them blocks.
+
+mod archive;
+mod file;
+mod tree;
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::cluster::Mount;
+use super::history::History;
+use super::plan::{about_half, pick};
+use crate::client::Fs;
+use crate::client::fs::{Caller, NewInode, OpenMode};
+use crate::env::random::Random;
+use crate::env::sim::SeededRandom;
+use crate::types::{Errno, FileKind, Ino};
+
+pub(super) const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
+pub(super) const READ_WRITE: OpenMode =
+    OpenMode { read: true, write: true, append: false, sync: false, no_atime: false };
+/// The largest read or write that the kernel sends.
+const TRANSFER_MAX: usize = 1 << 20;
+/// A step that takes this long is left behind, and no longer counts against the program's limit.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// The search for an order takes exponential time in the number of calls in progress.
+const STEPS_MAX: usize = 6;
+const STEPS_PER_MOUNT_MAX: usize = 3;
+/// During a long fault, programs slow down after this time.
+const BUSY_TIME: Duration = Duration::from_secs(100);
+const SLOW_PAUSE_MS: u64 = 20_000;
+
+/// A program, as plain data.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Spec {
+    pub(super) seed: u64,
+    pub(super) work: Work,
+    /// How many steps it starts without waiting for their ends.
+    pub(super) threads: usize,
+    /// The longest pause between two steps.
+    pub(super) pause_ms: u64,
+    /// It changes to another mount before one step in this many.
+    pub(super) moves_one_in: u64,
+}
+
+/// The kind of a program, and the steps that it picks from.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Work {
+    File { bytes: usize, steps: Vec<file::Step> },
+    Tree { steps: Vec<tree::Step> },
+    Archive { has_quota: bool, steps: Vec<archive::Step> },
+}
+
+pub(super) enum Program<'a> {
+    File(Box<file::File<'a>>),
+    Tree(tree::Tree<'a>),
+    Archive(archive::Archive<'a>),
+}
+
+impl Spec {
+    pub(super) fn new(random: &SeededRandom) -> Self {
+        let work = match random.below(5) {
+            0 | 1 => Work::File {
+                bytes: pick(random, &[2000, 20_000, 20_000, 200_000, TRANSFER_MAX]),
+                steps: [&about_half(random, file::OPTIONAL), file::ALWAYS].concat(),
+            },
+            2 | 3 => {
+                Work::Tree { steps: [&about_half(random, tree::OPTIONAL), tree::ALWAYS].concat() }
+            }
+            _ => Work::Archive {
+                has_quota: random.below(2) == 0,
+                steps: [&about_half(random, archive::OPTIONAL), archive::ALWAYS].concat(),
+            },
+        };
+        let pause_ms = match work {
+            Work::File { bytes: ..=20_000, .. } | Work::Tree { .. } => pick(random, &[300, 1000]),
+            _ => pick(random, &[1000, 3000]),
+        };
+        let (threads, moves_one_in) = (pick(random, &[1, 2, 3]), pick(random, &[1, 3, 10, 30]));
+        Self { seed: random.u64(), work, threads, pause_ms, moves_one_in }
+    }
+
+    /// One small program of each kind, with all its steps.
+    pub(super) fn usual() -> Vec<Self> {
+        let works = [
+            Work::File { bytes: 20_000, steps: [file::OPTIONAL, file::ALWAYS].concat() },
+            Work::Tree { steps: [tree::OPTIONAL, tree::ALWAYS].concat() },
+            Work::Archive {
+                has_quota: false,
+                steps: [archive::OPTIONAL, archive::ALWAYS].concat(),
+            },
+        ];
+        let spec = |(work, seed)| Self { seed, work, threads: 2, pause_ms: 1000, moves_one_in: 3 };
+        works.into_iter().zip(1..).map(spec).collect()
+    }
+
+    /// Takes steps until `is_over`, and waits for those in progress.
+    pub(super) async fn drive(&self, program: &Program<'_>, is_over: &Cell<bool>) {
+        let (random, start) = (SeededRandom::new(!self.seed), Instant::now());
+        let open: &RefCell<Vec<(i32, Instant)>> = &RefCell::default();
+        let (mut steps, mut last) = (FuturesUnordered::new(), None::<Mount>);
+        while !is_over.get() {
+            let usual = if start.elapsed() < BUSY_TIME { self.pause_ms } else { SLOW_PAUSE_MS };
+            let longest = pick(&random, &[10, usual]);
+            let pause = sleep(Duration::from_millis(1 + random.below(longest)));
+            tokio::pin!(pause);
+            while tokio::select! { Some(()) = steps.next() => true, () = &mut pause => false } {}
+            let Some(mount) = self.next_mount(program, &random, &open.borrow(), last.take()) else {
+                continue;
+            };
+            let (step, mount) = ((mount.process.pid, Instant::now()), last.insert(mount).clone());
+            open.borrow_mut().push(step);
+            steps.push(async move {
+                program.step(&mount).await;
+                open.borrow_mut().retain(|other| *other != step);
+            });
+        }
+        steps.count().await;
+    }
+
+    /// Chooses the mount for the next step. Returns `None` if the program has to wait.
+    fn next_mount(
+        &self,
+        program: &Program<'_>,
+        random: &SeededRandom,
+        open: &[(i32, Instant)],
+        last: Option<Mount>,
+    ) -> Option<Mount> {
+        let is_recent = |since: &Instant| since.elapsed() < PATIENCE;
+        let mut mounts = program.history().cluster.mounts();
+        // A mount that blocks gets further calls slowly, so that some of them begin late.
+        mounts.retain(|mount| {
+            let own = Vec::from_iter(open.iter().filter(|(pid, _)| *pid == mount.process.pid));
+            let is_blocked = own.iter().any(|(_, since)| !is_recent(since));
+            own.len() < STEPS_PER_MOUNT_MAX
+                && (!is_blocked || random.below(10 * own.len().pow(2) as u64) == 0)
+        });
+        let is_busy = open.iter().filter(|(_, since)| is_recent(since)).count() >= self.threads;
+        let is_last = |mount: &&Mount| {
+            last.as_ref().is_some_and(|last| last.process.pid == mount.process.pid)
+        };
+        let stays = mounts.iter().find(is_last).filter(|_| random.below(self.moves_one_in) > 0);
+        let is_free = !is_busy && open.len() < STEPS_MAX && !mounts.is_empty();
+        is_free.then(|| stays.cloned().unwrap_or_else(|| pick(random, &mounts)))
+    }
+}
+
+impl<'a> Program<'a> {
+    /// Prepares the program's directory, durably. No fault has begun yet.
+    pub(super) async fn new(spec: &'a Spec, history: History<'a>) -> Self {
+        let (mount, random) = (history.cluster.mounts().remove(0), SeededRandom::new(spec.seed));
+        let make = |fs: Arc<Fs>| async move {
+            let name = format!(
+                "program-{}",
+                fs.readdir(Ino::ROOT, 0, u32::MAX, false).await?.entries.len()
+            );
+            let dir =
+                fs.make(ROOT, Ino::ROOT, name.as_bytes(), new_inode(FileKind::Directory)).await?;
+            fs.sync_all().await.map(|()| dir.ino)
+        };
+        let dir = prepared(history.call(&mount, "mkdir", &[], make).await.1);
+        match &spec.work {
+            Work::File { bytes, steps } => {
+                Self::File(Box::new(file::File::new(history, random, dir, *bytes, steps).await))
+            }
+            Work::Tree { steps } => Self::Tree(tree::Tree::new(history, random, dir, steps)),
+            Work::Archive { has_quota, steps } => {
+                Self::Archive(archive::Archive::new(history, random, dir, *has_quota, steps).await)
+            }
+        }
+    }
+
+    pub(super) fn history(&self) -> &History<'a> {
+        match self {
+            Self::File(file) => &file.history,
+            Self::Tree(tree) => &tree.history,
+            Self::Archive(archive) => &archive.history,
+        }
+    }
+
+    async fn step(&self, mount: &Mount) {
+        match self {
+            Self::File(file) => file.step(mount).await,
+            Self::Tree(tree) => tree.step(mount).await,
+            Self::Archive(archive) => archive.step(mount).await,
+        }
+    }
+
+    /// Syncs and reads everything on that mount, and closes its files there.
+    pub(super) async fn finish(&self, mount: &Mount) {
+        match self {
+            Self::File(file) => file.finish(mount).await,
+            Self::Tree(tree) => tree.finish(mount).await,
+            Self::Archive(archive) => archive.finish(mount).await,
+        }
+    }
+
+    /// Compares all answers with the program's model. No call is in progress.
+    pub(super) fn judge(&self) {
+        match self {
+            Self::File(file) => file.judge(),
+            Self::Tree(tree) => tree.judge(),
+            // It judges each answer at once.
+            Self::Archive(_) => {}
+        }
+    }
+}
+
+pub(super) fn new_inode(kind: FileKind) -> NewInode {
+    NewInode { kind, mode: 0o755, rdev: 0, target: Vec::new() }
+}
+
+/// Returns the answer of a call that was made before the first fault.
+fn prepared<T>(answer: Option<Result<T, Errno>>) -> T {
+    answer.and_then(Result::ok).expect("nothing has failed yet")
+}
+
+/// Returns the bytes that the write of this number puts at these offsets of a file. They differ for
+/// each number and offset. Number 0 is a hole.
+fn content(write: u64, range: std::ops::Range<usize>) -> Bytes {
+    thread_local! {
+        static NOISE: Bytes = {
+            let random = SeededRandom::new(0);
+            Vec::from_iter((0..TRANSFER_MAX / 4).map(|_| random.u64().to_le_bytes())).into_flattened().into()
+        };
+    }
+    let shift = write as usize * 67 % TRANSFER_MAX;
+    match write {
+        0 => vec![0; range.len()].into(),
+        _ => NOISE.with(|noise| noise.slice(shift + range.start..shift + range.end)),
+    }
+}
+
+/// The result of a read, which the history shows by its length.
+struct Content(Vec<u8>);
+
+impl std::fmt::Debug for Content {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+/// Reads the whole file at this path below `ino`.
+async fn read_path(fs: Arc<Fs>, mut ino: Ino, path: Vec<String>) -> Result<Content, Errno> {
+    for name in path {
+        ino = fs.lookup(ino, name.as_bytes()).await?.ino;
+    }
+    let handle = fs.open(ino, OpenMode { write: false, ..READ_WRITE }).await?;
+    let read = fs.read(handle, 0, TRANSFER_MAX as u32).await;
+    fs.release(handle).await;
+    read.map(|parts| Content(parts.concat()))
+}

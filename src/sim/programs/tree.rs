@@ -1,0 +1,300 @@
+//! A program that creates, renames, removes and looks up a few names from all mounts.
+//!
+//! Its directory has the files `a` to `c` and the subdirectories `x` and `y`, which have files too.
+//! So few names collide often. A new subdirectory is delegated to its mount, whose changes in it
+//! are then deferred. [`Names`] judges the answers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{READ_WRITE, ROOT, new_inode};
+use crate::client::Fs;
+use crate::client::fs::Caller;
+use crate::env::random::Random;
+use crate::env::sim::SeededRandom;
+use crate::sim::checker::Checker;
+use crate::sim::cluster::Mount;
+use crate::sim::history::{History, Span};
+use crate::sim::models::names::{Call, Change, Name, Names, TOP, Tag};
+use crate::sim::models::unexplained;
+use crate::sim::plan::pick;
+use crate::types::{Errno, FileKind, Ino};
+use crate::wire::mutations::RenameMode;
+
+const FILES: [char; 3] = ['a', 'b', 'c'];
+const DIRS: [char; 2] = ['x', 'y'];
+/// A mount syncs after this many changes, because each unsaved change multiplies the model's states.
+const UNSAVED_MAX: u32 = 8;
+/// A removed directory gives either error.
+const GONE: [Errno; 2] = [Errno::NotFound, Errno::Stale];
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(in crate::sim) enum Step {
+    Create,
+    Unlink,
+    Lookup,
+    List,
+    /// Removes a subdirectory with its files, and makes it again.
+    Recreate,
+    Rename,
+    /// Renames a file, perhaps into another directory or over another file.
+    Move,
+    /// Renames a file and syncs it, as a worker claims a job.
+    Claim,
+    SyncDirectory,
+}
+
+pub(super) const ALWAYS: &[Step] =
+    &[Step::Create, Step::Create, Step::Unlink, Step::Lookup, Step::Recreate];
+pub(super) const OPTIONAL: &[Step] =
+    &[Step::List, Step::Rename, Step::Move, Step::Claim, Step::SyncDirectory];
+
+pub(in crate::sim) struct Tree<'a> {
+    pub(super) history: History<'a>,
+    random: SeededRandom,
+    steps: &'a [Step],
+    top: Ino,
+    last_tag: Cell<Tag>,
+    /// The subdirectory that most steps work in.
+    focus: Cell<char>,
+    mounts: RefCell<BTreeMap<i32, Knowledge>>,
+    calls: RefCell<Vec<(Span, Call)>>,
+}
+
+/// A kernel uses only the inodes that its own mount has told it of.
+#[derive(Default)]
+struct Knowledge {
+    inodes: BTreeMap<Tag, Ino>,
+    subdirectories: BTreeMap<char, Tag>,
+    unsaved: u32,
+}
+
+impl<'a> Tree<'a> {
+    pub(super) fn new(
+        history: History<'a>,
+        random: SeededRandom,
+        top: Ino,
+        steps: &'a [Step],
+    ) -> Self {
+        let (last_tag, mounts, calls) = Default::default();
+        Self { history, random, steps, top, last_tag, focus: Cell::new(DIRS[0]), mounts, calls }
+    }
+
+    pub(super) async fn step(&self, mount: &Mount) {
+        let dir = self.directory(mount).await;
+        let at = self.random.below(3) as usize;
+        let (name, other) = ((dir, FILES[at]), FILES[(at + 1 + self.random.below(2) as usize) % 3]);
+        let rename = Change::Rename { from: name, to: (dir, other), replaces: false };
+        let is_due = self.knowledge(mount, |known| known.unsaved >= UNSAVED_MAX);
+        match if is_due { Step::SyncDirectory } else { pick(&self.random, self.steps) } {
+            Step::Create => _ = self.change(mount, Change::Make(name, self.new_tag())).await,
+            Step::Unlink => _ = self.change(mount, Change::Remove(name)).await,
+            Step::Lookup => _ = self.lookup(mount, name).await,
+            Step::List => self.list(mount, dir).await,
+            // The other steps need time to work in a new directory.
+            Step::Recreate if self.random.below(3) > 0 => {}
+            Step::Recreate => self.recreate(mount, pick(&self.random, &DIRS)).await,
+            Step::Rename => _ = self.change(mount, rename).await,
+            Step::Move => {
+                let to = (self.directory(mount).await, other);
+                self.change(mount, Change::Rename { from: name, to, replaces: true }).await;
+            }
+            Step::Claim => {
+                if self.change(mount, rename).await
+                    && let Some(file) = self.lookup(mount, (dir, other)).await
+                {
+                    self.sync_file(mount, file).await;
+                }
+            }
+            Step::SyncDirectory => self.sync_directory(mount, dir).await,
+        }
+    }
+
+    pub(super) async fn finish(&self, mount: &Mount) {
+        let mut dirs = vec![TOP];
+        for name in DIRS {
+            dirs.extend(self.lookup(mount, (TOP, name)).await);
+        }
+        for dir in dirs {
+            self.sync_directory(mount, dir).await;
+            for name in FILES {
+                self.lookup(mount, (dir, name)).await;
+            }
+        }
+    }
+
+    pub(super) fn judge(&self) {
+        let (calls, fates) = (self.calls.borrow(), |owner, at| self.history.fate(owner, at));
+        if let Some((span, call)) = unexplained(Names::default(), &calls, &fates) {
+            self.history.fail(
+                Checker::Names,
+                span.ended,
+                format_args!("no order of the calls explains the last one: {call:?}"),
+            );
+        }
+    }
+
+    /// Picks a directory. The mount may not know yet that it was removed.
+    async fn directory(&self, mount: &Mount) -> Tag {
+        let name = match self.random.below(6) {
+            0 => return TOP,
+            1 => pick(&self.random, &DIRS),
+            _ => self.focus.get(),
+        };
+        let known = self.knowledge(mount, |known| known.subdirectories.get(&name).copied());
+        match known.filter(|_| self.random.below(8) > 0) {
+            Some(dir) => dir,
+            None => self.lookup(mount, (TOP, name)).await.unwrap_or(TOP),
+        }
+    }
+
+    async fn recreate(&self, mount: &Mount, name: char) {
+        if let Some(dir) = self.lookup(mount, (TOP, name)).await {
+            for file in FILES {
+                self.change(mount, Change::Remove((dir, file))).await;
+            }
+            self.change(mount, Change::Remove((TOP, name))).await;
+        }
+        if self.change(mount, Change::Make((TOP, name), self.new_tag())).await {
+            self.mounts
+                .borrow_mut()
+                .iter_mut()
+                .filter(|(pid, _)| **pid != mount.process.pid)
+                .for_each(|(_, known)| {
+                    known.subdirectories.remove(&name);
+                });
+            self.focus.set(name);
+        }
+    }
+
+    /// Returns true if the change has succeeded.
+    async fn change(&self, mount: &Mount, change: Change) -> bool {
+        let (from, to) = match change {
+            Change::Make(name, _) | Change::Remove(name) => (name, name),
+            Change::Rename { from, to, .. } => (from, to),
+        };
+        let (kernel, dirs) = (mount.kernel(), [from.0, to.0].map(|dir| self.ino(mount, dir)));
+        let call = move |fs: Arc<Fs>| async move {
+            kernel.changing(&dirs, apply(&fs, change, dirs, [[from.1 as u8], [to.1 as u8]])).await
+        };
+        let expected = [Errno::NotFound, Errno::Stale, Errno::Exists, Errno::NotEmpty];
+        let (span, answer) = self.history.call(mount, format!("{change:?}"), &expected, call).await;
+        if let (Change::Make(name, tag), Some(Ok(Some(ino)))) = (change, answer) {
+            self.learn(mount, name, tag, ino);
+        }
+        let answer = answer.map(|answer| {
+            answer
+                .map(drop)
+                .map_err(|errno| if errno == Errno::Stale { Errno::NotFound } else { errno })
+        });
+        self.calls.borrow_mut().push((span, Call::Change(change, answer)));
+        self.knowledge(mount, |known| {
+            known.unsaved += u32::from(answer.is_none_or(|answer| answer.is_ok()));
+        });
+        answer == Some(Ok(()))
+    }
+
+    async fn lookup(&self, mount: &Mount, name: Name) -> Option<Tag> {
+        let (kernel, dir) = (mount.kernel(), self.ino(mount, name.0));
+        let lookup = move |fs: Arc<Fs>| async move {
+            Ok(kernel.lookup(&fs, dir, &[name.1 as u8]).await?.map(|attr| (attr.uid, attr.ino)))
+        };
+        let (span, answer) =
+            self.history.call(mount, format!("look up {name:?}"), &GONE, lookup).await;
+        let found = answer.map(Result::unwrap_or_default);
+        self.record(span, found.map(|found| Call::Lookup(name, found.map(|(tag, _)| tag))));
+        let (tag, ino) = found??;
+        self.learn(mount, name, tag, ino);
+        Some(tag)
+    }
+
+    async fn list(&self, mount: &Mount, dir: Tag) {
+        let (ino, with_attrs) = (self.ino(mount, dir), self.random.below(2) == 0);
+        let list = move |fs: Arc<Fs>| async move {
+            let entries = fs.readdir(ino, 0, 100, with_attrs).await?.entries;
+            Ok(BTreeSet::from_iter(entries.iter().map(|entry| char::from(entry.name[0]))))
+        };
+        let (span, answer) = self.history.call(mount, format!("list {dir}"), &GONE, list).await;
+        self.record(span, answer.map(|names| Call::List(dir, names.unwrap_or_default())));
+    }
+
+    async fn sync_directory(&self, mount: &Mount, dir: Tag) {
+        let ino = self.ino(mount, dir);
+        let covered = self.knowledge(mount, |known| known.unsaved);
+        let sync = move |fs: Arc<Fs>| async move { fs.sync_directory(ino).await };
+        let (span, answer) =
+            self.history.call(mount, format!("fsync the directory {dir}"), &[], sync).await;
+        self.knowledge(mount, |known| known.unsaved = known.unsaved.saturating_sub(covered));
+        self.record(span, answer.map(|_| Call::SyncDirectory(dir)));
+    }
+
+    async fn sync_file(&self, mount: &Mount, file: Tag) {
+        let ino = self.ino(mount, file);
+        let sync = move |fs: Arc<Fs>| async move {
+            let handle = fs.open(ino, READ_WRITE).await?;
+            let synced = fs.fsync(handle).await;
+            fs.release(handle).await;
+            synced
+        };
+        let (span, answer) =
+            self.history.call(mount, format!("fsync the file {file}"), &GONE, sync).await;
+        self.record(span, answer.and_then(Result::ok).map(|()| Call::SyncFile(file)));
+    }
+
+    fn record(&self, span: Span, call: Option<Call>) {
+        self.calls.borrow_mut().push((span, call.unwrap_or(Call::Failed)));
+    }
+
+    fn learn(&self, mount: &Mount, (_, name): Name, tag: Tag, ino: Ino) {
+        self.knowledge(mount, |known| {
+            known.inodes.insert(tag, ino);
+            known.subdirectories.extend(DIRS.contains(&name).then_some((name, tag)));
+        });
+    }
+
+    fn ino(&self, mount: &Mount, tag: Tag) -> Ino {
+        if tag == TOP { self.top } else { self.knowledge(mount, |known| known.inodes[&tag]) }
+    }
+
+    fn knowledge<T>(&self, mount: &Mount, act: impl FnOnce(&mut Knowledge) -> T) -> T {
+        act(self.mounts.borrow_mut().entry(mount.process.pid).or_default())
+    }
+
+    fn new_tag(&self) -> Tag {
+        self.last_tag.set(self.last_tag.get() + 1);
+        self.last_tag.get()
+    }
+}
+
+/// Returns the inode that the change has made.
+async fn apply(
+    fs: &Fs,
+    change: Change,
+    dirs: [Ino; 2],
+    names: [[u8; 1]; 2],
+) -> Result<Option<Ino>, Errno> {
+    let (dir, name) = (dirs[0], &names[0]);
+    let is_directory = DIRS.contains(&char::from(name[0]));
+    match change {
+        Change::Make(_, uid) if is_directory => Ok(Some(
+            fs.make(Caller { uid, ..ROOT }, dir, name, new_inode(FileKind::Directory)).await?.ino,
+        )),
+        Change::Make(_, uid) => {
+            let (attr, handle) =
+                fs.create(Caller { uid, ..ROOT }, dir, name, 0o644, READ_WRITE).await?;
+            fs.release(handle).await;
+            Ok(Some(attr.ino))
+        }
+        Change::Remove(_) if is_directory => fs.rmdir(dir, name).await.map(|()| None),
+        // The FUSE adapter tries a deferred removal first.
+        Change::Remove(_) if fs.remove_deferred(dir, name, false).await.is_some() => Ok(None),
+        Change::Remove(_) => fs.unlink(dir, name).await.map(|()| None),
+        Change::Rename { replaces, .. } => {
+            let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
+            fs.rename(dir, name, dirs[1], &names[1], mode).await.map(|()| None)
+        }
+    }
+}
