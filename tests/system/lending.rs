@@ -155,7 +155,10 @@ fn who_lends_nothing_any_more_is_drained() {
     let pc = &pcs[0];
 
     success(pc.okapifs(&hosts, &["umount"]).arg(&pc.mount));
-    wait_away(&hosts, 1);
+    // Three lenders cannot give four parity shards, so the health is not "ok" here.
+    wait_for("it is away", PATIENCE, || {
+        (hosts.status()?["outlook"]["away"][0]["name"] == "lent-pc6").then_some(())
+    });
     for command in [&["why", &volume.join("tree/large").to_string_lossy()][..], &["status"]] {
         let said = admin(&hosts, command);
         assert!(said.contains("lent-pc6 has been away for"), "{said}");
