@@ -215,7 +215,7 @@ const CLUSTER: [&str; 3] = ["agent", "monitor", "server"];
 
 /// What people would try first, each with paths of its own: who waits for another one's directory waits as long
 /// as that one.
-fn commands(mnt: &Path) -> Vec<Command> {
+fn commands(mnt: &Path, round: usize) -> Vec<Command> {
     let command = |program: &str, arguments: &[&str], paths: &[PathBuf]| {
         let mut command = Command::new(program);
         command.args(arguments).args(paths);
@@ -230,9 +230,10 @@ fn commands(mnt: &Path) -> Vec<Command> {
         command("dd", &[&with("if=", file.clone()), "of=/dev/null"], &[]),
         command("dd", &["if=/dev/zero", "bs=1M", "count=9", &with("of=", mnt.join("new"))], &[]),
         command("df", &[], std::slice::from_ref(&file)),
-        command("touch", &[], &[mnt.join("touched")]),
+        // A killed program's call still completes, and a name that exists may be in the cache.
+        command("touch", &[], &[mnt.join(format!("touched-{round}"))]),
         command("mv", &[], &[mnt.join("dir"), mnt.join("moved")]),
-        command("mkdir", &[], &[mnt.join("made")]),
+        command("mkdir", &[], &[mnt.join(format!("made-{round}"))]),
         command("rm", &["-r"], &[mnt.join("dir")]),
         command("stat", &[], std::slice::from_ref(&file)),
         command("truncate", &["-s", "5"], &[file]),
@@ -249,8 +250,8 @@ fn programs_that_wait_can_be_killed() {
     let mut cluster = Cluster::new(3, 2, 1);
     fill(&cluster.mnt());
     let other = cluster.add_mount();
-    for quiet in [true, false] {
-        for mut command in commands(&cluster.mnt()) {
+    for (round, quiet) in [true, false].into_iter().enumerate() {
+        for mut command in commands(&cluster.mnt(), round) {
             // What one mount changes, another has to ask for. (The last that was killed may still get its way.)
             wait_for("all is there", SOON, || {
                 fs::create_dir_all(other.join("dir")).ok()?;
