@@ -361,6 +361,11 @@ impl FileState {
         (self.map, self.base) = (FileMap::default(), None);
     }
 
+    /// Returns the stored attributes if a later reply has overtaken this one.
+    pub(crate) fn base_after(&self, reply: &Attr) -> Option<&Attr> {
+        self.base.as_ref().filter(|base| base.birth > reply.birth)
+    }
+
     /// Stores attributes from the monitors, which must include all of our commits.
     pub(crate) fn rebase(&mut self, mut attr: Attr) {
         // The reply to a later change may have overtaken this one.
@@ -393,9 +398,18 @@ impl FileState {
         Some(attr)
     }
 
+    pub(crate) fn is_punching(&self, range: &Range<u64>) -> bool {
+        let hole = self.grant.holding().and_then(|holding| holding.punching.as_ref());
+        hole.is_some_and(|hole| !shared(hole, range).is_empty())
+    }
+
     /// Layers the buffer, the frozen data and the map for a read of `range`. Requires the grant.
-    /// Fails with the offset of the first byte that has no local data and is unknown in the map.
+    /// Fails with the offset of the first byte that has no local data and is unknown in the map,
+    /// and also while a hole is being punched in the range.
     pub(crate) fn compose(&self, range: Range<u64>) -> Result<Layers, u64> {
+        if self.is_punching(&range) {
+            return Err(range.start);
+        }
         let mut layers = Layers::new(range);
         self.buffer.lay(&mut layers);
         for part in self.frozen.iter().rev() {

@@ -16,6 +16,8 @@
 //! client changes the extent map. While a release is in flight, or while there is data to replay,
 //! the client neither holds the file nor knows its state. Callers that need the file wait.
 
+use std::ops::Range;
+
 use crate::client::write::core::replay::Replay;
 use crate::types::Timestamp;
 use crate::wire::mutations::HeldAttrs;
@@ -40,6 +42,8 @@ pub(crate) struct Holding {
     pub(crate) mtime: Option<Timestamp>,
     /// See [`dirty_attrs`](super::dirty_attrs).
     pub(crate) attrs: Option<Box<HeldAttrs>>,
+    /// A hole that is being punched. Its dirty data is gone, so readers must wait for the outcome.
+    pub(crate) punching: Option<Range<u64>>,
     /// Bytes committed into holes since the monitors last reported how much of the file is stored.
     pub(crate) grown: u64,
     pub(crate) privileges: Privileges,

@@ -190,21 +190,12 @@ impl Fs {
         }
         let sets_mtime = matches!(op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
         let attr = unpack!(Reply::Inode, self.session.mutate(session, op.clone()).await)?;
-        if !self.is_overtaken_by_grant(&attr).await {
-            self.told(session, &attr, if sets_mtime { Changed::Mtime } else { Changed::Others });
+        if let Some(file) = self.files.find(ino) {
+            // A grant that is on its way brings attributes too, which may be older than these.
+            file.when(|state| (!matches!(state.grant, Grant::Acquiring)).then_some(())).await;
         }
+        self.told(session, &attr, if sets_mtime { Changed::Mtime } else { Changed::Others });
         Ok(self.attr_after_change(attr, session).await)
-    }
-
-    /// Waits for a grant that is on its way, because it brings attributes too, which may be older
-    /// than `attr`. Returns true if they are newer.
-    async fn is_overtaken_by_grant(&self, attr: &Attr) -> bool {
-        let is_acquiring = |state: &FileState| matches!(state.grant, Grant::Acquiring);
-        let file = self.files.find(attr.ino).filter(|file| is_acquiring(&file.state.lock()));
-        let Some(file) = file else { return false };
-        let is_newer = |base: &Attr| base.birth > attr.birth;
-        file.when(|state| (!is_acquiring(state)).then(|| state.base.as_ref().is_some_and(is_newer)))
-            .await
     }
 
     /// Stores the updated inode from the monitors' reply to a change in `session`.
@@ -224,6 +215,9 @@ impl Fs {
                 (attr.atime, attr.mtime) = (base.atime, base.mtime);
             }
             state.set_privileges(Privileges::Unknown);
+            if state.base_after(&attr).is_some() {
+                return;
+            }
             if state.grant.is_held() && attr.dv >= state.map.dv() {
                 state.rebase(attr);
             } else if let Some(base) = &mut state.base {

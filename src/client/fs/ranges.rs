@@ -328,18 +328,16 @@ impl Fs {
         if last < end {
             self.write_zeros(session, file, last..end).await?;
         }
-        {
+        let _punching = {
             let mut state = file.state.lock();
             if !state.is_granted_in(session) {
                 return Err(Errno::Stale);
             }
             let before = state.buffer.weight();
             state.buffer.punch(&(first..last));
-            // Punch the map at once, or readers would see the older data beneath the dropped
-            // buffer.
-            state.map.punch(&(first..last));
             self.flusher.note(file, &mut state, before);
-        }
+            Punching::begin(file, &mut state, first..last)
+        };
         self.settle(file).await;
         let not_done = |errno: &Errno| self.not_changed(&mut file.state.lock(), *errno);
         // The dropped data may have extended the file, in which case the monitors lack the new
@@ -390,7 +388,8 @@ impl Fs {
             // The monitors applied this before the session ended, so the new version is our own.
             replay.committed(attr.dv);
         } else if state.is_granted_in(session) {
-            applied(&mut state, attr.clone());
+            let newest = state.base_after(&attr).unwrap_or(&attr).clone();
+            applied(&mut state, newest);
         }
         Ok(attr)
     }
@@ -403,6 +402,28 @@ impl Fs {
         if errno != Errno::Stale {
             self.flusher.fail(state, errno);
         }
+    }
+}
+
+/// Makes readers of a range wait until it is dropped. They would otherwise see the older data
+/// beneath the dropped buffer, until the monitors have answered.
+struct Punching<'a>(&'a File);
+
+impl<'a> Punching<'a> {
+    fn begin(file: &'a File, state: &mut FileState, hole: Range<u64>) -> Self {
+        if let Some(holding) = state.grant.holding_mut() {
+            holding.punching = Some(hole);
+        }
+        Self(file)
+    }
+}
+
+impl Drop for Punching<'_> {
+    fn drop(&mut self) {
+        if let Some(holding) = self.0.state.lock().grant.holding_mut() {
+            holding.punching = None;
+        }
+        self.0.changed.notify_waiters();
     }
 }
 

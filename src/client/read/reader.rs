@@ -80,7 +80,12 @@ impl Reader {
                 log::warn!("inode {}: {}; `okapifs why FILE` names them", file.ino, Errno::Away);
                 return Err(Errno::Away);
             }
-            match self.fetch(view.segments).await {
+            let fetched = tokio::select! {
+                biased;
+                fetched = self.fetch(view.segments) => fetched,
+                () = self.when_replaced(file, &range, &stripes) => continue,
+            };
+            match fetched {
                 Ok(parts) => {
                     if self.blocks.fetcher.have_moved(&stripes) {
                         file.state.lock().map.forget();
@@ -104,6 +109,24 @@ impl Reader {
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
+            }
+        }
+    }
+
+    /// Resolves when the range no longer uses one of these stripes. Their fetch may be waiting for a
+    /// dead server, after the others have reported that they no longer have their shards.
+    async fn when_replaced(&self, file: &Arc<File>, range: &Range<u64>, stripes: &[StripeId]) {
+        loop {
+            tokio::time::sleep(RETRY_DELAY).await;
+            if !self.blocks.fetcher.have_moved(stripes) {
+                continue;
+            }
+            file.state.lock().map.forget();
+            // The read finds an error by itself, with its next attempt.
+            let Ok(view) = Box::pin(self.view(file, range.clone())).await else { return };
+            let now = stripes_of(&view.segments);
+            if stripes.iter().any(|stripe| !now.contains(stripe)) {
+                return;
             }
         }
     }
@@ -169,6 +192,9 @@ impl Reader {
                 .await
             {
                 Some(Ok(view)) => return Ok(view),
+                Some(Err(_)) if file.state.lock().is_punching(&range) => {
+                    file.when(|state| (!state.is_punching(&range)).then_some(())).await;
+                }
                 Some(Err(unknown)) => self.load(file, unknown).await?,
                 None => {
                     if let Some(view) = self.cached_view(file, &range) {

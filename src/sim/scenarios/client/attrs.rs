@@ -3,9 +3,10 @@
 use tokio::join;
 
 use super::harness::Client;
-use super::tap::{Stage, is_commit};
+use super::tap::{Stage, is_commit, ops};
 use crate::client::fs::{Changed, Handle, SetAttr};
 use crate::types::{Attr, Errno, Ino, Timestamp};
+use crate::wire::mutations::Op;
 
 const LONG_AGO: Timestamp = Timestamp { seconds: 1000, nanos: 7 };
 /// The mode, the owner and the mtime that [`unpack`] sets.
@@ -20,6 +21,7 @@ stories! { dirty_attributes_reach_the_monitors_in_order:
     attributes_survive_the_truncation_of_their_data,
     attributes_overtake_no_later_change,
     a_late_rename_reply_does_not_restore_old_attributes,
+    a_late_reply_does_not_hide_a_later_chmod,
     attributes_of_committed_content_are_saved_at_once,
 }
 
@@ -125,6 +127,21 @@ async fn a_late_rename_reply_does_not_restore_old_attributes(client: &Client<'_>
     client.fs.fsync(handle).await.unwrap();
     client.fs.told(client.fs.session_id(), &reply, Changed::Names);
     assert_eq!(fields(&client.fs.getattr(ino).await.unwrap()), UNPACKED);
+}
+
+async fn a_late_reply_does_not_hide_a_later_chmod(client: &Client<'_>) {
+    for first in [chmod(0o600), SetAttr { size: Some(1), ..SetAttr::default() }] {
+        let (ino, _) = client.synced(b"content").await;
+        let reply = client.tap.hold(Stage::Reply, |call| {
+            ops(call).any(|op| matches!(op, Op::SetAttr { .. } | Op::Truncate { .. }))
+        });
+        let second = async {
+            let _reply = reply.await;
+            client.fs.setattr(ino, chmod(0o400)).await
+        };
+        tokio::try_join!(client.fs.setattr(ino, first), second).unwrap();
+        assert_eq!(client.fs.getattr(ino).await.unwrap().mode, 0o400);
+    }
 }
 
 async fn attributes_of_committed_content_are_saved_at_once(client: &Client<'_>) {

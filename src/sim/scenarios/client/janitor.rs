@@ -1,6 +1,9 @@
 //! Scenarios of the janitor's rewriter, with portions that the story chooses.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
 
 use super::harness::{Client, SERVERS, content, until};
 use crate::client::janitor::{RewriteError, Rewriter};
@@ -17,6 +20,7 @@ stories! { rewritten_data_stays_readable:
     the_rewriter_gives_up_on_a_removed_volume,
     a_stripe_is_not_rewritten_without_a_gain,
     an_unreadable_stripe_does_not_keep_its_neighbours_from_being_rewritten,
+    a_read_of_rewritten_data_does_not_wait_for_a_hung_server,
     every_version_in_a_snapshot_is_rewritten,
 }
 
@@ -81,6 +85,19 @@ async fn a_grant_holder_reads_a_file_that_was_rewritten(client: &Client<'_>) {
     // Now the client only caches the map.
     client.rewrite(ino).await;
     client.check(ino, &data).await;
+}
+
+async fn a_read_of_rewritten_data_does_not_wait_for_a_hung_server(client: &Client<'_>) {
+    let data = content(300_000);
+    let (ino, _) = client.synced(&data).await;
+    let old = client.stripes(ino).remove(0);
+    let [hung, other] = [0, 1].map(|at| &client.host(old.shards[at].server).machine.name[..]);
+    let read = async {
+        client.rewriter().rewrite(client.portion(ino)).await.unwrap();
+        until(|| client.find_shard(other, &old).is_none()).await;
+        timeout(Duration::from_secs(2), client.check(ino, &data)).await.expect("it does not wait");
+    };
+    Fault::new(Kind::Pause, &[hung]).during(client.cluster, read).await;
 }
 
 async fn the_rewriter_gives_up_on_a_removed_volume(client: &Client<'_>) {

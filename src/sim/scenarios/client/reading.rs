@@ -8,11 +8,12 @@ use tokio::join;
 use tokio::time::sleep;
 
 use super::harness::{Client, READ_WRITE, SERVERS, content, soon, waits};
-use super::tap::ops;
-use crate::client::fs::{OpenMode, SetAttr};
+use super::tap::{Stage, ops};
+use crate::client::fs::{Allocate, OpenMode, SetAttr};
 use crate::sim::faults::{Fault, Kind};
 use crate::types::{Ino, Sealing, Timestamp, VolumeChanges};
 use crate::wire::admin::{Request, Response};
+use crate::wire::metadata::Request as Call;
 use crate::wire::mutations::Op;
 
 const WITH_ATIME: OpenMode = OpenMode { no_atime: false, ..READ_WRITE };
@@ -21,6 +22,7 @@ const FORGERY: u64 = 0x1_05ec_76f1;
 
 stories! { reads_return_the_written_data:
     a_large_extent_map_is_fetched_in_parts,
+    a_late_extent_map_does_not_show_old_data_beneath_a_hole,
     access_times_are_sent_in_batches,
     an_explicit_atime_overrides_earlier_reads,
     an_invalidation_does_not_wait_for_reads_that_wait_for_it,
@@ -76,6 +78,28 @@ async fn a_large_extent_map_is_fetched_in_parts(client: &Client<'_>) {
             assert_eq!(client.read(handle, offset - 2, 6).await, b"\0\0data");
         }
     }
+}
+
+async fn a_late_extent_map_does_not_show_old_data_beneath_a_hole(client: &Client<'_>) {
+    let ((ino, handle), other) = (client.create().await, client.other());
+    let others = other.open(ino).await;
+    other.write(others, 0, &[1; 8192]).await;
+    other.close(ino, others).await;
+    client.write(handle, 4096, &[2; 4096]).await;
+    let map = client.tap.hold(Stage::Reply, |request| matches!(request, Call::Query { .. }));
+    let punch =
+        client.tap.hold(Stage::Request, |call| ops(call).any(|op| matches!(op, Op::Punch { .. })));
+    let read = async {
+        let reorder = async {
+            let (map, _punch) = join!(map, punch);
+            drop(map);
+            sleep(Duration::from_millis(100)).await;
+        };
+        join!(client.read(handle, 0, 8192), reorder).0
+    };
+    let (read, punched) = join!(read, client.fs.fallocate(handle, 4096, 4096, Allocate::Punch));
+    punched.unwrap();
+    assert!(read[4096..] == [0; 4096], "the read has returned {}", read[4096]);
 }
 
 async fn access_times_are_sent_in_batches(client: &Client<'_>) {
