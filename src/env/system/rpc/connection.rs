@@ -366,7 +366,10 @@ async fn receive_frames(
 ) -> Result<(), ReceiveError> {
     loop {
         let prefix = link.receive_prefix().await?;
-        pending.heard();
+        // A notice does not show that the peer can still hear this end.
+        if matches!(prefix.kind, Kind::Response) {
+            pending.heard();
+        }
         let (header, payload) = link.receive_rest(prefix).await?;
         let bulk = !payload.is_empty();
         match prefix.kind {

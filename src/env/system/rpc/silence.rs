@@ -5,8 +5,8 @@
 //! another could answer. A slow reply proves nothing either, because a change may be waiting for
 //! another client to flush its cache.
 //!
-//! So a caller that has waited briefly without receiving anything sends a probe that the peer
-//! answers at once. If still nothing arrives, the peer counts as unreachable. Connections without
+//! So a caller that has waited briefly without receiving any reply sends a probe that the peer
+//! answers at once. If still no reply arrives, the peer counts as unreachable. Connections without
 //! pending calls are not probed, so they cost nothing, and the first call detects if one is broken.
 
 use std::time::Duration;

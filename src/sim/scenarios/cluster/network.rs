@@ -10,6 +10,8 @@ use tokio::time::{Instant, sleep};
 
 use super::files::Files;
 use super::workload::longest_wait;
+use crate::env::sim::marks::LEADS;
+use crate::env::sim::world;
 use crate::sim::checks::{check_at_rest, wait_until_healthy};
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
@@ -46,6 +48,21 @@ async fn fail_node(cluster: &Cluster, role: MonitorRole, kind: Kind) {
     let waited = wait_during(cluster, &format!("{kind:?} of the {role:?}"), fault).await;
     let bound = if kind == Kind::CutIncoming { STEP_DOWN + FAILOVER } else { FAILOVER };
     assert!(waited <= bound, "a call took {waited:?}");
+}
+
+/// The leader keeps sending its recall, which must not make the mount trust the connection.
+#[test]
+fn a_mount_that_the_leader_cannot_hear_returns_its_lease_through_a_follower() {
+    scenario(SHAPE, async |cluster| {
+        let (writer, reader) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        writer.write_synced("file", b"old").await.unwrap();
+        assert_eq!(reader.read("file").await.unwrap(), b"old");
+        let leader = world::get().marks.last(LEADS).unwrap();
+        let cut = Fault::new(Kind::CutOutgoing, &["mount-2"]).from(&[&leader]);
+        let since = Instant::now();
+        cut.during(cluster, writer.write_synced("file", b"new")).await.unwrap();
+        assert!(since.elapsed() <= FAILOVER, "the write took {:?}", since.elapsed());
+    });
 }
 
 #[test]
