@@ -50,7 +50,7 @@ pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub use lacking::{Lost, still_lost};
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
-pub(crate) use shards::{bytes_to_delete, next_stripe};
+pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe};
 pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };

@@ -134,6 +134,16 @@ pub fn garbage(
     Ok(garbage)
 }
 
+/// Returns true if a live stripe has this shard on that server.
+pub(crate) fn is_placed_on(
+    read: &dyn Read,
+    server: ServerId,
+    shard: ShardId,
+) -> Result<bool, StoreError> {
+    let record = get(read, &keys::shard(server, shard.stripe))?;
+    Ok(record.is_some_and(|record| record.index == shard.index))
+}
+
 /// Returns those of a server's shards that live stripes place elsewhere.
 pub fn surplus(
     read: &dyn Read,

@@ -1,4 +1,4 @@
-//! Calls that race on one mount. Random plans have found these bugs.
+//! Calls and background work that race. Random plans have found these bugs.
 
 use std::time::Duration;
 
@@ -6,9 +6,13 @@ use tokio::time::{sleep, timeout};
 
 use super::files::Files;
 use crate::client::fs::SetAttr;
+use crate::env::sim::world;
+use crate::sim::checks::check_leaks;
 use crate::sim::cluster::Shape;
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
+use crate::types::Ino;
+use crate::wire::admin::Request;
 
 /// The grant for the write brings attributes from before the chmod, and its reply may be handled
 /// after that of the chmod.
@@ -46,5 +50,39 @@ fn fsync_waits_for_another_mounts_writes_while_a_write_waits_for_the_grant() {
         assert!(synced.is_err(), "fsync has returned although the first write was not durable");
         written.unwrap();
         assert_eq!(racing.read_all(file).await.unwrap(), b"newer");
+    });
+}
+
+/// The server has carried out the order to delete the shard by the time that it stores it.
+#[test]
+fn a_shard_that_is_rebuilt_after_its_file_was_removed_is_deleted() {
+    scenario(Shape::SMALL, async |cluster| {
+        let no_history = Request::SetHistory { directory: Ino::ROOT, days: 0 };
+        cluster.admin.have_done(&no_history).await.unwrap();
+        let (files, names) = (Files::on(cluster, 1), (0..12).map(|number| number.to_string()));
+        for name in names.clone() {
+            files.write_synced(&name, &[7; 300_000]).await.unwrap();
+        }
+        // This closes the range of stripe IDs, which the servers then list for the last time.
+        files.0.call(|fs| async move { fs.shutdown().await }).await;
+        cluster.host("mount-1").restart().await;
+        sleep(Duration::from_secs(5)).await;
+        Fault::new(Kind::Wipe, &["server-3"])
+            .during(cluster, sleep(Duration::from_millis(10)))
+            .await;
+        world::get().marks.next("a shard is rebuilt").await;
+        let remove = async {
+            sleep(Duration::from_millis(100)).await;
+            for name in names {
+                Files::on(cluster, 2).unlink(&name).await.unwrap();
+            }
+            sleep(Duration::from_secs(4)).await;
+        };
+        Fault::new(Kind::CutOutgoing, &["server-1"])
+            .from(&["server-3"])
+            .during(cluster, remove)
+            .await;
+        sleep(Duration::from_secs(5)).await;
+        check_leaks(cluster).await;
     });
 }

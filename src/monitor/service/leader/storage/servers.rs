@@ -66,6 +66,7 @@ impl Leadership {
         let Heartbeat {
             server, epoch, usage, trouble, reaped, lost, mut restored, unrestored, ..
         } = heartbeat;
+        let stored = restored.clone();
         // Made, and deleted or found damaged since: it is asked for again.
         restored.retain(|shard| !reaped.contains(shard) && !lost.contains(shard));
         self.confirm_leadership().await?;
@@ -96,6 +97,7 @@ impl Leadership {
         let (mut reap, mut restore) = (Vec::new(), Restores::default());
         if known.is_some() {
             self.heard_of_restores((server, epoch), restored, &unrestored).await?;
+            self.list_unwanted(server, &stored)?;
             reap = self.to_delete(server)?;
             restore = self.restores_for(caller, server);
         }
@@ -108,6 +110,17 @@ impl Leadership {
             state: query::op_seq(&*self.store)?,
             monitors: self.monitors()?,
         }))
+    }
+
+    /// Has a server list the stripes of rebuilt shards that no record places there. It may have
+    /// stored such a shard after it had carried out the order to delete it.
+    fn list_unwanted(&self, server: ServerId, rebuilt: &[ShardId]) -> Result<(), Refusal> {
+        for &shard in rebuilt {
+            if !query::is_placed_on(&*self.store, server, shard)? {
+                self.state.lock().servers.list_again(server, shard.stripe);
+            }
+        }
+        Ok(())
     }
 
     /// What a server is told to delete now.

@@ -389,6 +389,13 @@ impl Servers {
         }
     }
 
+    /// Has a server list its shards of one stripe.
+    pub(crate) fn list_again(&mut self, id: ServerId, stripe: StripeId) {
+        if let Some(server) = self.servers.get_mut(&id) {
+            server.note_closed(Listing { from: stripe, to: StripeId(stripe.0 + 1) });
+        }
+    }
+
     /// A heartbeat arrived. `None` when no server has that id at that epoch, or it was given up or away; else what it is to
     /// list, if anything.
     pub(crate) fn heartbeat(
