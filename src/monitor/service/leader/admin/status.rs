@@ -55,8 +55,11 @@ impl Leadership {
         let servers = self.server_status(node).await?;
         let monitors = self.monitor_status(node)?;
         let missed = {
-            let servers = &self.state.lock().servers;
-            &servers.absent() - &servers.away()
+            let now = &self.state.lock().servers;
+            // A server that has come back since it was listed above still counts as absent.
+            let listed = servers.iter().filter(|one| one.status.state != ServerState::Up);
+            let absent = BTreeSet::from_iter(listed.map(|one| one.status.id).chain(now.absent()));
+            &absent - &now.away()
         };
         let stripes = self.stripes_without(missed).await?;
         let is_announced = |server: &health::Server| server.status.duty == ServerDuty::Maintenance;
