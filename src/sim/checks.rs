@@ -1,7 +1,6 @@
 //! Checks of the cluster as a whole: what `status` claims during the faults, and everything else
 //! once the faults are healed and the programs have ended.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,9 @@ use crate::env::random::Random;
 use crate::env::sim::world;
 use crate::monitor::namespace::{check, query};
 use crate::server::store::Store;
-use crate::types::{Errno, FileKind, Ino, ServerState, ShardIndex, StripeId};
+use crate::types::{
+    Errno, FileKind, Ino, ServerState, ShardIndex, ShardPlace, StripeId, StripeRecord,
+};
 use crate::wire::admin::{Request, Response};
 use crate::wire::shards::{ShardId, Verdict};
 
@@ -60,22 +61,26 @@ async fn is_healthy(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks again and again that `status` counts every stripe that has less parity than it should.
+/// Checks again and again that `status` counts every stripe that has less parity than it should,
+/// or a shard on a server that it does not report as up.
 pub(super) async fn watch_status(cluster: &Cluster) -> ! {
-    let (admin, parity) = (&cluster.admin, cluster.shape.parity);
-    let narrow = || {
+    let stripes = || {
         let stripes = cluster.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX));
-        let stripes = stripes.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe);
-        BTreeSet::from_iter(
-            stripes.filter(|stripe| stripe.width.parity < parity).map(|stripe| stripe.id),
-        )
+        Vec::from_iter(stripes.expect("it is in memory").0.into_iter().map(|(stripe, _)| stripe))
     };
     loop {
-        sleep(3 * POLL_INTERVAL).await;
-        let before = narrow();
-        let Ok(status) = admin.status().await else { continue };
-        let throughout = before.intersection(&narrow()).count() as u64;
-        if status.stripes.at_risk < throughout {
+        sleep(2 * POLL_INTERVAL).await;
+        let before = stripes();
+        let Ok(status) = cluster.admin.status().await else { continue };
+        let is_down = |place: &ShardPlace| {
+            status.servers.iter().any(|one| one.id == place.server && one.state != ServerState::Up)
+        };
+        let is_at_risk = |stripe: &StripeRecord| {
+            stripe.width.parity < cluster.shape.parity || stripe.shards.iter().any(is_down)
+        };
+        let after = stripes();
+        let throughout = before.iter().filter(|one| is_at_risk(one) && after.contains(one)).count();
+        if status.stripes.at_risk < throughout as u64 {
             Checker::Redundancy.fail(format_args!(
                 "{throughout} stripes lack parity, but status says {:?}",
                 status.stripes

@@ -8,11 +8,15 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use super::checker::Checker;
+use super::checks::eventually;
 use super::cluster::{Cluster, Host};
+use crate::admin::duties;
 use crate::env::random::Random;
 use crate::env::sim::process::Process;
 use crate::env::sim::run::HOME;
 use crate::env::sim::world;
+use crate::types::ServerDuty;
 
 /// The longest delay that a slow disk adds to a job.
 const SLOW_DISK_MS: u64 = 400;
@@ -63,6 +67,8 @@ pub(super) enum Kind {
     Rot,
     /// Another program takes all free space on the disk.
     FullDisk,
+    /// An administrator drains a server, and undoes that when the fault ends.
+    Drain,
 }
 
 impl Fault {
@@ -86,7 +92,9 @@ impl Fault {
         }
         links.iter().for_each(|&(from, to)| network.lock().cut(from, to));
         let struck = Vec::from_iter(hosts.iter().map(|host| strike(host, self.kind)));
+        self.assign(cluster, ServerDuty::Drain).await;
         let done = script.await;
+        self.assign(cluster, ServerDuty::Serve).await;
         if self.kind == Kind::AwayForDays {
             // Running through days would take minutes, so all machines sleep through them.
             tokio::time::advance(DAYS_AWAY).await;
@@ -97,6 +105,19 @@ impl Fault {
             .await;
         log::warn!("HEALED {self}");
         done
+    }
+
+    /// Does the administrator's part of a drain.
+    async fn assign(&self, cluster: &Cluster, duty: ServerDuty) {
+        let assign = async || {
+            duties::assign(&cluster.admin, &self.machines[0], &self.machines, duty).await.map(drop)
+        };
+        match (self.kind, duty) {
+            (Kind::Drain, ServerDuty::Serve) => eventually(Checker::Liveness, assign).await,
+            // The cluster refuses a drain that it cannot afford.
+            (Kind::Drain, _) => log::info!("the drain: {:?}", assign().await),
+            _ => {}
+        }
     }
 
     /// Returns the directions between machines that the fault cuts.
@@ -168,7 +189,7 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
                 .for_each(|disk| disk.rot(&world::get().disks, ROTTEN_BITS));
         }
         Kind::FullDisk => hardware.lock().disks.values().for_each(|disk| disk.fill(true)),
-        Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming | Kind::AwayForDays => {}
+        Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming | Kind::AwayForDays | Kind::Drain => {}
     }
     processes
 }
@@ -195,6 +216,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         | Kind::CutIncoming
         | Kind::AwayForDays
         | Kind::Reset
-        | Kind::Rot => {}
+        | Kind::Rot
+        | Kind::Drain => {}
     }
 }

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
 use crate::client::Fs;
+use crate::env::sim::marks::{DATA_PARKED, NAME_LOST, RECOVERS};
 use crate::env::sim::run::now;
 use crate::env::sim::world;
 use crate::types::{Errno, SessionId};
@@ -30,7 +31,7 @@ const UNREADABLE_AFTER: Duration = Duration::from_secs(30);
 pub(super) type Tick = usize;
 
 /// One session of a mount's process. Unsaved changes last as long as their owner does.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Owner {
     pub(super) pid: i32,
     pub(super) session: SessionId,
@@ -52,6 +53,12 @@ pub(super) struct Span {
     /// The owner when the call began, and when it ended.
     pub(super) first: Owner,
     pub(super) by: Owner,
+}
+
+impl Span {
+    pub(super) fn overlaps(self, other: Self) -> bool {
+        self.began < other.ended && other.began < self.ended
+    }
 }
 
 type Changes = Vec<(Tick, Fate)>;
@@ -121,6 +128,35 @@ impl<'a> History<'a> {
             answer => Some(answer),
         };
         (Span { began, ended, first, by }, answer)
+    }
+
+    /// Like [`Self::call`], for a change of names. It must fail if it has waited for a recovery that
+    /// lost anything, because it could depend on that (docs/mounting.md, "Network outages").
+    pub(super) async fn change<T, F>(
+        &self,
+        mount: &Mount,
+        what: impl Display,
+        expected: &[Errno],
+        call: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
+    ) -> (Span, Option<Result<T, Errno>>)
+    where
+        T: Debug + Send + 'static,
+        F: Future<Output = Result<T, Errno>> + Send,
+    {
+        let count = |mark| world::get().marks.count(mark, &mount.process.machine.name);
+        let counts = || (count(RECOVERS), count(DATA_PARKED) + count(NAME_LOST));
+        let (recoveries, losses) = counts();
+        let (span, answer) = self.call(mount, what, expected, call).await;
+        // In a session that was still open, the change may have been applied before the loss.
+        let has_waited = self.fate(span.first, span.began) == Fate::Evicted;
+        if has_waited
+            && matches!(answer, Some(Ok(_)))
+            && counts().0 == recoveries + 1
+            && counts().1 > losses
+        {
+            self.fail(Checker::Errors, span.ended, "a change has succeeded after a loss");
+        }
+        (span, answer)
     }
 
     /// Adds a line, and looks for owners that are gone.

@@ -26,3 +26,9 @@ mod run;
 mod scenarios;
 mod search;
 mod store;
+
+use crate::env::system::allocator::Allocator;
+
+/// The program's own allocator. Runs spend a tenth of their time in that of the C library.
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;

@@ -13,15 +13,17 @@ use super::faults::{Fault, Kind};
 use super::programs::Spec;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
-use crate::env::sim::marks::{MARKS, UNSAVED};
+use crate::env::sim::marks::{MARKS, PLACED, SENT, UNSAVED};
 
 /// Faults begin within this time after the cluster is ready.
-pub(super) const FAULTS_MS: u64 = 60_000;
+pub(super) const FAULTS_MS: u64 = 20_000;
 /// In a fault, these stand for the latest leader and for the machine that has reached the mark.
 pub(super) const LEADER: &str = "leader";
 pub(super) const MARKED: &str = "marked";
 /// Durations of faults, around the timeouts for servers (3 s), leases (12 s) and sessions (15 s).
 const DURATIONS_MS: [u64; 8] = [100, 1000, 3000, 6000, 12_000, 15_000, 20_000, 40_000];
+/// Long enough for a process to restart, and too short for a session to end.
+const STALL_MS: u64 = 5000;
 /// Longer than any timeout that is counted in minutes.
 const LONG_ABSENCE_MS: u64 = 12 * 60_000;
 /// docs/reliability.md promises "about 3 s" for a monitor, a server or a link.
@@ -58,7 +60,7 @@ struct Weather<'a> {
 impl Plan {
     pub(super) fn of(seed: u64) -> Self {
         let random = &SeededRandom::new(seed);
-        let (data, parity) = pick(random, &[(1, 1), (2, 1), (2, 1), (2, 2), (3, 2)]);
+        let (data, parity) = pick(random, &[(1, 1), (1, 2), (2, 1), (2, 1), (2, 2), (3, 2)]);
         let (monitors, spares) = (pick(random, &[1, 3, 3, 3, 5]), pick(random, &[0, 1, 2]));
         let (servers, mounts) = (u16::from(data + parity) + spares, pick(random, &[2, 3, 4]));
         let is_encrypted = random.below(4) == 0;
@@ -72,7 +74,7 @@ impl Plan {
             _ => (weather.storm(), None),
         };
         faults.sort_by_key(|fault| fault.at_ms);
-        let programs = (0..=2 + random.below(4)).map(|_| Spec::new(random)).collect();
+        let programs = (0..2 + random.below(3)).map(|_| Spec::new(random)).collect();
         Self { seed, shape, has_small_sizes: random.below(2) == 0, bound_ms, programs, faults }
     }
 }
@@ -95,15 +97,34 @@ impl Weather<'_> {
             SlowDisk,
             FailedSync,
             ClockAhead,
+            Drain,
         ];
         let (random, kinds) = (self.random, about_half(self.random, &all));
-        let mut faults =
-            Vec::from_iter((0..=random.below(12)).map(|_| self.any_fault(pick(random, &kinds))));
+        let fault = |_| match pick(random, &kinds) {
+            Drain => self.on_a_server(Drain),
+            kind => self.any_fault(kind),
+        };
+        let mut faults = Vec::from_iter((0..=random.below(10)).map(fault));
         // Every write has at least two copies, so one damaged disk never loses data.
         if random.below(3) > 0 {
             faults.push(self.on_a_server(pick(random, &[Wipe, Wipe, Rot])));
         }
+        for at in 0..faults.len() {
+            if faults[at].lasts_ms < STALL_MS && random.below(2) == 0 {
+                let stall = self.stall_during(&mut faults[at]);
+                faults.push(stall);
+            }
+        }
         faults
+    }
+
+    /// Moves a short fault into a window in which a mount has something unsaved, and returns a
+    /// second fault that holds this mount back until the first is over.
+    fn stall_during(&self, short: &mut Timed) -> Timed {
+        let random = self.random;
+        short.mark = Some(pick(random, &[pick(random, UNSAVED), PLACED]).to_owned());
+        let fault = Fault::new(pick(random, &[Kind::Pause, Kind::CutOutgoing]), &[MARKED]);
+        Timed { lasts_ms: STALL_MS, fault, ..short.clone() }
     }
 
     /// Mounts lose their sessions while they have unsaved changes, beside a few other faults.
@@ -111,13 +132,14 @@ impl Weather<'_> {
         use Kind::*;
         let random = self.random;
         let absence = |at_ms, kind, lasts_ms| {
-            let (mark, fault) =
-                (Some(pick(random, UNSAVED).to_owned()), Fault::new(kind, &[MARKED]));
-            Timed { at_ms, mark, lasts_ms, fault }
+            // A mount that is still heard loses replies, so it should be waiting for one.
+            let marks = if matches!(kind, CutIncoming | AwayForDays) { &[SENT] } else { UNSAVED };
+            let mark = Some(pick(random, &[pick(random, marks), pick(random, UNSAVED)]).to_owned());
+            Timed { at_ms, mark, lasts_ms, fault: Fault::new(kind, &[MARKED]) }
         };
         let kind = || pick(random, &[Cut, Cut, CutIncoming, CutOutgoing, Sleep, PowerCut]);
-        let short = |_| absence(random.below(FAULTS_MS), kind(), 16_000 + random.below(14_000));
-        let mut faults = Vec::from_iter((0..2 + random.below(4)).map(short));
+        let short = |_| absence(random.below(FAULTS_MS), kind(), 16_000 + random.below(6000));
+        let mut faults = Vec::from_iter((0..1 + random.below(3)).map(short));
         let others = [Kill, PowerCut, Pause, Cut, Flaky];
         let count = random.below(3);
         faults.extend((0..count).map(|_| self.any_fault(pick(random, &others))));
@@ -125,13 +147,13 @@ impl Weather<'_> {
         if count == 0 && self.shape.servers > u16::from(self.shape.parity) + 1 {
             faults.push(self.on_a_server(FullDisk));
         }
-        match random.below(8) {
+        match random.below(24) {
             0 => faults.push(absence(
                 FAULTS_MS,
                 pick(random, &[Cut, CutIncoming, Sleep]),
                 LONG_ABSENCE_MS,
             )),
-            1 => faults.push(absence(FAULTS_MS, AwayForDays, 20_000)),
+            1..6 => faults.push(absence(FAULTS_MS, AwayForDays, 20_000)),
             _ => {}
         }
         faults
@@ -155,7 +177,7 @@ impl Weather<'_> {
             let lasts_ms = 1000 + random.below(9000);
             Timed { at_ms, mark: None, lasts_ms, fault: Fault { kind, machines, peers } }
         };
-        [2000, 28_000, 54_000].map(fault).into()
+        [2000, 28_000].map(fault).into()
     }
 
     fn any_fault(&self, kind: Kind) -> Timed {

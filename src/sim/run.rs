@@ -19,7 +19,7 @@ use crate::env::sim::{marks, world};
 /// How long calls may still take once all faults are healed.
 const LIVENESS: Duration = Duration::from_secs(60);
 /// How long a fault waits for its mark. Then it is left out.
-const MARK_TIMEOUT: Duration = Duration::from_secs(30);
+const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The janitor rewrites only data that has been left alone for a while.
 const JANITOR_TIME: Duration = Duration::from_secs(8);
 
@@ -28,10 +28,10 @@ pub(super) fn run(plan: Plan) -> ! {
     enter(plan.seed, plan.has_small_sizes, async move || {
         let cluster = &start(plan.shape).await;
         let faults = join_all(plan.faults.iter().map(|fault| inject(cluster, fault)));
-        let (bound, minute) =
+        let (bound, least) =
             (plan.bound_ms.map(Duration::from_millis), Duration::from_millis(FAULTS_MS));
         let (programs, _) =
-            work(cluster, &plan.programs, bound, join(faults, async { sleep(minute).await })).await;
+            work(cluster, &plan.programs, bound, join(faults, async { sleep(least).await })).await;
         sleep(JANITOR_TIME).await;
         checks::check_at_rest(cluster).await;
         // A new process has nothing cached, so it reads what the servers have now.

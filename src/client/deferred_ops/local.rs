@@ -7,6 +7,7 @@ use crate::client::core::metadata_cache::MetadataCache;
 use crate::client::file::FileState;
 use crate::client::fs::Fs;
 use crate::client::fs::dirty_attrs::{is_plain, is_quiet};
+use crate::env::sometimes;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
 use crate::wire::deferred_ops::{DeferredOp, Named};
 use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Op};
@@ -91,6 +92,7 @@ impl Fs {
             self.unname(&mut self.session.deferred.lock(), (parent, name, ino), |cache, entry| {
                 cache.rename(entry, new_name, self.session.now(), self.session.monotonic())
             })?;
+        sometimes!("a rename is deferred");
         if let Some(file) = self.files.find(ino) {
             file.state.lock().base.iter_mut().for_each(|base| base.ctime = base.ctime.max(time));
         }

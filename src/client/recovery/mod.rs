@@ -29,6 +29,7 @@ use super::locks::Locks;
 use super::session::Session;
 use super::vital;
 use super::write::flusher::Flusher;
+use crate::env::sometimes;
 use crate::types::SessionId;
 use crate::wire::queries::Query;
 
@@ -67,6 +68,7 @@ impl Recovery {
         mut lost: mpsc::UnboundedReceiver<SessionId>,
     ) {
         while let Some(ended) = lost.recv().await {
+            sometimes!("a mount begins to recover");
             self.clear_cache().await;
             self.locks.lost(ended);
             let files = self.files.all();

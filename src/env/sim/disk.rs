@@ -509,7 +509,8 @@ impl Handle {
         if is_change {
             state.step()?;
         }
-        let free = state.capacity.saturating_sub(state.used());
+        // Only a change needs space, and counting it visits every file.
+        let free = if is_change { state.capacity.saturating_sub(state.used()) } else { 0 };
         act(state.files.get_mut(&self.file).expect("kept until a crash"), free)
     }
 }

@@ -12,13 +12,15 @@ use tokio::sync::oneshot;
 pub(crate) const REACHED: &str = "REACHED ";
 pub(crate) const LEADS: &str = "a monitor begins to lead";
 
+pub(crate) const RECOVERS: &str = "a mount begins to recover";
+pub(crate) const DATA_PARKED: &str = "data is parked";
+pub(crate) const NAME_LOST: &str = "a name is lost";
+pub(crate) const PLACED: &str = "a stripe is placed";
+pub(crate) const SENT: &str = "a change is sent";
+
 /// The marks at which a mount has something that the monitors lack.
-pub(crate) const UNSAVED: &[&str] = &[
-    "a write is buffered",
-    "a stripe is placed",
-    "deferred operations are sent",
-    "a change is sent",
-];
+pub(crate) const UNSAVED: &[&str] =
+    &["a write is buffered", PLACED, "a rename is deferred", "deferred operations are sent", SENT];
 
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
@@ -27,12 +29,13 @@ pub(crate) const MARKS: &[&str] = &[
     "a monitor receives the whole state",
     "a call is forwarded",
     "a session is evicted",
+    RECOVERS,
     "old replies are requested",
     "data is replayed",
-    "data is parked",
+    DATA_PARKED,
     "the cluster refuses replayed data",
     "a name is replayed",
-    "a name is lost",
+    NAME_LOST,
     "a change is refused after a loss",
     "a commit is refused",
     "a snapshot is opened",
@@ -50,6 +53,8 @@ pub(crate) struct Marks(Mutex<BTreeMap<&'static str, Mark>>);
 struct Mark {
     /// The machine that has reached it last.
     last: Option<String>,
+    /// How often each machine has reached it.
+    counts: BTreeMap<String, u64>,
     waiting: Vec<oneshot::Sender<String>>,
 }
 
@@ -66,6 +71,7 @@ impl Marks {
         let mut marks = self.0.lock();
         let mark = marks.entry(listed(name)).or_default();
         mark.last = Some(machine.to_owned());
+        *mark.counts.entry(machine.to_owned()).or_default() += 1;
         // A fault may have stopped waiting.
         mark.waiting.drain(..).for_each(|waiter| drop(waiter.send(machine.to_owned())));
     }
@@ -75,6 +81,10 @@ impl Marks {
         let (waiter, reached) = oneshot::channel();
         self.0.lock().entry(listed(name)).or_default().waiting.push(waiter);
         reached.await.expect("the world keeps the sender")
+    }
+
+    pub(crate) fn count(&self, name: &str, machine: &str) -> u64 {
+        self.0.lock().get(name).and_then(|mark| mark.counts.get(machine).copied()).unwrap_or(0)
     }
 
     pub(crate) fn last(&self, name: &str) -> Option<String> {

@@ -9,18 +9,23 @@
 pub(super) mod names;
 pub(super) mod register;
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
 use super::history::{Fate, Owner, Span, Tick};
 
-/// The search takes quadratic time in the number of states.
-const STATES_MAX: usize = 2000;
+/// The search takes quadratic time in the number of states with the same [core](Model::core).
+const ALIKE_MAX: usize = 2000;
 
 /// Says what had become of an owner at a tick.
 pub(super) type Fates<'a> = &'a dyn Fn(Owner, Tick) -> Fate;
 
 /// A state of the model, and the calls in progress that have taken effect in it.
 type State<M> = (M, Vec<usize>);
+
+/// States of which none covers another, by their calls and the hash of their core.
+struct States<M>(BTreeMap<(Vec<usize>, u64), Vec<M>>);
 
 pub(super) trait Model: Clone + PartialEq + Debug {
     /// A call together with its answer.
@@ -31,6 +36,9 @@ pub(super) trait Model: Clone + PartialEq + Debug {
 
     /// Returns true for a call that can only narrow down what happens next.
     fn is_observation(call: &Self::Call) -> bool;
+
+    /// The part of a state that must be equal in a state that covers it.
+    fn core(&self) -> impl Hash;
 
     /// Returns true if this state explains every future that the other explains.
     fn covers(&self, other: &Self) -> bool;
@@ -48,7 +56,8 @@ pub(super) fn unexplained<'a, M: Model>(
     let mut events = Vec::from_iter(calls.iter().enumerate().flat_map(ticks));
     events.sort_unstable();
     let mut open: Vec<usize> = Vec::new();
-    let mut states: Vec<State<M>> = vec![(initial, Vec::new())];
+    let mut states = States(BTreeMap::new());
+    states.keep((initial, Vec::new()));
     for (now, has_ended, number) in events {
         if !has_ended {
             open.push(number);
@@ -56,12 +65,12 @@ pub(super) fn unexplained<'a, M: Model>(
         }
         // Whatever takes effect by now cannot depend on a later loss.
         let fates: Fates<'_> = &|owner, at| fates(owner, at.min(now));
-        let mut seen = std::mem::take(&mut states);
-        let mut left = seen.clone();
+        let mut seen = States(std::mem::take(&mut states.0));
+        let mut left = seen.to_vec();
         while let Some((state, mut done)) = left.pop() {
             if let Ok(at) = done.binary_search(&number) {
                 done.remove(at);
-                keep(&mut states, (state, done));
+                states.keep((state, done));
                 continue;
             }
             let step = |&next: &usize| (next, state.step(&calls[next].1, calls[next].0, fates));
@@ -77,12 +86,10 @@ pub(super) fn unexplained<'a, M: Model>(
             for (next, after) in steps {
                 let mut done = done.clone();
                 done.insert(done.partition_point(|call| *call < next), next);
-                left.extend(
-                    after.into_iter().filter_map(|state| keep(&mut seen, (state, done.clone()))),
-                );
+                left.extend(after.into_iter().filter_map(|state| seen.keep((state, done.clone()))));
             }
         }
-        if states.is_empty() {
+        if states.0.is_empty() {
             return Some(&calls[number]);
         }
         open.retain(|call| *call != number);
@@ -90,16 +97,25 @@ pub(super) fn unexplained<'a, M: Model>(
     None
 }
 
-/// Adds a state and returns it, unless a known state covers it. Drops the states that it covers.
-fn keep<M: Model>(known: &mut Vec<State<M>>, new: State<M>) -> Option<State<M>> {
-    let covers = |one: &State<M>, other: &State<M>| one.1 == other.1 && one.0.covers(&other.0);
-    if known.iter().any(|old| covers(old, &new)) {
-        return None;
+impl<M: Model> States<M> {
+    /// Adds a state and returns it, unless a known state covers it. Drops the states that it covers.
+    fn keep(&mut self, (new, done): State<M>) -> Option<State<M>> {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(new.core());
+        let alike = self.0.entry((done.clone(), hash)).or_default();
+        if alike.iter().any(|old| old.covers(&new)) {
+            return None;
+        }
+        alike.retain(|old| !new.covers(old));
+        assert!(alike.len() < ALIKE_MAX, "the model has too many states like {new:?}");
+        alike.push(new.clone());
+        Some((new, done))
     }
-    known.retain(|old| !covers(&new, old));
-    assert!(known.len() < STATES_MAX, "the model has too many states, such as {:?}", &known[..3]);
-    known.push(new.clone());
-    Some(new)
+
+    fn to_vec(&self) -> Vec<State<M>> {
+        let all =
+            self.0.iter().flat_map(|((done, _), alike)| alike.iter().map(move |one| (one, done)));
+        all.map(|(state, done)| (state.clone(), done.clone())).collect()
+    }
 }
 
 /// Builds histories for the tests of the models.

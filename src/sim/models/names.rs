@@ -8,10 +8,11 @@
 //! 3. Exception to 1: when a mount dies or loses its session, its unsaved changes may be undone,
 //!    without gaps within a directory. The mount may replay them later, in order, but only where
 //!    no other mount has changed those names.
-//! 4. If a change is not replayed, the next fsync of its file and of its directory fails, unless
-//!    another call has failed first. So does every change that was waiting for the cluster.
+//! 4. If a change is not replayed, the next fsync of its file and the next fsync of its directory
+//!    fail. So does every change that was waiting for the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hash;
 
 use super::{Fates, Model};
 use crate::sim::history::{Fate, Owner, Span};
@@ -39,7 +40,8 @@ pub(in crate::sim) enum Call {
     List(Tag, BTreeSet<char>),
     SyncDirectory(Tag),
     SyncFile(Tag),
-    Failed,
+    /// An fsync of this file or directory has failed.
+    Reported(Tag),
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -55,7 +57,7 @@ pub(in crate::sim) struct Names {
     losers: BTreeSet<Owner>,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Effect {
     by: Owner,
     /// Each name, with its inode before and after the change.
@@ -66,6 +68,13 @@ struct Effect {
     named: Option<Tag>,
     /// The program got no answer, so it need not be told of a loss.
     is_unknown: bool,
+}
+
+impl Effect {
+    /// The inodes whose fsync covers this change.
+    fn reported_by(&self) -> impl Iterator<Item = Tag> {
+        self.edits.iter().map(|(name, ..)| name.0).chain(self.named)
+    }
 }
 
 impl Names {
@@ -181,10 +190,16 @@ impl Names {
 
     fn lose(&mut self, effect: &Effect) {
         if !effect.is_unknown {
-            let told = effect.edits.iter().map(|(name, ..)| name.0).chain(effect.named);
-            self.untold.extend(told.map(|tag| (effect.by.pid, tag)));
+            self.untold.extend(effect.reported_by().map(|tag| (effect.by.pid, tag)));
             self.losers.insert(effect.by);
         }
+    }
+
+    /// Returns true if an fsync of this inode may not succeed, because a change is lost or undone.
+    fn is_missing(&self, pid: i32, tag: Tag) -> bool {
+        let mut undone = self.undone.iter().filter(|one| one.by.pid == pid && !one.is_unknown);
+        self.untold.contains(&(pid, tag))
+            || undone.any(|effect| effect.reported_by().any(|inode| inode == tag))
     }
 
     /// Returns the directories that a call uses.
@@ -192,15 +207,12 @@ impl Names {
         match *call {
             Call::Change(change, _) => self.dirs_of(change),
             Call::Lookup((dir, _), _) | Call::List(dir, _) => [dir].into(),
-            Call::SyncDirectory(_) | Call::SyncFile(_) | Call::Failed => BTreeSet::new(),
+            Call::SyncDirectory(_) | Call::SyncFile(_) | Call::Reported(_) => BTreeSet::new(),
         }
     }
 
     fn apply(mut self, call: &Call, span: Span) -> Vec<Self> {
         let (pid, used) = (span.by.pid, self.used_by(call));
-        if let Call::Failed | Call::Change(_, None) = call {
-            self.untold.retain(|(process, _)| *process != pid);
-        }
         let unchanged = self.clone();
         self.save(|effect| effect.by.pid != pid && !effect.dirs.is_disjoint(&used));
         let is_explained = match *call {
@@ -226,13 +238,16 @@ impl Names {
             Call::List(dir, ref names) => self.list(dir) == *names,
             Call::SyncDirectory(dir) => {
                 self.save(|effect| effect.by.pid == pid);
-                !self.untold.contains(&(pid, dir))
+                !self.is_missing(pid, dir)
             }
             Call::SyncFile(file) => {
                 self.save(|effect| effect.by.pid == pid && effect.named == Some(file));
-                !self.untold.contains(&(pid, file))
+                !self.is_missing(pid, file)
             }
-            Call::Failed => true,
+            Call::Reported(tag) => {
+                self.untold.remove(&(pid, tag));
+                true
+            }
         };
         Vec::from_iter(is_explained.then_some(self))
     }
@@ -279,7 +294,11 @@ impl Model for Names {
     }
 
     fn is_observation(call: &Call) -> bool {
-        !matches!(call, Call::Failed | Call::Change(_, None | Some(Ok(()))))
+        !matches!(call, Call::Reported(_) | Call::Change(_, None | Some(Ok(()))))
+    }
+
+    fn core(&self) -> impl Hash {
+        (&self.entries, &self.undone)
     }
 
     fn covers(&self, other: &Self) -> bool {
@@ -329,7 +348,7 @@ mod tests {
     fn a_lost_claim_is_reported_by_fsync() {
         let twice = [(1, 1, claim('b')), (2, 2, claim('c'))];
         assert!(is_explained(
-            &[&twice[..], &[(1, 3, Call::Failed), (1, 3, Call::SyncFile(7))]].concat()
+            &[&twice[..], &[(1, 3, Call::Reported(7)), (1, 3, Call::SyncFile(7))]].concat()
         ));
         for sync in [Call::SyncFile(7), Call::SyncDirectory(TOP)] {
             assert!(!is_explained(&[&twice[..], &[(1, 3, sync)]].concat()));

@@ -13,6 +13,7 @@
 //!    The next fsync on its mount fails, unless another call has failed first.
 
 use std::collections::BTreeSet;
+use std::hash::Hash;
 use std::ops::RangeInclusive;
 
 use super::{Fates, Model};
@@ -137,14 +138,14 @@ impl Register {
             self.writes.extract_if(latest + 1.., |write| write.standing == Standing::LockLost);
         self.untold.extend(lost.filter_map(|write| Some(write.by?.pid)));
         if self.writes[earliest].by.is_none_or(|by| by.pid != reader) {
-            let (seen, may_grow) =
-                (*values.first()?, self.writes[earliest].by.is_some_and(|by| !is_intact(by)));
+            let (_, shown) = self.visible(is_intact).into_iter().find(|(at, _)| *at == earliest)?;
+            let (&least, &most) =
+                values.range(shown.clone()).next().zip(values.range(shown).last())?;
+            let may_grow = self.writes[earliest].by.is_some_and(|by| !is_intact(by));
             self.save(earliest);
             let saved = &mut self.writes[0];
-            (saved.least, saved.most) = (
-                seen,
-                if may_grow || saved.extends && latest > earliest { saved.most } else { seen },
-            );
+            let is_open = may_grow || saved.extends && latest > earliest;
+            (saved.least, saved.most) = (least, if is_open { saved.most } else { most });
         }
         Some(())
     }
@@ -187,9 +188,13 @@ impl Register {
         (self.writes[0].by, self.writes[0].standing) = (None, Standing::Plain);
     }
 
-    fn fail(&mut self, pid: i32) {
+    /// Rule 5 holds for writes under a lock until their handle is closed, whatever fails meanwhile.
+    fn fail(&mut self, pid: i32, is_closed: bool) {
         self.untold.remove(&pid);
-        self.restate(|by, _| (by.pid == pid).then_some(Standing::Doubted));
+        self.restate(|by, standing| {
+            (by.pid == pid && (is_closed || standing == Standing::Plain))
+                .then_some(Standing::Doubted)
+        });
     }
 
     fn lock(
@@ -261,13 +266,13 @@ impl Register {
                 self.explain(values, &|owner| is_complete && is_intact(owner))?;
             }
             Call::Sync => self.sync(by.pid, is_intact)?,
-            Call::Failed => self.fail(by.pid),
+            Call::Failed => self.fail(by.pid, false),
             Call::Lock { handle, is_granted: true } => self.lock(handle, by, is_intact)?,
             Call::Lock { is_granted: false, .. } => _ = self.holder?,
             Call::Unlock(handle) => self.unlock(by.pid, handle),
             Call::MayBeLocked(handle) => {
                 self.unlock(by.pid, handle);
-                self.fail(by.pid);
+                self.fail(by.pid, true);
             }
         }
         Some(())
@@ -291,6 +296,10 @@ impl Model for Register {
                 | Call::Sync
                 | Call::Lock { is_granted: false, .. }
         )
+    }
+
+    fn core(&self) -> impl Hash {
+        (self.holder, &self.attempts)
     }
 
     fn covers(&self, other: &Self) -> bool {
@@ -357,6 +366,14 @@ mod tests {
             &[(1, Call::Write(5)), (1, Call::Failed), (1, Call::Sync), (2, read(0))]
         ));
         assert!(!is_explained(&[1], &[(1, Call::Write(5)), (2, Call::Write(6)), (2, read(5))]));
+    }
+
+    #[test]
+    fn a_partly_applied_change_can_be_read_twice() {
+        let torn = (2, Call::Read([0, 5].into()));
+        let failed = [(1, Call::Attempt(0..=0)), (1, Call::Abandon(0..=0))];
+        let saved = [(1, Call::Write(5)), (1, Call::Sync)];
+        assert!(is_explained(&[], &[saved, failed, [torn.clone(), torn]].concat()));
     }
 
     #[test]

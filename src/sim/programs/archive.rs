@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -24,7 +25,6 @@ use crate::sim::plan::pick;
 use crate::types::{Errno, Ino, Limit, VolumeChanges};
 use crate::wire::admin::Request;
 
-const QUOTA_BYTES: u64 = 1 << 20;
 const SIZES: [u64; 4] = [100, 10_000, 100_000, 400_000];
 /// A removed file stays open for up to this long, so that a fault can meet an orphan.
 const ORPHAN_MS: u64 = 3000;
@@ -34,13 +34,15 @@ pub(in crate::sim) enum Step {
     Store,
     StoreAndSync,
     Verify,
+    /// Makes a new file that shares the data of a saved one, and syncs it.
+    Clone,
     Remove,
     /// Removes a file while it is open, and reads it a while later.
     Orphan,
 }
 
 pub(super) const ALWAYS: &[Step] = &[Step::Store, Step::Store, Step::Verify];
-pub(super) const OPTIONAL: &[Step] = &[Step::StoreAndSync, Step::Remove, Step::Orphan];
+pub(super) const OPTIONAL: &[Step] = &[Step::StoreAndSync, Step::Clone, Step::Remove, Step::Orphan];
 
 pub(in crate::sim) struct Archive<'a> {
     pub(super) history: History<'a>,
@@ -57,9 +59,17 @@ pub(in crate::sim) struct Archive<'a> {
 #[derive(Clone)]
 struct Stored {
     ino: Ino,
+    /// The number of the file whose content it has, which differs from its own for a clone.
+    origin: u64,
     bytes: usize,
     /// The mount that has written it, until it is known to be saved.
     unsaved_on: Option<Mount>,
+}
+
+impl Stored {
+    fn content(&self) -> Bytes {
+        content(self.origin, 0..self.bytes)
+    }
 }
 
 impl<'a> Archive<'a> {
@@ -67,14 +77,12 @@ impl<'a> Archive<'a> {
         history: History<'a>,
         random: SeededRandom,
         dir: Ino,
-        has_quota: bool,
+        quota: Option<u64>,
         steps: &'a [Step],
     ) -> Self {
-        if has_quota {
-            let changes = VolumeChanges {
-                bytes_max: Some(Limit::AtMost(QUOTA_BYTES)),
-                ..VolumeChanges::default()
-            };
+        if let Some(quota) = quota {
+            let changes =
+                VolumeChanges { bytes_max: Some(Limit::AtMost(quota)), ..VolumeChanges::default() };
             let created = history
                 .cluster
                 .admin
@@ -82,7 +90,7 @@ impl<'a> Archive<'a> {
                 .await;
             created.expect("nothing has failed yet");
         }
-        let full: &[Errno] = if has_quota { &[Errno::OverQuota] } else { &[] };
+        let full: &[Errno] = if quota.is_some() { &[Errno::OverQuota] } else { &[] };
         Self {
             history,
             random,
@@ -109,13 +117,14 @@ impl<'a> Archive<'a> {
             Step::Verify if !all.is_empty() => {
                 _ = self.verify(mount, pick(&self.random, &all)).await;
             }
+            Step::Clone if !saved.is_empty() => self.copy(mount, pick(&self.random, &saved)).await,
             Step::Remove if !saved.is_empty() => {
                 self.remove(mount, pick(&self.random, &saved)).await;
             }
             Step::Orphan if !saved.is_empty() => {
                 self.orphan(mount, pick(&self.random, &saved)).await;
             }
-            Step::Verify | Step::Remove | Step::Orphan => {}
+            Step::Verify | Step::Clone | Step::Remove | Step::Orphan => {}
         }
     }
 
@@ -134,8 +143,7 @@ impl<'a> Archive<'a> {
     }
 
     async fn store(&self, mount: &Mount, syncs: bool) {
-        let (dir, number) = (self.dir, self.last_number.get() + 1);
-        self.last_number.set(number);
+        let (dir, number) = (self.dir, self.next_number());
         let bytes = 8 + self.random.below(pick(&self.random, &SIZES)) as usize;
         let data = content(number, 0..bytes);
         let store = move |fs: Arc<Fs>| async move {
@@ -149,8 +157,40 @@ impl<'a> Archive<'a> {
             format!("store {bytes} bytes as {number}{}", if syncs { ", with O_SYNC" } else { "" });
         if let Some(Ok(ino)) = self.history.call(mount, what, self.full, store).await.1 {
             let unsaved_on = (!syncs).then(|| mount.clone());
-            self.files.borrow_mut().insert(number, Stored { ino, bytes, unsaved_on });
+            self.files
+                .borrow_mut()
+                .insert(number, Stored { ino, origin: number, bytes, unsaved_on });
         }
+    }
+
+    async fn copy(&self, mount: &Mount, of: u64) {
+        let (dir, number, source) =
+            (self.dir, self.next_number(), self.files.borrow()[&of].clone());
+        let (ino, length) = (source.ino, source.bytes as u64);
+        let clone = move |fs: Arc<Fs>| async move {
+            let from = fs.open(ino, READ_WRITE).await?;
+            let cloned = async {
+                let (attr, to) =
+                    fs.create(ROOT, dir, number.to_string().as_bytes(), 0o644, READ_WRITE).await?;
+                let cloned = fs.copy_range(from, 0, to, 0, length).await.and(fs.fsync(to).await);
+                fs.release(to).await;
+                cloned.map(|()| attr.ino)
+            };
+            let cloned = cloned.await;
+            fs.release(from).await;
+            cloned
+        };
+        // Another step may remove the source meanwhile.
+        let expected = [self.full, &[Errno::Stale, Errno::NotFound]].concat();
+        let what = format!("clone {of} as {number}");
+        if let Some(Ok(ino)) = self.history.call(mount, what, &expected, clone).await.1 {
+            self.files.borrow_mut().insert(number, Stored { ino, ..source });
+        }
+    }
+
+    fn next_number(&self) -> u64 {
+        self.last_number.set(self.last_number.get() + 1);
+        self.last_number.get()
     }
 
     /// Reads a file, and returns whether it is whole. A saved file must be.
@@ -161,7 +201,7 @@ impl<'a> Archive<'a> {
             .history
             .call(mount, format!("read {number}"), &[Errno::NotFound, Errno::Stale], read)
             .await;
-        let is_whole = answer?.is_ok_and(|Content(bytes)| bytes == content(number, 0..file.bytes));
+        let is_whole = answer?.is_ok_and(|Content(bytes)| bytes == file.content());
         let mut files = self.files.borrow_mut();
         // Another step may have removed it meanwhile.
         let unsaved_on = &mut files.get_mut(&number)?.unsaved_on;
@@ -181,9 +221,7 @@ impl<'a> Archive<'a> {
 
     fn find_parked(&self, number: u64, file: &Stored) {
         let path = self.history.cluster.dir.run().join(format!("parked/inode-{}-0", file.ino));
-        if !std::fs::read(&path)
-            .is_ok_and(|parked| parked.starts_with(&content(number, 0..file.bytes)))
-        {
+        if !std::fs::read(&path).is_ok_and(|parked| parked.starts_with(&file.content())) {
             let why = format_args!(
                 "the data of the file {number} is neither in that file nor in {}",
                 path.display()
@@ -198,11 +236,11 @@ impl<'a> Archive<'a> {
         self.files.borrow_mut().remove(&number);
         let unlink =
             move |fs: Arc<Fs>| async move { fs.unlink(dir, number.to_string().as_bytes()).await };
-        self.history.call(mount, format!("remove {number}"), &[], unlink).await;
+        self.history.change(mount, format!("remove {number}"), &[], unlink).await;
     }
 
     async fn orphan(&self, mount: &Mount, number: u64) {
-        let Some(Stored { ino, bytes, .. }) = self.files.borrow_mut().remove(&number) else {
+        let Some(file @ Stored { ino, .. }) = self.files.borrow_mut().remove(&number) else {
             return;
         };
         let open = move |fs: Arc<Fs>| async move { fs.open(ino, READ_WRITE).await };
@@ -228,7 +266,7 @@ impl<'a> Archive<'a> {
             .call(mount, format!("read the removed {number}"), &[Errno::Stale], read)
             .await;
         match answer {
-            Some(Ok(Content(read))) if read == content(number, 0..bytes) => {}
+            Some(Ok(Content(read))) if read == file.content() => {}
             Some(Err(_)) if self.history.fate(opened.first, span.ended) != Fate::Intact => {}
             Some(_) => self.history.fail(
                 Checker::Content,

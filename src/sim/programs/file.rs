@@ -18,7 +18,7 @@ use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::sim::checker::Checker;
 use crate::sim::cluster::Mount;
-use crate::sim::history::{History, Span};
+use crate::sim::history::{Fate, History, Span};
 use crate::sim::models::register::{Call, Register};
 use crate::sim::models::unexplained;
 use crate::sim::plan::pick;
@@ -32,6 +32,7 @@ const SIZE: usize = CELLS;
 const MODE: usize = CELLS + 1;
 const SNAPSHOTS_MAX: usize = 3;
 const NAME: &str = "file";
+const WRITER: &str = "mount-1";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in crate::sim) enum Step {
@@ -56,6 +57,7 @@ pub(in crate::sim) struct File<'a> {
     pub(super) history: History<'a>,
     random: SeededRandom,
     steps: &'a [Step],
+    has_one_writer: bool,
     dir: Ino,
     ino: Ino,
     /// Where each cell begins, and where the last ends.
@@ -67,6 +69,8 @@ pub(in crate::sim) struct File<'a> {
     /// The handle of each mount's process, and whether it was last asked to lock.
     handles: RefCell<BTreeMap<i32, (Handle, bool)>>,
     has_closed: Cell<bool>,
+    /// The lock calls whose sessions have ended. They may have had the lock without knowing.
+    interrupted_locks: RefCell<Vec<Span>>,
     snapshots: RefCell<BTreeMap<String, Snapshot>>,
     calls: RefCell<[Vec<(Span, Call)>; CELLS + 2]>,
 }
@@ -83,6 +87,7 @@ impl<'a> File<'a> {
         random: SeededRandom,
         dir: Ino,
         bytes: usize,
+        has_one_writer: bool,
         steps: &'a [Step],
     ) -> Self {
         let mut bounds = BTreeSet::from([0, bytes]);
@@ -100,11 +105,13 @@ impl<'a> File<'a> {
             prepared(history.call(&history.cluster.mounts()[0], "create", &[], create).await.1);
         let (bounds, writes) =
             (Vec::from_iter(bounds), RefCell::new(Vec::from([const { 0..CELLS }])));
-        let (counter, handles, has_closed, snapshots, calls) = Default::default();
+        let (counter, handles, has_closed, interrupted_locks, snapshots, calls) =
+            Default::default();
         Self {
             history,
             random,
             steps,
+            has_one_writer,
             dir,
             ino,
             bounds,
@@ -112,6 +119,7 @@ impl<'a> File<'a> {
             counter,
             handles,
             has_closed,
+            interrupted_locks,
             snapshots,
             calls,
         }
@@ -121,7 +129,17 @@ impl<'a> File<'a> {
         let Some(handle) = self.open(mount).await else { return };
         let first = self.random.below(CELLS as u64) as usize;
         let count = 1 + self.random.below(pick(&self.random, &[1, CELLS - first]) as u64) as usize;
+        let is_reader = self.has_one_writer && mount.process.machine.name != WRITER;
         match pick(&self.random, self.steps) {
+            Step::Write | Step::Truncate | Step::PunchHole if is_reader => {
+                // A reader locks only briefly, or the writer would rarely get its turn.
+                for _ in 0..2 * usize::from(self.lacks_lock(mount, handle)) {
+                    self.lock(mount, handle).await;
+                }
+            }
+            Step::Write if self.has_one_writer && self.lacks_lock(mount, handle) => {
+                self.lock(mount, handle).await;
+            }
             Step::Write => self.write(mount, handle, first..first + count).await,
             Step::Read => self.read(mount, handle).await,
             Step::Stat => self.stat(mount, handle).await,
@@ -129,6 +147,7 @@ impl<'a> File<'a> {
             Step::PunchHole => self.punch(mount, handle, first..first + count).await,
             Step::Chmod => self.chmod(mount, handle).await,
             Step::Fsync => self.fsync(mount, handle).await,
+            Step::Lock if is_reader && self.lacks_lock(mount, handle) => {}
             Step::Lock => self.lock(mount, handle).await,
             Step::Snapshot => self.snapshot(mount).await,
         }
@@ -153,8 +172,13 @@ impl<'a> File<'a> {
     pub(super) fn judge(&self) {
         let fates = |owner, at| self.history.fate(owner, at);
         let calls = self.calls.borrow();
+        let is_excused = |(span, call): &(Span, Call)| {
+            matches!(call, Call::Lock { is_granted: false, .. })
+                && self.interrupted_locks.borrow().iter().any(|lock| lock.overlaps(*span))
+        };
         let wrong = |(register, calls): (usize, &Vec<(Span, Call)>)| {
-            let calls = Vec::from_iter(calls.iter().filter(|call| !is_torn(call, calls)).cloned());
+            let judged = calls.iter().filter(|call| !is_torn(call, calls) && !is_excused(call));
+            let calls = Vec::from_iter(judged.cloned());
             let (span, call) = unexplained(Register::new(0), &calls, &fates)?;
             Some((span.ended, register, call.clone()))
         };
@@ -299,9 +323,14 @@ impl<'a> File<'a> {
         self.call(mount, handle, "fsync", fsync, |_, done| done.map(|()| Call::Sync)).await;
     }
 
+    /// Returns true if the program uses the lock, and this mount does not have it.
+    fn lacks_lock(&self, mount: &Mount, handle: Handle) -> bool {
+        let has_lock = self.handles.borrow().get(&mount.process.pid) == Some(&(handle, true));
+        !has_lock && self.steps.contains(&Step::Lock)
+    }
+
     async fn lock(&self, mount: &Mount, handle: Handle) {
-        let pid = mount.process.pid;
-        let locks = self.handles.borrow().get(&pid) != Some(&(handle, true));
+        let (pid, locks) = (mount.process.pid, self.lacks_lock(mount, handle));
         let (owner, mode) = (LockOwner(handle.0), locks.then_some(LockMode::Exclusive));
         let lock = Lock { kind: LockKind::Flock, owner, pid: 1, range: LockRange::WHOLE, mode };
         let set = move |fs: Arc<Fs>| async move {
@@ -317,8 +346,11 @@ impl<'a> File<'a> {
             Some(_) => Some(Call::Unlock(handle)),
             None => Some(Call::MayBeLocked(handle)),
         };
-        let (_, is_set) =
+        let (span, is_set) =
             self.call(mount, handle, if locks { "lock" } else { "unlock" }, set, effect).await;
+        if locks && self.history.fate(span.first, span.ended) != Fate::Intact {
+            self.interrupted_locks.borrow_mut().push(span);
+        }
         let has_lock = locks && is_set == Some(true);
         self.handles
             .borrow_mut()
@@ -489,9 +521,7 @@ impl<'a> File<'a> {
 fn is_torn((span, call): &(Span, Call), calls: &[(Span, Call)]) -> bool {
     let (Call::Read(values) | Call::Snapshot { values, .. }) = call else { return false };
     let overlaps = |(other, call): &(Span, Call)| {
-        matches!(call, Call::Write(value) if values.contains(value))
-            && other.began < span.ended
-            && span.began < other.ended
+        matches!(call, Call::Write(value) if values.contains(value)) && other.overlaps(*span)
     };
     values.len() > 1 && !values.contains(&u64::MAX) && calls.iter().any(overlaps)
 }

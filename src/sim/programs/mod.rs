@@ -56,9 +56,19 @@ pub(super) struct Spec {
 /// The kind of a program, and the steps that it picks from.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Work {
-    File { bytes: usize, steps: Vec<file::Step> },
-    Tree { steps: Vec<tree::Step> },
-    Archive { has_quota: bool, steps: Vec<archive::Step> },
+    /// With one writer, the other mounts only read, sync and lock. Its replays then succeed.
+    File {
+        bytes: usize,
+        has_one_writer: bool,
+        steps: Vec<file::Step>,
+    },
+    Tree {
+        steps: Vec<tree::Step>,
+    },
+    Archive {
+        quota: Option<u64>,
+        steps: Vec<archive::Step>,
+    },
 }
 
 pub(super) enum Program<'a> {
@@ -71,19 +81,21 @@ impl Spec {
     pub(super) fn new(random: &SeededRandom) -> Self {
         let work = match random.below(5) {
             0 | 1 => Work::File {
-                bytes: pick(random, &[2000, 20_000, 20_000, 200_000, TRANSFER_MAX]),
+                bytes: pick(random, &[2000, 20_000, 20_000, 20_000, 60_000, 200_000, TRANSFER_MAX]),
+                has_one_writer: random.below(3) == 0,
                 steps: [&about_half(random, file::OPTIONAL), file::ALWAYS].concat(),
             },
             2 | 3 => {
                 Work::Tree { steps: [&about_half(random, tree::OPTIONAL), tree::ALWAYS].concat() }
             }
             _ => Work::Archive {
-                has_quota: random.below(2) == 0,
+                quota: pick(random, &[None, Some(1 << 20), Some(2 << 20)]),
                 steps: [&about_half(random, archive::OPTIONAL), archive::ALWAYS].concat(),
             },
         };
         let pause_ms = match work {
             Work::File { bytes: ..=20_000, .. } | Work::Tree { .. } => pick(random, &[300, 1000]),
+            Work::Archive { quota: Some(_), .. } => 400,
             _ => pick(random, &[1000, 3000]),
         };
         let (threads, moves_one_in) = (pick(random, &[1, 2, 3]), pick(random, &[1, 3, 10, 30]));
@@ -93,12 +105,13 @@ impl Spec {
     /// One small program of each kind, with all its steps.
     pub(super) fn usual() -> Vec<Self> {
         let works = [
-            Work::File { bytes: 20_000, steps: [file::OPTIONAL, file::ALWAYS].concat() },
-            Work::Tree { steps: [tree::OPTIONAL, tree::ALWAYS].concat() },
-            Work::Archive {
-                has_quota: false,
-                steps: [archive::OPTIONAL, archive::ALWAYS].concat(),
+            Work::File {
+                bytes: 20_000,
+                has_one_writer: false,
+                steps: [file::OPTIONAL, file::ALWAYS].concat(),
             },
+            Work::Tree { steps: [tree::OPTIONAL, tree::ALWAYS].concat() },
+            Work::Archive { quota: None, steps: [archive::OPTIONAL, archive::ALWAYS].concat() },
         ];
         let spec = |(work, seed)| Self { seed, work, threads: 2, pause_ms: 1000, moves_one_in: 3 };
         works.into_iter().zip(1..).map(spec).collect()
@@ -170,12 +183,13 @@ impl<'a> Program<'a> {
         };
         let dir = prepared(history.call(&mount, "mkdir", &[], make).await.1);
         match &spec.work {
-            Work::File { bytes, steps } => {
-                Self::File(Box::new(file::File::new(history, random, dir, *bytes, steps).await))
+            Work::File { bytes, has_one_writer, steps } => {
+                let file = file::File::new(history, random, dir, *bytes, *has_one_writer, steps);
+                Self::File(Box::new(file.await))
             }
             Work::Tree { steps } => Self::Tree(tree::Tree::new(history, random, dir, steps)),
-            Work::Archive { has_quota, steps } => {
-                Self::Archive(archive::Archive::new(history, random, dir, *has_quota, steps).await)
+            Work::Archive { quota, steps } => {
+                Self::Archive(archive::Archive::new(history, random, dir, *quota, steps).await)
             }
         }
     }

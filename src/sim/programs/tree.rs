@@ -37,7 +37,7 @@ pub(in crate::sim) enum Step {
     Unlink,
     Lookup,
     List,
-    /// Removes a subdirectory with its files, and makes it again.
+    /// Removes a subdirectory with its files, makes it again, and fills it quickly.
     Recreate,
     Rename,
     /// Renames a file, perhaps into another directory or over another file.
@@ -84,19 +84,33 @@ impl<'a> Tree<'a> {
     }
 
     pub(super) async fn step(&self, mount: &Mount) {
-        let dir = self.directory(mount).await;
+        let (dir, step) = (self.directory(mount).await, pick(&self.random, self.steps));
+        self.step_in(mount, dir, step).await;
+    }
+
+    async fn step_in(&self, mount: &Mount, dir: Tag, step: Step) {
         let at = self.random.below(3) as usize;
         let (name, other) = ((dir, FILES[at]), FILES[(at + 1 + self.random.below(2) as usize) % 3]);
         let rename = Change::Rename { from: name, to: (dir, other), replaces: false };
         let is_due = self.knowledge(mount, |known| known.unsaved >= UNSAVED_MAX);
-        match if is_due { Step::SyncDirectory } else { pick(&self.random, self.steps) } {
+        match if is_due { Step::SyncDirectory } else { step } {
             Step::Create => _ = self.change(mount, Change::Make(name, self.new_tag())).await,
             Step::Unlink => _ = self.change(mount, Change::Remove(name)).await,
             Step::Lookup => _ = self.lookup(mount, name).await,
             Step::List => self.list(mount, dir).await,
             // The other steps need time to work in a new directory.
             Step::Recreate if self.random.below(3) > 0 => {}
-            Step::Recreate => self.recreate(mount, pick(&self.random, &DIRS)).await,
+            Step::Recreate => {
+                let Some(dir) =
+                    self.recreate(mount, DIRS[usize::from(self.focus.get() == DIRS[0])]).await
+                else {
+                    return;
+                };
+                // A mount defers only changes that follow one another quickly.
+                for step in [Step::Create, Step::Create, Step::SyncDirectory, Step::Claim] {
+                    Box::pin(self.step_in(mount, dir, step)).await;
+                }
+            }
             Step::Rename => _ = self.change(mount, rename).await,
             Step::Move => {
                 let to = (self.directory(mount).await, other);
@@ -151,23 +165,22 @@ impl<'a> Tree<'a> {
         }
     }
 
-    async fn recreate(&self, mount: &Mount, name: char) {
+    /// Returns the new directory.
+    async fn recreate(&self, mount: &Mount, name: char) -> Option<Tag> {
         if let Some(dir) = self.lookup(mount, (TOP, name)).await {
             for file in FILES {
                 self.change(mount, Change::Remove((dir, file))).await;
             }
             self.change(mount, Change::Remove((TOP, name))).await;
         }
-        if self.change(mount, Change::Make((TOP, name), self.new_tag())).await {
-            self.mounts
-                .borrow_mut()
-                .iter_mut()
-                .filter(|(pid, _)| **pid != mount.process.pid)
-                .for_each(|(_, known)| {
-                    known.subdirectories.remove(&name);
-                });
-            self.focus.set(name);
+        let dir = self.new_tag();
+        self.change(mount, Change::Make((TOP, name), dir)).await.then_some(())?;
+        let mut mounts = self.mounts.borrow_mut();
+        for (_, known) in mounts.iter_mut().filter(|(pid, _)| **pid != mount.process.pid) {
+            known.subdirectories.remove(&name);
         }
+        self.focus.set(name);
+        Some(dir)
     }
 
     /// Returns true if the change has succeeded.
@@ -181,7 +194,8 @@ impl<'a> Tree<'a> {
             kernel.changing(&dirs, apply(&fs, change, dirs, [[from.1 as u8], [to.1 as u8]])).await
         };
         let expected = [Errno::NotFound, Errno::Stale, Errno::Exists, Errno::NotEmpty];
-        let (span, answer) = self.history.call(mount, format!("{change:?}"), &expected, call).await;
+        let (span, answer) =
+            self.history.change(mount, format!("{change:?}"), &expected, call).await;
         if let (Change::Make(name, tag), Some(Ok(Some(ino)))) = (change, answer) {
             self.learn(mount, name, tag, ino);
         }
@@ -228,7 +242,7 @@ impl<'a> Tree<'a> {
         let (span, answer) =
             self.history.call(mount, format!("fsync the directory {dir}"), &[], sync).await;
         self.knowledge(mount, |known| known.unsaved = known.unsaved.saturating_sub(covered));
-        self.record(span, answer.map(|_| Call::SyncDirectory(dir)));
+        self.record(span, Some(answer.map_or(Call::Reported(dir), |_| Call::SyncDirectory(dir))));
     }
 
     async fn sync_file(&self, mount: &Mount, file: Tag) {
@@ -241,11 +255,15 @@ impl<'a> Tree<'a> {
         };
         let (span, answer) =
             self.history.call(mount, format!("fsync the file {file}"), &GONE, sync).await;
-        self.record(span, answer.and_then(Result::ok).map(|()| Call::SyncFile(file)));
+        let is_synced = answer == Some(Ok(()));
+        self.record(
+            span,
+            Some(if is_synced { Call::SyncFile(file) } else { Call::Reported(file) }),
+        );
     }
 
     fn record(&self, span: Span, call: Option<Call>) {
-        self.calls.borrow_mut().push((span, call.unwrap_or(Call::Failed)));
+        self.calls.borrow_mut().extend(call.map(|call| (span, call)));
     }
 
     fn learn(&self, mount: &Mount, (_, name): Name, tag: Tag, ino: Ino) {

@@ -32,6 +32,7 @@ use super::super::keys::{self, WINDOW_BYTES};
 use super::super::records::{Stripe, StripeState};
 use super::super::stripes::windows;
 use super::super::txn::{get, scan};
+use crate::env::knob;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::limits::BLOCK;
 use crate::types::{
@@ -266,7 +267,7 @@ fn company(bad: &[Bad]) -> Vec<&Bad> {
         let magnitude = one.length.div_ceil(BLOCK).ilog2() / 2;
         groups.entry((one.volume, magnitude)).or_default().push(one);
     }
-    groups.into_values().find(|group| group.len() >= COMPANY).unwrap_or_default()
+    groups.into_values().find(|group| group.len() >= knob(COMPANY, 4)).unwrap_or_default()
 }
 
 /// Returns one portion of extents, including kept ones, from the first of these stripes that belong

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use crate::env::knob;
 use crate::monitor::namespace::query::{Item, Looked, Outlook};
 use crate::monitor::service::origin::OriginId;
 use crate::types::limits::STRIPE_BYTES_MAX;
@@ -103,7 +104,8 @@ impl Compaction {
     fn note(&mut self, now: Duration, latest: OpSeq) {
         self.moments.push_back((now, latest));
         // The last that is old enough stays.
-        while self.moments.get(1).is_some_and(|(then, _)| *then + QUIET_TIME <= now) {
+        let quiet_time = knob(QUIET_TIME, Duration::from_secs(1));
+        while self.moments.get(1).is_some_and(|(then, _)| *then + quiet_time <= now) {
             self.moments.pop_front();
         }
     }
