@@ -194,9 +194,11 @@ impl FileState {
         self.buffer.is_empty() && self.frozen.is_empty() && self.grant.replay().is_none()
     }
 
-    /// Like [`Self::is_clean`], but considers only data written up to `moment`.
+    /// Like [`Self::is_clean`], but considers only data written up to `moment`. Data that a cut has
+    /// dropped counts as unsaved until the monitors have applied the cut.
     pub(crate) fn is_flushed(&self, moment: Duration) -> bool {
         self.grant.replay().is_none()
+            && self.cutting().is_none()
             && self.frozen.iter().all(|part| part.born > moment)
             && self.buffer.oldest().is_none_or(|oldest| oldest > moment)
     }
@@ -243,6 +245,11 @@ impl FileState {
             self.base.iter().map(|base| base.size).chain(frozen).max().unwrap_or_default()
         };
         self.granted_size().unwrap_or_else(|_| unheld())
+    }
+
+    /// Returns the size that programs see. A truncation shows only when the monitors have applied it.
+    pub(crate) fn visible_size(&self) -> u64 {
+        self.size().max(self.cutting().map_or(0, |cut| cut.end))
     }
 
     /// Returns the size, including dirty data, or [`Errno::Stale`] if the grant has been lost.
@@ -380,7 +387,7 @@ impl FileState {
     /// seen.
     pub(crate) fn overlay(&self, _: &Lease) -> Option<Attr> {
         let mut attr = self.base_as_set()?;
-        attr.size = self.size();
+        attr.size = self.visible_size();
         let dirty = self.buffer.weight().bytes;
         let frozen: u64 =
             self.frozen.iter().flat_map(FrozenPart::ranges).map(|r| r.end - r.start).sum();
@@ -398,16 +405,20 @@ impl FileState {
         Some(attr)
     }
 
-    pub(crate) fn is_punching(&self, range: &Range<u64>) -> bool {
-        let hole = self.grant.holding().and_then(|holding| holding.punching.as_ref());
-        hole.is_some_and(|hole| !shared(hole, range).is_empty())
+    fn cutting(&self) -> Option<&Range<u64>> {
+        self.grant.holding()?.cutting.as_ref()
+    }
+
+    /// Returns true if a truncation or a hole punch is discarding a part of the range.
+    pub(crate) fn is_cutting(&self, range: &Range<u64>) -> bool {
+        self.cutting().is_some_and(|cut| !shared(cut, range).is_empty())
     }
 
     /// Layers the buffer, the frozen data and the map for a read of `range`. Requires the grant.
     /// Fails with the offset of the first byte that has no local data and is unknown in the map,
-    /// and also while a hole is being punched in the range.
+    /// and also while a part of the range is being cut.
     pub(crate) fn compose(&self, range: Range<u64>) -> Result<Layers, u64> {
-        if self.is_punching(&range) {
+        if self.is_cutting(&range) {
             return Err(range.start);
         }
         let mut layers = Layers::new(range);

@@ -29,6 +29,6 @@ mod store;
 
 use crate::env::system::allocator::Allocator;
 
-/// The program's own allocator. Runs spend a tenth of their time in that of the C library.
+/// The tests use the program's allocator, because a run spent a tenth of its time in malloc.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;

@@ -42,8 +42,9 @@ pub(crate) struct Holding {
     pub(crate) mtime: Option<Timestamp>,
     /// See [`dirty_attrs`](super::dirty_attrs).
     pub(crate) attrs: Option<Box<HeldAttrs>>,
-    /// A hole that is being punched. Its dirty data is gone, so readers must wait for the outcome.
-    pub(crate) punching: Option<Range<u64>>,
+    /// The bytes that a truncation or a hole punch is discarding. Their dirty data is gone and the
+    /// monitors have not answered yet, so reads of them and syncs must wait.
+    pub(crate) cutting: Option<Range<u64>>,
     /// Bytes committed into holes since the monitors last reported how much of the file is stored.
     pub(crate) grown: u64,
     pub(crate) privileges: Privileges,

@@ -271,19 +271,18 @@ impl Fs {
         size: u64,
         mtime: Option<Timestamp>,
     ) -> Result<Attr, Errno> {
-        let before = {
+        let (before, _cutting) = {
             let mut state = file.state.lock();
             if !state.is_granted_in(session) {
                 return Err(Errno::Stale);
             }
             let (before, size_before) = (state.buffer.weight(), state.size());
-            // Truncate the map at once, or readers would see the older data beneath the dropped
-            // buffer.
-            if size < size_before {
+            let cutting = (size < size_before).then(|| {
                 state.truncate(size);
-            }
+                Cutting::begin(file, &mut state, size..size_before)
+            });
             self.flusher.note(file, &mut state, before);
-            size_before
+            (size_before, cutting)
         };
         self.settle(file).await;
         let truncated = |state: &mut FileState, attr: Attr| {
@@ -328,7 +327,7 @@ impl Fs {
         if last < end {
             self.write_zeros(session, file, last..end).await?;
         }
-        let _punching = {
+        let _cutting = {
             let mut state = file.state.lock();
             if !state.is_granted_in(session) {
                 return Err(Errno::Stale);
@@ -336,7 +335,7 @@ impl Fs {
             let before = state.buffer.weight();
             state.buffer.punch(&(first..last));
             self.flusher.note(file, &mut state, before);
-            Punching::begin(file, &mut state, first..last)
+            Cutting::begin(file, &mut state, first..last.min(size))
         };
         self.settle(file).await;
         let not_done = |errno: &Errno| self.not_changed(&mut file.state.lock(), *errno);
@@ -394,7 +393,7 @@ impl Fs {
         Ok(attr)
     }
 
-    /// Handles the failure of a change that readers have already seen. If the session has ended,
+    /// Handles the failure of a change that has already dropped dirty data. If the session has ended,
     /// the change is retried in the next. Otherwise the next sync of the file reports that the
     /// dirty data in the range is lost.
     fn not_changed(&self, state: &mut FileState, errno: Errno) {
@@ -405,23 +404,23 @@ impl Fs {
     }
 }
 
-/// Makes readers of a range wait until it is dropped. They would otherwise see the older data
-/// beneath the dropped buffer, until the monitors have answered.
-struct Punching<'a>(&'a File);
+/// Makes syncs, and reads of a range, wait until it is dropped. Readers would otherwise see either
+/// the older data beneath the dropped buffer, or a change that the monitors may never apply.
+struct Cutting<'a>(&'a File);
 
-impl<'a> Punching<'a> {
-    fn begin(file: &'a File, state: &mut FileState, hole: Range<u64>) -> Self {
+impl<'a> Cutting<'a> {
+    fn begin(file: &'a File, state: &mut FileState, range: Range<u64>) -> Self {
         if let Some(holding) = state.grant.holding_mut() {
-            holding.punching = Some(hole);
+            holding.cutting = Some(range);
         }
         Self(file)
     }
 }
 
-impl Drop for Punching<'_> {
+impl Drop for Cutting<'_> {
     fn drop(&mut self) {
         if let Some(holding) = self.0.state.lock().grant.holding_mut() {
-            holding.punching = None;
+            holding.cutting = None;
         }
         self.0.changed.notify_waiters();
     }

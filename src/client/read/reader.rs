@@ -192,8 +192,8 @@ impl Reader {
                 .await
             {
                 Some(Ok(view)) => return Ok(view),
-                Some(Err(_)) if file.state.lock().is_punching(&range) => {
-                    file.when(|state| (!state.is_punching(&range)).then_some(())).await;
+                Some(Err(_)) if file.state.lock().is_cutting(&range) => {
+                    file.when(|state| (!state.is_cutting(&range)).then_some(())).await;
                 }
                 Some(Err(unknown)) => self.load(file, unknown).await?,
                 None => {
@@ -380,7 +380,7 @@ fn stripes_of(segments: &[Segment]) -> Vec<StripeId> {
 
 /// Returns a view of a range of a held file, or the first offset that its map does not cover.
 fn granted_view(state: &FileState, range: &Range<u64>, _: &Lease) -> Result<View, u64> {
-    compose(state, range, state.size())
+    compose(state, range, state.visible_size())
 }
 
 fn ungranted_view(state: &FileState, range: &Range<u64>) -> Option<View> {

@@ -23,6 +23,7 @@ const FORGERY: u64 = 0x1_05ec_76f1;
 stories! { reads_return_the_written_data:
     a_large_extent_map_is_fetched_in_parts,
     a_late_extent_map_does_not_show_old_data_beneath_a_hole,
+    a_truncation_is_invisible_until_the_monitors_have_applied_it,
     access_times_are_sent_in_batches,
     an_explicit_atime_overrides_earlier_reads,
     an_invalidation_does_not_wait_for_reads_that_wait_for_it,
@@ -100,6 +101,22 @@ async fn a_late_extent_map_does_not_show_old_data_beneath_a_hole(client: &Client
     let (read, punched) = join!(read, client.fs.fallocate(handle, 4096, 4096, Allocate::Punch));
     punched.unwrap();
     assert!(read[4096..] == [0; 4096], "the read has returned {}", read[4096]);
+}
+
+async fn a_truncation_is_invisible_until_the_monitors_have_applied_it(client: &Client<'_>) {
+    let (ino, handle) = client.synced(&[1; 8192]).await;
+    client.write(handle, 4096, &[2; 4096]).await;
+    let truncation = client
+        .tap
+        .hold(Stage::Request, |call| ops(call).any(|op| matches!(op, Op::Truncate { .. })));
+    let meanwhile = async {
+        let _held = truncation.await;
+        assert_eq!(client.fs.getattr(ino).await.unwrap().size, 8192);
+        assert_eq!(client.read(handle, 0, 4096).await, [1; 4096]);
+        join!(waits(client.read(handle, 4096, 4096)), waits(client.fs.fsync(handle)));
+    };
+    assert_eq!(join!(meanwhile, client.truncate(ino, 4096)).1, Ok(4096));
+    assert_eq!(client.read(handle, 0, 8192).await, [1; 4096]);
 }
 
 async fn access_times_are_sent_in_batches(client: &Client<'_>) {
