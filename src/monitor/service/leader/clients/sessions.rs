@@ -2,6 +2,7 @@
 
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::{query, records};
+use crate::monitor::service::leader::state::credits::Room;
 use crate::monitor::service::leader::state::evicted;
 use crate::monitor::service::leader::state::sessions::{LEASE, Renewal, Wanted};
 use crate::monitor::service::leader::{Leadership, State};
@@ -10,12 +11,8 @@ use crate::monitor::store::StoreError;
 use crate::types::{Ino, SessionId, Slot, SlotSeq, VolumeId};
 use crate::wire::leases::GiveBack;
 use crate::wire::metadata::{
-    Attach, ClientInfo, Credit, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry,
-    SessionOpened,
+    Attach, ClientInfo, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry, SessionOpened,
 };
-
-/// Of the free raw bytes, one part in this many is kept back for what mmap may have dirtied.
-const RESERVE_PART: u64 = 32;
 
 /// Longest path or name that a client says of itself, in bytes.
 const CLIENT_TEXT_MAX: usize = 8 << 10;
@@ -127,7 +124,7 @@ impl Leadership {
                 monitors,
                 lease_ms: u64::try_from(LEASE.as_millis()).expect("twelve seconds"),
                 placement: state.servers.placement(),
-                credits: state.credits(),
+                credits: state.room(self.clock.monotonic()).credits,
                 policy,
                 tickets,
             }
@@ -141,18 +138,18 @@ impl Leadership {
         // Only a leader that still has its majority may prolong a lease.
         self.confirm_leadership().await?;
         let is_excused = self.cannot_commit(renew.session)?;
-        let (placement, credits, renewal) = {
+        let (placement, Room { credits, root, .. }, renewal) = {
             let mut state = self.state.lock();
             state.check_not_condemned(renew.session)?;
             let now = self.clock.monotonic();
             let renewal = state.sessions.renewed(renew.session, now, is_excused);
             let stale = renew.placement_version != state.servers.version();
-            (stale.then(|| state.servers.placement()), state.credits(), renewal)
+            (stale.then(|| state.servers.placement()), state.room(now), renewal)
         };
         if renewal == Renewal::Gone {
             return Err(Refusal::SessionClosed);
         }
-        let space = self.space(Ino::ROOT)?.map_err(|errno| {
+        let space = query::space_of(&*self.store, Ino::ROOT, |_| root)?.map_err(|errno| {
             Refusal::from(StoreError(format!("cannot read the usage of the root volume: {errno}")))
         })?;
         // With another map may come a server for which the client has no tickets yet.
@@ -165,11 +162,11 @@ impl Leadership {
     /// Whether others wait for a file of that session which it cannot commit: too few servers are up for the file's
     /// volume, or its key is not to be had.
     fn cannot_commit(&self, session: SessionId) -> Result<bool, Refusal> {
-        let (waiting, recalled) = {
-            let state = self.state.lock();
-            let waiting: Vec<VolumeId> = state.servers.volumes_waiting(&[]).collect();
-            (waiting, state.sessions.recalled_of(session))
-        };
+        let recalled = self.state.lock().sessions.recalled_of(session);
+        if recalled.is_empty() {
+            return Ok(false);
+        }
+        let waiting: Vec<VolumeId> = self.state.lock().servers.volumes_waiting(&[]).collect();
         let is_locked = self.lacks_master_key();
         if waiting.is_empty() && !is_locked {
             return Ok(false);
@@ -363,22 +360,5 @@ impl State {
     fn check_not_condemned(&self, session: SessionId) -> Result<(), Refusal> {
         let is_condemned = self.sessions.is_condemned(session);
         (!is_condemned).then_some(()).ok_or(Refusal::NoLeader)
-    }
-
-    /// What each session may buffer: all of them together never more than there is room for.
-    fn credits(&self) -> Vec<Credit> {
-        // A janitor buffers nothing.
-        let is_janitor = |caller: &&Origin| self.compaction.is_worker(caller.id());
-        let janitors = self.callers.values().filter(is_janitor).count();
-        let sessions = self.sessions.count().saturating_sub(janitors).max(1);
-        let sessions = u64::try_from(sessions).expect("few");
-        let kinds = self.servers.room_kinds();
-        // One server may have room of several kinds.
-        let parts = sessions * u64::try_from(kinds.len()).expect("few");
-        let credit = |kind| {
-            let free = self.servers.raw_room(kind);
-            Credit { kind, bytes: (free - free / RESERVE_PART) / parts }
-        };
-        kinds.into_iter().map(credit).collect()
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod agents;
 pub(crate) mod backups;
 pub(crate) mod compaction;
 pub(crate) mod contended;
+pub(crate) mod credits;
 pub(crate) mod events;
 pub(crate) mod evicted;
 pub(crate) mod giving_way;
@@ -28,6 +29,7 @@ use self::agents::Agents;
 use self::backups::Backups;
 use self::compaction::Compaction;
 use self::contended::Contended;
+use self::credits::Room;
 use self::events::EventLog;
 use self::grant_queues::GrantQueues;
 use self::last_lockers::LastLockers;
@@ -56,6 +58,8 @@ pub(crate) struct State {
     pub(crate) last_lockers: LastLockers,
     pub(crate) grant_queues: GrantQueues,
     pub(crate) servers: Servers,
+    /// The last result of [`Self::room`].
+    room: Option<Room>,
     pub(crate) rebuild: Plan,
     pub(crate) replacements: Replacements,
     pub(crate) agents: Agents,
@@ -108,6 +112,7 @@ impl State {
             last_lockers: LastLockers::default(),
             grant_queues: GrantQueues::default(),
             servers,
+            room: None,
             rebuild: Plan::default(),
             replacements: Replacements::default(),
             agents: Agents::new(now),

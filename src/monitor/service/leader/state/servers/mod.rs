@@ -522,6 +522,10 @@ impl Servers {
         self.revisions.version
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.servers.len()
+    }
+
     /// All volumes, by id.
     pub(crate) fn volumes(&self) -> &[VolumeEntry] {
         &self.volumes
