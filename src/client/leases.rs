@@ -10,7 +10,7 @@
 //! metadata must be fetched again.
 //!
 //! While the monitors are unreachable, leases are suspended rather than lost: every cache lookup
-//! needs a [`Lease`].
+//! needs a [`SharedTerm`].
 
 use std::ops::Range;
 use std::sync::atomic::AtomicU64;
@@ -22,7 +22,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::core::contact::Lease;
+use super::core::contact::{Lease, SharedTerm};
 use super::core::metadata_cache::{
     ChangeEffects, FillToken, Invalidation, KERNEL_TIMEOUT, MetadataCache,
 };
@@ -106,11 +106,16 @@ impl Leases {
     }
 
     /// Returns the cached reply to a query, if there is one.
-    pub(crate) fn answer(&self, query: &Query, _: &Lease) -> Option<Result<Answer, Errno>> {
+    pub(crate) fn answer(&self, query: &Query, _: &SharedTerm) -> Option<Result<Answer, Errno>> {
         self.cache.lock().get(query)
     }
 
-    pub(crate) fn attr(&self, ino: Ino, _: &Lease) -> Option<Attr> {
+    /// Returns true if the cache has a reply to this query, which may be out of date.
+    pub(crate) fn knows(&self, query: &Query) -> bool {
+        self.cache.lock().get(query).is_some()
+    }
+
+    pub(crate) fn attr(&self, ino: Ino, _: &SharedTerm) -> Option<Attr> {
         self.cache.lock().attr(ino).cloned()
     }
 

@@ -16,7 +16,7 @@ use crate::env::sim::world;
 use crate::monitor::namespace::{check, query};
 use crate::server::store::Store;
 use crate::types::{
-    Errno, FileKind, Ino, ServerState, ShardIndex, ShardPlace, StripeId, StripeRecord,
+    Errno, FileKind, Ino, Levels, ServerState, ShardIndex, ShardPlace, StripeId, StripeRecord,
 };
 use crate::wire::admin::{Request, Response};
 use crate::wire::shards::{ShardId, Verdict};
@@ -43,6 +43,16 @@ pub(super) async fn eventually(
 /// redundancy.
 pub(super) async fn wait_until_healthy(cluster: &Cluster) {
     eventually(Checker::Liveness, async || is_healthy(cluster).await).await;
+}
+
+/// Waits until the cluster runs at the newest level. All monitors have been upgraded.
+pub(super) async fn wait_for_newest_level(cluster: &Cluster) {
+    eventually(Checker::Liveness, async || {
+        let level = cluster.newest(query::level)?;
+        ensure!(level == Levels::OURS.newest, "the cluster is still at level {level}");
+        Ok(())
+    })
+    .await;
 }
 
 async fn is_healthy(cluster: &Cluster) -> anyhow::Result<()> {

@@ -46,6 +46,10 @@ pub(super) struct Shape {
     pub(super) data: u8,
     pub(super) parity: u8,
     pub(super) is_encrypted: bool,
+    /// Programs only read on the last mount.
+    pub(super) has_reader: bool,
+    /// The monitors hold the cluster at this level until each of them is upgraded.
+    pub(super) held_level: Option<u32>,
 }
 
 pub(super) struct Cluster {
@@ -96,6 +100,8 @@ impl Shape {
         data: 2,
         parity: 1,
         is_encrypted: false,
+        has_reader: false,
+        held_level: None,
     };
 
     /// The names of all machines.
@@ -105,6 +111,11 @@ impl Shape {
         let named =
             |(role, count): (&'static str, u16)| (1..=count).map(move |n| format!("{role}-{n}"));
         roles.into_iter().flat_map(named).collect()
+    }
+
+    /// The name of the mount on which programs only read, if there is one.
+    pub(super) fn reader(self) -> Option<String> {
+        self.has_reader.then(|| format!("mount-{}", self.mounts))
     }
 
     /// Writes the directories of all members.
@@ -117,7 +128,11 @@ impl Shape {
         create::add_monitors(dir, self.monitors.into(), &addresses[0])?;
         for host in monitors {
             let home = dir.of(&host.machine.name);
-            let mut file = MonitorFile { listen: host.address(), ..MonitorFile::load(&home)? };
+            let mut file = MonitorFile {
+                listen: host.address(),
+                hold_level: self.held_level,
+                ..MonitorFile::load(&home)?
+            };
             file.monitors =
                 addresses.iter().filter(|other| **other != file.listen).cloned().collect();
             file.save(&home)?;
@@ -173,6 +188,10 @@ impl Cluster {
     /// The mounts that are up.
     pub(super) fn mounts(&self) -> Vec<Mount> {
         self.hosts.iter().filter_map(|host| host.state.lock().mount.clone()).collect()
+    }
+
+    pub(super) fn only_reads(&self, mount: &Mount) -> bool {
+        self.shape.reader().is_some_and(|reader| reader == mount.process.machine.name)
     }
 
     pub(super) fn are_mounted(&self) -> anyhow::Result<()> {
@@ -260,6 +279,13 @@ impl Host {
         self.begin_outage();
         sleep(RESTART_DELAY).await;
         self.end_outage();
+    }
+
+    /// Lets a monitor support the newest level from its next start on.
+    pub(super) fn upgrade(&self) {
+        let home = self.dir.of(&self.machine.name);
+        let file = MonitorFile::load(&home).expect("the run has written it");
+        MonitorFile { hold_level: None, ..file }.save(&home).expect("it is writable");
     }
 
     /// Loses the unsynced changes on all disks. The processes are dead already.

@@ -69,6 +69,8 @@ pub(super) enum Kind {
     FullDisk,
     /// An administrator drains a server, and undoes that when the fault ends.
     Drain,
+    /// A monitor is restarted without the setting that holds the cluster's level.
+    Upgrade,
 }
 
 impl Fault {
@@ -166,6 +168,10 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
     let processes = host.state.lock().processes.clone();
     match kind {
         Kind::Kill => host.begin_outage(),
+        Kind::Upgrade => {
+            host.begin_outage();
+            host.upgrade();
+        }
         Kind::PowerCut | Kind::PowerCutInJob | Kind::Wipe => {
             network.lock().orphan(host.machine.ip);
             host.begin_outage();
@@ -197,7 +203,7 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
 async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
     let hardware = &host.machine.hardware;
     match kind {
-        Kind::Kill | Kind::PowerCut | Kind::PowerCutInJob => host.end_outage(),
+        Kind::Kill | Kind::PowerCut | Kind::PowerCutInJob | Kind::Upgrade => host.end_outage(),
         Kind::Wipe => {
             hardware.lock().disks.clear();
             host.end_outage();

@@ -111,7 +111,9 @@ impl<'a> History<'a> {
         };
         let by = self.owner(mount, session);
         let ended = self.note(format_args!("{name} returns {answer:?}"));
-        if let Some(bound) = self.bound.filter(|bound| since.elapsed() > *bound) {
+        // The reader is the mount that fails.
+        let bound = self.bound.filter(|_| !self.cluster.only_reads(mount));
+        if let Some(bound) = bound.filter(|bound| since.elapsed() > *bound) {
             self.fail(
                 Checker::Latency,
                 ended,

@@ -1,8 +1,9 @@
 //! A plan: the cluster, the programs and the faults of one run, as plain data.
 //!
 //! Each seed switches off about half of the kinds of calls and faults, so that the others meet more
-//! often (swarm testing; Groce et al., 2012). It also picks one of three kinds of day: a storm of
-//! overlapping faults, mounts that stay away, or single faults that must delay nobody for long.
+//! often (swarm testing; Groce et al., 2012). It also picks one kind of day: a storm of
+//! overlapping faults, mounts that stay away, single faults that must not delay any call for long,
+//! a reader that falls silent, or an upgrade.
 
 use std::fmt;
 
@@ -28,6 +29,9 @@ const STALL_MS: u64 = 5000;
 const LONG_ABSENCE_MS: u64 = 12 * 60_000;
 /// docs/reliability.md promises "about 3 s" for a monitor, a server or a link.
 const SINGLE_FAULT_BOUND_MS: u64 = 4000;
+/// The promises for a mount that had only read, alone and together with the leader.
+pub(super) const DEAD_READER_BOUND_MS: u64 = 3500;
+pub(super) const DEAD_LEADER_BOUND_MS: u64 = 4500;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Plan {
@@ -64,14 +68,22 @@ impl Plan {
         let (monitors, spares) = (pick(random, &[1, 3, 3, 3, 5]), pick(random, &[0, 1, 2]));
         let (servers, mounts) = (u16::from(data + parity) + spares, pick(random, &[2, 3, 4]));
         let is_encrypted = random.below(4) == 0;
+        let day = random.below(10);
+        let (has_reader, held_level) = (day >= 8, (day == 9).then_some(3));
         let shape = Shape { monitors, servers, mounts, data, parity, is_encrypted, ..Shape::SMALL };
+        let shape = Shape { has_reader, held_level, ..shape };
         let weather = Weather { random, shape };
-        let (mut faults, bound_ms) = match random.below(8) {
+        let (mut faults, bound_ms) = match day {
             0 if monitors > 1 && servers > 2 => {
                 (weather.single_faults(), Some(SINGLE_FAULT_BOUND_MS))
             }
             0..4 => (weather.absences(), None),
-            _ => (weather.storm(), None),
+            4..8 => (weather.storm(), None),
+            8 if monitors > 1 && random.below(2) == 0 => {
+                (weather.silent_reader(&[LEADER]), Some(DEAD_LEADER_BOUND_MS))
+            }
+            8 => (weather.silent_reader(&[]), Some(DEAD_READER_BOUND_MS)),
+            _ => (weather.upgrade(), None),
         };
         faults.sort_by_key(|fault| fault.at_ms);
         let programs = (0..2 + random.below(3)).map(|_| Spec::new(random)).collect();
@@ -180,6 +192,32 @@ impl Weather<'_> {
         [2000, 28_000].map(fault).into()
     }
 
+    /// The mount that only reads fails twice, each time together with these machines.
+    fn silent_reader(&self, others: &[&str]) -> Vec<Timed> {
+        use Kind::*;
+        let (random, reader) = (self.random, self.shape.reader().expect("the shape has one"));
+        let fault = |at_ms| {
+            let kind = pick(random, &[PowerCut, Pause, Sleep, Cut]);
+            let fault = Fault::new(kind, &[others, &[&reader]].concat());
+            let (at_ms, lasts_ms) = (at_ms + random.below(4000), 2000 + random.below(16_000));
+            Timed { at_ms, mark: None, lasts_ms, fault }
+        };
+        [2000, 30_000].map(fault).into()
+    }
+
+    /// The monitors are upgraded at any time, also while the reader is silent.
+    fn upgrade(&self) -> Vec<Timed> {
+        let random = self.random;
+        let upgrade = |monitor: &String| Timed {
+            at_ms: random.below(FAULTS_MS),
+            mark: None,
+            lasts_ms: pick(random, &[100, 1000]),
+            fault: Fault::new(Kind::Upgrade, &[monitor]),
+        };
+        let upgrades = Vec::from_iter(self.all("monitor").iter().map(upgrade));
+        [upgrades, self.silent_reader(&[])].concat()
+    }
+
     fn any_fault(&self, kind: Kind) -> Timed {
         let random = self.random;
         let mark = (random.below(2) == 0)
@@ -240,6 +278,9 @@ impl fmt::Display for Plan {
             f,
             "seed {seed}: monitors {monitors}, servers {servers}, mounts {mounts}, stripes {data}+{parity}{sizes}{encrypted}"
         )?;
+        if let Some(reader) = self.shape.reader() {
+            writeln!(f, "  {reader} only reads")?;
+        }
         for program in &self.programs {
             writeln!(f, "  a program: {:?}", program.work)?;
         }

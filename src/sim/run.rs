@@ -33,6 +33,7 @@ pub(super) fn run(plan: Plan) -> ! {
         let (programs, _) =
             work(cluster, &plan.programs, bound, join(faults, async { sleep(least).await })).await;
         sleep(JANITOR_TIME).await;
+        checks::wait_for_newest_level(cluster).await;
         checks::check_at_rest(cluster).await;
         // A new process has nothing cached, so it reads what the servers have now.
         cluster.host("mount-1").restart().await;

@@ -38,7 +38,7 @@ pub enum Request {
     Attach(Attach),
     /// A client ends; everything of it is committed and released. Answered by [`Response::Done`].
     CloseSession(SessionId),
-    /// A client lives. Sent every ~2 s. Answered by [`Response::Renewed`].
+    /// A client lives. Sent every 0.5 to 2 s. Answered by [`Response::Renewed`].
     Renew(Renew),
     /// Changes, done in this order, each by itself. Answered by [`Response::Mutated`].
     Mutate {
@@ -148,6 +148,13 @@ pub enum Request {
         session: SessionId,
         /// At most [`MUTATIONS_MAX`].
         inos: Vec<Ino>,
+    },
+    /// [`Request::Attach`] after [`Refusal::Detached`]. It names that refusal, because an older
+    /// attachment may arrive late, when the client has filled its cache again. Level 4.
+    Reattach {
+        attach: Attach,
+        /// The stamp in the refusal.
+        detached: LeaseStamp,
     },
 }
 
@@ -262,6 +269,10 @@ pub enum Refusal {
     /// The request does not make sense; the text says why.
     #[error("{0}")]
     Malformed(String),
+    /// The session has missed a recall, and the leader has revoked its shared leases. The client
+    /// must empty its cache and send [`Request::Reattach`] with this stamp. Level 4.
+    #[error("this mount was silent for too long, and has to attach its session again")]
+    Detached(LeaseStamp),
 }
 
 /// What an agent says of its node.
@@ -350,7 +361,7 @@ pub struct SessionOpened {
     pub cluster: ClusterId,
     /// Addresses (`host:port`) of all monitors.
     pub monitors: Vec<String>,
-    /// Milliseconds from the sending of a renewal until the client must stop serving from its cache.
+    /// Milliseconds from the sending of a renewal until the client must stop using its grants and locks.
     pub lease_ms: u64,
     /// Where new data may go.
     pub placement: PlacementMap,

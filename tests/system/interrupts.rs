@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::{Cluster, send, success};
+use crate::common::cluster::{Cluster, is_stopped, send, success};
 use crate::common::files::Random;
 use crate::common::runner::{long, tests};
 use crate::common::wait_for;
@@ -198,11 +198,6 @@ impl Stopped {
         wait_for("they stand still", SOON, || stopped.0.iter().all(is_stopped).then_some(()));
         stopped
     }
-}
-
-fn is_stopped(pid: &u32) -> bool {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"));
-    status.expect("it is there").contains("State:\tT")
 }
 
 impl Drop for Stopped {

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::{Cluster, send};
+use crate::common::cluster::{Cluster, is_stopped, send};
 use crate::common::files::{Random, copy, make_tree};
 use crate::common::mounts::{count, messages, shell, two_mounts};
 use crate::common::runner::{long, tests};
@@ -43,6 +43,7 @@ tests![
     nobody_reads_what_was_overwritten,
     whoever_reads_a_growing_file_sees_its_end,
     leases_outlive_no_leader,
+    a_stopped_reader_keeps_its_session_and_shows_no_old_data,
     a_mount_that_was_stopped_overwrites_nothing
 ];
 
@@ -572,6 +573,32 @@ fn leases_outlive_no_leader() {
     let mut byte = [0];
     held.read_exact_at(&mut byte, 0).expect("it is open");
     assert_eq!(&byte, b"3");
+}
+
+/// The reader's kernel has cached names, attributes and pages when its mount is detached.
+fn a_stopped_reader_keeps_its_session_and_shows_no_old_data() {
+    let (cluster, reader, writer) = two_mounts();
+    for name in ["changed", "removed"] {
+        fs::write(writer.join(name), "old").expect("written");
+        assert_eq!(fs::read_to_string(reader.join(name)).expect("read"), "old");
+    }
+    let open = ["changed", "removed"].map(|name| File::open(reader.join(name)).expect("opened"));
+    let content = |file: &File| {
+        let mut bytes = [0; 3];
+        file.read_exact_at(&mut bytes, 0).map(|()| bytes).expect("read")
+    };
+    assert_eq!(open.each_ref().map(content), [*b"old"; 2]);
+    let mount = cluster.mount_pid(0);
+    send(mount, libc::SIGSTOP);
+    wait_for("the mount has stopped", HANGS, || is_stopped(&mount).then_some(()));
+    fs::write(writer.join("changed"), "new").expect("written");
+    fs::remove_file(writer.join("removed")).expect("removed");
+    send(mount, libc::SIGCONT);
+
+    assert_eq!(open.each_ref().map(content), [*b"new", *b"old"]);
+    assert!(!reader.join("removed").exists());
+    let log = cluster.mount_log();
+    assert!(log.contains("has emptied its cache") && !log.contains("opening a new one"), "{log}");
 }
 
 /// A mount is stopped with data that is not committed, for so long that the monitors give it up. When it goes on it

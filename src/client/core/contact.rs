@@ -14,24 +14,32 @@
 //! ```
 //!
 //! Working and lapsed differ only in the time, so they share one [`Stage`]. `docs/design.md` says
-//! what happens to each kind of call in each state.
+//! what happens to each kind of call in each state. The metadata cache has its own, shorter term,
+//! which can lapse while the mount is still working.
 
 use std::marker::PhantomData;
 use std::time::Duration;
 
 use crate::types::SessionId;
+use crate::wire::leases::SHARED_TERM;
 
-/// Proof that the session's lease held a moment ago. Every function that answers from a cache
+/// Proof that the session's lease held a moment ago. Every function that answers under a grant
 /// takes one.
 ///
 /// It is not `Send`, so a task that keeps it across an `await` does not compile.
 pub(crate) struct Lease(PhantomData<*const ()>);
+
+/// Like [`Lease`], for the shorter term of the shared leases that cover the metadata cache.
+pub(crate) struct SharedTerm(PhantomData<*const ()>);
 
 /// The current session, and how far the mount has recovered from losing the previous one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Contact {
     session: SessionId,
     lease_end: Duration,
+    shared_term_end: Duration,
+    /// When the latest renewal that got any reply was sent.
+    last_answered: Duration,
     stage: Stage,
 }
 
@@ -47,20 +55,34 @@ enum Stage {
 impl Contact {
     /// The first session of a mount. It has no lease until it is [renewed](Self::renewed).
     pub(crate) fn new(session: SessionId) -> Self {
-        Self { session, lease_end: Duration::ZERO, stage: Stage::Working }
+        let (lease_end, shared_term_end, last_answered) = Default::default();
+        Self { session, lease_end, shared_term_end, last_answered, stage: Stage::Working }
     }
 
     pub(crate) fn session(&self) -> SessionId {
         self.session
     }
 
-    /// The time until which the caches may be used.
-    pub(crate) fn lease_end(&self) -> Duration {
-        if self.is_forgetting() { Duration::ZERO } else { self.lease_end }
+    pub(crate) fn lease(&self, now: Duration) -> Option<Lease> {
+        (now < self.lease_end && !self.is_forgetting()).then_some(Lease(PhantomData))
     }
 
-    pub(crate) fn lease(&self, now: Duration) -> Option<Lease> {
-        (now < self.lease_end()).then_some(Lease(PhantomData))
+    /// The time until which the metadata cache may be used.
+    pub(crate) fn shared_term_end(&self) -> Duration {
+        if self.is_forgetting() { Duration::ZERO } else { self.shared_term_end }
+    }
+
+    pub(crate) fn shared_term(&self, now: Duration) -> Option<SharedTerm> {
+        (now < self.shared_term_end()).then_some(SharedTerm(PhantomData))
+    }
+
+    pub(crate) fn last_answered(&self) -> Duration {
+        self.last_answered
+    }
+
+    /// The monitors have answered a renewal that was sent at this time, perhaps with a refusal.
+    pub(crate) fn answered(&mut self, sent: Duration) {
+        self.last_answered = self.last_answered.max(sent);
     }
 
     pub(crate) fn is_forgetting(&self) -> bool {
@@ -80,11 +102,12 @@ impl Contact {
         }
     }
 
-    /// The monitors have extended the lease of `session`. A late answer for an earlier session is
-    /// ignored.
-    pub(crate) fn renewed(&mut self, session: SessionId, lease_end: Duration) {
+    /// The monitors have granted a request to extend the lease of `session` that was sent at this
+    /// time. A late answer for an earlier session is ignored.
+    pub(crate) fn renewed(&mut self, session: SessionId, sent: Duration, lease: Duration) {
         if session == self.session {
-            self.lease_end = self.lease_end.max(lease_end);
+            self.lease_end = self.lease_end.max(sent + lease);
+            self.shared_term_end = self.shared_term_end.max(sent + SHARED_TERM);
         }
     }
 
@@ -126,13 +149,14 @@ mod tests {
     #[test]
     fn no_lease_holds_until_the_old_session_is_forgotten() {
         let mut contact = Contact::new(FIRST);
-        contact.renewed(FIRST, at(12));
+        contact.renewed(FIRST, at(0), at(12));
+        assert!(contact.shared_term(at(2)).is_some() && contact.shared_term(at(3)).is_none());
         assert!(contact.lease(at(11)).is_some() && contact.lease(at(12)).is_none());
         contact.replaced(SECOND, at(20));
-        contact.renewed(SECOND, at(32));
-        assert!(contact.lease(at(20)).is_none());
+        contact.renewed(SECOND, at(20), at(12));
+        assert!(contact.lease(at(20)).is_none() && contact.shared_term(at(20)).is_none());
         contact.forgotten(FIRST);
-        contact.renewed(FIRST, at(99));
+        contact.renewed(FIRST, at(99), at(12));
         assert!(contact.lease(at(31)).is_some() && contact.lease(at(32)).is_none());
     }
 

@@ -67,7 +67,7 @@ impl Fs {
                 }
                 return answer;
             }
-            let last = seen.lock().clone().filter(|_| self.session.lease().is_none());
+            let last = seen.lock().clone().filter(|_| self.session.shared_term().is_none());
             if let Some(last) = last {
                 return Ok(last);
             }

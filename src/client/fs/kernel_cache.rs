@@ -24,8 +24,8 @@ impl Fs {
         if attr.ino.is_past() {
             return UNCHANGING;
         }
-        let (now, lease_end) = (self.session.monotonic(), self.session.lease_end());
-        self.session.leases.cache.lock().attr_timeout(attr, now, lease_end)
+        let (now, term_end) = (self.session.monotonic(), self.session.shared_term_end());
+        self.session.leases.cache.lock().attr_timeout(attr, now, term_end)
     }
 
     /// Records that the kernel gets the result of a lookup, which may be negative, and returns how
@@ -43,8 +43,8 @@ impl Fs {
             None if name == self.snapdir() => return Duration::ZERO,
             _ => {}
         }
-        let (now, lease_end) = (self.session.monotonic(), self.session.lease_end());
-        self.session.leases.cache.lock().entry_timeout((parent, name), ino, now, lease_end)
+        let (now, term_end) = (self.session.monotonic(), self.session.shared_term_end());
+        self.session.leases.cache.lock().entry_timeout((parent, name), ino, now, term_end)
     }
 
     /// Invalidates the kernel's attributes of these inodes, and the given name in each. Called

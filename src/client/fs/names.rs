@@ -20,6 +20,7 @@ impl Fs {
             return self.shown(dir, name).await;
         }
         let lookup = Query::Lookup { parent, name: name.to_vec() };
+        self.session.wait_out_lapse(&lookup).await;
         if self.session.cached(&lookup).is_none() {
             self.list_ahead(parent).await;
         }

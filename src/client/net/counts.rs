@@ -2,7 +2,7 @@
 //! unnecessary ones.
 //!
 //! A wrapper around each link does the counting, so that no call is missed. Session renewals are
-//! counted separately, because they are sent every two seconds regardless of activity.
+//! counted separately, because they are sent even when no program asks for anything.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

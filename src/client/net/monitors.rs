@@ -6,7 +6,8 @@
 //!
 //! The session is attached to a new leader before any other request is sent, so that the leader
 //! knows which files this client has open. Before that, the client clears its metadata cache,
-//! because a new leader knows nothing of its leases.
+//! because a new leader knows nothing of its leases. The same happens when the leader has detached
+//! the session.
 //!
 //! [`crate::env::system::monitors`] chooses the target monitor. This module adds the sequence that
 //! follows a change of target:
@@ -33,7 +34,7 @@ use crate::client::vital;
 use crate::crypto::Credentials;
 use crate::env::system::monitors::{MonitorLinks, Pause, Target};
 use crate::env::system::rpc::{CallError, ConnectError};
-use crate::types::Incarnation;
+use crate::types::{Incarnation, LeaseStamp};
 use crate::wire;
 use crate::wire::metadata::{Attach, Notice, Refusal, Request, Response, SessionOpened};
 
@@ -163,20 +164,25 @@ impl MonitorLink {
         let Some(attach) = self.attach.get() else {
             return true;
         };
-        let parts: Vec<Vec<u8>> =
-            attach().await.into_iter().map(|part| wire::encode(&Request::Attach(part))).collect();
+        let (parts, mut detached) = (attach().await, None);
         if parts.is_empty() {
             // There is no session.
             return true;
         }
         loop {
-            match attach_all(target, &parts).await {
+            match attach_all(target, &parts, detached).await {
                 Ok(Response::Session(opened)) => {
                     self.links.learn(&opened.monitors);
                     if let Some(attached) = self.attached.get() {
                         attached(&opened);
                     }
                     return true;
+                }
+                // The cache is still empty and the parts are still accurate, because no call has
+                // been answered since they were made.
+                Ok(Response::Refused(Refusal::Detached(stamp))) => {
+                    log::warn!("this mount was silent for too long, so it has emptied its cache");
+                    detached = Some(stamp);
                 }
                 // The next call notices and replaces a closed session. All later calls report the
                 // other two refusals.
@@ -282,10 +288,18 @@ impl Drop for OutageLog {
 }
 
 /// Sends all parts of an attachment. Returns the reply to the last part, or the first refusal.
-async fn attach_all(target: &Target, parts: &[Vec<u8>]) -> Result<Response, CallError> {
+async fn attach_all(
+    target: &Target,
+    parts: &[Attach],
+    detached: Option<LeaseStamp>,
+) -> Result<Response, CallError> {
     let mut answer = Response::Done;
-    for part in parts {
-        answer = call_once(target, part.clone(), PROMPT_TIMEOUT).await?;
+    for attach in parts.iter().cloned() {
+        let request = match detached {
+            Some(detached) => Request::Reattach { attach, detached },
+            None => Request::Attach(attach),
+        };
+        answer = call_once(target, wire::encode(&request), PROMPT_TIMEOUT).await?;
         if answer != Response::Done {
             break;
         }

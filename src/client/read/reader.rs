@@ -197,6 +197,7 @@ impl Reader {
                 }
                 Some(Err(unknown)) => self.load(file, unknown).await?,
                 None => {
+                    self.session.wait_out_lapse(&Query::Attr { ino: file.ino }).await;
                     if let Some(view) = self.cached_view(file, &range) {
                         return Ok(view);
                     }

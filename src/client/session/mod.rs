@@ -1,18 +1,20 @@
 //! The session, which identifies a client to the monitors across broken connections.
 //!
-//! The client renews it every 2 s. Each reply extends the lease, counted from the moment when the
+//! The client renews it regularly. Each reply extends the lease, counted from the moment when the
 //! renewal was sent, unless the client has kept other clients waiting for too long. Calls wait
 //! while the monitors are unreachable. If the monitors have ended the session meanwhile, the client
 //! opens a new one; [`contact`](super::core::contact) has a diagram of the states involved.
 //!
-//! This file opens, renews and replaces the session. [`queries`] and [`changes`] send requests in
-//! it, and [`ids`] leases numbers for new inodes and stripes in advance.
+//! This file opens, renews and replaces the session, and [`renewals`] decides when to renew.
+//! [`queries`] and [`changes`] send requests in the session, and [`ids`] leases numbers for new
+//! inodes and stripes in advance.
 
 mod changes;
 mod encrypted_names;
 mod ids;
 mod keys;
 mod queries;
+mod renewals;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +34,6 @@ use super::leases::Leases;
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
 use super::snapshot_dir::Past;
-use super::vital;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
 use crate::types::{
@@ -48,10 +49,6 @@ use crate::wire::queries::GATES_LEVEL;
 /// The lowest compatibility level that supports snapshots.
 const SNAPSHOTS_SINCE: u32 = 3;
 
-const RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// The minimum interval between renewals that are sent to get new tickets.
-const RENEW_DELAY_MIN: Duration = Duration::from_millis(100);
-
 pub(crate) struct Session {
     monitors: Arc<dyn Monitors>,
     clock: Arc<dyn Clock>,
@@ -63,6 +60,8 @@ pub(crate) struct Session {
     pub(crate) ids: Ids,
     contact: watch::Sender<Contact>,
     slots_freed: Notify,
+    /// Notified when the metadata cache is consulted, so that the next renewal is sent early.
+    cache_used: Notify,
     /// Serializes attempts to open a new session.
     reopening: tokio::sync::Mutex<()>,
     lost: mpsc::UnboundedSender<SessionId>,
@@ -107,6 +106,7 @@ impl Session {
             ids: Ids::new(opened.session),
             lease_length: Mutex::default(),
             slots_freed: Notify::new(),
+            cache_used: Notify::new(),
             contact: watch::Sender::new(Contact::new(opened.session)),
             losses: Mutex::default(),
             placement: watch::Sender::new(Arc::new(opened.placement.clone())),
@@ -175,14 +175,9 @@ impl Session {
         }
     }
 
-    /// Returns a token that permits answering from the caches, if the lease is valid right now.
+    /// Returns a token that permits answering under a grant, if the lease is valid right now.
     pub(crate) fn lease(&self) -> Option<Lease> {
         self.contact.borrow().lease(self.clock.monotonic())
-    }
-
-    /// When the lease ends unless it is renewed, by the client's own clock.
-    pub(crate) fn lease_end(&self) -> Duration {
-        self.contact.borrow().lease_end()
     }
 
     /// Whether the mount may accept a change right now without asking the monitors.
@@ -251,20 +246,6 @@ impl Session {
         }
     }
 
-    pub(crate) async fn keep_alive(self: Arc<Self>) {
-        loop {
-            let is_wanted = tokio::select! {
-                () = self.tickets.wanted() => true,
-                () = tokio::time::sleep(RENEW_INTERVAL) => false,
-            };
-            self.renew().await;
-            vital::spawn(Arc::clone(&self).close_stripes());
-            if is_wanted {
-                tokio::time::sleep(RENEW_DELAY_MIN).await;
-            }
-        }
-    }
-
     /// Renews now, which also fetches a changed placement map.
     pub(crate) async fn renew(&self) {
         self.renew_with(self.tickets.are_due(self.clock.monotonic())).await;
@@ -281,6 +262,7 @@ impl Session {
             Response::Refused(Refusal::SessionClosed) => self.reopen(session).await,
             other => drop(unexpected(&other)),
         }
+        self.contact.send_modify(|contact| contact.answered(sent));
     }
 
     /// Ends the session. Everything must already be committed and released.
@@ -304,8 +286,8 @@ impl Session {
     }
 
     fn extend_lease(&self, session: SessionId, sent: Duration) {
-        let end = sent + *self.lease_length.lock();
-        self.contact.send_modify(|contact| contact.renewed(session, end));
+        let lease = *self.lease_length.lock();
+        self.contact.send_modify(|contact| contact.renewed(session, sent, lease));
     }
 
     fn begin(&self, opened: &SessionOpened, sent: Duration) {
@@ -346,7 +328,7 @@ impl Session {
             Ok(opened) => opened,
             Err(refusal) => {
                 log::error!("no new session could be opened: {refusal}");
-                tokio::time::sleep(RENEW_INTERVAL).await;
+                tokio::time::sleep(renewals::IDLE_INTERVAL).await;
                 return;
             }
         };

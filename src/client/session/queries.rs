@@ -23,7 +23,7 @@ impl Session {
         if ino.is_past() {
             return self.past.attr(ino);
         }
-        self.leases.attr(ino, &self.lease()?)
+        self.leases.attr(ino, &self.shared_term()?)
     }
 
     /// Returns the cached reply to a query, if there is one.
@@ -33,11 +33,12 @@ impl Session {
         {
             return Some(Ok(Answer::Attr(attr)));
         }
-        self.leases.answer(query, &self.lease()?)
+        self.leases.answer(query, &self.shared_term()?)
     }
 
     /// Answers a query from the cache if possible, and otherwise asks the monitors.
     pub(crate) async fn query_cached(&self, query: Query) -> Result<Answer, Errno> {
+        self.wait_out_lapse(&query).await;
         match self.cached(&query) {
             Some(answer) => answer,
             None => self.query(query).await,

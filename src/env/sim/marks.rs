@@ -28,6 +28,8 @@ pub(crate) const MARKS: &[&str] = &[
     "a torn log entry is dropped",
     "a monitor receives the whole state",
     "a call is forwarded",
+    "a session is detached",
+    "a detached session attaches",
     "a session is evicted",
     RECOVERS,
     "old replies are requested",

@@ -18,19 +18,28 @@ use crate::env::task;
 /// The term in which this member leads.
 type Answer = Result<u64, ProposeError>;
 
+/// The fact that a confirmation proves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Proof {
+    /// This member leads, and has applied everything that was committed before the call.
+    Current,
+    /// This member leads. Its state may lag behind its log.
+    Leading,
+}
+
 /// The queue of those who want to know. Ends with its last clone.
 #[derive(Clone)]
 pub(super) struct Confirm(mpsc::UnboundedSender<oneshot::Sender<Answer>>);
 
 impl Confirm {
     /// Starts asking for `core`. Needs a tokio runtime.
-    pub(super) fn start(core: Core) -> Self {
+    pub(super) fn start(core: Core, proof: Proof) -> Self {
         let (queue, mut waiting) = mpsc::unbounded_channel::<oneshot::Sender<Answer>>();
         drop(task::spawn(async move {
             while let Some(first) = waiting.recv().await {
                 let mut round = vec![first];
                 round.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
-                let answer = ask(&core).await;
+                let answer = ask(&core, proof).await;
                 for waiting in round {
                     // Who has gone does not want to know any more.
                     drop(waiting.send(answer.clone()));
@@ -40,8 +49,8 @@ impl Confirm {
         Self(queue)
     }
 
-    /// Resolves when a majority has confirmed, after the call, that this member leads, and all that was
-    /// committed before the call is applied. Gives the term in which it leads.
+    /// Resolves when a majority has confirmed, after the call, that this member leads, and the
+    /// queue's [`Proof`] holds. Returns the term in which it leads.
     pub(super) async fn confirm(&self) -> Answer {
         let (answer, waiting) = oneshot::channel();
         // When the task is gone, so is the answer.
@@ -50,8 +59,9 @@ impl Confirm {
     }
 }
 
-async fn ask(core: &Core) -> Answer {
+async fn ask(core: &Core, proof: Proof) -> Answer {
     match core.get_read_log_id().await {
+        Ok((Some(read), _)) if proof == Proof::Leading => Ok(read.leader_id.term),
         Ok((Some(read), _)) => applied(core.metrics(), read).await,
         // A leader has the first entry of its term.
         Ok((None, _)) | Err(CoreError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {

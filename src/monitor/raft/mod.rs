@@ -57,6 +57,7 @@ use tokio::sync::{oneshot, watch};
 
 pub(crate) use batch::Batcher;
 use confirm::Confirm;
+pub(crate) use confirm::Proof;
 use elections::Timing;
 use hashes::Hashes;
 use heartbeats::Heartbeats;
@@ -201,7 +202,9 @@ struct Inner {
     recovered: Option<u64>,
     metrics: watch::Receiver<Metrics>,
     leadership: watch::Receiver<RaftStatus>,
-    confirm: Confirm,
+    /// One queue for each [`Proof`], so that renewals never wait behind a slow apply.
+    confirm_current: Confirm,
+    confirm_leading: Confirm,
     heartbeats: Arc<Heartbeats>,
     receiver: Receiver,
     transfers: Arc<Transfers>,
@@ -274,7 +277,8 @@ impl Raft {
             recovered,
             leadership: status::follow(&core, heartbeats.fault(), transport),
             metrics: core.metrics(),
-            confirm: Confirm::start(core.clone()),
+            confirm_current: Confirm::start(core.clone(), Proof::Current),
+            confirm_leading: Confirm::start(core.clone(), Proof::Leading),
             heartbeats: Arc::clone(&heartbeats),
             receiver,
             transfers,
@@ -372,17 +376,18 @@ impl Raft {
         self.inner.leadership.clone()
     }
 
-    /// Returns when what the store holds is at least as new as everything that was answered before the call
-    /// (ReadIndex): this monitor leads still, and has applied all that was committed. Gives the term in which it
-    /// leads. With a single voter it is only a look: nobody else can lead.
+    /// Confirms that this monitor still leads (ReadIndex), and returns its term. With
+    /// [`Proof::Current`], the store then has every change that was answered before the call. A
+    /// single voter sends no message, because no other monitor can lead.
     ///
     /// # Errors
     ///
     /// When this monitor does not lead, cannot reach a majority, or has stopped.
-    pub(crate) async fn confirm_leadership(&self) -> Result<u64, ProposeError> {
-        match self.leads_alone() {
-            Some(term) => Ok(term),
-            None => self.inner.confirm.confirm().await,
+    pub(crate) async fn confirm_leadership(&self, proof: Proof) -> Result<u64, ProposeError> {
+        match (self.leads_alone(), proof) {
+            (Some(term), _) => Ok(term),
+            (None, Proof::Current) => self.inner.confirm_current.confirm().await,
+            (None, Proof::Leading) => self.inner.confirm_leading.confirm().await,
         }
     }
 

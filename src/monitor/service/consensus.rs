@@ -22,8 +22,8 @@ impl Consensus {
     }
 
     /// See [`Raft::confirm_leadership`].
-    pub(crate) async fn confirm(&self) -> Result<u64, ProposeError> {
-        self.raft.confirm_leadership().await
+    pub(crate) async fn confirm(&self, proof: raft::Proof) -> Result<u64, ProposeError> {
+        self.raft.confirm_leadership(proof).await
     }
 
     /// See [`Raft::group`].

@@ -28,7 +28,7 @@ use crate::env::sometimes;
 use crate::env::task::JoinSet;
 use crate::monitor::backup::Recorder;
 use crate::monitor::metrics;
-use crate::monitor::raft::RaftStatus;
+use crate::monitor::raft::{Proof, RaftStatus};
 use crate::types::Incarnation;
 
 /// How long an elected leader waits before it asks again whether it has a majority, or its store what is in it.
@@ -85,7 +85,7 @@ impl Monitor {
     /// Begins a leadership as soon as the store holds everything that was committed before.
     async fn begin_leadership(&self, term: u64) -> Arc<Leadership> {
         loop {
-            let recovered = match self.consensus.confirm().await {
+            let recovered = match self.consensus.confirm(Proof::Current).await {
                 Ok(confirmed) if confirmed == term => {
                     let (member, recorder) = (Arc::clone(&self.member), Arc::clone(&self.recorder));
                     let (clock, consensus) = (Arc::clone(&self.clock), Arc::clone(&self.consensus));

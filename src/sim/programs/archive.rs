@@ -41,6 +41,7 @@ pub(in crate::sim) enum Step {
     Orphan,
 }
 
+const READS: &[Step] = &[Step::Verify, Step::Orphan];
 pub(super) const ALWAYS: &[Step] = &[Step::Store, Step::Store, Step::Verify];
 pub(super) const OPTIONAL: &[Step] = &[Step::StoreAndSync, Step::Clone, Step::Remove, Step::Orphan];
 
@@ -111,7 +112,8 @@ impl<'a> Archive<'a> {
                 .map(|(number, _)| *number),
         );
         let all = Vec::from_iter(self.files.borrow().keys().copied());
-        match pick(&self.random, self.steps) {
+        let steps = if self.history.cluster.only_reads(mount) { READS } else { self.steps };
+        match pick(&self.random, steps) {
             Step::Store => self.store(mount, false).await,
             Step::StoreAndSync => self.store(mount, true).await,
             Step::Verify if !all.is_empty() => {
@@ -243,18 +245,24 @@ impl<'a> Archive<'a> {
         let Some(file @ Stored { ino, .. }) = self.files.borrow_mut().remove(&number) else {
             return;
         };
-        let open = move |fs: Arc<Fs>| async move { fs.open(ino, READ_WRITE).await };
+        let is_leased = self.random.below(2) == 0;
+        let open = move |fs: Arc<Fs>| async move {
+            if is_leased {
+                // The monitors do not learn of an open under a lease.
+                fs.getattr(ino).await?;
+            }
+            fs.open(ino, READ_WRITE).await
+        };
         let (opened, Some(Ok(handle))) =
             self.history.call(mount, format!("open {number}"), &[], open).await
         else {
             return;
         };
-        let mounts = self.history.cluster.mounts();
-        self.remove(
-            &if mounts.is_empty() { mount.clone() } else { pick(&self.random, &mounts) },
-            number,
-        )
-        .await;
+        sleep(Duration::from_millis(self.random.below(pick(&self.random, &[1, ORPHAN_MS])))).await;
+        let mut mounts = self.history.cluster.mounts();
+        mounts.retain(|mount| !self.history.cluster.only_reads(mount));
+        let remover = if mounts.is_empty() { mount.clone() } else { pick(&self.random, &mounts) };
+        self.remove(&remover, number).await;
         sleep(Duration::from_millis(self.random.below(ORPHAN_MS))).await;
         let read = move |fs: Arc<Fs>| async move {
             let read = fs.read(handle, 0, TRANSFER_MAX as u32).await;

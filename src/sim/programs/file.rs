@@ -49,6 +49,7 @@ pub(in crate::sim) enum Step {
     Snapshot,
 }
 
+const READS: &[Step] = &[Step::Read, Step::Stat];
 pub(super) const ALWAYS: &[Step] = &[Step::Write, Step::Write, Step::Read, Step::Stat];
 pub(super) const OPTIONAL: &[Step] =
     &[Step::Truncate, Step::PunchHole, Step::Chmod, Step::Fsync, Step::Lock, Step::Snapshot];
@@ -130,7 +131,8 @@ impl<'a> File<'a> {
         let first = self.random.below(CELLS as u64) as usize;
         let count = 1 + self.random.below(pick(&self.random, &[1, CELLS - first]) as u64) as usize;
         let is_reader = self.has_one_writer && mount.process.machine.name != WRITER;
-        match pick(&self.random, self.steps) {
+        let steps = if self.history.cluster.only_reads(mount) { READS } else { self.steps };
+        match pick(&self.random, steps) {
             Step::Write | Step::Truncate | Step::PunchHole if is_reader => {
                 // A reader locks only briefly, or the writer would rarely get its turn.
                 for _ in 0..2 * usize::from(self.lacks_lock(mount, handle)) {

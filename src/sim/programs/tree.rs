@@ -47,6 +47,7 @@ pub(in crate::sim) enum Step {
     SyncDirectory,
 }
 
+const READS: &[Step] = &[Step::Lookup, Step::List];
 pub(super) const ALWAYS: &[Step] =
     &[Step::Create, Step::Create, Step::Unlink, Step::Lookup, Step::Recreate];
 pub(super) const OPTIONAL: &[Step] =
@@ -84,7 +85,8 @@ impl<'a> Tree<'a> {
     }
 
     pub(super) async fn step(&self, mount: &Mount) {
-        let (dir, step) = (self.directory(mount).await, pick(&self.random, self.steps));
+        let steps = if self.history.cluster.only_reads(mount) { READS } else { self.steps };
+        let (dir, step) = (self.directory(mount).await, pick(&self.random, steps));
         self.step_in(mount, dir, step).await;
     }
 

@@ -620,6 +620,12 @@ pub(crate) fn text(output: &Output) -> String {
     String::from_utf8_lossy(&both).into_owned()
 }
 
+/// Returns true once a process has taken SIGSTOP.
+pub(crate) fn is_stopped(pid: &u32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"));
+    status.expect("it is there").contains("State:\tT")
+}
+
 /// Sends a signal.
 pub(crate) fn send(pid: u32, signal: i32) {
     let pid = i32::try_from(pid).expect("a pid");

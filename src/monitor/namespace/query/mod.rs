@@ -225,6 +225,11 @@ fn owners(read: &dyn Read, stripe: StripeId) -> Result<Vec<Ino>, StoreError> {
     Ok(owners)
 }
 
+/// Returns the kind of an inode, or `None` if it is gone.
+pub(crate) fn kind_of(read: &dyn Read, ino: Ino) -> Result<Option<FileKind>, StoreError> {
+    Ok(get(read, &keys::inode(ino))?.map(|inode| inode.kind))
+}
+
 /// Returns the volume of an inode, whether or not it has a name, or `None` if it is gone.
 pub fn volume_of(read: &dyn Read, ino: Ino) -> Result<Option<VolumeId>, StoreError> {
     Ok(get(read, &keys::inode(ino))?.map(|inode| inode.volume))

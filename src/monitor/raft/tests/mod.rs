@@ -131,7 +131,7 @@ impl Node {
         let leader = leadership.wait_for(RaftStatus::is_leader).await.unwrap();
         assert_eq!(leader.leader, Some((MonitorId(7), "127.0.0.1:1".into())));
         drop(leader);
-        self.raft.confirm_leadership().await.unwrap();
+        self.raft.confirm_leadership(Proof::Current).await.unwrap();
     }
 
     fn term(&self) -> u64 {
@@ -261,7 +261,7 @@ async fn a_machine_that_fails_stops_the_monitor_and_says_why() {
         Raft::start(config, Arc::new(MemoryStore::new()), Arc::new(broken), Arc::new(Nobody))
             .await
             .unwrap();
-    let error = raft.confirm_leadership().await.unwrap_err();
+    let error = raft.confirm_leadership(Proof::Current).await.unwrap_err();
     assert_eq!(error, ProposeError::NotLeader { leader: None });
     raft.bootstrap().await.unwrap();
     let mut leadership = raft.status();

@@ -267,6 +267,7 @@ fn gives_back(request: &Call) -> bool {
     match request {
         Call::Mutate { mutations, .. } => mutations.iter().any(|mutation| mutation.op.gives_back()),
         Call::Attach(_)
+        | Call::Reattach { .. }
         | Call::CloseSession(_)
         | Call::EvictDead { .. }
         | Call::Renew(_)

@@ -1,6 +1,6 @@
 //! The leader's periodic tasks.
 //!
-//! They evict silent sessions, mark silent servers as suspect, rebuild lost shards, and free
+//! They detach and evict silent sessions, mark silent servers as suspect, rebuild lost shards, and free
 //! unreachable data, one bounded command at a time. They also check the servers' shards of stripes
 //! that can no longer be committed, so that a dead client leaves no garbage behind.
 
@@ -17,7 +17,7 @@ use crate::env::sometimes;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{StripeId, limits};
+use crate::types::{SessionId, StripeId, limits};
 use crate::wire::metadata::Refusal;
 use crate::wire::servers::Listing;
 
@@ -97,6 +97,11 @@ async fn keep_time(leader: &Leadership) {
             state.servers.tick(now);
             state.sessions.condemn_expired(now)
         };
+        match leader.detach_lapsed() {
+            Ok(Some(next)) if next < TICK => ticks.reset_after(next),
+            Ok(_) => {}
+            Err(error) => log::warn!("silent sessions could not be detached: {error}"),
+        }
         for session in expired {
             let why = "it was silent, or did not release leases that other mounts were waiting for";
             sometimes!("a session is evicted");
@@ -214,15 +219,24 @@ async fn free_orphans(leader: &Leadership) {
 async fn close_forgotten(leader: &Leadership) -> Result<(), Refusal> {
     leader.wait_for_grace().await?;
     for (session, _) in query::sessions(&*leader.store)? {
-        let kept = query::orphans(&*leader.store, session)?;
-        leader.let_go(kept.into_iter().map(|ino| (session, ino)).collect()).await?;
+        let_go_of_closed(leader, session).await?;
     }
     Ok(())
+}
+
+/// Releases the removed files that a session keeps and does not have open.
+async fn let_go_of_closed(leader: &Leadership, session: SessionId) -> Result<(), Refusal> {
+    let kept = query::orphans(&*leader.store, session)?;
+    leader.let_go(kept.into_iter().map(|ino| (session, ino)).collect()).await
 }
 
 async fn free_all(leader: &Leadership) -> Result<(), Refusal> {
     const PORTION: usize = 256;
     loop {
+        let reattached = std::mem::take(&mut leader.state.lock().reattached);
+        for session in reattached {
+            let_go_of_closed(leader, session).await?;
+        }
         let orphans = query::doomed(&*leader.store, PORTION)?;
         // What was removed is not to wait for what snapshots have kept, of which there may be much more.
         if orphans.is_empty() && !leader.sweep_snapshots().await? {

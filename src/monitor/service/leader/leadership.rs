@@ -29,7 +29,7 @@ use crate::monitor::backup::Recorder;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::{self, MonitorState};
-use crate::monitor::raft::{self, ProposeError};
+use crate::monitor::raft::{self, Proof, ProposeError};
 use crate::monitor::service::consensus::Consensus;
 use crate::monitor::service::member::Member;
 use crate::monitor::service::origin::OriginId;
@@ -118,9 +118,14 @@ impl Leadership {
         }
     }
 
-    /// Proof that this leadership goes on, as of a moment after the call.
+    /// Confirms that this leadership lasts and that the store is current, as of a moment after the
+    /// call.
     pub(crate) async fn confirm_leadership(&self) -> Result<(), Refusal> {
-        let confirmed = self.consensus.confirm().await.map_err(|error| {
+        self.confirm(Proof::Current).await
+    }
+
+    pub(crate) async fn confirm(&self, proof: Proof) -> Result<(), Refusal> {
+        let confirmed = self.consensus.confirm(proof).await.map_err(|error| {
             log::debug!("this monitor could not confirm that it leads: {error}");
             Refusal::NoLeader
         })?;

@@ -50,7 +50,10 @@ impl Leadership {
             Request::OpenSession { client, nonce } => {
                 self.open_session(caller, client, nonce).await
             }
-            Request::Attach(attach) => self.attach(caller, attach).await,
+            Request::Attach(attach) => self.attach(caller, attach, None).await,
+            Request::Reattach { attach, detached } => {
+                self.attach(caller, attach, Some(detached)).await
+            }
             Request::CloseSession(session) => self.close_own_session(caller, session).await,
             Request::Renew(renew) => self.renew(caller, &renew).await,
             Request::Mutate { session, mutations } => {

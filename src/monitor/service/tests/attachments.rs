@@ -37,6 +37,33 @@ fn a_late_attachment_ends_no_lease() {
 }
 
 #[test]
+fn a_late_attachment_does_not_end_a_detachment() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut writer = Client::open(&cluster, &monitor).await;
+        let reader = Client::open(&cluster, &monitor).await;
+        let attach = Attach { session: reader.session, pins: Vec::new(), more: false };
+        let mut late = Request::Attach(attach.clone());
+        for name in [b"a", b"b"] {
+            reader.peer.call(&reader.attr(Ino::ROOT)).await;
+            let ino = Ino(writer.inodes.next().unwrap());
+            let request = writer.request(vec![create(ino, Ino::ROOT, name)]);
+            assert!(matches!(writer.peer.call(&request).await, Response::Mutated(..)));
+
+            let Response::Refused(Refusal::Detached(detached)) = reader.peer.call(&late).await
+            else {
+                panic!("the attachment was accepted");
+            };
+            let refused = reader.peer.call(&reader.attr(Ino::ROOT)).await;
+            assert_eq!(refused, Response::Refused(Refusal::NotAttached));
+            late = Request::Reattach { attach: attach.clone(), detached };
+            assert!(matches!(reader.peer.call(&late).await, Response::Session(_)));
+        }
+        monitor.stop().await;
+    });
+}
+
+#[test]
 fn two_late_attachments_that_return_to_the_current_connection_end_no_lease() {
     simulate(async || {
         let (cluster, monitor) = Cluster::new().started().await;

@@ -7,7 +7,7 @@ use crate::env::disk::{Access, Disk};
 use crate::env::sim::run::simulate_with_small_sizes;
 use crate::monitor::namespace::command::{Action, Command, Outcome};
 use crate::monitor::namespace::{apply, check, query};
-use crate::monitor::raft::ProposeError;
+use crate::monitor::raft::{Proof, ProposeError};
 use crate::monitor::store::Store;
 use crate::types::MonitorRole;
 use crate::wire::events::EventKind;
@@ -115,7 +115,7 @@ fn a_read_fails_if_the_leader_is_deposed_before_its_first_entry_commits() {
         let (mut status, id) = (lagging.monitor.consensus.status(), next.monitor.member.id);
         drop(status.wait_for(|now| now.leader.as_ref().is_some_and(|(at, _)| *at == id)).await);
         monitors.cluster.hosts[2].log_disk().fill(true);
-        let mut read = pin!(next.monitor.consensus.confirm());
+        let mut read = pin!(next.monitor.consensus.confirm(Proof::Current));
         let early = timeout(Duration::from_millis(200), &mut read).await;
         early.expect_err("it may not have applied all committed entries");
         let _partition = monitors.partition(&[1], &[2]);

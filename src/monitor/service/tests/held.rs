@@ -48,13 +48,16 @@ fn a_directory_that_others_cache_or_have_asked_for_is_not_delegated() {
 #[test]
 fn deferred_removals_wait_for_all_clients_without_penalty_for_their_sender() {
     simulate(async || {
-        let (cluster, monitor) = Cluster::new().started().await;
+        // At this level, a new leader waits for a silent client until it is evicted.
+        let cluster = Cluster::new();
+        let config = || Config { hold_level: Some(3), ..cluster.config(0) };
+        let monitor = cluster.hosts[0].start(config()).await.unwrap();
         let (mut one, mut other, file) = beside_a_file(&cluster, &monitor).await;
         let mut reader = Client::open(&cluster, &monitor).await;
         assert_eq!(one.mutate(HOLD).await, HELD);
         monitor.stop().await;
 
-        let monitor = cluster.start().await;
+        let monitor = cluster.hosts[0].start(config()).await.unwrap();
         one.reattach(&cluster, &monitor, Vec::new()).await;
         reader.reattach(&cluster, &monitor, Vec::new()).await;
         let entry = Named { parent: Ino::ROOT, name: b"file".to_vec(), ino: file };

@@ -17,7 +17,7 @@ use super::parts::Dealer;
 use super::peers::Peers;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
-use crate::monitor::raft::Raft;
+use crate::monitor::raft::{Proof, Raft};
 use crate::monitor::store::StoreError;
 use crate::types::MonitorId;
 
@@ -40,7 +40,7 @@ pub(crate) async fn run(peers: Arc<Peers>, id: MonitorId, raft: Raft) {
             dealer.iter_mut().for_each(Dealer::forget_key);
             continue;
         }
-        let Ok(term) = raft.confirm_leadership().await else { continue };
+        let Ok(term) = raft.confirm_leadership(Proof::Current).await else { continue };
         dealer.take_if(|dealer| dealer.term() != term);
         let dealer = dealer.get_or_insert_with(|| Dealer::new(&peers, term));
         let tended = dealer.tend(&raft.group()).await;
@@ -85,7 +85,7 @@ async fn reconcile(
         Step::SetVoters(voters) => {
             dealer.prepare(&raft.group(), &voters).await?;
             // A leader in between may have dropped those parts.
-            if raft.confirm_leadership().await.ok() != Some(dealer.term()) {
+            if raft.confirm_leadership(Proof::Current).await.ok() != Some(dealer.term()) {
                 return Ok(());
             }
             raft.set_voters(&voters).await

@@ -179,6 +179,7 @@ impl Leadership {
             request,
             Request::OpenSession { .. }
                 | Request::Attach(_)
+                | Request::Reattach { .. }
                 | Request::Register(_)
                 | Request::Admin(_)
                 | Request::AdminOnce { .. }

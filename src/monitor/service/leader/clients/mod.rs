@@ -7,3 +7,4 @@ mod order;
 mod query;
 mod recall;
 mod sessions;
+mod turn;

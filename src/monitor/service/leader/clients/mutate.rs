@@ -19,6 +19,7 @@ use futures::future::maybe_done;
 
 use super::order;
 use super::recall::Fence;
+use super::turn::Turn;
 use crate::env::task;
 use crate::monitor::namespace::command::{Action, Outcome, Removal};
 use crate::monitor::namespace::{grants, query};
@@ -48,9 +49,10 @@ impl Leadership {
         let mut answers = Vec::with_capacity(mutations.len());
         let mut left = Vec::new();
         for (place, mutation) in order::of_work(mutations) {
+            let turn = Turn::of(self, session, &mutation.op);
             let fence = tokio::select! {
                 biased;
-                fence = self.fence(session, &mutation.op) => fence?,
+                fence = self.fence(session, &mutation.op, turn.as_ref()) => fence?,
                 never = self.excuse(session), if matches!(mutation.op, Op::Steps(_)) => match never {},
             };
             let volumes_stay = self.new_volume.read().await;
@@ -62,7 +64,7 @@ impl Leadership {
             let proposed = self.propose(session, &mutation, fence)?;
             drop(volumes_stay);
             let in_parts = goes_in_parts(&mutation.op);
-            let settling = task::spawn(Arc::clone(self).settle(session, mutation, proposed));
+            let settling = task::spawn(Arc::clone(self).settle(session, mutation, turn, proposed));
             let mut settled = Box::pin(maybe_done(settling));
             if in_parts {
                 settled.as_mut().await;
@@ -159,6 +161,7 @@ impl Leadership {
         self: Arc<Self>,
         session: SessionId,
         mutation: Mutation,
+        turn: Option<Turn>,
         proposed: impl Future<Output = Result<Outcome, Refusal>> + Send,
     ) -> Result<(Result<Reply, Errno>, Vec<Ino>), Refusal> {
         let mut outcome = proposed.await?;
@@ -177,7 +180,7 @@ impl Leadership {
                 Outcome::Partly | Outcome::Held(_) => {}
                 _ => return Err(Refusal::SessionClosed),
             }
-            let fence = self.fence(session, &mutation.op).await?;
+            let fence = self.fence(session, &mutation.op, turn.as_ref()).await?;
             outcome = self.propose(session, &mutation, fence)?.await?;
         }
     }

@@ -44,8 +44,14 @@ impl Leadership {
                 answers.push(Err(errno));
                 continue;
             }
-            self.wait_for_holders(session, || grants::touched_by_query(&*self.store, query))
-                .await?;
+            let touched = || grants::touched_by_query(&*self.store, query);
+            match query {
+                Query::Lookup { .. } | Query::Attr { .. } | Query::Open { .. } => {
+                    self.wait_for_present_holders(session, touched).await?;
+                }
+                // A map must not show a part of a later holder's writes.
+                _ => self.wait_for_holders(session, touched).await?,
+            }
             let (answer, unleased, shared) = self.ask(session, query, budget).await?;
             answers.push(answer);
             except.extend(unleased);

@@ -16,7 +16,7 @@
 //! waiting for the holder's data would get no lease on it while writers are queued.
 //!
 //! A session that has waited a long time for a file's exclusive grant goes next
-//! (`state::grant_queues`).
+//! ([`Turn`]). A session that does not return a lease in time is detached (`state::sessions`).
 //!
 //! By the time all recalls are answered, the names may refer to other inodes, and the procedure
 //! then starts again. (They may change once more before the change is applied, so apply checks them
@@ -33,8 +33,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::turn::Turn;
 use crate::monitor::namespace::command::Removal;
-use crate::monitor::namespace::grants;
+use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::StoreError;
@@ -46,14 +47,15 @@ use crate::wire::mutations::Op;
 
 /// The session of nobody: whoever holds something is another one.
 const NOBODY: SessionId = SessionId(0);
+/// Removals wait while more sessions than this are detached, because each of them adds a record to
+/// every removed file.
+const DETACHED_MAX: usize = 16;
 
 pub(crate) struct Fence {
     leader: Arc<Leadership>,
     changed: Vec<Ino>,
     moves: Vec<Ino>,
     removals: Vec<Removal>,
-    /// Falls after the fences.
-    turn: Option<Turn>,
 }
 
 impl Fence {
@@ -79,23 +81,28 @@ impl Fence {
     /// Nobody gets a lease of these.
     fn around(leader: &Arc<Leadership>, changed: Vec<Ino>) -> Self {
         leader.state.lock().leases.fence(&changed);
-        Self {
-            leader: Arc::clone(leader),
-            changed,
-            moves: Vec::new(),
-            removals: Vec::new(),
-            turn: None,
-        }
+        Self { leader: Arc::clone(leader), changed, moves: Vec::new(), removals: Vec::new() }
     }
 
-    /// Nobody opens what loses a name. `false`: names lead elsewhere by now.
+    /// Blocks opens of the inodes that lose a name. Returns false if the names refer to other
+    /// inodes by now, or if the removal has to wait for detached sessions.
     fn fence_opens(&mut self, op: &Op) -> Result<bool, Refusal> {
         let store = &*self.leader.store;
         if grants::changed_by_op(store, op)? != self.changed {
             return Ok(false);
         }
         for ino in grants::removed_by_op(store, op)? {
-            let pinned_by = self.leader.state.lock().pins.fence(ino);
+            let mut state = self.leader.state.lock();
+            if state.has_too_many_detached(op) {
+                return Ok(false);
+            }
+            let mut pinned_by = Vec::from_iter(state.sessions.detached().keys().copied());
+            if !pinned_by.is_empty() && query::kind_of(store, ino)? != Some(FileKind::Regular) {
+                pinned_by.clear();
+            }
+            pinned_by.extend(state.pins.fence(ino));
+            pinned_by.sort_unstable();
+            pinned_by.dedup();
             self.removals.push(Removal { ino, pinned_by });
         }
         Ok(true)
@@ -123,6 +130,7 @@ impl Leadership {
         self: &Arc<Self>,
         session: SessionId,
         op: &Op,
+        turn: Option<&Turn>,
     ) -> Result<Fence, Refusal> {
         if grants::waits_for_grace(op) {
             self.wait_for_grace().await?;
@@ -130,19 +138,25 @@ impl Leadership {
         if let Op::Lock(SetLock { request, ticket: None }) = op {
             self.check_locks(session, request).await?;
         }
-        let turn = match op {
-            // Nothing is taken from others for it.
-            Op::Hold { .. } => return Fence::new(self, op),
-            Op::Acquire { ino } => Some(Turn::wait(self, session, *ino).await?),
-            _ => None,
-        };
+        if matches!(op, Op::Hold { .. }) {
+            // A delegation recalls nothing from other sessions.
+            return Fence::new(self, op);
+        }
         let touched = || grants::touched_by_op(&*self.store, op);
         loop {
+            if let Some(turn) = turn {
+                turn.wait().await?;
+            }
+            if grants::names_anything(op) {
+                self.wait_for_detached(op).await?;
+            }
             self.wait_for_holders(session, touched).await?;
             let mut fence = Fence::new(self, op)?;
             let is_free = self.wait_for_leases(session, &fence.changed, touched).await?;
-            if is_free && (!grants::names_anything(op) || fence.fence_opens(op)?) {
-                fence.turn = turn;
+            if is_free
+                && (!grants::names_anything(op) || fence.fence_opens(op)?)
+                && turn.map_or(Ok(true), Turn::take)?
+            {
                 return Ok(fence);
             }
         }
@@ -172,7 +186,34 @@ impl Leadership {
         Ok(!grants.is_empty())
     }
 
-    /// Returns when every session is attached or evicted.
+    /// Makes a removal wait until enough detached sessions have attached or were evicted.
+    async fn wait_for_detached(&self, op: &Op) -> Result<(), Refusal> {
+        self.wait_until(|| {
+            let is_too_many = self.state.lock().has_too_many_detached(op);
+            Ok((!is_too_many || grants::removed_by_op(&*self.store, op)?.is_empty()).then_some(()))
+        })
+        .await
+    }
+
+    /// Like [`Self::wait_for_holders`], but waits only for the grant that each inode has when the
+    /// call first looks at it. Writers that take turns could otherwise starve the call.
+    pub(crate) async fn wait_for_present_holders(
+        &self,
+        session: SessionId,
+        touched: impl Fn() -> Result<Vec<Ino>, StoreError>,
+    ) -> Result<(), Refusal> {
+        let (mut seen, mut present) = (Vec::new(), Vec::new());
+        let held = || {
+            let mut new = touched()?;
+            new.retain(|ino| !seen.contains(ino));
+            present.extend(grants::grants_of(&*self.store, &new)?);
+            seen.extend(new);
+            grants::still_held(&*self.store, &present)
+        };
+        self.wait_for_holders(session, held).await
+    }
+
+    /// Returns when every session is attached, detached or evicted.
     pub(crate) async fn wait_for_grace(&self) -> Result<(), Refusal> {
         self.wait_until(|| Ok((!self.state.lock().sessions.in_grace()).then_some(()))).await
     }
@@ -182,7 +223,7 @@ impl Leadership {
     pub(crate) async fn wait_for_holders(
         &self,
         session: SessionId,
-        touched: impl Fn() -> Result<Vec<Ino>, StoreError>,
+        mut touched: impl FnMut() -> Result<Vec<Ino>, StoreError>,
     ) -> Result<(), Refusal> {
         let mut waiting = Waiting { leader: self, recalled: BTreeSet::new() };
         self.wait_past(|in_the_way| {
@@ -259,6 +300,12 @@ impl Drop for Waiting<'_> {
 }
 
 impl State {
+    /// Returns true if this operation may not remove a name yet. A replayed removal waits for every
+    /// detached session, because it is refused if another session may have the file open.
+    fn has_too_many_detached(&self, op: &Op) -> bool {
+        self.sessions.detached().len() > if matches!(op, Op::Redo(_)) { 0 } else { DETACHED_MAX }
+    }
+
     /// Tells a session what is wanted of an inode, unless it was told a moment ago.
     fn remind(
         &mut self,
@@ -267,6 +314,7 @@ impl State {
         held: bool,
         leased: bool,
     ) {
+        self.sessions.needs_lease(session, ino, leased);
         let Some(caller) = self.callers.get(&session) else { return };
         if leased && self.sessions.wants_notice(session, ino, Wanted::Lease, now) {
             let stamp = self.leases.now();
@@ -274,45 +322,6 @@ impl State {
         }
         if held && self.sessions.wants_notice(session, ino, Wanted::Grant, now) {
             caller.notify(encode(&Notice::Recall(vec![ino])));
-        }
-    }
-}
-
-/// A place in the queue for a file, until it is dropped.
-pub(crate) struct Turn {
-    leader: Arc<Leadership>,
-    ino: Ino,
-    number: u64,
-}
-
-impl Turn {
-    /// Waits until everybody who has waited for long has the file, or gave up; or until the session has it already, and
-    /// has only not heard of it: the next one may be waiting for just that session to give it up.
-    pub(crate) async fn wait(
-        leader: &Arc<Leadership>,
-        session: SessionId,
-        ino: Ino,
-    ) -> Result<Self, Refusal> {
-        let now = || leader.clock.monotonic();
-        let number = leader.state.lock().grant_queues.queue(ino, now());
-        let turn = Self { leader: Arc::clone(leader), ino, number };
-        let may_go = || leader.state.lock().grant_queues.may_go(ino, number, now());
-        let holder = || grants::holder(&*leader.store, ino).map_err(Refusal::from);
-        leader
-            .wait_past(|in_the_way| {
-                *in_the_way = Some(ino);
-                Ok((may_go() || holder()? == Some(session)).then_some(()))
-            })
-            .await?;
-        Ok(turn)
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        let others = self.leader.state.lock().grant_queues.leave(self.ino, self.number);
-        if others {
-            self.leader.changed.wake(self.ino);
         }
     }
 }

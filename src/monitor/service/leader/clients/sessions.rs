@@ -1,15 +1,19 @@
 //! Opens, attaches, renews and closes client sessions.
 
+use std::time::Duration;
+
+use crate::env::sometimes;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::{query, records};
+use crate::monitor::raft::Proof;
 use crate::monitor::service::leader::state::credits::Room;
 use crate::monitor::service::leader::state::evicted;
 use crate::monitor::service::leader::state::sessions::{LEASE, Renewal, Wanted};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::StoreError;
-use crate::types::{Ino, SessionId, Slot, SlotSeq, VolumeId};
-use crate::wire::leases::GiveBack;
+use crate::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
+use crate::wire::leases::{GiveBack, SHORT_TERM_LEVEL};
 use crate::wire::metadata::{
     Attach, ClientInfo, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry, SessionOpened,
 };
@@ -43,10 +47,12 @@ impl Leadership {
         }
     }
 
+    /// `answers` is the stamp of the refusal that the attachment answers, if any.
     pub(crate) async fn attach(
         &self,
         caller: &Origin,
         attach: Attach,
+        answers: Option<LeaseStamp>,
     ) -> Result<Response, Refusal> {
         let Attach { session, pins, more } = attach;
         if pins.len() > PINS_MAX {
@@ -55,8 +61,17 @@ impl Leadership {
         self.check_open(caller, session).await?;
         {
             let mut state = self.state.lock();
+            let detached = state.sessions.detached().get(&session).copied();
+            if let Some(stamp) = detached.filter(|stamp| Some(*stamp) != answers) {
+                return Err(Refusal::Detached(stamp));
+            }
             for (ino, generation) in pins {
                 state.pins.restore(session, ino, generation);
+            }
+            if !more && state.sessions.reported(session) {
+                sometimes!("a detached session attaches");
+                state.reattached.push(session);
+                self.orphaned.notify_one();
             }
         }
         // It may have ended since it was looked at: whoever asks again hears so.
@@ -117,7 +132,10 @@ impl Leadership {
                 return Err(Refusal::NoLeader);
             }
             state.restrict(session, restriction);
-            state.callers.insert(session, caller.clone());
+            // A repeated request to open the session does not end its detachment.
+            if !state.sessions.detached().contains_key(&session) {
+                state.callers.insert(session, caller.clone());
+            }
             SessionOpened {
                 session,
                 cluster: self.member.cluster,
@@ -136,11 +154,14 @@ impl Leadership {
     pub(crate) async fn renew(&self, caller: &Origin, renew: &Renew) -> Result<Response, Refusal> {
         self.check_attached(caller, renew.session).await?;
         // Only a leader that still has its majority may prolong a lease.
-        self.confirm_leadership().await?;
+        self.confirm(Proof::Leading).await?;
         let is_excused = self.cannot_commit(renew.session)?;
         let (placement, Room { credits, root, .. }, renewal) = {
             let mut state = self.state.lock();
             state.check_not_condemned(renew.session)?;
+            if state.sessions.detached().contains_key(&renew.session) {
+                return Err(Refusal::NotAttached);
+            }
             let now = self.clock.monotonic();
             let renewal = state.sessions.renewed(renew.session, now, is_excused);
             let stale = renew.placement_version != state.servers.version();
@@ -197,6 +218,24 @@ impl Leadership {
             }
         }
         Ok(Response::Done)
+    }
+
+    /// Detaches the sessions whose shared leases have lapsed while a change waits for them. Returns
+    /// the time until the next one may lapse.
+    pub(crate) fn detach_lapsed(&self) -> Result<Option<Duration>, StoreError> {
+        if query::level(&*self.store)? < SHORT_TERM_LEVEL {
+            return Ok(None);
+        }
+        let (now, mut state) = (self.clock.monotonic(), self.state.lock());
+        let stamp = state.leases.now();
+        for session in state.sessions.detach_lapsed(now, stamp) {
+            sometimes!("a session is detached");
+            log::warn!("session {session} is silent, so changes no longer wait for its cache");
+            state.leases.forget(session);
+            state.callers.remove(&session);
+            self.changed.wake_all();
+        }
+        Ok(state.sessions.next_lapse().map(|lapse| lapse.saturating_sub(now)))
     }
 
     /// Ends a session: whatever it held is free afterwards.
@@ -330,7 +369,10 @@ impl Leadership {
     /// before.
     pub(crate) async fn let_go(&self, kept: Vec<(SessionId, Ino)>) -> Result<(), Refusal> {
         for (session, ino) in kept {
-            let is_open = self.state.lock().pins.is_open(session, ino);
+            let is_open = {
+                let state = self.state.lock();
+                state.pins.is_open(session, ino) || state.sessions.detached().contains_key(&session)
+            };
             if !is_open && query::is_orphan(&*self.store, session, ino)? {
                 self.submit(Action::Unpin { session, ino }).await?;
                 self.orphaned.notify_one();

@@ -20,7 +20,7 @@ const SERVERS_PER_MILLISECOND: usize = 10;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Room {
-    /// What each session may buffer. The sum over all sessions fits on the servers.
+    /// The bytes that each session may buffer. The sum over all sessions fits on the servers.
     pub(crate) credits: Vec<Credit>,
     pub(crate) root: Fullness,
     /// The version of the placement map and the number of sessions that this result is for.

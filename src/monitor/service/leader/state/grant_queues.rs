@@ -5,42 +5,82 @@
 //! cached pages. A host never has to wait for its own pages, so the first would win every time.
 //! That is useful for a while: many writes in a row are faster than moving the grant for each one.
 //! But sessions that have waited for [`WAIT_MAX`] go next, in the order in which they asked.
+//!
+//! A request keeps its place until it is granted. Only one request per file is in the log at a
+//! time, because all others would be refused there. Silent sessions are passed over, because a dead
+//! one would keep the file until it is evicted.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use crate::types::Ino;
+use crate::types::{Ino, SessionId};
 
-/// How long others may be faster.
+/// How long later requests may overtake the first.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// Who waits for which file, and since when, in order.
 #[derive(Default)]
 pub(crate) struct GrantQueues {
     next: u64,
-    waiting: HashMap<Ino, VecDeque<(u64, Duration)>>,
+    queues: HashMap<Ino, Queue>,
+}
+
+/// One request's place in a file's queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Place {
+    pub(crate) ino: Ino,
+    pub(crate) session: SessionId,
+    number: u64,
+    since: Duration,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// The oldest request comes first.
+    waiting: VecDeque<Place>,
+    in_log: Option<Place>,
 }
 
 impl GrantQueues {
-    pub(crate) fn queue(&mut self, ino: Ino, now: Duration) -> u64 {
+    pub(crate) fn join(&mut self, ino: Ino, session: SessionId, now: Duration) -> Place {
         self.next += 1;
-        self.waiting.entry(ino).or_default().push_back((self.next, now));
-        self.next
+        let place = Place { ino, session, number: self.next, since: now };
+        self.queues.entry(ino).or_default().waiting.push_back(place);
+        place
     }
 
-    /// Whether nobody has to be let go first.
-    pub(crate) fn may_go(&self, ino: Ino, number: u64, now: Duration) -> bool {
-        let first = self.waiting.get(&ino).and_then(|waiting| waiting.front());
-        first.is_none_or(|(first, since)| *first == number || now < *since + WAIT_MAX)
+    /// Returns true if no other request has to go first.
+    pub(crate) fn may_go(
+        &self,
+        place: Place,
+        now: Duration,
+        is_silent: impl Fn(SessionId) -> bool,
+    ) -> bool {
+        let Some(queue) = self.queues.get(&place.ino) else { return true };
+        let first = || queue.waiting.iter().find(|other| !is_silent(other.session));
+        queue.in_log.is_none_or(|other| other == place)
+            && !is_silent(place.session)
+            && first().is_none_or(|first| *first == place || now < first.since + WAIT_MAX)
     }
 
-    /// Somebody does not wait any more; whether others do.
-    pub(crate) fn leave(&mut self, ino: Ino, number: u64) -> bool {
-        let Some(waiting) = self.waiting.get_mut(&ino) else { return false };
-        waiting.retain(|(other, _)| *other != number);
-        let others = !waiting.is_empty();
+    /// Records that this request is put into the log. The others wait until [`Self::left_log`].
+    pub(crate) fn enters_log(&mut self, place: Place) {
+        self.queues.entry(place.ino).or_default().in_log = Some(place);
+    }
+
+    /// Records that this request is not in the log. Returns true if it was.
+    pub(crate) fn left_log(&mut self, place: Place) -> bool {
+        let queue = self.queues.get_mut(&place.ino);
+        queue.is_some_and(|queue| queue.in_log.take_if(|other| *other == place).is_some())
+    }
+
+    /// Removes a request that was granted or given up. Returns true if others are waiting.
+    pub(crate) fn leave(&mut self, place: Place) -> bool {
+        self.left_log(place);
+        let Some(queue) = self.queues.get_mut(&place.ino) else { return false };
+        queue.waiting.retain(|other| *other != place);
+        let others = !queue.waiting.is_empty();
         if !others {
-            self.waiting.remove(&ino);
+            self.queues.remove(&place.ino);
         }
         others
     }
@@ -50,20 +90,46 @@ impl GrantQueues {
 mod tests {
     use super::*;
 
+    const FILE: Ino = Ino(7);
+    const LATER: Duration = WAIT_MAX;
+
+    fn three() -> (GrantQueues, [Place; 3]) {
+        let mut queues = GrantQueues::default();
+        let places = [1, 2, 3].map(|id| queues.join(FILE, SessionId(id), Duration::ZERO));
+        (queues, places)
+    }
+
     #[test]
-    fn who_has_waited_for_long_comes_next() {
-        let (mut turns, file, other) = (GrantQueues::default(), Ino(7), Ino(8));
-        let later = WAIT_MAX + Duration::from_millis(1);
-        let [first, second, third] = [0, 0, 1].map(|at| turns.queue(file, later * at));
-        let elsewhere = turns.queue(other, later);
-        assert!(turns.may_go(file, second, Duration::ZERO), "nobody has waited for long");
-        assert!(turns.may_go(file, first, later) && turns.may_go(other, elsewhere, later));
-        assert!(!turns.may_go(file, second, later) && !turns.may_go(file, third, later));
-        assert!(turns.leave(file, first));
-        assert!(turns.may_go(file, second, later) && !turns.may_go(file, third, later));
-        assert!(turns.leave(file, second), "who gives up waiting is passed over");
-        assert!(turns.may_go(file, third, later));
-        assert!(!turns.leave(file, third) && !turns.leave(other, elsewhere));
-        assert!(turns.waiting.is_empty());
+    fn a_request_that_has_waited_long_goes_next() {
+        let (mut queues, places) = three();
+        let going =
+            |queues: &GrantQueues, now| places.map(|one| queues.may_go(one, now, |_| false));
+        assert_eq!(going(&queues, Duration::ZERO), [true; 3]);
+        assert_eq!(going(&queues, LATER), [true, false, false]);
+        let elsewhere = queues.join(Ino(8), SessionId(2), LATER);
+        assert!(queues.may_go(elsewhere, LATER, |_| false));
+        assert!(queues.leave(places[0]));
+        assert_eq!(going(&queues, LATER)[1..], [true, false]);
+        assert!(queues.leave(places[1]));
+        assert!(!queues.leave(places[2]) && !queues.leave(elsewhere));
+        assert!(queues.queues.is_empty());
+    }
+
+    #[test]
+    fn only_one_request_is_in_the_log_and_it_keeps_its_place() {
+        let (mut queues, [first, second, _]) = three();
+        queues.enters_log(second);
+        assert!(!queues.may_go(first, LATER, |_| false));
+        assert!(!queues.left_log(first) && queues.left_log(second));
+        queues.enters_log(first);
+        queues.leave(first);
+        assert!(queues.may_go(second, LATER, |_| false));
+    }
+
+    #[test]
+    fn a_silent_session_is_passed_over() {
+        let (queues, places) = three();
+        let going = places.map(|one| queues.may_go(one, LATER, |id| id == SessionId(1)));
+        assert_eq!(going, [false, true, false]);
     }
 }

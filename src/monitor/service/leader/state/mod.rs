@@ -51,6 +51,9 @@ use crate::types::{Epoch, ServerId, SessionId, TicketKey};
 pub(crate) struct State {
     pub(crate) sessions: Sessions,
     pub(crate) pins: Pins,
+    /// Sessions that were detached and have attached again. They may keep removed files that they
+    /// do not have open.
+    pub(crate) reattached: Vec<SessionId>,
     pub(crate) leases: Leases,
     pub(crate) contended: Contended,
     pub(crate) lock_queues: LockQueues,
@@ -105,6 +108,7 @@ impl State {
         Ok(Self {
             sessions,
             pins: Pins::default(),
+            reattached: Vec::new(),
             leases: Leases::new(term),
             contended: Contended::default(),
             lock_queues: LockQueues::default(),

@@ -1,6 +1,6 @@
 //! Tracks which client sessions are alive.
 //!
-//! Renewals keep a session alive. The client stops serving from its cache [`LEASE`] after it *sent*
+//! Renewals keep a session alive. The client stops using its grants and locks [`LEASE`] after it *sent*
 //! the last renewal that was answered. The leader evicts the session [`SESSION_TIMEOUT`] after that
 //! renewal *arrived*. The difference allows for clock drift and message delay. Because the client's
 //! timer starts earlier and is shorter, the client always stops before its grants and leases are
@@ -10,16 +10,31 @@
 //! release something that others are waiting for, it is no longer extended, until it shows progress
 //! or times out. (Evicting it at once would let it serve stale data for the rest of its lease.)
 //!
-//! A new leader knows the sessions from the replicated state, but not their open files. Until every
-//! session has attached again or was evicted, the leader is in a **grace** period, and frees
-//! nothing that may be open. Grace does not wait for janitors, because they open and cache nothing.
+//! Shared leases end much earlier ([`wire::leases`](crate::wire::leases)). If a change is still
+//! waiting for one [`SHARED_TIMEOUT`] after the session's last extension, the session is
+//! **detached**. It loses all its shared leases and its calls are refused until it attaches again,
+//! but it keeps its grants and locks. It may have opened files under those leases, so meanwhile it
+//! counts as having every file open.
+//!
+//! A new leader knows the sessions from the replicated state, but not their leases and open files.
+//! It is in a **grace** period, and holds back changes, until every session has attached again, is
+//! detached or was evicted. Grace does not wait for janitors, because they open and cache nothing.
+//!
+//! ```text
+//!    a new leader ──▶ awaited ──── attach ────▶ attached
+//!                        │ 3 s                   │    ▲
+//!                        ▼          misses a     │    │ an attachment that
+//!                     detached ◀─── recall ──────┘    │ names the refusal
+//!                        └────────────────────────────┘
+//! ```
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::{Ino, SessionId};
+use crate::types::{Ino, LeaseStamp, SessionId};
+use crate::wire::leases::SHARED_TIMEOUT;
 
-/// How long after sending its last renewal a client may serve from its cache.
+/// How long after sending its last renewal a client may use its grants and locks.
 pub(crate) const LEASE: Duration = Duration::from_secs(12);
 /// How long after its last renewal a session is evicted.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -33,6 +48,8 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 #[derive(Default, Debug)]
 pub(crate) struct Sessions {
     live: BTreeMap<SessionId, Live>,
+    /// The detached sessions, each with the stamp that its next attachment must name.
+    detached: BTreeMap<SessionId, LeaseStamp>,
 }
 
 /// What a renewal brings.
@@ -50,10 +67,13 @@ pub(crate) enum Renewal {
 struct Live {
     /// When its lease was prolonged last.
     renewed: Duration,
+    /// When it last renewed or asked for a grant, successfully or not.
+    heard: Duration,
     progressed: Duration,
     /// Inodes that it was asked to release and that somebody still waits for.
     recalled: BTreeMap<Ino, Recall>,
-    attached: bool,
+    /// Whether the grace period is waiting for it.
+    is_awaited: bool,
     /// Whether it is being ended: nothing brings it back, or its client would trust its cache again, for a whole
     /// lease, while others are given what it held.
     condemned: bool,
@@ -68,7 +88,7 @@ pub(crate) enum Wanted {
     Lease,
 }
 
-#[derive(Debug)]
+#[derive(Default, Debug)]
 struct Recall {
     since: Duration,
     /// When the session was told last that its grant is wanted.
@@ -76,6 +96,8 @@ struct Recall {
     /// Likewise its lease. Apart: a holder that has just released takes a lease right then, and who waits for both must
     /// not wait for the next notice.
     told_lease: Option<Duration>,
+    /// Whether a change is waiting for the shared lease, and not only for the grant.
+    is_for_lease: bool,
     /// Calls that wait for it.
     waiting: usize,
 }
@@ -83,7 +105,8 @@ struct Recall {
 impl Sessions {
     /// What a new leader begins with: the sessions of the replicated state, none of them attached.
     pub(crate) fn recover(ids: impl IntoIterator<Item = SessionId>, now: Duration) -> Self {
-        Self { live: ids.into_iter().map(|id| (id, Live::new(now, false))).collect() }
+        let awaited = |id| (id, Live { is_awaited: true, ..Live::new(now) });
+        Self { live: ids.into_iter().map(awaited).collect(), detached: BTreeMap::new() }
     }
 
     /// Whether it was there when this leadership began, or was opened since, and has not ended.
@@ -93,19 +116,61 @@ impl Sessions {
 
     /// A session was opened, or needs no grace because it cannot have anything open or cached.
     pub(crate) fn opened(&mut self, id: SessionId, now: Duration) {
-        self.live.entry(id).or_insert_with(|| Live::new(now, true));
+        self.live.entry(id).or_insert_with(|| Live::new(now));
     }
 
     /// A session has told (again) what it has open, if there is such a session. What it was told before is told again.
     pub(crate) fn attached(&mut self, id: SessionId, now: Duration) -> bool {
         let Some(live) = self.live.get_mut(&id) else { return false };
-        live.attached = true;
+        live.is_awaited = false;
         live.progressed = now;
         for recall in live.recalled.values_mut() {
             (recall.told_grant, recall.told_lease) = (None, None);
         }
-        live.renewed = now;
+        (live.renewed, live.heard) = (now, now);
         true
+    }
+
+    /// Returns the earliest time at which a session can be detached, if a change is waiting for one.
+    pub(crate) fn next_lapse(&self) -> Option<Duration> {
+        self.live.values().filter_map(Live::lapse).min()
+    }
+
+    /// Detaches and returns the sessions that changes have waited for long enough. `stamp` is the
+    /// clock of the lease table, which differs for any two detachments of one session.
+    pub(crate) fn detach_lapsed(&mut self, now: Duration, stamp: LeaseStamp) -> Vec<SessionId> {
+        let mut lapsed = Vec::new();
+        for (id, live) in &mut self.live {
+            if live.lapse().is_some_and(|lapse| now >= lapse) {
+                live.is_awaited = false;
+                live.recalled.values_mut().for_each(|recall| recall.is_for_lease = false);
+                self.detached.insert(*id, stamp);
+                lapsed.push(*id);
+            }
+        }
+        lapsed
+    }
+
+    /// The detached sessions, each with the stamp that its next attachment must name.
+    pub(crate) fn detached(&self) -> &BTreeMap<SessionId, LeaseStamp> {
+        &self.detached
+    }
+
+    /// Records that a session has emptied its cache and reported all its open files. Returns true
+    /// if it was detached.
+    pub(crate) fn reported(&mut self, id: SessionId) -> bool {
+        self.detached.remove(&id).is_some()
+    }
+
+    pub(crate) fn heard(&mut self, id: SessionId, now: Duration) {
+        if let Some(live) = self.live.get_mut(&id) {
+            live.heard = now;
+        }
+    }
+
+    /// Returns true if the session has missed a renewal, so that its machine may be dead.
+    pub(crate) fn is_silent(&self, id: SessionId, now: Duration) -> bool {
+        self.live.get(&id).is_some_and(|live| now > live.heard + SHARED_TIMEOUT)
     }
 
     /// Files that others wait for it to give up.
@@ -115,6 +180,7 @@ impl Sessions {
 
     /// A renewal arrived. Who waits for servers itself (`is_excused`) is not blamed for it.
     pub(crate) fn renewed(&mut self, id: SessionId, now: Duration, is_excused: bool) -> Renewal {
+        self.heard(id, now);
         match self.live.get_mut(&id) {
             Some(live) if live.is_stuck(now) && !is_excused => Renewal::Withheld,
             Some(live) => {
@@ -135,8 +201,15 @@ impl Sessions {
     /// One more call waits for the session to release an inode; [`Self::settled`] must follow.
     pub(crate) fn recalled(&mut self, id: SessionId, ino: Ino, now: Duration) {
         if let Some(live) = self.live.get_mut(&id) {
-            let new = || Recall { since: now, told_grant: None, told_lease: None, waiting: 0 };
+            let new = || Recall { since: now, ..Recall::default() };
             live.recalled.entry(ino).or_insert_with(new).waiting += 1;
+        }
+    }
+
+    /// Records whether the calls that wait for this recall need the session's shared lease.
+    pub(crate) fn needs_lease(&mut self, id: SessionId, ino: Ino, is_needed: bool) {
+        if let Some(recall) = self.live.get_mut(&id).and_then(|live| live.recalled.get_mut(&ino)) {
+            recall.is_for_lease = is_needed;
         }
     }
 
@@ -189,6 +262,7 @@ impl Sessions {
     pub(crate) fn excuse(&mut self, pause: Duration) {
         for live in self.live.values_mut() {
             live.renewed += pause;
+            live.heard += pause;
             live.progressed += pause;
         }
     }
@@ -222,11 +296,12 @@ impl Sessions {
     /// The session is gone.
     pub(crate) fn closed(&mut self, id: SessionId) {
         self.live.remove(&id);
+        self.detached.remove(&id);
     }
 
-    /// Whether some session has not attached since this leader started.
+    /// Whether the leader is still waiting for a session that it found at its election.
     pub(crate) fn in_grace(&self) -> bool {
-        self.live.values().any(|live| !live.attached)
+        self.live.values().any(|live| live.is_awaited)
     }
 
     /// How many there are.
@@ -242,15 +317,22 @@ impl Sessions {
 }
 
 impl Live {
-    fn new(now: Duration, attached: bool) -> Self {
-        let recalled = BTreeMap::new();
-        Self { renewed: now, progressed: now, recalled, attached, condemned: false }
+    fn new(now: Duration) -> Self {
+        let (recalled, is_awaited, condemned) = Default::default();
+        Self { renewed: now, heard: now, progressed: now, recalled, is_awaited, condemned }
+    }
+
+    /// Returns the time at which its shared leases are certain to have lapsed, if a change is
+    /// waiting for them.
+    fn lapse(&self) -> Option<Duration> {
+        let is_needed = self.is_awaited || self.recalled.values().any(|recall| recall.is_for_lease);
+        is_needed.then_some(self.renewed + SHARED_TIMEOUT)
     }
 
     /// Whether it sits on a recall without any progress.
     fn is_stuck(&self, now: Duration) -> bool {
         let oldest = self.recalled.values().map(|recall| recall.since).min();
-        self.attached
+        !self.is_awaited
             && oldest.is_some_and(|at| now.saturating_sub(at.max(self.progressed)) > RECALL_TIMEOUT)
     }
 }
@@ -288,6 +370,32 @@ mod tests {
         assert_eq!(sessions.expired(at(16)), [TWO]);
         sessions.closed(TWO);
         assert!(!sessions.in_grace());
+    }
+
+    #[test]
+    fn grace_detaches_a_session_that_does_not_attach() {
+        let mut sessions = Sessions::recover([ONE, TWO], at(10));
+        sessions.attached(ONE, at(10));
+        assert_eq!(sessions.next_lapse(), Some(at(13)));
+        assert_eq!(sessions.detach_lapsed(at(12), LeaseStamp(5)), []);
+        assert_eq!(sessions.detach_lapsed(at(13), LeaseStamp(5)), [TWO]);
+        assert!(!sessions.in_grace() && sessions.next_lapse().is_none());
+        assert_eq!(sessions.expired(at(26)), [ONE, TWO], "it keeps its grants until then");
+    }
+
+    #[test]
+    fn only_a_missed_recall_of_a_lease_detaches_a_session() {
+        let mut sessions = Sessions::default();
+        sessions.opened(ONE, at(0));
+        sessions.recalled(ONE, FILE, at(1));
+        assert_eq!(sessions.detach_lapsed(at(9), LeaseStamp(5)), []);
+        sessions.needs_lease(ONE, FILE, true);
+        assert_eq!(sessions.renewed(ONE, at(4), false), Renewal::Prolonged);
+        assert_eq!(sessions.renewed(ONE, at(5), false), Renewal::Withheld);
+        assert_eq!(sessions.detach_lapsed(at(6), LeaseStamp(5)), []);
+        assert_eq!(sessions.detach_lapsed(at(7), LeaseStamp(5)), [ONE]);
+        assert_eq!(sessions.detach_lapsed(at(8), LeaseStamp(6)), []);
+        assert_eq!(sessions.detached()[&ONE], LeaseStamp(5));
     }
 
     #[test]
