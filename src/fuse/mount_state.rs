@@ -338,10 +338,13 @@ impl Shared {
 
     /// Performs a write that may wait.
     pub(super) async fn write(&self, write: Write, data: Bytes) -> Result<u64, Errno> {
-        if !write.from_mapping {
-            self.take_privileges(write.ino, write.by).await?;
-        }
-        self.fs.write(write.handle, write.place, data, write.sync).await
+        let take_privileges = || async move {
+            match write.from_mapping {
+                true => Ok(()),
+                false => privileges::take_from_held(&self.fs, write.ino, write.by).await,
+            }
+        };
+        self.fs.write_after(take_privileges, write.handle, write.place, data, write.sync).await
     }
 
     /// Replies through `send` that data was written up to `end`, at the requested offset. The

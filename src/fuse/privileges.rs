@@ -16,9 +16,9 @@
 //! * Setting an ACL clears setgid under the same condition.
 //!
 //! The kernel does not know what was cleared, so its cached attributes are invalidated. For a
-//! change of content, the check runs under the exclusive grant, so that another host cannot add
-//! privileges between the check and the change. The result stays valid while the grant is held, and
-//! later writes skip the check.
+//! change of content, the check runs under the exclusive grant. A write keeps that grant, so another
+//! host cannot add privileges between the check and the write. The result stays valid while the
+//! grant is held, and later writes skip the check.
 
 use std::fs;
 
@@ -92,6 +92,14 @@ pub(super) async fn take_from_content(fs: &Fs, ino: Ino, by: Author) -> Result<(
         return Ok(());
     }
     let _held = fs.hold(ino).await?;
+    take_from_held(fs, ino, by).await
+}
+
+/// Like [`take_from_content`], for a caller that is using the file's grant.
+pub(super) async fn take_from_held(fs: &Fs, ino: Ino, by: Author) -> Result<(), Errno> {
+    if fs.has_no_privileges(ino) {
+        return Ok(());
+    }
     fs.looks_for_privileges(ino);
     let attr = fs.getattr(ino).await?;
     let left = stripped(attr.mode, || by.may_keep_setgid(attr.gid)).filter(|_| by.takes_set_ids);

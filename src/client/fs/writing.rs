@@ -1,5 +1,6 @@
 //! The write operation, which copies data into the write buffer under the exclusive grant.
 
+use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -26,15 +27,29 @@ impl Fs {
         data: Bytes,
         sync: bool,
     ) -> Result<u64, Errno> {
+        self.write_after(|| ready(Ok(())), handle, place, data, sync).await
+    }
+
+    /// Like [`Self::write`], but runs `prepare` first, under the same grant. The write then waits
+    /// for the grant only once. `prepare` must not change the file's content or mtime.
+    pub(crate) async fn write_after<Prepared: Future<Output = Result<(), Errno>>>(
+        &self,
+        prepare: impl Fn() -> Prepared,
+        handle: Handle,
+        place: Place,
+        data: Bytes,
+        sync: bool,
+    ) -> Result<u64, Errno> {
         let open = self.files.handle(handle)?;
         if !open.mode.write {
             return Err(Errno::BadHandle);
         }
-        let (file, data) = (&open.file, &data);
+        let (file, data, prepare) = (&open.file, &data, &prepare);
         let attempt = |session| async move {
             let _order = file.order.lock().await;
             self.files.handle(handle)?.take_missed_loss()?;
             let _held = self.grants.hold(session, file).await?;
+            prepare().await?;
             self.write_granted(session, file, place, data).await
         };
         let written = self.session.change(Effect::Adds(&[]), attempt).await;
@@ -65,8 +80,9 @@ impl Fs {
         let mut state = file.state.lock();
         let offset = place.offset(state.size());
         let range = range(offset, data).ok()?;
-        let ready = state.may_use() && state.buffer.missing(&range, state.size()).next().is_none();
-        if !ready || open.has_missed_loss(&state) {
+        let is_ready =
+            state.may_use() && state.buffer.missing(&range, state.size()).next().is_none();
+        if !is_ready || open.has_missed_loss(&state) {
             return None;
         }
         let admission = self.flusher.admit(state.volume(), blocks_of(&range), Growth::All);
