@@ -260,7 +260,7 @@ impl MemberTask {
         link: &mut Link,
     ) -> Result<(), CallFailure> {
         let as_of = membership.seen();
-        let (mut shards, rest) = self.shared.store.list(from, PORTION_SHARDS);
+        let (mut shards, rest) = self.shared.store.inventory(from, PORTION_SHARDS);
         shards.retain(|(shard, _)| *shard < end);
         let to = rest.map_or(end, |rest| rest.min(end));
         let request = Request::Inventory(Inventory {

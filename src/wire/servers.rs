@@ -237,6 +237,6 @@ pub struct Inventory {
     pub from: ShardId,
     /// ... up to but without this.
     pub to: ShardId,
-    /// The shards in between, ascending.
+    /// The shards in between, ascending. A damaged shard has the zero hash.
     pub shards: Vec<(ShardId, ShardHash)>,
 }

@@ -126,7 +126,8 @@ impl Index {
         self.shards.last_key_value().map(|(id, _)| *id)
     }
 
-    /// At most `limit` shards from `from` on that are there and whole, and the shard where the rest begins.
+    /// Returns at most `limit` shards from `from` on, and the shard where the rest begins. A damaged
+    /// shard has the zero hash.
     pub(super) fn list(
         &self,
         from: ShardId,
@@ -135,8 +136,11 @@ impl Index {
         let mut rest = self.shards.range((Bound::Included(from), Bound::Unbounded));
         let portion = rest.by_ref().take(limit);
         let listed = portion
-            .filter(|(_, entry)| entry.condition == Condition::Whole)
-            .map(|(id, entry)| (*id, entry.hash))
+            .filter_map(|(id, entry)| match entry.condition {
+                Condition::Whole => Some((*id, entry.hash)),
+                Condition::Damaged => Some((*id, ShardHash::default())),
+                Condition::Deleting => None,
+            })
             .collect();
         (listed, rest.next().map(|(id, _)| *id))
     }

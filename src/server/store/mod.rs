@@ -432,8 +432,20 @@ impl Store {
         gone
     }
 
-    /// At most `limit` shards from `from` on, ascending, and where the rest begins.
+    /// At most `limit` whole shards from `from` on, ascending, and where the rest begins.
     pub fn list(
+        &self,
+        from: ShardId,
+        limit: usize,
+    ) -> (Vec<(ShardId, ShardHash)>, Option<ShardId>) {
+        let (mut shards, rest) = self.inventory(from, limit);
+        shards.retain(|(_, hash)| *hash != ShardHash::default());
+        (shards, rest)
+    }
+
+    /// Like [`Self::list`], but includes damaged shards, with the zero hash. The monitors then
+    /// rebuild those that are needed, and have the others deleted.
+    pub(crate) fn inventory(
         &self,
         from: ShardId,
         limit: usize,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::files::{Files, content};
 use super::{MIB, assert_stays, check_data, used_bytes, wait_for_status};
@@ -13,6 +13,7 @@ use crate::env::random::{Random, SystemRandom};
 use crate::sim::checker::Checker;
 use crate::sim::checks::{check_at_rest, check_leaks, eventually, wait_until_healthy};
 use crate::sim::cluster::Shape;
+use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
 use crate::types::{Errno, Ino};
 use crate::wire::admin::{Request, Status};
@@ -32,6 +33,28 @@ fn a_stripe_with_damage_in_every_shard_is_read_and_repaired() {
         Files::on(cluster, 2).assert_filled("file", MIB).await;
         eventually(Checker::Redundancy, async || check_data(cluster).await).await;
         check_at_rest(cluster).await;
+    });
+}
+
+/// The scrubber finds the damage before the monitors can say that the shard is garbage.
+#[test]
+fn a_damaged_shard_that_was_never_committed_is_deleted() {
+    scenario(Shape::SMALL, async |cluster| {
+        let writer = Files::on(cluster, 1);
+        writer.fill("earlier", 1).await;
+        let file = writer.open("file").await.unwrap();
+        writer.write_at(file, 0, &content("file", MIB)).await.unwrap();
+        let outage = async {
+            assert!(timeout(Duration::from_secs(1), writer.fsync(file)).await.is_err());
+            cluster.host("mount-1").restart().await;
+            let disk = cluster.host("server-1").machine.disk(&cluster.dir.of("server-1"));
+            let shard = disk.files().into_iter().find(|path| path.starts_with("shards/")).unwrap();
+            disk.flip(&shard, 100_000, 0);
+            sleep(Duration::from_secs(60)).await;
+        };
+        Fault::new(Kind::Cut, &["monitor-1"]).during(cluster, outage).await;
+        eventually(Checker::Liveness, async || cluster.are_mounted()).await;
+        check_leaks(cluster).await;
     });
 }
 
