@@ -25,6 +25,7 @@ use super::session::Session;
 use super::wait;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
+use crate::env::is_small;
 use crate::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
 use crate::wire::mutations::HeldAttrs;
 use crate::wire::queries::MapSlice;
@@ -201,6 +202,17 @@ impl FileState {
             && self.cutting().is_none()
             && self.frozen.iter().all(|part| part.born > moment)
             && self.buffer.oldest().is_none_or(|oldest| oldest > moment)
+    }
+
+    /// Returns true if the uncommitted data, with `more` bytes added, is so little that it should
+    /// overtake the data of other files.
+    pub(crate) fn has_little_unsaved(&self, more: u64) -> bool {
+        let mut bytes = self.buffer.weight().bytes + more;
+        is_small(bytes)
+            && self.frozen.iter().flat_map(FrozenPart::ranges).all(|range| {
+                bytes += range.end - range.start;
+                is_small(bytes)
+            })
     }
 
     /// Returns the time at which the oldest uncommitted byte was written.

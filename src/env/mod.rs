@@ -43,6 +43,12 @@ pub(crate) fn knob<T>(usual: T, small: T) -> T {
     if has_small_sizes() { small } else { usual }
 }
 
+/// Returns true if a read or write of this many bytes should overtake larger ones. A disk needs
+/// about as long for it as for a single block.
+pub(crate) fn is_small(bytes: u64) -> bool {
+    bytes <= knob(256 << 10, 12 << 10)
+}
+
 fn has_small_sizes() -> bool {
     simulated!(_ => sim::world::get().has_small_sizes);
     false

@@ -11,7 +11,7 @@
 //! * [`membership`] is the pure logic that decides what to send to the monitors and when, and
 //!   `member` sends it.
 //! * `service` answers calls on thread pools (`workers`), for callers that have tickets
-//!   (`admission`).
+//!   (`admission`). Its `scheduler` lets small puts overtake large ones.
 //! * `reaper` deletes shards in the background, and `scrub` looks for shards that the disk has
 //!   lost.
 //! * `restorer` rebuilds missing shards for the monitors, from the shards on other servers
@@ -30,6 +30,7 @@ pub(crate) mod metrics;
 mod reaper;
 mod restorer;
 mod run;
+mod scheduler;
 mod scrub;
 mod served;
 mod service;

@@ -7,11 +7,13 @@ use bytes::Bytes;
 
 use super::membership::Standing;
 use super::metrics;
+use super::scheduler::Scheduler;
 use super::served::Call;
 use super::shared::Shared;
 use super::unsent::{Unsent, hold};
 use super::workers::{Panicked, Workers};
 use crate::crypto::Identity;
+use crate::env::is_small;
 use crate::env::system::rpc;
 use crate::types::{Operation, SessionId, StripeId};
 use crate::wire::shards::{Refusal, Request, Response, ShardId, Verdict};
@@ -37,6 +39,7 @@ struct Asker<'a> {
 /// Answers the calls of clients, servers and administration.
 pub(super) struct Service {
     shared: Arc<Shared>,
+    scheduler: Scheduler,
     writers: Workers,
     readers: Workers,
     /// Reads whole shards, one at a time, whenever the disk has nothing better to do.
@@ -48,6 +51,7 @@ impl Service {
     pub(super) fn new(shared: Arc<Shared>) -> std::io::Result<Self> {
         Ok(Self {
             shared,
+            scheduler: Scheduler::new(),
             writers: Workers::new("writer", WRITERS)?,
             readers: Workers::new("reader", READERS)?,
             scrubber: Workers::new("scrubber", 1)?,
@@ -141,6 +145,7 @@ impl Service {
         id: ShardId,
         image: Bytes,
     ) -> Result<Response, Refusal> {
+        let _running = self.scheduler.begin(is_small(image.len() as u64)).await;
         let shared = Arc::clone(&self.shared);
         let put = self.writers.run(move || shared.store.put_new(id, &image));
         let hash = put.await.map_err(|Panicked| Refusal::Disk)??;

@@ -12,7 +12,7 @@ use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::files::OpenFile;
-use crate::client::write::admission::{Admission, Claim, Growth};
+use crate::client::write::admission::{Admission, Claim, Demand};
 use crate::env::sometimes;
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Errno, SessionId};
@@ -85,7 +85,7 @@ impl Fs {
         if !is_ready || open.has_missed_loss(&state) {
             return None;
         }
-        let admission = self.flusher.admit(state.volume(), blocks_of(&range), Growth::All);
+        let admission = self.flusher.admit(Demand::of(&state, blocks_of(&range)));
         let Admission::Go(_claim) = admission else { return None };
         self.put(file, &mut state, offset, data);
         Some(Ok(offset))
@@ -132,19 +132,18 @@ impl Fs {
     /// Waits for space for the blocks that a write may dirty. In a full volume, existing data may
     /// still be overwritten.
     async fn claim(&self, file: &Arc<File>, range: &Range<u64>) -> Result<Option<Claim>, Errno> {
-        let (volume, size) = {
+        let (demand, size) = {
             let state = file.state.lock();
-            (state.volume(), state.size())
+            (Demand::of(&state, blocks_of(range)), state.size())
         };
-        let bytes = blocks_of(range);
-        match self.flusher.wait_for_capacity(volume, bytes, Growth::All).await {
+        match self.flusher.wait_for_capacity(demand).await {
             Err(Errno::OverQuota) if range.end <= size => {
                 let view = self.reader.view(file, range.clone()).await?;
                 let is_hole = |segment: &Segment| matches!(segment.source, Source::Zeros);
                 if view.segments.iter().any(is_hole) {
                     return Err(Errno::OverQuota);
                 }
-                self.flusher.wait_for_capacity(volume, bytes, Growth::Nothing).await
+                self.flusher.wait_for_capacity(demand.overwriting()).await
             }
             admitted => admitted,
         }

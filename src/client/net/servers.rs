@@ -1,5 +1,8 @@
 //! Connections to the storage servers.
 //!
+//! Large transfers have their own connection to each server, so that small calls do not wait behind
+//! megabytes in the sockets' buffers.
+//!
 //! A connection is opened on first use, kept open, and reopened with exponential backoff. The
 //! client presents its tickets before the first request on each connection, and again whenever it
 //! has new ones.
@@ -18,6 +21,7 @@ use tokio::time::Instant;
 use super::link::{Get, Monitors, Put, ShardError, Shards};
 use super::tickets::Tickets;
 use crate::crypto::{Credentials, Role};
+use crate::env::is_small;
 use crate::env::system::rpc::{CallError, Connection};
 use crate::types::limits::BLOCK;
 use crate::types::{Epoch, Incarnation, PlacementMap, ServerId};
@@ -42,7 +46,8 @@ struct Server {
     id: ServerId,
     address: String,
     epoch: Epoch,
-    open: Mutex<Option<Open>>,
+    for_small: Mutex<Option<Open>>,
+    for_large: Mutex<Option<Open>>,
     /// Held while connecting.
     retry: tokio::sync::Mutex<Retry>,
 }
@@ -60,6 +65,7 @@ struct Call {
     incarnation: Incarnation,
     tickets: Arc<Tickets>,
     needs_ticket: bool,
+    is_small: bool,
     header: Vec<u8>,
     payload: Vec<Bytes>,
     timeout: Duration,
@@ -90,12 +96,17 @@ impl ServerLinks {
         let Some(server) = self.servers.lock().get(&server).map(Arc::clone) else {
             return futures::future::ready(Err(ShardError::Unreachable)).boxed();
         };
+        let bytes = match request {
+            Request::Get { count, .. } => u64::from(*count) * u64::from(BLOCK),
+            _ => payload.iter().map(|part| part.len() as u64).sum(),
+        };
         let call = Call {
             server,
             credentials: self.credentials.clone(),
             incarnation: self.monitors.incarnation(),
             tickets: Arc::clone(&self.tickets),
             needs_ticket: *request != Request::Ping,
+            is_small: is_small(bytes),
             header: wire::encode(request),
             payload,
             timeout,
@@ -119,7 +130,7 @@ impl Call {
     }
 
     async fn ask(&self) -> Result<(Response, Bytes), ShardError> {
-        let open = self.server.open(&self.credentials, self.incarnation).await?;
+        let open = self.server.open(self.is_small, &self.credentials, self.incarnation).await?;
         if self.needs_ticket && open.shown.load(Ordering::Acquire) < self.tickets.number() {
             self.show_tickets(&open).await?;
         }
@@ -163,19 +174,22 @@ impl Server {
     fn new(id: ServerId, address: String, epoch: Epoch) -> Self {
         let retry = Retry { not_before: Instant::now(), pause: RETRY_DELAY_MIN };
         let retry = tokio::sync::Mutex::new(retry);
-        Self { id, address, epoch, open: Mutex::default(), retry }
+        Self { id, address, epoch, for_small: Mutex::default(), for_large: Mutex::default(), retry }
     }
 
     async fn open(
         &self,
+        is_small: bool,
         credentials: &Credentials,
         incarnation: Incarnation,
     ) -> Result<Open, ShardError> {
-        if let Some(open) = self.live() {
+        let kept = if is_small { &self.for_small } else { &self.for_large };
+        let live = || kept.lock().clone().filter(|open| !open.connection.is_closed());
+        if let Some(open) = live() {
             return Ok(open);
         }
         let mut retry = self.retry.lock().await;
-        if let Some(open) = self.live() {
+        if let Some(open) = live() {
             return Ok(open);
         }
         if Instant::now() < retry.not_before {
@@ -187,7 +201,7 @@ impl Server {
         match opened {
             Ok((connection, _notices)) => {
                 let open = Open { connection, shown: Arc::default() };
-                *self.open.lock() = Some(open.clone());
+                *kept.lock() = Some(open.clone());
                 retry.pause = RETRY_DELAY_MIN;
                 Ok(open)
             }
@@ -198,10 +212,6 @@ impl Server {
                 Err(ShardError::Unreachable)
             }
         }
-    }
-
-    fn live(&self) -> Option<Open> {
-        self.open.lock().clone().filter(|open| !open.connection.is_closed())
     }
 }
 

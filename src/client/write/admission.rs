@@ -24,12 +24,16 @@ use parking_lot::Mutex;
 
 use super::core::budget::{Budgets, Reservation};
 use super::flusher::{DIRTY_BYTES_MAX, Flusher};
+use crate::client::file::FileState;
 use crate::client::session::wrong_reply;
 use crate::types::{Errno, RoomKind, VolumeEntry, VolumeId};
 use crate::wire::mutations::{Op, Reply, Reserve};
 
 /// The number of bytes to reserve in advance while there is plenty of quota left.
 const RESERVE_AHEAD: u64 = 64 << 20;
+/// Memory beyond [`DIRTY_BYTES_MAX`] for files with little unsaved data, so that a database can
+/// write while a copy fills the buffer.
+const SMALL_WRITERS_BYTES: u64 = 16 << 20;
 /// How often a writer that waits for a commit checks again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A volume's unused reservation is returned after this long without a write.
@@ -63,17 +67,32 @@ impl Drop for Claim {
     }
 }
 
-/// How much of a volume's quota a write needs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Growth {
-    /// The write needs as many bytes as it writes.
-    All,
-    /// The write needs no quota, because it overwrites existing data.
-    Nothing,
+/// The resources that a write needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Demand {
+    volume: VolumeId,
+    bytes: u64,
+    /// The limit on buffered bytes that applies to this write.
+    memory: u64,
+    needs_quota: bool,
+}
+
+impl Demand {
+    /// Describes a write of `bytes` to a file.
+    pub(crate) fn of(state: &FileState, bytes: u64) -> Self {
+        let extra = if state.has_little_unsaved(bytes) { SMALL_WRITERS_BYTES } else { 0 };
+        Self { volume: state.volume(), bytes, memory: DIRTY_BYTES_MAX + extra, needs_quota: true }
+    }
+
+    /// Describes the same write if it only overwrites existing data.
+    pub(crate) fn overwriting(self) -> Self {
+        Self { needs_quota: false, ..self }
+    }
 }
 
 impl Flusher {
-    pub(crate) fn admit(&self, volume: VolumeId, bytes: u64, growth: Growth) -> Admission {
+    pub(crate) fn admit(&self, demand: Demand) -> Admission {
+        let Demand { volume, bytes, memory, needs_quota } = demand;
         let map = self.session.placement();
         let Some(entry) = map.volume(volume) else { return Admission::Reserve };
         let raw = bytes.saturating_mul(1 + u64::from(entry.width.parity));
@@ -83,10 +102,10 @@ impl Flusher {
         if taken.saturating_add(raw) > self.session.credit(kind) {
             return if taken == 0 { Admission::NoSpace } else { Admission::Scarce(kind) };
         }
-        if !budgets.has_memory(volume, bytes, DIRTY_BYTES_MAX) {
+        if !budgets.has_memory(volume, bytes, memory) {
             return Admission::Busy;
         }
-        if !entry.is_limited || growth == Growth::Nothing {
+        if !entry.is_limited || !needs_quota {
             return Admission::Go(None);
         }
         if !budgets.claim(volume, self.session.id(), bytes) {
@@ -95,24 +114,20 @@ impl Flusher {
         Admission::Go(Some(Claim { budgets: Arc::clone(&self.budgets), volume, bytes }))
     }
 
-    /// Waits until `bytes` more may be written to the volume. The caller must hold the claim until
+    /// Waits until a write is admitted. The caller must hold the claim until
     /// the bytes are buffered.
     ///
     /// # Errors
     ///
     /// [`Errno::NoSpace`] when the cluster is full, [`Errno::OverQuota`] when the volume is.
-    pub(crate) async fn wait_for_capacity(
-        &self,
-        volume: VolumeId,
-        bytes: u64,
-        growth: Growth,
-    ) -> Result<Option<Claim>, Errno> {
+    pub(crate) async fn wait_for_capacity(&self, demand: Demand) -> Result<Option<Claim>, Errno> {
+        let Demand { volume, bytes, .. } = demand;
         let mut full_since = None;
         loop {
             let freed = self.freed.notified();
             tokio::pin!(freed);
             freed.as_mut().enable();
-            match self.admit(volume, bytes, growth) {
+            match self.admit(demand) {
                 Admission::Go(claim) => return Ok(claim),
                 Admission::NoSpace => {
                     let waiting = *full_since.get_or_insert(self.session.monotonic());
@@ -120,7 +135,7 @@ impl Flusher {
                     // Renew after that query, because the credit may have grown since the last
                     // renewal.
                     self.session.renew().await;
-                    if !matches!(self.admit(volume, bytes, growth), Admission::NoSpace) {
+                    if !matches!(self.admit(demand), Admission::NoSpace) {
                         continue;
                     }
                     if !is_freeing {

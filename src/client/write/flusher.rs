@@ -6,8 +6,8 @@
 //!    without copying. Small runs from many files are frozen together when they add up to a stripe,
 //!    when they are 0.8 s old, or when a caller is waiting.
 //! 2. It *places* up to a few stripes in parallel.
-//! 3. It *commits* the stripes, several per request, and then frees their memory. Commits follow
-//!    the order of freezing, because a later stripe may contain newer data for the same blocks.
+//! 3. It *commits* the stripes, several per request, and then frees their memory. The commits of
+//!    each file follow the order of freezing, because a later stripe may overwrite an earlier one.
 //!
 //! Each volume has its own [`Lane`], so if too few servers are up for one volume, only that
 //! volume's data waits.
@@ -77,6 +77,8 @@ pub(super) struct Lists {
     pub(super) full: VecDeque<Arc<File>>,
     /// Files that a caller is waiting for.
     pub(super) urgent: VecDeque<Arc<File>>,
+    /// Like `urgent`, for files with little unsaved data.
+    pub(super) express: VecDeque<Arc<File>>,
     /// All files with dirty data, each listed once, ordered by the time of their oldest dirty byte.
     pub(super) dirty: VecDeque<(Duration, Arc<File>)>,
     /// A caller is waiting for all data written up to this time.
@@ -155,10 +157,15 @@ impl Flusher {
     }
 
     pub(crate) fn start_flush(&self, file: &Arc<File>) {
+        let state = file.state.lock();
         // A file whose attributes are unknown has no data in flight.
-        let Some(volume) = file.state.lock().base.as_ref().map(|attr| attr.volume) else { return };
-        let lane = self.lane(volume);
-        lane.lists.lock().urgent.push_back(Arc::clone(file));
+        let Some(base) = &state.base else { return };
+        let lane = self.lane(base.volume);
+        match state.has_little_unsaved(0) {
+            true => lane.lists.lock().express.push_back(Arc::clone(file)),
+            false => lane.lists.lock().urgent.push_back(Arc::clone(file)),
+        }
+        drop(state);
         lane.commit_now();
     }
 
@@ -266,8 +273,10 @@ impl Lane {
         let mut lists = self.lists.lock();
         match which {
             Which::Full if now.full > 0 => lists.full.push_front(Arc::clone(file)),
-            Which::Urgent if now.bytes > 0 => lists.urgent.push_front(Arc::clone(file)),
-            Which::Full | Which::Urgent => {}
+            Which::Urgent | Which::Express if now.bytes > 0 => {
+                lists.urgent.push_front(Arc::clone(file));
+            }
+            Which::Full | Which::Urgent | Which::Express => {}
             Which::Small | Which::Older(_) | Which::All => match state.buffer.oldest() {
                 Some(oldest) => lists.insert(oldest, file),
                 None => state.listed = false,
@@ -280,6 +289,7 @@ impl Lane {
         match which {
             Which::Full => lists.full.pop_front(),
             Which::Urgent => lists.urgent.pop_front(),
+            Which::Express => lists.express.pop_front(),
             Which::Small | Which::Older(_) | Which::All => Some(lists.dirty.pop_front()?.1),
         }
     }

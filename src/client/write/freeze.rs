@@ -9,7 +9,7 @@ use bytes::Bytes;
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
 
-use super::core::commit_queue::FreezeSeq;
+use super::core::commit_queue::{FreezeSeq, Outline};
 use super::core::pack::Packing;
 use super::core::run_buffer::RunBuffer;
 use crate::client::file::{File, FileState, FrozenPart};
@@ -25,6 +25,9 @@ pub(crate) enum Which {
     Full,
     /// All runs of the files that a caller is waiting for.
     Urgent,
+    /// Like `Urgent`, for files with [little unsaved data](FileState::has_little_unsaved). They
+    /// share no stripe with the others, because they would then wait for those files' commits.
+    Express,
     /// As many small runs as fit in a stripe.
     Small,
     /// All runs of the files that have dirty data from this time or earlier.
@@ -50,6 +53,11 @@ pub(crate) struct Frozen {
 impl Frozen {
     pub(crate) fn pieces(&self) -> Vec<StripePiece> {
         self.pieces.lock().clone()
+    }
+
+    pub(super) fn outline(&self) -> Outline {
+        let (pieces, files) = (self.pieces.lock().len(), self.files.keys().copied().collect());
+        Outline { seq: self.seq, bytes: self.bytes, pieces, files }
     }
 
     /// Restricts the commit to these pieces. They may now be committed after newer ones.
@@ -156,7 +164,7 @@ impl StripeBuilder {
                 Which::Full if pieces.is_empty() => state.buffer.take_full(),
                 Which::Full => None,
                 Which::Small => state.buffer.take_first(free, true),
-                Which::Urgent | Which::Older(_) | Which::All => {
+                Which::Urgent | Which::Express | Which::Older(_) | Which::All => {
                     state.buffer.take_first(free, false)
                 }
             };
@@ -172,7 +180,7 @@ impl StripeBuilder {
         self.done |= match self.which {
             Which::Full => true,
             Which::Small => left.small > 0,
-            Which::Urgent | Which::Older(_) | Which::All => left.bytes > 0,
+            Which::Urgent | Which::Express | Which::Older(_) | Which::All => left.bytes > 0,
         };
         pieces
     }

@@ -12,7 +12,7 @@
 //!   processes a lane.
 //! * [`freeze`]: packs dirty runs into a stripe.
 //! * [`placer`]: puts a stripe's shards on servers.
-//! * [`commit`]: asks the monitors to make stripes part of their files, in the order of freezing.
+//! * [`commit`]: asks the monitors to make stripes part of their files.
 //! * [`replay`]: handles data that is uncommitted when the session is lost.
 //! * [`lost_found`]: saves data on this machine when it can no longer be committed.
 

@@ -12,12 +12,15 @@ use super::core::commit_queue::{CommitQueue, FreezeSeq};
 use super::flusher::{Flusher, Lane, STRIPE};
 use super::freeze::{Frozen, StripeBuilder, Which};
 use crate::client::vital;
+use crate::env::sometimes;
 
 /// Dirty data is frozen when it is this old.
 const DIRTY_AGE_MAX: Duration = Duration::from_millis(800);
-/// The most stripes to place concurrently: normally, and when a caller is waiting for one.
+/// The most stripes to place concurrently: normally, when a caller is waiting for one, and when
+/// that one is small.
 const CONCURRENT_STRIPES: usize = 4;
 const CONCURRENT_STRIPES_URGENT: usize = 8;
+const CONCURRENT_STRIPES_EXPRESS: usize = 12;
 
 enum Event {
     Placed(Arc<Frozen>, Option<Ready>),
@@ -62,12 +65,10 @@ impl Pipeline {
             let Some(frozen) = self.freeze_one(which) else {
                 continue;
             };
-            let frozen = Arc::new(frozen);
-            self.queue.frozen(frozen.seq, frozen.bytes, frozen.pieces().len());
             if frozen.urgent {
                 self.queue.hurry(frozen.seq);
             }
-            self.place(frozen);
+            self.place(Arc::new(frozen));
         }
     }
 
@@ -77,6 +78,9 @@ impl Pipeline {
         let mut lists = lane.lists.lock();
         if std::mem::take(&mut lists.commit_now) {
             self.queue.hurry(self.next_seq - 1);
+        }
+        if !lists.express.is_empty() && self.placing < CONCURRENT_STRIPES_EXPRESS {
+            return Some(Which::Express);
         }
         if !lists.urgent.is_empty() && self.placing < CONCURRENT_STRIPES_URGENT {
             return Some(Which::Urgent);
@@ -127,7 +131,7 @@ impl Pipeline {
         let (flusher, lane) = (&self.flusher, &self.lane);
         // Visit only as many files as are listed now, because programs keep writing.
         let mut left = match which {
-            Which::Full | Which::Urgent => usize::MAX,
+            Which::Full | Which::Urgent | Which::Express => usize::MAX,
             Which::Small | Which::Older(_) | Which::All => lane.lists.lock().dirty.len(),
         };
         let mut stripe = StripeBuilder::new(self.next_seq, which, lane.volume);
@@ -157,7 +161,7 @@ impl Pipeline {
             lane.list_again(&file, &mut file.state.lock(), which);
         }
         // Data that is old, or that a caller is waiting for, must not wait for a batch.
-        let urgent = matches!(which, Which::Urgent | Which::Older(_));
+        let urgent = matches!(which, Which::Urgent | Which::Express | Which::Older(_));
         let frozen = stripe.finish(urgent);
         self.next_seq += u64::from(frozen.is_some());
         frozen
@@ -165,6 +169,7 @@ impl Pipeline {
 
     fn place(&mut self, frozen: Arc<Frozen>) {
         self.placing += 1;
+        self.queue.insert(frozen.outline());
         let (flusher, events) = (Arc::clone(&self.flusher), self.events.clone());
         vital::spawn(async move {
             let pieces = frozen.pieces();
@@ -184,10 +189,10 @@ impl Pipeline {
     fn commit(&mut self) {
         let now = self.flusher.session.monotonic();
         let batch = self.queue.next_batch(now);
-        if batch.is_empty() {
-            return;
+        let Some(last) = batch.last() else { return };
+        if self.queue.has_earlier(last.frozen.seq) {
+            sometimes!("a commit overtakes an earlier stripe");
         }
-        let batch: Vec<Ready> = batch.into_iter().map(|(_, ready)| ready).collect();
         let (flusher, events) = (Arc::clone(&self.flusher), self.events.clone());
         vital::spawn(async move {
             let refused = commit::send(&flusher.session, &flusher, batch).await;
@@ -210,8 +215,8 @@ impl Pipeline {
             }
             Event::Answered(refused) => {
                 self.queue.answered();
-                for Refused(frozen) in refused.into_iter().rev() {
-                    self.queue.refused(frozen.seq, frozen.bytes, frozen.pieces().len());
+                for Refused(frozen) in refused {
+                    self.queue.hurry(frozen.seq);
                     self.place(frozen);
                 }
             }

@@ -40,6 +40,8 @@ pub(crate) const MARKS: &[&str] = &[
     NAME_LOST,
     "a change is refused after a loss",
     "a commit is refused",
+    "a commit overtakes an earlier stripe",
+    "a large put waits for small ones",
     "a snapshot is opened",
     "a spare server takes a shard",
     "a server is full",

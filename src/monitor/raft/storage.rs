@@ -44,8 +44,18 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        let log = self.0.clone();
-        let records = read_with(move || log.read_some(start..end, MESSAGE_BYTES)).await?;
+        let is_one_message = |records: &Vec<Record>| {
+            records.first().is_some_and(|first| first.position.index == start)
+                && records.iter().map(|record| record.body.len()).sum::<usize>() <= MESSAGE_BYTES
+        };
+        // A follower that keeps up needs only the newest entries, which are in memory.
+        let records = match self.0.cached(start..end).filter(is_one_message) {
+            Some(records) => records,
+            None => {
+                let log = self.0.clone();
+                read_with(move || log.read_some(start..end, MESSAGE_BYTES)).await?
+            }
+        };
         records.into_iter().map(types::entry).collect()
     }
 }

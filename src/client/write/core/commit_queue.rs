@@ -1,12 +1,16 @@
 //! The commit queue, which orders and batches the commits of stripes.
 //!
-//! Stripes are numbered as they are frozen. They become durable in any order, but are committed in
-//! the order of their numbers, because a later stripe may contain newer data for the same blocks. A
-//! sequential writer does not need one commit request per stripe, so ready stripes wait briefly to
-//! form a batch, unless a caller is waiting for them.
+//! Stripes are numbered as they are frozen, and become durable in any order. A later stripe may
+//! contain newer data for the same blocks, so it waits for every earlier stripe with which it shares
+//! a file, until that stripe is accepted or goes in the same request. It overtakes all others.
+//!
+//! A sequential writer does not need one commit request per stripe, so ready stripes wait briefly
+//! to form a batch, unless a caller is waiting for them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
+
+use crate::types::Ino;
 
 /// How long a stripe that is ready waits for others.
 const BATCH_DELAY: Duration = Duration::from_millis(400);
@@ -27,11 +31,18 @@ pub(crate) struct CommitQueue<T> {
     sending: bool,
 }
 
+/// The properties of a stripe that decide when it is committed.
+#[derive(Debug)]
+pub(crate) struct Outline {
+    pub(crate) seq: FreezeSeq,
+    pub(crate) bytes: u64,
+    pub(crate) pieces: usize,
+    pub(crate) files: BTreeSet<Ino>,
+}
+
 #[derive(Debug)]
 struct Entry<T> {
-    seq: FreezeSeq,
-    bytes: u64,
-    pieces: usize,
+    stripe: Outline,
     ready: Option<(Duration, T)>,
 }
 
@@ -42,26 +53,26 @@ impl<T> Default for CommitQueue<T> {
 }
 
 impl<T> CommitQueue<T> {
-    pub(crate) fn frozen(&mut self, seq: FreezeSeq, bytes: u64, pieces: usize) {
-        debug_assert!(self.entries.back().is_none_or(|last| last.seq < seq));
-        self.entries.push_back(Entry { seq, bytes, pieces, ready: None });
+    /// Adds a stripe that is being placed. A stripe whose commit was refused returns to its old
+    /// position.
+    pub(crate) fn insert(&mut self, stripe: Outline) {
+        let at = self.entries.partition_point(|entry| entry.stripe.seq < stripe.seq);
+        self.entries.insert(at, Entry { stripe, ready: None });
     }
 
     pub(crate) fn ready(&mut self, seq: FreezeSeq, now: Duration, commit: T) {
-        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.seq == seq) {
+        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.stripe.seq == seq) {
             entry.ready = Some((now, commit));
         }
     }
 
-    /// Requeues a stripe whose commit was refused. It must be placed and committed again, before
-    /// all later stripes.
-    pub(crate) fn refused(&mut self, seq: FreezeSeq, bytes: u64, pieces: usize) {
-        self.entries.push_front(Entry { seq, bytes, pieces, ready: None });
-        self.hurry(seq);
+    pub(crate) fn drop_entry(&mut self, seq: FreezeSeq) {
+        self.entries.retain(|entry| entry.stripe.seq != seq);
     }
 
-    pub(crate) fn drop_entry(&mut self, seq: FreezeSeq) {
-        self.entries.retain(|entry| entry.seq != seq);
+    /// Returns true if a stripe that was frozen before this one is still in the queue.
+    pub(crate) fn has_earlier(&self, seq: FreezeSeq) -> bool {
+        self.entries.front().is_some_and(|entry| entry.stripe.seq < seq)
     }
 
     pub(crate) fn hurry(&mut self, seq: FreezeSeq) {
@@ -75,45 +86,48 @@ impl<T> CommitQueue<T> {
 
     /// Returns the batch to send now. Only one request is in flight at a time, and stripes that
     /// become ready in the meantime go into the next batch.
-    pub(crate) fn next_batch(&mut self, now: Duration) -> Vec<(FreezeSeq, T)> {
-        if self.sending || !self.is_due(now) {
+    pub(crate) fn next_batch(&mut self, now: Duration) -> Vec<T> {
+        if !self.is_due(now) {
             return Vec::new();
         }
-        let count = self.sendable();
-        self.sending = count > 0;
-        let batch = self.entries.drain(..count);
-        batch.filter_map(|entry| entry.ready.map(|(_, commit)| (entry.seq, commit))).collect()
+        let mut pieces = 0;
+        let fits = |(_, entry): &(usize, &Entry<T>)| {
+            let is_first = pieces == 0;
+            pieces += entry.stripe.pieces;
+            is_first || pieces <= BATCH_PIECES
+        };
+        let batch = self.sendable().take(BATCH_STRIPES).take_while(fits);
+        let positions: Vec<usize> = batch.map(|(at, _)| at).collect();
+        self.sending = true;
+        let remove = |(removed, at): (usize, usize)| self.entries.remove(at - removed)?.ready;
+        positions.into_iter().enumerate().filter_map(remove).map(|(_, commit)| commit).collect()
     }
 
     /// Returns when [`Self::next_batch`] must be called again if nothing else happens.
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        let (since, _) = self.entries.front()?.ready.as_ref()?;
-        (!self.sending).then_some(*since + BATCH_DELAY)
+        let ready = self.sendable().filter_map(|(_, entry)| entry.ready.as_ref());
+        ready.map(|(since, _)| *since + BATCH_DELAY).min()
     }
 
     fn is_due(&self, now: Duration) -> bool {
-        let Some(Entry { seq, ready: Some((since, _)), .. }) = self.entries.front() else {
-            return false;
-        };
-        let hurried = self.urgent.is_some_and(|urgent| *seq <= urgent);
-        let bytes = || self.entries.iter().take_while(|entry| entry.ready.is_some());
-        hurried
-            || now >= *since + BATCH_DELAY
-            || bytes().map(|entry| entry.bytes).sum::<u64>() >= BATCH_BYTES
+        let stripes = || self.sendable().map(|(_, entry)| &entry.stripe);
+        stripes().any(|stripe| Some(stripe.seq) <= self.urgent)
+            || self.deadline().is_some_and(|deadline| now >= deadline)
+            || stripes().map(|stripe| stripe.bytes).sum::<u64>() >= BATCH_BYTES
     }
 
-    /// Returns how many stripes at the front of the queue are ready and fit in one request.
-    fn sendable(&self) -> usize {
-        let mut pieces = 0;
-        self.entries
-            .iter()
-            .take(BATCH_STRIPES)
-            .take_while(|entry| {
-                let first = pieces == 0;
-                pieces += entry.pieces;
-                entry.ready.is_some() && (first || pieces <= BATCH_PIECES)
-            })
-            .count()
+    /// Returns the entries that the next request may contain, with their positions.
+    fn sendable(&self) -> impl Iterator<Item = (usize, &Entry<T>)> {
+        let mut passed: Vec<&BTreeSet<Ino>> = Vec::new();
+        let entries = self.entries.iter().enumerate().take_while(|_| !self.sending);
+        entries.filter(move |(_, entry)| {
+            let files = &entry.stripe.files;
+            let may_go = entry.ready.is_some() && passed.iter().all(|its| its.is_disjoint(files));
+            if !may_go {
+                passed.push(files);
+            }
+            may_go
+        })
     }
 }
 
@@ -123,54 +137,77 @@ mod tests {
 
     const T0: Duration = Duration::from_secs(9);
 
-    fn seqs(batch: &[(FreezeSeq, char)]) -> Vec<FreezeSeq> {
-        batch.iter().map(|(seq, _)| *seq).collect()
+    fn stripe(seq: FreezeSeq, files: &[u64]) -> Outline {
+        Outline { seq, bytes: 8 << 20, pieces: 1, files: files.iter().copied().map(Ino).collect() }
+    }
+
+    /// Returns a queue of urgent stripes of these files, numbered from 1.
+    fn urgent(files: &[&[u64]], ready: &[FreezeSeq]) -> CommitQueue<FreezeSeq> {
+        let mut queue = CommitQueue::default();
+        (1..).zip(files).for_each(|(seq, files)| queue.insert(stripe(seq, files)));
+        ready.iter().for_each(|seq| queue.ready(*seq, T0, *seq));
+        queue.hurry(FreezeSeq::MAX);
+        queue
     }
 
     #[test]
-    fn a_stripe_waits_for_every_earlier_one() {
-        let mut queue = CommitQueue::default();
-        for seq in 1..=3 {
-            queue.frozen(seq, 8 << 20, 1);
-        }
-        queue.hurry(3);
-        queue.ready(2, T0, 'b');
-        queue.ready(3, T0, 'c');
+    fn a_stripe_waits_for_earlier_stripes_of_its_file() {
+        let mut queue = urgent(&[&[7], &[7], &[7]], &[2, 3]);
         assert_eq!(queue.deadline(), None);
         assert!(queue.next_batch(T0 + BATCH_DELAY).is_empty());
-        queue.ready(1, T0, 'a');
-        assert_eq!(seqs(&queue.next_batch(T0)), [1, 2, 3]);
+        queue.ready(1, T0, 1);
+        assert_eq!(queue.next_batch(T0), [1, 2, 3]);
+    }
+
+    #[test]
+    fn a_stripe_overtakes_stripes_of_other_files() {
+        // The third stripe waits for the first through the second.
+        let mut queue = urgent(&[&[7], &[7, 8], &[8], &[9], &[6], &[9]], &[2, 3, 4, 6]);
+        assert_eq!(queue.next_batch(T0), [4, 6]);
+    }
+
+    #[test]
+    fn a_refused_stripe_still_precedes_newer_data_of_its_file() {
+        let mut queue = urgent(&[&[7], &[8], &[8], &[8]], &[2, 3]);
+        assert_eq!(queue.next_batch(T0), [2, 3]);
+        queue.ready(4, T0, 4);
+        assert!(queue.next_batch(T0).is_empty(), "the reply may be a refusal");
+        queue.answered();
+        queue.insert(stripe(2, &[8]));
+        assert!(queue.next_batch(T0).is_empty());
+        queue.ready(2, T0, 2);
+        assert_eq!(queue.next_batch(T0), [2, 4]);
     }
 
     #[test]
     fn without_hurry_stripes_gather() {
         let mut queue = CommitQueue::default();
         for seq in 1..=7 {
-            queue.frozen(seq, 8 << 20, 1);
-            queue.ready(seq, T0, 'x');
+            queue.insert(stripe(seq, &[7]));
+            queue.ready(seq, T0, seq);
             if seq < 6 {
                 assert!(queue.next_batch(T0).is_empty());
             }
         }
-        assert_eq!(seqs(&queue.next_batch(T0)).len(), 7);
-        queue.frozen(8, 8 << 20, 1);
-        queue.ready(8, T0, 'y');
+        assert_eq!(queue.next_batch(T0).len(), 7);
+        queue.insert(stripe(8, &[7]));
+        queue.ready(8, T0, 8);
         assert!(queue.next_batch(T0 + BATCH_DELAY).is_empty(), "one request at a time");
         queue.answered();
         assert_eq!(queue.deadline(), Some(T0 + BATCH_DELAY));
-        assert_eq!(seqs(&queue.next_batch(T0 + BATCH_DELAY)), [8]);
+        assert_eq!(queue.next_batch(T0 + BATCH_DELAY), [8]);
     }
 
     #[test]
     fn a_request_is_bounded_but_never_empty() {
         let mut queue = CommitQueue::default();
         for seq in 1..=6 {
-            queue.frozen(seq, 100, 2048);
-            queue.ready(seq, T0, 'x');
+            queue.insert(Outline { pieces: 2048, ..stripe(seq, &[7]) });
+            queue.ready(seq, T0, seq);
         }
         queue.hurry(6);
-        assert_eq!(seqs(&queue.next_batch(T0)), [1, 2, 3, 4]);
+        assert_eq!(queue.next_batch(T0), [1, 2, 3, 4]);
         queue.answered();
-        assert_eq!(seqs(&queue.next_batch(T0)), [5, 6]);
+        assert_eq!(queue.next_batch(T0), [5, 6]);
     }
 }
