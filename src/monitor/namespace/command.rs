@@ -360,6 +360,16 @@ impl Action {
     /// monitor of a lower level could not decode it. A client's [`Mutation`] never exceeds the
     /// cluster's level, because clients do not use a newer protocol.
     pub fn since(&self) -> u32 {
+        // This must not be recursive. In some optimized builds, rustc 1.95 then applies the `max` to
+        // every action, and no cluster can be founded.
+        match self {
+            Self::Once { action, .. } => action.own_level().max(self.own_level()),
+            _ => self.own_level(),
+        }
+    }
+
+    /// Like [`Self::since`], but ignores an action that is nested in this one.
+    fn own_level(&self) -> u32 {
         match self {
             Self::Mutate { mutation, .. } => mutation.op.since(),
             Self::Bootstrap { .. }
@@ -401,7 +411,7 @@ impl Action {
             | Self::AgeProtection { .. }
             | Self::LiftProtection { .. }
             | Self::DropHistory { .. } => retention::LEVEL,
-            Self::Once { action, .. } => action.since().max(ONCE_LEVEL),
+            Self::Once { .. } => ONCE_LEVEL,
         }
     }
 }
