@@ -27,7 +27,7 @@ use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
 use crate::env::is_small;
 use crate::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
-use crate::wire::mutations::HeldAttrs;
+use crate::wire::mutations::{HeldAttrs, LastPiece};
 use crate::wire::queries::MapSlice;
 
 #[derive(Debug)]
@@ -95,6 +95,8 @@ pub(crate) struct FrozenPart {
     /// The mtime of the writes, or `None` if a program has set the mtime since.
     pub(crate) mtime: Option<Timestamp>,
     pub(crate) sent: bool,
+    /// Set if this part was sent as one piece that releases the grant.
+    pub(crate) last: Option<LastPiece>,
 }
 
 impl File {
@@ -296,6 +298,12 @@ impl FileState {
     /// Returns true if a commit of the file is in flight.
     pub(crate) fn is_committing(&self) -> bool {
         self.frozen.iter().any(|part| part.sent)
+    }
+
+    /// Returns the piece in flight whose acceptance would save every write to the file.
+    pub(crate) fn last_piece(&self) -> Option<LastPiece> {
+        let [part] = &self.frozen[..] else { return None };
+        part.last.filter(|_| part.sent && self.failures.count() == 0)
     }
 
     /// Returns the locally set attributes that must still be sent to the monitors.

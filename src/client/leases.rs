@@ -119,6 +119,10 @@ impl Leases {
         self.cache.lock().attr(ino).cloned()
     }
 
+    pub(crate) fn named(&self, parent: Ino, name: &[u8], _: &SharedTerm) -> Option<Ino> {
+        self.cache.lock().named(parent, name)
+    }
+
     /// Returns the root volume's space usage as of the last renewal, unless this mount has changed
     /// it.
     pub(crate) fn space(&self, _: &Lease) -> Option<Space> {

@@ -9,8 +9,8 @@
 //!   small    ├───────────┼─┼─┼─┼─┼─┼─┼────────────┼─┼─┼─
 //! ```
 //!
-//! Large puts therefore keep at least half of the time, and nearly all of it on a disk that answers
-//! small puts quickly. The pause is needed because a program sends its next small put only after
+//! Large puts therefore keep at least half of the time, and nearly all of it when small puts are
+//! rare or quick. The pause is needed because a program sends its next small put only after
 //! its commit, and a waiting large put would take the disk in between.
 
 use std::time::Duration;
@@ -21,8 +21,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::env::sometimes;
 
-/// How long after a small put the next one is expected.
-const ANTICIPATION: Duration = Duration::from_millis(100);
+/// How long after a small put the next one is expected. Meanwhile, the program may be waiting for
+/// the disk of another server.
+const ANTICIPATION: Duration = Duration::from_secs(1);
 /// A large put starts after this long in any case. Clients wait much longer before they give up.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -146,7 +147,10 @@ mod tests {
         let large = |arrives| put(scheduler, false, arrives, 30);
         assert_eq!(join!(large(0), large(1)), (0, 1));
         let small = put(scheduler, true, 0, 1);
-        assert_eq!(join!(small, large(2), large(3), large(200), large(201)), (0, 2, 32, 200, 201));
+        assert_eq!(
+            join!(small, large(2), large(3), large(1100), large(1101)),
+            (0, 2, 32, 1100, 1101)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -160,8 +164,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_pause_ends_when_no_small_put_follows() {
         let scheduler = &Scheduler::new();
-        let (large, small) = (|at| put(scheduler, false, at, 900), put(scheduler, true, 1, 900));
-        assert_eq!(join!(large(0), small, large(2)), (0, 1, 1001));
+        let (large, small) = (|at| put(scheduler, false, at, 1500), put(scheduler, true, 1, 1500));
+        assert_eq!(join!(large(0), small, large(1000)), (0, 1, 2501));
     }
 
     #[tokio::test(start_paused = true)]

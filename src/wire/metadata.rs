@@ -12,7 +12,7 @@ use super::compaction::Portion;
 use super::leases::{Aftermath, GiveBack, Leased};
 use super::lending::Lending;
 use super::locks::{Awaited, Forgotten, LockWait};
-use super::mutations::{Mutation, Reply};
+use super::mutations::{LastPiece, Mutation, Reply};
 use super::queries::{Answer, Query, Space};
 use super::servers::{Compared, Heartbeat, HeartbeatReply, Inventory, Register, Registered};
 use super::{admin, backup, trust};
@@ -156,6 +156,10 @@ pub enum Request {
         /// The stamp in the refusal.
         detached: LeaseStamp,
     },
+    /// [`Request::Mutate`] for a rename that is sent while its file's last commit is in flight. The
+    /// leader waits briefly for that commit. The reply is [`Errno::Busy`] unless the file that the
+    /// rename moves then contains the piece. Level 4.
+    RenameAfter { session: SessionId, mutations: Vec<Mutation>, piece: LastPiece },
 }
 
 /// Most mutations or queries in one request.

@@ -26,6 +26,18 @@ pub struct Mutation {
     pub op: Op,
 }
 
+/// From this level on, a rename can be sent before its file's [`LastPiece`] is accepted.
+pub(crate) const RENAME_AFTER_LEVEL: u32 = 4;
+
+/// The only unsaved piece of a closed file. The file is complete once it contains this piece.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct LastPiece {
+    /// The stripe whose commit is in flight.
+    pub stripe: StripeId,
+    /// The piece's offset in the file.
+    pub offset: u64,
+}
+
 /// A change to the namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Op {

@@ -34,7 +34,8 @@ pub(crate) async fn run(recovery: Arc<Recovery>) {
             }
             sometimes!("deferred operations are sent");
             let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
-            let (_, replies) = session.send(made_in, vec![op], Some(session.leases.ask())).await;
+            let (_, replies) =
+                session.send(made_in, vec![op], None, Some(session.leases.ask())).await;
             let [Err(errno)] = replies[..] else {
                 queue.settle(batch.len());
                 continue;

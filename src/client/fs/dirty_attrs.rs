@@ -21,20 +21,23 @@ impl Fs {
         let Some(file) = self.files.find(ino) else {
             return self.set_deferred(ino, changes).map(|(_, attr)| attr);
         };
-        if !is_at_rest(&file.state.lock()) {
-            return self.set_with_commit(&file, changes);
-        }
         // The kernel blocks writes to a file while its attributes are being set.
-        let (set, attr) = self.set_deferred(ino, changes)?;
-        file.state.lock().base.iter_mut().for_each(|base| set.apply_to(base));
-        Some(attr)
+        let is_at_rest = is_at_rest(&file.state.lock());
+        if is_at_rest && let Some((set, attr)) = self.set_deferred(ino, changes) {
+            file.state.lock().base.iter_mut().for_each(|base| set.apply_to(base));
+            return Some(attr);
+        }
+        self.set_with_commit(&file, changes)
     }
 
     fn set_with_commit(&self, file: &File, changes: AttrChanges) -> Option<Attr> {
         let mut state = file.state.lock();
         let lease = self.session.lease()?;
-        let base = state.base.as_ref()?;
-        let is_due = state.may_use() && base.size == 0 && !state.is_clean() && is_quiet(&state);
+        let base = &state.base_as_set()?;
+        let only_ctime = changes == AttrChanges { mode: Some(base.mode), ..AttrChanges::default() };
+        let changes = if only_ctime { AttrChanges::default() } else { changes };
+        let may_wait = only_ctime || !state.is_clean();
+        let is_due = state.may_use() && base.size == 0 && may_wait && is_quiet(&state);
         // A pending access time would later overwrite the one that is set here.
         let is_latest = changes.atime.is_none() || state.accessed.is_none();
         if !(is_due && is_plain(base, changes) && is_latest) {

@@ -1,13 +1,17 @@
 //! Namespace operations: lookup, creation, removal, renaming and listing.
 
+use std::sync::Arc;
+
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::core::losses::{Effect, Name};
+use crate::client::file::File;
 use crate::client::files::{CREATION, Unlinking};
 use crate::client::session::{unpack, wrong_reply};
+use crate::env::sometimes;
 use crate::types::limits::NAME_MAX;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::metadata::MUTATIONS_MAX;
-use crate::wire::mutations::{Create, Op, Removed, Rename, RenameMode, Reply, TmpFile};
+use crate::wire::mutations::{Create, LastPiece, Op, Removed, Rename, RenameMode, Reply, TmpFile};
 use crate::wire::queries::{Answer, DirEntry, Query};
 
 impl Fs {
@@ -22,6 +26,12 @@ impl Fs {
         let lookup = Query::Lookup { parent, name: name.to_vec() };
         self.session.wait_out_lapse(&lookup).await;
         if self.session.cached(&lookup).is_none() {
+            // A commit removes a file's attributes from the cache, but its holder knows them.
+            if let Some(file) = self.cached_ino(parent, name).and_then(|ino| self.files.find(ino))
+                && let Some(attr) = self.granted_attr(&file).await
+            {
+                return Ok(attr);
+            }
             self.list_ahead(parent).await;
         }
         let session = self.session.id();
@@ -185,17 +195,28 @@ impl Fs {
         if is_plain && self.rename_deferred(parent, name, new_name).await.is_some() {
             return Ok(());
         }
-        if mode == RenameMode::Replace && !self.flusher.is_all_saved() {
-            self.commit_before_replacing(parent, name, new_parent, new_name).await?;
-        }
-        let _losing = match mode {
-            RenameMode::Replace => self.keep_what_is_open(new_parent, new_name).await?,
-            _ => None,
-        };
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let rename = Rename { parent, name, new_parent, new_name, mode };
+        match self.unsaved_replacement(&rename).await {
+            Some((source, file)) => self.commit_and_replace(session, rename, &source, &file).await,
+            None => self.send_rename(session, rename, None).await,
+        }
+    }
+
+    async fn send_rename(
+        &self,
+        session: SessionId,
+        rename: Rename,
+        after: Option<LastPiece>,
+    ) -> Result<(), Errno> {
+        let _losing = match rename.mode {
+            RenameMode::Replace => {
+                self.keep_what_is_open(rename.new_parent, &rename.new_name).await?
+            }
+            _ => None,
+        };
         let Reply::Renamed { moved, replaced } =
-            self.session.mutate(session, Op::Rename(rename)).await?
+            self.session.mutate_after(after, session, Op::Rename(rename)).await?
         else {
             return Err(wrong_reply());
         };
@@ -346,25 +367,47 @@ impl Fs {
         Ok(Some(unlinking))
     }
 
-    async fn commit_before_replacing(
-        &self,
-        parent: Ino,
-        name: &[u8],
-        new_parent: Ino,
-        new_name: &[u8],
-    ) -> Result<(), Errno> {
+    /// Returns the file that a rename moves, if it replaces another and may have unsaved data.
+    async fn unsaved_replacement(&self, rename: &Rename) -> Option<(Attr, Arc<File>)> {
+        if rename.mode != RenameMode::Replace || self.flusher.is_all_saved() {
+            return None;
+        }
         let lookup = |parent, name: &[u8]| Query::Lookup { parent, name: name.to_vec() };
-        let source = self.session.query_cached(lookup(parent, name)).await;
-        let replaced = self.session.query_cached(lookup(new_parent, new_name)).await;
+        let source = self.session.query_cached(lookup(rename.parent, &rename.name)).await;
+        let replaced = self.session.query_cached(lookup(rename.new_parent, &rename.new_name)).await;
         let (Ok(Answer::Attr(source)), Ok(Answer::Attr(_))) = (source, replaced) else {
-            return Ok(());
+            return None;
         };
-        let Some(file) = self.files.find(source.ino) else { return Ok(()) };
-        self.flush_or_fail(&file).await?;
+        self.files.find(source.ino).map(|file| (source, file))
+    }
+
+    /// Commits a file, and renames it only if all of its data was accepted. A small file's rename
+    /// is sent right behind its commit, which saves a round trip.
+    async fn commit_and_replace(
+        &self,
+        session: SessionId,
+        rename: Rename,
+        source: &Attr,
+        file: &Arc<File>,
+    ) -> Result<(), Errno> {
+        let before = file.state.lock().failures.count();
+        let last = tokio::select! {
+            () = self.flusher.flush(file) => None,
+            last = file.when(|state| state.last_piece()), if self.session.may_rename_after() => Some(last),
+        };
+        if last.is_some() {
+            sometimes!("a rename follows a commit");
+            match self.send_rename(session, rename.clone(), last).await {
+                Err(Errno::Busy) => self.flusher.flush(file).await,
+                renamed => return renamed,
+            }
+        }
+        file.state.lock().failures.since(before)?;
         // Also fail for an earlier loss that the writer has not been told about.
-        match file.state.lock().failures.unreported() {
+        let unreported = file.state.lock().failures.unreported();
+        match unreported {
             Some(failure) if source.dv <= failure.dv => Err(failure.errno),
-            _ => Ok(()),
+            _ => self.send_rename(session, rename, None).await,
         }
     }
 }

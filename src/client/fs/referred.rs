@@ -4,7 +4,7 @@
 use super::Fs;
 use crate::client::core::grant::Grant;
 use crate::types::{Attr, Errno, FileKind, Ino};
-use crate::wire::queries::{Answer, Query};
+use crate::wire::queries::Query;
 
 /// How many files in a row may be removed between a lookup and its pin before the lookup is
 /// answered without a pin.
@@ -73,9 +73,6 @@ impl Fs {
 
     /// The inode that has this name, if the cache knows it.
     pub(crate) fn cached_ino(&self, parent: Ino, name: &[u8]) -> Option<Ino> {
-        match self.session.cached(&Query::Lookup { parent, name: name.to_vec() })? {
-            Ok(Answer::Attr(attr)) => Some(attr.ino),
-            _ => None,
-        }
+        self.session.leases.named(parent, name, &self.session.shared_term()?)
     }
 }

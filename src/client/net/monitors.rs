@@ -213,7 +213,9 @@ impl MonitorLink {
         let header = wire::encode(request);
         let timeout = match request {
             Request::Renew(_) => PROMPT_TIMEOUT,
-            Request::Mutate { .. } | Request::Query { .. } => SESSION_TIMEOUT,
+            Request::Mutate { .. } | Request::RenameAfter { .. } | Request::Query { .. } => {
+                SESSION_TIMEOUT
+            }
             _ => CALL_TIMEOUT,
         };
         let mut changes = self.served.subscribe();

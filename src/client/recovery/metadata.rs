@@ -79,7 +79,7 @@ impl Recovery {
 
     /// Returns the reply, or `None` if the session ended before the monitors applied the change.
     async fn send(&self, session: SessionId, op: Op) -> Option<Result<Reply, Errno>> {
-        let (_, mut replies) = self.session.send(session, vec![op], None).await;
+        let (_, mut replies) = self.session.send(session, vec![op], None, None).await;
         replies.pop().filter(|reply| !self.session.was_not_applied(session, reply))
     }
 

@@ -21,7 +21,7 @@ use crate::client::{snapshot_dir, vital, wait};
 use crate::env::sometimes;
 use crate::types::{Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::mutations::{Mutation, Op, Reply};
+use crate::wire::mutations::{LastPiece, Mutation, Op, RENAME_AFTER_LEVEL, Reply};
 
 /// Below this level, a leader that has forgotten a session's replies answers "not applied".
 const FORGOTTEN_REPLIES_LEVEL: u32 = 4;
@@ -80,16 +80,36 @@ impl Session {
         session: SessionId,
         op: Op,
     ) -> Result<Reply, Errno> {
-        let mut replies = self.mutate_all(session, vec![op]).await;
+        self.mutate_after(None, session, op).await
+    }
+
+    /// Returns true if the monitors understand [`Request::RenameAfter`].
+    pub(crate) fn may_rename_after(&self) -> bool {
+        self.monitors.level() >= RENAME_AFTER_LEVEL
+    }
+
+    /// Like [`Self::mutate`]. With a piece, `op` is a rename: see [`Request::RenameAfter`].
+    pub(crate) async fn mutate_after(
+        self: &Arc<Self>,
+        piece: Option<LastPiece>,
+        session: SessionId,
+        op: Op,
+    ) -> Result<Reply, Errno> {
+        let mut replies = self.mutate_in_portions(session, vec![op], piece).await;
         replies.pop().unwrap_or(Err(Errno::Io))
     }
 
     /// Applies several independent mutations in order, after the unsaved deferred operations. Once
     /// started, they complete even if the caller is cancelled.
-    pub(crate) async fn mutate_all(
+    pub(crate) async fn mutate_all(self: &Arc<Self>, session: SessionId, ops: Vec<Op>) -> Replies {
+        self.mutate_in_portions(session, ops, None).await
+    }
+
+    async fn mutate_in_portions(
         self: &Arc<Self>,
         session: SessionId,
         mut ops: Vec<Op>,
+        after: Option<LastPiece>,
     ) -> Replies {
         let count = ops.len();
         if ops.iter().any(snapshot_dir::is_changed_by) {
@@ -102,14 +122,19 @@ impl Session {
             let mut ops = ops.into_iter().peekable();
             while ops.peek().is_some() {
                 let portion: Vec<Op> = ops.by_ref().take(slots::BATCH_MAX).collect();
-                replies.extend(this.mutate_portion(session, portion).await);
+                replies.extend(this.mutate_portion(session, portion, after).await);
             }
             this.id_map.replies(replies)
         };
         vital::spawn(work).await.unwrap_or_else(|_| vec![Err(Errno::Io); count])
     }
 
-    async fn mutate_portion(&self, session: SessionId, ops: Vec<Op>) -> Replies {
+    async fn mutate_portion(
+        &self,
+        session: SessionId,
+        ops: Vec<Op>,
+        after: Option<LastPiece>,
+    ) -> Replies {
         let (now, losses_before) = (self.monotonic(), self.losses().count());
         let last =
             ops.iter().map(|op| self.deferred.lock().begin(op, session, now)).fold(0, Ord::max);
@@ -124,7 +149,7 @@ impl Session {
             let replies = vec![Err(refused_after_loss()); ops.len()];
             (ops, replies)
         } else {
-            self.send(session, ops, Some(self.leases.ask())).await
+            self.send(session, ops, after, Some(self.leases.ask())).await
         };
         let (mut deferred, now) = (self.deferred.lock(), self.monotonic());
         ops.iter().zip(&replies).for_each(|(op, reply)| deferred.end(op, reply, now));
@@ -137,6 +162,7 @@ impl Session {
         &self,
         session: SessionId,
         ops: Vec<Op>,
+        after: Option<LastPiece>,
         asking: Option<Asking<'_>>,
     ) -> (Vec<Op>, Replies) {
         let count = ops.len();
@@ -157,10 +183,17 @@ impl Session {
         let mutation =
             |(op, taken): (Op, &Taken)| Mutation { slot: taken.slot, seq: taken.seq, op };
         let mutations = ops.into_iter().zip(&taken).map(mutation).collect();
-        let (request, sent) = (Request::Mutate { session, mutations }, self.monotonic());
+        let request = match after {
+            Some(piece) => Request::RenameAfter { session, mutations, piece },
+            None => Request::Mutate { session, mutations },
+        };
+        let sent = self.monotonic();
         sometimes!("a change is sent");
         let response = self.monitors.call(&request).await.in_full();
-        let Request::Mutate { mutations, .. } = request else { unreachable!("made above") };
+        let (Request::Mutate { mutations, .. } | Request::RenameAfter { mutations, .. }) = request
+        else {
+            unreachable!("made above")
+        };
         let ops =
             plain.unwrap_or_else(|| mutations.into_iter().map(|mutation| mutation.op).collect());
         let replies = match response {

@@ -18,7 +18,7 @@ use crate::client::file::{File, FileState};
 use crate::client::session::{Session, wrong_reply};
 use crate::env::sometimes;
 use crate::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
-use crate::wire::mutations::{Commit, CommitPiece, HeldAttrs, Op, PieceOutcome, Reply};
+use crate::wire::mutations::{Commit, CommitPiece, HeldAttrs, LastPiece, Op, PieceOutcome, Reply};
 
 /// A stripe whose commit is refused more than this many times is lost.
 const REFUSALS_MAX: u32 = 8;
@@ -148,6 +148,9 @@ fn announce(ready: &Ready) -> Commit {
         if release {
             state.grant.release();
         }
+        state.frozen[at].last =
+            last.get(ino).filter(|_| release).and_then(|at| only_piece(ready, *at));
+        file.changed.notify_waiters();
         files.insert(*ino, (state.frozen[at].mtime, release));
     }
     let piece = |(at, piece): (usize, &StripePiece)| {
@@ -163,6 +166,14 @@ fn announce(ready: &Ready) -> Commit {
         epochs: ready.placed.epochs.clone(),
         pieces: ready.pieces.iter().enumerate().map(piece).collect(),
     }
+}
+
+/// Returns the piece at this position, unless an earlier piece of the stripe belongs to its file. The
+/// pieces of one file are adjacent.
+fn only_piece(ready: &Ready, at: usize) -> Option<LastPiece> {
+    let piece = &ready.pieces[at];
+    let is_only = ready.pieces[..at].last().is_none_or(|before| before.ino != piece.ino);
+    is_only.then_some(LastPiece { stripe: ready.placed.record.id, offset: piece.file_offset })
 }
 
 /// Returns the dirty attributes, if any, to send before an announced commit. No further attributes

@@ -52,7 +52,7 @@ pub(crate) struct Flusher {
     pub(super) replays: AtomicU64,
     pub(super) has_lost_writes: AtomicBool,
     pub(super) freed: Notify,
-    pub(super) budgets: Arc<Mutex<Budgets>>,
+    pub(crate) budgets: Arc<Mutex<Budgets>>,
     /// Allows one reservation request at a time, because each request states the total.
     pub(super) reserving: tokio::sync::Mutex<()>,
     clean_files: mpsc::UnboundedSender<Arc<File>>,

@@ -133,7 +133,14 @@ impl StripeBuilder {
             self.whole.push((file.ino, content.clone()));
         }
         let mtime = state.mtime();
-        state.frozen.push(FrozenPart { seq: self.seq, born, pieces, mtime, sent: false });
+        state.frozen.push(FrozenPart {
+            seq: self.seq,
+            born,
+            pieces,
+            mtime,
+            sent: false,
+            last: None,
+        });
     }
 
     pub(crate) fn finish(self, urgent: bool) -> Option<Frozen> {

@@ -16,7 +16,7 @@
 //! * [`replay`]: handles data that is uncommitted when the session is lost.
 //! * [`lost_found`]: saves data on this machine when it can no longer be committed.
 
-pub(super) mod admission;
+pub(crate) mod admission;
 pub(crate) mod commit;
 pub(crate) mod core;
 pub(super) mod flusher;

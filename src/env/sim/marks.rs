@@ -40,6 +40,7 @@ pub(crate) const MARKS: &[&str] = &[
     NAME_LOST,
     "a change is refused after a loss",
     "a commit is refused",
+    "a rename follows a commit",
     "a commit overtakes an earlier stripe",
     "a large put waits for small ones",
     "a snapshot is opened",

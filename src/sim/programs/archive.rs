@@ -2,7 +2,8 @@
 //!
 //! No file is written twice, so the rules are short. A synced file is never lost. Data that a mount
 //! has accepted is in its file or parked, unless that mount's process has died (docs/mounting.md).
-//! An open file outlives its name, unless its mount loses the session.
+//! An open file outlives its name, unless its mount loses the session. A replaced file has
+//! either its old content or its new content, and the new one if the rename has succeeded.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,10 +21,11 @@ use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::sim::checker::Checker;
 use crate::sim::cluster::Mount;
-use crate::sim::history::{Fate, History};
+use crate::sim::history::{Fate, History, Span};
 use crate::sim::plan::pick;
 use crate::types::{Errno, Ino, Limit, VolumeChanges};
 use crate::wire::admin::Request;
+use crate::wire::mutations::RenameMode;
 
 const SIZES: [u64; 4] = [100, 10_000, 100_000, 400_000];
 /// A removed file stays open for up to this long, so that a fault can meet an orphan.
@@ -39,11 +41,14 @@ pub(in crate::sim) enum Step {
     Remove,
     /// Removes a file while it is open, and reads it a while later.
     Orphan,
+    /// Writes a temporary file, and renames it over a saved one without an fsync, as rsync does.
+    Replace,
 }
 
 const READS: &[Step] = &[Step::Verify, Step::Orphan];
 pub(super) const ALWAYS: &[Step] = &[Step::Store, Step::Store, Step::Verify];
-pub(super) const OPTIONAL: &[Step] = &[Step::StoreAndSync, Step::Clone, Step::Remove, Step::Orphan];
+pub(super) const OPTIONAL: &[Step] =
+    &[Step::StoreAndSync, Step::Clone, Step::Remove, Step::Orphan, Step::Replace];
 
 pub(in crate::sim) struct Archive<'a> {
     pub(super) history: History<'a>,
@@ -55,6 +60,8 @@ pub(in crate::sim) struct Archive<'a> {
     last_number: Cell<u64>,
     /// The files whose writes have succeeded, by their numbers, which are also their names.
     files: RefCell<BTreeMap<u64, Stored>>,
+    /// The contents that each replaced file may have. No further step uses these files.
+    replaced: RefCell<BTreeMap<u64, Vec<Bytes>>>,
 }
 
 #[derive(Clone)]
@@ -100,6 +107,7 @@ impl<'a> Archive<'a> {
             full,
             last_number: Cell::new(0),
             files: RefCell::default(),
+            replaced: RefCell::default(),
         }
     }
 
@@ -126,7 +134,10 @@ impl<'a> Archive<'a> {
             Step::Orphan if !saved.is_empty() => {
                 self.orphan(mount, pick(&self.random, &saved)).await;
             }
-            Step::Verify | Step::Clone | Step::Remove | Step::Orphan => {}
+            Step::Replace if !saved.is_empty() => {
+                self.replace(mount, pick(&self.random, &saved)).await;
+            }
+            Step::Verify | Step::Clone | Step::Remove | Step::Orphan | Step::Replace => {}
         }
     }
 
@@ -140,6 +151,15 @@ impl<'a> Archive<'a> {
                     self.find_parked(number, &file);
                 }
                 _ => _ = self.verify(mount, number).await,
+            }
+        }
+        let replaced = self.replaced.borrow().clone();
+        for (number, contents) in replaced {
+            if let (span, Some(read)) = self.read(mount, number).await
+                && !read.is_ok_and(|Content(bytes)| contents.contains(&bytes.into()))
+            {
+                let why = format_args!("the replaced file {number} has the wrong content");
+                self.history.fail(Checker::Content, span.ended, why);
             }
         }
     }
@@ -163,6 +183,28 @@ impl<'a> Archive<'a> {
                 .borrow_mut()
                 .insert(number, Stored { ino, origin: number, bytes, unsaved_on });
         }
+    }
+
+    async fn replace(&self, mount: &Mount, number: u64) {
+        let Some(old) = self.files.borrow_mut().remove(&number) else { return };
+        let (dir, temporary) = (self.dir, self.next_number());
+        let new = content(temporary, 0..8 + self.random.below(pick(&self.random, &SIZES)) as usize);
+        let (data, from, to) = (new.clone(), temporary.to_string(), number.to_string());
+        let replace = move |fs: Arc<Fs>| async move {
+            let (_, handle) = fs.create(ROOT, dir, from.as_bytes(), 0o644, READ_WRITE).await?;
+            let written = fs.write(handle, Place::At(0), data, false).await;
+            let closed = fs.flush(handle, false).await;
+            fs.release(handle).await;
+            written.and(closed)?;
+            fs.rename(dir, from.as_bytes(), dir, to.as_bytes(), RenameMode::Replace).await
+        };
+        let what = format!("replace {number} with {} bytes, written as {temporary}", new.len());
+        let contents = match self.history.call(mount, what, self.full, replace).await.1 {
+            Some(Ok(())) => vec![new],
+            Some(Err(_)) => vec![old.content()],
+            None => vec![old.content(), new],
+        };
+        self.replaced.borrow_mut().insert(number, contents);
     }
 
     async fn copy(&self, mount: &Mount, of: u64) {
@@ -195,14 +237,18 @@ impl<'a> Archive<'a> {
         self.last_number.get()
     }
 
+    async fn read(&self, mount: &Mount, number: u64) -> (Span, Option<Result<Content, Errno>>) {
+        let dir = self.dir;
+        let read = move |fs| read_path(fs, dir, vec![number.to_string()]);
+        self.history
+            .call(mount, format!("read {number}"), &[Errno::NotFound, Errno::Stale], read)
+            .await
+    }
+
     /// Reads a file, and returns whether it is whole. A saved file must be.
     async fn verify(&self, mount: &Mount, number: u64) -> Option<bool> {
-        let (dir, file) = (self.dir, self.files.borrow().get(&number)?.clone());
-        let read = move |fs| read_path(fs, dir, vec![number.to_string()]);
-        let (span, answer) = self
-            .history
-            .call(mount, format!("read {number}"), &[Errno::NotFound, Errno::Stale], read)
-            .await;
+        let file = self.files.borrow().get(&number)?.clone();
+        let (span, answer) = self.read(mount, number).await;
         let is_whole = answer?.is_ok_and(|Content(bytes)| bytes == file.content());
         let mut files = self.files.borrow_mut();
         // Another step may have removed it meanwhile.

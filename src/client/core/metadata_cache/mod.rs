@@ -201,6 +201,11 @@ impl MetadataCache {
         self.used(ino)?.attr.as_ref()
     }
 
+    /// Returns the inode with this name if it is under a lease, even if its attributes are not cached.
+    pub(crate) fn named(&mut self, parent: Ino, name: &[u8]) -> Option<Ino> {
+        self.used(parent)?.name(name)?.filter(|ino| self.contains(*ino))
+    }
+
     /// Returns a part of a directory listing. Attributes that are not cached are omitted.
     fn listing(&mut self, dir: Ino, after: u64, attrs: bool) -> Option<Answer> {
         let (parent, mut entries, end) = self.used(dir)?.listing(after)?;

@@ -16,7 +16,7 @@
 //!                 keep waiting (a late shard may finish); if it fails: Narrow, which then waits
 //! ```
 //!
-//! A shard is late if it has had no reply after max(250 ms, 4 × the median time of the stripe's
+//! A shard is late if it has had no reply after max(250 ms, 8 × the median time of the stripe's
 //! finished shards). While fewer than k' shards have finished, no shard is late, because all disks
 //! are busy. The same applies if the other servers keep other stripes waiting just as long
 //! ([`pace`](crate::client::core::pace)).
@@ -27,7 +27,9 @@ use crate::client::core::latency::median;
 use crate::types::{Epoch, ServerId};
 
 const LATE_MIN: Duration = Duration::from_millis(250);
-const LATE_FACTOR: u32 = 4;
+/// Among equal disks, the four stripes of a copy may all be queued at one server, where small puts
+/// may take half of the time.
+const LATE_FACTOR: u32 = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event {
@@ -296,10 +298,10 @@ mod tests {
             (three(), Fake { servers: vec![1, 2, 3], narrow: true, busy: false });
         placing.on(ok(0, 1), ms(100), &cluster);
         placing.on(ok(1, 2), ms(100), &cluster);
-        assert_eq!(placing.on(Event::Tick, ms(399), &cluster), [], "4 × 100 ms");
-        let steps = placing.on(Event::Tick, ms(400), &cluster);
+        assert_eq!(placing.on(Event::Tick, ms(799), &cluster), [], "8 × 100 ms");
+        let steps = placing.on(Event::Tick, ms(800), &cluster);
         assert_eq!(steps, [Step::Avoid(ServerId(3)), Step::Narrow]);
-        assert_eq!(placing.on(ok(2, 3), ms(401), &cluster), [], "it is over");
+        assert_eq!(placing.on(ok(2, 3), ms(801), &cluster), [], "it is over");
     }
 
     #[test]

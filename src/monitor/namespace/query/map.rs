@@ -8,8 +8,9 @@ use super::super::fail::Fail;
 use super::super::inodes::live;
 use super::super::keys;
 use super::super::txn::get;
-use crate::monitor::store::Read;
+use crate::monitor::store::{Read, StoreError};
 use crate::types::{DataVersion, Errno, Extent, FileKind, Ino, StripeId, StripeRecord};
+use crate::wire::mutations::LastPiece;
 use crate::wire::queries::{Extents, MapSlice};
 
 const EXTENT_BYTES: usize = 40;
@@ -32,6 +33,12 @@ pub(super) fn slice(
     }
     let extents = Some(extents(read, ino, range, budget)?);
     Ok(MapSlice { attr, extents })
+}
+
+/// Returns true if a file's map points to this piece.
+pub(crate) fn has_piece(read: &dyn Read, ino: Ino, piece: LastPiece) -> Result<bool, StoreError> {
+    let extent = overlapping(read, ino, piece.offset, piece.offset.saturating_add(1))?.next();
+    Ok(extent.transpose()?.is_some_and(|extent| extent.stripe == piece.stripe))
 }
 
 fn extents(

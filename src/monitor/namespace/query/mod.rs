@@ -48,6 +48,7 @@ pub(crate) use cluster::{
 };
 pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub use lacking::{Lost, still_lost};
+pub(crate) use map::has_piece;
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
 pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe};

@@ -285,6 +285,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::Query { .. }
         | Call::AwaitLocks { .. }
         | Call::LastLockers { .. }
+        | Call::RenameAfter { .. }
         | Call::SessionsOfNode { .. }
         | Call::Compaction
         | Call::Inventory(_)

@@ -59,7 +59,12 @@ impl Leadership {
             Request::Mutate { session, mutations } => {
                 self.check_attached(caller, session).await?;
                 check_batch(mutations.len())?;
-                while_connected(caller, self.mutate(session, mutations)).await
+                while_connected(caller, self.mutate(session, mutations, None)).await
+            }
+            Request::RenameAfter { session, mutations, piece } => {
+                self.check_attached(caller, session).await?;
+                check_batch(mutations.len())?;
+                while_connected(caller, self.mutate(session, mutations, Some(piece))).await
             }
             Request::OldReplies { session, evicted, operations } => {
                 self.check_attached(caller, session).await?;

@@ -6,6 +6,7 @@ use super::harness::Client;
 use super::tap::{Stage, is_commit, ops};
 use crate::client::fs::{Changed, Handle, SetAttr};
 use crate::types::{Attr, Errno, Ino, Timestamp};
+use crate::wire::metadata::Request;
 use crate::wire::mutations::Op;
 
 const LONG_AGO: Timestamp = Timestamp { seconds: 1000, nanos: 7 };
@@ -23,6 +24,8 @@ stories! { dirty_attributes_reach_the_monitors_in_order:
     a_late_rename_reply_does_not_restore_old_attributes,
     a_late_reply_does_not_hide_a_later_chmod,
     attributes_of_committed_content_are_saved_at_once,
+    a_chmod_that_keeps_a_new_files_mode_is_sent_later,
+    the_holder_looks_up_a_committed_file_without_asking,
 }
 
 /// Creates a file as tar does.
@@ -150,4 +153,27 @@ async fn attributes_of_committed_content_are_saved_at_once(client: &Client<'_>) 
     client.write(handle, 6, b"more").await;
     client.fs.setattr(ino, chmod(0o200)).await.unwrap();
     assert_eq!(client.saved(ino).mode, 0o200);
+}
+
+async fn a_chmod_that_keeps_a_new_files_mode_is_sent_later(client: &Client<'_>) {
+    let (ino, _) = client.create().await;
+    let created = client.saved(ino);
+    let same = client.fs.setattr(ino, chmod(created.mode)).await.unwrap();
+    assert!(same.ctime > created.ctime && client.saved(ino) == created);
+    assert!(client.other().fs.getattr(ino).await.unwrap().ctime >= same.ctime);
+
+    let (ino, _) = client.create().await;
+    client.fs.setattr(ino, chmod(0o600)).await.unwrap();
+    assert_eq!(client.saved(ino).mode, 0o600, "no commit is due that could carry a new mode");
+}
+
+async fn the_holder_looks_up_a_committed_file_without_asking(client: &Client<'_>) {
+    client.fs.getattr(Ino::ROOT).await.unwrap();
+    let (_, handle) = client.create_in(Ino::ROOT, "held").await;
+    client.write(handle, 0, b"content").await;
+    client.fs.fsync(handle).await.unwrap();
+    let queries = || client.tap.count(|request| matches!(request, Request::Query { .. }));
+    let before = queries();
+    assert_eq!(client.fs.lookup(Ino::ROOT, b"held").await.unwrap().size, 7);
+    assert_eq!(queries(), before);
 }

@@ -14,7 +14,7 @@ use crate::types::{Errno, Ino, VolumeId};
 use crate::wire::mutations::{Op, RenameMode, Reserve};
 
 /// The client gives a stripe up when this many of its commits were refused.
-const TOO_OFTEN: usize = 9;
+pub(super) const TOO_OFTEN: usize = 9;
 
 stories! { refused_commits_are_repeated_or_reported:
     a_refused_stripe_is_written_again_beneath_newer_data,

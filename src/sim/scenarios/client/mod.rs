@@ -25,6 +25,7 @@ mod janitor;
 mod locks;
 mod reading;
 mod recovery;
+mod replacing;
 mod servers;
 mod tap;
 mod writing;

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::harness::{Client, content, soon, until};
 use super::tap::{Stage, is_commit};
 use crate::client::fs::{Allocate, Changed, SetAttr};
+use crate::client::write::admission::{Admission, Demand};
 use crate::client::write::freeze::{StripeBuilder, Which};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
@@ -33,6 +34,8 @@ stories! { files_read_as_they_were_written:
     a_chmod_reply_that_crosses_a_commit_is_applied,
     an_md5_covers_only_the_data_in_its_stripe,
     concurrent_writers_read_their_own_data,
+    a_small_fsync_overtakes_a_large_one,
+    a_small_write_is_admitted_while_a_copy_fills_the_buffer,
 }
 
 async fn concurrent_renewals_restore_the_credit_once(client: &Client<'_>) {
@@ -229,4 +232,24 @@ async fn concurrent_writers_read_their_own_data(client: &Client<'_>) {
     client.check(ino, &data).await;
     client.close(ino, handle).await;
     client.check(ino, &data).await;
+}
+
+async fn a_small_fsync_overtakes_a_large_one(client: &Client<'_>) {
+    let ((_, database), (copy, handle)) = (client.synced(b"first").await, client.create().await);
+    client.write(handle, 0, &content(17 << 20)).await;
+    let commit = async {
+        client.write(database, 0, b"second").await;
+        client.fs.fsync(database).await.unwrap();
+        assert_eq!(client.saved(copy).size, 0, "the small fsync has waited for the copy");
+    };
+    join!(client.fs.fsync(handle), commit).0.unwrap();
+    assert_eq!(client.saved(copy).size, 17 << 20);
+}
+
+async fn a_small_write_is_admitted_while_a_copy_fills_the_buffer(client: &Client<'_>) {
+    let (file, flusher) = (client.fs.files.get(client.create().await.0), &client.fs.flusher);
+    let admit = |bytes| flusher.admit(Demand::of(&file.state.lock(), bytes));
+    flusher.budgets.lock().buffered(VolumeId::ROOT, 0, 128 << 20);
+    assert!(matches!((admit(1 << 20), admit(4096)), (Admission::Busy, Admission::Go(_))));
+    flusher.budgets.lock().done(VolumeId::ROOT, 128 << 20);
 }

@@ -30,18 +30,23 @@ use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::encode;
 use crate::wire::leases::left_by;
 use crate::wire::metadata::{Notice, Refusal, Response};
-use crate::wire::mutations::{Create, Mutation, Op, Reply};
+use crate::wire::mutations::{Create, LastPiece, Mutation, Op, Reply};
 
 /// Generation of the pin that comes with the creation of a file.
 const CREATION: u64 = 1;
 /// Shorter than a session may keep others waiting.
 const EXCUSE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a rename waits for its file's last commit. A commit that was refused never arrives.
+const LAST_PIECE_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Leadership {
+    /// Applies the changes of one request. With `after`, they must be renames of a file that
+    /// contains this piece.
     pub(crate) async fn mutate(
         self: &Arc<Self>,
         session: SessionId,
         mutations: Vec<Mutation>,
+        after: Option<LastPiece>,
     ) -> Result<Response, Refusal> {
         if mutations.iter().any(|mutation| mutation.op.gives_back()) {
             self.state.lock().sessions.progressed(session, self.clock.monotonic());
@@ -49,6 +54,10 @@ impl Leadership {
         let mut answers = Vec::with_capacity(mutations.len());
         let mut left = Vec::new();
         for (place, mutation) in order::of_work(mutations) {
+            let refused = match after {
+                Some(piece) => self.wait_for_piece(&mutation.op, piece).await?.err(),
+                None => None,
+            };
             let turn = Turn::of(self, session, &mutation.op);
             let fence = tokio::select! {
                 biased;
@@ -61,7 +70,7 @@ impl Leadership {
             }
             // In line before the next one is looked at: tasks run in any order. Only the wait is spawned, so
             // that it goes on, and a fence falls, even if the client goes away.
-            let proposed = self.propose(session, &mutation, fence)?;
+            let proposed = self.propose(session, &mutation, fence, refused)?;
             drop(volumes_stay);
             let in_parts = goes_in_parts(&mutation.op);
             let settling = task::spawn(Arc::clone(self).settle(session, mutation, turn, proposed));
@@ -84,6 +93,24 @@ impl Leadership {
         Ok(Response::mutated(replies, after, common))
     }
 
+    /// Waits until the file that a rename moves contains the piece, or fails with [`Errno::Busy`].
+    async fn wait_for_piece(
+        &self,
+        op: &Op,
+        piece: LastPiece,
+    ) -> Result<Result<(), Errno>, Refusal> {
+        let [ino] = grants::moved_by_op(&*self.store, op)?[..] else { return Ok(Err(Errno::Busy)) };
+        // The commit releases the file's grant, which wakes this wait.
+        let accepted = self.wait_past(|in_the_way| {
+            *in_the_way = Some(ino);
+            Ok(query::has_piece(&*self.store, ino, piece)?.then_some(()))
+        });
+        match tokio::time::timeout(LAST_PIECE_TIMEOUT, accepted).await {
+            Ok(accepted) => accepted.map(Ok),
+            Err(_) => Ok(Err(Errno::Busy)),
+        }
+    }
+
     /// Keeps a session from counting as stuck. Its deferred operations may wait for a silent
     /// session, and everything that it gives back waits behind them.
     async fn excuse(&self, session: SessionId) -> Infallible {
@@ -100,11 +127,12 @@ impl Leadership {
         session: SessionId,
         mutation: &Mutation,
         fence: Fence,
+        refused: Option<Errno>,
     ) -> Result<impl Future<Output = Result<Outcome, Refusal>> + Send + use<>, Refusal> {
         let (removes, moves) = (fence.removes(), fence.moves());
         let refused = match self.member.short_of_room.load(Ordering::Relaxed) {
-            true => room::refusal(&*self.store, &mutation.op)?,
-            false => None,
+            true => room::refusal(&*self.store, &mutation.op)?.or(refused),
+            false => refused,
         };
         let refused = refused.or_else(|| self.must_wait(session, &mutation.op));
         let refused = refused.or_else(|| self.must_not_hold(session, &mutation.op));
@@ -181,7 +209,7 @@ impl Leadership {
                 _ => return Err(Refusal::SessionClosed),
             }
             let fence = self.fence(session, &mutation.op, turn.as_ref()).await?;
-            outcome = self.propose(session, &mutation, fence)?.await?;
+            outcome = self.propose(session, &mutation, fence, None)?.await?;
         }
     }
 

@@ -1,0 +1,107 @@
+//! Scenarios of a rename that replaces a file with one whose data is not saved yet.
+
+use tokio::join;
+
+use super::commits::TOO_OFTEN;
+use super::harness::{Client, soon, waits};
+use super::tap::{Stage, is_commit, ops};
+use crate::types::{Errno, Ino};
+use crate::wire::metadata::Request;
+use crate::wire::mutations::{Op, RenameMode};
+
+stories! { a_replacing_rename_follows_its_commit:
+    replacing_a_file_takes_three_round_trips,
+    a_rename_does_not_overtake_its_commit,
+    a_rename_waits_until_its_refused_commit_is_repeated,
+    a_rename_fails_if_its_commit_is_lost,
+    a_rename_whose_reply_is_lost_is_applied_once,
+    a_waiting_rename_delays_no_commit,
+}
+
+/// A closed file with unsaved data, and the saved file that it is about to replace.
+struct Replacement<'a> {
+    client: &'a Client<'a>,
+    dir: Ino,
+}
+
+impl<'a> Replacement<'a> {
+    async fn new(client: &'a Client<'a>) -> Self {
+        let dir = client.other().make_directory().await;
+        for name in ["old", "new"] {
+            let (_, handle) = client.create_in(dir, name).await;
+            client.write(handle, 0, name.as_bytes()).await;
+            client.fs.flush(handle, name == "old").await.unwrap();
+            client.fs.release(handle).await;
+        }
+        Self { client, dir }
+    }
+
+    async fn rename(&self) -> Result<(), Errno> {
+        self.client.fs.rename(self.dir, b"new", self.dir, b"old", RenameMode::Replace).await
+    }
+
+    /// Checks the content under the old name, as another mount sees it.
+    async fn check(&self, content: &[u8]) {
+        let other = self.client.other();
+        other.check(other.fs.lookup(self.dir, b"old").await.unwrap().ino, content).await;
+    }
+}
+
+fn is_rename(request: &Request) -> bool {
+    matches!(request, Request::RenameAfter { .. })
+}
+
+async fn replacing_a_file_takes_three_round_trips(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    // The first two round trips are the creation and the put.
+    let commit = client.tap.hold(Stage::Reply, is_commit);
+    let (reply, renamed) = soon(async { join!(commit, files.rename()) }).await;
+    assert_eq!(renamed, Ok(()));
+    drop(reply);
+    files.check(b"new").await;
+}
+
+async fn a_rename_does_not_overtake_its_commit(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    let commit = client.tap.hold(Stage::Request, is_commit);
+    let mut rename = Box::pin(files.rename());
+    let (request, ()) = join!(commit, waits(&mut rename));
+    files.check(b"old").await;
+    drop(request);
+    assert_eq!(rename.await, Ok(()));
+    files.check(b"new").await;
+}
+
+async fn a_rename_waits_until_its_refused_commit_is_repeated(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    assert_eq!(join!(client.refuse_commits(1), files.rename()).1, Ok(()));
+    files.check(b"new").await;
+}
+
+async fn a_rename_fails_if_its_commit_is_lost(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    assert_eq!(join!(client.refuse_commits(TOO_OFTEN), files.rename()).1, Err(Errno::Io));
+    assert_eq!(client.tap.count(is_rename), 1);
+    files.check(b"old").await;
+}
+
+async fn a_rename_whose_reply_is_lost_is_applied_once(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    let lose = async { client.tap.hold(Stage::Reply, is_rename).await.lose() };
+    assert_eq!(join!(lose, files.rename()).1, Ok(()));
+    assert_eq!((client.tap.count(is_rename), client.tap.count(is_plain_rename)), (2, 0));
+    files.check(b"new").await;
+}
+
+fn is_plain_rename(request: &Request) -> bool {
+    ops(request).any(|op| matches!(op, Op::Rename(_)))
+}
+
+async fn a_waiting_rename_delays_no_commit(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    let sync = async {
+        let _rename = client.tap.hold(Stage::Reply, is_rename).await;
+        soon(client.synced(b"other")).await;
+    };
+    assert_eq!(join!(sync, files.rename()).1, Ok(()));
+}
