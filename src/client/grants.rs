@@ -166,8 +166,7 @@ impl Grants {
         if releasing.is_empty() {
             return;
         }
-        // Attributes are still dirty only if the data that they should have been committed with was
-        // lost.
+        // Attributes are still dirty if their data was lost, or if no data was ever written.
         let attrs = releasing.iter().filter_map(|file| file.state.lock().dirty_attrs());
         let mut ops: Vec<Op> = attrs.map(|set| Op::SetHeld(vec![set])).collect();
         let sets = ops.len();

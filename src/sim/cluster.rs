@@ -58,6 +58,8 @@ pub(super) struct Cluster {
     /// An administrator on the machine on which the test runs.
     pub(super) admin: Admin,
     pub(super) hosts: Vec<Arc<Host>>,
+    /// When the latest fault began.
+    pub(super) last_fault: Mutex<Option<tokio::time::Instant>>,
 }
 
 /// A machine, and the processes that it should run.
@@ -166,7 +168,13 @@ impl Cluster {
         let used = hosts.iter().enumerate().filter(|(at, _)| !spares.contains(at));
         used.for_each(|(_, host)| host.end_outage());
         eventually(Checker::Liveness, async || are_mounted(&hosts)).await;
-        let cluster = Self { shape, admin: Admin::of_node(&dir).await?, dir, hosts };
+        let cluster = Self {
+            shape,
+            admin: Admin::of_node(&dir).await?,
+            dir,
+            hosts,
+            last_fault: Mutex::default(),
+        };
         checks::wait_until_healthy(&cluster).await;
         if shape.is_encrypted {
             let admin = &cluster.admin;

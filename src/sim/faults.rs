@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::checker::Checker;
 use super::checks::eventually;
@@ -86,6 +86,7 @@ impl Fault {
     /// Injects the fault, runs `script`, and heals the fault.
     pub(super) async fn during<T>(&self, cluster: &Cluster, script: impl Future<Output = T>) -> T {
         log::warn!("FAULT {self}");
+        *cluster.last_fault.lock() = Some(Instant::now());
         let hosts = Vec::from_iter(self.machines.iter().map(|name| cluster.host(name)));
         let (links, network) = (self.links(cluster), &world::get().network);
         if self.kind == Kind::PowerCutInJob {

@@ -26,6 +26,9 @@ const IN_FLIGHT_AFTER_DEATH: Duration = Duration::from_secs(20);
 /// docs/reliability.md, "Not guaranteed": a read fails after this long without enough shards. A
 /// write of part of a block has to read too.
 const UNREADABLE_AFTER: Duration = Duration::from_secs(30);
+/// A call may have been under way for this long when a fault strikes, because of a latency spike. The
+/// promised bounds count from the fault.
+const UNDER_WAY: Duration = Duration::from_millis(250);
 
 /// The number of a line in the history. Ticks order all beginnings and ends of calls.
 pub(super) type Tick = usize;
@@ -113,7 +116,9 @@ impl<'a> History<'a> {
         let ended = self.note(format_args!("{name} returns {answer:?}"));
         // The reader is the mount that fails.
         let bound = self.bound.filter(|_| !self.cluster.only_reads(mount));
-        if let Some(bound) = bound.filter(|bound| since.elapsed() > *bound) {
+        let fault = *self.cluster.last_fault.lock();
+        let delayed = fault.filter(|at| (since..since + UNDER_WAY).contains(at)).unwrap_or(since);
+        if let Some(bound) = bound.filter(|bound| delayed.elapsed() > *bound) {
             self.fail(
                 Checker::Latency,
                 ended,

@@ -391,9 +391,10 @@ impl Fs {
         file: &Arc<File>,
     ) -> Result<(), Errno> {
         let before = file.state.lock().failures.count();
+        let may_follow = self.session.may_rename_after();
         let last = tokio::select! {
             () = self.flusher.flush(file) => None,
-            last = file.when(|state| state.last_piece()), if self.session.may_rename_after() => Some(last),
+            last = file.when(|state| state.last_piece()), if may_follow => Some(last),
         };
         if last.is_some() {
             sometimes!("a rename follows a commit");

@@ -22,6 +22,7 @@ use crate::wire::admin::Request;
 use crate::wire::shards::{Refusal, ShardId};
 
 stories! { writes_work_around_servers:
+    a_small_fsync_overtakes_a_large_one,
     a_refused_ticket_is_replaced_and_the_call_is_repeated_once,
     full_servers_are_asked_again_before_a_write_fails,
     a_server_that_has_space_again_makes_the_next_stripe_wide,
@@ -50,6 +51,36 @@ fn gets() -> u64 {
     let text = page.text();
     let count = text.lines().find_map(|line| line.split_once("_count{op=\"get\"} "));
     count.unwrap().1.parse().unwrap()
+}
+
+async fn a_small_fsync_overtakes_a_large_one(client: &Client<'_>) {
+    for is_frozen in [true, false] {
+        // One small stripe in three does not need the paused server.
+        let mut attempts = 0..50;
+        while !overtakes(client, is_frozen).await {
+            attempts.next().expect("every small fsync has waited for the large file");
+        }
+    }
+}
+
+/// Returns true if a small fsync ends while a large file waits for a paused server. The large file
+/// is either frozen already, or is flushed at the same moment.
+async fn overtakes(client: &Client<'_>, is_frozen: bool) -> bool {
+    let ((large, handle), (_, small)) = (client.create().await, client.create().await);
+    client.write(handle, 0, &content(600_000)).await;
+    client.write(small, 0, b"commit").await;
+    let sync = async {
+        client.fs.flusher.start_flush(&client.fs.files.get(large));
+        if is_frozen {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let is_synced = timeout(Duration::from_millis(100), client.fs.fsync(small)).await;
+        assert_eq!(client.saved(large).size, 0);
+        is_synced == Ok(Ok(()))
+    };
+    let overtakes = Fault::new(Kind::Pause, &["server-3"]).during(client.cluster, sync).await;
+    client.fs.sync_all().await.unwrap();
+    overtakes
 }
 
 async fn a_refused_ticket_is_replaced_and_the_call_is_repeated_once(client: &Client<'_>) {

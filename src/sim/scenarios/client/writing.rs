@@ -34,7 +34,6 @@ stories! { files_read_as_they_were_written:
     a_chmod_reply_that_crosses_a_commit_is_applied,
     an_md5_covers_only_the_data_in_its_stripe,
     concurrent_writers_read_their_own_data,
-    a_small_fsync_overtakes_a_large_one,
     a_small_write_is_admitted_while_a_copy_fills_the_buffer,
 }
 
@@ -232,18 +231,6 @@ async fn concurrent_writers_read_their_own_data(client: &Client<'_>) {
     client.check(ino, &data).await;
     client.close(ino, handle).await;
     client.check(ino, &data).await;
-}
-
-async fn a_small_fsync_overtakes_a_large_one(client: &Client<'_>) {
-    let ((_, database), (copy, handle)) = (client.synced(b"first").await, client.create().await);
-    client.write(handle, 0, &content(17 << 20)).await;
-    let commit = async {
-        client.write(database, 0, b"second").await;
-        client.fs.fsync(database).await.unwrap();
-        assert_eq!(client.saved(copy).size, 0, "the small fsync has waited for the copy");
-    };
-    join!(client.fs.fsync(handle), commit).0.unwrap();
-    assert_eq!(client.saved(copy).size, 17 << 20);
 }
 
 async fn a_small_write_is_admitted_while_a_copy_fills_the_buffer(client: &Client<'_>) {

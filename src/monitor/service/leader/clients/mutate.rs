@@ -55,7 +55,7 @@ impl Leadership {
         let mut left = Vec::new();
         for (place, mutation) in order::of_work(mutations) {
             let refused = match after {
-                Some(piece) => self.wait_for_piece(&mutation.op, piece).await?.err(),
+                Some(piece) => self.lacks_piece(&mutation.op, piece).await?.then_some(Errno::Busy),
                 None => None,
             };
             let turn = Turn::of(self, session, &mutation.op);
@@ -93,22 +93,17 @@ impl Leadership {
         Ok(Response::mutated(replies, after, common))
     }
 
-    /// Waits until the file that a rename moves contains the piece, or fails with [`Errno::Busy`].
-    async fn wait_for_piece(
-        &self,
-        op: &Op,
-        piece: LastPiece,
-    ) -> Result<Result<(), Errno>, Refusal> {
-        let [ino] = grants::moved_by_op(&*self.store, op)?[..] else { return Ok(Err(Errno::Busy)) };
+    /// Waits briefly until the file that a rename moves contains the piece. Returns true if it does
+    /// not.
+    async fn lacks_piece(&self, op: &Op, piece: LastPiece) -> Result<bool, Refusal> {
+        let [ino] = grants::moved_by_op(&*self.store, op)?[..] else { return Ok(true) };
         // The commit releases the file's grant, which wakes this wait.
         let accepted = self.wait_past(|in_the_way| {
             *in_the_way = Some(ino);
             Ok(query::has_piece(&*self.store, ino, piece)?.then_some(()))
         });
-        match tokio::time::timeout(LAST_PIECE_TIMEOUT, accepted).await {
-            Ok(accepted) => accepted.map(Ok),
-            Err(_) => Ok(Err(Errno::Busy)),
-        }
+        let accepted = tokio::time::timeout(LAST_PIECE_TIMEOUT, accepted).await;
+        Ok(accepted.ok().transpose()?.is_none())
     }
 
     /// Keeps a session from counting as stuck. Its deferred operations may wait for a silent
