@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::types::ShardIndex;
+use crate::wire::servers::{Inventory, Listing};
 use crate::wire::shards::ShardId;
 
 /// Sends a server's heartbeats until it is told to rebuild the shard.
@@ -37,6 +38,31 @@ fn a_shard_that_is_rebuilt_and_lost_again_is_rebuilt_again() {
         // The shard is rebuilt, and found damaged again before the next heartbeat.
         peer.call(&Request::Heartbeat(Heartbeat { restored: vec![shard], ..lost })).await;
         ordered(&servers[0], shard).await;
+        at.stop().await;
+    });
+}
+
+#[test]
+fn a_surplus_copy_of_a_lost_shard_is_listed_again() {
+    simulate(async || {
+        let (cluster, at) = Cluster::new().started().await;
+        let servers = servers(&cluster, &at).await;
+        let mut client = Client::open(&cluster, &at).await;
+        let file = client.create(b"file").await;
+        let stripe = StripeId(client.stripes.start);
+        client.mutate(commit(&servers, stripe, file)).await.unwrap();
+        let shard = ShardId { stripe, index: ShardIndex(0) };
+        let (peer, server, epoch) = &servers[0];
+        peer.heartbeat(Heartbeat { lost: vec![shard], ..quiet_heartbeat(*server, *epoch) }).await;
+
+        let (peer, server, epoch) = super::server(&cluster, &at, "c").await;
+        let as_of = peer.heartbeat(quiet_heartbeat(server, epoch)).await.state;
+        let (from, to) = (Listing::ALL.first(), Listing::ALL.end());
+        let shards = vec![(shard, ShardHash::default())];
+        peer.call(&Request::Inventory(Inventory { server, epoch, as_of, from, to, shards })).await;
+
+        let asked = peer.heartbeat(quiet_heartbeat(server, epoch)).await.list;
+        assert_eq!(asked, Some(Listing { from: stripe, to: StripeId(stripe.0 + 1) }));
         at.stop().await;
     });
 }

@@ -154,11 +154,11 @@ impl Leadership {
             log::error!("server {server} is missing {} shards that it should have", missing.len());
             self.note_damage(server, missing.len())?;
         }
-        if !surplus.is_empty() {
-            // Where the named server does not have it, it may have to be moved here.
+        // Where the named server does not have a shard, it may have to be moved here.
+        let undecided = {
             let state = self.state.lock();
-            surplus.retain(|shard| !state.servers.is_lost(*shard));
-        }
+            Vec::from_iter(surplus.extract_if(.., |shard| state.servers.is_lost(*shard)))
+        };
         if !surplus.is_empty() {
             let copies = Vec::from_iter(surplus.iter().map(|shard| (*shard, ShardHash::default())));
             self.submit(Action::Surplus { server, shards: surplus }).await?;
@@ -167,7 +167,9 @@ impl Leadership {
                 .extend(self.on_snapshot(move |read| query::garbage(read, server, &copies)).await?);
         }
         let now = self.clock.monotonic();
-        self.state.lock().servers.listed(server, epoch, from, to, missing, now);
+        let servers = &mut self.state.lock().servers;
+        servers.listed(server, epoch, from, to, missing, now);
+        undecided.iter().for_each(|shard| servers.list_again(server, shard.stripe));
         Ok(Response::Compared(Compared { to, garbage }))
     }
 
