@@ -22,6 +22,7 @@ use crate::config::find;
 use crate::sim::checker::Checker;
 use crate::sim::checks::eventually;
 use crate::sim::cluster::Cluster;
+use crate::types::MonitorRole;
 use crate::wire::admin::{ServerStatus, Status};
 
 const MIB: usize = 1 << 20;
@@ -32,6 +33,16 @@ async fn wait_for_status(cluster: &Cluster, what: &str, condition: impl Fn(&Stat
         let status = cluster.admin.status().await?;
         ensure!(condition(&status), "still waiting until {what}: {status:#?}");
         Ok(())
+    })
+    .await;
+}
+
+/// Monitors join as learners, so a cluster that has just started depends on its first monitor.
+async fn wait_until_all_vote(cluster: &Cluster) {
+    let votes = |role| matches!(role, MonitorRole::Leader | MonitorRole::Follower);
+    wait_for_status(cluster, "all monitors vote", |status| {
+        status.monitors.iter().filter(|one| votes(one.role)).count()
+            == usize::from(cluster.shape.monitors)
     })
     .await;
 }

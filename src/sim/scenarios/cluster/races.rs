@@ -5,14 +5,19 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::files::Files;
+use super::wait_until_all_vote;
 use crate::client::fs::SetAttr;
-use crate::env::sim::world;
+use crate::config::find;
+use crate::crypto::Role;
+use crate::env::sim::{marks, world};
+use crate::env::system::rpc::Connection;
 use crate::sim::checks::check_leaks;
 use crate::sim::cluster::Shape;
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
-use crate::types::Ino;
-use crate::wire::admin::Request;
+use crate::types::{Incarnation, Ino};
+use crate::wire::admin::{Request, Response};
+use crate::wire::{decode, encode, metadata};
 
 /// The grant for the write brings attributes from before the chmod, and its reply may be handled
 /// after that of the chmod.
@@ -84,5 +89,35 @@ fn a_shard_that_is_rebuilt_after_its_file_was_removed_is_deleted() {
             .await;
         sleep(Duration::from_secs(5)).await;
         check_leaks(cluster).await;
+    });
+}
+
+#[test]
+fn a_deposed_leader_that_wakes_up_does_not_report_its_old_status() {
+    scenario(Shape { monitors: 3, ..Shape::SMALL }, async |cluster| {
+        wait_until_all_vote(cluster).await;
+        let leader = world::get().marks.last(marks::LEADS).unwrap();
+        let (credentials, any) =
+            (find::credentials(&cluster.dir.client()).unwrap(), Incarnation(0));
+        let (address, patience) = (cluster.host(&leader).address(), Duration::from_secs(60));
+        let opened = Connection::open(&address, &credentials, Role::Monitor, any, patience);
+        let (connection, _notices) = opened.await.unwrap();
+
+        let status = metadata::Request::Admin(Request::Status { node: String::new() });
+        let (pause, files) = (Fault::new(Kind::Pause, &[&leader]), Files::on(cluster, 1));
+        let write = pause.during(cluster, async {
+            sleep(Duration::from_secs(5)).await;
+            files.fill("file", 4096).await;
+        });
+        let ask = async {
+            sleep(Duration::from_secs(1)).await;
+            connection.call(encode(&status), Vec::new(), patience).await
+        };
+        match decode(&tokio::join!(write, ask).1.unwrap().0).unwrap() {
+            metadata::Response::Admin(Response::Status(status)) => {
+                assert_eq!(status.stripes.total, 1);
+            }
+            other => assert_eq!(other, metadata::Response::Refused(metadata::Refusal::NoLeader)),
+        }
     });
 }

@@ -1,6 +1,7 @@
 //! Dispatches and carries out administrative requests.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::crypto::Identity;
 use crate::crypto::volume::MasterKey;
@@ -29,15 +30,16 @@ impl Leadership {
         id: Option<u128>,
         request: Request,
     ) -> Result<Response, Refusal> {
-        // A majority whose disks are full confirms nothing, and that is when people ask how everything is. A leader
-        // that nobody hears any more is none within a second.
         let is_status = match &request {
             Request::Status { .. } => true,
             Request::Outlook { without } => without.is_empty(),
             _ => false,
         };
-        if !is_status {
-            self.confirm_leadership().await?;
+        // A majority whose disks are full confirms nothing, and that is when people ask for the status.
+        let is_short = || Ok(self.member.short_of_room.load(Ordering::Relaxed).then_some(()));
+        tokio::select! {
+            confirmed = self.confirm_leadership() => confirmed?,
+            short = self.wait_until(is_short), if is_status => short?,
         }
         self.check_may_ask(by, &request)?;
         match request {
