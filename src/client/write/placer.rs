@@ -418,6 +418,10 @@ impl Cluster for ClusterView<'_> {
         avoided.contains(server, &session.placement())
             || in_flight.is_straggler(server, since, session.monotonic())
     }
+
+    fn is_silent(&self, server: ServerId, since: Duration) -> bool {
+        self.placer.in_flight.is_silent(server, since)
+    }
 }
 
 /// Returns a shard that is waiting for a server which the monitors have declared down or removed.

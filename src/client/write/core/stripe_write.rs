@@ -17,7 +17,8 @@
 //! ```
 //!
 //! A shard is late if it has had no reply after max(250 ms, 8 × the median time of the stripe's
-//! finished shards). While fewer than k' shards have finished, no shard is late, because all disks
+//! finished shards). It is late one second after that median if its server has answered nothing at
+//! all in that second. While fewer than k' shards have finished, no shard is late, because all disks
 //! are busy. The same applies if the other servers keep other stripes waiting just as long
 //! ([`pace`](crate::client::core::pace)).
 
@@ -30,6 +31,8 @@ const LATE_MIN: Duration = Duration::from_millis(250);
 /// Among equal disks, the four stripes of a copy may all be queued at one server, where small puts
 /// may take half of the time.
 const LATE_FACTOR: u32 = 8;
+/// A server that is merely busy answers some call within this time.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event {
@@ -58,6 +61,8 @@ pub(crate) trait Cluster {
     fn can_narrow(&self, tried: &[ServerId]) -> bool;
     /// Returns true if this particular server, which was sent a shard at `since`, is hanging.
     fn hangs(&self, server: ServerId, since: Duration) -> bool;
+    /// Returns true if the server has answered no call since that time.
+    fn is_silent(&self, server: ServerId, since: Duration) -> bool;
 }
 
 #[derive(Debug)]
@@ -123,11 +128,11 @@ impl StripeWrite {
     }
 
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        let late_after = self.late_after()?;
+        let (busy, silent) = self.late_after()?;
         let open = self.shards.iter().filter(|shard| shard.durable.is_none());
         let sent =
             open.flat_map(|shard| &shard.tries).filter(|a_try| a_try.state == TryState::Sent);
-        sent.map(|a_try| a_try.since + late_after).min()
+        sent.map(|a_try| a_try.since + busy.min(silent)).min()
     }
 
     /// Returns the shards that are not durable yet, with the servers that they are waiting for.
@@ -149,7 +154,7 @@ impl StripeWrite {
         if self.over || self.shards[index].durable.is_some() {
             return;
         }
-        let late = self.late_tries(index, now);
+        let late = self.late_tries(index, now, cluster);
         let waits = self.shards[index].tries.iter().any(|a_try| a_try.state == TryState::Sent);
         if waits && late.is_empty() {
             return;
@@ -201,19 +206,23 @@ impl StripeWrite {
         self.shards[index].tries.iter().all(|a_try| a_try.state == TryState::Failed)
     }
 
-    fn late_after(&self) -> Option<Duration> {
+    /// Returns after how long a shard is late on a server that is busy, and on one that is silent.
+    fn late_after(&self) -> Option<(Duration, Duration)> {
         let durable = self.shards.iter().filter(|shard| shard.durable.is_some()).count();
-        (durable >= self.data).then(|| LATE_MIN.max(median(&self.took) * LATE_FACTOR))
+        let usual = (durable >= self.data).then(|| median(&self.took))?;
+        Some((LATE_MIN.max(usual * LATE_FACTOR), usual + SILENCE_MAX))
     }
 
-    fn late_tries(&self, index: usize, now: Duration) -> Vec<Try> {
-        let Some(late_after) = self.late_after() else {
+    fn late_tries(&self, index: usize, now: Duration, cluster: &impl Cluster) -> Vec<Try> {
+        let Some((busy, silent)) = self.late_after() else {
             return Vec::new();
         };
-        let tries = self.shards[index].tries.iter();
-        let is_late =
-            |a_try: &&Try| a_try.state == TryState::Sent && now >= a_try.since + late_after;
-        tries.filter(is_late).copied().collect()
+        let is_late = |Try { server, since, .. }: &&Try| {
+            now >= *since + busy
+                || (now >= *since + silent && cluster.is_silent(*server, now - SILENCE_MAX))
+        };
+        let sent = self.shards[index].tries.iter().filter(|a_try| a_try.state == TryState::Sent);
+        sent.filter(is_late).copied().collect()
     }
 
     /// Returns the servers that have, or may still store, the other shards.
@@ -252,6 +261,9 @@ mod tests {
         }
         fn hangs(&self, _server: ServerId, _since: Duration) -> bool {
             !self.busy
+        }
+        fn is_silent(&self, server: ServerId, _since: Duration) -> bool {
+            server == ServerId(3)
         }
     }
 
@@ -302,6 +314,23 @@ mod tests {
         let steps = placing.on(Event::Tick, ms(800), &cluster);
         assert_eq!(steps, [Step::Avoid(ServerId(3)), Step::Narrow]);
         assert_eq!(placing.on(ok(2, 3), ms(801), &cluster), [], "it is over");
+    }
+
+    #[test]
+    fn among_slow_servers_a_silent_one_is_late_after_a_second() {
+        let cluster = Fake { servers: vec![1, 2, 3], narrow: true, busy: false };
+        let (mut silent, mut busy) = (three(), three());
+        for (placing, second) in [(&mut silent, ok(1, 2)), (&mut busy, ok(2, 3))] {
+            placing.on(ok(0, 1), ms(700), &cluster);
+            placing.on(second, ms(700), &cluster);
+            assert_eq!(placing.on(Event::Tick, ms(1699), &cluster), []);
+        }
+        assert_eq!(silent.deadline(), Some(ms(1700)));
+        assert_eq!(
+            silent.on(Event::Tick, ms(1700), &cluster),
+            [Step::Avoid(ServerId(3)), Step::Narrow]
+        );
+        assert_eq!(busy.on(Event::Tick, ms(5599), &cluster), []);
     }
 
     #[test]
