@@ -39,6 +39,7 @@
 //! | [`client`] | write buffer, packing, placement, reading (pure cores), the filesystem | [`client`] |
 //! | [`fuse`] | the adapter between the kernel and [`client`] | [`fuse`] |
 //! | `agent` | the supervisor that decides which processes run on this node, and runs them | `agent` |
+//! | `recover` | finding the newest state after the monitors are lost, and founding a new group on it | `recover` |
 //! | `rescue` | offline recovery of files from the servers' disks alone | `rescue` |
 //! | `restore` | file history, based on the contents of `.snapshot` | `restore` |
 //! | `text` | parsing of sizes and times, and all printing | `text::print` |
@@ -78,6 +79,7 @@ mod metrics;
 pub mod monitor;
 mod mount;
 mod node;
+mod recover;
 mod rescue;
 mod restore;
 #[doc(hidden)]

@@ -23,6 +23,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("client", "base"),
     ("fuse", "base client"),
     ("agent", "base"),
+    ("recover", "base monitor server"),
     ("rescue", "base monitor server"),
     ("restore", "types wire env"),
     ("text", "types wire env"),
@@ -30,10 +31,13 @@ const LAYERS: &[(&str, &str)] = &[
     ("admin", "base agent restore text config"),
     ("metrics", "base monitor config admin"),
     ("mount", "base client fuse agent text config"),
-    ("node", "base monitor server client fuse agent text config admin metrics mount"),
-    ("sim", "base monitor server client agent config admin node"),
+    ("node", "base monitor server client fuse agent recover text config admin metrics mount"),
+    ("sim", "base monitor server client agent recover config admin node"),
     ("gui", "base fuse restore config admin metrics"),
-    ("cli", "base server fuse agent rescue restore text config admin metrics mount node gui"),
+    (
+        "cli",
+        "base server fuse agent recover rescue restore text config admin metrics mount node gui",
+    ),
 ];
 
 /// Crates that only one place may name, so that there is one place to change when they are replaced.

@@ -14,9 +14,10 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::{ConnectError, Connection};
-use crate::types::{DiskRoom, Incarnation, PlacementMap, SignedTicket, VolumeId};
+use crate::types::{DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId};
 use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
+use crate::wire::servers::{DESCRIPTION_LEVEL, Description};
 use crate::wire::{self, metadata, retention, trust};
 
 /// The timeout for connecting to the first monitor. It allows for a few attempts.
@@ -252,6 +253,19 @@ impl Admin {
     /// Returns all volumes, sorted by path.
     pub(crate) async fn volumes(&self) -> anyhow::Result<Vec<admin::VolumeStatus>> {
         payload!(self.ask(&Request::Volumes).await?, Response::Volumes)
+    }
+
+    /// Returns the servers' own descriptions; none while the cluster's level is too low for them.
+    pub(crate) async fn descriptions(&self) -> anyhow::Result<Vec<(ServerId, Description)>> {
+        if self.level() < DESCRIPTION_LEVEL {
+            return Ok(Vec::new());
+        }
+        payload!(self.ask(&Request::Descriptions).await?, Response::Descriptions)
+    }
+
+    /// Returns all clients, including revoked ones.
+    pub(crate) async fn clients(&self) -> anyhow::Result<Vec<trust::ClientEntry>> {
+        payload!(self.ask_trust(trust::Request::Clients).await?, trust::Response::Clients)
     }
 
     /// Returns the protected volumes; `None` while the cluster's level is too low for protection.

@@ -9,7 +9,7 @@ use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile};
 use crate::wire::admin::listed;
 use crate::wire::machines::host;
 
-const RESCUE: &str = "If a majority of the monitors is lost for good, keep the servers' directories: `okapifs rescue` copies the files out of them (docs/recovery.md)";
+const RECOVER: &str = "If a majority of the monitors is lost for good, `okapifs recover` brings the cluster back in place. Keep the servers' directories: as a last resort, `okapifs rescue` copies the files out of them (docs/recovery.md)";
 
 /// The monitors that a node's configuration expects on the node itself.
 #[derive(Debug, Default)]
@@ -66,10 +66,10 @@ impl LocalMonitors {
     pub(crate) fn advice(&self) -> String {
         // A monitor that was removed properly leaves no address behind.
         if self.gone.is_empty() || (self.expected <= self.present && !self.none_is_left()) {
-            return RESCUE.to_owned();
+            return RECOVER.to_owned();
         }
         format!(
-            "A monitor's directory is missing: {}. Mount its disk or move it back, then start the cluster again. {RESCUE}",
+            "A monitor's directory is missing: {}. Mount its disk or move it back, then start the cluster again. {RECOVER}",
             listed(&self.gone)
         )
     }

@@ -97,7 +97,7 @@ fn state(state: ServerState) -> &'static str {
     }
 }
 
-fn duty(server: &ServerStatus) -> String {
+pub(super) fn duty(server: &ServerStatus) -> String {
     match (server.duty, server.shards_left) {
         (ServerDuty::Serve, None) => {
             let serves = if server.state == ServerState::Up { "serves" } else { "not serving" };

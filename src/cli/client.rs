@@ -10,12 +10,12 @@ use super::options::consent::Consent;
 use super::options::policy;
 use crate::admin::machines::{self, Doubt};
 use crate::admin::volumes::Volume;
-use crate::admin::{self, Admin, payload};
+use crate::admin::{self, Admin};
 use crate::agent::ADMINISTRATOR;
 use crate::config::find;
 use crate::text::print;
 use crate::wire::admin::{Status, listed};
-use crate::wire::trust::{ClientEntry, Request, Response};
+use crate::wire::trust::{ClientEntry, Request};
 
 /// Manage clients and their permissions.
 #[derive(clap::Subcommand, Debug)]
@@ -59,7 +59,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 }
 
 async fn revoke(admin: &Admin, typed: &str, consent: Consent) -> anyhow::Result<()> {
-    let (known, status) = (clients(admin).await?, admin.status().await?);
+    let (known, status) = (admin.clients().await?, admin.status().await?);
     let names: Vec<String> = known.iter().map(|client| client.name.clone()).collect();
     let name = machines::client(&status, &names, typed)?;
     let mounts = status.clients.iter().filter(|mount| mount.name == name);
@@ -127,7 +127,7 @@ fn left_behind(status: &Status, known: &[String], client: &str) -> Vec<String> {
 
 async fn list(admin: &Admin) -> anyhow::Result<()> {
     let mut rows = vec![["CLIENT", "MAY"].map(str::to_owned).to_vec()];
-    rows.extend(clients(admin).await?.into_iter().map(|client| {
+    rows.extend(admin.clients().await?.into_iter().map(|client| {
         let may = match client.revoked {
             true => "nothing: revoked".to_owned(),
             false => policy::describe(&client.policy),
@@ -139,7 +139,7 @@ async fn list(admin: &Admin) -> anyhow::Result<()> {
 }
 
 async fn set(arguments: &Set, admin: &Admin) -> anyhow::Result<()> {
-    let known = clients(admin).await?;
+    let known = admin.clients().await?;
     let name = meant(admin, &known, &arguments.name).await?;
     let Some(known) = known.into_iter().find(|client| client.name == name) else {
         bail!("there is no client {name}; `okapifs client list` shows all");
@@ -157,8 +157,4 @@ async fn meant(admin: &Admin, known: &[ClientEntry], name: &str) -> anyhow::Resu
         print::note(format_args!("{name} mounts as client {meant}"));
     }
     Ok(meant)
-}
-
-async fn clients(admin: &Admin) -> anyhow::Result<Vec<ClientEntry>> {
-    payload!(admin.ask_trust(Request::Clients).await?, Response::Clients)
 }

@@ -10,7 +10,7 @@ use crate::config::node_dir::{NodeDir, make_dir};
 use crate::config::{ClientFile, ConfigFile, find};
 use crate::env::system::node;
 use crate::node::join::{add_disks, ask, new_keys, save, say_what_runs, write_node};
-use crate::node::{create, new_server, systemd};
+use crate::node::{create, new_server, rejoin, systemd};
 use crate::text::print;
 use crate::types::TokenRole;
 use crate::wire::trust::server_name;
@@ -22,6 +22,10 @@ use crate::wire::trust::server_name;
 /// monitor if the cluster has fewer than three and the token allows it. Under systemd the command
 /// starts the agent; otherwise it prints how to start it. A client gets only a client
 /// configuration.
+///
+/// A reinstalled machine keeps its data: give its old disks with --disk, and their servers return.
+/// After `okapifs recover` has made a new certificate authority, run the command on every other
+/// machine, with its old DIR.
 ///
 /// Keys are generated on this machine and never leave it.
 #[derive(clap::Args, Debug)]
@@ -74,6 +78,15 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         (None, TokenRole::Node) => NodeDir::new(Path::new(find::NODE_DIR))?,
         (None, TokenRole::Client) => NodeDir::new(Path::new(find::SYSTEM_CONFIG))?,
     };
+    if let Some(name) = rejoin::machine(&dir, monitor, &token)? {
+        print::line(format_args!(
+            "{name} has joined the recovered cluster again; next: unmount and mount what this machine had mounted"
+        ));
+        if dir.has_agent() {
+            systemd::start_or_say(dir.root(), !arguments.no_start);
+        }
+        return Ok(());
+    }
     // Run all checks before the token is used up.
     make_dir(dir.root(), 0o755)?;
     create::refuse_unless_empty(dir.root())?;
@@ -88,21 +101,24 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if token.role == TokenRole::Client && !arguments.disks.is_empty() {
         bail!("this token is for a client, which stores no data: omit --disk");
     }
-    for disk in &arguments.disks {
-        new_server::refuse_unless_free(disk, &server_name(&name))?;
+    let disks = rejoin::sort_disks(monitor, &token, &arguments.disks)?;
+    for disk in &disks.fresh {
+        let server = server_name(&name);
+        if !disks.former.iter().any(|home| home.ends_with(&server)) {
+            new_server::refuse_unless_free(disk, &server)?;
+        }
     }
     new_server::refuse_taken(&dir, &arguments.disks)?;
     let keys = new_keys(token.role, !arguments.no_monitor)?;
     let joined = block_on(ask(monitor, &token, name, &keys))?;
     match token.role {
         TokenRole::Node => {
-            let (first, more) = match arguments.disks.split_first() {
-                Some((first, more)) => (Some(first), more),
-                None => (None, &[][..]),
-            };
-            write_node(&dir, &joined, &keys, &address, first, !arguments.no_monitor)?;
-            say_what_runs(&joined, &address);
-            let added = add_disks(&dir, more, &address);
+            write_node(&dir, &joined, &keys, &address, &disks, !arguments.no_monitor)?;
+            say_what_runs(&joined, &address, &disks);
+            let more =
+                disks.fresh.get(usize::from(disks.returning.is_empty())..).unwrap_or_default();
+            let next = u32::try_from(disks.returning.len().max(1) + 1)?;
+            let added = add_disks(&dir, more, (&address, next));
             systemd::start_or_say(dir.root(), !arguments.no_start);
             added?;
         }

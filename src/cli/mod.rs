@@ -22,6 +22,7 @@ mod join;
 mod key;
 mod lend;
 mod lent_server;
+mod machine;
 mod man;
 mod md5sum;
 mod metrics;
@@ -29,6 +30,7 @@ mod monitor;
 mod mount;
 mod mount_guard;
 mod options;
+mod recover;
 mod rescue;
 mod restore;
 mod safe_to_stop;
@@ -46,6 +48,7 @@ mod umount;
 mod up;
 mod upgrade;
 mod volume;
+mod volume_delete;
 mod r#where;
 mod why;
 
@@ -109,6 +112,8 @@ enum Command {
     Config(config::Arguments),
     Agent(agent::Arguments),
     #[command(subcommand)]
+    Machine(machine::Command),
+    #[command(subcommand)]
     Monitor(monitor::Command),
     #[command(subcommand)]
     Server(server::Command),
@@ -122,6 +127,7 @@ enum Command {
     #[command(hide = true)]
     Janitor(janitor::Arguments),
     Shard(shard::Arguments),
+    Recover(recover::Arguments),
     Rescue(rescue::Arguments),
     Man(man::Arguments),
 }
@@ -208,6 +214,8 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::MountGuard(arguments) => mount_guard::run(&arguments),
         Command::Janitor(arguments) => janitor::run(&arguments),
         Command::Shard(arguments) => return shard::run(&arguments),
+        Command::Recover(arguments) => recover::run(&arguments, cluster),
+        Command::Machine(command) => machine::run(&command, cluster),
         Command::Rescue(arguments) => return rescue::run(&arguments),
         Command::Man(arguments) => man::run(&arguments),
     };

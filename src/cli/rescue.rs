@@ -14,7 +14,7 @@ use crate::wire::admin::counted;
 
 /// Recover files offline from the storage servers' directories.
 ///
-/// This is the last resort when all monitors are lost. If a stripe has k data shards and m parity
+/// This is the last resort if `okapifs recover` cannot bring the cluster back. If a stripe has k data shards and m parity
 /// shards, any k of its servers are enough. The command only reads their directories. It exits with
 /// status 0 if everything was recovered, and 1 if something is missing. docs/recovery.md describes
 /// the procedure.

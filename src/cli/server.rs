@@ -12,7 +12,7 @@ use crate::config::find;
 use crate::config::node_dir::NodeDir;
 use crate::node::{new_server, run_server};
 use crate::text::{print, words};
-use crate::types::{ServerChanges, ServerDuty, StorageClass, Weight};
+use crate::types::{ServerChanges, ServerDuty, ServerState, StorageClass, Weight};
 use crate::wire::admin::{Request, ServerStatus, listed};
 use crate::wire::lending;
 
@@ -137,11 +137,16 @@ pub(super) struct Remove {
 /// A server stops obeying the monitors' orders to delete if the monitors have gone back to an older
 /// state, or if they declare a large share of its shards garbage. Those shards may be all that is
 /// left of files that the monitors no longer know. Run this command only if you know why the server
-/// stopped.
+/// stopped. After `okapifs recover`, servers keep all older shards in the same way.
 #[derive(clap::Args, Debug)]
 pub(super) struct AllowDeleting {
     /// The name of a server (see `okapifs server list`), or of a machine to select all its servers.
-    name: String,
+    #[arg(required_unless_present = "all")]
+    name: Option<String>,
+
+    /// Select all servers that are up.
+    #[arg(long, conflicts_with = "name")]
+    all: bool,
 }
 
 /// Run a storage server until it is stopped.
@@ -224,16 +229,23 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             })
         }
         Command::Remove(arguments) => remove(arguments, cluster),
-        Command::AllowDeleting(AllowDeleting { name }) => {
-            on(name, Intent::Adjust, cluster, async |admin, names| {
-                for name in names {
-                    admin.have_done(&Request::AllowDeleting { name: name.clone() }).await?;
-                    print::line(format_args!("{name} has resumed deleting unused shards"));
-                }
-                Ok(())
-            })
+        Command::AllowDeleting(AllowDeleting { name: Some(name), .. }) => {
+            on(name, Intent::Adjust, cluster, allow_deleting)
         }
+        Command::AllowDeleting(_) => admin::run(&find::cluster(cluster)?, async |admin| {
+            let servers = admin.status().await?.servers.into_iter();
+            let up = servers.filter(|server| server.state == ServerState::Up);
+            allow_deleting(admin, &Vec::from_iter(up.map(|server| server.name))).await
+        }),
     }
+}
+
+async fn allow_deleting(admin: &Admin, names: &[String]) -> anyhow::Result<()> {
+    for name in names {
+        admin.have_done(&Request::AllowDeleting { name: name.clone() }).await?;
+        print::line(format_args!("{name} has resumed deleting unused shards"));
+    }
+    Ok(())
 }
 
 /// Runs `work` on the server with this name, or on all servers of the machine with this name.

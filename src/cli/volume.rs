@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 
 use super::options::consent;
-use super::{key, snapshot};
+use super::{key, snapshot, volume_delete};
 use crate::admin::volumes::Volume;
 use crate::admin::{self, Admin, OutcomeUnknown, block_on, protection};
 use crate::config::find;
@@ -23,8 +23,7 @@ pub(super) enum Command {
     /// Create a volume from a new or empty directory.
     ///
     /// Settings that you omit are inherited from the enclosing volume, except for quotas and
-    /// protection. Files cannot be renamed or hard-linked across volumes (mv copies them). To remove
-    /// the volume, remove its empty directory.
+    /// protection. Files cannot be renamed or hard-linked across volumes (mv copies them).
     Create {
         #[command(flatten)]
         change: Change,
@@ -67,6 +66,7 @@ pub(super) enum Command {
         #[arg(short, long)]
         yes: bool,
     },
+    Delete(volume_delete::Arguments),
     /// List all volumes with their settings and space usage.
     List {
         /// Select the cluster by a path inside one of its mounts.
@@ -184,6 +184,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             let node = NodeDir::existing(&find::node_dir(node.as_deref(), cluster)?)?;
             block_on(unprotect(volume, &node, *yes))
         }
+        Command::Delete(arguments) => volume_delete::run(arguments, cluster),
         Command::List { path, json } => list(path.as_deref(), *json, cluster),
     }
 }

@@ -160,6 +160,11 @@ impl Files {
         }
     }
 
+    /// Makes every open handle fail from now on.
+    pub(crate) fn lose_all(&self) {
+        self.handles.read().values().for_each(|open| open.is_lost.store(true, Ordering::Relaxed));
+    }
+
     /// While the guard lives, opening that inode (any inode, for `None`) pins it at the monitors,
     /// even under a lease.
     pub(crate) fn unlinking(&self, ino: Option<Ino>) -> Unlinking<'_> {

@@ -269,6 +269,8 @@ pub(crate) struct AgentFile {
     pub(crate) spare: bool,
     /// The metrics file to write for node_exporter, if any.
     pub(crate) metrics: Option<PathBuf>,
+    /// The program to run when the cluster's health changes, if any.
+    pub(crate) notify: Option<PathBuf>,
     /// Whether the agent runs the web UI. Written only if false, because older releases reject
     /// unknown keys.
     #[serde(skip_serializing_if = "Clone::clone", default = "yes")]
@@ -279,12 +281,20 @@ fn yes() -> bool {
     true
 }
 
+impl AgentFile {
+    /// Returns the initial configuration of a new agent.
+    pub(crate) fn new(listen: String) -> Self {
+        Self { listen, spare: true, metrics: None, notify: None, gui: true }
+    }
+}
+
 impl ConfigFile for AgentFile {
     const NAME: &'static str = "agent.toml";
     const ABOUT: &'static str = "The agent of this machine, started by `okapifs agent` or `okapifs up`.\n\
         It runs every monitor-* and server-* next to its own directory, and the mounts in mounts.toml.\n\
         `spare = false`: this machine does not automatically replace a monitor that is lost elsewhere.\n\
         `metrics = \"/var/lib/prometheus/node-exporter/okapifs.prom\"` writes Prometheus metrics to that file.\n\
+        `notify = \"/usr/local/bin/tell-me\"` runs that program when the cluster's health changes, with the status as JSON on stdin.\n\
         `gui = false`: the web UI does not run in the background; `okapifs gui` starts it on demand.\n\
         OKAPIFS_AGENT_LISTEN overrides `listen`.";
     const ROLE: &'static str = "AGENT";

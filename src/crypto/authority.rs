@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SigningKey, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -14,9 +14,13 @@ use super::identity::{Identity, IdentityError, Role, cluster_dns_name, cluster_o
 use super::request::{NewKey, Request};
 use super::seal::{SealError, SealKey};
 use super::token::Fingerprint;
-use crate::types::{ClusterId, Timestamp};
+use crate::types::{ClusterId, RecoveryNotice, SignedNotice, Timestamp};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A certificate is valid from this long before it is issued, so that a node whose clock is behind
+/// does not refuse a fresh one.
+pub(super) const BACKDATED: Duration = DAY;
 /// The life that the authority's certificate states: ten years. Members trust it as an anchor and
 /// ignore these dates, so a cluster outlives them, and survives being founded under a wrong clock.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(3652 * DAY.as_secs());
@@ -145,6 +149,14 @@ impl Authority {
         Ok(certificate.pem())
     }
 
+    pub(crate) fn sign_notice(
+        &self,
+        notice: RecoveryNotice,
+    ) -> Result<SignedNotice, AuthorityError> {
+        let signature = self.issuer.key().sign(&super::notice::covered(&notice)).map_err(failed)?;
+        Ok(SignedNotice { notice, signature })
+    }
+
     /// The authority's certificate in PEM: public, every member holds it.
     pub(crate) fn cert_pem(&self) -> &str {
         &self.cert_pem
@@ -182,11 +194,10 @@ fn common_name(text: String) -> DistinguishedName {
     name
 }
 
-/// Begins a day early, so that a node whose clock is behind does not refuse a fresh certificate.
 fn set_validity(params: &mut CertificateParams, now: Timestamp, validity: Duration) {
     let since_1970 = Duration::from_secs(u64::try_from(now.seconds).unwrap_or(0));
     let epoch = date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + since_1970.saturating_sub(DAY);
+    params.not_before = epoch + since_1970.saturating_sub(BACKDATED);
     params.not_after = epoch + since_1970 + validity;
 }
 

@@ -8,25 +8,27 @@
 //! last for hours and a handshake takes half a millisecond.
 
 use std::fmt;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use rustls::client::Resumption;
+use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio::sync::watch;
 
 use super::authority::AuthorityError;
 use super::identity::{Identity, IdentityError, Role, cluster_of_authority};
 use super::request::{key_of_certificate, request_of};
 use super::token::Fingerprint;
 use super::validity::Validity;
-use super::verifier::MemberVerifier;
-use crate::types::{ClusterId, KeyHash, Timestamp};
+use super::verifier::{MemberVerifier, UndatedVerifier};
+use crate::types::{ClusterId, KeyHash, SignedNotice, Timestamp};
 
 /// A process's proof of its identity: its certificate, its private key, and the certificate of the authority
 /// by which it knows its peers. Cheap to clone.
@@ -40,6 +42,10 @@ struct Inner {
     key: PrivateKeyDer<'static>,
     time: Arc<dyn TimeProvider>,
     current: RwLock<Current>,
+    /// The directory from which they were loaded.
+    home: OnceLock<PathBuf>,
+    /// The recovery that this member follows; see `env::system::recovery`.
+    recovery: watch::Sender<Option<SignedNotice>>,
 }
 
 /// What follows from the certificate.
@@ -114,7 +120,17 @@ impl Credentials {
             .ok_or(CredentialsError::Certificate(IdentityError::Unreadable))?;
         let current = Current::new(identity.role, &authority, certificate, &key, &time)?;
         let current = RwLock::new(current);
-        Ok(Self(Arc::new(Inner { identity, key_hash, authority, key, time, current })))
+        let (home, recovery) = (OnceLock::new(), watch::Sender::new(None));
+        Ok(Self(Arc::new(Inner {
+            identity,
+            key_hash,
+            authority,
+            key,
+            time,
+            current,
+            home,
+            recovery,
+        })))
     }
 
     /// Goes on with a new certificate (in PEM) for the same member and key.
@@ -162,6 +178,54 @@ impl Credentials {
     /// The time, by the clock that decides whether certificates are valid.
     pub fn now(&self) -> Timestamp {
         time_now(&*self.0.time)
+    }
+
+    /// The directory in which these credentials are stored, if any.
+    pub(crate) fn home(&self) -> Option<&Path> {
+        self.0.home.get().map(PathBuf::as_path)
+    }
+
+    pub(crate) fn set_home(&self, dir: &Path) {
+        self.0.home.get_or_init(|| dir.to_owned());
+    }
+
+    /// The notice of the recovery that this member follows.
+    pub(crate) fn recovery(&self) -> Option<SignedNotice> {
+        self.0.recovery.borrow().clone()
+    }
+
+    pub(crate) fn watch_recovery(&self) -> watch::Receiver<Option<SignedNotice>> {
+        self.0.recovery.subscribe()
+    }
+
+    /// Returns true if this cluster's authority has signed the notice.
+    pub(crate) fn trusts(&self, signed: &SignedNotice) -> bool {
+        signed.notice.cluster == self.0.identity.cluster
+            && super::notice::is_signed_by(&self.0.authority, signed)
+    }
+
+    /// Follows a recovery from now on, if it is trusted and retires the group followed so far.
+    pub(crate) fn follow(&self, signed: &SignedNotice) {
+        self.0.recovery.send_if_modified(|known| {
+            let follows = signed.notice.supersedes(known.as_ref().map(|known| &known.notice))
+                && self.trusts(signed);
+            if follows {
+                *known = Some(signed.clone());
+            }
+            follows
+        });
+    }
+
+    /// Lets outgoing connections reach members whose certificates are out of date.
+    pub(crate) fn accept_outdated_members(&self) -> Result<(), CredentialsError> {
+        let unreadable = || CredentialsError::Authority(IdentityError::Unreadable);
+        let mut roots = RootCertStore::empty();
+        roots.add(self.0.authority.clone()).map_err(|_| unreadable())?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
+        let verifier = UndatedVerifier(verifier.build().map_err(|_| unreadable())?);
+        let client = &mut self.0.current.write().client;
+        Arc::make_mut(client).dangerous().set_certificate_verifier(Arc::new(verifier));
+        Ok(())
     }
 
     /// For accepting connections from members of the same cluster.

@@ -1,4 +1,5 @@
-//! The two custom TLS certificate verifiers: for the guests of a monitor, and for joining machines.
+//! The custom TLS certificate verifiers: for the guests of a monitor, for joining machines, and for
+//! `okapifs recover`.
 //!
 //! **A monitor accepts guests.** The holder of a token has no certificate yet. A cluster that was
 //! switched off for two months, or whose clock was wrong, has only certificates that have expired
@@ -22,10 +23,12 @@ use rustls::{
     SignatureScheme,
 };
 
+use super::authority::BACKDATED;
 use super::identity::{Identity, IdentityError, Role, cluster_of_authority};
+use super::request::key_of_certificate;
 use super::token::Fingerprint;
 use super::validity::Validity;
-use crate::types::Timestamp;
+use crate::types::{KeyHash, Timestamp};
 
 /// The connecting end of an accepted connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -50,6 +53,24 @@ impl Peer {
             return Ok(Self::Guest(Some(identity)));
         }
         Ok(Self::Member(identity))
+    }
+}
+
+/// What a peer's certificate says besides its identity.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Certified {
+    pub(crate) key: KeyHash,
+    /// When it was issued, in seconds since 1970.
+    pub(crate) issued: i64,
+}
+
+impl Certified {
+    /// Returns `None` if the peer showed no certificate.
+    pub(crate) fn of_certificates(certificates: Option<&[CertificateDer<'_>]>) -> Option<Self> {
+        let certificate = certificates?.first()?;
+        let from = Validity::of_certificate(certificate).ok()?.from;
+        let issued = from.seconds.saturating_add_unsigned(BACKDATED.as_secs());
+        Some(Self { key: key_of_certificate(certificate)?, issued })
     }
 }
 
@@ -194,5 +215,54 @@ impl ServerCertVerifier for FingerprintVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Accepts a member whose certificate is out of date. No certificate can be renewed while the
+/// monitors are lost, and `okapifs recover` has to reach the servers all the same.
+#[derive(Debug)]
+pub(super) struct UndatedVerifier(pub(super) Arc<WebPkiServerVerifier>);
+
+impl ServerCertVerifier for UndatedVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verify = |time: UnixTime| {
+            self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, time)
+        };
+        match verify(now) {
+            Err(Error::InvalidCertificate(
+                CertificateError::ExpiredContext { not_after: then, .. }
+                | CertificateError::NotValidYetContext { not_before: then, .. },
+            )) => verify(then),
+            verified => verified,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls12_signature(message, cert, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls13_signature(message, cert, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
     }
 }

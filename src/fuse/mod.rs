@@ -95,6 +95,7 @@ mod snapshot_numbers;
 mod translate;
 mod watch;
 
+pub(crate) use self::mountinfo::disk_of;
 pub use capabilities::request_limit;
 pub use connection::Connection;
 pub(crate) use mount::flags_at;

@@ -21,6 +21,8 @@ pub(super) struct MountEntry {
     pub mountpoint: PathBuf,
     /// Type, subtype included.
     pub fstype: String,
+    /// The device or other source that is mounted.
+    source: String,
     /// The options of this mount, separated by commas.
     pub mount_options: String,
     /// The options of the filesystem, which all its mounts share.
@@ -31,6 +33,13 @@ pub(super) struct MountEntry {
 pub(super) fn mounted_at(mountpoint: &Path) -> io::Result<Option<MountEntry>> {
     let table = std::fs::read("/proc/self/mountinfo")?;
     Ok(seen_at(mountpoint, parse(&table)))
+}
+
+/// Returns the mountpoint and the device of the filesystem that holds `path`.
+pub(crate) fn disk_of(path: &Path) -> io::Result<Option<(PathBuf, String)>> {
+    let (path, table) = (path.canonicalize()?, std::fs::read("/proc/self/mountinfo")?);
+    let nearest = path.ancestors().find_map(|above| seen_at(above, parse(&table)));
+    Ok(nearest.map(|entry| (entry.mountpoint, entry.source)))
 }
 
 /// Returns true if a filesystem of this type is mounted at `mountpoint`, even beneath other mounts.
@@ -79,13 +88,14 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mountpoint = fields.nth(1)?;
     let mount_options = fields.next()?;
     let mut fields = fields.skip_while(|field| *field != b"-");
-    let (fstype, filesystem_options) = (fields.nth(1)?, fields.nth(1)?);
+    let (fstype, source, filesystem_options) = (fields.nth(1)?, fields.next()?, fields.next()?);
     Some(MountEntry {
         id,
         parent,
         device: String::from_utf8_lossy(device).into_owned(),
         mountpoint: PathBuf::from(OsString::from_vec(unescape(mountpoint))),
         fstype: String::from_utf8_lossy(fstype).into_owned(),
+        source: String::from_utf8_lossy(&unescape(source)).into_owned(),
         mount_options: String::from_utf8_lossy(mount_options).into_owned(),
         filesystem_options: String::from_utf8_lossy(filesystem_options).into_owned(),
     })
@@ -131,6 +141,7 @@ mod tests {
                 device: "0:57".to_owned(),
                 mountpoint: PathBuf::from("/mnt/with a\\blank"),
                 fstype: "fuse.okapifs".to_owned(),
+                source: "host:/".to_owned(),
                 mount_options: "rw,nosuid".to_owned(),
                 filesystem_options: "rw".to_owned(),
             }

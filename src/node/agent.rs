@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::ports::ANY_PORT;
-use super::units;
+use super::{notify, units};
 use crate::agent::daemon::Daemon;
 use crate::agent::notify::Notifier;
 use crate::agent::plan::Policy;
@@ -60,6 +60,7 @@ pub(crate) async fn serve(
         if let Some(file) = metrics {
             company.spawn(exporter::keep(dir.clone(), file));
         }
+        company.spawn(notify::keep(dir.clone()));
         daemon.announce(address);
     };
     agent::run(config, is_ready, shutdown)

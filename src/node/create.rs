@@ -48,10 +48,7 @@ pub(crate) fn begin(dir: &NodeDir, width: Width, listen: &str) -> anyhow::Result
     };
     let authority = Authority::create(id, SystemClock::new().now())
         .context("the certificate authority cannot be created")?;
-    make_dir(&dir.ca(), 0o700)?;
-    let (certificate, key) = (dir.ca().join("ca.crt"), dir.ca().join("ca.key"));
-    write_atomic(&certificate, authority.cert_pem().as_bytes(), PUBLIC)?;
-    write_atomic(&key, authority.key_pem().as_bytes(), SECRET)?;
+    save_authority(&dir.ca(), &authority)?;
 
     issue(&authority, &dir.of(FIRST_MONITOR), Role::Monitor, FIRST_MONITOR)?;
     let monitor = MonitorFile::new(listen.to_owned(), Vec::new());
@@ -127,7 +124,7 @@ pub(crate) fn add_agent(dir: &NodeDir, listen: &str) -> anyhow::Result<()> {
     }
     let home = dir.agent();
     issue(&load_authority(dir)?, &home, Role::Agent, AGENT)?;
-    AgentFile { listen: listen.to_owned(), spare: true, metrics: None, gui: true }.save(&home)
+    AgentFile::new(listen.to_owned()).save(&home)
 }
 
 /// Creates server directories until there are `count`. Names are never reused, because an old name
@@ -155,23 +152,35 @@ pub(crate) fn add_servers(
     Ok(())
 }
 
+pub(super) fn save_authority(ca: &Path, authority: &Authority) -> anyhow::Result<()> {
+    make_dir(ca, 0o700)?;
+    write_atomic(&ca.join("ca.crt"), authority.cert_pem().as_bytes(), PUBLIC)?;
+    Ok(write_atomic(&ca.join("ca.key"), authority.key_pem().as_bytes(), SECRET)?)
+}
+
+/// Reads what [`save_authority`] wrote.
+pub(crate) fn read_authority(ca: &Path) -> anyhow::Result<Authority> {
+    Authority::from_pem(&file::read(&ca.join("ca.crt"))?, &file::read(&ca.join("ca.key"))?)
+        .with_context(|| format!("{} holds no certificate authority", ca.display()))
+}
+
 fn load_authority(dir: &NodeDir) -> anyhow::Result<Authority> {
-    let read = |name: &str| {
-        let path = dir.ca().join(name);
-        file::read(&path).with_context(|| {
-            format!(
-                "{} is needed to create members here; if it was moved away, `okapifs server add {1}` and `okapifs monitor add {1}` ask the monitors instead",
-                path.display(),
-                dir.root().display()
-            )
-        })
-    };
-    Authority::from_pem(&read("ca.crt")?, &read("ca.key")?)
-        .with_context(|| format!("{} holds no certificate authority", dir.ca().display()))
+    read_authority(&dir.ca()).with_context(|| {
+        format!(
+            "{} is needed to create members here; if it was moved away, `okapifs server add {1}` and `okapifs monitor add {1}` ask the monitors instead",
+            dir.ca().join("ca.key").display(),
+            dir.root().display()
+        )
+    })
 }
 
 /// Issues a certificate and key, and saves them in a role's directory.
-fn issue(authority: &Authority, home: &Path, role: Role, name: &str) -> anyhow::Result<()> {
+pub(super) fn issue(
+    authority: &Authority,
+    home: &Path,
+    role: Role,
+    name: &str,
+) -> anyhow::Result<()> {
     let issued = authority
         .issue(role, name, SystemClock::new().now())
         .with_context(|| format!("the certificate of {name} cannot be created"))?;

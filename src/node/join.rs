@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
+use super::rejoin::Disks;
 use super::{domains, new_monitor, new_server};
 use crate::admin::{Admin, block_on, unexpected};
 use crate::config::address::NodeAddress;
@@ -47,38 +48,50 @@ pub(crate) async fn ask(
 ) -> anyhow::Result<Joined> {
     let requests: Result<_, _> = keys.iter().map(NewKey::request).collect();
     let join = Join { secret: token.secret(), name, requests: requests? };
-    let request = wire::encode(&Request::Join(join));
-    let invited = Invited::by(token.authority);
-    for attempt in 1.. {
-        let connection = match Connection::open_invited(monitor, &invited, CONNECT_TIMEOUT).await {
-            Ok(connection) => connection,
+    match call(monitor, token, &Request::Join(join), 0).await? {
+        Some(Response::Joined(joined)) if is_complete(&joined, keys.len()) => Ok(joined),
+        Some(Response::Refused(refusal)) => Err(refusal.into()),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Sends a request as a guest that knows the cluster by its token. Returns `None` if the cluster is
+/// below the request's `level`.
+pub(super) async fn call(
+    monitor: &str,
+    token: &Token,
+    request: &Request,
+    level: u32,
+) -> anyhow::Result<Option<Response>> {
+    let (request, invited) = (wire::encode(request), Invited::by(token.authority));
+    let mut attempts = 1..ATTEMPTS_MAX;
+    loop {
+        let is_last = attempts.next().is_none();
+        match Connection::open_invited(monitor, &invited, CONNECT_TIMEOUT).await {
+            Ok(connection) if connection.level() < level => return Ok(None),
+            // A retry with the same keys gets the same reply, even if the first attempt used up the
+            // token.
+            Ok(connection) => match connection
+                .call(request.clone(), Vec::new(), ANSWER_TIMEOUT)
+                .await
+            {
+                Ok((answer, _)) => {
+                    match wire::decode(&answer).context("the monitor sent an invalid response")? {
+                        Response::Refused(Refusal::NoLeader) if !is_last => {}
+                        response => return Ok(Some(response)),
+                    }
+                }
+                Err(error) if is_last => return Err(error).context("the monitor does not answer"),
+                Err(_) => {}
+            },
             Err(ConnectError::OtherCluster { address }) => bail!(
                 "the token is for a different cluster than {address}: check the address, or create a token there"
             ),
-            Err(error) if error.may_pass() && attempt < ATTEMPTS_MAX => {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                continue;
-            }
-            Err(error) => return Err(error.into()),
-        };
-        let called = connection.call(request.clone(), Vec::new(), ANSWER_TIMEOUT).await;
-        // A retry with the same keys gets the same reply, even if the first attempt used up the
-        // token.
-        if called.is_err() && attempt < ATTEMPTS_MAX {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            continue;
+            Err(error) if is_last || !error.may_pass() => return Err(error.into()),
+            Err(_) => {}
         }
-        let (answer, _) = called.context("the monitor does not answer")?;
-        match wire::decode(&answer).context("the monitor sent an invalid response")? {
-            Response::Joined(joined) if is_complete(&joined, keys.len()) => return Ok(joined),
-            Response::Refused(Refusal::NoLeader) if attempt < ATTEMPTS_MAX => {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-            Response::Refused(refusal) => return Err(refusal.into()),
-            _ => break,
-        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    Err(unexpected())
 }
 
 /// Returns true if all certificates were issued. A node's monitor certificate is optional.
@@ -87,14 +100,14 @@ fn is_complete(joined: &Joined, asked: usize) -> bool {
     came == asked || (asked == 4 && came == 3)
 }
 
-/// Adds a server for each disk after the first.
+/// Adds a server for each of these disks. The first gets the address of server number `first`.
 pub(crate) fn add_disks(
     dir: &NodeDir,
     disks: &[PathBuf],
-    address: &NodeAddress,
+    (address, first): (&NodeAddress, u32),
 ) -> anyhow::Result<()> {
     let mut failed = Vec::new();
-    for (disk, number) in disks.iter().zip(2..) {
+    for (disk, number) in disks.iter().zip(first..) {
         let listen = address.server(number);
         match new_server::add(dir, Some(disk), Some(&listen)) {
             Ok(_) => print::line(format_args!("  server   {listen}, on {}", disk.display())),
@@ -113,28 +126,34 @@ pub(crate) fn add_disks(
     }
 }
 
-/// Creates a node's directory with an agent, a server (on `disk`, if given), a client, and a
-/// monitor if a certificate was issued for one.
+/// Creates a node's directory with an agent, a client, and a monitor if a certificate was issued for
+/// one. It gets the returning servers, or else a new one, on the first disk if there is one.
 pub(crate) fn write_node(
     dir: &NodeDir,
     joined: &Joined,
     keys: &[NewKey],
     address: &NodeAddress,
-    disk: Option<&PathBuf>,
+    disks: &Disks,
     spare: bool,
 ) -> anyhow::Result<()> {
     save(&dir.agent(), joined, 0, keys)?;
-    let server = dir.of(&server_name(&joined.name));
-    if let Some(disk) = disk {
-        new_server::put_on_disk(&server, disk)?;
-    }
-    save(&server, joined, 1, keys)?;
     save(&dir.client(), joined, 2, keys)?;
     ClientFile { monitors: joined.monitors.clone() }.save(&dir.client())?;
-    let domain = domain(dir, &joined.name);
-    ServerFile::new(joined.cluster, address.server(1), domain, joined.monitors.clone())
-        .save(&server)?;
-    AgentFile { listen: address.agent(), spare, metrics: None, gui: true }.save(&dir.agent())?;
+    for ((server, readmitted), number) in disks.returning.iter().zip(1..) {
+        readmitted.save(&server.home)?;
+        server.attach(dir, address.server(number), joined.monitors.clone())?;
+    }
+    if disks.returning.is_empty() {
+        let server = dir.of(&server_name(&joined.name));
+        if let Some(disk) = disks.fresh.first() {
+            new_server::put_on_disk(&server, disk)?;
+        }
+        save(&server, joined, 1, keys)?;
+        let domain = domain(dir, &joined.name);
+        ServerFile::new(joined.cluster, address.server(1), domain, joined.monitors.clone())
+            .save(&server)?;
+    }
+    AgentFile { spare, ..AgentFile::new(address.agent()) }.save(&dir.agent())?;
     if !has_monitor(joined) {
         return Ok(());
     }
@@ -179,10 +198,16 @@ fn domain(dir: &NodeDir, name: &str) -> String {
     }
 }
 
-pub(crate) fn say_what_runs(joined: &Joined, address: &NodeAddress) {
+pub(crate) fn say_what_runs(joined: &Joined, address: &NodeAddress, disks: &Disks) {
     let Joined { cluster, name, .. } = joined;
     print::line(format_args!("joined cluster {cluster} as {name}"));
-    print::line(format_args!("  server   {}", address.server(1)));
+    for ((server, _), number) in disks.returning.iter().zip(1..) {
+        let (listen, home) = (address.server(number), server.home.display());
+        print::line(format_args!("  server   {listen}, with its data in {home}"));
+    }
+    if disks.returning.is_empty() {
+        print::line(format_args!("  server   {}", address.server(1)));
+    }
     match has_monitor(joined) {
         true => print::line(format_args!("  monitor  {}", address.monitor())),
         false => print::line("  no monitor: `okapifs monitor add` adds one"),

@@ -4,13 +4,16 @@
 //! |---|---|
 //! | [`create`], [`join`], [`prepare`] | write the directory of `okapifs init`, `join` and `up` |
 //! | [`new_monitor`], [`new_server`], [`lend`], `enroll` | add a member to an existing machine |
+//! | [`recover`], [`rejoin`], [`disks`] | bring a machine back after monitors or boot disks are lost |
 //! | `ports`, [`listen`], `domains` | assign addresses and failure domains |
 //! | [`agent`], [`units`], [`systemd`] | run the agent, and tell it which processes the node has |
+//! | `notify` | run a program when the cluster's health changes |
 //! | `run_*` | run one process from its configuration file |
 //! | [`readiness`], [`upgrade`], [`stop`] | wait for, restart and stop the node's processes |
 
 pub(crate) mod agent;
 pub(crate) mod create;
+pub(crate) mod disks;
 mod domains;
 mod enroll;
 pub(crate) mod join;
@@ -18,9 +21,12 @@ pub(crate) mod lend;
 pub(crate) mod listen;
 pub(crate) mod new_monitor;
 pub(crate) mod new_server;
+mod notify;
 mod ports;
 pub(crate) mod prepare;
 pub(crate) mod readiness;
+pub(crate) mod recover;
+pub(crate) mod rejoin;
 pub(crate) mod run_janitor;
 pub(crate) mod run_lent_server;
 pub(crate) mod run_monitor;

@@ -69,7 +69,7 @@ pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedP
 pub(crate) fn settle(dir: &NodeDir) -> anyhow::Result<Vec<ReservedPort>> {
     let mut chosen = Vec::new();
     settle_one(dir, AGENT, &dir.agent(), |file: &mut AgentFile| &mut file.listen, &mut chosen)?;
-    for name in dir.monitors()? {
+    for name in dir.live_monitors()? {
         let home = dir.of(&name);
         settle_one(dir, &name, &home, |file: &mut MonitorFile| &mut file.listen, &mut chosen)?;
     }

@@ -35,7 +35,7 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
         let announcer = daemon.clone();
         let serving = monitor::run(config, move |address| announcer.announce(address), shutdown);
         let ended = until_asked(serving, end).await?;
-        if let Err(RunError::Removed { .. }) = &ended {
+        if let Err(RunError::Removed { .. } | RunError::Retired { .. }) = &ended {
             // The agent does not start it again.
             MonitorFile { removed: true, ..MonitorFile::load(dir)? }.save(dir)?;
         }

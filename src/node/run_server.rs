@@ -8,8 +8,13 @@ use tokio::sync::watch;
 use super::new_server;
 use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::config::address::refuse_wildcard;
+use crate::config::node_dir::NodeDir;
 use crate::config::{ConfigFile, ServerFile, find};
+use crate::crypto::Credentials;
+use crate::env::system::recovery;
+use crate::fuse;
 use crate::server::{self, Config, JoinError, RunError};
+use crate::wire::servers::Description;
 
 /// Default of `rebuild_share`: the percentage of its time that a server spends on rebuilding while
 /// it serves clients. Clients should keep 90% of their speed, and a client that reads one small
@@ -23,14 +28,44 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
         bail!("the server in {0} was removed from the cluster: remove {0}", dir.display());
     }
     refuse_wildcard(file.advertise.as_ref().unwrap_or(&file.listen))?;
-    let config = config(dir, &file)?;
+    let node = std::path::absolute(dir)?.parent().map(NodeDir::new).transpose()?;
+    let node = node.filter(NodeDir::has_agent);
+    let config = Config { description: describe(dir, node.as_ref()), ..config(dir, &file)? };
     serving_runtime()?.block_on(async {
         let ((end, shutdown), dir) = (watch::channel(false), config.dir.clone());
         let _metrics = daemon.serve_metrics(&dir, server::metrics::page);
+        if let Some(node) = node {
+            tokio::spawn(pass_on_recoveries(config.credentials.clone(), node));
+        }
         let serving = server::run(config, |address, _| daemon.announce(address), shutdown);
         note_end(&dir, until_asked(serving, end).await?)?;
         daemon.retract()
     })
+}
+
+fn describe(dir: &Path, node: Option<&NodeDir>) -> Description {
+    let disk = fuse::disk_of(dir)
+        .inspect_err(|error| log::warn!("the disk of {} is unknown: {error}", dir.display()));
+    let (mountpoint, device) = disk.ok().flatten().unwrap_or_default();
+    let client = node.and_then(|node| find::credentials(&node.client()).ok());
+    let client = client.map(|client| client.identity().name.clone());
+    Description { mountpoint: mountpoint.display().to_string(), device, client, following: None }
+}
+
+/// Passes each recovery that the server follows on to the node's agent and client. The new monitor
+/// knows only the addresses of servers, and may be at an address that the node has never heard of.
+async fn pass_on_recoveries(server: Credentials, node: NodeDir) {
+    let mut recoveries = server.watch_recovery();
+    recoveries.mark_changed();
+    while recoveries.changed().await.is_ok() {
+        let Some(signed) = server.recovery() else { continue };
+        for home in [node.agent(), node.client()] {
+            let adopt = |member: Credentials| Ok(recovery::adopt(&member, &signed)?);
+            if let Err(error) = find::credentials(&home).and_then(adopt) {
+                log::warn!("{} does not learn of the recovery: {error:#}", home.display());
+            }
+        }
+    }
 }
 
 pub(crate) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
@@ -46,6 +81,7 @@ pub(crate) fn config(dir: &Path, file: &ServerFile) -> anyhow::Result<Config> {
         rebuild_share: u32::try_from(file.rebuild_share.unwrap_or(REBUILD_SHARE)).unwrap_or(100),
         scrub: file.scrub(),
         says_goodbye: false,
+        description: Description::default(),
     })
 }
 

@@ -34,6 +34,12 @@ impl Admission {
         *self.key.write() = Some((server, key));
     }
 
+    /// Other monitors have taken over, so no ticket that was shown so far counts any more.
+    pub(super) fn reset(&self) {
+        *self.key.write() = None;
+        self.admitted.write().clear();
+    }
+
     /// The holder of these tickets shows them on that connection.
     pub(super) fn admit(
         &self,

@@ -11,14 +11,17 @@ use super::reaper::Reaper;
 use super::restorer::Restorer;
 use super::shared::Shared;
 use super::store::Identity;
-use crate::crypto::Credentials;
+use super::witness::{self, Witness};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::rpc::ConnectError;
 use crate::env::task;
-use crate::types::{Program, ServerId};
+use crate::types::{OpSeq, Program, ServerId};
 use crate::wire::lending::Lending;
 use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::servers::{self, Compared, Heartbeat, Inventory, Usage, Witnessed};
+use crate::wire::recovery::Following;
+use crate::wire::servers::{
+    self, Compared, DESCRIPTION_LEVEL, Description, Heartbeat, Inventory, Usage, Witnessed,
+};
 use crate::wire::shards::ShardId;
 
 /// How long the monitors may take to answer; they may have to elect a leader.
@@ -69,7 +72,7 @@ pub(super) struct MemberTask {
     pub(super) register: Register,
     pub(super) monitors: Vec<String>,
     pub(super) says_goodbye: bool,
-    pub(super) credentials: Credentials,
+    pub(super) description: Description,
     pub(super) shared: Arc<Shared>,
     pub(super) reaper: Reaper,
     pub(super) restorer: Restorer,
@@ -79,6 +82,8 @@ pub(super) struct MemberTask {
 struct Link {
     monitors: Arc<MonitorLinks>,
     is_complaining: bool,
+    /// The description that the monitors have accepted since the last registration.
+    described: Option<Description>,
 }
 
 /// Why a call brought no answer.
@@ -100,9 +105,11 @@ impl MemberTask {
         let identity = self.shared.store.identity();
         let mut membership = Membership::new(identity.state, identity.deleting_held);
         complain_about(true, membership.deletes());
-        let mut link = Link { monitors, is_complaining: false };
+        let mut link = Link { monitors, is_complaining: false, described: None };
         let mut ready = Some(ready);
-        let mut noted_at = None;
+        let (mut noted_at, mut settling) = (None, None);
+        let mut recoveries = self.shared.credentials.watch_recovery();
+        self.follow(&mut membership).await;
         loop {
             membership.report_reaped(self.reaper.take_deleted());
             membership.report_lost(self.shared.store.take_lost());
@@ -111,8 +118,14 @@ impl MemberTask {
             membership.list_if_idle(|| self.shared.late_puts.lock().take());
             let step = membership.next(self.shared.clock.monotonic());
             let done = tokio::select! {
-                done = self.step(step, &mut membership, &mut link) => done,
+                biased;
+                Ok(()) = recoveries.changed() => None,
                 _ = shutdown.wait_for(|is_over| *is_over) => break,
+                done = self.step(step, &mut membership, &mut link) => Some(done),
+            };
+            let Some(done) = done else {
+                self.follow(&mut membership).await;
+                continue;
             };
             match done {
                 Ok(()) => {}
@@ -128,6 +141,10 @@ impl MemberTask {
                     ready(standing.member.server);
                 }
                 let now = self.shared.clock.monotonic();
+                self.testify(|witness| {
+                    witness.hear(&mut settling, membership.seen(), standing.heard);
+                })
+                .await;
                 let rested = noted_at.map(|noted| now - noted);
                 if self.note(&membership, standing.member, &link, rested).await {
                     noted_at = Some(now);
@@ -141,6 +158,57 @@ impl MemberTask {
             self.note(&membership, standing.member, &link, None).await;
         }
         Ok(())
+    }
+
+    /// Leaves the present monitors if this server has recorded a recovery.
+    async fn follow(&self, membership: &mut Membership) {
+        let Some((notice, _)) = self.shared.followed() else { return };
+        *self.shared.standing.write() = None;
+        self.shared.admission.reset();
+        self.reaper.cancel();
+        self.restorer.order(servers::Restores::default());
+        if membership.seen() == OpSeq(0) && self.shared.store.count() == 0 {
+            // A new server has nothing from before the recovery.
+            self.testify(|witness| witness.released = notice.incarnation).await;
+        }
+        membership.follow(&notice, self.shared.witness.lock().released != notice.incarnation);
+    }
+
+    /// Changes the witness note, and writes it if it differs. A failure is only logged, because a
+    /// server with a full disk must go on deleting.
+    async fn testify(&self, change: impl FnOnce(&mut Witness)) {
+        let text = {
+            let mut witness = self.shared.witness.lock();
+            let before = *witness;
+            change(&mut witness);
+            (*witness != before).then(|| witness.text())
+        };
+        let (Some(text), shared) = (text, Arc::clone(&self.shared)) else { return };
+        let writing = task::blocking(move || shared.store.write_note(witness::PATH, &text));
+        if let Err(error) = writing.await.map_err(std::io::Error::other).flatten() {
+            log::warn!("the file {} cannot be written: {error}", witness::PATH);
+        }
+    }
+
+    /// Sends this server's description, unless the monitors have it.
+    async fn describe(&self, server: ServerId, link: &mut Link) {
+        let following = self.shared.followed().and_then(|(notice, spares)| {
+            let (_, backed_up) = self.shared.set_aside.lock().filter(|(id, _)| *id == notice.id)?;
+            let latest = self.shared.witness.lock().latest_before(notice.first_state());
+            Some(Following { recovery: notice.id, latest: latest.max(backed_up), spares })
+        });
+        let description = Description { following, ..self.description.clone() };
+        let level = link.monitors.target().borrow().as_ref().map_or(0, |to| to.connection.level());
+        if level < DESCRIPTION_LEVEL || link.described.as_ref() == Some(&description) {
+            return;
+        }
+        let request = Request::Describe { server, description: description.clone() };
+        match link.monitors.ask(&request, ANSWER_TIMEOUT, ANSWER_TIMEOUT).await {
+            Ok(Response::Done) => link.described = Some(description),
+            other => {
+                log::debug!("the description is sent again after the next heartbeat: {other:?}");
+            }
+        }
     }
 
     async fn step(
@@ -172,7 +240,9 @@ impl MemberTask {
                     scrub: *self.shared.scrubbed.lock(),
                     serves_clients: self.shared.throttle.serves_clients(),
                 };
-                self.heartbeat(heartbeat, membership, link).await
+                self.heartbeat(heartbeat, membership, link).await?;
+                self.describe(member.server, link).await;
+                Ok(())
             }
             Step::List { member, from, end } => {
                 self.list(member, (from, end), membership, link).await
@@ -213,6 +283,10 @@ impl MemberTask {
             }
             other => return Err(unexpected(&other)),
         };
+        if self.shared.followed().is_some_and(|(notice, _)| answer.state < notice.first_state()) {
+            return Err(CallFailure::Later("a retired monitor has answered".to_owned()));
+        }
+        link.described = None;
         let ours = answer.server;
         match identity.server {
             Some(of) if of != ours => {
@@ -238,6 +312,15 @@ impl MemberTask {
         let sent = self.shared.clock.monotonic();
         let mut answer = match self.call(link, Request::Heartbeat(heartbeat)).await? {
             Response::HeartbeatReply(answer) => answer,
+            Response::DeletionOrders(answer, ordered) => {
+                if membership.deletes() {
+                    self.testify(|witness| witness.obeyed = witness.obeyed.max(ordered)).await;
+                }
+                answer
+            }
+            Response::Refused(Refusal::Revoked) => {
+                return Err(CallFailure::Never(JoinError::Removed));
+            }
             other => return Err(unexpected(&other)),
         };
         link.monitors.learn(&answer.monitors);
@@ -246,7 +329,11 @@ impl MemberTask {
         }
         self.restorer.order(std::mem::take(&mut answer.restore));
         let was = membership.deletes();
+        let spared = self.shared.followed().filter(|_| membership.spares());
         let garbage = membership.heartbeat_answered(sent, self.shared.clock.monotonic(), answer);
+        if let Some((notice, _)) = spared.filter(|_| !membership.spares()) {
+            self.testify(|witness| witness.released = notice.incarnation).await;
+        }
         complain_about(was, membership.deletes());
         self.reaper.delete(garbage);
         Ok(())
@@ -332,7 +419,7 @@ impl MemberTask {
         let identity = self.shared.store.identity();
         let now = Identity {
             server: Some(member.server),
-            incarnation: link.monitors.incarnation().max(identity.incarnation),
+            incarnation: link.monitors.incarnation(),
             epoch: member.epoch,
             deleting_held: !membership.deletes(),
             state: membership.seen(),

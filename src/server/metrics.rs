@@ -21,7 +21,7 @@ pub(super) fn kind(request: &Request) -> Option<usize> {
         Request::Get { .. } => Some(1),
         Request::Image { .. } => Some(2),
         Request::Verify { .. } => Some(3),
-        Request::Admit(_) | Request::Ping => None,
+        Request::Admit(_) | Request::Ping | Request::Recovery(_) => None,
     }
 }
 

@@ -18,6 +18,7 @@
 //!   (`sources`).
 //! * `throttle` slows such background work down while clients are being `served`.
 //! * [`backup`] keeps a copy of the metadata next to the shards, in case all monitors are lost.
+//!   `witness` records how far the monitors had come.
 //! * [`inspect`](mod@inspect) examines a shard file offline.
 
 mod admission;
@@ -41,6 +42,7 @@ pub mod store;
 mod tests;
 mod throttle;
 mod unsent;
+mod witness;
 mod workers;
 
 pub(crate) use inspect::inspect;

@@ -59,6 +59,11 @@ impl Reaper {
         self.wake.send(()).unwrap_or(());
     }
 
+    /// Drops the orders that were not carried out yet.
+    pub(super) fn cancel(&self) {
+        self.state.lock().queued.clear();
+    }
+
     /// Shards that are durably deleted since the last call.
     pub(super) fn take_deleted(&self) -> Vec<ShardId> {
         let deleted = std::mem::take(&mut self.state.lock().deleted);

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::backup;
+use super::backup::{self, survey::Surveyor};
 use super::member::{self, MemberTask};
 use super::reaper::Reaper;
 use super::restorer::Restorer;
@@ -18,6 +19,7 @@ use super::service::Service;
 use super::shared::{Shared, Sharers};
 use super::store::{OpenError, Store};
 use super::throttle::Throttle;
+use super::witness::Witness;
 use crate::crypto::Credentials;
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::{Random, SystemRandom};
@@ -29,6 +31,7 @@ use crate::env::system::rpc::{BindError, Listener};
 use crate::env::system::{Node, node, raise_descriptor_limit};
 use crate::env::task;
 use crate::types::ServerId;
+use crate::wire::servers::Description;
 
 pub(crate) use super::member::JoinError;
 
@@ -56,6 +59,8 @@ pub(crate) struct Config {
     pub scrub: Option<Duration>,
     /// Whether it is lent, and tells the monitors when it ends.
     pub says_goodbye: bool,
+    /// Its disk and its node.
+    pub description: Description,
 }
 
 /// Why a server ended.
@@ -95,8 +100,13 @@ pub(crate) async fn run(
     let clock = Arc::new(SystemClock::new()) as Arc<dyn Clock>;
     let turns = Turns::on_filesystem_of(&config.dir)?;
     let throttle = Throttle::new(Arc::clone(&clock), config.rebuild_share, Some(turns));
+    let (store, disk) = (open_store(&config).await?, disk::at(&config.dir));
     let shared = Arc::new(Shared {
-        store: open_store(&config).await?,
+        store,
+        credentials: config.credentials.clone(),
+        witness: Mutex::new(Witness::read(&*disk)?),
+        set_aside: Mutex::default(),
+        surveyor: Surveyor::new(disk, config.credentials.identity().cluster),
         clock,
         standing: Default::default(),
         admission: Default::default(),
@@ -120,7 +130,7 @@ pub(crate) async fn run(
         },
         monitors: config.monitors,
         says_goodbye: config.says_goodbye,
-        credentials: config.credentials.clone(),
+        description: config.description,
         reaper: Reaper::start(Arc::clone(&shared))?,
         restorer: Restorer::start(Arc::clone(&shared), config.credentials.clone()),
         shared,
@@ -154,7 +164,8 @@ async fn stay_member(
         () = renewal.until_valid() => {}
         _ = shutdown.wait_for(|is_over| *is_over) => return Ok(()),
     }
-    let (credentials, known) = (task.credentials.clone(), task.shared.store.identity().incarnation);
+    let (credentials, known) =
+        (task.shared.credentials.clone(), task.shared.store.identity().incarnation);
     // Monitors have nothing to tell a server unasked but who leads, which the links see to.
     let (links, _) = MonitorLinks::start(&task.monitors, credentials, known);
     let links = Arc::new(links);

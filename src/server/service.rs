@@ -1,5 +1,6 @@
 //! The server's RPC service: authorizes each call, and runs it on the right thread pool.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,12 +13,13 @@ use super::served::Call;
 use super::shared::Shared;
 use super::unsent::{Unsent, hold};
 use super::workers::{Panicked, Workers};
-use crate::crypto::Identity;
-use crate::env::is_small;
+use crate::crypto::{Identity, Role};
+use crate::env::system::recovery::adopt;
 use crate::env::system::rpc;
+use crate::env::{is_small, task};
 use crate::types::{Operation, SessionId, StripeId};
 use crate::wire::shards::{Refusal, Request, Response, ShardId, Verdict};
-use crate::wire::{decode, encode};
+use crate::wire::{decode, encode, recovery};
 
 /// Most shards of one [`Request::Verify`].
 const VERIFY_MAX: usize = 4096;
@@ -114,6 +116,15 @@ impl Service {
                 }
                 self.verify(shards, deep).await?
             }
+            Request::Recovery(request) => {
+                let (shared, caller) = (Arc::clone(&self.shared), asker.identity.clone());
+                let answer =
+                    task::blocking(move || answer_recovery(&shared, &caller, request)).await;
+                let answer = answer.map_err(io::Error::other).flatten();
+                Response::Recovery(
+                    answer.unwrap_or_else(|error| recovery::Response::Unable(error.to_string())),
+                )
+            }
             Request::Ping => {
                 let standing = *self.shared.standing.read();
                 let member = standing.ok_or(Refusal::NoLeader)?.member;
@@ -192,6 +203,33 @@ impl Service {
     }
 }
 
+/// Any member may compare notices, but only the holder of the authority's key may read backups.
+fn answer_recovery(
+    shared: &Shared,
+    caller: &Identity,
+    request: recovery::Request,
+) -> io::Result<recovery::Response> {
+    let Shared { credentials, surveyor, .. } = shared;
+    Ok(match request {
+        recovery::Request::Compare(shown) => {
+            shown.iter().try_for_each(|shown| adopt(credentials, shown))?;
+            recovery::Response::Notice(credentials.recovery())
+        }
+        _ if caller.role != Role::Monitor || caller.name != recovery::OPERATOR => {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        recovery::Request::Survey { roster } => recovery::Response::Report(recovery::Report {
+            name: credentials.identity().name.clone(),
+            notice: credentials.recovery(),
+            ..surveyor.survey(&roster)?
+        }),
+        recovery::Request::Read { backup, offset } => {
+            let (changes, next) = surveyor.read(backup, offset)?;
+            recovery::Response::Changes { changes, next }
+        }
+    })
+}
+
 impl rpc::Service for Service {
     async fn call(
         self: Arc<Self>,
@@ -234,12 +272,13 @@ mod tests {
 
     use super::*;
     use crate::codec::shard::build;
-    use crate::crypto::Role;
+    use crate::crypto::{Authority, Credentials};
     use crate::env::clock::Clock;
     use crate::env::fixtures::{ident, shard};
     use crate::env::sim::ManualClock;
     use crate::env::sim::disk::SimDisk;
     use crate::server::admission::Admission;
+    use crate::server::backup::survey::Surveyor;
     use crate::server::membership::Member;
     use crate::server::store::Store;
     use crate::server::throttle::Throttle;
@@ -253,8 +292,19 @@ mod tests {
     fn service(standing: Option<Standing>) -> Service {
         let disk = Arc::new(SimDisk::new(1 << 30));
         let clock = Arc::new(ManualClock::new(Timestamp::default()));
+        let authority = Authority::create(CLUSTER, Timestamp::default()).unwrap();
+        let issued = authority.issue(Role::Server, "s", Timestamp::default()).unwrap();
         let shared = Shared {
+            surveyor: Surveyor::new(disk.clone(), CLUSTER),
             store: Store::open(disk, CLUSTER, None).unwrap(),
+            credentials: Credentials::from_pem(
+                authority.cert_pem(),
+                &issued.cert_pem,
+                &issued.key_pem,
+            )
+            .unwrap(),
+            witness: Mutex::default(),
+            set_aside: Mutex::default(),
             throttle: Arc::new(Throttle::new(Arc::clone(&clock) as Arc<dyn Clock>, 10, None)),
             clock,
             standing: RwLock::new(standing),

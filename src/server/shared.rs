@@ -5,11 +5,15 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 
 use super::admission::Admission;
+use super::backup::survey::Surveyor;
 use super::late_puts::LatePuts;
 use super::membership::Standing;
 use super::store::Store;
 use super::throttle::Throttle;
+use super::witness::Witness;
+use crate::crypto::Credentials;
 use crate::env::clock::Clock;
+use crate::types::{OpSeq, RecoveryNotice};
 use crate::wire::servers::Scrubbed;
 
 /// Counts the servers on a filesystem, the one that asks included.
@@ -26,9 +30,21 @@ pub(super) struct Shared {
     pub(super) scrubbed: Mutex<Scrubbed>,
     pub(super) sharers: Sharers,
     pub(super) late_puts: Mutex<LatePuts>,
+    pub(super) credentials: Credentials,
+    pub(super) witness: Mutex<Witness>,
+    pub(super) surveyor: Surveyor,
+    /// The recovery for which the backups have made way, and the newest state that they had.
+    pub(super) set_aside: Mutex<Option<(u128, OpSeq)>>,
 }
 
 impl Shared {
+    /// Returns the recovery that this server follows, and whether it still spares older data.
+    pub(super) fn followed(&self) -> Option<(RecoveryNotice, bool)> {
+        let notice = self.credentials.recovery()?.notice;
+        let spares = self.witness.lock().released != notice.incarnation;
+        Some((notice, spares))
+    }
+
     /// Whether shards may be deleted now.
     pub(super) fn may_delete(&self) -> bool {
         let now = self.clock.monotonic();

@@ -80,6 +80,7 @@ impl Service for FakeMonitor {
             metadata::Request::Backup(_) => {
                 metadata::Response::Backup(self.turns.lock().pop_front().unwrap_or(Turn::Later))
             }
+            metadata::Request::Describe { .. } => metadata::Response::Done,
             other => panic!("{other:?}"),
         };
         // The test may have heard enough.
@@ -140,6 +141,7 @@ async fn start_scrubbing(
 ) -> Result<Server, RunError> {
     let config = Config {
         says_goodbye: false,
+        description: Default::default(),
         dir: dir.to_owned(),
         listen: "127.0.0.1:0".into(),
         advertise: None,

@@ -26,6 +26,7 @@ use crate::config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find};
 use crate::env::random::Random;
 use crate::env::sim::process::{Machine, Process};
 use crate::env::sim::world;
+use crate::monitor::RunError;
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store};
 use crate::node::{create, run_monitor, run_server};
@@ -156,11 +157,7 @@ impl Cluster {
     pub(super) async fn start(shape: Shape) -> anyhow::Result<Self> {
         // The path is sent in messages, so it must be the same in every run.
         let dir = NodeDir::new(Path::new("/proc/self/cwd/cluster"))?;
-        let host = |(name, number): (String, u32)| {
-            let machine = Machine::new(&name, Ipv4Addr::from((10 << 24) + number).into());
-            let state = Mutex::new(HostState { outages: 1, ..HostState::default() });
-            Arc::new(Host { machine, dir: dir.clone(), state })
-        };
+        let host = |(name, number): (String, u32)| Host::new(&name, number, &dir);
         let hosts = Vec::from_iter(shape.machines().into_iter().zip(1..).map(host));
         shape.configure(&dir, &hosts)?;
         let first_spare = usize::from(shape.monitors + shape.servers);
@@ -261,6 +258,13 @@ impl HostState {
 }
 
 impl Host {
+    /// Makes a machine that is switched off until [`Self::end_outage`].
+    pub(super) fn new(name: &str, number: u32, dir: &NodeDir) -> Arc<Self> {
+        let machine = Machine::new(name, Ipv4Addr::from((10 << 24) + number).into());
+        let state = Mutex::new(HostState { outages: 1, ..HostState::default() });
+        Arc::new(Self { machine, dir: dir.clone(), state })
+    }
+
     pub(super) fn address(&self) -> String {
         format!("{}:7001", self.machine.ip)
     }
@@ -318,7 +322,8 @@ impl Host {
         }
     }
 
-    /// Starts a process, and restarts the machine's processes if it exits.
+    /// Starts a process, and restarts the machine's processes if it exits. The machine of a monitor
+    /// that a recovery has retired is switched off for good.
     fn supervise<F>(self: &Arc<Self>, main: impl FnOnce(Arc<Self>, Arc<Process>) -> F)
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
@@ -328,6 +333,11 @@ impl Host {
         let running = process.spawn(main(Arc::clone(self), Arc::clone(&process)));
         Process::new(&self.machine).spawn(async move {
             let ended = running.await.expect("a panic ends the run");
+            if let Err(error) = &ended
+                && let Some(RunError::Retired { .. }) = error.downcast_ref()
+            {
+                return host.begin_outage();
+            }
             let ended = ended.map_or_else(|error| format!("{error:#}"), |()| "no error".to_owned());
             if !host.state.lock().has_disk_failed {
                 Checker::Crash.fail(format_args!("{} exited: {ended}", host.machine.name));

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::plan::Plan;
 use crate::env::sim::marks::{self, REACHED};
-use crate::env::sim::run::{INPUT_VARIABLE, Outcome, in_child, input};
+use crate::env::sim::run::{INPUT_VARIABLE, Outcome, in_child, input, seeds_in};
 
 /// The seeds that `cargo test` runs.
 const USUAL_SEEDS: Range<u64> = 0..4;
@@ -23,7 +23,7 @@ fn random_plans_keep_every_promise() {
     if let Some(plan) = input() {
         super::run::run(serde_json::from_str(&plan).expect("OKAPIFS_PLAN is a plan as JSON"));
     }
-    let seeds = std::env::var("OKAPIFS_SEEDS").map_or(USUAL_SEEDS, |text| parse(&text));
+    let seeds = seeds_in("OKAPIFS_SEEDS").unwrap_or(USUAL_SEEDS);
     let (is_long, seeds) = (seeds.end - seeds.start >= SEEDS_FOR_ALL_MARKS, Mutex::new(seeds));
     let (failures, unreached) =
         (Mutex::new(Vec::new()), Mutex::new(BTreeSet::from_iter(marks::all())));
@@ -60,13 +60,6 @@ fn random_plans_keep_every_promise() {
         "the seeds {seeds:?} fail. The first, shrunk:\n{plan}{}\nTo repeat it, set {INPUT_VARIABLE}='{json}'",
         outcome.output
     );
-}
-
-fn parse(seeds: &str) -> Range<u64> {
-    let range = seeds
-        .split_once("..")
-        .and_then(|(first, end)| Some(first.parse().ok()?..end.parse().ok()?));
-    range.filter(|range| !range.is_empty()).expect("write OKAPIFS_SEEDS=FIRST..END, such as 17..18")
 }
 
 fn try_seed(seed: u64) -> (Plan, Outcome) {

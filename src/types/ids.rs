@@ -192,6 +192,13 @@ impl OpSeq {
     }
 }
 
+impl SessionId {
+    /// The incarnation in which it was opened.
+    pub(crate) fn incarnation(self) -> Incarnation {
+        OpSeq(self.0).incarnation()
+    }
+}
+
 impl Incarnation {
     /// The first number of each kind that is given out in it: no number of an earlier one returns. `None` when there are no
     /// more.

@@ -16,6 +16,7 @@ mod ids;
 mod level;
 pub mod limits;
 mod lock;
+mod recovery;
 pub mod sealed;
 mod stripe;
 mod ticket;
@@ -36,6 +37,7 @@ pub use ids::{
 };
 pub use level::{Levels, Program};
 pub use lock::{Conflict, HeldRanges, LockKind, LockMode, LockRange, LockRequest};
+pub(crate) use recovery::{RecoveryNotice, SignedNotice};
 pub use sealed::{KeyId, Seal, Sealing, Secret};
 pub use stripe::{Codec, Extent, ShardHash, ShardPlace, StripePiece, StripeRecord, Width};
 pub use ticket::{Operation, SignedTicket, TICKET_LIFE, TICKETS_MAX, Ticket, TicketKey};

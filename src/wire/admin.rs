@@ -12,7 +12,7 @@ use super::events::Event;
 use super::lending::Away;
 use super::queries::MapSlice;
 use super::retention::Protection;
-use super::servers::Scrubbed;
+use super::servers::{Description, Scrubbed};
 use super::shards::ShardId;
 use super::trust;
 use crate::types::{
@@ -131,6 +131,12 @@ pub enum Request {
     Protect { directory: Ino, days: u32 },
     /// All protected volumes. Answered by [`Response::Protections`]. Level 4.
     Protections,
+    /// The servers' own descriptions. Answered by [`Response::Descriptions`]. Level 4.
+    Descriptions,
+    /// Have a node without a monitor start one that replaces this monitor. Answered by
+    /// [`Response::Done`] once it has been enrolled, or by [`Response::NotFound`] if no node is
+    /// willing. Level 4.
+    ReplaceMonitor { name: String },
 }
 
 /// A snapshot.
@@ -190,6 +196,8 @@ pub enum Response {
     },
     /// See [`Request::Protections`]. Level 4.
     Protections(Vec<Protection>),
+    /// Level 4.
+    Descriptions(Vec<(ServerId, Description)>),
 }
 
 /// From this level on, a change can be sent with an id and is then applied only once.

@@ -49,6 +49,14 @@ pub enum EventKind {
     /// A volume's protection was turned on or lifted, or a change to it was requested, cancelled
     /// or applied. Level 4.
     Protection,
+    /// `okapifs recover` has replaced the monitors, or a server has returned with a newer state
+    /// than the recovered one. Level 4.
+    Recovery,
+    /// Nothing on a machine answers. Its servers and monitors then get no events of their own.
+    /// Level 4.
+    MachineDown,
+    /// Level 4.
+    MachineBack,
 }
 
 impl EventKind {

@@ -23,6 +23,28 @@ pub(crate) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
+/// Returns the names of the hosts that have a failure domain to themselves, which is usually their
+/// host name. Each server comes as its host, its name and its failure domain.
+pub(crate) fn machine_names<'a>(
+    servers: impl Iterator<Item = (&'a str, &'a str, &'a str)>,
+) -> BTreeMap<&'a str, &'a str> {
+    let (mut domains, mut hosts) = (BTreeMap::new(), BTreeMap::new());
+    let note =
+        |only: &mut BTreeMap<&'a str, Option<&'a str>>, key: &'a str, value: Option<&'a str>| {
+            only.entry(key)
+                .and_modify(|known| *known = known.filter(|_| *known == value))
+                .or_insert(value);
+        };
+    for (host, name, domain) in servers {
+        note(&mut domains, host, Some(domain).filter(|domain| *domain != name));
+        note(&mut hosts, domain, Some(host));
+    }
+    let own = |(host, domain): (&'a str, Option<&'a str>)| {
+        domain.filter(|domain| hosts[domain] == Some(host)).map(|domain| (host, domain))
+    };
+    domains.into_iter().filter_map(own).collect()
+}
+
 impl<'a> Machine<'a> {
     pub(crate) fn all(status: &'a Status) -> Vec<Self> {
         Self::group(status.servers.iter().map(|one| (host(&one.address), one)), &status.monitors)
@@ -41,15 +63,12 @@ impl<'a> Machine<'a> {
         for monitor in monitors.into_iter().filter(|one| !one.address.is_empty()) {
             machines.entry(host(&monitor.address)).or_default().monitors.push(monitor);
         }
-        let named = |(host, machine): (&'a str, Self)| {
-            let is_own = |domain: &&str| {
-                let is_exact = |(at, one): &(&str, &ServerStatus)| {
-                    (*at == host) == (one.domain == *domain) && one.name != *domain
-                };
-                servers.iter().all(is_exact)
-            };
-            let domain = machine.servers.first().map(|one| one.domain.as_str()).filter(is_own);
-            Self { host, name: domain.unwrap_or(host), ..machine }
+        let names =
+            machine_names(servers.iter().map(|(host, one)| (*host, &*one.name, &*one.domain)));
+        let named = |(host, machine): (&'a str, Self)| Self {
+            host,
+            name: names.get(host).unwrap_or(&host),
+            ..machine
         };
         machines.into_iter().map(named).collect()
     }

@@ -14,11 +14,13 @@ use super::lending::Lending;
 use super::locks::{Awaited, Forgotten, LockWait};
 use super::mutations::{LastPiece, Mutation, Reply};
 use super::queries::{Answer, Query, Space};
-use super::servers::{Compared, Heartbeat, HeartbeatReply, Inventory, Register, Registered};
-use super::{admin, backup, trust};
+use super::servers::{
+    Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered,
+};
+use super::{admin, backup, recovery, trust};
 use crate::types::{
-    ClientPolicy, ClusterId, DiskRoom, Errno, Ino, LeaseStamp, MonitorId, PlacementMap, Program,
-    RoomKind, ServerId, SessionId, SignedTicket, Slot, SlotSeq,
+    ClientPolicy, ClusterId, DiskRoom, Errno, Ino, LeaseStamp, MonitorId, OpSeq, PlacementMap,
+    Program, RoomKind, ServerId, SessionId, SignedNotice, SignedTicket, Slot, SlotSeq,
 };
 
 /// A call to a monitor.
@@ -160,6 +162,12 @@ pub enum Request {
     /// leader waits briefly for that commit. The reply is [`Errno::Busy`] unless the file that the
     /// rename moves then contains the piece. Level 4.
     RenameAfter { session: SessionId, mutations: Vec<Mutation>, piece: LastPiece },
+    /// Answered by [`Response::Recovery`], by any monitor for itself. Level 4.
+    Recovery(recovery::Request),
+    /// A server describes itself. Answered by [`Response::Done`]. Level 4.
+    Describe { server: ServerId, description: Description },
+    /// A member returns with its old key and a token. Answered by [`Response::Readmitted`]. Level 4.
+    Readmit(trust::Readmit),
 }
 
 /// Most mutations or queries in one request.
@@ -208,6 +216,13 @@ pub enum Response {
     ShardsLeft(u64),
     /// One for each file, in order; `None` if the leader does not know. Level 4.
     LastLockers(Vec<Option<SessionId>>),
+    /// Level 4.
+    Recovery(recovery::Response),
+    /// [`Self::HeartbeatReply`] with shards to delete, and the latest command that ordered one of
+    /// these deletions. Level 4.
+    DeletionOrders(HeartbeatReply, OpSeq),
+    /// The member's new certificate, and the recovery that the monitors come from. Level 4.
+    Readmitted(trust::Enrolled, Option<SignedNotice>),
 }
 
 impl Response {

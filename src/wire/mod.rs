@@ -40,6 +40,7 @@ pub mod metadata;
 pub mod mutations;
 pub(crate) mod peers;
 pub mod queries;
+pub(crate) mod recovery;
 pub(crate) mod retention;
 pub mod servers;
 pub mod shards;

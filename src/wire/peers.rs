@@ -18,6 +18,7 @@
 use bincode::{Decode, Encode};
 
 use super::keys::{Part, PartsOrder};
+use super::recovery;
 use crate::types::{DiskRoom, MonitorId, OpSeq, Position, Program, VolumeId};
 
 /// What one monitor asks another.
@@ -62,6 +63,8 @@ pub(crate) enum Request {
     /// Root on the asker's machine votes to lift the protection of a volume. Only the leader can
     /// count the vote. Answered by [`Response::Done`]. Level 4.
     LiftProtection { volume: VolumeId },
+    /// Answered by [`Response::Recovery`]. Level 4.
+    Recovery(recovery::Request),
 }
 
 /// Whose call is passed on.
@@ -118,6 +121,8 @@ pub(crate) enum Response {
     /// That cannot be answered here, or not now, or not by this version; a sentence.
     Unable(String),
     Parts(Vec<Part>),
+    /// Level 4.
+    Recovery(Box<recovery::Response>),
 }
 
 /// What a monitor says of itself.

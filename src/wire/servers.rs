@@ -11,6 +11,7 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::recovery::Following;
 use super::shards::ShardId;
 use crate::types::{
     Epoch, OpSeq, Program, ServerId, ShardHash, ShardIndex, SignedTicket, StripeId, StripeRecord,
@@ -42,6 +43,21 @@ pub struct Register {
     pub program: Program,
     /// What it knows from before.
     pub witnessed: Witnessed,
+}
+
+/// From this level on, servers send a [`Description`].
+pub(crate) const DESCRIPTION_LEVEL: u32 = 4;
+
+/// What a server reports after it has registered, and again whenever that changes. Level 4.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub struct Description {
+    /// Where the filesystem with its directory is mounted.
+    pub mountpoint: String,
+    /// The device that is mounted there.
+    pub device: String,
+    /// The name of its node's client.
+    pub client: Option<String>,
+    pub following: Option<Following>,
 }
 
 /// What a server has seen of the cluster, in its whole life. Monitors that were restored from an older state know by it

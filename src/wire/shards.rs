@@ -4,6 +4,7 @@
 
 use bincode::{Decode, Encode};
 
+use super::recovery;
 use crate::types::{Epoch, ServerId, ShardHash, ShardIndex, SignedTicket, StripeId};
 
 /// Names one shard of one stripe.
@@ -47,6 +48,8 @@ pub enum Request {
     },
     /// Are you there? Answered by [`Response::Alive`].
     Ping,
+    /// Answered by [`Response::Recovery`]. Level 4.
+    Recovery(recovery::Request),
 }
 
 /// What a server answers.
@@ -79,6 +82,8 @@ pub enum Response {
     },
     /// The call was refused.
     Refused(Refusal),
+    /// Level 4.
+    Recovery(recovery::Response),
 }
 
 /// Why a server refused a call.

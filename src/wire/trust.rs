@@ -35,6 +35,29 @@ pub struct Joined {
     pub monitors: Vec<String>,
 }
 
+/// The members of a machine, apart from its monitor.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub enum MemberKind {
+    Agent,
+    Server,
+    Client,
+}
+
+/// Asks for a new certificate for a member that still has its key: a server on the disk of a
+/// reinstalled machine, or any member after a recovery has made a new authority. The token must be
+/// valid, but is not used up. Level 4.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct Readmit {
+    /// The secret of the token.
+    pub secret: Vec<u8>,
+    /// The cluster in its old certificate.
+    pub cluster: ClusterId,
+    pub kind: MemberKind,
+    pub name: String,
+    /// The request for its certificate (PKCS#10, DER).
+    pub request: Vec<u8>,
+}
+
 /// What the server of a node is called.
 pub(crate) fn server_name(node: &str) -> String {
     format!("server-{node}")
@@ -125,6 +148,8 @@ pub enum Request {
     },
     /// A client may do nothing any more, for ever. Answered by [`Response::Done`].
     RevokeClient { name: String },
+    /// Revokes a member for ever, if the cluster knows it. Answered by [`Response::Done`]. Level 4.
+    Revoke { kind: MemberKind, name: String },
 }
 
 /// The answer to a [`Request`].

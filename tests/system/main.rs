@@ -38,6 +38,7 @@ mod privacy;
 mod programs;
 mod races;
 mod rebuild;
+mod recover;
 mod released;
 mod rescue;
 mod restore;
@@ -60,6 +61,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("leases", leases::TESTS),
     ("held", held::TESTS),
     ("history_model", history_model::TESTS),
+    ("recover", recover::TESTS),
     ("cut_off", cut_off::TESTS),
     ("emptied", emptied::TESTS),
     ("programs", programs::TESTS),

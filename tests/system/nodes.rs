@@ -1,194 +1,36 @@
 //! Tests that a multi-machine cluster forms with one command per machine, and survives the loss of
 //! a machine.
-//!
-//! Each machine is simulated by a directory with its own agent and its own loopback address.
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use serde_json::Value;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use crate::common::cluster::{OKAPIFS, pids_of, print_logs, send, success, text};
-use crate::common::runner::{runs_in, tests};
-use crate::common::{stays, wait_for};
-use serde_json::Value;
-use tempfile::TempDir;
-
-/// For what takes some seconds on a machine that has nothing else to do.
-const SLOW: Duration = Duration::from_secs(90);
+use crate::common::cluster::{OKAPIFS, success, text};
+use crate::common::files::Random;
+use crate::common::nodes::{Machines, SLOW};
+use crate::common::runner::tests;
+use crate::common::{stays, wait_for, wait_until};
 
 tests![
     three_commands_make_a_cluster_that_survives_any_machine,
     a_lost_monitor_is_replaced_by_one_spare,
     a_node_gets_a_monitor_later,
-    a_dead_machine_is_retired_and_its_namesake_kept
+    a_dead_machine_is_retired_and_its_namesake_kept,
+    a_machine_is_removed_in_one_step,
+    a_stolen_machine_is_locked_out,
+    a_program_is_told_when_the_health_changes
 ];
-
-/// Machines of one cluster, from number 1 on.
-struct Machines {
-    dir: TempDir,
-    /// Their network, as no other test has it.
-    network: String,
-    /// For how long a monitor is missed before another takes its place, in seconds.
-    replace_after_s: u32,
-    agents: Vec<Option<Child>>,
-}
-
-impl Machines {
-    /// None yet.
-    fn new(test: u8, replace_after_s: u32) -> Self {
-        let process = std::process::id();
-        let dir = tempfile::Builder::new().prefix("okapifs-").tempdir().expect("a directory");
-        runs_in(dir.path());
-        Self {
-            dir,
-            network: format!(
-                "127.{}.{}",
-                1 + process % 250,
-                (process / 250) % 64 * 4 + u32::from(test)
-            ),
-            replace_after_s,
-            agents: Vec::new(),
-        }
-    }
-
-    fn home(&self, number: usize) -> PathBuf {
-        self.dir.path().join(format!("host{number}"))
-    }
-
-    fn host(&self, number: usize) -> String {
-        format!("{}.{number}", self.network)
-    }
-
-    /// `okapifs init` on machine 1. Gives the command that it says the next machine joins with.
-    fn init(&mut self) -> Vec<String> {
-        let mut command = Command::new(OKAPIFS);
-        let said = success(command.arg("init").arg(self.home(1)).args(["--listen", &self.host(1)]));
-        let next = format!("next: okapifs agent {}", self.home(1).display());
-        assert!(said.lines().any(|line| line == next), "{said}");
-        self.start(1);
-        let mut words =
-            said.split_whitespace().skip_while(|word| *word != "join").map(str::to_owned);
-        vec![words.next(), words.next(), words.next()].into_iter().flatten().collect()
-    }
-
-    /// The join command with a new token.
-    fn token(&self, more: &[&str]) -> Vec<String> {
-        let root = self.home(1).display().to_string();
-        let mut command = Command::new(OKAPIFS);
-        command.args(["token", "new", "--role", "node", "--cluster", &root]).args(more);
-        vec!["join".to_owned(), self.host(1), success(&mut command).trim().to_owned()]
-    }
-
-    /// The next machine joins by that command, and runs what it says. Gives what it said before.
-    fn join(&mut self, command: &[String], more: &[&str]) -> String {
-        let number = self.agents.len() + 1;
-        let (home, host) = (self.home(number), self.host(number));
-        let mut join = Command::new(OKAPIFS);
-        join.args(command).arg("--dir").arg(&home).args(["--listen", &host]);
-        let said = success(join.args(["--name", &format!("host{number}")]).args(more));
-        let next = format!("next: okapifs agent {}", home.display());
-        assert!(said.lines().any(|line| line == next), "{said}");
-        self.start(number);
-        said
-    }
-
-    /// Starts the agent of a machine.
-    fn start(&mut self, number: usize) {
-        let home = self.home(number);
-        fs::create_dir_all(home.join("logs")).expect("made");
-        let log = File::options().create(true).append(true).open(home.join("logs/agent.log"));
-        let mut command = Command::new(OKAPIFS);
-        command.arg("agent").arg(&home).stderr(log.expect("opened"));
-        command.env("OKAPIFS_MONITOR_REPLACE_AFTER_S", self.replace_after_s.to_string());
-        let agent = command.spawn().expect("the program can be run");
-        self.agents.resize_with(self.agents.len().max(number), || None);
-        self.agents[number - 1] = Some(agent);
-    }
-
-    /// Pulls the plug of a machine.
-    fn kill(&mut self, number: usize) {
-        let home = self.home(number);
-        for pid in pids_of(&home) {
-            send(pid, libc::SIGKILL);
-        }
-        if let Some(mut agent) = self.agents[number - 1].take() {
-            agent.kill().expect("it runs or has ended");
-            agent.wait().expect("it ends");
-        }
-        // What the agent has started meanwhile, too.
-        while let Some(pid) = pids_of(&home).first() {
-            send(*pid, libc::SIGKILL);
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
-
-    /// `okapifs status --json` on a machine.
-    fn status(&self, number: usize) -> Option<Value> {
-        let mut command = Command::new(OKAPIFS);
-        command.args(["status", "--json", "--cluster"]).arg(self.home(number));
-        serde_json::from_slice(&command.output().expect("the program can be run").stdout).ok()
-    }
-
-    /// Runs a command on a machine, without a terminal. Returns its success and its output.
-    fn run(&self, number: usize, words: &[&str]) -> (bool, String) {
-        let output =
-            Command::new(OKAPIFS).args(words).arg("--cluster").arg(self.home(number)).output();
-        let output = output.expect("the program can be run");
-        (output.status.success(), text(&output))
-    }
-
-    /// Waits until exactly these monitors vote and answer, and so many servers are up, as a machine sees it.
-    fn wait_for(&self, seen_by: usize, monitors: &[&str], servers: usize) {
-        let what = format!("monitors {monitors:?} and {servers} servers, seen by {seen_by}");
-        wait_for(&what, SLOW, || {
-            let status = self.status(seen_by)?;
-            let mut names: Vec<&str> = Vec::new();
-            for monitor in status["monitors"].as_array()? {
-                let votes = monitor["role"] == "leader" || monitor["role"] == "follower";
-                if !votes || monitor["state"] != "up" {
-                    return None;
-                }
-                names.push(monitor["name"].as_str()?);
-            }
-            names.sort_unstable();
-            let up = status["servers"].as_array()?.iter().filter(|server| server["state"] == "up");
-            (names == monitors && up.count() == servers).then_some(())
-        });
-    }
-
-    /// Waits until the file of a server names the monitors of these machines.
-    fn wait_until_known(&self, server: &str, monitors: &[usize]) {
-        let file = self.dir.path().join(server).join("server.toml");
-        wait_for("the addresses of the monitors are kept", SLOW, || {
-            let is_known =
-                |number: &usize| read(&file).contains(&format!("{}:7001", self.host(*number)));
-            monitors.iter().all(is_known).then_some(())
-        });
-    }
-
-    fn has_monitor(&self, number: usize) -> bool {
-        self.home(number).join(format!("monitor-host{number}/monitor.toml")).exists()
-    }
-}
-
-impl Drop for Machines {
-    fn drop(&mut self) {
-        for number in 1..=self.agents.len() {
-            if std::thread::panicking() {
-                print_logs(&self.home(number));
-            }
-            self.kill(number);
-        }
-    }
-}
 
 fn read(path: &Path) -> String {
     fs::read_to_string(path).expect("it is there")
 }
 
 fn three_commands_make_a_cluster_that_survives_any_machine() {
-    let mut machines = Machines::new(0, 600);
+    let mut machines = Machines::new(600);
     let command = machines.init();
     let said = machines.join(&command, &[]);
     assert!(said.contains(&format!("monitor  {}:7001", machines.host(2))), "{said}");
@@ -196,7 +38,7 @@ fn three_commands_make_a_cluster_that_survives_any_machine() {
     let up = text(&up.expect("the program can be run"));
     assert!(up.contains("okapifs agent"), "a node is not what `up` makes: {up}");
     let command = machines.token(&[]);
-    let disks = ["a", "b"].map(|name| machines.dir.path().join("disks").join(name));
+    let disks = ["a", "b"].map(|name| machines.scratch().join("disks").join(name));
     let [a, b] = disks.each_ref().map(|disk| disk.to_str().expect("a path in UTF-8"));
     let missing = Command::new(OKAPIFS).args(&command).args(["--disk", a]).output();
     let missing = missing.expect("the program can be run");
@@ -230,7 +72,7 @@ fn three_commands_make_a_cluster_that_survives_any_machine() {
 }
 
 fn a_lost_monitor_is_replaced_by_one_spare() {
-    let mut machines = Machines::new(1, 8);
+    let mut machines = Machines::new(8);
     let command = machines.init();
     machines.join(&command, &[]);
     for more in [&[][..], &[], &[]] {
@@ -269,7 +111,7 @@ fn a_lost_monitor_is_replaced_by_one_spare() {
 }
 
 fn a_node_gets_a_monitor_later() {
-    let mut machines = Machines::new(2, 600);
+    let mut machines = Machines::new(600);
     let command = machines.init();
     let said = machines.join(&command, &["--no-monitor"]);
     assert!(said.contains("no monitor:"), "{said}");
@@ -302,7 +144,7 @@ fn a_node_gets_a_monitor_later() {
 }
 
 fn a_dead_machine_is_retired_and_its_namesake_kept() {
-    let mut machines = Machines::new(3, 600);
+    let mut machines = Machines::new(600);
     let command = machines.init();
     // The first machine has the host name that the fifth will join with.
     machines.kill(1);
@@ -325,7 +167,7 @@ fn a_dead_machine_is_retired_and_its_namesake_kept() {
         let (_, said) = machines.run(2, &["status"]);
         (said.contains("machine host5 (") && said.contains("the cluster stops")).then_some(said)
     });
-    assert!(said.contains("`okapifs monitor replace monitor-1` on host4"), "{said}");
+    assert!(said.contains("`okapifs machine remove "), "{said}");
     assert!(said.contains("if host2 or host3 fails") && !said.contains("any 1 of"), "{said}");
     let (is_done, said) = machines.run(2, &["monitor", "replace", "monitor-1"]);
     assert!(!is_done && said.contains("Run this command on host4"), "{said}");
@@ -353,4 +195,108 @@ fn a_dead_machine_is_retired_and_its_namesake_kept() {
     assert!(is_done, "{said}");
     let file = read(&machines.home(2).join("monitor-host2-2/monitor.toml"));
     assert!(file.contains(&format!("listen = \"{}:7004\"", machines.host(2))), "{file}");
+}
+
+/// Returns four machines, of which the first three have a monitor.
+fn four_machines() -> Machines {
+    let mut machines = Machines::new(600);
+    machines.init();
+    for _ in 2..=4 {
+        let command = machines.token(&[]);
+        machines.join(&command, &[]);
+    }
+    machines.wait_for(1, &["monitor-1", "monitor-host2", "monitor-host3"], 4);
+    machines
+}
+
+fn listed(machines: &Machines, name: &str) -> Option<Value> {
+    let list = machines.have_done(1, &["machine", "list", "--json"]);
+    let list: Vec<Value> = serde_json::from_str(&list).expect("JSON");
+    list.into_iter().find(|machine| machine["name"] == name)
+}
+
+fn a_machine_is_removed_in_one_step() {
+    let machines = four_machines();
+    let (mnt, data) = (machines.mount(1), Random::new(1).bytes(40 << 20));
+    fs::write(mnt.join("file"), &data).expect("written");
+    success(Command::new(OKAPIFS).arg("sync").arg(&mnt));
+    let host3 = wait_for("the disk is described", SLOW, || {
+        listed(&machines, "host3").filter(|machine| machine["disks"][0]["device"].is_string())
+    });
+    assert_eq!(host3["roles"], serde_json::json!(["monitor", "storage"]), "{host3}");
+    let mountpoint = host3["disks"][0]["mountpoint"].as_str().expect("text");
+    assert!(machines.home(3).starts_with(mountpoint) && host3["state"] == "up", "{host3}");
+    assert!(machines.have_done(1, &["machine", "list"]).contains("server-host3"));
+
+    let refusals =
+        [(3, "host3", "is this machine"), (1, "host9", "no machine host9"), (1, "host3", "--yes")];
+    for (on, name, why) in refusals {
+        let (is_done, said) = machines.run(on, &["machine", "remove", name]);
+        assert!(!is_done && said.contains(why), "{said}");
+    }
+    machines.have_done(1, &["machine", "remove", "host3", "--yes"]);
+    machines.wait_for(1, &["monitor-1", "monitor-host2", "monitor-host4"], 3);
+    assert_eq!(listed(&machines, "host3"), None);
+    assert!(!machines.run(3, &["events"]).0, "its client is revoked");
+    machines.have_done(1, &["check", "--data"]);
+    assert!(fs::read(machines.mount(2).join("file")).expect("read") == data);
+}
+
+fn a_stolen_machine_is_locked_out() {
+    let mut machines = four_machines();
+    let (mnt, data) = (machines.mount(1), Random::new(2).bytes(8 << 20));
+    let (key, secret) = (machines.scratch().join("master.key"), mnt.join("secret"));
+    machines.have_done(1, &["key", "save", &key.to_string_lossy()]);
+    machines.have_done(1, &["volume", "create", &secret.to_string_lossy(), "--encrypt"]);
+    fs::write(secret.join("file"), &data).expect("written");
+    success(Command::new(OKAPIFS).arg("sync").arg(&mnt));
+    wait_for("the machine is described", SLOW, || {
+        listed(&machines, "host3").filter(|machine| machine["disks"][0]["device"].is_string())
+    });
+
+    machines.kill(3);
+    let said = machines.wait_until_said(1, "machine host3 (");
+    assert_eq!(said.matches("is down").count(), 1, "{said}");
+    let events = wait_for("an event says so", SLOW, || {
+        Some(machines.have_done(1, &["events"])).filter(|events| events.contains("machine-down"))
+    });
+    assert!(!events.contains("server-down") && !events.contains("monitor-down"), "{events}");
+    assert_eq!(listed(&machines, "host3").expect("it is listed")["state"], "down");
+
+    let said = machines.have_done(1, &["machine", "remove", "host3", "--stolen", "--yes"]);
+    assert!(said.contains("/secret has a new key") && said.contains("remains exposed"), "{said}");
+    machines.start(3);
+    assert!(!machines.run(3, &["events"]).0, "its client is revoked");
+    machines.wait_for(1, &["monitor-1", "monitor-host2", "monitor-host4"], 3);
+    machines.have_done(1, &["check", "--data"]);
+    assert!(fs::read(machines.mount(2).join("secret/file")).expect("read") == data);
+}
+
+fn a_program_is_told_when_the_health_changes() {
+    let mut machines = Machines::new(600);
+    machines.init();
+    for _ in 2..=3 {
+        let command = machines.token(&[]);
+        machines.join(&command, &[]);
+    }
+    machines.wait_for(1, &["monitor-1", "monitor-host2", "monitor-host3"], 3);
+    wait_for("all is well", SLOW, || machines.status(1).filter(|status| status["health"] == "ok"));
+    let (program, inbox) = (machines.scratch().join("notify"), machines.scratch().join("inbox"));
+    fs::write(&program, format!("#!/bin/sh\ncat >> {}\n", inbox.display())).expect("written");
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("changed");
+    let file = machines.home(1).join("agent/agent.toml");
+    fs::write(&file, format!("notify = {program:?}\n{}", read(&file))).expect("written");
+    let wait_until_told = |expected: &[&str]| {
+        wait_until("the program is told", SLOW, || {
+            let inbox = fs::read(&inbox).unwrap_or_default();
+            let messages = serde_json::Deserializer::from_slice(&inbox).into_iter::<Value>();
+            let told: Value = messages.flatten().map(|status| status["health"].clone()).collect();
+            if told == serde_json::json!(expected) { Ok(()) } else { Err(told) }
+        });
+    };
+
+    machines.kill(2);
+    wait_until_told(&["warn"]);
+    machines.kill(3);
+    wait_until_told(&["warn", "unknown"]);
 }

@@ -28,6 +28,7 @@ tests![
     a_write_that_fails_takes_nothing_from_another_mount,
     other_mounts_see_a_new_volume_at_once,
     files_are_counted,
+    a_volume_is_deleted_with_its_snapshots,
     writes_wait_for_copies_and_health_says_so
 ];
 
@@ -319,5 +320,35 @@ fn writes_wait_for_copies_and_health_says_so() {
     waiting.join().expect("no panic").expect("kept on three servers");
     assert!(why().contains("it can lose any 2 servers"), "{}", why());
     cluster.sync();
+    cluster.assert_clean();
+}
+
+fn a_volume_is_deleted_with_its_snapshots() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (outer, inner) = (create(&cluster, "outer", &[]), create(&cluster, "outer/inner", &[]));
+    fs::create_dir(outer.join("plain")).expect("made");
+    fs::write(outer.join("plain/file"), "text").expect("written");
+    std::os::unix::fs::symlink(cluster.mnt(), outer.join("link")).expect("linked");
+    fs::write(cluster.mnt().join("kept"), "text").expect("written");
+    cluster.have_done(&["snapshot", "create", "before", &outer.to_string_lossy()]);
+    let delete = |path: &Path, more: &[&str]| {
+        cluster.okapifs(&[&["volume", "delete", &path.to_string_lossy()], more].concat())
+    };
+    let refusals = [
+        (cluster.mnt(), "root volume"),
+        (outer.join("plain"), "is not a volume"),
+        (outer.clone(), "contains the volume /outer/inner"),
+        (inner.clone(), "--yes"),
+    ];
+    for (path, why) in refusals {
+        let output = delete(&path, &[]);
+        assert!(!output.status.success() && text(&output).contains(why), "{}", text(&output));
+    }
+    for volume in [&inner, &outer] {
+        let output = delete(volume, &["--yes"]);
+        assert!(output.status.success(), "{}", text(&output));
+    }
+    assert!(!outer.exists() && cluster.mnt().join("kept").exists());
+    assert!(!text(&cluster.okapifs(&["volume", "list"])).contains("outer"));
     cluster.assert_clean();
 }

@@ -37,15 +37,20 @@ impl Consent {
 /// Returns an error unless a person agrees to what `warning` announces.
 pub(crate) fn confirm(warning: &str) -> anyhow::Result<()> {
     ensure!(is_interactive(), "{warning}: add --yes to go ahead");
-    print::note(format_args!("{warning}. Continue? [y/N]"));
-    let mut answer = String::new();
-    stdin().read_line(&mut answer).context("the answer cannot be read: add --yes")?;
-    if words::yes_or_no(&answer) != Ok(true) {
+    if words::yes_or_no(&ask(&format!("{warning}. Continue? [y/N]"))?) != Ok(true) {
         bail!("nothing was changed");
     }
     Ok(())
 }
 
-fn is_interactive() -> bool {
+/// Returns the line that a person types in reply.
+pub(crate) fn ask(question: &str) -> anyhow::Result<String> {
+    print::note(question);
+    let mut answer = String::new();
+    stdin().read_line(&mut answer).context("the answer cannot be read: add --yes")?;
+    Ok(answer.trim().to_owned())
+}
+
+pub(crate) fn is_interactive() -> bool {
     stdin().is_terminal() && stderr().is_terminal()
 }

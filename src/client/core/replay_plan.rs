@@ -113,6 +113,12 @@ impl Plan {
         self.items.iter().map(|item| item.made).min()
     }
 
+    /// The monitors have gone back to an older state. Changes that the deferred operations depend
+    /// on may be lost, so none is replayed.
+    pub(crate) fn doubt_ops(&mut self) {
+        self.are_ops_in_doubt = true;
+    }
+
     /// Another session may have taken a lock that this mount held until that time.
     pub(crate) fn lock_taken(&mut self, held_until: Duration) {
         self.lock_taken_until = self.lock_taken_until.max(Some(held_until));

@@ -11,7 +11,7 @@ use crate::client::core::replay_plan::Skip;
 use crate::client::file::File;
 use crate::client::write::core::replay::Replay;
 use crate::env::sometimes;
-use crate::types::{Attr, Errno, Ino, OpSeq, SessionId};
+use crate::types::{Attr, Errno, Ino, SessionId};
 use crate::wire::mutations::{Op, Reply};
 
 const CHANGED: &str = "another machine has changed this file while this one was cut off";
@@ -33,8 +33,7 @@ impl Recovery {
         if let Some(skip) = skip {
             return self.park(&file, skip).await;
         }
-        let incarnation = |session: SessionId| OpSeq(session.0).incarnation();
-        if incarnation(file.state.lock().session) != incarnation(session) {
+        if file.state.lock().session.incarnation() != session.incarnation() {
             // The same version may stand for other content now.
             return self.park(&file, "the monitors have been restored from an old copy").await;
         }

@@ -69,6 +69,13 @@ impl Recovery {
     ) {
         while let Some(ended) = lost.recv().await {
             sometimes!("a mount begins to recover");
+            if ended.incarnation() != self.session.id().incarnation() {
+                log::error!(
+                    "the monitors have gone back to an older state, which may lack synced changes: \
+                     programs get EIO on the files that they had open, so restart them"
+                );
+                self.files.lose_all();
+            }
             self.clear_cache().await;
             self.locks.lost(ended);
             let files = self.files.all();
@@ -124,6 +131,9 @@ impl Recovery {
         let session = loop {
             let contact = self.session.when(|contact| !contact.is_forgetting()).await;
             let session = contact.session();
+            if ops.iter().any(|op| op.session.incarnation() != session.incarnation()) {
+                plan.doubt_ops();
+            }
             let unsaved =
                 |file: &Arc<File>| Some((file.ino, file.state.lock().grant.replay()?.born));
             plan.add_data(self.files.all().iter().filter_map(unsaved));

@@ -238,7 +238,10 @@ impl Session {
         let mut session = evicted;
         let replies = loop {
             self.reopen(session).await;
-            session = Some(self.id()).filter(|next| *next != session)?;
+            // Monitors that have gone back to an older state may have forgotten the replies.
+            let is_successor =
+                |next: &SessionId| *next != session && next.incarnation() == evicted.incarnation();
+            session = Some(self.id()).filter(is_successor)?;
             let request = Request::OldReplies { session, evicted, operations: operations.clone() };
             match self.monitors.call(&request).await {
                 Response::OldReplies(replies) if replies.len() == taken.len() => break replies,

@@ -10,6 +10,7 @@ use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::Range;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -44,31 +45,53 @@ pub(crate) fn simulate<F: AsyncFnOnce() + Send + 'static>(test: F) {
 
 /// Like [`simulate`], with the small sizes of [`knob`](crate::env::knob).
 pub(crate) fn simulate_with_small_sizes<F: AsyncFnOnce() + Send + 'static>(test: F) {
-    run_test::<F>(true, test);
+    run_test::<F>(true, 0..1, test);
 }
 
 /// Like [`simulate`], for the test that has defined the closure `F`.
 pub(crate) fn simulate_as<F>(test: impl AsyncFnOnce() + Send + 'static) {
-    run_test::<F>(false, test);
+    run_test::<F>(false, 0..1, test);
 }
 
-fn run_test<F>(has_small_sizes: bool, test: impl AsyncFnOnce() + Send + 'static) {
-    let seed = std::env::var("OKAPIFS_SCHEDULE");
-    let seed = seed.map_or(0, |seed| seed.parse().expect("OKAPIFS_SCHEDULE is a number"));
+/// Like [`simulate`], for a test that draws its story from the seed. It runs once for each seed.
+pub(crate) fn simulate_seeds<F: AsyncFnOnce() + Send + 'static>(usual: Range<u64>, test: F) {
+    run_test::<F>(false, usual, test);
+}
+
+/// Returns the seeds that a variable names, as one number or as `FIRST..END`.
+pub(crate) fn seeds_in(variable: &str) -> Option<Range<u64>> {
+    let text = std::env::var(variable).ok()?;
+    let parse = || match text.split_once("..") {
+        Some((first, end)) => Some(first.parse().ok()?..end.parse().ok()?),
+        None => text.parse().ok().map(|seed: u64| seed..seed + 1),
+    };
+    let seeds = parse().filter(|seeds| !seeds.is_empty());
+    Some(seeds.unwrap_or_else(|| panic!("write {variable}=SEED or {variable}=FIRST..END")))
+}
+
+fn run_test<F>(
+    has_small_sizes: bool,
+    usual: Range<u64>,
+    test: impl AsyncFnOnce() + Send + 'static,
+) {
     let path = std::any::type_name::<F>().trim_end_matches("::{{closure}}");
     let name = path.split_once("::").expect("a path begins with the crate").1;
-    match input() {
-        Some(input) if input == name => enter(seed, has_small_sizes, async || {
+    if let Some(seed) = input().and_then(|input| input.strip_prefix(name)?.trim().parse().ok()) {
+        enter(seed, has_small_sizes, async || {
             if tokio::time::timeout(SCRIPT_TIMEOUT, test()).await.is_err() {
                 fail("Liveness", format_args!("the test still waits after {SCRIPT_TIMEOUT:?}"));
             }
-        }),
-        _ => {
-            let Outcome { output, broken } = in_child(name, name);
-            print!("{output}");
-            assert!(broken.is_none(), "the simulation has failed with OKAPIFS_SCHEDULE={seed}");
-        }
+        });
     }
+    let failed = Vec::from_iter(seeds_in("OKAPIFS_SCHEDULE").unwrap_or(usual).filter(|seed| {
+        let Outcome { output, broken } = in_child(name, &format!("{name} {seed}"));
+        println!("seed {seed}: {}", output.trim());
+        broken.is_some()
+    }));
+    assert!(
+        failed.is_empty(),
+        "the simulation has failed: set OKAPIFS_SCHEDULE to one of {failed:?}"
+    );
 }
 
 /// Returns what the parent has passed to [`in_child`].

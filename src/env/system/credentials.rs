@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::files::{PUBLIC, SECRET, write_atomic};
+use super::recovery;
 use crate::crypto::seal::{SealError, SealKey};
 use crate::crypto::{Credentials, CredentialsError, Issued};
 
@@ -46,8 +47,11 @@ pub(crate) fn load(dir: &Path) -> Result<Credentials, LoadError> {
     let authority = read(dir.join(AUTHORITY))?;
     let certificate = read(dir.join(CERTIFICATE))?;
     let key = read(dir.join(KEY))?;
-    Credentials::from_pem(&authority, &certificate, &key)
-        .map_err(|error| LoadError::Unusable { dir: dir.to_owned(), error })
+    let credentials = Credentials::from_pem(&authority, &certificate, &key)
+        .map_err(|error| LoadError::Unusable { dir: dir.to_owned(), error })?;
+    credentials.set_home(dir);
+    recovery::reload(&credentials);
+    Ok(credentials)
 }
 
 /// Writes credentials where [`load`] finds them, the key readable by its owner only. Makes `dir`, not its
@@ -76,6 +80,14 @@ pub(crate) fn save_certificate(dir: &Path, cert_pem: &str) -> io::Result<()> {
     let lock = File::open(dir.join(KEY))?;
     lock.lock()?;
     write_atomic(&path, cert_pem.as_bytes(), PUBLIC)
+}
+
+/// Gives the member in `dir` a certificate for its old key from an authority that may be new. The
+/// authority is written last, so a member that still has the old one is certified again.
+pub(crate) fn recertify(dir: &Path, authority_pem: &str, cert_pem: &str) -> io::Result<()> {
+    recovery::forget(dir)?;
+    save_certificate(dir, cert_pem)?;
+    write_atomic(&dir.join(AUTHORITY), authority_pem.as_bytes(), PUBLIC)
 }
 
 /// The certificate that lies in `dir`, in PEM.

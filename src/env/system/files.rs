@@ -23,7 +23,20 @@ pub(crate) const SECRET: u32 = 0o600;
 ///
 /// With the path in the message; the old file is untouched then.
 pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let written = try_write_atomic(path, bytes, mode);
+    write_atomic_if(path, bytes, mode, || true)
+}
+
+/// Like [`write_atomic`], but only if `is_wanted` holds once it is this writer's turn.
+pub(crate) fn write_atomic_if(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    is_wanted: impl FnOnce() -> bool,
+) -> io::Result<()> {
+    let written = File::open(parent(path)).and_then(|dir| {
+        dir.lock()?;
+        if is_wanted() { replace(path, bytes, mode).and_then(|()| dir.sync_all()) } else { Ok(()) }
+    });
     written.map_err(|error| {
         let message = format!("{} cannot be written: {error}", path.display());
         io::Error::new(error.kind(), message)
@@ -54,10 +67,8 @@ pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-fn try_write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let temporary = temporary_path(path)?;
-    let dir = File::open(parent(path))?;
-    dir.lock()?;
     let mut file =
         OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
     // One left over by a crash has its old mode, and the umask may have taken bits away.
@@ -70,8 +81,7 @@ fn try_write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     }
     file.write_all(bytes)?;
     file.sync_all()?;
-    std::fs::rename(&temporary, path)?;
-    dir.sync_all()
+    std::fs::rename(&temporary, path)
 }
 
 fn temporary_path(path: &Path) -> io::Result<PathBuf> {

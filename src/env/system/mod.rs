@@ -16,6 +16,7 @@ mod node;
 pub(crate) mod panics;
 mod port;
 pub(crate) mod priority;
+pub(crate) mod recovery;
 pub(crate) mod renewal;
 pub mod rpc;
 pub(crate) mod run_socket;

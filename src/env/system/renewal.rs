@@ -191,7 +191,9 @@ impl Renewal {
 
     async fn ask_any(&self) -> Result<String, RenewError> {
         let mut failure = RenewError::Answer("no monitor is configured".to_owned());
-        for address in &self.monitors {
+        // After a recovery, none of the configured monitors may be left.
+        let recovered = self.credentials.recovery().map(|signed| signed.notice.monitor);
+        for address in self.monitors.iter().chain(&recovered) {
             match self.ask(address).await {
                 Ok(certificate) => return Ok(certificate),
                 Err(error) => failure = error,

@@ -2,7 +2,7 @@
 //! that store them.
 //!
 //! If the disks of all monitors are lost, the servers still have every byte, but no record of which
-//! file it belongs to. So a few servers store the namespace and the file maps next to their shards
+//! file it belongs to. So a few servers store the monitors' records next to their shards
 //! ([`namespace::backup`]). These backups are at most about ten seconds behind.
 //!
 //! A backup begins with a full copy, made in portions while the state keeps changing. Each portion
@@ -13,11 +13,12 @@
 //! them, because any of them may become the next leader. A server reports its backup's progress
 //! with each request. A backup starts over if it lags behind the oldest change that is kept. So
 //! does a backup from an earlier [incarnation](crate::types::Incarnation), because it may belong to
-//! a diverged history.
+//! a diverged history, and one from a level that backs up fewer records.
 
 mod ring;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -26,6 +27,7 @@ use self::ring::Ring;
 use crate::env::clock::Clock;
 use crate::monitor::namespace::{backup, query};
 use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError};
+use crate::types::OpSeq;
 use crate::wire::backup::{Change, Mark, Part, Progress, Turn};
 
 /// Changes wait for company this long at most ...
@@ -40,13 +42,16 @@ pub(crate) struct Recorder {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
     ring: Mutex<Ring>,
+    /// The cluster's level, which determines the records that are backed up.
+    level: AtomicU32,
 }
 
 impl Recorder {
     /// Remembers what changes from now on.
     pub(super) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
         let ring = Mutex::new(Ring::new(query::op_seq(&*store)?));
-        Ok(Self { store, clock, ring })
+        let level = AtomicU32::new(query::level(&*store)?);
+        Ok(Self { store, clock, ring, level })
     }
 
     /// Since when a backup is not up to date any more: now, if it is; `None` if that is not remembered, or it is not
@@ -58,7 +63,12 @@ impl Recorder {
     }
 
     /// The next step of a backup that has come so far. It may read a good deal: not for a thread that others wait for.
-    pub(super) fn next(&self, progress: Option<&Progress>) -> Result<Turn, StoreError> {
+    /// Changes up to `wanted` are sent at once.
+    pub(super) fn next(
+        &self,
+        progress: Option<&Progress>,
+        wanted: OpSeq,
+    ) -> Result<Turn, StoreError> {
         let Some(progress) = progress else { return self.first() };
         // Read first: whatever has led to this state is remembered by now.
         let state = Mark::whole(query::op_seq(&*self.store)?);
@@ -67,8 +77,13 @@ impl Recorder {
             // One from the future: this state was restored from an older one, and the backup may be all that is left.
             _ if progress.at > state => Ok(Turn::Later),
             None => self.first(),
-            Some(waiting) if progress.is_whole() && !self.is_due(&waiting) => {
-                Ok(if waiting.since.is_none() { Turn::Unchanged(state) } else { Turn::Later })
+            Some(waiting) if progress.is_whole() && waiting.since.is_none() => {
+                Ok(Turn::Unchanged(state))
+            }
+            Some(waiting)
+                if progress.is_whole() && progress.at.state >= wanted && !self.is_due(&waiting) =>
+            {
+                Ok(Turn::Later)
             }
             Some(_) => Ok(self.part(progress)?.map_or(Turn::Later, Turn::Next)),
         }
@@ -110,7 +125,7 @@ fn copy(
     into: &mut Vec<Change>,
 ) -> Result<Option<Vec<u8>>, StoreError> {
     let mut bytes = 0;
-    for pair in backup::pairs_from(read, from) {
+    for pair in backup::pairs_from(read, from, query::level(read)?) {
         let (key, value) = pair?;
         if bytes >= PART_BYTES {
             return Ok(Some(key.to_vec()));
@@ -135,8 +150,18 @@ impl Store for Recorder {
     fn write(&self, batch: &Batch) -> Result<(), StoreError> {
         // Before it is written: what can be read is remembered.
         if let Some(state) = backup::state_after(batch)? {
-            let kept = batch.iter().filter(|(key, _)| backup::is_backed_up(key));
-            let changes = kept.map(|(key, value)| (&key[..], value.as_deref()));
+            let level = self.level.load(Ordering::Relaxed);
+            if let Some(raised) = backup::level_after(batch)?.filter(|raised| *raised != level) {
+                self.level.store(raised, Ordering::Relaxed);
+                *self.ring.lock() = Ring::new(state);
+                return self.store.write(batch);
+            }
+            let mut kept = Vec::with_capacity(batch.len());
+            for (key, value) in batch.iter().filter(|(key, _)| backup::is_backed_up(key, level)) {
+                let value = value.as_ref().map(|value| backup::without_secrets(key, value));
+                kept.push((key, value.transpose()?));
+            }
+            let changes = kept.iter().map(|(key, value)| (&key[..], value.as_deref()));
             self.ring.lock().push(self.clock.monotonic(), state, changes);
         }
         self.store.write(batch)
@@ -152,6 +177,7 @@ impl Store for Recorder {
 
     fn replace(&self, pairs: Incoming<'_>) -> Result<(), StoreError> {
         self.store.replace(pairs)?;
+        self.level.store(query::level(&*self.store)?, Ordering::Relaxed);
         *self.ring.lock() = Ring::new(query::op_seq(&*self.store)?);
         Ok(())
     }

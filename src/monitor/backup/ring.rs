@@ -8,7 +8,7 @@ use crate::wire::backup::{Change, Mark};
 use crate::wire::{decode, encode};
 
 /// Most bytes of changes that are kept.
-const KEPT_BYTES: u64 = 16 << 20;
+const KEPT_BYTES: u64 = 32 << 20;
 /// Changes of one state that are more than this are kept in several parts: each has to fit into a message.
 const ENTRY_BYTES: u64 = 256 << 10;
 /// What a change takes beside its key and its value.
@@ -202,13 +202,13 @@ mod tests {
     #[test]
     fn the_oldest_changes_are_forgotten() {
         let mut ring = Ring::new(OpSeq(0));
-        for state in 1..=400 {
+        for state in 1..=800 {
             push(&mut ring, NOW, state, &[change(state, 60_000)]);
         }
-        let oldest = (0..400).find(|state| ring.waiting(Mark::whole(OpSeq(*state))).is_some());
-        let kept = 400 - oldest.unwrap();
+        let oldest = (0..800).find(|state| ring.waiting(Mark::whole(OpSeq(*state))).is_some());
+        let kept = 800 - oldest.unwrap();
         assert_eq!(kept, KEPT_BYTES / (60_000 + 8 + CHANGE_BYTES));
-        let (changes, _) = ring.between(Mark::whole(OpSeq(399)), OpSeq(400), 1).unwrap();
-        assert_eq!(changes, [change(400, 60_000)]);
+        let (changes, _) = ring.between(Mark::whole(OpSeq(799)), OpSeq(800), 1).unwrap();
+        assert_eq!(changes, [change(800, 60_000)]);
     }
 }

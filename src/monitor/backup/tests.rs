@@ -47,7 +47,7 @@ impl World {
 
     /// One question of the server; whether there was something to add.
     fn step(&mut self) -> bool {
-        let part = match self.recorder.next(self.progress.as_ref()).unwrap() {
+        let part = match self.recorder.next(self.progress.as_ref(), OpSeq(0)).unwrap() {
             Turn::Later => return false,
             Turn::Unchanged(at) => {
                 self.progress.as_mut().unwrap().at = at;
@@ -116,11 +116,11 @@ fn who_lags_behind_what_is_remembered_begins_anew() {
     world.change(300, 100);
     world.finish();
     let before = world.progress.clone().unwrap();
-    for _ in 0..300 {
+    for _ in 0..600 {
         world.change(20, 9_000);
     }
     assert_eq!(world.recorder.up_to_date_until(&before), None);
-    assert!(matches!(world.recorder.next(Some(&before)).unwrap(), Turn::First(_)));
+    assert!(matches!(world.recorder.next(Some(&before), OpSeq(0)).unwrap(), Turn::First(_)));
     world.finish();
 }
 
@@ -167,7 +167,7 @@ fn a_backup_from_the_future_is_left_as_it_is() {
     world.change(10, 100);
     let at = Mark::whole(OpSeq(world.state + 1));
     let progress = Progress { at, copied: None };
-    assert_eq!(world.recorder.next(Some(&progress)).unwrap(), Turn::Later);
+    assert_eq!(world.recorder.next(Some(&progress), OpSeq(0)).unwrap(), Turn::Later);
     assert_eq!(world.recorder.up_to_date_until(&progress), None, "it is none of this state");
 }
 
@@ -182,7 +182,7 @@ fn a_backup_of_another_past_begins_anew() {
     world.state = Incarnation(2).first_number().unwrap();
     world.change(10, 100);
     assert_eq!(world.recorder.up_to_date_until(&progress), None);
-    assert!(matches!(world.recorder.next(Some(&progress)).unwrap(), Turn::First(_)));
+    assert!(matches!(world.recorder.next(Some(&progress), OpSeq(0)).unwrap(), Turn::First(_)));
     world.progress = Some(progress);
     world.finish();
 }

@@ -131,6 +131,9 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::AddEvent { kind, subject, text } => events::add(txn, at, *kind, subject, text)?,
         Action::Trust(action) => return trust::apply(txn, at, action),
         Action::SetServer { name, changes } => return servers::set(txn, at, name, *changes),
+        Action::DescribeServer { server, description } => {
+            servers::describe(txn, at, *server, description)?;
+        }
         Action::ServerAway { server, epoch } => return servers::away(txn, at, *server, *epoch),
         Action::GiveUpServer { server, epoch } => {
             return servers::give_up(txn, at, *server, *epoch);

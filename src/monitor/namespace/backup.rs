@@ -1,30 +1,52 @@
 //! Selects the records that go into metadata backups, and reads them from a backup.
 //!
-//! A backup restores files after all monitors are lost. It contains the directory tree, the
-//! attributes that `stat` shows, and the extent map of each file. It does not contain the cluster's
-//! own state: sessions, members and servers are created again, and shards are located by looking at
-//! the disks. Backups are kept on storage servers, so they must contain no secrets. Ticket signing
-//! keys, tokens and the certificate authority's key stay on the monitors.
+//! From level 4 on, a backup holds every record that `okapifs recover` needs. Backups are kept on
+//! storage servers, so they must contain no secrets: ticket signing keys, tokens and the certificate
+//! authority's key stay on the monitors. Below level 4, a backup holds only what `okapifs rescue`
+//! needs: the directory tree, the attributes, and the extent map of each file.
 
 use std::collections::BTreeSet;
 
 use super::extents::overlapping;
 use super::keys::{self, Keyed};
-use super::records::{Counter, Encryption, Entry, Inode, Piece, Record, Xattr};
+use super::records::{
+    Authority, Counter, Encryption, Entry, Inode, Piece, Record, Server, SlotReply, Token, Xattr,
+};
 use super::txn::{get, scan};
-use crate::monitor::store::{Batch, Pair, Pairs, Read, StoreError, prefix_end};
-use crate::types::{Extent, Ino, OpSeq, StripeId};
+use crate::monitor::store::{Batch, Pair, Pairs, Read, Slice, StoreError, prefix_end};
+use crate::types::{Extent, Ino, OpSeq, StripeId, TicketKey};
 use crate::wire::mutations::check_name;
+use crate::wire::recovery;
 
-/// The key families that are backed up, in key order.
-const BACKED_UP: [&str; 5] = [Entry::TAG, Inode::TAG, Piece::TAG, Encryption::TAG, Xattr::TAG];
+/// The key families that no backup holds. Stored replies are no secret, but they change with every
+/// mutation, and no session survives a recovery.
+const LEFT_OUT: [&str; 3] = [Authority::TAG, Token::TAG, SlotReply::TAG];
+
+/// The key families that are backed up below level 4, in key order.
+const FILES_ONLY: [&str; 5] = [Entry::TAG, Inode::TAG, Piece::TAG, Encryption::TAG, Xattr::TAG];
 
 /// Names and values of extended attributes.
 pub(crate) type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Returns true if the record with that key is backed up.
-pub(crate) fn is_backed_up(key: &[u8]) -> bool {
-    BACKED_UP.iter().any(|tag| key.starts_with(tag.as_bytes()))
+/// Returns true if the record with that key is backed up at that level.
+pub(crate) fn is_backed_up(key: &[u8], level: u32) -> bool {
+    let is_among = |tags: &[&str]| tags.iter().any(|tag| key.starts_with(tag.as_bytes()));
+    if level >= recovery::LEVEL { !is_among(&LEFT_OUT) } else { is_among(&FILES_ONLY) }
+}
+
+/// Returns a record as a backup holds it.
+pub(crate) fn without_secrets(key: &[u8], value: &Slice) -> Result<Slice, StoreError> {
+    if !key.starts_with(Server::TAG.as_bytes()) {
+        return Ok(value.clone());
+    }
+    Ok(Server { key: TicketKey([0; 32]), ..Server::from_bytes(value)? }.to_bytes())
+}
+
+/// Returns the cluster's level after a batch, or `None` if the batch does not set it.
+pub(crate) fn level_after(batch: &Batch) -> Result<Option<u32>, StoreError> {
+    let counter = batch.get(keys::feature_level().bytes()).and_then(Option::as_ref);
+    let counter = counter.map(|counter| Counter::from_bytes(counter)).transpose()?;
+    Ok(counter.map(|counter| u32::try_from(counter.value).unwrap_or(u32::MAX)))
 }
 
 /// Returns the `OpSeq` of the state after a batch, or `None` if the batch does not change it.
@@ -51,10 +73,17 @@ pub(crate) fn batch_of(state: OpSeq) -> Batch {
 pub(crate) fn pairs_from<'a>(
     read: &'a dyn Read,
     from: &[u8],
+    level: u32,
 ) -> impl Iterator<Item = Result<Pair, StoreError>> + use<'a> {
-    let spans =
-        BACKED_UP.map(|tag| (tag.as_bytes().max(from).to_vec(), prefix_end(tag.as_bytes())));
-    spans.into_iter().flat_map(|(from, to)| -> Pairs<'a> { read.scan(&from, &to) })
+    let tags: &[&str] = if level >= recovery::LEVEL { &[""] } else { &FILES_ONLY };
+    let span = |tag: &&str| (tag.as_bytes().max(from).to_vec(), prefix_end(tag.as_bytes()));
+    let spans = Vec::from_iter(tags.iter().map(span));
+    let pairs = spans.into_iter().flat_map(|(from, to)| -> Pairs<'a> { read.scan(&from, &to) });
+    pairs.filter(move |pair| pair.as_ref().map_or(true, |(key, _)| is_backed_up(key, level))).map(
+        |pair| {
+            pair.and_then(|(key, value)| without_secrets(&key, &value).map(|value| (key, value)))
+        },
+    )
 }
 
 /// Returns the number of bytes covered by the extents of all files.
@@ -104,52 +133,13 @@ mod tests {
     use crate::monitor::store::Store;
     use crate::monitor::store::memory::MemoryStore;
 
-    /// Lists every key family that is not backed up, and why it need not or must not be.
-    const LEFT_OUT: &[(&str, &str)] = &[
-        ("A/", "ids leased to sessions, which end with the monitors"),
-        ("B/", "policy: of no use to files that are brought back into another filesystem"),
-        ("C/", "sessions end with the monitors"),
-        ("E/ca", "SECRET: the authority's key"),
-        ("E/client/", "who may do what in a cluster that is gone"),
-        ("E/master", "the file of a key says itself of which cluster it is"),
-        ("E/member/", "who was a member of it"),
-        ("E/token/", "SECRET: lets machines join"),
-        ("F/", "a recount of the extents"),
-        ("YA/", "who was away from it"),
-        ("YE/", "what has happened to a cluster that is gone"),
-        ("Z/", "moves end with the monitors"),
-        ("G/", "where shards are: seen on the disks"),
-        ("H/", "what snapshots show: they are not brought back"),
-        ("HG/", "who may read what snapshots show"),
-        ("L/", "when that died"),
-        ("N/", "snapshots: see H"),
-        ("NH/", "which volumes have them made by themselves"),
-        ("NB/", "how much snapshots hold"),
-        ("ND/", "warnings about snapshots that gave way"),
-        ("NP/", "which snapshots are protected"),
-        ("J/", "sessions end with the monitors"),
-        ("K/", "locks end with their sessions"),
-        ("LP/", "names are in the directories too"),
-        ("M/", "the monitors, which are gone"),
-        ("O/", "files without a name"),
-        ("Q/", "replies to sessions"),
-        ("QA/", "receipts of commands, which only the monitors that applied them can be asked for"),
-        ("R/", "where shards are: seen on the disks"),
-        ("S/", "stripes: their shards say it all themselves"),
-        ("U/", "a recount"),
-        ("UR/", "reservations of sessions"),
-        ("W/", "grants of sessions"),
-        ("Y/", "SECRET: the keys that tickets are signed with"),
-        ("meta/", "counters: a backup says itself of which cluster and state it is"),
-    ];
-
     #[test]
-    fn every_family_of_keys_is_backed_up_or_left_out_for_a_reason() {
-        let left_out = LEFT_OUT.iter().map(|(tag, _)| *tag);
-        let decided: Vec<&str> = BACKED_UP.into_iter().chain(left_out).collect();
-        let all: BTreeSet<&str> = keys::TAGS.iter().copied().chain(["meta/"]).collect();
-        assert_eq!(decided.iter().copied().collect::<BTreeSet<_>>(), all);
-        assert_eq!(decided.len(), all.len(), "none is decided about twice");
+    fn a_backup_holds_every_record_but_no_secret() {
+        let families = keys::TAGS.iter().copied().chain(["meta/"]);
+        let left_out = families.filter(|tag| !is_backed_up(tag.as_bytes(), recovery::LEVEL));
+        // Before you add a family of keys, decide whether it may be stored on servers.
+        assert_eq!(keys::TAGS.len(), 40);
+        assert_eq!(Vec::from_iter(left_out), ["E/ca", "E/token/", "Q/"]);
     }
 
     #[test]
@@ -159,7 +149,7 @@ mod tests {
         let batch = keys.map(|key| (key.into(), Some([].into())));
         store.write(&batch.into()).unwrap();
         let from = |key: &str| -> Vec<String> {
-            let found = pairs_from(&store, key.as_bytes()).map(|pair| pair.unwrap().0);
+            let found = pairs_from(&store, key.as_bytes(), 3).map(|pair| pair.unwrap().0);
             found.map(|key| String::from_utf8(key.to_vec()).unwrap()).collect()
         };
         assert_eq!(from(""), ["D/1", "D/2", "I/1", "P/1", "X/1"]);

@@ -17,7 +17,7 @@ use crate::wire::metadata::ClientInfo;
 use crate::wire::mutations::{Mutation, Reply};
 use crate::wire::peers::Profile;
 use crate::wire::retention;
-use crate::wire::servers::Register;
+use crate::wire::servers::{DESCRIPTION_LEVEL, Description, Register};
 use crate::wire::shards::ShardId;
 
 /// One Raft entry: a list of actions that are applied in order and independently, each with its own
@@ -331,6 +331,13 @@ pub enum Action {
         /// The snapshots' names.
         names: Vec<String>,
     },
+    /// Records a server's description, and counts the server if it follows this group's recovery.
+    DescribeServer {
+        /// The server.
+        server: ServerId,
+        /// Its description of itself.
+        description: Description,
+    },
 }
 
 impl Action {
@@ -412,6 +419,7 @@ impl Action {
             | Self::LiftProtection { .. }
             | Self::DropHistory { .. } => retention::LEVEL,
             Self::Once { .. } => ONCE_LEVEL,
+            Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
         }
     }
 }

@@ -61,6 +61,7 @@ pub(super) fn set_master(
         }
     };
     txn.put(&keys::master(), &Master { fingerprint, is_saved });
+    super::recovery::key_is_loaded(txn)?;
     Ok(Outcome::Done)
 }
 

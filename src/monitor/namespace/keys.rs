@@ -41,6 +41,7 @@
 //! X/ ino:8 name               Xattr
 //! Y/ server:8                 Server
 //! YA/ server:8                Goodbye    a lent server that is away
+//! YD/ server:8                Described  a server's own description
 //! YE/ number:8                EventRecord   the latest events
 //! Z/ stripe:8 i:1             Move       a shard that is being moved to another server
 //! meta/cluster                Cluster
@@ -48,6 +49,7 @@
 //! meta/feature_level          Counter    the level that all members support
 //! meta/holdings_since         Counter    the action from which NB counts
 //! meta/op_seq                 Counter    the latest action
+//! meta/recovery               Recovery   the latest recovery from the loss of the monitors
 //! meta/next_I, meta/next_S    Counter    the next range of inode numbers or stripe ids
 //! ```
 //!
@@ -61,10 +63,11 @@ use md5::{Digest, Md5};
 use smallvec::SmallVec;
 
 use super::records::{
-    Authority, Client, Cluster, Counter, Dead, DeadShard, EarlyDrop, Encryption, Entry,
+    Authority, Client, Cluster, Counter, Dead, DeadShard, Described, EarlyDrop, Encryption, Entry,
     EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode, LinkName, Locks, Master,
-    Member, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record, Reference,
-    Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage, Volume, Xattr,
+    Member, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery,
+    Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage,
+    Volume, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -297,6 +300,7 @@ keyed! {
     Xattr "X/" -> (Ino, Vec<u8>) = |f| Some((Ino(f.u64()?), f.rest()));
     Server "Y/" -> ServerId = |f| f.u64().map(ServerId);
     Goodbye "YA/" -> ServerId = |f| f.u64().map(ServerId);
+    Described "YD/" -> ServerId = |f| f.u64().map(ServerId);
     EventRecord "YE/" -> u64 = |f| f.u64();
 }
 
@@ -607,6 +611,10 @@ pub(super) fn goodbye(server: ServerId) -> Key<Goodbye> {
     key(&[&be(server.0)])
 }
 
+pub(super) fn described(server: ServerId) -> Key<Described> {
+    key(&[&be(server.0)])
+}
+
 pub(super) fn event(number: u64) -> Key<EventRecord> {
     key(&[&be(number)])
 }
@@ -648,6 +656,10 @@ pub(super) fn holdings_since() -> Key<Counter> {
     Key::new(b"meta/holdings_since".into())
 }
 
+pub(super) fn recovery() -> Key<Recovery> {
+    Key::new(b"meta/recovery".into())
+}
+
 pub(super) fn op_seq() -> Key<Counter> {
     Key::new(b"meta/op_seq".into())
 }
@@ -664,7 +676,7 @@ pub(super) fn end() -> Vec<u8> {
 
 /// Returns the bookkeeping keys that belong to the replicated state. Raft stores its own keys next
 /// to them.
-pub(super) fn bookkeeping() -> [Slice; 7] {
+pub(super) fn bookkeeping() -> [Slice; 8] {
     [
         cluster().bytes,
         events().bytes,
@@ -673,6 +685,7 @@ pub(super) fn bookkeeping() -> [Slice; 7] {
         next_id(IdKind::Inodes).bytes,
         next_id(IdKind::Stripes).bytes,
         op_seq().bytes,
+        recovery().bytes,
     ]
 }
 

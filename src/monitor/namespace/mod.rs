@@ -25,6 +25,7 @@
 //!   selects the records that are backed up to the servers.
 //! * `volumes`, `quota`, `usage`: a directory's policy, its limits and its current usage.
 //! * `moves`: moving shards between servers.
+//! * [`recovery`]: turning a surviving state into the first state of a new group of monitors.
 //! * `sessions`, `servers`, [`monitors`], [`trust`], [`locks`], `orphans`: the other tables of the
 //!   state.
 //!
@@ -86,6 +87,7 @@ pub mod query;
 mod quota;
 mod receipts;
 pub(crate) mod records;
+pub(crate) mod recovery;
 mod relocate;
 mod rename;
 mod retention;
@@ -101,7 +103,7 @@ mod tests;
 mod thinning;
 mod tree;
 pub(crate) mod trust;
-mod txn;
+pub(crate) mod txn;
 mod usage;
 mod volumes;
 

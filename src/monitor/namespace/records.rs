@@ -4,7 +4,7 @@
 //! read the records of older ones. Fields of the key, such as an extent's inode, are not repeated
 //! in the value. A record's `birth` is the [`OpSeq`] of the action that wrote it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Sum;
 use std::ops::AddAssign;
 
@@ -15,16 +15,16 @@ use super::command::Outcome;
 use crate::monitor::store::{Slice, StoreError};
 use crate::types::{
     Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, Gate, HeldRanges,
-    Incarnation, Ino, KeyHash, LockKind, LockOwner, MonitorId, OpSeq, Sealing, ServerDuty,
-    ServerId, SessionId, ShardIndex, SlotSeq, StorageClass, StripeId, StripeRecord, TicketKey,
-    Timestamp, TokenGrant, TokenUse, VolumeId, VolumePolicy, Weight,
+    Incarnation, Ino, KeyHash, LockKind, LockOwner, MonitorId, OpSeq, Position, Sealing,
+    ServerDuty, ServerId, SessionId, ShardIndex, SignedNotice, SlotSeq, StorageClass, StripeId,
+    StripeRecord, TicketKey, Timestamp, TokenGrant, TokenUse, VolumeId, VolumePolicy, Weight,
 };
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
 use crate::wire::mutations::Reply;
 use crate::wire::peers::Profile;
 use crate::wire::retention::Weakening;
-use crate::wire::servers::Register;
+use crate::wire::servers::{Description, Register};
 use crate::wire::{decode, encode_behind};
 
 /// The size of an inode record. Few records are longer.
@@ -468,6 +468,38 @@ records! {
         time: Timestamp,
     }
 
+    /// `YD`: a server's own description. Level 4.
+    Described {
+        description: Description,
+        /// When it was written.
+        birth: OpSeq,
+    }
+
+    /// `meta/recovery`: the recovery from which this group of monitors comes. Level 4.
+    Recovery {
+        signed: SignedNotice,
+        /// The state that was recovered.
+        origin: Origin,
+        /// The operator knew of changes up to here, and accepted the loss of those after `origin`.
+        accepted: OpSeq,
+        /// `host:port` of the monitors that were retired.
+        retired: Vec<String>,
+        /// How many servers there were, not counting lent ones.
+        servers: u32,
+        /// Those of them that do not follow the recovery yet.
+        awaited: BTreeSet<ServerId>,
+        /// Those that the operator has named as lost.
+        lost: BTreeSet<ServerId>,
+        /// Those that the recovery has not reached, so that the operator knows nothing of their states.
+        unsurveyed: BTreeSet<ServerId>,
+        /// Those of them that have returned with a later state than `accepted`.
+        ahead: BTreeSet<ServerId>,
+        /// Whether files may be changed. Until then, the recovery can be repeated without loss.
+        is_open: bool,
+        /// Whether no monitor has a part of the master key, because the key was not loaded yet.
+        awaits_key: bool,
+    }
+
     /// `M`: a monitor and its intended membership.
     Monitor {
         /// Its name, as in its certificate.
@@ -547,6 +579,17 @@ records! {
         /// The number.
         value: u64,
     }
+}
+
+/// The place of a state in the history of a cluster, which forks with each recovery.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub(crate) struct Origin {
+    /// The recovery whose monitors produced it; `None` for the cluster's first monitors.
+    pub recovery: Option<u128>,
+    /// Its last entry in their log.
+    pub position: Position,
+    /// Its last action that is known to be committed.
+    pub state: OpSeq,
 }
 
 /// The space that kept records take.

@@ -8,7 +8,8 @@ use super::inodes::At;
 use super::keys;
 use super::level;
 use super::query;
-use super::records::{Goodbye, Move, Server};
+use super::records::{Described, Goodbye, Move, Server};
+use super::recovery;
 use super::stripes;
 use super::trust;
 use super::txn::{Txn, exists, get, scan, take};
@@ -19,7 +20,7 @@ use crate::types::{
     limits,
 };
 use crate::wire::lending;
-use crate::wire::servers::Register;
+use crate::wire::servers::{Description, Register};
 
 /// The number of deletion orders that one command drops when a server is removed. Each may also
 /// remove a tombstone.
@@ -85,6 +86,20 @@ pub(super) fn set(
     Ok(Outcome::Done)
 }
 
+/// Records a server's description of itself.
+pub(super) fn describe(
+    txn: &mut Txn<'_>,
+    at: At,
+    id: ServerId,
+    description: &Description,
+) -> Result<(), StoreError> {
+    let Some(server) = get(txn, &keys::server(id))? else { return Ok(()) };
+    txn.put(&keys::described(id), &Described { description: description.clone(), birth: at.op });
+    description
+        .following
+        .map_or(Ok(()), |following| recovery::followed(txn, at, (id, &server.name), following))
+}
+
 /// Records that a lent server has said goodbye. If it does so twice, the first time counts.
 pub(super) fn away(
     txn: &mut Txn<'_>,
@@ -143,6 +158,9 @@ pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, S
         return Ok(Outcome::Partly);
     }
     txn.delete(&keys::server(id));
+    if exists(txn, &keys::described(id))? {
+        txn.delete(&keys::described(id));
+    }
     forget_goodbye(txn, id)?;
     trust::revoke(txn, at, Role::Server, name)?;
     Ok(Outcome::Done)

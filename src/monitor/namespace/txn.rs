@@ -62,14 +62,14 @@ impl Read for Remembered<'_> {
 }
 
 /// A state with uncommitted changes.
-pub(super) struct Txn<'a> {
+pub(crate) struct Txn<'a> {
     base: &'a dyn Read,
     changes: Batch,
 }
 
 impl<'a> Txn<'a> {
     /// Creates a transaction with no changes.
-    pub(super) fn new(base: &'a dyn Read) -> Self {
+    pub(crate) fn new(base: &'a dyn Read) -> Self {
         Self { base, changes: Batch::new() }
     }
 
@@ -98,12 +98,12 @@ impl<'a> Txn<'a> {
     }
 
     /// Returns the changes.
-    pub(super) fn into_changes(self) -> Batch {
+    pub(crate) fn into_changes(self) -> Batch {
         self.changes
     }
 
     /// Merges the changes that were made on top of this transaction.
-    pub(super) fn absorb(&mut self, mut changes: Batch) {
+    pub(crate) fn absorb(&mut self, mut changes: Batch) {
         // `append` rebuilds the whole map, which grows with each action of a batch. So insert small
         // sets one by one.
         if changes.len() < self.changes.len() / 4 {

@@ -32,6 +32,7 @@ mod keeper;
 mod log;
 mod membership;
 mod network;
+pub(crate) mod offline;
 mod room;
 mod runtime;
 mod snapshot;

@@ -21,8 +21,8 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use openraft::storage::RaftStateMachine;
 use openraft::{
-    AnyError, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    StorageIOError, StoredMembership,
+    AnyError, EntryPayload, LogId, Membership, OptionalSend, RaftSnapshotBuilder, Snapshot,
+    SnapshotMeta, StorageIOError, StoredMembership,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -71,6 +71,12 @@ pub(crate) fn certain_voters(read: &dyn Read) -> Result<BTreeSet<MonitorId>, Sto
     let sets = members.membership().get_joint_config().iter();
     let certain = sets.cloned().reduce(|some, more| &some & &more);
     Ok(certain.into_iter().flatten().map(MonitorId).collect())
+}
+
+/// Returns the changes that put a state at that entry of a new log, with these members.
+pub(super) fn begin_at(at: Position, members: Membership<u64, Peer>) -> Batch {
+    let members = StoredMembers::of(&StoredMembership::new(Some(types::log_id(at)), members));
+    Batch::from([(APPLIED.into(), Some(encoded(&at))), (MEMBERS.into(), Some(encoded(&members)))])
 }
 
 /// Reads one of our records.
@@ -245,25 +251,7 @@ impl Applier {
     fn apply(&mut self, entry: Entry) -> Result<Vec<Outcome>, StorageError> {
         let id = entry.log_id;
         let failed = |error: AnyError| StorageIOError::apply(id, error);
-        let (outcomes, mut batch) = match entry.payload {
-            EntryPayload::Blank => (Vec::new(), Batch::new()),
-            EntryPayload::Normal(proposal) => {
-                let command = proposal.command().map_err(|error| failed(AnyError::new(&error)))?;
-                if command.term == id.leader_id.term {
-                    let applied = self.machine.apply(self.store.as_ref(), &command);
-                    let applied = applied.map_err(|error| failed(AnyError::new(&error)))?;
-                    (applied.outcomes, applied.batch)
-                } else {
-                    (superseded(&command), Batch::new())
-                }
-            }
-            EntryPayload::Membership(membership) => {
-                let members = StoredMembers::of(&StoredMembership::new(Some(id), membership));
-                let members = (MEMBERS.into(), Some(encoded(&members)));
-                (Vec::new(), Batch::from([members]))
-            }
-        };
-        batch.insert(APPLIED.into(), Some(encoded(&types::position(id))));
+        let (outcomes, mut batch) = effect(&*self.store, &*self.machine, entry).map_err(failed)?;
         let hash = hashes::chain(self.hash, &batch);
         batch.insert(HASH.into(), Some(encoded(&hash)));
         let written = self.store.write(&batch);
@@ -285,6 +273,34 @@ impl Applier {
         self.hash = load_hash(self.store.as_ref(), &self.hashes).map_err(read_failed)?;
         Ok(())
     }
+}
+
+/// Returns the outcomes of an entry, and the changes that it makes to a state.
+pub(super) fn effect(
+    read: &dyn Read,
+    machine: &dyn Machine,
+    entry: Entry,
+) -> Result<(Vec<Outcome>, Batch), AnyError> {
+    let id = entry.log_id;
+    let (outcomes, mut batch) = match entry.payload {
+        EntryPayload::Blank => (Vec::new(), Batch::new()),
+        EntryPayload::Normal(proposal) => {
+            let command = proposal.command().map_err(|error| AnyError::new(&error))?;
+            if command.term == id.leader_id.term {
+                let applied =
+                    machine.apply(read, &command).map_err(|error| AnyError::new(&error))?;
+                (applied.outcomes, applied.batch)
+            } else {
+                (superseded(&command), Batch::new())
+            }
+        }
+        EntryPayload::Membership(membership) => {
+            let members = StoredMembers::of(&StoredMembership::new(Some(id), membership));
+            (Vec::new(), Batch::from([(MEMBERS.into(), Some(encoded(&members)))]))
+        }
+    };
+    batch.insert(APPLIED.into(), Some(encoded(&types::position(id))));
+    Ok((outcomes, batch))
 }
 
 /// What comes of a command that was made under another term than it came into the log.

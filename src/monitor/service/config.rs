@@ -92,7 +92,7 @@ pub(crate) enum RunError {
     System(#[from] io::Error),
     /// It has an id and no log: what it has acknowledged is lost with its disk.
     #[error(
-        "this monitor has the id {id}, but its data in {} are gone, including its votes: replace it (okapifs monitor replace {name}), then remove this directory. That needs a majority of the monitors; if the majority is lost, `okapifs rescue` copies the files from the servers", .dir.display()
+        "this monitor has the id {id}, but its data in {} are gone, including its votes: replace it (okapifs monitor replace {name}), then remove this directory. That needs a majority of the monitors; if the majority is lost, run `okapifs recover`", .dir.display()
     )]
     DataGone { id: MonitorId, name: String, dir: PathBuf },
     /// It was removed from the cluster, for good.
@@ -105,6 +105,11 @@ pub(crate) enum RunError {
         by: OpSeq,
         dir: PathBuf,
     },
+    /// A recovery has replaced its group.
+    #[error(
+        "this monitor was retired by `okapifs recover`, and the cluster goes on with the monitor at {successor}: keep {} until you have checked your files, then remove it", .dir.display()
+    )]
+    Retired { successor: String, dir: PathBuf },
     /// The other monitors will not have it.
     #[error("{0}")]
     Refused(String),

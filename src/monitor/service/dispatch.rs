@@ -2,19 +2,23 @@
 //! callers as soon as this monitor has a state.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
 use super::group::peers::Peers;
 use super::monitor::Monitor;
-use crate::crypto::Role;
+use crate::crypto::{Certified, Identity, Role};
 use crate::env::system::rpc::{Answer, Caller, Guest, Service};
 use crate::monitor::namespace::query;
+use crate::monitor::store::StoreError;
 use crate::types::Levels;
 use crate::wire::metadata::{self, Refusal};
 use crate::wire::peers::{Request, Response};
-use crate::wire::{decode, encode};
+use crate::wire::{decode, encode, recovery};
+
+const STRANGER: &str = "this member joined after the state that `okapifs recover` has restored, so the cluster does not know it: move its directory away, and join again with a token from `okapifs token new`";
 
 pub(crate) struct Dispatcher {
     peers: Arc<Peers>,
@@ -37,6 +41,53 @@ impl Dispatcher {
         // Done once a process.
         drop(self.others.set(others));
     }
+
+    /// Answers a question about recoveries, which even a stranger may ask. Returns `None` for any
+    /// other call.
+    fn answer_recovery(&self, caller: &Caller, header: &[u8]) -> Option<Vec<u8>> {
+        let answer =
+            |request: recovery::Request| self.peers.answer_recovery(&caller.identity, request);
+        let sample = recovery::Request::Compare(None);
+        // Comparing the variant's number saves decoding every other call twice.
+        let is_like = |sample: Vec<u8>| header.starts_with(&sample[..size_of::<u32>()]);
+        if caller.identity.role == Role::Monitor {
+            is_like(encode(&Request::Recovery(sample))).then_some(())?;
+            let Ok(Request::Recovery(request)) = decode(header) else { return None };
+            return Some(encode(&Response::Recovery(Box::new(answer(request)))));
+        }
+        is_like(encode(&metadata::Request::Recovery(sample))).then_some(())?;
+        let Ok(metadata::Request::Recovery(request)) = decode(header) else { return None };
+        Some(encode(&metadata::Response::Recovery(answer(request))))
+    }
+
+    /// Returns `None` while this monitor has no state by which to tell.
+    fn knows(
+        &self,
+        holder: &Identity,
+        certified: Option<Certified>,
+    ) -> Result<Option<bool>, StoreError> {
+        let store = &*self.peers.store;
+        let certified = query::cluster(store)?.and(certified);
+        certified.map(|certified| query::knows(store, holder, certified)).transpose()
+    }
+
+    /// Returns the refusal for a member that a recovery has forgotten.
+    fn refuse_stranger(&self, caller: &Caller) -> Option<Vec<u8>> {
+        if caller.is_vetted.load(Ordering::Relaxed) {
+            return None;
+        }
+        let is_monitor = caller.identity.role == Role::Monitor;
+        match self.knows(&caller.identity, caller.certified) {
+            Ok(Some(false)) if is_monitor => Some(encode(&Response::Refused(STRANGER.to_owned()))),
+            Ok(Some(false)) => Some(refused(Refusal::Malformed(STRANGER.to_owned())).header),
+            Ok(known) => {
+                caller.is_vetted.store(known.is_some(), Ordering::Relaxed);
+                None
+            }
+            Err(error) if is_monitor => Some(encode(&Response::Unable(error.to_string()))),
+            Err(error) => Some(refused(error.into()).header),
+        }
+    }
 }
 
 impl Service for Dispatcher {
@@ -46,6 +97,11 @@ impl Service for Dispatcher {
         header: Vec<u8>,
         payload: bytes::Bytes,
     ) -> Answer {
+        if let Some(header) =
+            self.answer_recovery(&caller, &header).or_else(|| self.refuse_stranger(&caller))
+        {
+            return Answer { header, payload: Vec::new() };
+        }
         let others = self.others.get();
         if caller.identity.role == Role::Monitor {
             let response = match (decode::<Request>(&header), others) {
@@ -66,14 +122,17 @@ impl Service for Dispatcher {
         }
         match others {
             Some(others) => Arc::clone(others).call(caller, header, payload).await,
-            None => not_yet(),
+            // This monitor is still starting, and the caller asks again.
+            None => refused(Refusal::NoLeader),
         }
     }
 
     async fn guest_call(self: Arc<Self>, guest: Arc<Guest>, header: Vec<u8>) -> Option<Answer> {
-        match self.others.get() {
-            Some(others) => Arc::clone(others).guest_call(guest, header).await,
-            None => Some(not_yet()),
+        let Some(others) = self.others.get() else { return Some(refused(Refusal::NoLeader)) };
+        match guest.identity.as_ref().map(|holder| self.knows(holder, guest.certified)) {
+            Some(Ok(Some(false))) => Some(refused(Refusal::Malformed(STRANGER.to_owned()))),
+            Some(Err(error)) => Some(refused(error.into())),
+            Some(Ok(_)) | None => Arc::clone(others).guest_call(guest, header).await,
         }
     }
 
@@ -108,8 +167,6 @@ impl Service for Dispatcher {
     }
 }
 
-/// The answer of a monitor that is still starting: whoever gets it asks again.
-fn not_yet() -> Answer {
-    let refused = metadata::Response::Refused(Refusal::NoLeader);
-    Answer { header: encode(&refused), payload: Vec::new() }
+fn refused(refusal: Refusal) -> Answer {
+    Answer { header: encode(&metadata::Response::Refused(refusal)), payload: Vec::new() }
 }

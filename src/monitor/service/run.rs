@@ -18,7 +18,7 @@ use super::dispatch::Dispatcher;
 use super::group::links::Links;
 use super::group::part_files;
 use super::group::peers::{self, Peers};
-use super::group::{join, members, restart};
+use super::group::{join, members, restart, retirement};
 use super::issuer::Issuer;
 use super::member::Member;
 use super::monitor::{self, Monitor};
@@ -109,6 +109,7 @@ async fn serve(
     });
     let peers = Arc::new(Peers {
         links: Links::new(config.credentials.clone()),
+        credentials: config.credentials.clone(),
         store: Arc::clone(&store),
         clock: Arc::clone(&clock),
         dir: config.dir.clone(),
@@ -218,6 +219,7 @@ async fn begin(
     }
     let mut company = JoinSet::new();
     company.spawn(members::run(Arc::clone(peers), id, raft.clone()));
+    company.spawn(retirement::announce(Arc::clone(peers)));
     let (introduced, monitors) = (Arc::clone(peers), config.monitors.clone());
     company.spawn(async move {
         let why = join::introduce(Arc::clone(&introduced), id, monitors).await;

@@ -12,7 +12,7 @@ use crate::crypto::volume::MasterKey;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// What people are told while it is locked.
-pub(crate) const LOCKED: &str = "encrypted volumes are locked, because too few monitors have their parts of the master key: start the others, or `okapifs key load FILE`";
+pub(crate) const LOCKED: &str = "encrypted volumes are locked, because too few monitors have their parts of the master key: start any monitor that is down, or else run `okapifs key load FILE`";
 
 #[derive(Default)]
 pub(crate) struct Vault {

@@ -3,6 +3,7 @@
 //! ```text
 //! backup/metadata         a complete backup, and the changes since
 //! backup/metadata.new     a backup that is still being copied; the previous one is valid until then
+//! backup/before-STATE     a backup from before a recovery, until an administrator allows deleting
 //!
 //! ┌────────┬───────┬───────┬─ ─
 //! │ header │ frame │ frame │        may end anywhere: a frame torn by a crash is overwritten
@@ -23,7 +24,7 @@ use bytes::Bytes;
 
 use crate::env::disk::{Access, Disk, DiskFile, is_damage};
 use crate::types::limits::FRAME_HEADER_MAX;
-use crate::types::{ClusterId, ServerId};
+use crate::types::{ClusterId, OpSeq, ServerId};
 use crate::wire::backup::{Ask, Part, Progress, Turn};
 use crate::wire::{decode, encode};
 
@@ -32,6 +33,7 @@ pub(crate) const DIR: &str = "backup";
 /// The file with the whole one, in a server's directory.
 pub(crate) const PATH: &str = "backup/metadata";
 const PATH_NEW: &str = "backup/metadata.new";
+const SET_ASIDE: &str = "before-";
 
 const MAGIC: [u8; 8] = *b"OKAPIMET";
 const VERSION: u32 = 1;
@@ -107,6 +109,25 @@ impl Backup {
     /// Whether there is a whole one.
     pub(super) fn is_holder(&self) -> bool {
         self.whole.is_some()
+    }
+
+    /// Makes way for the backup of a recovered cluster whose first state is `first`. An older backup
+    /// is renamed, and all such backups are removed unless the server still `spares` them. Returns the
+    /// newest state that those backups have.
+    pub(super) fn make_way(&mut self, first: OpSeq, spares: bool) -> io::Result<OpSeq> {
+        self.copying.take_if(|log| log.progress.at.state < first);
+        let state = self.whole.as_ref().map(|log| log.progress.at.state);
+        if let Some(state) = state.filter(|state| *state < first) {
+            self.disk.rename(PATH, &format!("{DIR}/{SET_ASIDE}{state}"))?;
+            self.whole = None;
+            self.disk.sync_dir(DIR)?;
+        }
+        let older = set_aside(&*self.disk)?;
+        if !spares {
+            older.iter().try_for_each(|path| remove(&*self.disk, path))?;
+        }
+        let states = older.iter().filter_map(|path| path.rsplit_once(SET_ASIDE)?.1.parse().ok());
+        Ok(OpSeq(states.max().unwrap_or(0)))
     }
 
     /// Does what the leader has answered; durable on return, but for a copy that is not whole.
@@ -261,6 +282,16 @@ impl Reader {
         let payload = self.file.read(from, length as usize)?;
         Ok((checksum(self.at, &payload) == crc).then_some(payload))
     }
+}
+
+/// Returns the paths of the backups from before a recovery.
+pub(super) fn set_aside(disk: &dyn Disk) -> io::Result<Vec<String>> {
+    let items = match disk.list(DIR) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        items => items?,
+    };
+    let kept = items.iter().filter(|item| item.name.starts_with(SET_ASIDE));
+    Ok(kept.map(|item| format!("{DIR}/{}", item.name)).collect())
 }
 
 fn header(cluster: ClusterId) -> Vec<u8> {

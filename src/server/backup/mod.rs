@@ -8,9 +8,11 @@
 //!
 //! The server asks only while it also trusts the monitors' orders to delete garbage. Monitors with
 //! an older state than the server has already seen have nothing to add, and this backup may be all
-//! that is left of the newer state.
+//! that is left of the newer state. After a recovery, the old backup is set aside for the same
+//! reason, and a new one begins.
 
 pub(crate) mod file;
+pub(crate) mod survey;
 
 use std::io;
 use std::sync::Arc;
@@ -74,11 +76,16 @@ impl Keeper {
         let (clock, throttle) = (Arc::clone(clock), Arc::clone(throttle));
         let since = clock.monotonic();
         // Nobody whose word counts, or no answer: who looks after the membership complains about that.
-        let Some(request) = self.request(&backup) else { return Ok(IDLE_POLL_INTERVAL) };
+        let Some(request) = self.request(&backup) else { return Ok(POLL_INTERVAL) };
         let answer = self.monitors.ask(&request, ANSWER_TIMEOUT, ANSWER_TIMEOUT).await;
         let Ok(Response::Backup(turn)) = answer else { return Ok(IDLE_POLL_INTERVAL) };
+        let (recovery, shared) = (self.shared.followed(), Arc::clone(&self.shared));
         in_background(move || {
             let mut backup = backup.lock();
+            if let Some((notice, spares)) = recovery {
+                let newest = backup.make_way(notice.first_state(), spares)?;
+                *shared.set_aside.lock() = Some((notice.id, newest));
+            }
             // One part is all that an answer holds, and more may wait.
             let has_more = matches!(turn, Turn::First(_) | Turn::Next(_));
             backup.take(turn)?;

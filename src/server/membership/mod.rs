@@ -13,7 +13,7 @@
 //! kept until that heartbeat is answered, so no report is lost when the leader changes. Reporting
 //! twice is harmless.
 //!
-//! Three safety rules restrict a server:
+//! Four safety rules restrict a server:
 //!
 //! * *Silence.* A server that has not reached the monitors for ten seconds may have been replaced,
 //!   so it accepts no puts and deletes nothing. The time counts from the sending of the last call
@@ -25,6 +25,8 @@
 //!   restored state is authoritative. The server registers and reports the state that it has seen,
 //!   which starts a new [incarnation](crate::types::Incarnation). The new incarnation's numbers
 //!   tell every other server the same whenever it returns, however long it was cut off.
+//! * *Recovery.* A server that follows `okapifs recover` spares all older shards until an
+//!   administrator allows deleting, and deletes newer ones as usual.
 //! * *Too much garbage at once.* Shards that no stripe refers to are deleted when the server lists
 //!   its shards. Writers that die occasionally leave a few. If they make up a large part of the
 //!   server's data, something else is wrong, and an administrator must confirm in the same way. The
@@ -34,7 +36,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::types::{Epoch, OpSeq, ServerId};
+use crate::types::{Epoch, Incarnation, OpSeq, RecoveryNotice, ServerId, StripeId};
 use crate::wire::servers::{HeartbeatReply, Listing, Registered};
 use crate::wire::shards::ShardId;
 
@@ -117,6 +119,10 @@ pub(crate) struct Membership {
     seen: OpSeq,
     /// Nothing is deleted until an administrator says so.
     is_held: bool,
+    /// The incarnation of the recovery that this server follows.
+    followed: Option<Incarnation>,
+    /// The shards of stripes below this one stay until an administrator says so.
+    spared: Option<StripeId>,
     /// Since when how much was found that no stripe names.
     garbage: (Duration, usize),
     /// An administrator has allowed it, until everything was listed once.
@@ -153,6 +159,23 @@ impl Membership {
         Self { seen, is_held, ..Self::default() }
     }
 
+    /// Leaves the present monitors for those of a recovery.
+    pub(crate) fn follow(&mut self, notice: &RecoveryNotice, spares: bool) {
+        // Sparing protects all that an earlier hold did.
+        let is_held = self.is_held && self.seen >= notice.first_state();
+        *self = Self {
+            followed: Some(notice.incarnation),
+            spared: spares.then(|| notice.first_stripe()),
+            lost: Reports { sent: 0, ..std::mem::take(&mut self.lost) },
+            ..Self::new(self.seen, is_held)
+        };
+    }
+
+    /// Whether the shards from before the recovery are still kept.
+    pub(crate) fn spares(&self) -> bool {
+        self.spared.is_some()
+    }
+
     /// What to say now. Unless it is [`Step::Wait`], the outcome must be told before the next call of this.
     pub(crate) fn next(&mut self, now: Duration) -> Step {
         let Some(member) = self.member else {
@@ -168,7 +191,7 @@ impl Membership {
                 lost: self.lost.send(),
                 restored: self.restored.send(),
                 unrestored: self.unrestored.send(),
-                deletes: !self.is_held,
+                deletes: !self.is_held && !self.spares(),
             };
         }
         // Who is too busy to compare what is here has to hear all the same that this server lives.
@@ -234,7 +257,7 @@ impl Membership {
         self.is_unheard = false;
         self.next_call = sent + HEARTBEAT_INTERVAL;
         if answer.allow_deleting {
-            (self.is_held, self.is_garbage_allowed) = (false, true);
+            (self.is_held, self.spared, self.is_garbage_allowed) = (false, None, true);
             self.listing = Some((Listing::ALL.first(), Listing::ALL.end()));
         }
         self.hear(sent, answer.state);
@@ -249,10 +272,11 @@ impl Membership {
     pub(crate) fn listed(
         &mut self,
         to: ShardId,
-        garbage: Vec<ShardId>,
+        mut garbage: Vec<ShardId>,
         count: usize,
         now: Duration,
     ) -> Vec<ShardId> {
+        garbage.retain(|shard| Some(shard.stripe) >= self.spared);
         self.listing = self.listing.map(|(_, end)| (to, end)).filter(|(to, end)| to < end);
         if now.saturating_sub(self.garbage.0) >= GARBAGE_PERIOD {
             self.garbage = (now, 0);
@@ -296,7 +320,8 @@ impl Membership {
     /// The monitors have answered, and are at that state.
     fn hear(&mut self, sent: Duration, state: OpSeq) {
         self.heard = sent;
-        let is_other = state.incarnation() != self.seen.incarnation();
+        let is_other = state.incarnation() != self.seen.incarnation()
+            && Some(state.incarnation()) != self.followed;
         self.is_held |= state < self.seen || (is_other && self.seen != OpSeq(0));
         self.seen = self.seen.max(state);
     }
@@ -308,7 +333,7 @@ impl Membership {
             return Vec::new();
         }
         let gone: HashSet<&ShardId> = self.reaped.waiting.iter().collect();
-        shards.retain(|shard| !gone.contains(shard));
+        shards.retain(|shard| !gone.contains(shard) && Some(shard.stripe) >= self.spared);
         shards
     }
 }

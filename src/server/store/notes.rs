@@ -10,7 +10,7 @@ use crate::env::disk::{Access, Disk, is_damage};
 const BYTES_MAX: u64 = 4096;
 
 /// Reads a note; `None` when there is none, or the disk cannot read it any more.
-pub(super) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
+pub(in crate::server) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
     let bytes = disk.open(path, Access::Cached).and_then(|file| {
         let length = file.length()?.min(BYTES_MAX);
         file.read(0, length as usize)

@@ -3,6 +3,7 @@
 //! * [`runner`] runs the tests.
 //! * [`cluster`] starts clusters in temporary directories and always shuts them down.
 //! * [`net`] simulates several hosts, and [`hosts`] runs a cluster on them.
+//! * [`nodes`] runs a cluster of several machines with their agents.
 //! * [`files`] creates and compares trees, and [`disks`] provides small disks that fill up.
 //! * [`shadow`] runs the same random operations on a mount and on a local directory.
 //! * [`load`] has background workloads, [`ledger`] has workloads that record acknowledged
@@ -19,6 +20,7 @@ pub(crate) mod ledger;
 pub(crate) mod load;
 pub(crate) mod mounts;
 pub(crate) mod net;
+pub(crate) mod nodes;
 pub(crate) mod programs;
 pub(crate) mod runner;
 pub(crate) mod shadow;

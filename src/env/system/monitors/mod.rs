@@ -10,6 +10,9 @@
 //! process detects the silence ([`Connection::fell_silent`]), and another monitor forwards its
 //! calls. [`route`] chooses the monitor, and this module does the I/O.
 //!
+//! After a [recovery], the links lead only to the new monitors. A monitor of another incarnation is
+//! shown this member's notice, and either retires or shows a newer one.
+//!
 //! [`MonitorLinks::ask`] is for callers that have no state to report to a new leader first.
 
 mod ask;
@@ -31,10 +34,11 @@ use tokio::sync::{Notify, mpsc, watch};
 pub(crate) use self::ask::AskError;
 pub(crate) use self::pause::Pause;
 use self::route::{Choice, Route};
-use crate::crypto::Credentials;
+use crate::crypto::{Credentials, Role};
+use crate::env::system::recovery;
 use crate::env::system::rpc::{ConnectError, Connection};
 use crate::env::task::JoinSet;
-use crate::types::Incarnation;
+use crate::types::{Incarnation, RecoveryNotice};
 use crate::wire::metadata::{Notice, Request};
 use crate::wire::{decode, encode};
 
@@ -42,6 +46,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// A program may wait for it, and every failed attempt has taken its time already.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The incarnation of a cluster that was never recovered.
+const FIRST_INCARNATION: Incarnation = Incarnation(1);
 
 /// Connections to all monitors that are known. They end when this is dropped.
 pub(crate) struct MonitorLinks(Arc<Shared>);
@@ -107,6 +114,17 @@ impl MonitorLinks {
         });
         let links = Self(shared);
         addresses.iter().for_each(|address| links.0.learn(address, true));
+        let mut recoveries = links.0.credentials.watch_recovery();
+        if let Some(signed) = &*recoveries.borrow_and_update() {
+            links.0.learn(&signed.notice.monitor, false);
+        }
+        let shared = Arc::clone(&links.0);
+        links.0.tasks.lock().spawn(async move {
+            while recoveries.changed().await.is_ok() {
+                let recovery = recoveries.borrow_and_update().clone();
+                recovery.inspect(|signed| shared.switch(&signed.notice));
+            }
+        });
         (links, told)
     }
 
@@ -219,7 +237,64 @@ impl Drop for MonitorLinks {
 
 impl Shared {
     fn incarnation(&self) -> Incarnation {
-        Incarnation(self.incarnation.load(Ordering::Relaxed))
+        let heard = || Incarnation(self.incarnation.load(Ordering::Relaxed));
+        self.credentials.recovery().map_or_else(heard, |signed| signed.notice.incarnation)
+    }
+
+    /// Leaves the old monitors for those of a recovery.
+    fn switch(self: &Arc<Self>, notice: &RecoveryNotice) {
+        log::warn!("the cluster was recovered: its monitor is at {} now", notice.monitor);
+        self.learn(&notice.monitor, false);
+        {
+            let mut state = self.state.lock();
+            let is_old = |connection: &&Connection| connection.incarnation() != notice.incarnation;
+            for link in state.links.values() {
+                link.connection.iter().filter(is_old).for_each(Connection::close);
+                link.retry_now.notify_one();
+            }
+            if state.links.values().flat_map(|link| &link.connection).all(|one| is_old(&one)) {
+                state.route.forget_leader();
+            }
+        }
+        self.choose();
+    }
+
+    /// Connects to a monitor of the group that this member follows.
+    async fn open(
+        &self,
+        address: &str,
+    ) -> Result<(Connection, mpsc::UnboundedReceiver<Vec<u8>>), ConnectError> {
+        let (credentials, ours) = (&self.credentials, self.incarnation());
+        let opened = Connection::open_as_member(address, credentials, ours, CONNECT_TIMEOUT).await;
+        let theirs = match &opened {
+            Ok((connection, _)) if connection.incarnation() <= FIRST_INCARNATION => return opened,
+            Ok(_) if credentials.recovery().is_some() => return opened,
+            Ok((connection, _)) => connection.incarnation(),
+            Err(ConnectError::OtherIncarnation { theirs, .. }) => *theirs,
+            Err(_) => {
+                recovery::reload(credentials);
+                return opened;
+            }
+        };
+        let unfit = |reason: String| ConnectError::Broken {
+            address: address.to_owned(),
+            expect: Role::Monitor,
+            reason,
+        };
+        let monitor = (Role::Monitor, address);
+        let shown =
+            recovery::compare(credentials, monitor, credentials.recovery(), CONNECT_TIMEOUT);
+        if let Some(signed) = shown.await.map_err(|error| unfit(error.to_string()))? {
+            recovery::adopt(credentials, &signed)
+                .map_err(|error| unfit(format!("its recovery cannot be recorded here: {error}")))?;
+        }
+        match credentials.recovery() {
+            None => opened,
+            Some(signed) if signed.notice.incarnation == theirs => {
+                Connection::open_as_member(address, credentials, theirs, CONNECT_TIMEOUT).await
+            }
+            Some(_) => Err(unfit("that monitor is not part of the recovered cluster".to_owned())),
+        }
     }
 
     fn learn(self: &Arc<Self>, address: &str, is_configured: bool) {
@@ -272,10 +347,7 @@ impl Shared {
         let mut pause = Pause::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let ping = encode(&Request::Ping);
         while self.is_known(&address, &retry_now) {
-            let (credentials, incarnation) = (&self.credentials, self.incarnation());
-            let opened =
-                Connection::open_as_member(&address, credentials, incarnation, CONNECT_TIMEOUT);
-            match opened.await {
+            match self.open(&address).await {
                 Ok((connection, told)) => {
                     pause = Pause::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
                     if !self.connected(&address, &connection) {
@@ -321,7 +393,12 @@ impl Shared {
         {
             let mut state = self.state.lock();
             let State { route, links, .. } = &mut *state;
-            let Some(link) = links.get_mut(address) else { return false };
+            // A recovery may have become known while the connection was opened.
+            let recovered = self.credentials.recovery().map(|signed| signed.notice.incarnation);
+            let is_old =
+                |ours: Incarnation| ![ours, Incarnation(0)].contains(&connection.incarnation());
+            let link = links.get_mut(address).filter(|_| !recovered.is_some_and(is_old));
+            let Some(link) = link else { return false };
             link.connection = Some(connection.clone());
             link.failure = None;
             route.connected(address);

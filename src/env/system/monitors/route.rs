@@ -50,6 +50,11 @@ impl Route {
         self.helper.take_if(|helper| helper == address);
     }
 
+    /// Another group of monitors has taken over, whose terms have nothing to do with the old ones.
+    pub(super) fn forget_leader(&mut self) {
+        self.leader = None;
+    }
+
     /// There is a connection to it.
     pub(super) fn connected(&mut self, address: &str) {
         if let Some(monitor) = self.monitors.get_mut(address) {

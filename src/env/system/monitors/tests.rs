@@ -242,8 +242,8 @@ async fn a_monitor_that_was_replaced_is_forgotten_and_a_configured_one_is_not() 
     assert!(!known(&replaced));
     assert!(known(&configured) && known(&leader.address));
     let began = Instant::now();
-    // One task for each that is known.
-    while links.0.tasks.lock().len() > 2 {
+    // One task for each that is known, and one that waits for a recovery.
+    while links.0.tasks.lock().len() > 3 {
         assert!(began.elapsed() < LONG);
         while links.0.tasks.lock().try_join_next().is_some() {}
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use super::{
     CONNECTIONS_MAX, GUEST_CALL_BYTES_MAX, GUEST_TIME, GUESTS_MAX, HELLO_TIMEOUT, IN_FLIGHT_BYTES,
     call_cost, hello, local,
 };
-use crate::crypto::{Credentials, Identity, Peer, Role};
+use crate::crypto::{Certified, Credentials, Identity, Peer, Role};
 use crate::env::system::descriptors::descriptor_limit;
 use crate::env::system::panics;
 use crate::env::task::{self, JoinSet};
@@ -94,6 +94,9 @@ pub(crate) struct Caller {
     pub address: SocketAddr,
     /// The level that both ends speak: nothing newer may be sent.
     pub level: u32,
+    pub certified: Option<Certified>,
+    /// The service may set this once it has checked the caller, to save the check on later calls.
+    pub is_vetted: AtomicBool,
     link: Arc<Link>,
 }
 
@@ -102,6 +105,7 @@ pub(crate) struct Caller {
 pub(crate) struct Guest {
     /// Who it was until its certificate expired; `None` when it showed no certificate.
     pub identity: Option<Identity>,
+    pub certified: Option<Certified>,
     /// Where it connects from.
     pub address: SocketAddr,
 }
@@ -203,6 +207,13 @@ impl Listener {
     }
 }
 
+/// The result of a handshake.
+struct Greeting {
+    peer: Peer,
+    certified: Option<Certified>,
+    level: u32,
+}
+
 /// What all connections of a listener share.
 struct Port<S> {
     credentials: Credentials,
@@ -227,7 +238,7 @@ impl<S: Service> Port<S> {
             () = requested(&mut shutdown) => return,
         };
         let greeted = greeted.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let (stream, peer, level) = match greeted {
+        let (stream, Greeting { peer, certified, level }) = match greeted {
             Ok(Some(greeted)) => greeted,
             Ok(None) => return,
             Err(error) => {
@@ -240,7 +251,7 @@ impl<S: Service> Port<S> {
         let identity = match peer {
             Peer::Member(identity) => identity,
             Peer::Guest(identity) => {
-                let guest = Guest { identity, address };
+                let guest = Guest { identity, certified, address };
                 tokio::select! {
                     () = self.serve_guest(stream, guest) => {}
                     () = requested(&mut shutdown) => {}
@@ -253,6 +264,8 @@ impl<S: Service> Port<S> {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
             address,
             level,
+            certified,
+            is_vetted: AtomicBool::new(false),
             link: Link::start(stream),
         });
         let _end = EndOnDrop { service: self.service.as_ref(), caller: &caller };
@@ -266,19 +279,19 @@ impl<S: Service> Port<S> {
     }
 
     /// `None` when the other end cannot be served, and knows why.
-    async fn greet(&self, socket: Socket) -> io::Result<Option<(Stream, Peer, u32)>> {
+    async fn greet(&self, socket: Socket) -> io::Result<Option<(Stream, Greeting)>> {
         match socket {
             Socket::Tcp(tcp) => {
                 let greeted = self.shake_hands(buffered(tcp?)).await?;
-                Ok(greeted.map(|(tls, peer, level)| (encrypted(tls.into()), peer, level)))
+                Ok(greeted.map(|(tls, greeting)| (encrypted(tls.into()), greeting)))
             }
             // It comes again by TCP.
             Socket::Unix(unix) if local::admit(&unix).is_err() => Ok(None),
             Socket::Unix(unix) => {
-                let Some((tls, peer, level)) = self.shake_hands(unix).await? else {
+                let Some((tls, greeting)) = self.shake_hands(unix).await? else {
                     return Ok(None);
                 };
-                Ok(local::follow_out_of_tls(tls).await.ok().map(|stream| (stream, peer, level)))
+                Ok(local::follow_out_of_tls(tls).await.ok().map(|stream| (stream, greeting)))
             }
         }
     }
@@ -287,14 +300,15 @@ impl<S: Service> Port<S> {
     async fn shake_hands<T: Duplex>(
         &self,
         socket: T,
-    ) -> io::Result<Option<(TlsStream<T>, Peer, u32)>> {
+    ) -> io::Result<Option<(TlsStream<T>, Greeting)>> {
         let mut stream = TlsAcceptor::from(self.credentials.server_config()).accept(socket).await?;
         let peer = self.peer(&stream)?;
         let hello: Hello = hello::receive(&mut stream, Kind::Request).await?;
         let welcome = self.welcome(&hello, &peer);
         hello::send(&mut stream, Kind::Response, &welcome).await?;
         if let Welcome::Accepted { level, .. } = welcome {
-            return Ok(Some((stream, peer, level)));
+            let certified = Certified::of_certificates(stream.get_ref().1.peer_certificates());
+            return Ok(Some((stream, Greeting { peer, certified, level })));
         }
         self.limited_log.warn(&format!("{peer:?} was not served: {welcome:?}, it said {hello:?}"));
         Ok(None)
@@ -327,13 +341,16 @@ impl<S: Service> Port<S> {
         if !clocks_agree(now, hello.time) {
             return Welcome::OtherTime { ours: now };
         }
-        if known(hello.incarnation)
-            && known(self.incarnation)
-            && hello.incarnation != self.incarnation
-        {
-            return Welcome::OtherIncarnation { ours: self.incarnation };
+        // A server goes on listening when it begins to follow a recovery.
+        let recovery = self
+            .credentials
+            .recovery()
+            .filter(|_| self.credentials.identity().role == Role::Server);
+        let incarnation = recovery.map_or(self.incarnation, |signed| signed.notice.incarnation);
+        if known(hello.incarnation) && known(incarnation) && hello.incarnation != incarnation {
+            return Welcome::OtherIncarnation { ours: incarnation };
         }
-        Welcome::Accepted { level, incarnation: self.incarnation }
+        Welcome::Accepted { level, incarnation }
     }
 
     /// Reads calls and starts them, as many as the connection's credit allows.

@@ -2,12 +2,13 @@
 
 use super::super::keys::{self, Keyed};
 use super::super::orphans::NOBODY;
-use super::super::records::{Cluster, EventRecord, Evicted, Monitor, Server, Session};
+use super::super::records::{Cluster, Described, EventRecord, Evicted, Monitor, Server, Session};
 use super::super::txn::{exists, get, scan, take};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{Ino, MonitorId, OpSeq, ServerId, SessionId, Slot, SlotSeq, Timestamp};
 use crate::wire::events::Event;
 use crate::wire::metadata::OldReply;
+use crate::wire::servers::Description;
 
 fn table<R: Keyed>(read: &dyn Read) -> Result<Vec<(R::Id, R)>, StoreError> {
     scan(read, &keys::all::<R>()).collect()
@@ -31,6 +32,18 @@ pub(crate) fn monitors(read: &dyn Read) -> Result<Vec<(MonitorId, Monitor)>, Sto
 /// Returns all servers.
 pub(crate) fn servers(read: &dyn Read) -> Result<Vec<(ServerId, Server)>, StoreError> {
     table(read)
+}
+
+/// Returns the descriptions of the servers that have sent one.
+pub(crate) fn descriptions(read: &dyn Read) -> Result<Vec<(ServerId, Description)>, StoreError> {
+    Ok(table::<Described>(read)?.into_iter().map(|(id, one)| (id, one.description)).collect())
+}
+
+pub(crate) fn description(
+    read: &dyn Read,
+    id: ServerId,
+) -> Result<Option<Description>, StoreError> {
+    Ok(get(read, &keys::described(id))?.map(|one| one.description))
 }
 
 /// Returns the events after that one, oldest first.

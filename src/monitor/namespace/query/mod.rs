@@ -39,19 +39,20 @@ pub(crate) use super::encryption::{bares_name, encryption, master};
 pub(crate) use super::holdings::{Footprint, Held, footprints};
 pub(crate) use super::protection::{adds_to_protected, protected_volumes, protections};
 pub(crate) use super::receipts::has_receipt;
+pub(crate) use super::recovery::{knows, recovery};
 pub(crate) use super::retention::{days, history_since, superfluous};
 pub(crate) use super::sweep::to_sweep;
 pub use cluster::doomed;
 pub(crate) use cluster::{
-    cluster, events, evicted, evicted_mounts, goodbye, is_orphan, monitors, old_replies, op_seq,
-    orphans, server, servers, session, sessions,
+    cluster, description, descriptions, events, evicted, evicted_mounts, goodbye, is_orphan,
+    monitors, old_replies, op_seq, orphans, server, servers, session, sessions,
 };
 pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub use lacking::{Lost, still_lost};
 pub(crate) use map::has_piece;
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
-pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe};
+pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe, ordered_by};
 pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };

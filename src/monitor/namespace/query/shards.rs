@@ -44,6 +44,15 @@ pub fn reap_list(
         .collect()
 }
 
+/// Returns the command that ordered a server to delete a shard, if that order still stands.
+pub(crate) fn ordered_by(
+    read: &dyn Read,
+    server: ServerId,
+    shard: ShardId,
+) -> Result<Option<OpSeq>, StoreError> {
+    Ok(get(read, &keys::dead_shard(server, shard))?.map(|order| order.birth))
+}
+
 /// Returns true if any removed data has yet to be freed, or to be deleted by one of these servers.
 pub fn is_deleting(read: &dyn Read, servers: &[ServerId]) -> Result<bool, StoreError> {
     if !super::doomed(read, 1)?.is_empty() || !super::to_sweep(read)?.is_empty() {

@@ -3,10 +3,10 @@
 use crate::monitor::founding::Founding;
 use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
-    Authority, Client, Cluster, Counter, Dead, DeadShard, EarlyDrop, Encryption, Entry,
+    Authority, Client, Cluster, Counter, Dead, DeadShard, Described, EarlyDrop, Encryption, Entry,
     EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode, LinkName, Locks, Master,
-    Member, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Reference, Reservation,
-    Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage, Volume, Xattr,
+    Member, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Recovery, Reference,
+    Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage, Volume, Xattr,
 };
 use crate::wire::formats::{check, formats};
 
@@ -21,6 +21,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Counter,
         Dead,
         DeadShard,
+        Described,
         EarlyDrop,
         Encryption,
         Entry,
@@ -44,6 +45,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Protection,
         Range,
         Receipt,
+        Recovery,
         Reference,
         Reservation,
         Server,

@@ -97,6 +97,11 @@ pub(super) fn make(dir: &Path) -> Result<(), LogError> {
     Ok(vote::save(&files, None, None)?)
 }
 
+/// Makes an empty log in `dir` that begins behind `at`, durably, with this vote.
+pub(super) fn make_behind(dir: &Path, at: Position, vote: Vote) -> Result<(), LogError> {
+    Ok(vote::save(&Files::open(dir)?, Some(vote), Some(at))?)
+}
+
 /// Has the log in `dir` begin behind `at`, durably: of what was in it only the vote stays. Nobody may have it open.
 pub(super) fn begin_behind(dir: &Path, at: Option<Position>) -> Result<(), LogError> {
     let files = Files::open(dir)?;

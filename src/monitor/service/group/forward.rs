@@ -296,6 +296,9 @@ fn gives_back(request: &Call) -> bool {
         | Call::Enroll(_)
         | Call::EnrollLent { .. }
         | Call::Lending(_)
+        | Call::Recovery(_)
+        | Call::Describe { .. }
+        | Call::Readmit(_)
         | Call::Join(_) => false,
     }
 }

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use super::links::Expulsion;
 use super::peers::Peers;
+use super::retirement;
 use crate::crypto::Role;
 use crate::crypto::seal::SealKey;
 use crate::env::system::credentials;
@@ -116,7 +117,13 @@ pub(crate) async fn settle(
         }
         (Some(id), _) => {
             peers.refresh();
-            introduce_before(config, peers, id).await?;
+            let (introduced, asked) =
+                tokio::join!(introduce_before(config, peers, id), retirement::ask_servers(peers));
+            if let Some(why) = peers.links.expelled().borrow().clone() {
+                return Err(ended(why, peers, config));
+            }
+            introduced?;
+            asked?;
             Ok(id)
         }
         (None, founds) => {
@@ -295,6 +302,7 @@ async fn ask_all(peers: &Peers, addresses: &[String], request: &Request) -> Verd
 pub(crate) fn ended(why: Expulsion, peers: &Peers, config: &Config) -> RunError {
     match why {
         Expulsion::Refused(why) => RunError::Refused(why),
+        Expulsion::Retired(successor) => RunError::Retired { successor, dir: config.dir.clone() },
         Expulsion::Removed(by) => {
             RunError::Removed { name: peers.name.clone(), by, dir: config.dir.clone() }
         }

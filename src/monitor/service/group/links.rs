@@ -59,6 +59,8 @@ struct Inner {
 pub(crate) enum Expulsion {
     /// It was removed from the cluster, by that command.
     Removed(OpSeq),
+    /// A recovery has replaced its group by a monitor at that address.
+    Retired(String),
     /// The others will not have it; a sentence.
     Refused(String),
 }
@@ -166,7 +168,7 @@ impl Links {
 
     /// This monitor is not wanted any more.
     pub(crate) fn expel(&self, why: Expulsion) {
-        self.0.expelled.send_replace(Some(why));
+        self.0.expelled.send_modify(|known| _ = known.get_or_insert(why));
     }
 
     /// Asks whoever is at that address, once and over a connection of its own.

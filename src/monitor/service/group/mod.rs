@@ -8,3 +8,4 @@ pub(crate) mod part_files;
 pub(crate) mod parts;
 pub(crate) mod peers;
 pub(crate) mod restart;
+pub(crate) mod retirement;

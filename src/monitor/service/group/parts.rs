@@ -92,8 +92,13 @@ impl<'a> Dealer<'a> {
 
     /// These may become the voters when this succeeds.
     pub(super) async fn prepare(&mut self, group: &Group, voters: &Voters) -> Result<(), String> {
+        // After a recovery there are no parts that a change of the voters could lose. Monitors are
+        // added before the key is loaded, so that no single disk gets the whole key.
+        let recovery = query::recovery(&*self.peers.store).map_err(|error| error.to_string())?;
+        let awaits_key = recovery.is_some_and(|recovery| recovery.awaits_key);
         // A change that is under way was prepared by whoever began it.
         if group.voters.len() == 1
+            && !awaits_key
             && let Some(key) = self.open(group).await?
         {
             self.deal(&key, voters).await?;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::links::Links;
 use super::part_files;
+use crate::crypto::Credentials;
 use crate::env::clock::Clock;
 use crate::env::system::{credentials, node};
 use crate::monitor::namespace::command::{Action, Command, Outcome};
@@ -29,6 +30,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// This monitor as its peers see it.
 pub(crate) struct Peers {
     pub(crate) links: Links,
+    pub(crate) credentials: Credentials,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) clock: Arc<dyn Clock>,
     /// Its data directory.
@@ -91,6 +93,7 @@ impl Peers {
                     Err(error) => Response::Unable(error.to_string()),
                 }
             }
+            Request::Recovery(_) => Response::Unable("the dispatcher answers this".to_owned()),
             Request::LiftProtection { volume } => {
                 let monitor = name.to_owned();
                 match self.propose(Action::LiftProtection { volume, monitor }).await {
@@ -194,7 +197,7 @@ impl Peers {
         self.leads() && self.links.record(id).is_some_and(is_settled)
     }
 
-    fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.member.get().is_some_and(|(_, raft)| raft.status().borrow().is_leader())
     }
 

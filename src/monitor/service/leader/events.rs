@@ -1,5 +1,6 @@
 //! Watches the members of the cluster, and records changes of their status in the event log.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Leadership;
@@ -8,8 +9,9 @@ use super::admin::status::MONITOR_DOWN;
 use super::state::events::{Now, presence};
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
-use crate::types::SessionId;
+use crate::types::{SessionId, StorageClass};
 use crate::wire::events::EventKind;
+use crate::wire::machines::{host, machine_names};
 use crate::wire::metadata::Refusal;
 
 /// How often it is looked for changes.
@@ -45,10 +47,13 @@ impl Leadership {
 }
 
 async fn write(leader: &Leadership) -> Result<(), Refusal> {
-    let present = present(leader)?;
+    let (machines, others) = present(leader)?;
     let news = {
         let mut state = leader.state.lock();
-        present.into_iter().for_each(|now| state.event_log.observe(now));
+        for (name, processes) in machines {
+            state.event_log.observe_machine(&name, processes);
+        }
+        others.into_iter().for_each(|now| state.event_log.observe(now));
         state.event_log.take()
     };
     for (kind, subject, text) in news {
@@ -57,51 +62,89 @@ async fn write(leader: &Leadership) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// How everybody is.
-fn present(leader: &Leadership) -> Result<Vec<Now>, Refusal> {
-    let mut all = Vec::new();
+/// The presence of the servers and monitors on each machine, by the machine's name.
+type Machines = Vec<(String, Vec<Now>)>;
+
+/// Returns how everybody is: what may be reported for a whole machine, and everything else.
+fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
     let servers = query::servers(&*leader.store)?;
     let monitors = query::monitors(&*leader.store)?;
-    let state = leader.state.lock();
-    for (id, server) in servers {
-        let is_heard = state.servers.is_heard(id);
-        let away =
-            state.servers.away_since(id).map(|_| (EventKind::ServerAway, "it shut down cleanly"));
-        if let Some((kind, text)) = away.or(presence(state.servers.state(id), is_heard)) {
-            all.push(Now { kind, subject: server.name.clone(), text });
-        }
-        if !is_heard {
-            continue;
-        }
-        let (room, subject) = (state.servers.usage(id).room_bytes(), server.name);
-        if room < FULL_BYTES {
-            let text = "its disk is full: it gets no new data";
-            all.push(Now { kind: EventKind::DiskFull, subject, text });
-        // With twice as much it is not full any more.
-        } else if room >= 2 * FULL_BYTES {
-            all.push(Now {
-                kind: EventKind::DiskHasRoom,
-                subject,
-                text: "its disk has free space again",
-            });
-        }
-    }
-    let (kind, text) = match state.rebuild.is_balancing() {
-        true => (
-            EventKind::Rebalancing,
-            "some servers are much fuller than the rest: data moves to emptier ones",
-        ),
-        false => (EventKind::Rebalanced, "rebalancing has finished"),
+    let knows_machines = query::level(&*leader.store)? >= EventKind::MachineDown.since();
+    let (state, group) = (leader.state.lock(), leader.group());
+    let (mut by_host, mut others) = (BTreeMap::<&str, Vec<Now>>::new(), Vec::new());
+    // A machine is not reported as a whole while it is uncertain whether all of it is silent.
+    let mut uncertain = BTreeSet::new();
+    let now = |subject: &str, (kind, text): (EventKind, &'static str)| Now {
+        kind,
+        subject: subject.to_owned(),
+        text: text.into(),
     };
-    all.push(Now { kind, subject: "servers".to_owned(), text });
-    let group = leader.group();
-    for (id, monitor) in monitors {
-        let Some(heard) = group.heard.get(&id) else { continue };
-        let (kind, text) = match heard.silent < MONITOR_DOWN {
-            true => (EventKind::MonitorBack, "it answers again"),
-            false => (EventKind::MonitorMissed, "it does not answer"),
-        };
-        all.push(Now { kind, subject: monitor.name, text });
+
+    for (id, server) in &servers {
+        let (host, is_heard) = (host(&server.info.address), state.servers.is_heard(*id));
+        let away =
+            state.servers.away_since(*id).map(|_| (EventKind::ServerAway, "it shut down cleanly"));
+        match away.or(presence(state.servers.state(*id), is_heard)) {
+            Some(presence) if server.class == StorageClass::LENT => {
+                others.push(now(&server.name, presence));
+            }
+            // Its agent says why it does not run, so the machine does.
+            Some(presence) if state.servers.absence(*id).is_some() => {
+                by_host.entry(host).or_default().push(now(host, (EventKind::ServerBack, "")));
+                others.push(now(&server.name, presence));
+            }
+            Some(presence) => by_host.entry(host).or_default().push(now(&server.name, presence)),
+            None => drop(uncertain.insert(host)),
+        }
+        let room = state.servers.usage(*id).room_bytes();
+        if is_heard && room < FULL_BYTES {
+            others.push(now(
+                &server.name,
+                (EventKind::DiskFull, "its disk is full: it gets no new data"),
+            ));
+        // With twice as much it is not full any more.
+        } else if is_heard && room >= 2 * FULL_BYTES {
+            others
+                .push(now(&server.name, (EventKind::DiskHasRoom, "its disk has free space again")));
+        }
     }
-    Ok(all)
+    for (id, monitor) in &monitors {
+        let host = host(&monitor.profile.address);
+        let silent = group.heard.get(id).map(|heard| heard.silent);
+        let presence = match silent.or((*id == leader.member.id).then_some(Duration::ZERO)) {
+            None => continue,
+            Some(silent) if silent >= MONITOR_DOWN => {
+                (EventKind::MonitorMissed, "it does not answer")
+            }
+            Some(silent) => {
+                uncertain.extend((silent >= TICK).then_some(host));
+                (EventKind::MonitorBack, "it answers again")
+            }
+        };
+        by_host.entry(host).or_default().push(now(&monitor.name, presence));
+    }
+    others.push(now(
+        "servers",
+        match state.rebuild.is_balancing() {
+            true => (
+                EventKind::Rebalancing,
+                "some servers are much fuller than the rest: data moves to emptier ones",
+            ),
+            false => (EventKind::Rebalanced, "rebalancing has finished"),
+        },
+    ));
+
+    if !knows_machines {
+        others.extend(by_host.into_values().flatten());
+        return Ok((Vec::new(), others));
+    }
+    let staying = servers.iter().filter(|(_, server)| server.class != StorageClass::LENT);
+    let names = machine_names(
+        staying.map(|(_, one)| (host(&one.info.address), &*one.name, &*one.info.domain)),
+    );
+    let certain = by_host.into_iter().filter(|(host, _)| !uncertain.contains(host));
+    let named = |(host, processes): (&str, Vec<Now>)| {
+        (names.get(host).map_or(host, |name| name).to_owned(), processes)
+    };
+    Ok((certain.map(named).collect(), others))
 }

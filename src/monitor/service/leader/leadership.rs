@@ -51,6 +51,8 @@ pub(crate) struct Leadership {
     pub(crate) orphaned: Notify,
     /// Whether servers are deleting, while there is little room.
     pub(crate) deletes: AtomicBool,
+    /// Whether files must not change, because too few servers follow the recovery yet.
+    pub(crate) is_read_only: AtomicBool,
     /// When a name was removed last.
     pub(crate) removed_at: Mutex<Duration>,
     /// Notified when sessions may be closing that nobody has asked to.
@@ -76,6 +78,7 @@ impl Leadership {
     ) -> Result<Self, StoreError> {
         let store = Arc::clone(&recorder) as Arc<dyn Store>;
         let state = Mutex::new(State::recover(&*store, term, clock.monotonic())?);
+        let is_read_only = query::recovery(&*store)?.is_some_and(|recovery| !recovery.is_open);
         Ok(Self {
             term,
             member,
@@ -86,6 +89,7 @@ impl Leadership {
             changed: WaitQueues::default(),
             orphaned: Notify::new(),
             deletes: AtomicBool::default(),
+            is_read_only: AtomicBool::new(is_read_only),
             removed_at: Mutex::default(),
             closing: Notify::new(),
             refusals: LimitedLog::default(),

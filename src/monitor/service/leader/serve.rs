@@ -127,8 +127,13 @@ impl Leadership {
             Request::NodeHeartbeat(heartbeat) => self.node_heartbeat(caller.identity(), heartbeat),
             Request::EnrollLent { request } => self.enroll_lent(caller.identity(), &request).await,
             Request::Lending(said) => self.lending(caller.identity(), said).await,
-            // Whoever has a certificate is a member already.
-            Request::Join(_) => Err(Refusal::Forbidden),
+            Request::Describe { server, description } => {
+                self.describe(caller, server, description).await
+            }
+            // Whoever has a certificate is a member already, and the dispatcher answers the last.
+            Request::Join(_) | Request::Readmit(_) | Request::Recovery(_) => {
+                Err(Refusal::Forbidden)
+            }
         }
     }
 }
@@ -163,6 +168,7 @@ fn authorize(role: Role, request: &Request) -> Result<(), Refusal> {
         | Request::Heartbeat(_)
         | Request::Inventory(_)
         | Request::Lending(_)
+        | Request::Describe { .. }
         | Request::Backup(_) => role == Role::Server,
         Request::Ping | Request::RenewCertificate { .. } => true,
         Request::AgentHeartbeat(_) | Request::NodeHeartbeat(_) => role == Role::Agent,

@@ -1,5 +1,7 @@
 //! Replaces monitors that are permanently lost.
 
+use tokio::time::timeout;
+
 use std::time::Duration;
 
 use super::Leadership;
@@ -7,13 +9,22 @@ use super::state::standby::Seen;
 use crate::crypto::Identity;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
+use crate::monitor::namespace::records::MonitorState;
 use crate::types::MonitorId;
+use crate::wire::admin;
 use crate::wire::metadata::{AgentHeartbeat, AgentHeartbeatReply, Refusal, Response};
 
 /// How often it is looked for lost monitors.
 const TICK: Duration = Duration::from_secs(1);
 /// A monitor that has not answered for this long is missed.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a request to replace a monitor waits for a willing node. Agents send a heartbeat every
+/// five seconds, and this leader may be new.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How long that node may then take to enroll the new monitor.
+const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Leadership {
     /// An agent lives.
@@ -41,6 +52,28 @@ impl Leadership {
         let is_ordered =
             replaces.is_some_and(|lost| self.state.lock().replacements.take(agent, lost, now));
         is_ordered.then_some(()).ok_or(Refusal::Forbidden)
+    }
+
+    /// Has a standby node replace that monitor, and waits until the new one is enrolled.
+    pub(crate) async fn replace_monitor(&self, name: &str) -> Result<admin::Response, Refusal> {
+        let find = || {
+            let mut monitors = query::monitors(&*self.store)?.into_iter();
+            let member =
+                monitors.find(|(_, one)| one.name == name && one.state == MonitorState::Member);
+            Ok::<_, Refusal>(member.map(|(id, _)| id))
+        };
+        let Some(id) = find()? else { return Ok(admin::Response::Done) };
+        let request =
+            || Ok(self.state.lock().replacements.request(id, self.clock.monotonic()).then_some(()));
+        let enroll = || Ok(find()?.is_none().then_some(()));
+        let Ok(requested) = timeout(STANDBY_TIMEOUT, self.wait_until(request)).await else {
+            return Ok(admin::Response::NotFound);
+        };
+        requested?;
+        match timeout(ENROLL_TIMEOUT, self.wait_until(enroll)).await {
+            Ok(enrolled) => enrolled.map(|()| admin::Response::Done),
+            Err(_) => Ok(admin::Response::NotFound),
+        }
     }
 
     async fn look_for_lost(&self) -> Result<(), Refusal> {

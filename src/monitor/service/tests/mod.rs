@@ -92,7 +92,9 @@ impl Peer {
 
     async fn heartbeat(&self, heartbeat: Heartbeat) -> HeartbeatReply {
         let answer = self.call(&Request::Heartbeat(heartbeat)).await;
-        let Response::HeartbeatReply(reply) = answer else { panic!("{answer:?}") };
+        let (Response::HeartbeatReply(reply) | Response::DeletionOrders(reply, _)) = answer else {
+            panic!("{answer:?}")
+        };
         reply
     }
 

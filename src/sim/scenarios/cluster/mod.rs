@@ -8,6 +8,7 @@ mod lending;
 mod network;
 mod races;
 mod rebuild;
+mod recovery;
 mod silent_mounts;
 mod workload;
 

@@ -33,6 +33,7 @@ pub(crate) async fn run(peers: Arc<Peers>, id: MonitorId, raft: Raft) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut dealer: Option<Dealer<'_>> = None;
+    let mut said = None;
     loop {
         ticks.tick().await;
         peers.refresh();
@@ -44,9 +45,11 @@ pub(crate) async fn run(peers: Arc<Peers>, id: MonitorId, raft: Raft) {
         dealer.take_if(|dealer| dealer.term() != term);
         let dealer = dealer.get_or_insert_with(|| Dealer::new(&peers, term));
         let tended = dealer.tend(&raft.group()).await;
-        if let Err(why) = reconcile(&peers, id, &raft, dealer).await.and(tended) {
+        let obstacle = reconcile(&peers, id, &raft, dealer).await.and(tended).err();
+        if let Some(why) = obstacle.as_ref().filter(|_| obstacle != said) {
             log::info!("the group of monitors is not yet as it should be: {why}");
         }
+        said = obstacle;
     }
 }
 

@@ -3,5 +3,6 @@
 mod keys;
 mod owners;
 mod policy;
+mod readmission;
 mod tickets;
 mod trust;

@@ -1,9 +1,10 @@
 //! Restricts a client's sessions to the operations that its policy allows.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::monitor::namespace::{query, records};
-use crate::monitor::service::leader::state::policy::Restriction;
+use crate::monitor::service::leader::state::policy::{Restriction, changes};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::types::{ClientPolicy, Errno, SessionId};
 use crate::wire::metadata::Refusal;
@@ -26,6 +27,12 @@ impl Leadership {
 
     /// Why an operation of that session is refused.
     pub(crate) fn forbidden(&self, session: SessionId, op: &Op) -> Result<Option<Errno>, Refusal> {
+        // Without the grant, a write fails at once and not only when it is committed.
+        if self.is_read_only.load(Ordering::Relaxed)
+            && (changes(op) || matches!(op, Op::Acquire { .. }))
+        {
+            return Ok(Some(Errno::ReadOnly));
+        }
         let restriction = self.state.lock().restricted.get(&session).cloned();
         let Some(restriction) = restriction else { return Ok(None) };
         restriction.forbids(op, &*self.store).map_err(Refusal::from)

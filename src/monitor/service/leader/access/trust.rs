@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use super::readmission::role_of;
 use crate::crypto::{self, Authority, AuthorityError, Identity, Role};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
@@ -22,7 +23,7 @@ use crate::wire::admin;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::trust::{
-    self, ClientEntry, Enroll, Enrolled, Enrolling, Join, Joined, TokenEntry,
+    self, ClientEntry, Enroll, Enrolled, Enrolling, Join, Joined, MemberKind, TokenEntry,
 };
 
 /// Most certificates that one join may ask for.
@@ -40,6 +41,7 @@ impl Leadership {
     ) -> Result<Response, Refusal> {
         match (guest, request) {
             (None, Request::Join(join)) => self.join(join).await,
+            (None, Request::Readmit(readmit)) => self.readmit(readmit).await,
             (Some(member), Request::RenewCertificate { request }) => {
                 self.renew_certificate(member, &request).await
             }
@@ -94,7 +96,7 @@ impl Leadership {
 
     /// Refuses a token that would outlive the longest lifetime. Either it was made while the clock
     /// was ahead, or the clock is behind now and would revive tokens that have expired.
-    fn refuse_token_from_the_future(&self, hash: TokenHash) -> Result<(), Refusal> {
+    pub(super) fn refuse_token_from_the_future(&self, hash: TokenHash) -> Result<(), Refusal> {
         let ages = self.ages();
         let tokens = query::tokens(&*self.store)?;
         let Some((_, token)) = tokens.iter().find(|(known, _)| *known == hash) else {
@@ -181,6 +183,8 @@ impl Leadership {
                 | Request::Attach(_)
                 | Request::Reattach { .. }
                 | Request::Register(_)
+                | Request::Heartbeat(_)
+                | Request::Backup(_)
                 | Request::Admin(_)
                 | Request::AdminOnce { .. }
                 | Request::Enroll(_)
@@ -211,6 +215,7 @@ impl Leadership {
         let policy = self.policy_of(&client.name)?;
         let may = match request {
             admin::Request::RemoveMonitor { .. }
+            | admin::Request::ReplaceMonitor { .. }
             | admin::Request::SetServer { .. }
             | admin::Request::RemoveServer { .. }
             | admin::Request::AllowDeleting { .. }
@@ -257,9 +262,14 @@ impl Leadership {
                 }
                 return self.set_client(id, name, policy).await;
             }
-            trust::Request::RevokeClient { name } => {
+            trust::Request::RevokeClient { name }
+            | trust::Request::Revoke { kind: MemberKind::Client, name } => {
                 self.refuse_the_only_administrator(&name)?;
                 return self.revoke_client(id, name).await;
+            }
+            trust::Request::Revoke { kind, name } => {
+                self.submit_trust(id, TrustAction::Revoke { role: role_of(kind), name }).await?;
+                return self.wait_for_backups().await.map(|()| trust::Response::Done);
             }
         };
         match self.submit_trust(id, action).await? {
@@ -310,6 +320,7 @@ impl Leadership {
             other => return Err(unexpected(&other)),
         }
         self.restrict_sessions_of(&name)?;
+        self.wait_for_backups().await?;
         Ok(trust::Response::Done)
     }
 
@@ -330,11 +341,17 @@ impl Leadership {
             self.close_session(session, true).await?;
         }
         self.record(EventKind::ClientRevoked, &name, "its certificate was revoked").await?;
+        self.wait_for_backups().await?;
         Ok(trust::Response::Done)
     }
 
     /// Writes an event before the caller is answered, so that no member comes or goes unrecorded.
-    async fn record(&self, kind: EventKind, name: &str, text: &str) -> Result<(), Refusal> {
+    pub(super) async fn record(
+        &self,
+        kind: EventKind,
+        name: &str,
+        text: &str,
+    ) -> Result<(), Refusal> {
         log::info!("{name}: {text}");
         if query::level(&*self.store)? >= kind.since() {
             let (subject, text) = (name.to_owned(), text.to_owned());
@@ -356,7 +373,7 @@ impl Leadership {
         }
     }
 
-    fn authority(&self) -> Result<Arc<Authority>, Refusal> {
+    pub(super) fn authority(&self) -> Result<Arc<Authority>, Refusal> {
         self.member.issuer.authority(&*self.store).map_err(|error| {
             log::error!("this monitor cannot issue certificates: {error}");
             Refusal::Malformed(format!(
@@ -398,7 +415,7 @@ fn not_wanted() -> Refusal {
     Refusal::Malformed("no monitor is waiting to be replaced by this one".to_owned())
 }
 
-fn malformed(error: AuthorityError) -> Refusal {
+pub(super) fn malformed(error: AuthorityError) -> Refusal {
     Refusal::Malformed(error.to_string())
 }
 

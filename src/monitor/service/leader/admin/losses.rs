@@ -170,7 +170,9 @@ impl Leadership {
             return Err(Refusal::Malformed(why));
         }
         self.submit_about(action).await?;
-        self.state.lock().servers.removed(server);
+        let mut state = self.state.lock();
+        state.servers.removed(server);
+        state.backups.heard(server, false, None);
         Ok(())
     }
 

@@ -42,6 +42,11 @@ impl Leadership {
             short = self.wait_until(is_short), if is_status => short?,
         }
         self.check_may_ask(by, &request)?;
+        if self.is_read_only.load(Ordering::Relaxed) && changes_files(&request) {
+            return Err(Refusal::Malformed(
+                "the cluster is read-only until most servers follow the recovery: see `okapifs status`".to_owned(),
+            ));
+        }
         match request {
             Request::Status { node } => {
                 self.status(&node).await.map(|status| Response::Status(Box::new(status)))
@@ -70,14 +75,15 @@ impl Leadership {
             Request::RemoveMonitor { name, once_replaced } => {
                 match self.submit(Action::RemoveMonitor { name, once_replaced }.once(id)).await? {
                     Outcome::Refused(why) => Err(Refusal::Malformed(why)),
-                    _ => Ok(Response::Done),
+                    _ => self.wait_for_backups().await.map(|()| Response::Done),
                 }
             }
             Request::SetServer { name, changes } => {
                 self.set_server(id, name, changes).await.map(|()| Response::Done)
             }
             Request::RemoveServer { name } => {
-                self.remove_server(id, name).await.map(|()| Response::Done)
+                self.remove_server(id, name).await?;
+                self.wait_for_backups().await.map(|()| Response::Done)
             }
             Request::AllowDeleting { name } => self.allow_deleting(&name).await,
             Request::Lost(stripes) => {
@@ -133,6 +139,8 @@ impl Leadership {
                 Ok(Response::SnapshotCreated { absent_mounts })
             }
             Request::Protections => Ok(Response::Protections(query::protections(&*self.store)?)),
+            Request::Descriptions => Ok(Response::Descriptions(query::descriptions(&*self.store)?)),
+            Request::ReplaceMonitor { name } => self.replace_monitor(&name).await,
             Request::Snapshots => {
                 self.on_snapshot(query::all_snapshots).await.map(Response::Snapshots)
             }
@@ -241,4 +249,21 @@ impl Leadership {
     ) -> Result<T, Refusal> {
         self.in_background(|store| query(&*store.snapshot())).await
     }
+}
+
+/// Returns true if a request would make a change that a repeated recovery loses.
+fn changes_files(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::AllowDeleting { .. }
+            | Request::CreateVolume { .. }
+            | Request::SetVolume { .. }
+            | Request::CreateSnapshot { .. }
+            | Request::DeleteSnapshot { .. }
+            | Request::SetHistory { .. }
+            | Request::Protect { .. }
+            | Request::CreateEncrypted { .. }
+            | Request::Encrypt { .. }
+            | Request::NewKey { .. }
+    )
 }

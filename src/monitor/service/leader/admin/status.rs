@@ -84,6 +84,7 @@ impl Leadership {
             backups,
             dropped: self.recently_dropped()?,
             protections: query::protections(&*self.store)?,
+            recovery: query::recovery(&*self.store)?,
         })
     }
 
@@ -167,6 +168,8 @@ impl Leadership {
             })
             .await?;
         let servers = query::servers(&*self.store)?;
+        let descriptions = BTreeMap::from_iter(query::descriptions(&*self.store)?);
+        let awaited = query::recovery(&*self.store)?.map(|one| one.awaited).unwrap_or_default();
         let state = self.state.lock();
         let presumed = state.servers.presumed();
         let status = |(id, record): (ServerId, records::Server)| {
@@ -178,7 +181,11 @@ impl Leadership {
                 name,
                 address: info.address,
                 domain: info.domain,
-                state: state.servers.state(id),
+                // A new leader presumes that servers are up, but one that missed a recovery is not.
+                state: match presumed.contains(&id) && awaited.contains(&id) {
+                    true => ServerState::Down,
+                    false => state.servers.state(id),
+                },
                 duty,
                 weight,
                 class: class.name(),
@@ -194,7 +201,10 @@ impl Leadership {
             };
             let (absence, is_presumed) = (state.servers.absence(id), presumed.contains(&id));
             let is_away = state.servers.away_since(id).is_some();
-            health::Server { status, node: runs_on, absence, is_presumed, is_away }
+            let following = descriptions.get(&id).and_then(|description| description.following);
+            let may_spare = awaited.contains(&id) || following.is_some_and(|one| one.spares);
+            let spares = !status.deletes && may_spare;
+            health::Server { status, node: runs_on, absence, is_presumed, is_away, spares }
         };
         Ok(servers.into_iter().map(status).collect())
     }

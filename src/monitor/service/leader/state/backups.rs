@@ -5,11 +5,14 @@
 //! different failure domain. A server that has a backup keeps it, because a replacement would have
 //! to copy everything. The assignment exists only in the leader's memory, so a new leader briefly
 //! waits for the servers' reports before it lets any server start a backup.
+//!
+//! A backup is of use only if the shards that it names still exist. So a deletion waits until the
+//! backups have the command that ordered it ([`Backups::may_delete`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::types::ServerId;
+use crate::types::{OpSeq, ServerId};
 
 /// Backups that there are at least, where there are as many failure domains.
 pub(crate) const COPIES_MIN: usize = 3;
@@ -18,12 +21,29 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// A newest backup that is older than this is worth a warning.
 const AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
+/// Deletions do not wait for a keeper that has not asked for this long. Keepers ask every second.
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Deletions wait for a first copy only while it has advanced within this time.
+const COPY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Deletions that the backups have lacked for this long are worth a warning.
+const UNCOVERED_MAX: Duration = Duration::from_secs(10);
+
 /// What the leader knows of the backups. Times are its monotonic clock.
 #[derive(Debug)]
 pub(crate) struct Backups {
     begun: Duration,
     /// Who has one, and until when it was up to date, as far as it is known.
     holders: BTreeMap<ServerId, Option<Duration>>,
+    /// The state that each keeper with a complete backup has synced, and when it said so.
+    synced: BTreeMap<ServerId, (OpSeq, Duration)>,
+    /// When a keeper last worked on a new copy.
+    copied: Duration,
+    /// The latest state that somebody waits for the backups to have.
+    wanted: OpSeq,
+    /// The latest order that went out before the backups had it, and since when that has gone on.
+    uncovered: Option<(OpSeq, Duration)>,
 }
 
 /// What a server has to do with backups.
@@ -37,7 +57,65 @@ pub(crate) enum Duty {
 impl Backups {
     /// Of a leadership that begins now.
     pub(crate) fn new(now: Duration) -> Self {
-        Self { begun: now, holders: BTreeMap::new() }
+        Self {
+            begun: now,
+            holders: BTreeMap::new(),
+            synced: BTreeMap::new(),
+            copied: now,
+            wanted: OpSeq(0),
+            uncovered: None,
+        }
+    }
+
+    /// A keeper has synced a complete backup of that state, or is making a new copy (`None`).
+    pub(crate) fn kept(&mut self, server: ServerId, state: Option<OpSeq>, now: Duration) {
+        if let Some(state) = state {
+            self.synced.insert(server, (state, now));
+        } else {
+            self.synced.remove(&server);
+            self.copied = now;
+        }
+        let covered = self.covered(now);
+        self.uncovered.take_if(|(order, _)| covered >= Some(*order));
+    }
+
+    /// Returns the latest state that all keepers that answer have synced.
+    fn covered(&self, now: Duration) -> Option<OpSeq> {
+        let answering = self.synced.values().filter(|(_, at)| now < *at + KEEPER_TIMEOUT);
+        answering.map(|(state, _)| *state).min()
+    }
+
+    /// Backups that lack this state are due at once.
+    pub(crate) fn wanted(&self) -> OpSeq {
+        self.wanted
+    }
+
+    /// Returns true if the backups have that state, or if there are none. Otherwise they get it soon.
+    pub(crate) fn have(&mut self, state: OpSeq, now: Duration) -> bool {
+        self.wanted = self.wanted.max(state);
+        self.covered(now) >= Some(state)
+            || (self.holders.is_empty() && now >= self.begun + SETTLE_TIME)
+    }
+
+    /// Decides whether the deletion that the command `order` has ordered may go ahead. It does not
+    /// wait if no backup is being made, or if its server `is_short` of space.
+    pub(crate) fn may_delete(&mut self, order: OpSeq, is_short: bool, now: Duration) -> bool {
+        let covered = self.covered(now);
+        if covered >= Some(order) {
+            return true;
+        }
+        self.wanted = self.wanted.max(order);
+        let is_copying = now < self.copied + COPY_TIMEOUT && self.age(now) < AGE_MAX;
+        if !is_short && (covered.is_some() || is_copying) {
+            return false;
+        }
+        let (latest, _) = self.uncovered.get_or_insert((order, now));
+        *latest = order.max(*latest);
+        true
+    }
+
+    fn age(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.holders.values().flatten().max().copied().unwrap_or(self.begun))
     }
 
     /// A server says whether it has a backup, whole or not, and until when that was up to date.
@@ -84,8 +162,10 @@ impl Backups {
 
     /// How old the newest backup is, if that is worth a warning.
     pub(crate) fn complaint(&self, now: Duration) -> Option<String> {
-        let newest = self.holders.values().flatten().max().copied().unwrap_or(self.begun);
-        let age = now.saturating_sub(newest);
+        let age = self.age(now);
+        if age < AGE_MAX && self.uncovered.is_some_and(|(_, since)| now >= since + UNCOVERED_MAX) {
+            return Some("shards are deleted before the servers' metadata backups record that, so `okapifs recover` could miss data: free some space, or look at the logs of the servers".to_owned());
+        }
         (age >= AGE_MAX).then(|| {
             format!(
                 "the metadata was not backed up on any server for {} minutes: look at the logs of the servers",
@@ -147,5 +227,30 @@ mod tests {
         // A copy that is begun anew says nothing of the one that is there.
         backups.heard(id(1), true, None);
         assert!(backups.complaint(at(1000)).unwrap().contains("for 10 minutes"));
+    }
+
+    #[test]
+    fn a_deletion_waits_for_every_keeper_that_answers() {
+        let (mut backups, at) = (Backups::new(Duration::ZERO), Duration::from_secs);
+        backups.kept(ServerId(1), Some(OpSeq(9)), at(20));
+        backups.kept(ServerId(2), Some(OpSeq(5)), at(20));
+        assert!(backups.may_delete(OpSeq(5), false, at(21)));
+        assert!(!backups.may_delete(OpSeq(7), false, at(21)));
+        assert_eq!(backups.wanted(), OpSeq(7));
+        backups.kept(ServerId(1), Some(OpSeq(9)), at(25));
+        assert!(backups.may_delete(OpSeq(7), false, at(25)), "the second keeper is silent");
+        assert_eq!(backups.complaint(at(60)), None);
+    }
+
+    #[test]
+    fn a_deletion_that_cannot_wait_causes_a_warning_until_the_backups_have_it() {
+        let (mut backups, at) = (Backups::new(Duration::ZERO), Duration::from_secs);
+        backups.kept(ServerId(1), None, at(20));
+        assert!(!backups.may_delete(OpSeq(7), false, at(21)), "a copy is under way");
+        assert!(backups.may_delete(OpSeq(7), true, at(21)), "space is short");
+        assert!(backups.may_delete(OpSeq(8), false, at(31)), "the copy has stalled");
+        assert!(backups.complaint(at(31)).unwrap().contains("could miss data"));
+        backups.kept(ServerId(1), Some(OpSeq(8)), at(32));
+        assert_eq!(backups.complaint(at(32)), None);
     }
 }

@@ -8,18 +8,24 @@
 //! Every event is a replicated command, and a rack that loses power causes many at once. So only a
 //! few are written per second, and waiting events of the same kind are merged.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use crate::types::ServerState;
+use crate::wire::admin::listed;
 use crate::wire::events::{Event, EventKind};
 
 /// Most events that are written each second; each is a command to all monitors.
 const EVENTS_PER_TICK: usize = 3;
 
+/// How many ticks the processes of a returning machine get to answer, one after the other.
+const RETURN_TICKS: u32 = 20;
+
 /// What can be so or otherwise of somebody.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Aspect {
     Presence,
+    Machine,
     Room,
     Balance,
 }
@@ -29,13 +35,16 @@ enum Aspect {
 pub(crate) struct EventLog {
     told: BTreeMap<(String, Aspect), EventKind>,
     waiting: BTreeMap<EventKind, BTreeMap<String, String>>,
+    /// The machines that were down, with the number of further ticks for which their processes get
+    /// no events of their own.
+    returning: BTreeMap<String, u32>,
 }
 
 /// What is the case with one member now.
 pub(crate) struct Now {
     pub(crate) kind: EventKind,
     pub(crate) subject: String,
-    pub(crate) text: &'static str,
+    pub(crate) text: Cow<'static, str>,
 }
 
 fn aspect(kind: EventKind) -> Option<Aspect> {
@@ -46,6 +55,7 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
         | EventKind::ServerBack
         | EventKind::MonitorMissed
         | EventKind::MonitorBack => Some(Aspect::Presence),
+        EventKind::MachineDown | EventKind::MachineBack => Some(Aspect::Machine),
         EventKind::DiskFull | EventKind::DiskHasRoom => Some(Aspect::Room),
         EventKind::Rebalancing | EventKind::Rebalanced => Some(Aspect::Balance),
         EventKind::ServerStarted
@@ -57,6 +67,7 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
         | EventKind::ClientRevoked
         | EventKind::HistoryDropped
         | EventKind::Protection
+        | EventKind::Recovery
         | EventKind::ClientEvicted => None,
     }
 }
@@ -67,6 +78,7 @@ fn is_usual(kind: EventKind) -> bool {
         kind,
         EventKind::ServerBack
             | EventKind::MonitorBack
+            | EventKind::MachineBack
             | EventKind::DiskHasRoom
             | EventKind::Rebalanced
     )
@@ -98,8 +110,33 @@ impl EventLog {
             None => is_usual(kind),
         };
         if !is_known {
-            self.note(kind, &key.0, text.to_owned());
+            self.note(kind, &key.0, text.into_owned());
             self.told.insert(key, kind);
+        }
+    }
+
+    /// Observes the servers and monitors of one machine. If none of them answers, that makes one
+    /// event about the machine, and none about its processes.
+    pub(crate) fn observe_machine(&mut self, machine: &str, processes: Vec<Now>) {
+        let answers = |one: &Now| is_usual(one.kind);
+        let subject = machine.to_owned();
+        if processes.iter().any(answers) {
+            let text = "the machine answers again".into();
+            self.observe(Now { kind: EventKind::MachineBack, subject, text });
+            let ticks = self.returning.remove(machine).unwrap_or(0);
+            if ticks > 0 && !processes.iter().all(answers) {
+                self.returning.insert(machine.to_owned(), ticks - 1);
+                return;
+            }
+            return processes.into_iter().for_each(|one| self.observe(one));
+        }
+        if processes.iter().any(|one| one.kind != EventKind::ServerSilent) {
+            let names = listed(&Vec::from_iter(processes.iter().map(|one| one.subject.as_str())));
+            let text = format!(
+                "the machine is down or cut off, with {names}: start it, or run `okapifs machine remove {machine}` if it is gone for good"
+            );
+            self.returning.insert(subject.clone(), RETURN_TICKS);
+            self.observe(Now { kind: EventKind::MachineDown, subject, text: text.into() });
         }
     }
 
@@ -143,7 +180,7 @@ mod tests {
     use super::*;
 
     fn now(kind: EventKind, subject: &str) -> Now {
-        Now { kind, subject: subject.to_owned(), text: "" }
+        Now { kind, subject: subject.to_owned(), text: "".into() }
     }
 
     fn kinds(event_log: &mut EventLog) -> Vec<EventKind> {
@@ -189,5 +226,22 @@ mod tests {
         assert_eq!(told.len(), 2);
         assert_eq!(told[0].0, ServerDown);
         assert_eq!(told[1].2, "12 at once, host-00, host-01, host-02 among them");
+    }
+
+    #[test]
+    fn a_machine_that_goes_down_and_returns_makes_two_events() {
+        use EventKind::*;
+        let mut log = EventLog::default();
+        let mut tick = |server, monitor| {
+            let now = |kind, name: &str| Now { kind, subject: name.to_owned(), text: "".into() };
+            log.observe_machine("host", vec![now(server, "server"), now(monitor, "monitor")]);
+            Vec::from_iter(log.take().into_iter().map(|(kind, ..)| kind))
+        };
+        assert_eq!(tick(ServerBack, MonitorBack), []);
+        assert_eq!(tick(ServerSilent, MonitorMissed), [MachineDown]);
+        assert_eq!(tick(ServerDown, MonitorMissed), []);
+        assert_eq!(tick(ServerDown, MonitorBack), [MachineBack]);
+        assert_eq!(tick(ServerBack, MonitorBack), []);
+        assert_eq!(tick(ServerDown, MonitorBack), [ServerDown], "one process has died");
     }
 }

@@ -122,7 +122,7 @@ impl Subtree {
 }
 
 /// Whether an operation changes what others see, or keeps them from writing.
-fn changes(op: &Op) -> bool {
+pub(crate) fn changes(op: &Op) -> bool {
     if let Op::Lock(lock) = op {
         return lock.request.mode == Some(LockMode::Exclusive);
     }

@@ -46,6 +46,8 @@ pub(crate) struct Replacements {
     missed: BTreeMap<MonitorId, Duration>,
     ticked: Option<Duration>,
     order: Option<Order>,
+    /// Until when the order stands, if an administrator has asked for it.
+    requested: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -74,6 +76,18 @@ impl Replacements {
         let order = self.order.as_ref()?;
         let is_meant = order.agent == agent && order.taken.is_none() && is_standby;
         is_meant.then_some(order.lost)
+    }
+
+    /// Orders a standby to replace that monitor at once. Returns false if there is no standby.
+    pub(crate) fn request(&mut self, old: MonitorId, now: Duration) -> bool {
+        let Some((agent, _)) = self.agents.iter().find(|(_, agent)| agent.is_standby) else {
+            return false;
+        };
+        if self.order.as_ref().is_none_or(|order| order.lost != old) {
+            self.order = Some(Order { agent: agent.clone(), lost: old, taken: None });
+        }
+        self.requested = Some(now + AGENT_TIMEOUT);
+        true
     }
 
     /// An agent carries out its order. Whether it has one.
@@ -105,6 +119,7 @@ impl Replacements {
             .as_ref()
             .and_then(|order| order.taken)
             .is_some_and(|at| now < at + ORDER_TIMEOUT)
+            || self.requested.is_some_and(|until| now < until)
         {
             return None;
         }

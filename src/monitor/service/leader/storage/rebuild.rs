@@ -15,6 +15,7 @@
 //! again.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::monitor::namespace::command::Action;
@@ -43,7 +44,10 @@ pub(crate) async fn run(leader: &Leadership) {
     }
     loop {
         tokio::time::sleep(TICK).await;
-        if let Err(why) = leader.rebuild().await {
+        // Servers that do not follow a recovery yet are expected back.
+        if !leader.is_read_only.load(Ordering::Relaxed)
+            && let Err(why) = leader.rebuild().await
+        {
             log::warn!("rebuilding is postponed: {why}");
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -1,19 +1,26 @@
 //! Handles the servers' registrations, heartbeats and shard listings.
 
+use std::sync::atomic::Ordering;
+
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
+use crate::monitor::service::leader::admin::health;
 use crate::monitor::service::leader::state::servers::ORDERS_MAX;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::Read;
-use crate::types::{Epoch, ServerId, ShardHash, TicketKey};
+use crate::types::{Epoch, OpSeq, ServerId, ShardHash, ShardIndex, StripeId, TicketKey};
 use crate::wire::events::EventKind;
-use crate::wire::lending;
 use crate::wire::metadata::{Refusal, Response};
 use crate::wire::servers::{
-    Compared, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Restores, Witnessed,
+    Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Restores,
+    Usage, Witnessed,
 };
 use crate::wire::shards::ShardId;
+use crate::wire::{lending, recovery};
+
+/// The most bytes of text in a server's description.
+const DESCRIPTION_BYTES_MAX: usize = 8 << 10;
 
 impl Leadership {
     pub(crate) async fn register(
@@ -94,14 +101,15 @@ impl Leadership {
         if known.is_some() && !reaped.is_empty() {
             self.submit(Action::Reaped { server, shards: reaped }).await?;
         }
-        let (mut reap, mut restore) = (Vec::new(), Restores::default());
+        let (mut reap, mut ordered, mut restore) = (Vec::new(), None, Restores::default());
         if known.is_some() {
             self.heard_of_restores((server, epoch), restored, &unrestored).await?;
             self.list_unwanted(server, &stored)?;
-            reap = self.to_delete(server)?;
+            reap = self.to_delete(server, heartbeat.deletes)?;
+            ordered = self.keep_backed_up(server, usage, &mut reap)?;
             restore = self.restores_for(caller, server);
         }
-        Ok(Response::HeartbeatReply(HeartbeatReply {
+        let reply = HeartbeatReply {
             reap,
             restore,
             allow_deleting,
@@ -109,7 +117,33 @@ impl Leadership {
             register: known.is_none(),
             state: query::op_seq(&*self.store)?,
             monitors: self.monitors()?,
-        }))
+        };
+        Ok(match ordered {
+            Some(ordered) => Response::DeletionOrders(reply, ordered),
+            None => Response::HeartbeatReply(reply),
+        })
+    }
+
+    pub(crate) async fn describe(
+        &self,
+        caller: &Origin,
+        server: ServerId,
+        description: Description,
+    ) -> Result<Response, Refusal> {
+        self.check_server(caller, server)?;
+        let Description { mountpoint, device, client, .. } = &description;
+        if mountpoint.len() + device.len() + client.as_ref().map_or(0, String::len)
+            > DESCRIPTION_BYTES_MAX
+        {
+            return Err(Refusal::Malformed("the description is too long".to_owned()));
+        }
+        if query::description(&*self.store, server)?.as_ref() != Some(&description) {
+            self.submit(Action::DescribeServer { server, description }).await?;
+        }
+        if query::recovery(&*self.store)?.is_some_and(|recovery| recovery.is_open) {
+            self.is_read_only.store(false, Ordering::Relaxed);
+        }
+        Ok(Response::Done)
     }
 
     /// Has a server list the stripes of rebuilt shards that no record places there. It may have
@@ -124,10 +158,37 @@ impl Leadership {
     }
 
     /// What a server is told to delete now.
-    fn to_delete(&self, server: ServerId) -> Result<Vec<ShardId>, Refusal> {
-        let after = self.state.lock().servers.held_up_to(server);
+    fn to_delete(&self, server: ServerId, deletes_all: bool) -> Result<Vec<ShardId>, Refusal> {
+        let mut after = self.state.lock().servers.held_up_to(server);
+        // The orders for shards that the server spares must not hold up those for newer shards.
+        if !deletes_all && let Some(recovery) = query::recovery(&*self.store)? {
+            let stripe = StripeId(recovery.signed.notice.first_stripe().0 - 1);
+            after = after.max(Some(ShardId { stripe, index: ShardIndex(u8::MAX) }));
+        }
         let orders = query::reap_list(&*self.store, server, after, ORDERS_MAX)?;
         Ok(self.state.lock().servers.may_delete(server, &orders))
+    }
+
+    /// Drops the deletions that must wait for the backups. Returns the latest command that ordered
+    /// one of the others.
+    fn keep_backed_up(
+        &self,
+        server: ServerId,
+        usage: Usage,
+        shards: &mut Vec<ShardId>,
+    ) -> Result<Option<OpSeq>, Refusal> {
+        if shards.is_empty() || query::level(&*self.store)? < recovery::LEVEL {
+            return Ok(None);
+        }
+        let mut orders = Vec::new();
+        for shard in shards.drain(..) {
+            orders.extend(query::ordered_by(&*self.store, server, shard)?.map(|by| (shard, by)));
+        }
+        let (is_short, now) = (health::is_nearly_full(usage), self.clock.monotonic());
+        let backups = &mut self.state.lock().backups;
+        orders.retain(|(_, by)| backups.may_delete(*by, is_short, now));
+        shards.extend(orders.iter().map(|(shard, _)| *shard));
+        Ok(orders.iter().map(|(_, by)| *by).max())
     }
 
     /// Compares a portion of what a server has with what it should have.

@@ -1,6 +1,6 @@
 //! Reports a machine that is down in one sentence, instead of one for each of its processes.
 
-use super::{Snapshot, monitors};
+use super::Snapshot;
 use crate::types::{ServerDuty, ServerState};
 use crate::wire::admin::{ServerStatus, listed};
 use crate::wire::machines::Machine;
@@ -19,7 +19,7 @@ pub(super) fn down<'a>(snapshot: &Snapshot, all: &'a [Machine<'a>]) -> Vec<&'a M
     all.iter().filter(is_down).collect()
 }
 
-pub(super) fn reason(machine: &Machine<'_>, all: &[Machine<'_>]) -> String {
+pub(super) fn reason(machine: &Machine<'_>) -> String {
     let Machine { name, host, servers, monitors } = machine;
     let address = if name == host { String::new() } else { format!(" ({host})") };
     let members = servers.iter().map(|one| one.name.as_str());
@@ -28,17 +28,7 @@ pub(super) fn reason(machine: &Machine<'_>, all: &[Machine<'_>]) -> String {
     if !servers.is_empty() && servers.iter().all(|one| one.duty == ServerDuty::Maintenance) {
         return format!("machine {name}{address} is down for maintenance: {silent}");
     }
-    let retire = |server: &&ServerStatus| match (&server.name, server.shards_left) {
-        (name, Some(0)) => format!("run `okapifs server remove {name}`"),
-        (name, Some(_)) => format!("run `okapifs server remove {name}` once it has no shards left"),
-        (name, None) => format!(
-            "run `okapifs server drain {name}`, and `okapifs server remove {name}` once it is empty"
-        ),
-    };
-    let steps = monitors.iter().map(|monitor| monitors::succession(monitor, all));
-    let steps: Vec<String> = steps.chain(servers.iter().map(retire)).collect();
     format!(
-        "machine {name}{address} is down or cut off: {silent}. Start it, or check its network and its agent. If it is gone for good, {}",
-        steps.join("; ")
+        "machine {name}{address} is down or cut off: {silent}. Start it, or check its network and its agent. If it is gone for good, run `okapifs machine remove {name}`"
     )
 }

@@ -11,6 +11,7 @@
 mod history;
 mod machines;
 mod monitors;
+mod recovery;
 mod servers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) use history::{Dropped, is_recent_drop};
 pub(crate) use monitors::{needed_beside, to_spare};
 
+use crate::monitor::namespace::records::Recovery;
 use crate::monitor::service::vault;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{Health, ServerDuty, ServerState, StorageClass, VolumeEntry, Weight};
@@ -27,6 +29,7 @@ use crate::wire::admin::{
 use crate::wire::machines::{Machine, host};
 use crate::wire::metadata::Absence;
 use crate::wire::retention::Protection;
+use crate::wire::servers::Usage;
 
 /// A server is nearly full when there is room for new data in less than one part in this many ...
 const NEARLY_FULL_PART: u64 = 10;
@@ -56,6 +59,7 @@ pub(crate) struct Snapshot {
     pub(crate) without_agent: BTreeSet<String>,
     pub(crate) dropped: Vec<Dropped>,
     pub(crate) protections: Vec<Protection>,
+    pub(crate) recovery: Option<Recovery>,
 }
 
 #[derive(Clone, Debug)]
@@ -69,6 +73,8 @@ pub(crate) struct Server {
     pub(crate) is_presumed: bool,
     /// Whether it has said goodbye: that is no reason for anybody to act.
     pub(crate) is_away: bool,
+    /// Whether it keeps all shards from before the recovery.
+    pub(crate) spares: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -116,8 +122,9 @@ impl Snapshot {
 pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>) {
     let all = snapshot.machines();
     let down = machines::down(snapshot, &all);
-    let mut reasons = writes(snapshot);
-    reasons.extend(down.iter().map(|machine| (Health::Warn, machines::reason(machine, &all))));
+    let mut reasons = recovery::reasons(snapshot);
+    reasons.extend(writes(snapshot));
+    reasons.extend(down.iter().map(|machine| (Health::Warn, machines::reason(machine))));
     reasons.extend(stripes(snapshot));
     reasons.extend(servers::reasons(snapshot, &down));
     reasons.extend(monitors::reasons(snapshot, &all, &down));
@@ -171,6 +178,11 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
         reasons.push((severity(class), why));
     }
     reasons
+}
+
+/// Returns true if a server has so little room that the status warns of it.
+pub(crate) fn is_nearly_full(usage: Usage) -> bool {
+    usage.room_bytes() < FULL_BYTES.max(usage.capacity_bytes / NEARLY_FULL_PART)
 }
 
 /// Whether writes to a volume wait.

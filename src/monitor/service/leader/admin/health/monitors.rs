@@ -108,7 +108,7 @@ fn votes(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Option<String> {
             names => format!("three are needed: run `okapifs monitor add` on {}", listed(names)),
         };
         return Some(format!(
-            "only one monitor has a vote: nothing works while it is down, and if its disk is lost, so is the cluster; {help}"
+            "only one monitor has a vote: nothing works while it is down, and if its disk is lost, so are the last changes; {help}"
         ));
     }
     if to_spare(&snapshot.monitors) == 0 {

@@ -1,6 +1,6 @@
 //! Reports problems of individual servers, taking the state of all other servers into account.
 
-use super::{FAILING_DAYS, FULL_BYTES, NEARLY_FULL_PART, Reason, Server, Snapshot};
+use super::{FAILING_DAYS, FULL_BYTES, Reason, Server, Snapshot, is_nearly_full};
 use crate::types::{Health, ServerDuty, ServerState};
 use crate::wire::admin::{ServerStatus, counted, listed};
 use crate::wire::machines::{Machine, host};
@@ -14,7 +14,7 @@ pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason>
         let is_up = *state == ServerState::Up;
         let is_told = down.iter().flat_map(|machine| &machine.servers).any(|one| one.name == *name);
         reasons.extend(absence(server).filter(|_| !server.is_away && !is_told));
-        if !deletes {
+        if !deletes && !server.spares {
             reasons.push(format!(
                 "server {name} deletes nothing, because the monitors' metadata has gone back in time, or marks too many of its shards as unused: it may hold the only copy of files that they forgot. Only if no file is missing, run `okapifs server allow-deleting {name}`"
             ));
@@ -110,12 +110,11 @@ fn absence(server: &Server) -> Option<String> {
 fn fullness(server: &ServerStatus) -> Option<String> {
     let ServerStatus { name, used_bytes, capacity_bytes, .. } = server;
     let usage = Usage { used_bytes: *used_bytes, capacity_bytes: *capacity_bytes };
-    let room = usage.room_bytes();
-    if room < FULL_BYTES {
+    if usage.room_bytes() < FULL_BYTES {
         return Some(format!(
             "server {name} is full: its remaining space is reserved for rebuilding; delete files, or add a server"
         ));
     }
-    (room < capacity_bytes / NEARLY_FULL_PART)
+    is_nearly_full(usage)
         .then(|| format!("server {name} is nearly full: delete files, or add a server"))
 }

@@ -16,6 +16,7 @@ fn server(name: &str) -> Server {
         absence: None,
         is_presumed: false,
         is_away: false,
+        spares: false,
     }
 }
 
@@ -213,7 +214,7 @@ const CASES: &[Case] = &[
         },
         Health::Warn,
         &[
-            "machine host2 (192.0.2.2) is down or cut off: no answer from b and monitor-b. Start it, or check its network and its agent. If it is gone for good, add a machine (okapifs join) and run `okapifs monitor replace monitor-b` there; run `okapifs server drain b`",
+            "machine host2 (192.0.2.2) is down or cut off: no answer from b and monitor-b. Start it, or check its network and its agent. If it is gone for good, run `okapifs machine remove host2`",
             "no other monitor may fail: of the 3 that vote, 2 must answer",
         ],
     ),
@@ -272,7 +273,7 @@ const CASES: &[Case] = &[
         },
         Health::Warn,
         &[
-            "only one monitor has a vote: nothing works while it is down, and if its disk is lost, so is the cluster; add a machine",
+            "only one monitor has a vote: nothing works while it is down, and if its disk is lost, so are the last changes; add a machine",
         ],
     ),
     (
@@ -331,11 +332,11 @@ fn a_machine_is_needed_when_it_has_the_majority_of_the_monitors() {
 #[test]
 fn a_successor_is_placed_on_a_machine_without_a_vote() {
     let mut now = well();
-    switch_off_b(&mut now);
+    now.monitors[1].status.state = ServerState::Down;
     now.servers.extend(["d", "e"].map(server));
     now.servers[4].status.duty = ServerDuty::Drain;
     let advice = |now: &Snapshot| judge(now).1.remove(0);
-    assert!(advice(&now).contains("replace monitor-b` on host4;"), "{}", advice(&now));
+    assert!(advice(&now).contains("replace monitor-b` on host4"), "{}", advice(&now));
     now.monitors.push(monitor("d", "d"));
     now.monitors[3].status.role = MonitorRole::Learner;
     assert!(advice(&now).contains("remove monitor-b`, and monitor-d takes"), "{}", advice(&now));

@@ -1,0 +1,78 @@
+//! Gives a new certificate to a member that returns with its old key and a valid token.
+//!
+//! The token shows that an administrator wants the machine back, and the key shows that it is the
+//! member which the state knows. The member keeps its name, its permissions and its shards.
+
+use super::trust::malformed;
+use crate::crypto::{self, Role};
+use crate::monitor::namespace::query;
+use crate::monitor::service::leader::Leadership;
+use crate::types::{ServerState, TokenHash, TokenRole};
+use crate::wire::events::EventKind;
+use crate::wire::metadata::{Refusal, Response};
+use crate::wire::trust::{Enrolled, MemberKind, Readmit, TokenRefusal};
+
+pub(super) fn role_of(kind: MemberKind) -> Role {
+    match kind {
+        MemberKind::Agent => Role::Agent,
+        MemberKind::Server => Role::Server,
+        MemberKind::Client => Role::Client,
+    }
+}
+
+impl Leadership {
+    pub(super) async fn readmit(&self, readmit: Readmit) -> Result<Response, Refusal> {
+        let Readmit { secret, cluster, kind, name, request } = readmit;
+        self.confirm_leadership().await?;
+        self.check_token(TokenHash::of_secret(&secret), kind)?;
+        if cluster != self.member.cluster {
+            return Err(Refusal::NotOwner);
+        }
+        let (role, request) =
+            (role_of(kind), crypto::Request::from_der(&request).map_err(malformed)?);
+        match query::member(&*self.store, role, &name)? {
+            Some(member) if member.revoked => return Err(Refusal::Revoked),
+            Some(member) if member.key == Some(request.key_hash()) => {}
+            _ => {
+                return Err(Refusal::Malformed(format!(
+                    "the cluster knows no {role} {name} with that key: move its directory away, and join again"
+                )));
+            }
+        }
+        if kind == MemberKind::Server && self.is_running(&name) {
+            return Err(Refusal::Malformed(format!(
+                "{name} is running, and a server must not run twice: stop it, then join again"
+            )));
+        }
+        let authority = self.authority()?;
+        let certificate =
+            authority.sign(&request, role, &name, self.clock.now()).map_err(malformed)?;
+        self.record(EventKind::ClientJoined, &name, &format!("this {role} has joined again"))
+            .await?;
+        let (authority, monitors) = (authority.cert_pem().to_owned(), self.monitors()?);
+        let notice = query::recovery(&*self.store)?.map(|recovery| recovery.signed);
+        Ok(Response::Readmitted(Enrolled { name, authority, certificate, monitors }, notice))
+    }
+
+    fn check_token(&self, hash: TokenHash, kind: MemberKind) -> Result<(), Refusal> {
+        self.refuse_token_from_the_future(hash)?;
+        let mut tokens = query::tokens(&*self.store)?.into_iter();
+        let (_, token) = tokens.find(|(known, _)| *known == hash).ok_or(TokenRefusal::Unknown)?;
+        let refusal = match token.used {
+            Some(used) => TokenRefusal::Used(used),
+            None if self.clock.now() > token.expires => TokenRefusal::Expired(token.expires),
+            None if token.grant.role == TokenRole::Client && kind != MemberKind::Client => {
+                TokenRefusal::OtherRole
+            }
+            None => return Ok(()),
+        };
+        Err(refusal.into())
+    }
+
+    fn is_running(&self, name: &str) -> bool {
+        self.server_named(name).is_ok_and(|id| {
+            let servers = &self.state.lock().servers;
+            servers.is_heard(id) && servers.state(id) == ServerState::Up
+        })
+    }
+}

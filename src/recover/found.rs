@@ -1,0 +1,151 @@
+//! Builds the directory of the new group's first monitor from the chosen state.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use super::survey::{CONNECT_TIMEOUT, Place, Source};
+use super::{Plan, RecoverError, Site, Survey};
+use crate::crypto::seal::SealKey;
+use crate::crypto::{Credentials, Role};
+use crate::env::system::credentials;
+use crate::env::system::lock::DirLock;
+use crate::env::system::recovery::{AskError, Contact};
+use crate::monitor::founding::MemberKey;
+use crate::monitor::namespace::query;
+use crate::monitor::namespace::recovery::{Refounding, refound};
+use crate::monitor::raft::offline;
+use crate::monitor::store::{Batch, Read, Store, prefix_end};
+use crate::types::{MonitorId, Program, ServerId, SignedNotice, TicketKey};
+use crate::wire::backup::Change;
+use crate::wire::peers::Profile;
+use crate::wire::recovery::{Request, Response};
+
+/// How long a server may take to send a part of its backup.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The new monitor, and what the operator has decided.
+pub(crate) struct Founder<'a> {
+    pub(crate) name: &'a str,
+    /// Its directory, which exists and is empty.
+    pub(crate) home: &'a Path,
+    /// The other members on its machine.
+    pub(crate) neighbours: &'a [MemberKey],
+    pub(crate) lost: BTreeSet<ServerId>,
+    /// Is told how much is done, and how much there is to do if that is known. The units are bytes.
+    pub(crate) progress: &'a (dyn Fn(u64, Option<u64>) + Sync),
+}
+
+/// Writes the monitor's certificate, store and log, and returns its ID. The caller writes its
+/// configuration last, so a directory that is not finished never starts.
+pub(crate) async fn found(
+    site: &Site,
+    (survey, plan): (&Survey, &Plan<'_>),
+    signed: &SignedNotice,
+    founder: Founder<'_>,
+) -> Result<MonitorId, RecoverError> {
+    let (notice, source) = (&signed.notice, plan.source);
+    let store = (site.open_store)(founder.home)?;
+    load(site, source, &*store, founder.progress).await?;
+    let is_retired = notice.supersedes(source.recovery.as_ref().map(|own| &own.signed.notice));
+    if !is_retired || query::op_seq(&*store)? >= notice.first_state() {
+        return Err(RecoverError::Changed);
+    }
+
+    let (authority, seal_key) = (&site.authority, SealKey::generate());
+    let issued = authority.issue(Role::Monitor, founder.name, site.credentials.now())?;
+    credentials::save(&founder.home.join("tls"), authority.cert_pem(), &issued)?;
+    credentials::save_seal_key(founder.home, &seal_key)?;
+    let key =
+        Credentials::from_pem(authority.cert_pem(), &issued.cert_pem, &issued.key_pem)?.key_hash();
+    // The monitor records the rest of its profile when it starts.
+    let (address, program) = (notice.monitor.clone(), Program::this());
+    let profile = Profile { address, agent: None, start: 0, program, node: String::new(), pid: 0 };
+
+    let addresses = survey
+        .addresses
+        .iter()
+        .filter(|(role, address)| *role == Role::Monitor && *address != notice.monitor);
+    let earlier = source.recovery.iter().flat_map(|recovery| &recovery.retired);
+    let retired =
+        BTreeSet::from_iter(addresses.map(|(_, address)| address).chain(earlier).cloned());
+    let (batch, id) = refound(
+        &*store,
+        &Refounding {
+            signed,
+            origin: source.origin(),
+            accepted: plan.accepted,
+            lost: founder.lost,
+            unsurveyed: plan.absent.values().filter_map(|absent| absent.server).collect(),
+            retired: retired.into_iter().collect(),
+            rosters: survey.sources.iter().map(|source| &source.roster as &dyn Read).collect(),
+            authority: (authority.cert_pem().to_owned(), authority.encrypted_key(&seal_key)),
+            monitor: (
+                MemberKey { role: Role::Monitor, name: founder.name.to_owned(), key },
+                profile,
+            ),
+            neighbours: founder.neighbours,
+            new_ticket_key: TicketKey::generate,
+        },
+    )?;
+    store.write(&batch)?;
+    offline::found(&founder.home.join("raft"), &*store, (id, &notice.monitor), source.position)?;
+    Ok(id)
+}
+
+/// Copies the source's records into an empty store.
+async fn load(
+    site: &Site,
+    source: &Source,
+    store: &dyn Store,
+    progress: &(dyn Fn(u64, Option<u64>) + Sync),
+) -> Result<(), RecoverError> {
+    let write = |changes: Vec<Change>| {
+        // Of two changes to one key, the later one stays in the batch.
+        let changes = changes.into_iter().map(|(key, value)| (key.into(), value.map(Into::into)));
+        store.write(&changes.collect::<Batch>())
+    };
+    let (backup, mut offset) = (source.state, 0);
+    match &source.place {
+        Place::LocalMonitor(monitor) => {
+            let _lock = DirLock::take(&monitor.home)?;
+            let old = (site.open_store)(&monitor.home)?;
+            store.replace(Box::new(old.scan(&[], &prefix_end(&[])).inspect(|pair| {
+                offset += pair.as_ref().map_or(0, |(key, value)| (key.len() + value.len()) as u64);
+                progress(offset, None);
+            })))?;
+            store.write(&offline::replay(&monitor.home.join("raft"), store)?.into_changes())?;
+        }
+        Place::LocalBackup { surveyor, end } => {
+            while offset < *end {
+                let (changes, next) = surveyor.read(backup, offset)?;
+                write(changes)?;
+                offset = next;
+                progress(offset, Some(*end));
+            }
+        }
+        Place::RemoteBackup { address, end } => {
+            let failed =
+                |error: AskError| RecoverError::Backup { name: source.name.clone(), error };
+            let contact = Contact::open(&site.credentials, Role::Server, address, CONNECT_TIMEOUT)
+                .await
+                .map_err(failed)?;
+            while offset < *end {
+                match contact
+                    .ask(Request::Read { backup, offset }, READ_TIMEOUT)
+                    .await
+                    .map_err(failed)?
+                {
+                    Response::Changes { changes, next } if next > offset => {
+                        write(changes)?;
+                        offset = next;
+                    }
+                    _ => return Err(failed(AskError::Unexpected)),
+                }
+                progress(offset, Some(*end));
+            }
+        }
+        Place::RemoteMonitor { .. } => return Err(RecoverError::Changed),
+    }
+    Ok(())
+}

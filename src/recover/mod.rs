@@ -1,0 +1,117 @@
+//! Founds a new group of monitors on the newest state that has survived the old one.
+//!
+//! ```text
+//! survey ──▶ plan ──▶ the operator confirms ──▶ retire ──▶ survey and plan again ──▶ found
+//! ```
+//!
+//! [`survey`] collects the states of all monitors and servers that can be reached, and [`plan`]
+//! chooses one of them. [`retire`] shows the signed notice to those members, after which they no
+//! longer work with the old monitors. Their states cannot change from then on, so they are surveyed
+//! again, and [`found()`] builds the new monitor's directory from the newest.
+//!
+//! Nothing that was found is changed or deleted, so an attempt can be interrupted at any point. The
+//! next attempt signs a new notice that also retires the unfinished one.
+
+mod found;
+mod plan;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub(crate) use self::found::{Founder, found};
+pub(crate) use self::plan::{Plan, SilentMachine};
+pub(crate) use self::survey::{Place, Survey, authority_of, retire};
+use crate::crypto::{Authority, AuthorityError, Credentials, CredentialsError, Role};
+use crate::env::system::lock::LockError;
+use crate::env::system::recovery::AskError;
+use crate::monitor::raft::RaftError;
+use crate::monitor::store::{Store, StoreError};
+use crate::types::{SignedNotice, Timestamp};
+use crate::wire::admin::listed;
+use crate::wire::recovery::OPERATOR;
+
+/// Opens the store of the monitor in that directory.
+pub(crate) type OpenStore = Arc<dyn Fn(&Path) -> Result<Arc<dyn Store>, StoreError> + Send + Sync>;
+
+/// A monitor or server whose directory is on this machine.
+#[derive(Clone, Debug)]
+pub(crate) struct Local {
+    pub(crate) name: String,
+    pub(crate) home: PathBuf,
+    pub(crate) address: String,
+}
+
+/// The machine on which the recovery runs.
+pub(crate) struct Site {
+    pub(crate) authority: Authority,
+    /// From [`operator`].
+    pub(crate) credentials: Credentials,
+    pub(crate) monitors: Vec<Local>,
+    pub(crate) servers: Vec<Local>,
+    /// Where other members may be. Each state that is found names more of them.
+    pub(crate) addresses: Vec<(Role, String)>,
+    /// The notices of earlier attempts and recoveries that are recorded on this machine.
+    pub(crate) notices: Vec<SignedNotice>,
+    pub(crate) open_store: OpenStore,
+}
+
+/// Issues the certificate with which a recovery reads the states of other members.
+pub(crate) fn operator(authority: &Authority, now: Timestamp) -> Result<Credentials, RecoverError> {
+    let issued = authority.issue(Role::Monitor, OPERATOR, now)?;
+    let credentials =
+        Credentials::from_pem(authority.cert_pem(), &issued.cert_pem, &issued.key_pem)?;
+    credentials.accept_outdated_members()?;
+    Ok(credentials)
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RecoverError {
+    #[error(
+        "the cluster needs no recovery, because a majority of its monitors is intact ({}): start them, and use `okapifs monitor replace` for those that are lost",
+        listed(.0)
+    )]
+    HasMajority(Vec<String>),
+    #[error(
+        "no monitor and no metadata backup was found. Only three servers keep a backup: start the other machines, give their disks with --disk, or run this command on one of them"
+    )]
+    NoState,
+    #[error(
+        "the states that were found are from before compatibility level 4, so they lack what a recovery needs: copy the files out with `okapifs rescue`"
+    )]
+    TooOld,
+    #[error(
+        "the states of {} come from different pasts of the cluster, and none contains the others: choose one with --from NAME",
+        listed(.0)
+    )]
+    Forked(Vec<String>),
+    #[error("there is no state {name}: use --from with one of {}", .known.join(", "))]
+    UnknownState { name: String, known: Vec<String> },
+    #[error(
+        "{name} has survived with the newest state: run `okapifs recover` on its machine, {host}"
+    )]
+    NewerElsewhere { name: String, host: String },
+    #[error("the cluster has changed during the recovery: run the command again")]
+    Changed,
+    #[error(
+        "the cluster was recovered too often, and has no numbers left: copy the files out with `okapifs rescue`"
+    )]
+    NoIncarnation,
+    #[error("the backup on {name} cannot be read: {error}; run the command again")]
+    Backup { name: String, error: AskError },
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error(transparent)]
+    Raft(#[from] RaftError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    System(#[from] io::Error),
+}

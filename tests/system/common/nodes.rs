@@ -1,0 +1,241 @@
+//! A cluster of several machines, each of which is a directory with its own agent and its own
+//! loopback address.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::cluster::{OKAPIFS, need_fuse, pids_of, print_logs, send, success, text};
+use super::runner::runs_in;
+use super::{wait_for, wait_until};
+
+/// For what takes some seconds on a machine that has nothing else to do.
+pub(crate) const SLOW: Duration = Duration::from_secs(90);
+
+/// Tells the networks of this process apart.
+static NETWORKS: AtomicU32 = AtomicU32::new(0);
+
+/// Machines of one cluster, from number 1 on.
+pub(crate) struct Machines {
+    dir: TempDir,
+    /// Their network, as no other test has it.
+    network: String,
+    /// For how long a monitor is missed before another takes its place, in seconds.
+    replace_after_s: u32,
+    agents: Vec<Option<Child>>,
+}
+
+impl Machines {
+    /// None yet.
+    pub(crate) fn new(replace_after_s: u32) -> Self {
+        let process = std::process::id();
+        let dir = tempfile::Builder::new().prefix("okapifs-").tempdir().expect("a directory");
+        runs_in(dir.path());
+        Self {
+            dir,
+            network: format!(
+                "127.{}.{}",
+                1 + process % 250,
+                (process / 250) % 16 * 16 + NETWORKS.fetch_add(1, Ordering::Relaxed)
+            ),
+            replace_after_s,
+            agents: Vec::new(),
+        }
+    }
+
+    pub(crate) fn scratch(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub(crate) fn home(&self, number: usize) -> PathBuf {
+        self.dir.path().join(format!("host{number}"))
+    }
+
+    pub(crate) fn host(&self, number: usize) -> String {
+        format!("{}.{number}", self.network)
+    }
+
+    /// `okapifs init` on machine 1. Gives the command that it says the next machine joins with.
+    pub(crate) fn init(&mut self) -> Vec<String> {
+        self.init_with(&[])
+    }
+
+    pub(crate) fn init_with(&mut self, more: &[&str]) -> Vec<String> {
+        let mut command = Command::new(OKAPIFS);
+        let said = success(
+            command.arg("init").arg(self.home(1)).args(["--listen", &self.host(1)]).args(more),
+        );
+        let next = format!("next: okapifs agent {}", self.home(1).display());
+        assert!(said.lines().any(|line| line == next), "{said}");
+        self.start(1);
+        wait_for("the first monitor answers", SLOW, || self.status(1));
+        let mut words =
+            said.split_whitespace().skip_while(|word| *word != "join").map(str::to_owned);
+        vec![words.next(), words.next(), words.next()].into_iter().flatten().collect()
+    }
+
+    /// The join command with a new token.
+    pub(crate) fn token(&self, more: &[&str]) -> Vec<String> {
+        let root = self.home(1).display().to_string();
+        let mut command = Command::new(OKAPIFS);
+        command.args(["token", "new", "--role", "node", "--cluster", &root]).args(more);
+        vec!["join".to_owned(), self.host(1), success(&mut command).trim().to_owned()]
+    }
+
+    /// The next machine joins by that command, and runs what it says. Gives what it said before.
+    pub(crate) fn join(&mut self, command: &[String], more: &[&str]) -> String {
+        self.join_as(self.agents.len() + 1, command, more)
+    }
+
+    /// The same for a machine that may have been a member before.
+    pub(crate) fn join_as(&mut self, number: usize, command: &[String], more: &[&str]) -> String {
+        let (home, host) = (self.home(number), self.host(number));
+        let mut join = Command::new(OKAPIFS);
+        join.args(command).arg("--dir").arg(&home).args(["--listen", &host]);
+        let said = success(join.args(["--name", &format!("host{number}")]).args(more));
+        let next = format!("next: okapifs agent {}", home.display());
+        assert!(said.lines().any(|line| line == next), "{said}");
+        self.start(number);
+        said
+    }
+
+    /// Starts the agent of a machine.
+    pub(crate) fn start(&mut self, number: usize) {
+        let home = self.home(number);
+        fs::create_dir_all(home.join("logs")).expect("made");
+        let log = File::options().create(true).append(true).open(home.join("logs/agent.log"));
+        let mut command = Command::new(OKAPIFS);
+        command.arg("agent").arg(&home).stderr(log.expect("opened"));
+        command.env("OKAPIFS_MONITOR_REPLACE_AFTER_S", self.replace_after_s.to_string());
+        let agent = command.spawn().expect("the program can be run");
+        self.agents.resize_with(self.agents.len().max(number), || None);
+        self.agents[number - 1] = Some(agent);
+    }
+
+    /// Pulls the plug of a machine.
+    pub(crate) fn kill(&mut self, number: usize) {
+        let home = self.home(number);
+        for pid in pids_of(&home) {
+            send(pid, libc::SIGKILL);
+        }
+        if let Some(mut agent) = self.agents[number - 1].take() {
+            agent.kill().expect("it runs or has ended");
+            agent.wait().expect("it ends");
+        }
+        // What the agent has started meanwhile, too.
+        while let Some(pid) = pids_of(&home).first() {
+            send(*pid, libc::SIGKILL);
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Command::new("umount")
+            .arg("-l")
+            .arg(self.mountpoint(number))
+            .output()
+            .expect("umount can be run");
+    }
+
+    /// Mounts the cluster on a machine, until its plug is pulled.
+    pub(crate) fn mount(&self, number: usize) -> PathBuf {
+        need_fuse();
+        let (home, mountpoint) = (self.home(number), self.mountpoint(number));
+        fs::create_dir_all(&mountpoint).expect("made");
+        let options = format!(
+            "config={},run_dir={}",
+            home.join("client").display(),
+            home.join("run").display()
+        );
+        let mut command = Command::new(OKAPIFS);
+        command
+            .args(["mount", &format!("{}:/", self.host(number))])
+            .arg(&mountpoint)
+            .args(["-o", &options]);
+        success(command.arg("--ready").arg(home.join("run/mount-test.json")));
+        mountpoint
+    }
+
+    fn mountpoint(&self, number: usize) -> PathBuf {
+        self.scratch().join(format!("mnt{number}"))
+    }
+
+    /// Runs a command on a machine, and returns its output. The command must succeed.
+    pub(crate) fn have_done(&self, number: usize, words: &[&str]) -> String {
+        let (is_done, said) = self.run(number, words);
+        assert!(is_done, "{words:?}: {said}");
+        said
+    }
+
+    /// Waits until `okapifs status` on a machine says something, and returns all that it said.
+    pub(crate) fn wait_until_said(&self, number: usize, words: &str) -> String {
+        wait_until(&format!("status says {words:?}"), SLOW, || {
+            let (_, said) = self.run(number, &["status"]);
+            if said.contains(words) { Ok(said) } else { Err(said) }
+        })
+    }
+
+    /// `okapifs status --json` on a machine.
+    pub(crate) fn status(&self, number: usize) -> Option<Value> {
+        let mut command = Command::new(OKAPIFS);
+        command.args(["status", "--json", "--cluster"]).arg(self.home(number));
+        serde_json::from_slice(&command.output().expect("the program can be run").stdout).ok()
+    }
+
+    /// Runs a command on a machine, without a terminal. Returns its success and its output.
+    pub(crate) fn run(&self, number: usize, words: &[&str]) -> (bool, String) {
+        let output =
+            Command::new(OKAPIFS).args(words).arg("--cluster").arg(self.home(number)).output();
+        let output = output.expect("the program can be run");
+        (output.status.success(), text(&output))
+    }
+
+    /// Waits until exactly these monitors vote and answer, and so many servers are up, as a machine sees it.
+    pub(crate) fn wait_for(&self, seen_by: usize, monitors: &[&str], servers: usize) {
+        let what = format!("monitors {monitors:?} and {servers} servers, seen by {seen_by}");
+        let is_met = |status: &Value| {
+            let mut names: Vec<&str> = Vec::new();
+            for monitor in status["monitors"].as_array()? {
+                let votes = monitor["role"] == "leader" || monitor["role"] == "follower";
+                if !votes || monitor["state"] != "up" {
+                    return None;
+                }
+                names.push(monitor["name"].as_str()?);
+            }
+            names.sort_unstable();
+            let up = status["servers"].as_array()?.iter().filter(|server| server["state"] == "up");
+            (names == monitors && up.count() == servers).then_some(())
+        };
+        wait_until(&what, SLOW, || {
+            let status = self.status(seen_by).unwrap_or_default();
+            is_met(&status).ok_or(status)
+        });
+    }
+
+    /// Waits until the file of a server names the monitors of these machines.
+    pub(crate) fn wait_until_known(&self, server: &str, monitors: &[usize]) {
+        let file = self.dir.path().join(server).join("server.toml");
+        wait_for("the addresses of the monitors are kept", SLOW, || {
+            let known = fs::read_to_string(&file).expect("it is there");
+            let is_known = |number: &usize| known.contains(&format!("{}:7001", self.host(*number)));
+            monitors.iter().all(is_known).then_some(())
+        });
+    }
+
+    pub(crate) fn has_monitor(&self, number: usize) -> bool {
+        self.home(number).join(format!("monitor-host{number}/monitor.toml")).exists()
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        for number in 1..=self.agents.len() {
+            if std::thread::panicking() {
+                print_logs(&self.home(number));
+            }
+            self.kill(number);
+        }
+    }
+}
