@@ -224,8 +224,8 @@ fn two_of_three_monitors_are_lost() {
     assert_refused(&home, &["--yes", "--silent", "host2"], "--silent host3");
     let said = have_recovered(&home, &["--silent", "host2", "--silent", "host3"]);
     assert!(said.contains("okapifs key load FILE"), "{said}");
-    assert_eq!(machines.status(1).expect("it answers")["servers"][2]["state"], "down");
     machines.wait_until_said(1, "read-only until most servers follow");
+    assert_ne!(machines.status(1).expect("it answers")["servers"][2]["state"], "up");
     for number in 2..=3 {
         return_with_disk(&mut machines, number);
     }

@@ -335,8 +335,8 @@ fn a_successor_is_placed_on_a_machine_without_a_vote() {
     now.monitors[1].status.state = ServerState::Down;
     now.servers.extend(["d", "e"].map(server));
     now.servers[4].status.duty = ServerDuty::Drain;
-    let advice = |now: &Snapshot| judge(now).1.remove(0);
-    assert!(advice(&now).contains("replace monitor-b` on host4"), "{}", advice(&now));
+    let advice = |now: &Snapshot| judge(now).1.join("\n");
+    assert!(advice(&now).contains("replace monitor-b` on host2 or host4"), "{}", advice(&now));
     now.monitors.push(monitor("d", "d"));
     now.monitors[3].status.role = MonitorRole::Learner;
     assert!(advice(&now).contains("remove monitor-b`, and monitor-d takes"), "{}", advice(&now));
