@@ -5,7 +5,7 @@ use webpki::EndEntityCert;
 
 use crate::types::{RecoveryNotice, SignedNotice};
 
-/// No certificate begins like this, so the signature of a notice cannot pass for that of one.
+/// No certificate begins like this, so a notice's signature is never valid for a certificate.
 const PURPOSE: &[u8] = b"okapifs recovery notice\0";
 
 /// Returns the bytes that the signature covers (*format*).

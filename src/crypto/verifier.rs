@@ -56,7 +56,7 @@ impl Peer {
     }
 }
 
-/// What a peer's certificate says besides its identity.
+/// The key and the date of a peer's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Certified {
     pub(crate) key: KeyHash,

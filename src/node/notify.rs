@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// How long the program may run, and how long after a failure it is run again.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Watches the health for as long as it is polled. The setting is read anew for each look.
+/// Watches the health for as long as it is polled. Each check reads the setting again.
 pub(super) async fn keep(node: NodeDir) {
     let file = node.agent().join("notified");
     let mut delivered = fs::read_to_string(&file).unwrap_or_else(|_| "ok".to_owned());

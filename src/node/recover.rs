@@ -47,7 +47,7 @@ pub(crate) struct Recovery {
     orphaned: Option<Credentials>,
 }
 
-/// What the operator has decided.
+/// The operator's choices and confirmations.
 pub(crate) struct Decision<'a> {
     pub(crate) from: Option<&'a str>,
     pub(crate) accepts_older: bool,

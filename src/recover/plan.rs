@@ -113,7 +113,7 @@ impl<'a> Plan<'a> {
         !self.ahead.is_empty() || !self.have_deleted.is_empty()
     }
 
-    /// Returns the absent servers that this name selects: one server, or those of a machine.
+    /// Returns the absent servers that this name selects: one server, or all on one machine.
     pub(crate) fn servers_called(&self, name: &str) -> BTreeSet<ServerId> {
         let machine = self.silent.iter().find(|machine| machine.is_called(name));
         let host = machine.map_or(name, |machine| &machine.host);

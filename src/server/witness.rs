@@ -1,4 +1,4 @@
-//! What a server has witnessed of the monitors' history, by which `okapifs recover` judges a state.
+//! Records the monitors' progress, so that `okapifs recover` can tell whether a state is out of date.
 //!
 //! ```text
 //! okapifs server witness

@@ -11,8 +11,8 @@ use crate::types::{OpSeq, Position, SignedNotice, Timestamp};
 /// From this level on, the servers' backups hold all that a recovery needs.
 pub(crate) const LEVEL: u32 = 4;
 
-/// The name in the monitor's certificate that `okapifs recover` issues for itself. Whoever can get
-/// such a certificate also has the authority's key.
+/// The name in the monitor's certificate that `okapifs recover` issues for itself. Issuing
+/// such a certificate takes the authority's key.
 pub(crate) const OPERATOR: &str = "recovery";
 
 /// The records of a state that name its members, and say where it stands in the cluster's history.
@@ -45,7 +45,7 @@ pub enum Response {
     Unable(String),
 }
 
-/// What a monitor or server has to offer to a recovery.
+/// A monitor's or server's answer to a survey.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Report {
     /// The name in its certificate.
@@ -78,7 +78,7 @@ pub enum State {
     },
 }
 
-/// What a server says about the recovery that it follows.
+/// A server's report on the recovery that it follows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Following {
     /// The ID in the notice.

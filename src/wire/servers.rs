@@ -48,7 +48,7 @@ pub struct Register {
 /// From this level on, servers send a [`Description`].
 pub(crate) const DESCRIPTION_LEVEL: u32 = 4;
 
-/// What a server reports after it has registered, and again whenever that changes. Level 4.
+/// A server sends this after it has registered, and again after each change. Level 4.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Description {
     /// Where the filesystem with its directory is mounted.

@@ -23,12 +23,12 @@ tests![
 ];
 
 const MONITORS: [&str; 3] = ["monitor-1", "monitor-host2", "monitor-host3"];
-/// What `status` says once a recovered cluster takes writes.
+/// `status` prints this once a recovered cluster takes writes.
 const WRITABLE: &str = "the servers keep all shards";
 /// The name of the last file that is written.
 const MARKER: &str = "all of this is in the backup";
 
-/// What a cluster holds: files, a snapshot, a quota and an encrypted volume.
+/// A cluster's test data: files, a snapshot, a quota and an encrypted volume.
 struct Contents {
     tree: PathBuf,
     key: String,
@@ -146,7 +146,7 @@ fn return_with_disk(machines: &mut Machines, number: usize) {
     assert!(said.contains("with its data in"), "{said}");
 }
 
-/// Waits until so many monitors vote and so many servers are up, and nothing else is a member.
+/// Waits until the cluster has exactly these numbers of voting monitors and servers, all up.
 fn wait_for_members(machines: &Machines, monitors: usize, servers: usize) {
     wait_until("all members are up", SLOW, || {
         let status = machines.status(1).unwrap_or_default();

@@ -171,7 +171,7 @@ fn merge_members(txn: &mut Txn<'_>, other: &dyn Read, recovered: OpSeq) -> Resul
     Ok(())
 }
 
-/// Of two subtrees that do not overlap, that of the later decision (`theirs`) stands.
+/// If the two subtrees do not overlap, the later decision (`theirs`) wins.
 fn stricter(ours: ClientPolicy, theirs: ClientPolicy) -> ClientPolicy {
     let rest = ours.subtree.strip_prefix(&theirs.subtree[..]);
     let is_within = theirs.subtree.is_empty() || rest.is_some_and(|rest| rest.starts_with(b"/"));

@@ -19,7 +19,7 @@ use crate::types::{MonitorId, Position};
 const PORTION_BYTES: usize = 4 << 20;
 
 /// The new group's first term lies this far above the last known one. Numbers that leaders derive
-/// from their term then do not repeat those of a few elections that were lost with the old group.
+/// from their term then stay unique, even if the old group's last few elections were lost.
 const TERM_STEP: u64 = 1000;
 
 /// Returns the last entry that a state has applied.

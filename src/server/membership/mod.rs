@@ -159,7 +159,7 @@ impl Membership {
         Self { seen, is_held, ..Self::default() }
     }
 
-    /// Leaves the present monitors for those of a recovery.
+    /// Switches from the present monitors to the recovered group.
     pub(crate) fn follow(&mut self, notice: &RecoveryNotice, spares: bool) {
         // Sparing protects all that an earlier hold did.
         let is_held = self.is_held && self.seen >= notice.first_state();

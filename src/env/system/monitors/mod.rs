@@ -241,7 +241,7 @@ impl Shared {
         self.credentials.recovery().map_or_else(heard, |signed| signed.notice.incarnation)
     }
 
-    /// Leaves the old monitors for those of a recovery.
+    /// Switches from the old monitors to the recovered group.
     fn switch(self: &Arc<Self>, notice: &RecoveryNotice) {
         log::warn!("the cluster was recovered: its monitor is at {} now", notice.monitor);
         self.learn(&notice.monitor, false);

@@ -65,7 +65,7 @@ async fn write(leader: &Leadership) -> Result<(), Refusal> {
 /// The presence of the servers and monitors on each machine, by the machine's name.
 type Machines = Vec<(String, Vec<Now>)>;
 
-/// Returns how everybody is: what may be reported for a whole machine, and everything else.
+/// Returns the members' states: first grouped by machine, then the ones that are reported singly.
 fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
     let servers = query::servers(&*leader.store)?;
     let monitors = query::monitors(&*leader.store)?;

@@ -130,7 +130,7 @@ impl Leadership {
             Request::Describe { server, description } => {
                 self.describe(caller, server, description).await
             }
-            // Whoever has a certificate is a member already, and the dispatcher answers the last.
+            // A caller with a certificate is a member already. The dispatcher answers `Recovery`.
             Request::Join(_) | Request::Readmit(_) | Request::Recovery(_) => {
                 Err(Refusal::Forbidden)
             }

@@ -40,7 +40,7 @@ pub(crate) struct Backups {
     synced: BTreeMap<ServerId, (OpSeq, Duration)>,
     /// When a keeper last worked on a new copy.
     copied: Duration,
-    /// The latest state that somebody waits for the backups to have.
+    /// The latest state that a deletion or a command needs the backups to have.
     wanted: OpSeq,
     /// The latest order that went out before the backups had it, and since when that has gone on.
     uncovered: Option<(OpSeq, Duration)>,

@@ -70,7 +70,7 @@ async fn found_on(cluster: &Cluster, spare: &Arc<Host>) -> bool {
             cluster.dir.clone(),
             Arc::clone(spare),
         ));
-        // An attempt takes milliseconds if everybody answers, and seconds otherwise.
+        // An attempt takes milliseconds if all members answer, and seconds otherwise.
         let patience = if interruptions > 0 { draw(1 << (4 + draw(11))) } else { 600_000 };
         interruptions = interruptions.saturating_sub(1);
         let ended = timeout(Duration::from_millis(patience), running).await.map(Result::unwrap);
