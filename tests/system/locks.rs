@@ -141,7 +141,8 @@ fn owners_come_and_go(paths: [&Path; 2]) {
     assert_eq!(ofd(&there, libc::F_RDLCK), BUSY);
     assert_eq!(set(&open(paths[0]), libc::F_RDLCK, (0, 0)), BUSY, "another owner on its own mount");
     drop(here);
-    ofd(&there, libc::F_WRLCK).expect("it went with the open file");
+    // The kernel sends the mount its RELEASE in the background, so close(2) may return first.
+    wait_for("it goes with the open file", SOON, || ofd(&there, libc::F_WRLCK).ok());
 }
 
 fn spawn_flock(path: &Path, arguments: &[&str]) -> Child {
