@@ -6,6 +6,10 @@
 //! run directory. It is an abstract socket (unix(7)): it has no file and disappears with the
 //! process.
 //!
+//! The kernel reuses a device number at once, while the daemon of the unmounted filesystem may
+//! still be flushing. The new daemon then adds a higher generation to the name, as in `0:52+1`, and
+//! `umount` connects to the highest one.
+//!
 //! ```text
 //!   umount                               the mount's daemon
 //!   connects, unmounts, asks ─────────►  flushes its data to the cluster
@@ -81,10 +85,9 @@ impl FlushReporter {
     /// Answers from now on for the filesystem with that device number, `MAJOR:MINOR`. The mount
     /// works without this, so a failure is only logged. Must run in a tokio runtime.
     pub(crate) fn listen(device: &str, fs: &Arc<Fs>, lender: Lender) -> Option<Self> {
-        let listener = address(device).and_then(|address| UnixListener::bind_addr(&address));
         let ((stage, told), fs) = (watch::channel(Stage::Mounted), Arc::clone(fs));
         let answer = move |asker| answer(asker, Arc::clone(&fs), lender.clone(), told.clone());
-        let listening = listener.and_then(|listener| Responder::on(listener, answer));
+        let listening = bind(device).and_then(|listener| Responder::on(listener, answer));
         let warn =
             |error| log::warn!("umount will not be able to wait until all data is saved: {error}");
         Some(Self { stage, listening: listening.map_err(warn).ok()? })
@@ -167,7 +170,13 @@ pub(crate) struct FlushWaiter(UnixStream);
 impl FlushWaiter {
     /// Connects to the daemon of the filesystem with this device number.
     pub(crate) fn find(device: &str) -> io::Result<Self> {
-        let stream = UnixStream::connect_addr(&address(device)?)?;
+        let mut generations = generations(device)?.into_iter().rev();
+        let newest = generations.find_map(|number| Self::connect(&name(device, number)).ok());
+        newest.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))
+    }
+
+    fn connect(name: &str) -> io::Result<Self> {
+        let stream = UnixStream::connect_addr(&address(name)?)?;
         must_be_ours(socket_peercred(&stream)?.uid.as_raw())?;
         stream.set_read_timeout(Some(PROGRESS_TIMEOUT))?;
         Ok(Self(stream))
@@ -175,12 +184,8 @@ impl FlushWaiter {
 
     /// Connects to the daemons of all mounts in our network namespace, wherever they are mounted.
     pub(crate) fn all() -> io::Result<Vec<Self>> {
-        let (table, mark) = (std::fs::read("/proc/net/unix")?, format!(" @{PREFIX}"));
-        let table = String::from_utf8_lossy(&table);
-        let devices: BTreeSet<_> =
-            table.lines().filter_map(|line| Some(line.split_once(&mark)?.1)).collect();
         // A daemon that has exited, or that belongs to another user, holds none of our data.
-        Ok(devices.into_iter().filter_map(|device| Self::find(device).ok()).collect())
+        Ok(names()?.iter().filter_map(|name| Self::connect(name).ok()).collect())
     }
 
     /// Waits until all written data is durable.
@@ -206,8 +211,38 @@ impl FlushWaiter {
     }
 }
 
-fn address(device: &str) -> io::Result<SocketAddr> {
-    SocketAddr::from_abstract_name(format!("{PREFIX}{device}"))
+/// Binds the newest socket of a device.
+fn bind(device: &str) -> io::Result<UnixListener> {
+    let generation = generations(device)?.last().map_or(0, |newest| newest.saturating_add(1));
+    UnixListener::bind_addr(&address(&name(device, generation))?)
+}
+
+/// Returns the names of all daemons' sockets, without [`PREFIX`].
+fn names() -> io::Result<BTreeSet<String>> {
+    let (table, mark) = (std::fs::read("/proc/net/unix")?, format!(" @{PREFIX}"));
+    let name = |line: &str| Some(line.split_once(&mark)?.1.to_owned());
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(name).collect())
+}
+
+/// Returns the generations of a device's sockets.
+fn generations(device: &str) -> io::Result<BTreeSet<u64>> {
+    let generation = |name: &String| match name.strip_prefix(device)? {
+        "" => Some(0),
+        suffix => suffix.strip_prefix('+')?.parse().ok(),
+    };
+    Ok(names()?.iter().filter_map(generation).collect())
+}
+
+/// The first generation has no suffix, because older releases know only that name.
+fn name(device: &str, generation: u64) -> String {
+    match generation {
+        0 => device.to_owned(),
+        _ => format!("{device}+{generation}"),
+    }
+}
+
+fn address(name: &str) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(format!("{PREFIX}{name}"))
 }
 
 /// Requires the peer to run as our user, because any user can bind an abstract socket or connect to
@@ -216,5 +251,29 @@ fn must_be_ours(peer: u32) -> io::Result<()> {
     match peer == rustix::process::geteuid().as_raw() {
         true => Ok(()),
         false => Err(io::Error::from(io::ErrorKind::PermissionDenied)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_found(device: &str, listener: &UnixListener) -> bool {
+        listener.set_nonblocking(true).expect("a socket");
+        let _waiter = FlushWaiter::find(device).expect("a daemon listens");
+        listener.accept().is_ok()
+    }
+
+    #[test]
+    fn umount_reaches_the_newest_daemon_of_a_reused_device_number() {
+        let device = &format!("test:{}", std::process::id());
+        let first = bind(device).expect("the name is free");
+        assert!(is_found(device, &first));
+        let second = bind(device).expect("the first daemon is still flushing");
+        assert!(is_found(device, &second));
+        drop(first);
+        let third = bind(device).expect("the second daemon is still flushing");
+        assert!(is_found(device, &third));
+        assert!(FlushWaiter::find(&format!("{device}0")).is_err(), "another device");
     }
 }
