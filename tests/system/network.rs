@@ -1,7 +1,8 @@
 //! A test of network failures under load, with real TCP: links between hosts are cut or lose
 //! packets. No acknowledged write may be lost, and the cluster must recover automatically.
 //!
-//! `src/sim/scenarios/cluster/network.rs` has the other network failures.
+//! `src/sim/scenarios/cluster/network.rs` has the other network failures. It also checks how long a
+//! failover takes, which here depends on the other tests that use the same disk.
 
 use std::time::Duration;
 
@@ -9,31 +10,28 @@ use crate::common::hosts::{CLIENT, Hosts, MONITORS};
 use crate::common::ledger;
 use crate::common::runner::{long, tests};
 
-/// What is promised to those who reach a majority of the monitors, on a machine with nothing else to do.
-const PROMISED: Duration = Duration::from_secs(3);
-/// What is asked of a busy one.
+/// The longest wait with `--long`, on a machine that has little else to do.
 const FAILOVER: Duration = Duration::from_secs(6);
+/// A call that waits this long has run into a timeout, because nothing noticed the failure.
+const UNNOTICED: Duration = Duration::from_secs(20);
 /// Rounds of the programs that are at work: about a second's, when nothing is wrong.
 const A_WHILE: u64 = 100;
 
 tests![members_are_parted];
 
-/// Breaks the network for `seconds` while programs run, none of which may wait long.
+/// Breaks the network for at least `seconds`. Every program must continue before it is repaired.
 fn disturbs_nobody(hosts: &Hosts, what: &str, seconds: u64, break_it: impl FnOnce(&Hosts)) {
     let programs = ledger::start(&hosts.mnt(), what);
     programs.work_on(A_WHILE);
     break_it(hosts);
     std::thread::sleep(Duration::from_secs(seconds));
+    programs.none_is_stuck();
     hosts.net.heal();
     let healed = hosts.wait_healthy();
     programs.work_on(A_WHILE);
     let waits = programs.finish();
     println!("{what}, {seconds} s, well again after {healed:?}: {waits}");
-    let longest = waits.longest();
-    if longest > PROMISED {
-        println!("{what}: {longest:?} is more than the {PROMISED:?} that are promised");
-    }
-    assert!(longest < FAILOVER, "{what}: somebody waited for {longest:?}");
+    assert!(waits.longest() < if long() { FAILOVER } else { UNNOTICED }, "{what}: {waits}");
 }
 
 /// A host with a monitor that does not lead.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::wait_until;
+use super::{wait_for, wait_until};
 
 /// Whatever happens, it is over sooner.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -130,6 +130,15 @@ impl Programs {
             let begun = self.begun();
             if begun >= enough { Ok(()) } else { Err(format!("({} rounds left)", enough - begun)) }
         });
+    }
+
+    /// Waits until every program has finished the round that it is in.
+    pub(crate) fn none_is_stuck(&self) {
+        for Program { name, begun, .. } in &self.programs {
+            let round = begun.load(Ordering::Relaxed);
+            let has_finished = || (begun.load(Ordering::Relaxed) > round).then_some(());
+            wait_for(&format!("{name} finishes a round"), TIMEOUT, has_finished);
+        }
     }
 
     fn begun(&self) -> u64 {
