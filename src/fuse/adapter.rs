@@ -18,6 +18,7 @@ pub(super) struct Adapter {
     pub(super) mine: Arc<Shared>,
     /// Runs the calls that do not complete at once.
     pub(super) runtime: Runtime,
+    pub(super) allows_idmap: bool,
 }
 
 impl Adapter {

@@ -8,6 +8,9 @@
 //!   ETXTBSY, and a separate request to truncate after the open costs nothing.
 //! * FUSE_SETXATTR_EXT: fuser does not pass on the extra information, so `privileges` works it out.
 //!
+//! FUSE_ALLOW_IDMAP is requested only with the option `idmap`, because the kernel then stops sending
+//! the caller's IDs. `/proc` makes up for that, but not for the users of an NFS server.
+//!
 //! FUSE_CACHE_SYMLINKS needs no lease, because a link's target never changes and inode numbers are
 //! never reused.
 //!
@@ -29,6 +32,7 @@ const BACKGROUND_MAX: u16 = 256;
 const WANTED: InitFlags = InitFlags::FUSE_ASYNC_READ
     .union(InitFlags::FUSE_POSIX_LOCKS)
     .union(InitFlags::FUSE_FLOCK_LOCKS)
+    .union(InitFlags::FUSE_EXPORT_SUPPORT)
     .union(InitFlags::FUSE_BIG_WRITES)
     .union(InitFlags::FUSE_DONT_MASK)
     .union(InitFlags::FUSE_AUTO_INVAL_DATA)
@@ -61,12 +65,13 @@ fn limit(path: &str) -> Option<u64> {
 /// Requests the wanted capabilities that this kernel offers. If the system limits the duration of
 /// requests, also requests the longest timeout, because a program may wait for a lock or for an
 /// unreachable cluster.
-pub(super) fn agree(config: &mut KernelConfig) {
-    let offered = config.capabilities();
-    for (missing, _) in WANTED.difference(offered).iter_names() {
+pub(super) fn agree(config: &mut KernelConfig, allows_idmap: bool) {
+    let (offered, mut wanted) = (config.capabilities(), WANTED);
+    wanted.set(InitFlags::FUSE_ALLOW_IDMAP, allows_idmap);
+    for (missing, _) in wanted.difference(offered).iter_names() {
         log::info!("this kernel has no {missing}");
     }
-    config.add_capabilities(WANTED & offered).expect("they are offered");
+    config.add_capabilities(wanted & offered).expect("they are offered");
     config.set_max_write(REQUEST_BYTES_MAX).expect("fuser has room for more");
     config.set_max_background(BACKGROUND_MAX).expect("it is not 0");
     let are_requests_limited = LIMITS.into_iter().any(|path| limit(path).is_some());

@@ -2,7 +2,7 @@
 //! [`client::fs`](crate::client::fs).
 //!
 //! A request with logic of its own, or whose handler serves several request types, is passed on to
-//! [`names`], [`content`], [`listings`] or [`locks`].
+//! [`names`], [`handles`], [`content`], [`listings`] or [`locks`].
 //!
 //! fuser answers all other requests with ENOSYS, and the kernel does not need them: files have no
 //! blocks on a local device, and `default_permissions` makes the kernel check access itself.
@@ -25,6 +25,7 @@ use super::adapter::Adapter;
 use super::answer::{answer, contained, or_refuse};
 use super::attributes::{is_removed_without_xattrs, send_space, send_xattr};
 use super::capabilities::{self, REQUEST_BYTES_MAX};
+use super::handles::{self, Wanted};
 use super::locks::{self, unlocked};
 use super::metrics::Kind;
 use super::privileges::{self, Author};
@@ -37,7 +38,7 @@ use crate::types::{self, Errno, FileKind, LockKind, LockRange};
 
 impl Filesystem for Adapter {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        capabilities::agree(config);
+        capabilities::agree(config, self.allows_idmap);
         Ok(())
     }
 
@@ -47,7 +48,11 @@ impl Filesystem for Adapter {
     }
 
     fn lookup(&self, by: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        names::lookup(self, by, (dir, name.as_bytes()), reply);
+        match name.as_bytes() {
+            b"." => handles::find(self, by, dir, Wanted::Itself, reply),
+            b".." => handles::find(self, by, dir, Wanted::Parent, reply),
+            name => names::lookup(self, by, (dir, name), reply),
+        }
     }
 
     fn forget(&self, _: &Request, node: INodeNo, lookups: u64) {
@@ -207,11 +212,12 @@ impl Filesystem for Adapter {
         new_dir: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
-        _: Option<Owner>,
+        whiteout: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let (from, to) = ((dir, name.as_bytes()), (new_dir, new_name.as_bytes()));
-        names::rename(self, by, from, to, flags.bits(), reply);
+        let whiteout = whiteout.map(|owner| caller(owner, 0));
+        names::rename(self, by, from, to, (flags.bits(), whiteout), reply);
     }
 
     fn link(&self, by: &Request, node: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {

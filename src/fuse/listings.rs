@@ -11,7 +11,7 @@ use fuser::{FileHandle, ReplyDirectoryPlus, Request};
 use super::adapter::Adapter;
 use super::directory::Row;
 use super::metrics::Kind;
-use super::mount_state::{Entry, GENERATION, NOTHING};
+use super::mount_state::{Entry, NOTHING};
 use super::reply::Delivery;
 use crate::client::fs::Fs;
 
@@ -29,9 +29,10 @@ pub(super) fn read_plus(
         let mut is_first = true;
         let read = my.directories.read(&my.fs, handle, offset, true, |row| {
             // New attributes would make the kernel drop the ACLs that it has cached with the old
-            // ones. If it already has the attributes of all entries, end the reply before the first
-            // entry. The kernel then asks for the rest without attributes.
-            if offset == 0 && told.is_empty() && !row.is_dot() && is_told(&my.fs, row) {
+            // ones. If it already has the attributes of all entries, end the reply after the first
+            // entry. The kernel then asks for the rest without attributes. (Overlayfs expects one
+            // entry in the first reply.)
+            if offset == 0 && told.len() == 1 && is_told(&my.fs, row) {
                 return true;
             }
             let name = OsStr::from_bytes(row.name);
@@ -48,8 +49,8 @@ pub(super) fn read_plus(
             };
             let Entry { attr, name_for, attr_for, .. } = &entry;
             let is_full = reply.is_full(|reply| {
-                let next = row.next;
-                reply.add_with_ttls(attr.ino, next, name, attr_for, name_for, attr, GENERATION)
+                let (next, generation) = (row.next, my.nodes.generation(attr.ino));
+                reply.add_with_ttls(attr.ino, next, name, attr_for, name_for, attr, generation)
             });
             if !is_full {
                 is_first = false;

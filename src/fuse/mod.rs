@@ -71,6 +71,7 @@ mod directory;
 mod file_size;
 mod filesystem;
 mod forget;
+mod handles;
 mod inode_table;
 mod interrupts;
 mod invalidate;
@@ -92,6 +93,7 @@ mod rename_call;
 mod renames;
 mod reply;
 mod snapshot_numbers;
+mod thread;
 mod translate;
 mod watch;
 

@@ -63,6 +63,9 @@ const SOURCE_BYTES_MAX: usize = 255;
 /// the filesystem, as after `mount -o remount,bind,ro`.
 const ONLY_THE_MOUNT: libc::c_ulong = libc::MS_BIND;
 
+/// Another flag of our own: the filesystem allows idmapped mounts.
+const IDMAP: libc::c_ulong = libc::MS_MOVE;
+
 /// The minimum number of FUSE threads, even on one core, because a thread may block on a page of a
 /// program's buffer.
 const THREADS_MIN: usize = 2;
@@ -121,9 +124,8 @@ impl Mount {
         let place = mountpoint::check(&mountpoint, options.wanted)?;
         let device = open_device()?;
         let (filesystem, number, connection) = prepare(&device, &mountpoint, options)?;
-        let (session, shared) =
-            begin(fs, runtime, device, &connection, (number.clone(), options.numbers))
-                .map_err(MountError::Handshake)?;
+        let (session, shared) = begin(fs, runtime, device, &connection, number.clone(), options)
+            .map_err(MountError::Handshake)?;
         let place = match place {
             // Check again, because another process may have replaced the dead mount.
             Place::Dead => mountpoint::check(&mountpoint, options.wanted)?,
@@ -246,6 +248,7 @@ impl MountFlags {
         const UNPRIVILEGED: libc::c_ulong = libc::MS_NOSUID | libc::MS_NODEV;
         let (flags, on) = match option {
             "defaults" => (0, true),
+            "idmap" => (IDMAP, true),
             "ro" => (libc::MS_RDONLY, true),
             "rw" => (libc::MS_RDONLY, false),
             "nosuid" => (libc::MS_NOSUID, true),
@@ -271,6 +274,11 @@ impl MountFlags {
         };
         self.0 = if on { self.0 | flags } else { self.0 & !flags };
         true
+    }
+
+    /// Returns the flags that the kernel shows now, and keeps the one that it never shows.
+    pub(crate) fn updated(self, shown: Self) -> Self {
+        Self(shown.0 | self.0 & IDMAP)
     }
 
     /// The flags that `/proc/self/mountinfo` shows for a mount and for its filesystem.
@@ -383,14 +391,24 @@ fn begin(
     runtime: Handle,
     device: OwnedFd,
     connection: &Connection,
-    numbers: (String, Numbers),
+    number: String,
+    options: &MountOptions,
 ) -> io::Result<(Session<Adapter>, Arc<Shared>)> {
     let (invalidations, queue) = std::sync::mpsc::channel();
     let notifier = Arc::new(Notifier::new(device.try_clone()?));
     let listening = Listening::new(device.try_clone()?, connection.try_clone()?);
-    let shared = Shared::new(Arc::clone(&fs), numbers, Arc::clone(&notifier), invalidations);
+    let shared = Shared::new(
+        Arc::clone(&fs),
+        (number, options.numbers),
+        Arc::clone(&notifier),
+        invalidations,
+    );
     let shared = Arc::new(shared);
-    let adapter = Adapter { mine: Arc::clone(&shared), runtime: runtime.clone() };
+    let adapter = Adapter {
+        mine: Arc::clone(&shared),
+        runtime: runtime.clone(),
+        allows_idmap: options.flags.0 & IDMAP != 0,
+    };
     let mut config = Config::default();
     config.n_threads = Some(threads());
     config.clone_fd = true;

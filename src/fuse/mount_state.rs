@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{
-    FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyEntry,
-    ReplyWrite,
+    FileAttr, FileHandle, FopenFlags, INodeNo, ReplyAttr, ReplyCreate, ReplyEntry, ReplyWrite,
 };
 use parking_lot::Mutex;
 use tokio::runtime::Handle as Runtime;
@@ -32,9 +31,6 @@ use super::translate::{self, Nodes, Numbers};
 use super::watch::Watch;
 use crate::client::fs::{Fs, Handle, OpenMode, Place, SetAttr};
 use crate::types::{Attr, Errno, FileKind, Ino};
-
-/// The generation of every inode. It is constant because inode numbers are never reused.
-pub(super) const GENERATION: Generation = Generation(0);
 
 /// The inode number in a negative entry.
 pub(super) const NOTHING: INodeNo = INodeNo(0);
@@ -138,11 +134,17 @@ impl Shared {
 
     /// Builds the entry for an inode that has `name` in `dir`.
     pub(super) fn named(&self, (dir, name): (Ino, &[u8]), attr: &Attr) -> Entry {
+        let name_for = self.fs.tell_name(dir, name, Some(attr.ino));
+        Entry { name_for, name: NameKey::of(dir, name), ..self.unnamed(attr) }
+    }
+
+    /// Builds the entry for an inode that the kernel has asked for by its number.
+    pub(super) fn unnamed(&self, attr: &Attr) -> Entry {
         Entry {
             attr: self.nodes.attr(attr),
-            name_for: self.fs.tell_name(dir, name, Some(attr.ino)),
+            name_for: NOT_BELIEVED,
             attr_for: self.fs.tell_attr(attr),
-            name: NameKey::of(dir, name),
+            name: NameKey::default(),
             kept: (attr.kind != FileKind::Regular && !attr.ino.is_past()).then(|| attr.clone()),
         }
     }
@@ -195,8 +197,9 @@ impl Shared {
         if attr.ino != NOTHING {
             self.looked_up(entry);
         }
-        let delivery =
-            reply.send(|reply| reply.entry_with_ttls(attr_for, name_for, attr, GENERATION));
+        let delivery = reply.send(|reply| {
+            reply.entry_with_ttls(attr_for, name_for, attr, self.nodes.generation(attr.ino));
+        });
         if delivery == Delivery::Abandoned && attr.ino != NOTHING {
             self.forget(attr.ino, 1);
         }
@@ -280,9 +283,9 @@ impl Shared {
         let (told, attr_for) = (self.nodes.attr(attr), self.fs.tell_attr(attr));
         let key = name.map(|(dir, name)| NameKey::of(dir, name));
         self.known.looked_up(&told, key.unwrap_or_default());
-        let (handle, pages) = opened;
+        let ((handle, pages), generation) = (opened, self.nodes.generation(told.ino));
         let delivery = reply.send(|reply| {
-            reply.created_with_ttls(&attr_for, &name_for, &told, GENERATION, handle, pages);
+            reply.created_with_ttls(&attr_for, &name_for, &told, generation, handle, pages);
         });
         if delivery == Delivery::Abandoned {
             self.forget(told.ino, 1);

@@ -66,7 +66,7 @@ pub(super) fn rename(
     by: &Request,
     (dir, name): Name<'_>,
     (new_dir, new_name): Name<'_>,
-    flags: u32,
+    (flags, whiteout): (u32, Option<Caller>),
     reply: ReplyEmpty,
 ) {
     let mode = or_refuse!(reply, translate::rename_mode(flags));
@@ -78,13 +78,22 @@ pub(super) fn rename(
     if on.mine.lost_renames.take(thread) == Some(names) {
         return reply.refuse(Errno::NotFound);
     }
+    if whiteout.is_some() {
+        on.mine.removals.serves_overlayfs();
+    }
     on.change(Kind::Change, by, reply, changed, move |my, reply| async move {
         let renamed = async {
             let _renaming = my.known.renaming(names.0);
-            if mode == RenameMode::Replace {
+            if mode.replaces() {
                 my.keep_referred((thread, new_dir, new_name.clone())).await?;
             }
-            let renamed = my.fs.rename(dir, &name, new_dir, &new_name, mode).await;
+            let renamed = match whiteout {
+                Some(owner) => {
+                    let names = [(dir, name.as_slice()), (new_dir, new_name.as_slice())];
+                    my.fs.rename_with_whiteout(names, owner, mode.replaces()).await
+                }
+                None => my.fs.rename(dir, &name, new_dir, &new_name, mode).await,
+            };
             my.unless_removed(&[dir, new_dir], renamed).await
         };
         answer!(reply, renamed.await, |()| {

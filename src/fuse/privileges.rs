@@ -20,10 +20,9 @@
 //! host cannot add privileges between the check and the write. The result stays valid while the
 //! grant is held, and later writes skip the check.
 
-use std::fs;
-
 use fuser::Request;
 
+use super::thread::Thread;
 use crate::client::fs::{Fs, SetAttr};
 use crate::types::acl::ACCESS_ACL;
 use crate::types::{Attr, Errno, FileKind, Ino};
@@ -38,40 +37,42 @@ const GROUP_EXECUTE: u16 = 0o0010;
 /// The caller that changes a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Author {
-    gid: u32,
+    /// `None` on a mount with `idmap`.
+    gid: Option<u32>,
     /// 0 if the thread is not visible to this process.
     thread: u32,
-    /// True if the caller lacks CAP_FSETID.
-    takes_set_ids: bool,
+    /// True if the caller lacks CAP_FSETID, and `None` if the request does not show that.
+    takes_set_ids: Option<bool>,
 }
 
 impl Author {
     /// Returns the caller of a request.
     pub(super) fn of(request: &Request, takes_set_ids: bool) -> Self {
-        Self { gid: request.gid().unwrap_or(u32::MAX), thread: request.pid(), takes_set_ids }
+        Self { takes_set_ids: Some(takes_set_ids), ..Self::by_user(request) }
     }
 
     /// Returns the caller of a request for which the kernel does not say whether to clear the bits.
     /// Any user other than root is assumed to lack CAP_FSETID.
     pub(super) fn by_user(request: &Request) -> Self {
-        Self::of(request, request.uid() != Some(0))
+        Self {
+            gid: request.gid(),
+            thread: request.pid(),
+            takes_set_ids: request.uid().map(|uid| uid != 0),
+        }
+    }
+
+    fn takes_set_ids(self) -> bool {
+        self.takes_set_ids
+            .unwrap_or_else(|| Thread::of(self.thread).is_none_or(|thread| thread.uid != 0))
     }
 
     /// Returns true if setgid stays set on a file that belongs to `group` and is not
     /// group-executable.
     fn may_keep_setgid(self, group: u32) -> bool {
-        let is_member = || {
-            let status = fs::read_to_string(format!("/proc/{}/status", self.thread));
-            status.is_ok_and(|status| groups(&status).any(|gid| gid == group))
-        };
-        !self.takes_set_ids || self.gid == group || is_member()
+        let is_member =
+            || Thread::of(self.thread).is_some_and(|thread| thread.groups.contains(&group));
+        !self.takes_set_ids() || self.gid == Some(group) || is_member()
     }
-}
-
-/// The supplementary groups in a `/proc/PID/status`.
-pub(super) fn groups(status: &str) -> impl Iterator<Item = u32> {
-    let line = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
-    line.split_whitespace().filter_map(|gid| gid.parse().ok())
 }
 
 /// Returns `mode` without the bits that must be cleared, or `None` if it has none of them.
@@ -102,7 +103,7 @@ pub(super) async fn take_from_held(fs: &Fs, ino: Ino, by: Author) -> Result<(), 
     }
     fs.looks_for_privileges(ino);
     let attr = fs.getattr(ino).await?;
-    let left = stripped(attr.mode, || by.may_keep_setgid(attr.gid)).filter(|_| by.takes_set_ids);
+    let left = stripped(attr.mode, || by.may_keep_setgid(attr.gid)).filter(|_| by.takes_set_ids());
     take(fs, &attr, left).await?;
     if are_none(left.unwrap_or(attr.mode)) {
         fs.found_no_privileges(ino);
@@ -170,12 +171,5 @@ mod tests {
             assert_eq!(stripped(0o6644), Some(if member { 0o2644 } else { 0o644 }));
         }
         assert!(are_none(0o1777) && !are_none(0o4644) && !are_none(0o2644));
-    }
-
-    #[test]
-    fn groups_are_those_of_the_thread() {
-        let status = "Name:\tsh\nGid:\t7\t7\t7\t7\nGroups:\t4 24 70010 \nNgid:\t0\n";
-        assert_eq!(groups(status).collect::<Vec<_>>(), [4, 24, 70_010]);
-        assert_eq!(groups("Name:\tsh\n").count(), 0);
     }
 }

@@ -5,11 +5,9 @@
 //! are checked too, but the kernel shares their answers between users for a second. A lookup of a
 //! directory passes, so that an owner can reach their own files below a directory closed since.
 
-use std::fs;
-
 use fuser::Request;
 
-use super::privileges::groups;
+use super::thread::Thread;
 use crate::client::fs::Fs;
 use crate::types::gates::{EXECUTE, READ, User};
 use crate::types::{Attr, Errno, FileKind, Ino};
@@ -17,25 +15,22 @@ use crate::types::{Attr, Errno, FileKind, Ino};
 /// The kernel's flag for opening a file in order to run it.
 const FMODE_EXEC: i32 = 0x20;
 
-/// CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH.
-const READS_EVERYTHING: u64 = 0b110;
-
 /// OkapiFS attributes that describe the mount or the snapshot, not the file.
 const PUBLIC: [&[u8]; 3] = [b"user.okapifs.made", b"user.okapifs.volume", b"user.okapifs.snapdir"];
 
 /// The caller of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader {
-    uid: u32,
-    gid: u32,
+    /// `None` on a mount with `idmap`.
+    uid: Option<u32>,
+    gid: Option<u32>,
     /// 0 if it runs in a PID namespace that this process cannot see.
     thread: u32,
 }
 
 impl Reader {
     pub(super) fn of(request: &Request) -> Self {
-        let [uid, gid] = [request.uid(), request.gid()].map(|id| id.unwrap_or(u32::MAX));
-        Self { uid, gid, thread: request.pid() }
+        Self { uid: request.uid(), gid: request.gid(), thread: request.pid() }
     }
 
     pub(super) async fn may_open(self, fs: &Fs, ino: Ino, flags: i32) -> Result<(), Errno> {
@@ -62,31 +57,25 @@ impl Reader {
     }
 
     async fn check(self, fs: &Fs, ino: Ino, bits: u16) -> Result<(), Errno> {
-        if !ino.is_past() || self.uid == 0 {
+        if !ino.is_past() {
+            return Ok(());
+        }
+        let uid = self.uid.or_else(|| Some(Thread::of(self.thread)?.uid)).unwrap_or(u32::MAX);
+        if uid == 0 {
             return Ok(());
         }
         let paths = fs.gates(ino).await?;
         let admits = |groups: Option<Vec<u32>>| {
-            let user = User { uid: self.uid, groups };
+            let user = User { uid, groups };
             paths.iter().any(|gates| gates.admit(&user, bits))
         };
-        let admits_by_status = |status: String| {
-            admits(Some(groups(&status).chain([self.gid]).collect())) || self.is_privileged(&status)
+        let admits_thread = |thread: Thread| {
+            thread.reads_everything()
+                || admits(Some(thread.groups.into_iter().chain(self.gid).collect()))
         };
-        let status = || fs::read_to_string(format!("/proc/{}/status", self.thread));
-        match admits(None) || status().is_ok_and(admits_by_status) {
+        match admits(None) || Thread::of(self.thread).is_some_and(admits_thread) {
             true => Ok(()),
             false => Err(Errno::AccessDenied),
         }
-    }
-
-    /// Returns true if the caller may read every file, like a backup program with a capability.
-    /// Any user can have capabilities in a user namespace of their own, so those do not count.
-    fn is_privileged(self, status: &str) -> bool {
-        let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-        let effective = effective.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
-        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
-        effective.is_some_and(|effective| effective & READS_EVERYTHING != 0)
-            && namespace(&self.thread.to_string()).is_some_and(|it| Some(it) == namespace("self"))
     }
 }

@@ -17,9 +17,13 @@
 //! files in a delegated directory, because the mount knows whether the kernel has forgotten the
 //! file by the time the removal is sent to the monitors.
 //!
-//! A mount that is being replaced by a newer daemon does not start the exchange, because the system
-//! call would restart on the successor, which knows nothing about it. During that time the monitors
-//! keep every file until it is forgotten.
+//! The exchange needs a system call that restarts on this mount. Without one, the monitors keep
+//! every file until it is forgotten:
+//!
+//! * While the mount is being replaced, the call would restart on the successor.
+//! * The NFS server and other kernel threads would pass the error on.
+//! * So would overlayfs, which acts in the thread of any program. It tries a whiteout whenever it is
+//!   mounted, and until then it removes only its own temporary files.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,6 +32,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 
 use super::mount_state::Shared;
+use super::thread::Thread;
 use crate::types::{Errno, Ino};
 
 /// A removal: the calling thread, the directory and the name. A thread makes only one system call
@@ -39,6 +44,7 @@ type Removal = (u32, Ino, Vec<u8>);
 pub(super) struct Removals {
     steps: Mutex<HashMap<Removal, Step>>,
     gives_way: Arc<AtomicBool>,
+    serves_overlayfs: AtomicBool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,6 +69,21 @@ impl Removals {
     /// Returns the flag that the caller sets while the mount is being replaced.
     pub(super) fn gives_way(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.gives_way)
+    }
+
+    /// Records that overlayfs has an upper directory on this mount.
+    pub(super) fn serves_overlayfs(&self) {
+        self.serves_overlayfs.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns true if ESTALE makes the kernel try this removal again.
+    fn restarts(&self, (thread, _, name): &Removal) -> bool {
+        let is_temporary =
+            name.strip_prefix(b"#").is_some_and(|number| number.iter().all(u8::is_ascii_hexdigit));
+        !self.gives_way.load(Ordering::SeqCst)
+            && !self.serves_overlayfs.load(Ordering::SeqCst)
+            && !is_temporary
+            && Thread::of(*thread).is_some()
     }
 
     /// Ends the tracking of a removal. Returns true if the kernel has dropped the name.
@@ -98,7 +119,7 @@ impl Shared {
         let is_dropped = self.removals.is_dropped(&removal);
         let Some(ino) = self.fs.loses_last_name(*dir, name).await else { return Ok(()) };
         if !is_dropped {
-            if self.removals.gives_way.load(Ordering::SeqCst) {
+            if !self.removals.restarts(&removal) {
                 return self.fs.keep(ino).await;
             }
             self.removals.begin(removal);

@@ -6,13 +6,14 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use fuser::{FileAttr, FileType, INodeNo, Owner, TimeOrNow};
+use fuser::{FileAttr, FileType, Generation, INodeNo, Owner, TimeOrNow};
 use parking_lot::Mutex;
 
 use super::capabilities::REQUEST_BYTES_MAX;
 use super::snapshot_numbers::{RESERVED, SnapshotNumbers};
 use crate::client::fs::{Allocate, Caller, OpenMode, Seek, SetAttr};
 use crate::env::clock::{Clock, SystemClock, timestamp};
+use crate::env::random::{Random, SystemRandom};
 use crate::types::{Attr, Errno, FileKind, Ino, LockMode, Timestamp};
 use crate::wire::mutations::{RenameMode, XattrMode};
 
@@ -32,6 +33,8 @@ pub(super) struct Nodes {
     pub numbers: Numbers,
     /// Used only with [`Numbers::Narrow`].
     snapshots: Mutex<SnapshotNumbers>,
+    /// The generation of those numbers, which mean something else on every mount.
+    run: Generation,
 }
 
 /// How inode numbers (`st_ino`, `d_ino`) are presented to programs. Two inodes never share a
@@ -78,7 +81,18 @@ impl Numbers {
 
 impl Nodes {
     pub(super) fn new(root: Ino, numbers: Numbers) -> Self {
-        Self { root, numbers, snapshots: Mutex::default() }
+        // The kernel keeps 32 bits of a generation.
+        let run = Generation(1 + SystemRandom.u64() % u64::from(u32::MAX));
+        Self { root, numbers, snapshots: Mutex::default(), run }
+    }
+
+    /// Returns the generation, which is part of a file handle. The cluster never reuses an inode
+    /// number, so its numbers need none.
+    pub(super) fn generation(&self, node: INodeNo) -> Generation {
+        match self.numbers {
+            Numbers::Narrow if RESERVED.contains(&node.0) => self.run,
+            Numbers::Narrow | Numbers::Whole => Generation(0),
+        }
     }
 
     /// Converts the kernel's inode number to the cluster's. A mount of a snapshot shows the real
@@ -246,8 +260,8 @@ pub(super) fn is_nothing(changes: &SetAttr) -> bool {
 /// Converts the flags that say how a rename treats an existing target.
 pub(super) fn rename_mode(flags: u32) -> Result<RenameMode, Errno> {
     match flags {
-        0 => Ok(RenameMode::Replace),
-        libc::RENAME_NOREPLACE => Ok(RenameMode::NoReplace),
+        0 | libc::RENAME_WHITEOUT => Ok(RenameMode::Replace),
+        _ if flags & !libc::RENAME_WHITEOUT == libc::RENAME_NOREPLACE => Ok(RenameMode::NoReplace),
         libc::RENAME_EXCHANGE => Ok(RenameMode::Exchange),
         _ => Err(Errno::Invalid),
     }
@@ -342,7 +356,7 @@ mod tests {
         assert_eq!(rename_mode(libc::RENAME_EXCHANGE), Ok(RenameMode::Exchange));
         let both = libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE;
         assert_eq!(rename_mode(both), Err(Errno::Invalid));
-        assert_eq!(rename_mode(libc::RENAME_WHITEOUT), Err(Errno::Invalid));
+        assert_eq!(rename_mode(libc::RENAME_WHITEOUT | libc::RENAME_EXCHANGE), Err(Errno::Invalid));
     }
 
     #[test]

@@ -152,7 +152,7 @@ fn mount(
     // A mount that replaces another automatically keeps what `remount` has changed.
     if options.wanted.replace || options.wanted.revive || request.is_supervised() {
         let current = fuse::flags_at(at).context("cannot read /proc/self/mountinfo")?;
-        options.flags = current.unwrap_or(options.flags);
+        options.flags = current.map_or(options.flags, |shown| options.flags.updated(shown));
     }
     Ok(Arc::new(fuse::Mount::new(fs.clone(), runtime.clone(), &options)?))
 }

@@ -179,6 +179,7 @@ impl Op {
             | Self::Redo(_)
             | Self::Hold { .. } => 3,
             Self::Create(create) if create.holds_directory() => 3,
+            Self::Rename(Rename { mode: RenameMode::Whiteout(_), .. }) => WHITEOUT_LEVEL,
             _ => 1,
         }
     }
@@ -340,6 +341,50 @@ pub enum RenameMode {
     NoReplace,
     /// Let the two change places (`RENAME_EXCHANGE`).
     Exchange,
+    /// Leave a whiteout under the old name (`RENAME_WHITEOUT`). Level 4.
+    Whiteout(Whiteout),
+}
+
+/// The level from which a rename can leave a whiteout.
+pub(crate) const WHITEOUT_LEVEL: u32 = 4;
+
+/// A character device with the number 0:0, by which overlayfs hides a name of a lower layer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct Whiteout {
+    /// Its number, from a range leased to the session.
+    pub ino: Ino,
+    pub uid: u32,
+    pub gid: u32,
+    /// Whether the rename may replace an entry.
+    pub replaces: bool,
+}
+
+impl RenameMode {
+    /// Returns true if an entry that has the new name is removed.
+    pub(crate) fn replaces(self) -> bool {
+        matches!(self, Self::Replace | Self::Whiteout(Whiteout { replaces: true, .. }))
+    }
+}
+
+impl Rename {
+    /// Returns the creation of the whiteout that this rename leaves.
+    pub(crate) fn whiteout(&self) -> Option<Create> {
+        let RenameMode::Whiteout(Whiteout { ino, uid, gid, .. }) = self.mode else { return None };
+        let (parent, name, kind) = (self.parent, self.name.clone(), FileKind::CharDevice);
+        Some(Create {
+            parent,
+            name,
+            ino,
+            kind,
+            mode: 0,
+            umask: 0,
+            uid,
+            gid,
+            rdev: 0,
+            target: Vec::new(),
+            open: false,
+        })
+    }
 }
 
 /// Attributes to change; `None` leaves one as it is.

@@ -9,7 +9,7 @@
 //! malicious client can translate IDs however it likes.
 
 use crate::types::{Attr, ClientPolicy, Errno, Gates};
-use crate::wire::mutations::{Create, Op, Reply, TmpFile};
+use crate::wire::mutations::{Create, Op, Rename, RenameMode, Reply, TmpFile, Whiteout};
 use crate::wire::queries::Answer;
 
 /// Translates in both directions.
@@ -35,7 +35,12 @@ impl IdMap {
         }
         for op in ops {
             match op {
-                Op::Create(Create { uid, gid, .. }) | Op::TmpFile(TmpFile { uid, gid, .. }) => {
+                Op::Create(Create { uid, gid, .. })
+                | Op::TmpFile(TmpFile { uid, gid, .. })
+                | Op::Rename(Rename {
+                    mode: RenameMode::Whiteout(Whiteout { uid, gid, .. }),
+                    ..
+                }) => {
                     (*uid, *gid) = (self.policy.to_cluster(*uid), self.policy.to_cluster(*gid));
                 }
                 Op::SetAttr { changes, .. } => {

@@ -11,7 +11,9 @@ use crate::env::sometimes;
 use crate::types::limits::NAME_MAX;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::metadata::MUTATIONS_MAX;
-use crate::wire::mutations::{Create, LastPiece, Op, Removed, Rename, RenameMode, Reply, TmpFile};
+use crate::wire::mutations::{
+    Create, LastPiece, Op, Removed, Rename, RenameMode, Reply, TmpFile, Whiteout,
+};
 use crate::wire::queries::{Answer, DirEntry, Query};
 
 impl Fs {
@@ -185,13 +187,33 @@ impl Fs {
         self.session.change(Effect::Destroys(&names), attempt).await
     }
 
+    /// Like [`Self::rename`], and atomically leaves a whiteout that `owner` owns under the old name.
+    pub(crate) async fn rename_with_whiteout(
+        &self,
+        names: [Name<'_>; 2],
+        owner: Caller,
+        replaces: bool,
+    ) -> Result<(), Errno> {
+        self.must_be_writable()?;
+        let attempt = |session| async move {
+            if !self.session.knows_whiteouts() {
+                return Err(Errno::Invalid);
+            }
+            let (ino, Caller { uid, gid, .. }) = (self.session.next_inode().await, owner);
+            let whiteout = Whiteout { ino, uid, gid, replaces };
+            self.rename_in(session, names, RenameMode::Whiteout(whiteout)).await
+        };
+        self.session.change(Effect::Destroys(&names), attempt).await
+    }
+
     async fn rename_in(
         &self,
         session: SessionId,
         [(parent, name), (new_parent, new_name)]: [Name<'_>; 2],
         mode: RenameMode,
     ) -> Result<(), Errno> {
-        let is_plain = parent == new_parent && mode != RenameMode::Exchange;
+        let is_plain =
+            parent == new_parent && matches!(mode, RenameMode::Replace | RenameMode::NoReplace);
         if is_plain && self.rename_deferred(parent, name, new_name).await.is_some() {
             return Ok(());
         }
@@ -209,11 +231,9 @@ impl Fs {
         rename: Rename,
         after: Option<LastPiece>,
     ) -> Result<(), Errno> {
-        let _losing = match rename.mode {
-            RenameMode::Replace => {
-                self.keep_what_is_open(rename.new_parent, &rename.new_name).await?
-            }
-            _ => None,
+        let _losing = match rename.mode.replaces() {
+            true => self.keep_what_is_open(rename.new_parent, &rename.new_name).await?,
+            false => None,
         };
         let Reply::Renamed { moved, replaced } =
             self.session.mutate_after(after, session, Op::Rename(rename)).await?
@@ -369,7 +389,7 @@ impl Fs {
 
     /// Returns the file that a rename moves, if it replaces another and may have unsaved data.
     async fn unsaved_replacement(&self, rename: &Rename) -> Option<(Attr, Arc<File>)> {
-        if rename.mode != RenameMode::Replace || self.flusher.is_all_saved() {
+        if !rename.mode.replaces() || self.flusher.is_all_saved() {
             return None;
         }
         let lookup = |parent, name: &[u8]| Query::Lookup { parent, name: name.to_vec() };

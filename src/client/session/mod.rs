@@ -43,7 +43,7 @@ use crate::types::{
 use crate::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
 };
-use crate::wire::mutations::Op;
+use crate::wire::mutations::{Op, WHITEOUT_LEVEL};
 use crate::wire::queries::GATES_LEVEL;
 
 /// The lowest compatibility level that supports snapshots.
@@ -218,6 +218,10 @@ impl Session {
     pub(crate) fn may_defer(&self) -> bool {
         let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
         is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.is_working()
+    }
+
+    pub(crate) fn knows_whiteouts(&self) -> bool {
+        self.monitors.level() >= WHITEOUT_LEVEL
     }
 
     /// Returns true if listing a directory does not recall the grants of its files.

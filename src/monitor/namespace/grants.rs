@@ -316,9 +316,7 @@ pub fn names_anything(op: &Op) -> bool {
 pub fn removed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     let (parent, name) = match op {
         Op::Unlink { parent, name } | Op::Rmdir { parent, name } => (*parent, name),
-        Op::Rename(rename) if rename.mode == RenameMode::Replace => {
-            (rename.new_parent, &rename.new_name)
-        }
+        Op::Rename(rename) if rename.mode.replaces() => (rename.new_parent, &rename.new_name),
         _ => return Ok(op.deferred_ops().iter().filter_map(DeferredOp::removed).collect()),
     };
     Ok(Vec::from_iter(inodes::entry(read, parent, name)?.map(|entry| entry.ino)))

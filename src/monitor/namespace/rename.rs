@@ -8,7 +8,7 @@ use super::fail::Fail;
 use super::inodes::{At, change_directory, directory, entry, named};
 use super::keys;
 use super::records::Entry;
-use super::tree::{Keepers, check_empty, enter, leave, remove, rename_link};
+use super::tree::{Keepers, check_empty, create, enter, leave, remove, rename_link};
 use super::txn::Txn;
 use crate::monitor::store::Read;
 use crate::types::{Attr, Errno, FileKind, Ino, limits};
@@ -32,7 +32,9 @@ pub(super) fn rename(
         return Err(Errno::CrossVolume.into());
     }
     let (moved, replaced) = match (rename.mode, there) {
-        (RenameMode::NoReplace, Some(_)) => return Err(Errno::Exists.into()),
+        (mode, Some(_)) if !mode.replaces() && mode != RenameMode::Exchange => {
+            return Err(Errno::Exists.into());
+        }
         (RenameMode::Exchange, None) => return Err(Errno::NotFound.into()),
         // Both names refer to the same file, so POSIX leaves both in place.
         (_, Some(there)) if there.ino == moved.ino => (Vec::new(), None),
@@ -49,6 +51,9 @@ pub(super) fn rename(
             (vec![move_entry(txn, at, rename, &moved)?], None)
         }
     };
+    if let Some(whiteout) = rename.whiteout().filter(|_| !moved.is_empty()) {
+        create(txn, at, keepers.author, &whiteout)?;
+    }
     Ok(Reply::Renamed { moved, replaced })
 }
 

@@ -28,7 +28,13 @@ pub(in crate::sim) type Name = (Tag, char);
 pub(in crate::sim) enum Change {
     Make(Name, Tag),
     Remove(Name),
-    Rename { from: Name, to: Name, replaces: bool },
+    /// `leaves` is the whiteout that takes the old name.
+    Rename {
+        from: Name,
+        to: Name,
+        replaces: bool,
+        leaves: Option<Tag>,
+    },
 }
 
 /// An answer of `None` is unknown. [`Errno::NotFound`] also stands for a removed directory.
@@ -103,7 +109,9 @@ impl Names {
             Change::Rename { to, replaces: false, .. } if at(to).is_some() => {
                 return Err(Errno::Exists);
             }
-            Change::Rename { from, to, .. } => vec![(from, at(from), None), (to, at(to), at(from))],
+            Change::Rename { from, to, leaves, .. } => {
+                vec![(from, at(from), leaves), (to, at(to), at(from))]
+            }
         };
         let named = edits.iter().find_map(|(_, _, after)| *after);
         Ok(Effect { by, dirs: self.dirs_of(change), edits, named, is_unknown })
@@ -318,7 +326,10 @@ mod tests {
     const JOB: Name = (TOP, 'a');
 
     fn claim(name: char) -> Call {
-        Call::Change(Change::Rename { from: JOB, to: (TOP, name), replaces: false }, Some(Ok(())))
+        Call::Change(
+            Change::Rename { from: JOB, to: (TOP, name), replaces: false, leaves: None },
+            Some(Ok(())),
+        )
     }
 
     /// The file 7 has the name [`JOB`]. Each call is made by that process in that session, and

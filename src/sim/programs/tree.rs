@@ -40,7 +40,7 @@ pub(in crate::sim) enum Step {
     /// Removes a subdirectory with its files, makes it again, and fills it quickly.
     Recreate,
     Rename,
-    /// Renames a file, perhaps into another directory or over another file.
+    /// Renames a file, perhaps into another directory or over another file, and may leave a whiteout.
     Move,
     /// Renames a file and syncs it, as a worker claims a job.
     Claim,
@@ -59,6 +59,7 @@ pub(in crate::sim) struct Tree<'a> {
     steps: &'a [Step],
     top: Ino,
     last_tag: Cell<Tag>,
+    whiteouts: RefCell<BTreeSet<Tag>>,
     /// The subdirectory that most steps work in.
     focus: Cell<char>,
     mounts: RefCell<BTreeMap<i32, Knowledge>>,
@@ -80,8 +81,18 @@ impl<'a> Tree<'a> {
         top: Ino,
         steps: &'a [Step],
     ) -> Self {
-        let (last_tag, mounts, calls) = Default::default();
-        Self { history, random, steps, top, last_tag, focus: Cell::new(DIRS[0]), mounts, calls }
+        let (last_tag, whiteouts, mounts, calls) = Default::default();
+        Self {
+            history,
+            random,
+            steps,
+            top,
+            last_tag,
+            whiteouts,
+            focus: Cell::new(DIRS[0]),
+            mounts,
+            calls,
+        }
     }
 
     pub(super) async fn step(&self, mount: &Mount) {
@@ -93,7 +104,7 @@ impl<'a> Tree<'a> {
     async fn step_in(&self, mount: &Mount, dir: Tag, step: Step) {
         let at = self.random.below(3) as usize;
         let (name, other) = ((dir, FILES[at]), FILES[(at + 1 + self.random.below(2) as usize) % 3]);
-        let rename = Change::Rename { from: name, to: (dir, other), replaces: false };
+        let rename = Change::Rename { from: name, to: (dir, other), replaces: false, leaves: None };
         let is_due = self.knowledge(mount, |known| known.unsaved >= UNSAVED_MAX);
         match if is_due { Step::SyncDirectory } else { step } {
             Step::Create => _ = self.change(mount, Change::Make(name, self.new_tag())).await,
@@ -116,7 +127,12 @@ impl<'a> Tree<'a> {
             Step::Rename => _ = self.change(mount, rename).await,
             Step::Move => {
                 let to = (self.directory(mount).await, other);
-                self.change(mount, Change::Rename { from: name, to, replaces: true }).await;
+                // Whiteouts need level 4.
+                let has_whiteout =
+                    self.history.cluster.shape.held_level.is_none() && self.random.below(3) == 0;
+                let leaves = has_whiteout.then(|| self.new_tag());
+                self.whiteouts.borrow_mut().extend(leaves);
+                self.change(mount, Change::Rename { from: name, to, replaces: true, leaves }).await;
             }
             Step::Claim => {
                 if self.change(mount, rename).await
@@ -248,6 +264,9 @@ impl<'a> Tree<'a> {
     }
 
     async fn sync_file(&self, mount: &Mount, file: Tag) {
+        if self.whiteouts.borrow().contains(&file) {
+            return;
+        }
         let ino = self.ino(mount, file);
         let sync = move |fs: Arc<Fs>| async move {
             let handle = fs.open(ino, READ_WRITE).await?;
@@ -312,6 +331,14 @@ async fn apply(
         // The FUSE adapter tries a deferred removal first.
         Change::Remove(_) if fs.remove_deferred(dir, name, false).await.is_some() => Ok(None),
         Change::Remove(_) => fs.unlink(dir, name).await.map(|()| None),
+        Change::Rename { replaces, leaves: Some(uid), .. } => fs
+            .rename_with_whiteout(
+                [(dir, name), (dirs[1], &names[1])],
+                Caller { uid, ..ROOT },
+                replaces,
+            )
+            .await
+            .map(|()| None),
         Change::Rename { replaces, .. } => {
             let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
             fs.rename(dir, name, dirs[1], &names[1], mode).await.map(|()| None)

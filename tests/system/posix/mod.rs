@@ -1,11 +1,12 @@
 //! POSIX conformance tests: a mount must behave like a local filesystem.
 //!
 //! [`suites`] runs two third-party suites that were written for this purpose. [`one_file`],
-//! [`content`], [`names`] and [`rights`] cover the cases that those suites omit. Each test has its
-//! own cluster.
+//! [`content`], [`names`] and [`rights`] cover the cases that those suites omit, and [`hosting`]
+//! covers what file servers and container engines need. Each test has its own cluster.
 
 mod calls;
 mod content;
+mod hosting;
 mod names;
 mod one_file;
 mod rights;
@@ -23,5 +24,8 @@ tests![
     content::synced_writes_survive_a_power_cut,
     names::names,
     names::a_big_directory,
-    rights::rights
+    rights::rights,
+    hosting::a_file_handle_works_on_every_mount,
+    hosting::overlayfs_has_its_upper_directory_on_a_mount,
+    hosting::an_idmapped_mount_shifts_owners
 ];

@@ -42,7 +42,7 @@ pub(crate) fn refusal(read: &dyn Read, op: &Op) -> Result<Option<Errno>, StoreEr
     Ok((grows(op) || query::adds_to_protected(read, op)?).then_some(errno))
 }
 
-/// Whether an operation adds names, attributes or extents. (A rename takes as much as it gives; what punches
+/// Whether an operation adds names, attributes or extents. (A plain rename takes as much as it gives; what punches
 /// or truncates may cut an extent in two, and frees; locks are few and go. Steps and their replays were promised to programs: their directories are recalled.)
 fn grows(op: &Op) -> bool {
     match op {
@@ -54,9 +54,9 @@ fn grows(op: &Op) -> bool {
         | Op::SetXattr { .. }
         | Op::Commit(_)
         | Op::Relocate(_) => true,
+        Op::Rename(rename) => rename.whiteout().is_some(),
         Op::Unlink { .. }
         | Op::Rmdir { .. }
-        | Op::Rename(_)
         | Op::SetAttr { .. }
         | Op::SetHeld(_)
         | Op::Steps(_)

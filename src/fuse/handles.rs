@@ -1,0 +1,40 @@
+//! Resolves file handles, for an NFS server and for open_by_handle_at(2).
+//!
+//! A handle holds an inode's number, which is the same on every machine and is never reused. When
+//! the kernel does not have that inode, it looks up `.` in it, even if it is no directory. It then
+//! connects a directory to the tree by looking up `..` until it reaches one that it knows.
+
+use fuser::{INodeNo, ReplyEntry, Request};
+
+use super::adapter::Adapter;
+use super::answer::answer;
+use super::metrics::Kind;
+use crate::client::fs::Fs;
+use crate::types::{Attr, Errno, Ino};
+
+#[derive(Clone, Copy)]
+pub(super) enum Wanted {
+    Itself,
+    Parent,
+}
+
+pub(super) fn find(on: &Adapter, by: &Request, node: INodeNo, wanted: Wanted, reply: ReplyEntry) {
+    let ino = on.ino(node);
+    on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+        let found = attributes(&my.fs, ino, wanted).await;
+        answer!(reply, found, |attr| my.send_entry(reply, &my.unnamed(&attr)));
+    });
+}
+
+async fn attributes(fs: &Fs, ino: Ino, wanted: Wanted) -> Result<Attr, Errno> {
+    let ino = match wanted {
+        Wanted::Parent if ino != fs.root() => fs.readdir(ino, 0, 1, false).await?.parent,
+        Wanted::Parent | Wanted::Itself => ino,
+    };
+    // The handle is from outside the subdirectory that is mounted. The kernel would mistake the
+    // cluster's root for the mount's, because both have the number 1.
+    if ino.present() == Ino::ROOT && ino != fs.root() {
+        return Err(Errno::Stale);
+    }
+    fs.getattr(ino).await
+}

@@ -1,0 +1,63 @@
+//! Reads the credentials of the thread that has made a request from `/proc`.
+//!
+//! A request carries no supplementary groups and no capabilities. On a mount with the option
+//! `idmap`, it does not carry the caller's user and group either.
+
+use std::fs;
+
+/// CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH.
+const READS_EVERYTHING: u64 = 0b110;
+
+/// The IDs with which a thread accesses files.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Thread {
+    pub(super) uid: u32,
+    /// The primary group and the supplementary ones.
+    pub(super) groups: Vec<u32>,
+    capabilities: u64,
+    id: u32,
+}
+
+impl Thread {
+    /// Returns `None` if the thread is not visible to this process, or belongs to the kernel. A
+    /// thread of the NFS server acts for a user, but `/proc` shows it as root.
+    pub(super) fn of(id: u32) -> Option<Self> {
+        Self::parse(id, &fs::read_to_string(format!("/proc/{id}/status")).ok()?)
+    }
+
+    fn parse(id: u32, status: &str) -> Option<Self> {
+        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
+        let numbers =
+            |name: &str| Some(field(name)?.split_whitespace().flat_map(str::parse::<u32>));
+        // Only a thread in user space has memory of its own.
+        field("VmSize:")?;
+        Some(Self {
+            uid: numbers("Uid:")?.last()?,
+            groups: numbers("Gid:")?.last().into_iter().chain(numbers("Groups:")?).collect(),
+            capabilities: u64::from_str_radix(field("CapEff:")?.trim(), 16).ok()?,
+            id,
+        })
+    }
+
+    /// Returns true if it may read every file, like a backup program with a capability. Any user
+    /// can have capabilities in a user namespace of their own, so those do not count.
+    pub(super) fn reads_everything(&self) -> bool {
+        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
+        self.capabilities & READS_EVERYTHING != 0
+            && namespace(&self.id.to_string()).is_some_and(|it| Some(it) == namespace("self"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_has_its_filesystem_ids_unless_it_is_the_kernels() {
+        let status =
+            "Name:\tsh\nUid:\t0\t0\t0\t5\nGid:\t0\t0\t0\t7\nGroups:\t4 70010 \nCapEff:\t0a\n";
+        assert_eq!(Thread::parse(1, status), None);
+        let thread = Thread { uid: 5, groups: vec![7, 4, 70_010], capabilities: 10, id: 1 };
+        assert_eq!(Thread::parse(1, &format!("{status}VmSize:\t4 kB\n")), Some(thread));
+    }
+}
