@@ -64,16 +64,20 @@ pub(crate) fn serving_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     Ok(runtime)
 }
 
-/// Resolves when the process is asked to end, by Ctrl-C or SIGTERM.
-pub(crate) async fn asked_to_end() -> anyhow::Result<()> {
+/// Resolves when the process is asked to end, by Ctrl-C or SIGTERM. The signals are caught from
+/// this call on. Must be called in a tokio runtime.
+pub(crate) fn asked_to_end() -> impl Future<Output = anyhow::Result<()>> {
     use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate()).context("SIGTERM cannot be caught")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT cannot be caught")?;
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+    let (terminate, interrupt) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
+    async {
+        let mut terminate = terminate.context("SIGTERM cannot be caught")?;
+        let mut interrupt = interrupt.context("SIGINT cannot be caught")?;
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 /// Runs `serving` until it finishes. On Ctrl-C or SIGTERM, sets `end` and waits for the clean

@@ -22,8 +22,8 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// snapdir=off (rename or hide .snapshot), log=FILE, run_dir=DIR. Options in fstab that are meant
 /// for other programs (_netdev, nofail, x-…) are accepted.
 ///
-/// SIGUSR2 upgrades the mount to the currently installed okapifs. The old process keeps serving
-/// open files until they are closed.
+/// SIGUSR2 upgrades the mount to the currently installed okapifs. Programs keep their open files
+/// and locks.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// HOST[:PORT][,HOST…]:/[SUBDIR]: the monitors, and the directory of the filesystem to mount.

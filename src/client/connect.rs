@@ -1,6 +1,6 @@
 //! Client startup and shutdown.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use super::write::lost_found::LostFound;
 use super::write::pipeline;
 use super::write::placer::Placer;
 use crate::env::clock::{Clock, SleeplessClock};
-use crate::env::system::lock::RunLock;
+use crate::env::system::lock::{LockError, RunLock};
 use crate::env::system::node;
 use crate::env::system::renewal::Renewal;
 use crate::env::task;
@@ -154,16 +154,21 @@ impl Fs {
         // Releasing a grant yields a lease, so leases are returned second. They are returned even
         // if a file is still waiting for servers.
         let grants = tokio::time::timeout(CLOSE_TIMEOUT / 2, releasing).await;
-        let (session, files) = (Arc::clone(&self.session), Arc::clone(&self.files));
-        // A separate task, because leases that have left the cache must reach the monitors, however
-        // late.
-        let leases =
-            vital::spawn(async move { session.leases.give_all_back(&session, &files).await });
-        if grants.and(tokio::time::timeout(CLOSE_TIMEOUT / 2, leases).await).is_err() {
+        if grants.and(tokio::time::timeout(CLOSE_TIMEOUT / 2, self.return_leases()).await).is_err()
+        {
             log::warn!(
                 "not all leases were released: other mounts may wait for this one while it sleeps"
             );
         }
+    }
+
+    pub(super) async fn return_leases(&self) {
+        let (session, files) = (Arc::clone(&self.session), Arc::clone(&self.files));
+        // A separate task, because leases that have left the cache must reach the monitors, however
+        // late. A panic in it ends the process.
+        vital::spawn(async move { session.leases.give_all_back(&session, &files).await })
+            .await
+            .ok();
     }
 
     /// Returns the number of written bytes that are not yet committed.
@@ -219,7 +224,7 @@ impl Fs {
         vital::spawn(Arc::clone(&grants).release_clean(clean));
         vital::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
         vital::spawn(keep_snapshots(Arc::clone(&session)));
-        vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
+        vital::spawn(Arc::clone(&files).unpin(Arc::clone(&session), unpinned));
         vital::spawn(sender::release_idle(Arc::clone(&session)));
         let leases = &session.leases;
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
@@ -266,8 +271,7 @@ pub(super) struct Reached {
 /// Connects to the monitors with a valid certificate, and starts the task that renews it.
 pub(super) async fn reach(config: &Config) -> Result<Reached, ConnectError> {
     let node = node().map_err(ConnectError::NoNode)?;
-    let path = config.run_dir.join(format!("mount-{}.lock", std::process::id()));
-    let run_lock = RunLock::create(&path)?;
+    let (path, run_lock) = create_run_lock(&config.run_dir)?;
     let credentials = config.credentials.clone();
     let tls = config.config_dir.join("tls");
     let renewal = Renewal::new(credentials.clone(), tls, config.monitors.clone());
@@ -289,6 +293,19 @@ pub(super) async fn reach(config: &Config) -> Result<Reached, ConnectError> {
         program: Program::this(),
     };
     Ok(Reached { link, notices, client, run_lock })
+}
+
+/// Creates the lock that shows that this process is alive. A mount keeps its lock when it is
+/// upgraded, so the name may be taken although the process with our ID has exited.
+fn create_run_lock(run_dir: &Path) -> Result<(PathBuf, RunLock), LockError> {
+    let mut name = format!("mount-{}", std::process::id());
+    loop {
+        let path = run_dir.join(format!("{name}.lock"));
+        match RunLock::create(&path) {
+            Err(LockError::Held { .. }) => name.push('+'),
+            created => return Ok((path, created?)),
+        }
+    }
 }
 
 /// Saves the monitors' addresses, at startup and whenever they change.

@@ -13,7 +13,7 @@
 //! needs a [`SharedTerm`].
 
 use std::ops::Range;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -80,6 +80,8 @@ pub(crate) struct Leases {
     /// Held while returned leases are being sent.
     pub(super) sending: tokio::sync::Mutex<()>,
     pub(super) recalls: AtomicU64,
+    /// The kernel may cache no names or attributes, because another process is about to serve it.
+    pub(super) is_leaving: AtomicBool,
     /// The root volume's space usage, or `None` if this mount has changed something since it was
     /// reported.
     space: Mutex<Option<Space>>,

@@ -16,6 +16,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -28,7 +29,7 @@ use crate::wire::queries::{Answer, Query, SnapshotEntry, SnapshotId};
 const FOUND_IN_MAX: usize = 16;
 
 /// An inode as a snapshot shows it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Shown {
     snapshot: SnapshotId,
     /// When the snapshot was created.
@@ -47,6 +48,13 @@ enum Node {
     List(Ino),
     /// An inode, and the real numbers of the directories that it was found in, most recent last.
     Shown(Shown, SmallVec<[Ino; 1]>),
+}
+
+/// A [`Node`], as it is passed on to a mount's next process.
+#[derive(Encode, Decode)]
+pub(crate) enum NodeRow {
+    List(Ino),
+    Shown(Shown, Vec<Ino>),
 }
 
 /// A guard that keeps a snapshot from being thinned out.
@@ -193,6 +201,24 @@ impl Past {
             Arc::strong_count(shown) > 1
         });
         all
+    }
+
+    pub(crate) fn table(&self) -> Vec<(NodeRow, Attr)> {
+        let row = |(node, attr): &(Node, Attr)| match node {
+            Node::List(dir) => (NodeRow::List(*dir), attr.clone()),
+            Node::Shown(shown, dirs) => (NodeRow::Shown(*shown, dirs.to_vec()), attr.clone()),
+        };
+        self.nodes.lock().values().map(row).collect()
+    }
+
+    pub(crate) fn inherit(&self, table: Vec<(NodeRow, Attr)>) {
+        let node = |row| match row {
+            NodeRow::List(dir) => Node::List(dir),
+            NodeRow::Shown(shown, dirs) => Node::Shown(shown, dirs.into()),
+        };
+        self.nodes
+            .lock()
+            .extend(table.into_iter().map(|(row, attr)| (attr.ino, (node(row), attr))));
     }
 
     /// Forgets an inode number that the kernel no longer refers to.

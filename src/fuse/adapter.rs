@@ -36,7 +36,7 @@ impl Adapter {
     ) {
         let reply = Reply::new(by, reply, &self.mine.watch, Wait::begin(kind));
         let question = reply.question();
-        begin(&self.runtime, &question, call(Arc::clone(&self.mine), reply));
+        begin(&self.runtime, &self.mine.pause, &question, call(Arc::clone(&self.mine), reply));
     }
 
     /// Like [`Self::begin`], for a call that changes the inodes in `changed`, or the given names in

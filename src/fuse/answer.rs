@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::runtime::Handle;
 
+use super::pause::Pause;
 use super::reply::{Answer, Question};
 use crate::env::system::panics;
 use crate::types::Errno;
@@ -40,6 +41,7 @@ pub(super) use {answer, or_refuse};
 /// `question` for the death of the calling program. A panic ends the call and drops its reply.
 pub(super) fn begin<R: Answer>(
     runtime: &Handle,
+    pause: &Pause,
     question: &Arc<Question<R>>,
     call: impl Future<Output = ()> + Send + 'static,
 ) {
@@ -50,7 +52,11 @@ pub(super) fn begin<R: Answer>(
         Some(Poll::Ready(())) => {}
         Some(Poll::Pending) => {
             question.begin_to_wait();
-            drop(runtime.spawn(panics::contain_future(call)));
+            let counted = pause.count_call();
+            drop(runtime.spawn(async move {
+                panics::contain_future(call).await;
+                drop(counted);
+            }));
         }
         // The panic itself was logged.
         None => {}
@@ -91,12 +97,12 @@ mod tests {
 
         let here = ended.clone();
         let question = asked().0.question();
-        begin(runtime.handle(), &question, async move {
+        begin(runtime.handle(), &Pause::default(), &question, async move {
             here.send(thread::current().id()).unwrap();
         });
         assert_eq!(ends.recv().unwrap(), thread::current().id());
 
-        begin(runtime.handle(), &question, async move {
+        begin(runtime.handle(), &Pause::default(), &question, async move {
             gone.await.unwrap();
             ended.send(thread::current().id()).unwrap();
         });
@@ -110,7 +116,9 @@ mod tests {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let question = asked().0.question();
-        begin(runtime.handle(), &question, async { panic!("expected by this test") });
+        begin(runtime.handle(), &Pause::default(), &question, async {
+            panic!("expected by this test")
+        });
         let answer = at_once::<()>(runtime.handle(), || panic!("expected by this test"));
         assert_eq!(answer, Some(Err(Errno::Io)));
         contained(|| panic!("expected by this test"));

@@ -19,6 +19,8 @@
 //!
 //! The table also records the file size that the kernel is certain to know ([`super::file_size`]).
 
+use bincode::{Decode, Encode};
+
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Instant;
@@ -28,7 +30,7 @@ use crate::client::fs::{Handle, OpenMode};
 use crate::types::{DataVersion, Ino};
 
 /// Whether an open file goes through the kernel's page cache.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(super) enum Caching {
     /// Uses the page cache.
     Cached,
@@ -66,7 +68,8 @@ struct OpenFile {
     end: Option<u64>,
 }
 
-struct OpenHandle {
+#[derive(Clone, Copy, Encode, Decode)]
+pub(super) struct OpenHandle {
     handle: Handle,
     mode: OpenMode,
     caching: Caching,
@@ -79,6 +82,15 @@ impl OpenFiles {
         let caching = file.caching_of(mode);
         file.handles.push(OpenHandle { handle, mode, caching });
         caching
+    }
+
+    pub(super) fn table(&self) -> Vec<(Ino, Vec<OpenHandle>)> {
+        self.files.iter().map(|(ino, file)| (*ino, file.handles.clone())).collect()
+    }
+
+    pub(super) fn inherit(&mut self, table: Vec<(Ino, Vec<OpenHandle>)>) {
+        let file = |(ino, handles)| (ino, OpenFile { handles, end: None });
+        self.files = table.into_iter().map(file).collect();
     }
 
     /// Removes a closed handle.

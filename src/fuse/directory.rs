@@ -15,6 +15,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 
 use super::translate::Numbers;
@@ -39,6 +40,13 @@ const NUMBERED_MAX: usize = 100_000;
 pub(super) struct Directories {
     last: AtomicU64,
     open: Mutex<HashMap<u64, Arc<tokio::sync::Mutex<Directory>>>>,
+}
+
+/// The open directories, as they are passed on to a mount's next process.
+#[derive(Encode, Decode)]
+pub(super) struct DirectoryTable {
+    last: u64,
+    open: Vec<(u64, Ino, Places)>,
 }
 
 impl Directories {
@@ -76,6 +84,25 @@ impl Directories {
         self.open.lock().get(&number).cloned().ok_or(Errno::BadHandle)
     }
 
+    /// No request may be under way.
+    pub(super) fn table(&self) -> DirectoryTable {
+        let row = |(number, directory): (&u64, &Arc<tokio::sync::Mutex<Directory>>)| {
+            let directory = directory.try_lock().expect("the mount is at rest");
+            (*number, directory.ino, directory.places.clone())
+        };
+        let open = self.open.lock().iter().map(row).collect();
+        DirectoryTable { last: self.last.load(Ordering::Relaxed), open }
+    }
+
+    pub(super) fn inherit(&self, table: DirectoryTable, fs: &Fs) {
+        self.last.store(table.last, Ordering::Relaxed);
+        for (number, ino, places) in table.open {
+            let directory =
+                Directory { ino, portion: None, places, _snapshot: fs.hold_snapshot(ino) };
+            self.open.lock().insert(number, Arc::new(tokio::sync::Mutex::new(directory)));
+        }
+    }
+
     /// Closes a directory handle.
     pub(super) fn close(&self, number: u64) {
         self.open.lock().remove(&number);
@@ -91,7 +118,7 @@ struct Directory {
 }
 
 /// How positions are presented to the kernel.
-#[derive(Default)]
+#[derive(Clone, Default, Encode, Decode)]
 enum Places {
     /// Unchanged.
     #[default]

@@ -503,6 +503,10 @@ impl Filesystem for Adapter {
     }
 
     fn statfs(&self, by: &Request, node: INodeNo, reply: ReplyStatfs) {
+        if let Some(park) = self.mine.pause.parks(by.pid()) {
+            reply.refuse(Errno::Interrupted);
+            return park();
+        }
         let ino = self.ino(node);
         self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
             let space = match my.fs.space(ino).await {

@@ -19,6 +19,7 @@ use std::collections::hash_map::Entry;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
 use fuser::{FileAttr, FileType, INodeNo};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -54,7 +55,8 @@ impl Drop for Renaming<'_> {
     }
 }
 
-struct Inode {
+#[derive(Clone, Copy, Encode, Decode)]
+pub(super) struct Inode {
     is_file: bool,
     lookups: u64,
     /// The lower and upper bound of the kernel's cached size, in bytes.
@@ -64,7 +66,7 @@ struct Inode {
 }
 
 /// A hash of a name and its directory.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub(super) struct NameKey(u64);
 
 impl NameKey {
@@ -158,6 +160,15 @@ impl Known {
             }
         };
         timeout(FORGOTTEN_WITHIN, refers).await.unwrap_or(true)
+    }
+
+    pub(super) fn table(&self) -> Vec<(u64, Inode)> {
+        self.inodes.lock().iter().map(|(node, inode)| (node.0, *inode)).collect()
+    }
+
+    pub(super) fn inherit(&self, table: Vec<(u64, Inode)>) {
+        *self.inodes.lock() =
+            table.into_iter().map(|(node, inode)| (INodeNo(node), inode)).collect();
     }
 
     /// Returns true if the kernel knows the inode.

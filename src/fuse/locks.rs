@@ -4,6 +4,7 @@ use fuser::{FileHandle, ReplyEmpty, ReplyLock, Request};
 
 use super::adapter::Adapter;
 use super::answer::{answer, or_refuse};
+use super::handshake::LockWait;
 use super::metrics::Kind;
 use super::reply::{Answer, Delivery};
 use super::translate::lock_mode;
@@ -54,10 +55,20 @@ pub(super) fn set(
     reply: ReplyEmpty,
 ) {
     let lock = Lock { mode: or_refuse!(reply, lock_mode(mode)), ..lock };
+    let (unique, thread, handle) = (by.request_id().0, by.pid(), Handle(handle));
     on.begin(Kind::Lock, by, reply, move |my, reply| async move {
+        let (attempt, question) = (|| my.fs.set_lock(handle, lock, wait), reply.question());
+        let setting = async {
+            if !wait || lock.mode.is_none() {
+                return attempt().await;
+            }
+            my.pause
+                .wait_for_lock(LockWait { unique, thread, handle, lock }, question, attempt)
+                .await
+        };
         let set = tokio::select! {
             biased;
-            set = my.fs.set_lock(Handle(handle), lock, wait) => set,
+            set = setting => set,
             () = reply.interrupted(), if wait => Err(Errno::Interrupted),
         };
         answer!(reply, set, |granted| {

@@ -4,7 +4,7 @@
 //! # The life of a request
 //!
 //! A program calls `read`. The kernel queues a request on `/dev/fuse` and puts the program to
-//! sleep. One of the FUSE threads (one per core and at least two, each with its own descriptor)
+//! sleep. One of the FUSE threads (one per core and at least two)
 //! reads the request through the `fuser` crate, which implements the protocol. `fuser` calls a
 //! method in `filesystem`. That method converts the arguments (`translate`), makes one call of
 //! `client::Fs` and turns the result into the reply. The longer handlers are in `names`, `content`,
@@ -53,6 +53,11 @@
 //! of writes has reached the cluster**. The `umount` command waits for those writes if its helper,
 //! which calls `okapifs umount`, is installed.
 //!
+//! # Upgrades
+//!
+//! A new process can continue on the same connection (`handover`). The old one stops reading
+//! requests (`pause`), and the new one repeats the recorded handshake (`handshake`).
+//!
 //! # Deliberate omissions
 //!
 //! The adapter leaves permission checks to the kernel (`default_permissions` and POSIX ACLs), apart
@@ -72,6 +77,8 @@ mod file_size;
 mod filesystem;
 mod forget;
 mod handles;
+mod handover;
+mod handshake;
 mod inode_table;
 mod interrupts;
 mod invalidate;
@@ -85,6 +92,7 @@ mod mountinfo;
 mod mountpoint;
 mod names;
 mod notify;
+mod pause;
 mod privileges;
 mod process;
 mod reader;
@@ -100,10 +108,12 @@ mod watch;
 pub(crate) use self::mountinfo::disk_of;
 pub use capabilities::request_limit;
 pub use connection::Connection;
+pub(crate) use handover::{Adoption, LockWait, Tables, Terms};
 pub(crate) use mount::flags_at;
 pub use mount::{Mount, MountFlags, MountOptions, Unmounted, device_at, reserve, unmount};
 pub use mountpoint::{
     MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, mountpoints,
     resolve, usable,
 };
+pub(crate) use pause::Paused;
 pub use translate::Numbers;

@@ -8,22 +8,23 @@
 //!
 //! # Replacing a mount
 //!
-//! When a daemon takes over from an older one, programs must never see the bare directory
-//! underneath. So the new mount is attached *beneath* the old one (Linux 6.5), and then the old one
-//! is detached from the top. The path always leads to one or the other. Open files stay on the
-//! mount on which they were opened, and its daemon serves them until the last one is closed.
+//! If a daemon cannot continue on an older one's connection ([`handover`](super::handover)), it
+//! creates a new mount. Programs must never see the bare directory underneath. So the new mount is
+//! attached *beneath* the old one (Linux 6.5), and then the old one is detached from the top. The
+//! path always leads to one or the other. Open files stay on the mount on which they were opened,
+//! and its daemon serves them until the last one is closed.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::{self, available_parallelism};
 use std::time::{Duration, Instant};
 
-use fuser::{Config, Session, SessionACL};
+use fuser::Session;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::mount::{
@@ -36,6 +37,7 @@ use super::adapter::Adapter;
 use super::capabilities::REQUEST_BYTES_MAX;
 use super::connection::Connection;
 use super::forget::{Caches, release_unused};
+use super::handover::{Resumption, Terms};
 use super::listening::Listening;
 use super::mount_state::Shared;
 use super::mountpoint::{
@@ -44,7 +46,7 @@ use super::mountpoint::{
 use super::notify::Notifier;
 use super::translate::Numbers;
 use super::watch::Watch;
-use super::{invalidate, mountinfo};
+use super::{handshake, invalidate, mountinfo};
 use crate::client::fs::Fs;
 
 /// How far the kernel reads ahead, in KiB: several requests, to keep all FUSE threads busy.
@@ -103,14 +105,28 @@ pub enum Unmounted {
 
 /// A mounted filesystem. Shared by the thread that runs it and the one that unmounts it.
 pub struct Mount {
-    mountpoint: PathBuf,
-    /// `major:minor`, which distinguishes this mount from a later one at the same path.
-    device: String,
+    pub(super) mountpoint: PathBuf,
+    pub(super) terms: Terms,
+    pub(super) fuse_device: File,
+    pub(super) threads: usize,
+    /// Weak, so that the state is dropped when the connection ends.
+    pub(super) shared: Weak<Shared>,
+    /// Taken by [`Mount::run`], if the connection was adopted.
+    pub(super) resumption: Mutex<Option<Resumption>>,
     connection: Connection,
     gives_way: Arc<AtomicBool>,
     watch: Arc<Watch>,
     /// Taken by [`Mount::run`].
     session: Mutex<Option<Session<Adapter>>>,
+}
+
+/// A session that is ready to run, and the state of its adapter.
+pub(super) struct Parts {
+    pub(super) session: Session<Adapter>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) fuse_device: File,
+    connection: Connection,
+    threads: usize,
 }
 
 impl Mount {
@@ -124,8 +140,11 @@ impl Mount {
         let place = mountpoint::check(&mountpoint, options.wanted)?;
         let device = open_device()?;
         let (filesystem, number, connection) = prepare(&device, &mountpoint, options)?;
-        let (session, shared) = begin(fs, runtime, device, &connection, number.clone(), options)
-            .map_err(MountError::Handshake)?;
+        let perform =
+            |adapter, device: &File, threads| handshake::perform(adapter, device, threads);
+        let (parts, handshake) =
+            begin(fs, runtime, (device.into(), connection), &number, options, perform)
+                .map_err(MountError::Handshake)?;
         let place = match place {
             // Check again, because another process may have replaced the dead mount.
             Place::Dead => mountpoint::check(&mountpoint, options.wanted)?,
@@ -133,14 +152,23 @@ impl Mount {
         };
         attach(&filesystem, &mountpoint, place)?;
         raise_read_ahead(&number);
-        Ok(Self {
+        Ok(Self::of(mountpoint, Terms { device: number, handshake }, parts))
+    }
+
+    pub(super) fn of(mountpoint: PathBuf, terms: Terms, parts: Parts) -> Self {
+        let Parts { session, shared, fuse_device, connection, threads } = parts;
+        Self {
             mountpoint,
-            device: number,
+            terms,
+            fuse_device,
+            threads,
+            shared: Arc::downgrade(&shared),
+            resumption: Mutex::default(),
             connection,
             gives_way: shared.removals.gives_way(),
             watch: Arc::clone(&shared.watch),
             session: Mutex::new(Some(session)),
-        })
+        }
     }
 
     /// Sets whether another daemon is about to take over the mountpoint.
@@ -150,7 +178,7 @@ impl Mount {
 
     /// Returns the device number, `MAJOR:MINOR`, which is unique among the mounted filesystems.
     pub fn device(&self) -> &str {
-        &self.device
+        &self.terms.device
     }
 
     /// Returns a handle for inspecting or aborting the kernel connection.
@@ -173,7 +201,11 @@ impl Mount {
         };
         let served = thread::scope(|scope| {
             let watch = thread::Builder::new().name("fuse-watch".to_owned());
-            watch.spawn_scoped(scope, || self.watch.run())?;
+            watch.spawn_scoped(scope, || {
+                // The watch comes second, because its replies must reach the device.
+                self.resume();
+                self.watch.run();
+            })?;
             let served = session.run();
             self.watch.end();
             served
@@ -215,9 +247,9 @@ impl Mount {
     }
 
     /// Returns true if this filesystem is the one visible at the mountpoint.
-    fn is_mounted(&self) -> io::Result<bool> {
+    pub(super) fn is_mounted(&self) -> io::Result<bool> {
         let entry = mountinfo::mounted_at(&self.mountpoint)?;
-        Ok(entry.is_some_and(|entry| entry.device == self.device && entry.fstype == FSTYPE))
+        Ok(entry.is_some_and(|entry| entry.device == self.device() && entry.fstype == FSTYPE))
     }
 
     /// Detaches the mount, so that it is not left behind without a daemon.
@@ -233,9 +265,10 @@ impl Mount {
 }
 
 impl Drop for Mount {
-    /// Unmounts a mount that never ran, because every access to it would hang.
+    /// Unmounts a new mount that never ran, because every access to it would hang. An adopted one
+    /// is aborted by its previous process.
     fn drop(&mut self) {
-        if self.session.get_mut().is_some() {
+        if self.session.get_mut().is_some() && self.resumption.get_mut().is_none() {
             self.clean_up();
         }
     }
@@ -385,39 +418,29 @@ fn open_device() -> Result<OwnedFd, MountError> {
     }
 }
 
-/// Performs the FUSE handshake, and sets up the adapter and cache invalidation.
-fn begin(
+/// Sets up the adapter and cache invalidation. `handshake` starts a session with that many threads.
+pub(super) fn begin<T>(
     fs: Arc<Fs>,
     runtime: Handle,
-    device: OwnedFd,
-    connection: &Connection,
-    number: String,
+    (fuse_device, connection): (File, Connection),
+    number: &str,
     options: &MountOptions,
-) -> io::Result<(Session<Adapter>, Arc<Shared>)> {
+    handshake: impl FnOnce(Adapter, &File, usize) -> io::Result<(Session<Adapter>, T)>,
+) -> io::Result<(Parts, T)> {
     let (invalidations, queue) = std::sync::mpsc::channel();
-    let notifier = Arc::new(Notifier::new(device.try_clone()?));
-    let listening = Listening::new(device.try_clone()?, connection.try_clone()?);
-    let shared = Shared::new(
-        Arc::clone(&fs),
-        (number, options.numbers),
-        Arc::clone(&notifier),
-        invalidations,
-    );
-    let shared = Arc::new(shared);
-    let adapter = Adapter {
-        mine: Arc::clone(&shared),
-        runtime: runtime.clone(),
-        allows_idmap: options.flags.0 & IDMAP != 0,
-    };
-    let mut config = Config::default();
-    config.n_threads = Some(threads());
-    config.clone_fd = true;
-    let session = Session::from_fd(adapter, device, SessionACL::All, config)?;
+    let notifier = Arc::new(Notifier::new(fuse_device.try_clone()?.into()));
+    let listening = Listening::new(fuse_device.try_clone()?.into(), connection.try_clone()?);
+    let numbers = (number.to_owned(), options.numbers);
+    let shared =
+        Arc::new(Shared::new(Arc::clone(&fs), numbers, Arc::clone(&notifier), invalidations));
+    let (allows_idmap, threads) = (options.flags.0 & IDMAP != 0, threads());
+    let adapter = Adapter { mine: Arc::clone(&shared), runtime: runtime.clone(), allows_idmap };
+    let (session, outcome) = handshake(adapter, &fuse_device, threads)?;
     notifier.begin(session.notifier());
+    invalidate::start(notifier, queue)?;
     runtime.spawn(release_unused(Arc::downgrade(&shared)));
     fs.kernel_is(Arc::new(Caches::new(listening, &shared, runtime)));
-    invalidate::start(notifier, queue)?;
-    Ok((session, shared))
+    Ok((Parts { session, shared, fuse_device, connection, threads }, outcome))
 }
 
 /// Creates a mount that is not attached to the directory tree. It disappears if the descriptor is

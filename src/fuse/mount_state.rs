@@ -23,6 +23,7 @@ use super::inode_table::{Known, NameKey};
 use super::invalidate::Invalidation;
 use super::metrics;
 use super::notify::Notifier;
+use super::pause::Pause;
 use super::privileges::{self, Author};
 use super::removals::Removals;
 use super::renames::LostRenames;
@@ -60,6 +61,8 @@ pub(super) struct Shared {
     pub notifier: Arc<Notifier>,
     /// Ends the waits of programs that die.
     pub watch: Arc<Watch>,
+    /// Brings the mount to rest for a handover.
+    pub pause: Arc<Pause>,
     /// Writes that wait until pages are dropped.
     pub invalidations: Sender<Invalidation>,
 }
@@ -128,6 +131,7 @@ impl Shared {
             lost_renames: LostRenames::default(),
             notifier,
             watch: Arc::new(Watch::new()),
+            pause: Arc::default(),
             invalidations,
         }
     }
@@ -398,7 +402,12 @@ impl Shared {
         match stale {
             Some(range) if !from_mapping => {
                 question.begin_to_wait();
-                let invalidation = Invalidation { node, range, answer: Box::new(answer) };
+                let counted = self.pause.count_call();
+                let answer = Box::new(move || {
+                    answer();
+                    drop(counted);
+                });
+                let invalidation = Invalidation { node, range, answer };
                 if let Err(SendError(unsent)) = self.invalidations.send(invalidation) {
                     (unsent.answer)();
                 }

@@ -29,6 +29,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 
 use super::mount_state::Shared;
@@ -47,12 +48,19 @@ pub(super) struct Removals {
     serves_overlayfs: AtomicBool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 enum Step {
     /// The kernel was told to restart the system call.
     Begun,
     /// The kernel has dropped the name.
     Dropped,
+}
+
+/// The removals, as they are passed on to a mount's next process.
+#[derive(Encode, Decode)]
+pub(super) struct RemovalTable {
+    steps: HashMap<Removal, Step>,
+    serves_overlayfs: bool,
 }
 
 impl Removals {
@@ -69,6 +77,16 @@ impl Removals {
     /// Returns the flag that the caller sets while the mount is being replaced.
     pub(super) fn gives_way(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.gives_way)
+    }
+
+    pub(super) fn table(&self) -> RemovalTable {
+        let serves_overlayfs = self.serves_overlayfs.load(Ordering::SeqCst);
+        RemovalTable { steps: self.steps.lock().clone(), serves_overlayfs }
+    }
+
+    pub(super) fn inherit(&self, table: RemovalTable) {
+        *self.steps.lock() = table.steps;
+        self.serves_overlayfs.store(table.serves_overlayfs, Ordering::SeqCst);
     }
 
     /// Records that overlayfs has an upper directory on this mount.

@@ -38,7 +38,7 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// For each thread whose rename has lost a race, the source and the target.
 #[derive(Default)]
-pub(super) struct LostRenames(Mutex<HashMap<u32, (NameKey, NameKey)>>);
+pub(super) struct LostRenames(pub(super) Mutex<HashMap<u32, (NameKey, NameKey)>>);
 
 impl LostRenames {
     /// Removes and returns a thread's entry. Each lookup and rename calls this.

@@ -80,6 +80,12 @@ impl<R: Answer> Question<R> {
         self.abandoned.load(Ordering::Acquire)
     }
 
+    /// Leaves the request for another process to answer. Returns false if it was answered already.
+    pub(super) fn withdraw(&self) -> bool {
+        // Dropping the reply object would send EIO.
+        self.answer.lock().take().map(std::mem::forget).is_some()
+    }
+
     /// Registers the request with the watch, because it may wait for a long time and its program
     /// may die meanwhile.
     pub(super) fn begin_to_wait(self: &Arc<Self>) {

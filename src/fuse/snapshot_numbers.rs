@@ -3,9 +3,12 @@
 //! The client identifies an inode in a snapshot by a 64-bit hash. Truncating the hash would give two
 //! files the same number, so numbers are handed out in sequence from a reserved range instead.
 
+use bincode::{Decode, Encode};
+
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
+use crate::env::random::{Random, SystemRandom};
 use crate::types::Ino;
 
 /// The last sixteenth of the 32-bit numbers.
@@ -15,14 +18,24 @@ pub(super) const RESERVED: RangeInclusive<u64> = 0xf000_0000..=0xffff_ffff;
 const KEPT: u64 = 250_000;
 
 /// The numbers that are assigned.
-#[derive(Default)]
+#[derive(Clone, Encode, Decode)]
 pub(super) struct SnapshotNumbers {
+    /// Part of their file handles, because the numbers mean something else on every mount.
+    pub(super) generation: u64,
     numbers: HashMap<Ino, u64>,
     /// The inode that has each number, and the value of `issued` when it got the number.
     inodes: HashMap<u64, (Ino, u64)>,
     issued: u64,
     /// The value of `issued` at the last [`Self::shrink`].
     shrunk: u64,
+}
+
+impl Default for SnapshotNumbers {
+    fn default() -> Self {
+        // The kernel keeps 32 bits of a generation.
+        let generation = 1 + SystemRandom.u64() % u64::from(u32::MAX);
+        Self { generation, numbers: HashMap::new(), inodes: HashMap::new(), issued: 0, shrunk: 0 }
+    }
 }
 
 impl SnapshotNumbers {

@@ -13,7 +13,6 @@ use super::capabilities::REQUEST_BYTES_MAX;
 use super::snapshot_numbers::{RESERVED, SnapshotNumbers};
 use crate::client::fs::{Allocate, Caller, OpenMode, Seek, SetAttr};
 use crate::env::clock::{Clock, SystemClock, timestamp};
-use crate::env::random::{Random, SystemRandom};
 use crate::types::{Attr, Errno, FileKind, Ino, LockMode, Timestamp};
 use crate::wire::mutations::{RenameMode, XattrMode};
 
@@ -32,9 +31,7 @@ pub(super) struct Nodes {
     /// How inode numbers are presented to programs.
     pub numbers: Numbers,
     /// Used only with [`Numbers::Narrow`].
-    snapshots: Mutex<SnapshotNumbers>,
-    /// The generation of those numbers, which mean something else on every mount.
-    run: Generation,
+    pub snapshots: Mutex<SnapshotNumbers>,
 }
 
 /// How inode numbers (`st_ino`, `d_ino`) are presented to programs. Two inodes never share a
@@ -81,16 +78,16 @@ impl Numbers {
 
 impl Nodes {
     pub(super) fn new(root: Ino, numbers: Numbers) -> Self {
-        // The kernel keeps 32 bits of a generation.
-        let run = Generation(1 + SystemRandom.u64() % u64::from(u32::MAX));
-        Self { root, numbers, snapshots: Mutex::default(), run }
+        Self { root, numbers, snapshots: Mutex::default() }
     }
 
     /// Returns the generation, which is part of a file handle. The cluster never reuses an inode
     /// number, so its numbers need none.
     pub(super) fn generation(&self, node: INodeNo) -> Generation {
         match self.numbers {
-            Numbers::Narrow if RESERVED.contains(&node.0) => self.run,
+            Numbers::Narrow if RESERVED.contains(&node.0) => {
+                Generation(self.snapshots.lock().generation)
+            }
             Numbers::Narrow | Numbers::Whole => Generation(0),
         }
     }

@@ -1,31 +1,27 @@
-//! The process that serves a mount: it connects, mounts, reports that it is ready, and unmounts.
+//! The process that serves a mount: it connects, serves, and saves the last writes.
 
-use std::fs::{self, File};
-use std::path::Path;
+use std::fs::File;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
-use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 
 use super::connect::{connect, is_out_of_reach};
 use super::flush_status::FlushReporter;
 use super::lender::Lender;
 use super::request::{Launch, Request};
-use super::successor::{self, Predecessor};
+use super::serving::{Ending, Serving};
+use super::successor::Predecessor;
 use super::{background, guard};
 use crate::agent;
-use crate::agent::daemon::{asked_to_end, serving_runtime};
-use crate::agent::processes::leave_session;
-use crate::client::Fs;
+use crate::agent::daemon::serving_runtime;
 use crate::config::node_dir::mount_unit;
 use crate::fuse;
 use crate::text::print;
 
-/// How long programs with open files may delay the daemon's exit.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The reply to `umount` from a daemon that has just handed the mount over.
+const UPGRADED: &str =
+    "the mount was being upgraded: its new process may still be saving the latest writes";
 
 /// Starts the daemon, or is the daemon, as `request.launch` says.
 pub(crate) fn run(request: &Request<'_>) -> anyhow::Result<()> {
@@ -71,7 +67,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let (cluster, others) = request.find_cluster()?;
     let (config_dir, run_dir) = (cluster.config_dir.clone(), request.run_dir()?);
     let runtime = serving_runtime()?;
-    let _inside = runtime.enter();
+    let inside = runtime.enter();
     let _answering = request.is_supervised().then(|| agent::answer(&run_dir)).transpose()?;
     let this = Predecessor::this_process(request.arguments(&at)?, request.daemon.clone())?;
     // A guard, a predecessor and autofs each retry by themselves.
@@ -99,23 +95,31 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
         fuse::metrics::page(page, measured.unsaved());
     });
     let lender = Lender::start(&config_dir)?;
+    let serving = Serving { request, at: &at, fs: &fs, this: &this, runtime: runtime.handle() };
     let mut reporter = None;
-    let served = mount(request, &at, &fs, runtime.handle()).and_then(|mounted| {
-        reporter = FlushReporter::listen(mounted.device(), &fs, lender.clone());
-        until_unmounted(request, &at, mounted, &this, runtime.handle())
-    });
+    let served = serving.run(&mut reporter, &lender);
+    let is_handed_over = matches!(served, Ok(Ending::HandedOver(_)));
     runtime.block_on(async {
         reporter.iter().for_each(FlushReporter::begins);
-        let trouble = fs.shutdown().await;
+        let trouble = if is_handed_over { None } else { fs.shutdown().await };
         // The lent server says goodbye before `umount` returns, because the network may go down
         // then. After a failed flush the cluster would not hear it.
         if trouble.is_none() {
             lender.release().await;
         }
         if let Some(reporter) = reporter {
-            reporter.ends(trouble).await;
+            reporter.ends(trouble.or_else(|| is_handed_over.then(|| UPGRADED.to_owned()))).await;
         }
     });
+    let served = served.and_then(|ending| match ending {
+        Ending::Unmounted => Ok(()),
+        Ending::HandedOver(served) => served,
+    });
+    if is_handed_over {
+        // A thread may be waiting for this process to read a request, which it never will.
+        drop(inside);
+        runtime.shutdown_background();
+    }
     if served.is_err() && request.launch == Launch::Foreground && !request.is_supervised() {
         // No process will mount it again.
         fuse::clear_dead(&at)?;
@@ -139,105 +143,5 @@ fn retry_in_background(
         at.display()
     ));
     print::line(background::READY);
-    Ok(())
-}
-
-fn mount(
-    request: &Request<'_>,
-    at: &Path,
-    fs: &Arc<Fs>,
-    runtime: &Handle,
-) -> anyhow::Result<Arc<fuse::Mount>> {
-    let mut options = request.mount_options(at);
-    // A mount that replaces another automatically keeps what `remount` has changed.
-    if options.wanted.replace || options.wanted.revive || request.is_supervised() {
-        let current = fuse::flags_at(at).context("cannot read /proc/self/mountinfo")?;
-        options.flags = current.map_or(options.flags, |shown| options.flags.updated(shown));
-    }
-    Ok(Arc::new(fuse::Mount::new(fs.clone(), runtime.clone(), &options)?))
-}
-
-/// Serves the kernel's requests until the filesystem is unmounted or the daemon is asked to end.
-fn until_unmounted(
-    request: &Request<'_>,
-    at: &Path,
-    mounted: Arc<fuse::Mount>,
-    this: &Predecessor,
-    runtime: &Handle,
-) -> anyhow::Result<()> {
-    let connection = mounted.connection().context("its connection cannot be controlled")?;
-    // An agent mounts again by itself, and a user sees a mount in the foreground exit.
-    let is_alone = request.launch.announces() && !request.is_supervised();
-    let guard = || guard::start(connection, is_alone.then_some((at, this)));
-    let (ended, mut end) = oneshot::channel();
-    let serving = mounted.clone();
-    std::thread::Builder::new()
-        .name("fuse".to_owned())
-        .spawn(move || ended.send(serving.run()))
-        .context("no thread for FUSE")?;
-    runtime.block_on(async {
-        // Before the announcement, because its reader may send the signal at once.
-        let asked_to_give_way = successor::asks()?;
-        let works =
-            probe_mount(at).and_then(|()| guard()).and_then(|()| announce_ready(request, at));
-        if works.is_ok() {
-            let giving_way = this.give_way(asked_to_give_way, &mounted);
-            tokio::pin!(giving_way);
-            tokio::select! {
-                ended = &mut end => {
-                    // A successor may have unmounted it without having reported success yet.
-                    // Returning now would kill that successor.
-                    tokio::select! {
-                        () = this.has_tried() => {}
-                        () = &mut giving_way => {}
-                    }
-                    return ended?.context("the connection to the kernel broke");
-                }
-                asked = asked_to_end() => asked?,
-                () = &mut giving_way => {}
-            }
-        }
-        unmount(mounted, end).await?;
-        works
-    })
-}
-
-/// Unmounts on request. Programs with open files delay the exit only briefly.
-async fn unmount(
-    mounted: Arc<fuse::Mount>,
-    end: oneshot::Receiver<std::io::Result<()>>,
-) -> anyhow::Result<()> {
-    log::info!("asked to end: unmounting");
-    // The kernel may send requests before the unmount completes, so no runtime thread may block on
-    // it.
-    let unmounted = tokio::task::spawn_blocking(move || mounted.unmount()).await?;
-    if unmounted.context("it cannot be unmounted")? == fuse::Unmounted::WhenClosed {
-        log::warn!("programs still have files open on it; they get an error from now on");
-    }
-    match tokio::time::timeout(CLOSE_TIMEOUT, end).await {
-        Ok(ended) => ended?.context("the connection to the kernel broke"),
-        Err(_) => Ok(()),
-    }
-}
-
-/// Asks the mount for its root and its free space, as any program would. `umount` asks the same,
-/// and gets these cached answers if the cluster is unreachable by then.
-fn probe_mount(at: &Path) -> anyhow::Result<()> {
-    let room = || rustix::fs::statfs(at).map(drop).map_err(std::io::Error::from);
-    let answered = match fs::metadata(at).and_then(|_| room()) {
-        // This also counts as an answer: the client is restricted to a subtree.
-        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Ok(()),
-        answered => answered,
-    };
-    answered.with_context(|| format!("{} was mounted and does not answer", at.display()))
-}
-
-fn announce_ready(request: &Request<'_>, at: &Path) -> anyhow::Result<()> {
-    log::info!("{} is mounted", at.display());
-    request.daemon.write_run_file(at.display())?;
-    if request.launch.announces() {
-        leave_session();
-        print::line(background::READY);
-    }
     Ok(())
 }

@@ -16,7 +16,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::{CommandExt, parent_id};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::thread;
 
 use anyhow::Context;
@@ -28,12 +28,23 @@ use crate::agent::processes::in_own_session;
 use crate::env::system::lock::inherit_nothing;
 use crate::fuse;
 
+/// A running guard. It keeps running when this value is dropped.
+pub(crate) struct Guard(Child);
+
+impl Guard {
+    /// Ends the guard, because another process and its guard have taken over the connection.
+    pub(crate) fn dismiss(mut self) -> anyhow::Result<()> {
+        let ended = self.0.kill().and_then(|()| self.0.wait());
+        ended.map(drop).context("the process that guards the mount cannot be stopped")
+    }
+}
+
 /// Starts a guard for this process. If `again` is given, the guard remounts at that mountpoint with
 /// that process's command line. The guard reacts to the exit of the calling thread.
 pub(crate) fn start(
     connection: fuse::Connection,
     again: Option<(&Path, &Predecessor)>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Guard> {
     // This runs the same binary, even if the file at its path has been replaced.
     let mut command = Command::new("/proc/self/exe");
     command.arg0("okapifs").arg("mount-guard").arg(std::process::id().to_string());
@@ -52,7 +63,7 @@ pub(crate) fn start(
             Ok(())
         });
     }
-    command.spawn().map(drop).context("cannot start the process that guards the mount")
+    command.spawn().map(Guard).context("cannot start the process that guards the mount")
 }
 
 pub(crate) fn run(daemon: u32, at: Option<&Path>, again: &[OsString]) -> anyhow::Result<()> {

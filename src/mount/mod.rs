@@ -4,19 +4,23 @@
 //! | module | job |
 //! |---|---|
 //! | [`options`], [`request`] | what to mount, and why this process was started |
-//! | [`daemon`], `connect` | the life of the process, from connecting to unmounting |
+//! | [`daemon`], `connect`, `serving` | the life of the process, from connecting to unmounting |
 //! | `background` | starts a daemon and waits until it is ready |
 //! | [`guard`] | unblocks programs and mounts again if the daemon is killed |
-//! | `successor` | hands the mountpoint to a new binary during an upgrade |
+//! | `successor` | starts a new binary during an upgrade |
+//! | `handover`, `channel` | pass the kernel connection and the session on to it |
 //! | [`flush_status`] | tells `umount` and `suspend` when all data is durable |
 //! | [`lender`] | keeps this machine's lent server running |
 
 mod background;
+mod channel;
 mod connect;
 pub(crate) mod daemon;
 pub(crate) mod flush_status;
 pub(crate) mod guard;
+mod handover;
 pub(crate) mod lender;
 pub(crate) mod options;
 pub(crate) mod request;
+mod serving;
 mod successor;

@@ -1,10 +1,13 @@
 //! Live upgrade of a mount: the daemon hands its mountpoint over to the currently installed binary.
 //!
 //! On SIGUSR2, the daemon starts the binary at its own program path with its original arguments.
-//! The new process connects like any other mount, takes over the mountpoint and reports success.
-//! From then on, path lookups reach the new process. The old process keeps serving the files that
-//! were open, and exits when the last one is closed. The two processes are coherent in the same way
-//! as mounts on two machines: each sees the other's writes.
+//! The new process connects like any other mount. It then continues on the old process's kernel
+//! connection ([`handover`]), and the old process exits.
+//!
+//! If one of the two programs or the cluster's level is too old for that, the new process creates
+//! a new mount in the same place. The old process then keeps serving the files that were
+//! open, and exits when the last one is closed. The two are coherent in the same way as mounts on
+//! two machines.
 //!
 //! If the new process fails before it takes over, the only effect is a line in the log.
 //!
@@ -19,19 +22,27 @@ use std::ffi::{OsStr, OsString};
 use std::iter;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use parking_lot::Mutex;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use super::background::hear;
+use super::channel::Channel;
+use super::handover::{self, Prepared};
 use crate::agent::daemon::Daemon;
 use crate::agent::processes::{RenamedFiles, Running, in_own_session};
+use crate::client::Fs;
 use crate::fuse;
 
-/// How long a successor may take to connect.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a successor may take to connect and to get the mount.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long it may take to report success after a handover, for which it needs no cluster.
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// This process, in its role as the predecessor of an upgraded mount.
 pub(crate) struct Predecessor {
@@ -46,17 +57,29 @@ pub(crate) struct Predecessor {
     trying: tokio::sync::Mutex<()>,
 }
 
-/// A starting successor, which is killed on drop unless it has taken over.
-struct Attempt(Option<Child>);
+/// A successor's process, which is killed on drop unless it has taken over.
+struct Process(Option<Child>);
 
-impl Drop for Attempt {
+impl Drop for Process {
     fn drop(&mut self) {
         let Some(mut child) = self.0.take() else { return };
-        if let Err(error) = child.kill().and_then(|()| child.wait()) {
+        if let Err(error) = child.kill() {
             log::warn!("process {} cannot be stopped: {error}", child.id());
         }
+        reap(child);
     }
 }
+
+/// A successor that has not reported success yet.
+struct Attempt {
+    process: Process,
+    aside: Option<RenamedFiles>,
+    /// Resolves to its report.
+    report: JoinHandle<anyhow::Result<()>>,
+}
+
+/// A successor that is ready to serve this process's connection.
+pub(crate) struct Ready<'a>(Prepared<'a>, Attempt);
 
 /// Starts listening for the signal that requests a handover.
 pub(crate) fn asks() -> anyhow::Result<Signal> {
@@ -80,25 +103,43 @@ impl Predecessor {
         iter::once(self.program.as_os_str()).chain(self.arguments.iter().map(OsString::as_os_str))
     }
 
-    /// Hands over to a successor on request, at most once. Never returns.
-    pub(crate) async fn give_way(&self, mut asks: Signal, mounted: &fuse::Mount) {
+    /// Starts a successor on request, until one works. Never returns if it creates a new mount.
+    /// Dropping the future or its result kills a successor that has not taken over.
+    pub(crate) async fn give_way<'a>(
+        &self,
+        mut asks: Signal,
+        mounted: &fuse::Mount,
+        fs: &'a Arc<Fs>,
+    ) -> Ready<'a> {
         while asks.recv().await.is_some() {
             log::info!("asked to give way to the program as it is now");
             mounted.give_way(true);
-            match self.have_succeeded().await {
-                Ok(pid) => {
-                    log::info!(
-                        "process {pid} took over; this one serves the open files until they are closed"
-                    );
-                    break;
-                }
-                Err(error) => {
-                    mounted.give_way(false);
+            match timeout(START_TIMEOUT, self.try_successor(mounted, fs)).await {
+                Ok(Ok(Some(ready))) => return ready,
+                Ok(Ok(None)) => break,
+                Ok(Err(error)) => {
                     log::error!("no process took over, so this one continues: {error:#}");
                 }
+                Err(_) => log::error!("no process took over in time, so this one continues"),
             }
+            mounted.give_way(false);
         }
-        std::future::pending::<()>().await;
+        std::future::pending().await
+    }
+
+    /// Gives up the mount, even if this fails, and returns the successor's process ID.
+    pub(crate) async fn hand_over(
+        &self,
+        Ready(prepared, mut attempt): Ready<'_>,
+    ) -> anyhow::Result<u32> {
+        let served = async {
+            prepared.complete().await?;
+            (&mut attempt.report).await?
+        };
+        timeout(READY_TIMEOUT, served).await.context("the new process is still not ready")??;
+        let pid = self.keep(attempt);
+        log::info!("process {pid} took over the mount with its open files");
+        Ok(pid)
     }
 
     /// Resolves when no successor is being started.
@@ -106,11 +147,29 @@ impl Predecessor {
         drop(self.trying.lock().await);
     }
 
-    /// Starts a successor, waits until it has taken over, and returns its process ID. Dropping the
-    /// future before then kills the successor.
-    async fn have_succeeded(&self) -> anyhow::Result<u32> {
+    /// Returns `None` once the successor has created a new mount.
+    async fn try_successor<'a>(
+        &self,
+        mounted: &fuse::Mount,
+        fs: &'a Arc<Fs>,
+    ) -> anyhow::Result<Option<Ready<'a>>> {
         let _trying = self.trying.lock().await;
-        let mut aside = match &self.daemon.run_file {
+        let (mut attempt, channel) = self.start_successor()?;
+        let report = tokio::select! {
+            report = &mut attempt.report => report,
+            prepared = handover::prepare(channel, mounted, fs) => match prepared? {
+                Some(prepared) => return Ok(Some(Ready(prepared, attempt))),
+                None => (&mut attempt.report).await,
+            },
+        };
+        report??;
+        let pid = self.keep(attempt);
+        log::info!("process {pid} took over; this one serves the open files until they are closed");
+        Ok(None)
+    }
+
+    fn start_successor(&self) -> anyhow::Result<(Attempt, Channel)> {
+        let aside = match &self.daemon.run_file {
             Some(run_file) if self.daemon.start.is_some() => Some(
                 RenamedFiles::step(run_file)
                     .context("the files of this process cannot be renamed")?,
@@ -120,32 +179,28 @@ impl Predecessor {
         let mut command = Command::new(&self.program);
         // The successor inherits this process's log.
         command.args(&self.arguments[..1]).arg("--replace").args(&self.arguments[1..]);
-        command.stdin(Stdio::null()).stdout(Stdio::piped());
+        let (channel, theirs) = Channel::pair()?;
+        command.stdin(theirs).stdout(Stdio::piped());
         in_own_session(&mut command);
         let child = match &aside {
             Some(aside) => aside.have_born(&mut command),
             None => command.spawn(),
         };
-        let child = child.with_context(|| format!("{} cannot be run", self.program.display()))?;
-        let pid = child.id();
-        let mut attempt = Attempt(Some(child));
-        let said = attempt.0.as_mut().and_then(|child| child.stdout.take()).expect("it is piped");
-        let heard = tokio::task::spawn_blocking(move || hear(said));
-        tokio::time::timeout(CONNECT_TIMEOUT, heard)
-            .await
-            .context("it is still not ready")???;
-        if let Some(aside) = &mut aside {
-            aside.stay();
-        }
+        let mut child =
+            child.with_context(|| format!("{} cannot be run", self.program.display()))?;
+        let said = child.stdout.take().expect("it is piped");
+        let report = tokio::task::spawn_blocking(move || hear(said));
+        Ok((Attempt { process: Process(Some(child)), aside, report }, channel))
+    }
+
+    /// Leaves the run file to a successor that has taken over, and returns its process ID.
+    fn keep(&self, Attempt { mut process, mut aside, .. }: Attempt) -> u32 {
+        aside.iter_mut().for_each(RenamedFiles::stay);
         *self.aside.lock() = aside;
-        if let Some(mut child) = attempt.0.take() {
-            // Reap the successor if it exits first, so that it does not become a zombie.
-            std::thread::Builder::new()
-                .name("successor".to_owned())
-                .spawn(move || child.wait())
-                .context("cannot start a thread to wait for it")?;
-        }
-        Ok(pid)
+        let child = process.0.take().expect("it is taken once");
+        let pid = child.id();
+        reap(child);
+        pid
     }
 
     /// Removes this process's files on a clean exit.
@@ -156,6 +211,15 @@ impl Predecessor {
             None if !self.daemon.run_file.as_deref().is_some_and(is_ours) => Ok(()),
             None => self.daemon.retract(),
         }
+    }
+}
+
+/// Collects a child when it exits, so that it does not become a zombie. That needs a thread,
+/// because even a killed successor may be stuck in the kernel until its connection is aborted.
+fn reap(mut child: Child) {
+    let thread = std::thread::Builder::new().name("successor".to_owned());
+    if let Err(error) = thread.spawn(move || child.wait()) {
+        log::warn!("cannot start a thread to wait for the new process: {error}");
     }
 }
 

@@ -31,9 +31,7 @@ pub(crate) fn run(dir: &NodeDir) -> anyhow::Result<()> {
     let processes = fs::read_dir("/proc").context("/proc is not mounted")?.flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     for pid in pids.filter(|pid| is_outdated(*pid) && is_mount(*pid)) {
-        print::line(format_args!(
-            "the mount of process {pid} is being replaced; its open files stay with that process"
-        ));
+        print::line(format_args!("the mount of process {pid} is being upgraded"));
         Running::unready(pid).signal(libc::SIGUSR2)?;
     }
     Ok(())

@@ -5,7 +5,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use super::checker::Checker;
 use super::checks::{self, eventually};
+use super::handover::Serving;
 use super::kernel::SimKernel;
 use super::store::SimStore;
 use crate::admin::{Admin, payload};
@@ -88,10 +89,8 @@ pub(super) struct HostState {
 #[derive(Clone)]
 pub(super) struct Mount {
     pub(super) process: Arc<Process>,
-    /// Only the process may hold it, because its destructors must run as that process.
-    pub(super) fs: Weak<Fs>,
+    pub(super) serving: Arc<Serving>,
     pub(super) first_session: SessionId,
-    kernel: Arc<OnceLock<Arc<SimKernel>>>,
 }
 
 impl Shape {
@@ -370,20 +369,33 @@ impl Host {
     }
 
     async fn run_mount(self: Arc<Self>, process: Arc<Process>) -> anyhow::Result<()> {
-        let fs = loop {
+        let (mut fs, serving) = (self.connect().await?, Arc::<Serving>::default());
+        *serving.fs.lock() = Arc::downgrade(&fs);
+        let first_session = fs.session_id();
+        self.state.lock().mount =
+            Some(Mount { process, serving: Arc::clone(&serving), first_session });
+        // Dropping a client would remove the run lock that it shares with its successor.
+        let mut muted = Vec::new();
+        loop {
+            serving.asked.notified().await;
+            if fs.can_hand_over() {
+                let mut other = self.connect().await?;
+                if serving.hand_over(&fs, &other).await {
+                    std::mem::swap(&mut fs, &mut other);
+                }
+                muted.push(other);
+            }
+        }
+    }
+
+    async fn connect(&self) -> anyhow::Result<Arc<Fs>> {
+        loop {
             match Fs::connect(self.client_config("/mnt")?).await {
-                Ok(fs) => break fs,
+                Ok(fs) => return Ok(fs),
                 Err(error) => log::info!("waiting for the monitors: {error}"),
             }
             sleep(RESTART_DELAY).await;
-        };
-        self.state.lock().mount = Some(Mount {
-            process,
-            fs: Arc::downgrade(&fs),
-            first_session: fs.session_id(),
-            kernel: Arc::default(),
-        });
-        std::future::pending().await
+        }
     }
 
     pub(super) fn client_config(&self, mountpoint: &str) -> anyhow::Result<client::Config> {
@@ -404,15 +416,20 @@ impl Host {
 }
 
 impl Mount {
+    /// The client that serves the mount now, unless the process has died.
+    pub(super) fn fs(&self) -> Option<Arc<Fs>> {
+        self.serving.fs.lock().upgrade()
+    }
+
     /// The session that the mount believes to have.
     pub(super) fn session(&self) -> SessionId {
-        self.fs.upgrade().map_or(self.first_session, |fs| fs.session_id())
+        self.fs().map_or(self.first_session, |fs| fs.session_id())
     }
 
     /// The mount's kernel. A mount that is never asked for it has none.
     pub(super) fn kernel(&self) -> Arc<SimKernel> {
-        let attach = || self.fs.upgrade().map_or_else(Arc::default, |fs| SimKernel::of(&fs));
-        Arc::clone(self.kernel.get_or_init(attach))
+        let attach = || self.fs().map_or_else(Arc::default, |fs| SimKernel::of(&fs));
+        Arc::clone(self.serving.kernel.lock().get_or_insert_with(attach))
     }
 
     /// Runs a call in the mount's process. Returns `None` if the process dies first.
@@ -424,9 +441,11 @@ impl Mount {
         T: Send + 'static,
         F: Future<Output = T> + Send,
     {
-        let (fs, (answer, answered)) = (Weak::clone(&self.fs), tokio::sync::oneshot::channel());
+        let (serving, (answer, answered)) =
+            (Arc::clone(&self.serving), tokio::sync::oneshot::channel());
         self.process.spawn(async move {
-            let Some(fs) = fs.upgrade() else { return };
+            let _running = serving.calls.read().await;
+            let Some(fs) = serving.fs.lock().upgrade() else { return };
             drop(answer.send(call(fs).await));
         });
         answered.await.ok()

@@ -71,6 +71,8 @@ pub(super) enum Kind {
     Drain,
     /// A monitor is restarted without the setting that holds the cluster's level.
     Upgrade,
+    /// A mount is asked to hand its session over to a new client.
+    Handover,
 }
 
 impl Fault {
@@ -173,6 +175,9 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
             host.begin_outage();
             host.upgrade();
         }
+        Kind::Handover => {
+            host.state.lock().mount.iter().for_each(|it| it.serving.asked.notify_one());
+        }
         Kind::PowerCut | Kind::PowerCutInJob | Kind::Wipe => {
             network.lock().orphan(host.machine.ip);
             host.begin_outage();
@@ -224,6 +229,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         | Kind::AwayForDays
         | Kind::Reset
         | Kind::Rot
+        | Kind::Handover
         | Kind::Drain => {}
     }
 }

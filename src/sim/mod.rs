@@ -17,6 +17,7 @@ mod checker;
 mod checks;
 mod cluster;
 mod faults;
+mod handover;
 mod history;
 mod kernel;
 mod models;

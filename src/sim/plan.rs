@@ -85,9 +85,13 @@ impl Plan {
             8 => (weather.silent_reader(&[]), Some(DEAD_READER_BOUND_MS)),
             _ => (weather.upgrade(), None),
         };
-        faults.sort_by_key(|fault| fault.at_ms);
         let programs = (0..2 + random.below(3)).map(|_| Spec::new(random)).collect();
-        Self { seed, shape, has_small_sizes: random.below(2) == 0, bound_ms, programs, faults }
+        let has_small_sizes = random.below(2) == 0;
+        if bound_ms.is_none() && random.below(2) == 0 {
+            faults.extend(weather.handovers());
+        }
+        faults.sort_by_key(|fault| fault.at_ms);
+        Self { seed, shape, has_small_sizes, bound_ms, programs, faults }
     }
 }
 
@@ -216,6 +220,25 @@ impl Weather<'_> {
         };
         let upgrades = Vec::from_iter(self.all("monitor").iter().map(upgrade));
         [upgrades, self.silent_reader(&[])].concat()
+    }
+
+    /// Mounts are upgraded at any time, and some upgrades meet a fault at their worst moment.
+    fn handovers(&self) -> Vec<Timed> {
+        use Kind::*;
+        let (random, mut faults) = (self.random, Vec::new());
+        for _ in 0..=random.below(4) {
+            let (at_ms, fault) =
+                (random.below(FAULTS_MS), Fault::new(Handover, &[&self.one("mount")]));
+            faults.push(Timed { at_ms, mark: None, lasts_ms: 0, fault });
+            if random.below(3) == 0 {
+                let mark = pick(random, &["a mount is frozen", "a mount takes over a session"]);
+                let kind = pick(random, &[Kill, Pause, Cut, CutIncoming, Reset, Flaky]);
+                let fault = Fault::new(kind, &[pick(random, &[MARKED, LEADER])]);
+                let lasts_ms = pick(random, &DURATIONS_MS);
+                faults.push(Timed { at_ms, mark: Some(mark.to_owned()), lasts_ms, fault });
+            }
+        }
+        faults
     }
 
     fn any_fault(&self, kind: Kind) -> Timed {

@@ -1,10 +1,11 @@
 //! Message encoding: bincode with fixed-width little-endian integers. No other file depends on the
 //! choice of encoder.
 //!
-//! Decoding always has a size limit. A length prefix above [`FRAME_HEADER_MAX`] bytes is refused
-//! before anything is allocated for it. Without the limit, a 32-byte packet could abort a process.
+//! Data from the network or a disk is decoded with a size limit. A length prefix above
+//! [`FRAME_HEADER_MAX`] bytes is refused before anything is allocated for it. Without the limit, a
+//! 32-byte packet could abort a process.
 
-use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
+use bincode::config::{Config, Configuration, Fixint, Limit, LittleEndian};
 use bincode::{Decode, Encode};
 
 use crate::types::limits::FRAME_HEADER_MAX;
@@ -46,13 +47,27 @@ pub fn encode_behind<T: Encode>(buffer: &mut impl std::io::Write, value: &T) {
 
 /// Decodes what [`encode`] wrote. All of `bytes` must be used up.
 pub fn decode<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
-    let (value, used) = bincode::decode_from_slice(bytes, CONFIG)
+    decode_all(bytes, CONFIG)
+}
+
+fn decode_all<T: Decode<()>>(bytes: &[u8], config: impl Config) -> Result<T, DecodeError> {
+    let (value, used) = bincode::decode_from_slice(bytes, config)
         .map_err(|error| DecodeError(error.to_string()))?;
     if used == bytes.len() {
         Ok(value)
     } else {
         Err(DecodeError(format!("{} bytes too many", bytes.len() - used)))
     }
+}
+
+/// Encodes a value of any length, for another process on this machine.
+pub(crate) fn encode_unbounded<T: Encode>(value: &T) -> Vec<u8> {
+    bincode::encode_to_vec(value, CONFIG).expect("memory takes everything")
+}
+
+/// Decodes what [`encode_unbounded`] wrote. The writer must be trusted.
+pub(crate) fn decode_unbounded<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeError> {
+    decode_all(bytes, CONFIG.with_no_limit())
 }
 
 /// Reads a value from numbers that are made up meanwhile: `number` gets the width of each read, in bytes.

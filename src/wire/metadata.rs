@@ -168,6 +168,24 @@ pub enum Request {
     Describe { server: ServerId, description: Description },
     /// A member returns with its old key and a token. Answered by [`Response::Readmitted`]. Level 4.
     Readmit(trust::Readmit),
+    /// Answered by [`Response::Done`]. Level 4.
+    TakeOver(TakeOver),
+}
+
+/// The level from which a process can take over a session.
+pub(crate) const TAKE_OVER_LEVEL: u32 = 4;
+
+/// A mount's new process continues the session of the process that it has replaced. The session
+/// keeps its locks, pins and slots, and loses its grants, ID ranges and reservations.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct TakeOver {
+    pub session: SessionId,
+    /// The session's nonce so far. If it has another one, this request is a repetition.
+    pub from: u128,
+    /// The session's nonce from now on.
+    pub nonce: u128,
+    /// The new process.
+    pub client: ClientInfo,
 }
 
 /// Most mutations or queries in one request.

@@ -47,6 +47,7 @@ pub mod shards;
 pub(crate) mod trust;
 
 pub use codec::{DecodeError, decode, encode, encode_behind, try_encode};
+pub(crate) use codec::{decode_unbounded, encode_unbounded};
 
 /// The names under which [`deferred_ops`] was released.
 #[doc(hidden)]

@@ -20,6 +20,7 @@ mod figures;
 mod full;
 mod grow;
 mod gui;
+mod handover;
 mod health;
 mod held;
 mod history_model;
@@ -67,6 +68,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("programs", programs::TESTS),
     ("cluster", cluster::TESTS),
     ("network", network::TESTS),
+    ("handover", handover::TESTS),
     ("lending", lending::TESTS),
     ("janitor", janitor::TESTS),
     ("encryption", encryption::TESTS),

@@ -66,7 +66,7 @@ fn a_replaced_mount_keeps_its_options() {
 }
 
 fn a_replaced_mount_repeats_no_metric() {
-    let cluster = Cluster::new(3, 2, 1);
+    let cluster = Cluster::held_at(3, 1);
     let _keeps_the_old_process = File::create(cluster.mnt().join("open")).expect("created");
     replace(&agents_run_file(&cluster), libc::SIGUSR2);
     fs::write(cluster.mnt().join("file"), "1234567").expect("written");

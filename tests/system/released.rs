@@ -139,6 +139,7 @@ fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
         (cluster.status()["level"] == LEVEL).then_some(())
     });
     assert_same(&source, &copy);
+    crate::handover::upgrade(&cluster);
     cluster.assert_clean();
 }
 

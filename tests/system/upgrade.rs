@@ -1,5 +1,6 @@
 //! Tests of rolling upgrades. Nodes move to the next release while programs run, and are downgraded
-//! while that is still possible. Mounts are handed over to the currently installed binary.
+//! while that is still possible. Until the level has risen, an upgrade creates a new mount;
+//! [`crate::handover`] tests the usual way.
 //!
 //! The older release is simulated by monitors that are pinned to its compatibility level. They
 //! count as monitors of that level, and behave exactly as the others expect such a monitor to
@@ -33,9 +34,9 @@ const MONITORS: [&str; 3] = ["monitor-3", "monitor-1", "monitor-2"];
 
 tests![
     monitors_are_upgraded_one_by_one,
-    mounts_are_upgraded_while_in_use,
+    mounts_are_replaced_while_in_use,
     one_command_upgrades_a_machine,
-    a_mount_without_agent_is_upgraded
+    a_mount_without_agent_is_replaced
 ];
 
 fn monitors_are_upgraded_one_by_one() {
@@ -123,8 +124,8 @@ fn too_late_to_go_back(cluster: &Cluster) {
     cluster.wait_healthy();
 }
 
-fn mounts_are_upgraded_while_in_use() {
-    let mut cluster = Cluster::installed(3, 2, 1);
+fn mounts_are_replaced_while_in_use() {
+    let mut cluster = Cluster::held_at(3, 1);
     let mnt = cluster.mnt();
     let source = cluster.scratch().join("source");
     make_tree(&source, 60, 2, 7);
@@ -200,8 +201,8 @@ fn one_command_upgrades_a_machine() {
     cluster.assert_clean();
 }
 
-fn a_mount_without_agent_is_upgraded() {
-    let mut cluster = Cluster::new(3, 2, 1);
+fn a_mount_without_agent_is_replaced() {
+    let mut cluster = Cluster::held_at(3, 1);
     let mnt = cluster.mount_root_with("noatime");
     let pid = || {
         let text = fs::read(cluster.root().join("run/mount-other1.json")).expect("read");
@@ -221,10 +222,10 @@ fn a_mount_without_agent_is_upgraded() {
     assert!(lines.len() == 1 && lines[0].contains("noatime"), "{lines:?}");
 }
 
-const SOON: Duration = Duration::from_secs(20);
+const SOON: Duration = Duration::from_secs(60);
 
 /// Asks the mount to give way, and waits until another has its place.
-fn give_way(cluster: &Cluster) {
+pub(crate) fn give_way(cluster: &Cluster) {
     let before = cluster.mount_pid(0);
     send(before, libc::SIGUSR2);
     wait_for("another takes over", SOON, || (cluster.mount_pid(0) != before).then_some(()));
@@ -252,7 +253,7 @@ fn serves_to_its_end(mnt: &Path, mut held: File, daemon: u32) {
     ends(daemon);
 }
 
-fn ends(daemon: u32) {
+pub(crate) fn ends(daemon: u32) {
     wait_for("its daemon ends", SOON, || (!is_alive(daemon)).then_some(()));
 }
 
@@ -271,7 +272,7 @@ fn no_successor(cluster: &Cluster) {
     cluster.install(|path| fs::copy(OKAPIFS, path).map(drop));
 }
 
-fn is_alive(pid: u32) -> bool {
+pub(crate) fn is_alive(pid: u32) -> bool {
     fs::read_link(format!("/proc/{pid}/exe")).is_ok()
 }
 

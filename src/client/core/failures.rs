@@ -3,9 +3,11 @@
 //! Errors are counted, and each handle remembers the count that it has seen. Every handle therefore
 //! reports an error once, as with the kernel's `errseq_t`.
 
+use bincode::{Decode, Encode};
+
 use crate::types::{DataVersion, Errno};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct Failures {
     /// The latest error, unless the content that it concerned has been discarded.
     pub(crate) last: Option<Failure>,
@@ -15,7 +17,7 @@ pub(crate) struct Failures {
 }
 
 /// A write that was lost.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Encode, Decode)]
 pub(crate) struct Failure {
     pub(crate) errno: Errno,
     is_reported: bool,

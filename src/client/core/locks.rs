@@ -10,17 +10,19 @@
 //! also records the handles through which it was taken, and is released when the last of them is
 //! closed.
 
+use bincode::{Decode, Encode};
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::client::fs::args::Handle;
 use crate::types::{HeldRanges, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct OwnLocks {
     holders: BTreeMap<(LockKind, LockOwner), Held>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, Encode, Decode)]
 struct Held {
     ranges: HeldRanges,
     /// The open files through which the locks were taken.

@@ -5,6 +5,8 @@
 //! original. The mount cannot see such dependencies, so it refuses the calls that could do harm.
 //! Every refusal ends by itself, so the mount stays usable without an administrator.
 
+use bincode::{Decode, Encode};
+
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -27,7 +29,7 @@ pub(crate) enum Effect<'a> {
     Destroys(&'a [Name<'a>]),
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct Losses {
     count: u64,
     /// The count when the latest recovery began.
@@ -44,7 +46,7 @@ pub(crate) struct Losses {
     directories: HashSet<Ino>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, Encode, Decode)]
 struct Guard {
     until: Duration,
     /// A program that retries one of these removals has seen the error, so the retry is allowed.
@@ -55,6 +57,11 @@ impl Losses {
     /// The number of losses so far. A call compares it before and after it waits.
     pub(crate) fn count(&self) -> u64 {
         self.count
+    }
+
+    /// Returns a copy for another process. Its clock differs, so a running guard starts again.
+    pub(crate) fn for_successor(&self) -> Self {
+        Self { guard: None, ..self.clone() }
     }
 
     pub(crate) fn recovery_begins(&mut self) {

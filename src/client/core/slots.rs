@@ -26,12 +26,31 @@ const RESERVED: usize = BATCH_MAX;
 pub(crate) struct Slots {
     session: SessionId,
     free: Vec<(Slot, SlotSeq)>,
+    /// The number of slots whose operation is in flight, or `None` while all are withheld.
+    in_flight: Option<usize>,
 }
 
 impl Slots {
     pub(crate) fn new(session: SessionId) -> Self {
         let free = (0..SESSION_SLOTS).rev().map(|slot| (Slot(slot), SlotSeq(1))).collect();
-        Self { session, free }
+        Self { session, free, in_flight: Some(0) }
+    }
+
+    /// The slots of a session that another process has used. None is free until [`Self::restore`].
+    pub(crate) fn withheld(session: SessionId) -> Self {
+        Self { session, free: Vec::new(), in_flight: None }
+    }
+
+    /// Takes all slots with their next numbers, unless one is in use.
+    pub(crate) fn take_all(&mut self) -> Option<Vec<(Slot, SlotSeq)>> {
+        self.in_flight.take_if(|count| *count == 0).map(|_| std::mem::take(&mut self.free))
+    }
+
+    /// Undoes [`Self::take_all`], unless the session has changed.
+    pub(crate) fn restore(&mut self, session: SessionId, slots: Vec<(Slot, SlotSeq)>) {
+        if session == self.session {
+            (self.free, self.in_flight) = (slots, Some(0));
+        }
     }
 
     pub(crate) fn session(&self) -> SessionId {
@@ -45,12 +64,20 @@ impl Slots {
         if keep < RESERVED && !gives_back {
             return None;
         }
+        *self.in_flight.as_mut()? += count;
         let session = self.session;
         let taken = self.free.drain(keep..);
         Some(taken.map(|(slot, seq)| Taken { session, slot, seq }).collect())
     }
 
+    /// Records that these operations have ended, and that their slots cannot be used again.
+    pub(crate) fn retire(&mut self, taken: &[Taken]) {
+        let ours = taken.iter().filter(|taken| taken.session == self.session).count();
+        self.in_flight.iter_mut().for_each(|count| *count -= ours);
+    }
+
     pub(crate) fn give_back(&mut self, taken: &[Taken]) {
+        self.retire(taken);
         let ours = taken.iter().filter(|taken| taken.session == self.session);
         self.free.extend(ours.map(|taken| (taken.slot, SlotSeq(taken.seq.0 + 1))));
     }

@@ -1,5 +1,7 @@
 //! The argument and result types of filesystem operations.
 
+use bincode::{Decode, Encode};
+
 use crate::types::{FileKind, Ino, Timestamp};
 use crate::wire::queries::DirEntry;
 
@@ -16,11 +18,11 @@ pub struct Caller {
 
 /// An open file. Returned by [`Fs::open`](super::Fs::open) and [`Fs::create`](super::Fs::create),
 /// and closed by [`Fs::release`](super::Fs::release).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode)]
 pub struct Handle(pub u64);
 
 /// How a file is opened.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Encode, Decode)]
 pub struct OpenMode {
     /// For reading.
     pub read: bool,

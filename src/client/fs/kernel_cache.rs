@@ -24,7 +24,7 @@ impl Fs {
         if attr.ino.is_past() {
             return UNCHANGING;
         }
-        let (now, term_end) = (self.session.monotonic(), self.session.shared_term_end());
+        let (now, term_end) = (self.session.monotonic(), self.kernel_term_end());
         self.session.leases.cache.lock().attr_timeout(attr, now, term_end)
     }
 
@@ -43,8 +43,16 @@ impl Fs {
             None if name == self.snapdir() => return Duration::ZERO,
             _ => {}
         }
-        let (now, term_end) = (self.session.monotonic(), self.session.shared_term_end());
+        let (now, term_end) = (self.session.monotonic(), self.kernel_term_end());
         self.session.leases.cache.lock().entry_timeout((parent, name), ino, now, term_end)
+    }
+
+    /// Returns the time until which the kernel may cache metadata.
+    fn kernel_term_end(&self) -> Duration {
+        match self.session.leases.is_leaving.load(Ordering::SeqCst) {
+            true => Duration::ZERO,
+            false => self.session.shared_term_end(),
+        }
     }
 
     /// Invalidates the kernel's attributes of these inodes, and the given name in each. Called

@@ -1,5 +1,7 @@
 //! File locking operations: flock(2) and fcntl(2).
 
+use bincode::{Decode, Encode};
+
 use super::{Fs, Handle};
 use crate::client::locks::Granted;
 use crate::client::session::unpack;
@@ -7,7 +9,7 @@ use crate::types::{Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRang
 use crate::wire::queries::{Answer, Query};
 
 /// A program's request to lock or unlock a file; see [`LockRequest`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Encode, Decode)]
 pub struct Lock {
     /// The kind of lock.
     pub kind: LockKind,

@@ -12,6 +12,7 @@ mod attrs;
 mod cluster;
 pub(super) mod dirty_attrs;
 mod handles;
+mod handover;
 mod kernel_cache;
 mod locks;
 mod names;
@@ -46,6 +47,7 @@ use crate::wire::queries::Space;
 
 pub use args::{Allocate, Caller, Handle, Listing, NewInode, OpenMode, Place, Seek, SetAttr};
 pub(crate) use attrs::Changed;
+pub(crate) use handover::{Frozen, Tables};
 pub use locks::Lock;
 pub(super) use snapshots::keep_snapshots;
 
@@ -82,7 +84,7 @@ struct Started {
     snapdir: String,
     /// Keeps the snapshot that is mounted, if one is.
     _hold: Option<SnapshotHold>,
-    _run_lock: RunLock,
+    run_lock: Mutex<RunLock>,
 }
 
 impl Fs {
@@ -146,7 +148,12 @@ impl Fs {
             Snapdir::Off => format!("{SNAPDIR}-{}", self.session.cluster),
         };
         let _hold = self.hold_snapshot(root);
-        self.started.get_or_init(|| Started { root, snapdir, _hold, _run_lock: run_lock });
+        self.started.get_or_init(|| Started {
+            root,
+            snapdir,
+            _hold,
+            run_lock: Mutex::new(run_lock),
+        });
         Ok(())
     }
 

@@ -1,6 +1,8 @@
 //! Inodes that the kernel refers to without having them open, while other mounts rename or remove
 //! them.
 
+use std::sync::atomic::Ordering;
+
 use super::Fs;
 use crate::client::core::grant::Grant;
 use crate::types::{Attr, Errno, FileKind, Ino};
@@ -35,12 +37,14 @@ impl Fs {
         self.lookup(parent, name).await
     }
 
-    /// Whether the monitors will ask this mount before they free the file.
+    /// Whether the monitors will ask this mount before they free the file. Leases and grants do not
+    /// outlast a handover.
     fn is_protected(&self, ino: Ino) -> bool {
-        self.session.cached_attr(ino).is_some()
+        let stays = !self.session.leases.is_leaving.load(Ordering::SeqCst);
+        stays && self.session.cached_attr(ino).is_some()
             || self.files.find(ino).is_some_and(|file| {
                 let state = file.state.lock();
-                state.is_used() || !matches!(state.grant, Grant::None)
+                state.is_used() || stays && !matches!(state.grant, Grant::None)
             })
     }
 

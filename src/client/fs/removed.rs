@@ -32,6 +32,10 @@ impl Removed {
         self.inodes.lock().remove(&ino).is_some()
     }
 
+    pub(super) fn all(&self) -> Vec<Attr> {
+        self.inodes.lock().values().cloned().collect()
+    }
+
     pub(super) fn find(&self, ino: Ino) -> Option<Attr> {
         self.inodes.lock().get(&ino).cloned()
     }

@@ -206,6 +206,20 @@ impl Locks {
         self.waits.all_try();
     }
 
+    /// Returns the locks that programs hold, unless one of them is changing.
+    pub(crate) fn table(&self) -> Option<Vec<(Ino, OwnLocks)>> {
+        let row = |(ino, file): (&Ino, &Arc<FileLocks>)| {
+            let _turn = file.order.try_lock().ok().filter(|_| *file.closing.borrow() == 0)?;
+            Some((*ino, file.own.lock().clone()))
+        };
+        self.table.lock().iter().map(row).collect()
+    }
+
+    pub(crate) fn inherit(&self, table: Vec<(Ino, OwnLocks)>) {
+        let file = |own| Arc::new(FileLocks { own: Mutex::new(own), ..FileLocks::default() });
+        *self.table.lock() = table.into_iter().map(|(ino, own)| (ino, file(own))).collect();
+    }
+
     /// Returns the files on which this mount held a lock at or after `time`, and no longer does.
     pub(crate) fn held_since(&self, time: Duration) -> Vec<(Ino, WasHeld)> {
         self.history.lock().since(time)

@@ -51,6 +51,10 @@ impl Monitors for Counted<dyn Monitors> {
     fn incarnation(&self) -> Incarnation {
         self.inner.incarnation()
     }
+
+    fn set_muted(&self, is_muted: bool) {
+        self.inner.set_muted(is_muted);
+    }
 }
 
 impl Shards for Counted<dyn Shards> {

@@ -20,6 +20,9 @@ pub(crate) trait Monitors: Send + Sync + 'static {
 
     /// Returns the cluster's incarnation as of the last reply.
     fn incarnation(&self) -> Incarnation;
+
+    /// While the link is muted, it sends nothing and calls wait.
+    fn set_muted(&self, is_muted: bool);
 }
 
 /// Resolves to the hash of the stored shard and the server's epoch.

@@ -60,6 +60,7 @@ pub(crate) struct MonitorLink {
     /// The level of the connection on which a leader last answered. A connection to a monitor that
     /// is still starting may have a higher level.
     level: AtomicU32,
+    is_muted: watch::Sender<bool>,
 }
 
 /// A target to which the session is attached.
@@ -86,6 +87,7 @@ impl MonitorLink {
             attach: OnceLock::new(),
             attached: OnceLock::new(),
             level: AtomicU32::new(0),
+            is_muted: watch::Sender::new(false),
         });
         vital::spawn(Arc::clone(&link).keep());
         Ok((link, told))
@@ -100,6 +102,11 @@ impl MonitorLink {
     /// Sets the callback that receives a monitor's reply to an attachment.
     pub(crate) fn when_attached(&self, attached: Attached) {
         assert!(self.attached.set(attached).is_ok(), "it is set once");
+    }
+
+    async fn when_unmuted(&self) {
+        // This cannot fail, because `self` owns the sender.
+        drop(self.is_muted.subscribe().wait_for(|is_muted| !is_muted).await);
     }
 
     /// Keeps the session attached to the current target. Never returns.
@@ -164,12 +171,14 @@ impl MonitorLink {
         let Some(attach) = self.attach.get() else {
             return true;
         };
+        self.when_unmuted().await;
         let (parts, mut detached) = (attach().await, None);
         if parts.is_empty() {
             // There is no session.
             return true;
         }
         loop {
+            self.when_unmuted().await;
             match attach_all(target, &parts, detached).await {
                 Ok(Response::Session(opened)) => {
                     self.links.learn(&opened.monitors);
@@ -229,7 +238,10 @@ impl MonitorLink {
                 // current.
                 biased;
                 _ = changes.changed() => continue,
-                answer = call_once(&target, header.clone(), timeout) => answer,
+                answer = async {
+                    self.when_unmuted().await;
+                    call_once(&target, header.clone(), timeout).await
+                } => answer,
             };
             match answer {
                 Ok(Response::Refused(Refusal::NoLeader)) => {
@@ -274,6 +286,10 @@ impl Monitors for MonitorLink {
 
     fn incarnation(&self) -> Incarnation {
         self.links.incarnation()
+    }
+
+    fn set_muted(&self, is_muted: bool) {
+        self.is_muted.send_replace(is_muted);
     }
 }
 

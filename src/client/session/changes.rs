@@ -219,6 +219,7 @@ impl Session {
             other => {
                 // The request was refused as a whole, so the next number of each slot is uncertain.
                 // The slots come back with the next session.
+                self.slots.lock().retire(&taken);
                 vec![Err(unexpected(&other)); count]
             }
         };

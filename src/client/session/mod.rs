@@ -11,6 +11,7 @@
 
 mod changes;
 mod encrypted_names;
+mod handover;
 mod ids;
 mod keys;
 mod queries;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc, watch};
 
+pub(crate) use self::handover::{Frozen, Inherited, SessionTable};
 use self::ids::Ids;
 use super::core::contact::{Contact, Lease};
 use super::core::credits::{Credits, Spent};
@@ -52,7 +54,8 @@ const SNAPSHOTS_SINCE: u32 = 3;
 pub(crate) struct Session {
     monitors: Arc<dyn Monitors>,
     clock: Arc<dyn Clock>,
-    client: ClientInfo,
+    /// This process and the current session's nonce, as the monitors have recorded them.
+    opener: Mutex<(ClientInfo, u128)>,
     pub(crate) cluster: ClusterId,
 
     // The current session. `replace` changes the first three together.
@@ -93,12 +96,12 @@ impl Session {
         clock: Arc<dyn Clock>,
         client: ClientInfo,
     ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<SessionId>), Refusal> {
-        let sent = clock.monotonic();
-        let opened = call_open(&*monitors, &client).await?;
+        let (sent, nonce) = (clock.monotonic(), SystemRandom.u128());
+        let opened = call_open(&*monitors, client.clone(), nonce).await?;
         let (lost, lost_events) = mpsc::unbounded_channel();
         let session = Arc::new(Self {
             clock,
-            client,
+            opener: Mutex::new((client, nonce)),
             cluster: opened.cluster,
             id_map: IdMap::new(opened.policy.clone()),
             leases: Arc::default(),
@@ -328,7 +331,8 @@ impl Session {
         }
         log::error!("the monitors have closed this mount's session {closed}; opening a new one");
         let sent = self.clock.monotonic();
-        let opened = match call_open(&*self.monitors, &self.client).await {
+        let (client, nonce) = (self.opener.lock().0.clone(), SystemRandom.u128());
+        let opened = match call_open(&*self.monitors, client, nonce).await {
             Ok(opened) => opened,
             Err(refusal) => {
                 log::error!("no new session could be opened: {refusal}");
@@ -336,6 +340,7 @@ impl Session {
                 return;
             }
         };
+        self.opener.lock().1 = nonce;
         self.doubt_keys();
         if !self.is_recovering() {
             self.losses().recovery_begins();
@@ -357,8 +362,12 @@ impl Session {
     }
 }
 
-async fn call_open(monitors: &dyn Monitors, client: &ClientInfo) -> Result<SessionOpened, Refusal> {
-    let request = Request::OpenSession { client: client.clone(), nonce: SystemRandom.u128() };
+async fn call_open(
+    monitors: &dyn Monitors,
+    client: ClientInfo,
+    nonce: u128,
+) -> Result<SessionOpened, Refusal> {
+    let request = Request::OpenSession { client, nonce };
     match monitors.call(&request).await {
         Response::Session(opened) => Ok(opened),
         Response::Refused(refusal) => Err(refusal),

@@ -25,6 +25,8 @@ pub(crate) const UNSAVED: &[&str] =
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
     LEADS,
+    "a mount is frozen",
+    "a mount takes over a session",
     "a torn log entry is dropped",
     "a monitor receives the whole state",
     "a call is forwarded",

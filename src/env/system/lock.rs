@@ -8,7 +8,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -60,14 +60,24 @@ impl DirLock {
 #[derive(Debug)]
 pub(crate) struct RunLock {
     path: PathBuf,
-    _file: File,
+    file: File,
 }
 
 impl RunLock {
     /// Makes the file and locks it. Does not wait.
     pub(crate) fn create(path: &Path) -> Result<Self, LockError> {
         let file = take(path, path)?;
-        Ok(Self { path: path.to_owned(), _file: file })
+        Ok(Self { path: path.to_owned(), file })
+    }
+
+    /// Continues the lock of another process, which has sent its [`Self::descriptor`].
+    pub(crate) fn inherit(path: &Path, descriptor: OwnedFd) -> Self {
+        Self { path: path.to_owned(), file: descriptor.into() }
+    }
+
+    /// The lock lasts as long as any copy of this descriptor.
+    pub(crate) fn descriptor(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
     }
 
     /// Whether nobody holds the lock at `path`, so that the process that made it is dead. What cannot be

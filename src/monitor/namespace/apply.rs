@@ -81,6 +81,7 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::CloseSession { session, evicted } => {
             return sessions::close(txn, at, *session, *evicted);
         }
+        Action::TakeOver(take_over) => return sessions::take_over(txn, at, take_over),
         Action::ForgetSession { session } => return sessions::forget(txn, *session),
         Action::Unpin { session, ino } => orphans::unpin(txn, at, *session, *ino)?,
         Action::Free { ino } => {

@@ -14,6 +14,7 @@ use crate::types::{
 use crate::wire::admin::ONCE_LEVEL;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
+use crate::wire::metadata::{TAKE_OVER_LEVEL, TakeOver};
 use crate::wire::mutations::{Mutation, Reply};
 use crate::wire::peers::Profile;
 use crate::wire::retention;
@@ -338,6 +339,8 @@ pub enum Action {
         /// Its description of itself.
         description: Description,
     },
+    /// Passes a session on to a new process.
+    TakeOver(TakeOver),
 }
 
 impl Action {
@@ -420,6 +423,7 @@ impl Action {
             | Self::DropHistory { .. } => retention::LEVEL,
             Self::Once { .. } => ONCE_LEVEL,
             Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
+            Self::TakeOver(_) => TAKE_OVER_LEVEL,
         }
     }
 }

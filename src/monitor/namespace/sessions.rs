@@ -29,7 +29,7 @@ use super::txn::{Txn, get, scan, take};
 use crate::crypto::Role;
 use crate::monitor::store::StoreError;
 use crate::types::{Errno, Ino, SessionId, StripeId, limits};
-use crate::wire::metadata::ClientInfo;
+use crate::wire::metadata::{ClientInfo, TakeOver};
 use crate::wire::mutations::{Op, Reply};
 
 /// The shortest time for which the replies of an evicted session are kept.
@@ -111,6 +111,35 @@ pub(super) fn close(
         drop_replies(txn, id)?;
     }
     txn.delete(&keys::session(id));
+    Ok(Outcome::Done)
+}
+
+/// Passes a session on to a new process, and releases what that process does not know of.
+pub(super) fn take_over(
+    txn: &mut Txn<'_>,
+    at: At,
+    TakeOver { session: id, from, nonce, client }: &TakeOver,
+) -> Result<Outcome, StoreError> {
+    let Some(session) = get(txn, &keys::session(*id))?.filter(|it| it.closing.is_none()) else {
+        return Ok(Outcome::NoSession);
+    };
+    if session.nonce != *from {
+        return Ok(Outcome::Done);
+    }
+    if let Some(refused) = level::too_old(txn, &client.program)? {
+        return Ok(refused);
+    }
+    let mut next = Ino(0);
+    while next != NO_MORE && !is_breathless(txn) {
+        next = drop_grants(txn, *id, next)?;
+    }
+    let is_released = next == NO_MORE
+        && close_ranges(txn, at, *id, false)?
+        && quota::release(txn, at, *id, RECORDS_PER_STEP)?;
+    if !is_released {
+        return Ok(Outcome::Partly);
+    }
+    txn.put(&keys::session(*id), &Session { client: client.clone(), nonce: *nonce, ..session });
     Ok(Outcome::Done)
 }
 

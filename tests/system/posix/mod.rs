@@ -4,13 +4,13 @@
 //! [`content`], [`names`] and [`rights`] cover the cases that those suites omit, and [`hosting`]
 //! covers what file servers and container engines need. Each test has its own cluster.
 
-mod calls;
+pub(crate) mod calls;
 mod content;
 mod hosting;
 mod names;
 mod one_file;
 mod rights;
-mod suites;
+pub(crate) mod suites;
 
 use crate::common::runner::tests;
 

@@ -119,7 +119,7 @@ pub(crate) fn fsx_on_two_mounts() {
 
 /// Always two at once, on files of their own. One of each two works beside a program that has the file open for
 /// writing only: then nothing goes through the kernel's page cache but mappings.
-fn fsx(cluster: &Cluster, mounts: [&Path; 2], first_seed: u64) {
+pub(crate) fn fsx(cluster: &Cluster, mounts: [&Path; 2], first_seed: u64) {
     let fsx = program("fsx", "0.3.2");
     // With `--long` both tests together, which run at the same time, do 20 seeds.
     let (seeds, operations) = if long() { (10, 100_000) } else { (2, 2000) };

@@ -319,6 +319,30 @@ fn an_open_file_outlives_its_name() {
 }
 
 #[test]
+fn a_session_that_is_taken_over_loses_its_grants_once() {
+    let mut world = World::new(2);
+    let files = Vec::from_iter((0..3_000).map(|n| world.file(0, &n.to_string())));
+    let (session, others) = (world.session(0), world.file(1, "other"));
+    let before = super::super::query::session(&world.store, session).unwrap().unwrap();
+    let client = crate::wire::metadata::ClientInfo { pid: before.client.pid + 1, ..before.client };
+    let request = crate::wire::metadata::TakeOver {
+        session,
+        from: before.nonce,
+        nonce: !before.nonce,
+        client,
+    };
+    let take_over = Action::TakeOver(request.clone());
+    assert_eq!(world.act(take_over.clone()), Outcome::Partly);
+    assert_eq!(world.act(take_over.clone()), Outcome::Done);
+    let holder = |world: &World, ino| super::super::grants::holder(&world.store, ino).unwrap();
+    assert!(files.iter().all(|ino| holder(&world, *ino).is_none()));
+    assert!(holder(&world, others).is_some());
+    assert_eq!(world.act(take_over), Outcome::Done);
+    let after = super::super::query::session(&world.store, session).unwrap().unwrap();
+    assert_eq!(after.client, request.client);
+}
+
+#[test]
 fn a_closed_session_leaves_nothing_and_changes_nothing() {
     let mut world = World::new(2);
     for n in 0..3_000 {

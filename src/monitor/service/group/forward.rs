@@ -269,6 +269,7 @@ fn gives_back(request: &Call) -> bool {
         Call::Attach(_)
         | Call::Reattach { .. }
         | Call::CloseSession(_)
+        | Call::TakeOver(_)
         | Call::EvictDead { .. }
         | Call::Renew(_)
         | Call::Unpin { .. }

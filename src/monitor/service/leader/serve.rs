@@ -55,6 +55,7 @@ impl Leadership {
                 self.attach(caller, attach, Some(detached)).await
             }
             Request::CloseSession(session) => self.close_own_session(caller, session).await,
+            Request::TakeOver(take_over) => self.take_over(caller, take_over).await,
             Request::Renew(renew) => self.renew(caller, &renew).await,
             Request::Mutate { session, mutations } => {
                 self.check_attached(caller, session).await?;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,6 +47,7 @@ pub(super) struct Client<'a> {
     pub(super) tap: Arc<Tap>,
     /// The name of its machine.
     node: &'static str,
+    pub(super) has_handed_over: AtomicBool,
 }
 
 /// Turns off the events that would disturb a story: latency spikes make stripes narrow, the janitor
@@ -70,17 +71,42 @@ impl<'a> Client<'a> {
         let (process, tap) = (Process::new(&Machine::new(node, HOME)), Arc::new(Tap::default()));
         let (config, view) = (cluster.hosts[0].client_config("/mnt").unwrap(), View::default());
         let fs = process.run(Fs::connect_through(config, &view, |link| tap.wrap(link))).await;
-        let client = Self { cluster, fs: fs.unwrap(), tap, node };
+        let client = Self { cluster, fs: fs.unwrap(), tap, node, has_handed_over: false.into() };
         story(&client).await;
-        client.evict().await;
+        // A client that has handed its session over is muted for good.
+        if !client.has_handed_over.load(Ordering::Relaxed) {
+            client.evict().await;
+        }
         client.tap.is_paused.send_replace(true);
         process.kill();
     }
 
+    /// Returns a second client on this client's machine. It lives until the run ends.
+    pub(super) async fn successor(&self) -> Self {
+        let (process, tap) =
+            (Process::new(&Machine::new(self.node, HOME)), Arc::new(Tap::default()));
+        let (config, view) =
+            (self.cluster.hosts[0].client_config("/mnt").unwrap(), View::default());
+        let fs = process.run(Fs::connect_through(config, &view, |link| tap.wrap(link))).await;
+        Self {
+            cluster: self.cluster,
+            fs: fs.unwrap(),
+            tap,
+            node: self.node,
+            has_handed_over: false.into(),
+        }
+    }
+
     /// Returns the cluster's own mount, which has no tap.
     pub(super) fn other(&self) -> Self {
-        let fs = self.cluster.mount(1).fs.upgrade().expect("it is mounted");
-        Self { cluster: self.cluster, fs, tap: Arc::default(), node: "mount-1" }
+        let fs = self.cluster.mount(1).fs().expect("it is mounted");
+        Self {
+            cluster: self.cluster,
+            fs,
+            tap: Arc::default(),
+            node: "mount-1",
+            has_handed_over: false.into(),
+        }
     }
 }
 

@@ -32,7 +32,7 @@ stories! { locks_are_taken_and_released:
 type Waiting<'a> = BoxFuture<'a, Result<(), Errno>>;
 
 impl Client<'_> {
-    async fn try_lock(&self, handle: Handle, lock: Lock) -> Result<(), Errno> {
+    pub(super) async fn try_lock(&self, handle: Handle, lock: Lock) -> Result<(), Errno> {
         self.fs.set_lock(handle, lock, false).await.map(|granted| granted.keep())
     }
 
@@ -76,7 +76,7 @@ fn is_lock(request: &Request) -> bool {
     ops(request).any(|op| matches!(op, Op::Lock(_)))
 }
 
-fn posix(owner: u64, mode: LockMode) -> Lock {
+pub(super) fn posix(owner: u64, mode: LockMode) -> Lock {
     let (kind, range) = (LockKind::Posix, LockRange::WHOLE);
     Lock { kind, owner: LockOwner(owner), pid: 5, range, mode: Some(mode) }
 }

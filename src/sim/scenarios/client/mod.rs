@@ -20,6 +20,7 @@ macro_rules! stories {
 
 mod attrs;
 mod commits;
+mod handover;
 mod harness;
 mod janitor;
 mod locks;

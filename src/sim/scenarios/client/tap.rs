@@ -104,6 +104,10 @@ impl Monitors for Tap {
     fn incarnation(&self) -> Incarnation {
         self.link().incarnation()
     }
+
+    fn set_muted(&self, is_muted: bool) {
+        self.link().set_muted(is_muted);
+    }
 }
 
 /// Returns the mutations in a request.

@@ -117,8 +117,8 @@ impl Leadership {
         Ok(Response::LastLockers(inos.iter().map(|ino| lockers.other_than(*ino, asker)).collect()))
     }
 
-    /// A session is gone, and its locks with it.
-    pub(crate) fn on_session_lost(&self, session: SessionId) {
+    /// Removes a session from the queues, because it has ended or has a new process.
+    pub(crate) fn forget_lock_waits(&self, session: SessionId) {
         let files = {
             let mut state = self.state.lock();
             state.lock_queues.closed(session);

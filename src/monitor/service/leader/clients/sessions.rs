@@ -16,6 +16,7 @@ use crate::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
 use crate::wire::leases::{GiveBack, SHORT_TERM_LEVEL};
 use crate::wire::metadata::{
     Attach, ClientInfo, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry, SessionOpened,
+    TakeOver,
 };
 
 /// Longest path or name that a client says of itself, in bytes.
@@ -220,6 +221,29 @@ impl Leadership {
         Ok(Response::Done)
     }
 
+    pub(crate) async fn take_over(
+        &self,
+        caller: &Origin,
+        take_over: TakeOver,
+    ) -> Result<Response, Refusal> {
+        let session = take_over.session;
+        check_client(&take_over.client)?;
+        self.check_attached(caller, session).await?;
+        loop {
+            match self.submit(Action::TakeOver(take_over.clone())).await? {
+                Outcome::Partly => {}
+                Outcome::NoSession => return Err(Refusal::SessionClosed),
+                Outcome::Refused(why) => return Err(Refusal::Malformed(why)),
+                _ => break,
+            }
+        }
+        log::info!("a new process of {} continues session {session}", take_over.client);
+        self.state.lock().sessions.progressed(session, self.clock.monotonic());
+        self.forget_lock_waits(session);
+        self.changed.wake_all();
+        Ok(Response::Done)
+    }
+
     /// Detaches the sessions whose shared leases have lapsed while a change waits for them. Returns
     /// the time until the next one may lapse.
     pub(crate) fn detach_lapsed(&self) -> Result<Option<Duration>, StoreError> {
@@ -264,7 +288,7 @@ impl Leadership {
             state.last_called.remove(&session);
             state.restricted.remove(&session);
         }
-        self.on_session_lost(session);
+        self.forget_lock_waits(session);
         self.changed.wake_all();
         self.orphaned.notify_one();
         Ok(())

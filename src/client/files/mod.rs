@@ -1,6 +1,8 @@
 //! The client's tables of files and open handles, and the pins that keep open files from being
 //! freed.
 
+mod table;
+
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
+pub(crate) use self::table::FileTable;
 use super::core::grant::Grant;
 use super::deferred_ops::delegations::DeferredOps;
 use super::file::{File, FileState};
@@ -101,6 +104,8 @@ pub(crate) struct Files {
     next_handle: AtomicU64,
     next_generation: AtomicU64,
     unpinned: mpsc::UnboundedSender<(Ino, u64)>,
+    /// The pins that were sent to `unpinned`, until the monitors have dropped them.
+    unpinning: Mutex<HashSet<(Ino, u64)>>,
     /// Inodes that are losing a name on this mount. `None` stands for an unknown inode.
     unlinking: Mutex<Vec<Option<Ino>>>,
 }
@@ -130,6 +135,7 @@ impl Files {
             next_handle: AtomicU64::new(1),
             next_generation: AtomicU64::new(CREATION + 1),
             unpinned,
+            unpinning: Mutex::default(),
             unlinking: Mutex::default(),
         };
         (Arc::new(files), pins)
@@ -194,6 +200,19 @@ impl Files {
         pin: Option<u64>,
         snapshot: Option<SnapshotHold>,
     ) -> Handle {
+        let number = self.next_handle.fetch_add(1, Ordering::Relaxed);
+        self.open_as(number, file, mode, pin, snapshot);
+        Handle(number)
+    }
+
+    fn open_as(
+        &self,
+        number: u64,
+        file: &Arc<File>,
+        mode: OpenMode,
+        pin: Option<u64>,
+        snapshot: Option<SnapshotHold>,
+    ) -> Arc<OpenFile> {
         let (seen, replay_losses) = {
             let mut state = file.state.lock();
             state.handles += 1;
@@ -204,7 +223,7 @@ impl Files {
             state.check_invariants();
             (state.failures.seen_by_new_handle(), state.replay_losses)
         };
-        let open = OpenFile {
+        let open = Arc::new(OpenFile {
             file: Arc::clone(file),
             mode,
             ahead: Mutex::default(),
@@ -213,10 +232,9 @@ impl Files {
             is_lost: AtomicBool::new(false),
             reads: Default::default(),
             _snapshot: snapshot,
-        };
-        let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
-        self.handles.write().insert(handle, Arc::new(open));
-        Handle(handle)
+        });
+        self.handles.write().insert(number, Arc::clone(&open));
+        open
     }
 
     /// Closes a handle. Returns the file if this was its last handle.
@@ -248,6 +266,7 @@ impl Files {
 
     /// Queues a pin that is no longer needed, for the monitors to drop.
     pub(crate) fn unpin_later(&self, ino: Ino, pin: u64) {
+        self.unpinning.lock().insert((ino, pin));
         // The receiver is gone only during shutdown, which closes the session anyway.
         self.unpinned.send((ino, pin)).ok();
     }
@@ -322,6 +341,7 @@ impl Files {
 
     /// Tells the monitors, in batches, which pins are no longer needed. Never returns.
     pub(crate) async fn unpin(
+        self: Arc<Self>,
         session: Arc<Session>,
         mut unpinned: mpsc::UnboundedReceiver<(Ino, u64)>,
     ) {
@@ -330,6 +350,8 @@ impl Files {
             session.deferred.save(DeferredOps::last).await;
             for pins in pins.chunks(MUTATIONS_MAX) {
                 session.tell(&Request::Unpin { session: session.id(), pins: pins.to_vec() }).await;
+                let mut unpinning = self.unpinning.lock();
+                pins.iter().for_each(|pin| _ = unpinning.remove(pin));
             }
         }
     }

@@ -1,0 +1,152 @@
+//! The protocol by which a mount's daemon passes its kernel connection and its session on to its
+//! successor.
+//!
+//! ```text
+//!   daemon                                      successor
+//!                      ◀── FORMAT ───────────   has connected to the cluster
+//!                      ─── offer or none ──▶
+//!                      ◀── accepts or not ───   has repeated the FUSE handshake
+//!   saves, pauses,
+//!   saves, freezes     ─── tables ─────────▶
+//!                      ◀── ready ────────────   has restored them, and is muted
+//!   gives up           ─── lock waits ─────▶    serves
+//! ```
+//!
+//! Without an accepted offer, the successor creates a new mount. After any other failure
+//! before it gives up, the daemon continues as if nothing had happened. Afterwards it never reads a
+//! request or uses the session again, and a failure is handled like a crash with nothing unsaved.
+
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use tokio::runtime::Handle;
+use tokio::time::{sleep, timeout};
+
+use super::channel::Channel;
+use crate::client::fs::{self, Frozen, Fs};
+use crate::fuse::{self, Adoption, LockWait, Mount, MountOptions, Paused, Terms};
+use crate::types::Ino;
+
+/// The version of the messages. Increase it with every change to them or to a table.
+const FORMAT: u32 = 1;
+
+/// How long the daemon tries to come to rest with everything saved.
+const REST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the first pause waits for running calls. Each further pause waits a little longer.
+const CALLS_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long programs wait for the final save, and then for the successor. The session's lease must
+/// outlast the second wait.
+const STEP_TIMEOUT: Duration = Duration::from_secs(8);
+
+type Offer = Option<((String, Ino), Terms)>;
+type Tables = (fs::Tables, fuse::Tables);
+
+/// A handover that lacks only its last message. Dropping it lets the daemon continue.
+pub(super) struct Prepared<'a> {
+    channel: Channel,
+    frozen: Frozen<'a>,
+    paused: Paused,
+}
+
+/// The daemon's side. Returns `None` if the successor creates a new mount, or has failed early.
+pub(super) async fn prepare<'a>(
+    mut channel: Channel,
+    mount: &Mount,
+    fs: &'a Arc<Fs>,
+) -> anyhow::Result<Option<Prepared<'a>>> {
+    if !offer(&mut channel, mount, fs).await? {
+        return Ok(None);
+    }
+    let resting = async {
+        let (_uncached, ()) = tokio::join!(fs.stop_kernel_caching(), fs.save_all());
+        come_to_rest(mount, fs).await
+    };
+    let (paused, frozen, tables) = timeout(REST_TIMEOUT, resting).await.context(
+        "the mount's changes could not all be saved: upgrade it again when `okapifs status` reports no problem",
+    )??;
+    let exchange = async {
+        channel.send(tables).await?;
+        channel.receive::<()>().await
+    };
+    let ready = timeout(STEP_TIMEOUT, exchange).await.context("the new process does not answer")?;
+    ready.context("the new process has failed")?;
+    Ok(Some(Prepared { channel, frozen, paused }))
+}
+
+impl Prepared<'_> {
+    /// Gives up the mount, even if this fails.
+    pub(super) async fn complete(self) -> anyhow::Result<()> {
+        let Self { mut channel, frozen, paused } = self;
+        frozen.give_up();
+        channel.send(paused.give_up()).await.context("the new process has failed")
+    }
+}
+
+/// Returns true if the successor accepts the connection.
+async fn offer(channel: &mut Channel, mount: &Mount, fs: &Fs) -> anyhow::Result<bool> {
+    let Ok(format) = channel.receive::<u32>().await else { return Ok(false) };
+    let Some((terms, device)) = mount.offer()?.filter(|_| format == FORMAT && fs.can_hand_over())
+    else {
+        channel.send(Offer::None).await?;
+        return Ok(false);
+    };
+    channel.send(Offer::Some((fs.identity(), terms))).await?;
+    channel.send_descriptor(device).await?;
+    channel.send_descriptor(fs.share_run_lock()?.as_fd()).await?;
+    channel.receive().await.context("the new process has failed")
+}
+
+/// Pauses until one pause finds no call running and nothing unsaved.
+async fn come_to_rest<'a>(
+    mount: &Mount,
+    fs: &'a Arc<Fs>,
+) -> anyhow::Result<(Paused, Frozen<'a>, Tables)> {
+    let mut patience = CALLS_TIMEOUT;
+    loop {
+        if let Ok(paused) = timeout(patience, mount.pause()).await {
+            let paused = paused?;
+            if let Ok((frozen, client)) = timeout(STEP_TIMEOUT, fs.freeze()).await {
+                let adapter = mount.tables(&paused)?;
+                return Ok((paused, frozen, (client, adapter)));
+            }
+        }
+        patience += patience / 2;
+        // Programs make progress meanwhile. The next pause should find the cluster working.
+        tokio::join!(sleep(CALLS_TIMEOUT), fs.save_all());
+    }
+}
+
+/// The successor's side. Returns `None` if it has to create a new mount.
+pub(super) async fn adopt(fs: &Arc<Fs>, options: &MountOptions) -> anyhow::Result<Option<Mount>> {
+    let Some(mut channel) = Channel::on_standard_input()? else { return Ok(None) };
+    channel.send(FORMAT).await?;
+    let Some((identity, terms)) = channel.receive::<Offer>().await? else { return Ok(None) };
+    let (device, run_lock) =
+        (channel.receive_descriptor().await?, channel.receive_descriptor().await?);
+    let adoption = match identity == fs.identity() {
+        true => Adoption::new(Arc::clone(fs), Handle::current(), options, (terms, device)),
+        false => Err(std::io::Error::other("the certificate or the mounted directory has changed")),
+    };
+    channel.send(adoption.is_ok()).await?;
+    let warn = |error| {
+        log::warn!("creating a new mount, so open files stay with the old process: {error}")
+    };
+    let Ok(adoption) = adoption.map_err(warn) else { return Ok(None) };
+
+    let (client, adapter) = channel.receive::<Tables>().await?;
+    let inherited = fs.inherit(client).await;
+    adoption.inherit(adapter);
+    channel.send(()).await?;
+
+    let (mount, is_serving) = adoption.complete(channel.receive::<Vec<LockWait>>().await?);
+    let fs = Arc::clone(fs);
+    tokio::spawn(async move {
+        // The session's first step invalidates the kernel's pages, which needs the device.
+        if is_serving.await.is_ok() {
+            fs.take_over(inherited, run_lock).await;
+        }
+    });
+    Ok(Some(mount))
+}

@@ -1,0 +1,185 @@
+//! The middle of a daemon's life: it mounts, reports that it is ready, and serves until the
+//! filesystem is unmounted or handed over.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use futures::FutureExt;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use super::flush_status::FlushReporter;
+use super::guard::{self, Guard};
+use super::lender::Lender;
+use super::request::{Launch, Request};
+use super::successor::{self, Predecessor};
+use super::{background, handover};
+use crate::agent::daemon::asked_to_end;
+use crate::agent::processes::{Running, leave_session};
+use crate::client::Fs;
+use crate::fuse;
+use crate::text::print;
+
+/// How long programs with open files may delay the daemon's exit.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Serving<'a> {
+    pub(super) request: &'a Request<'a>,
+    pub(super) at: &'a Path,
+    pub(super) fs: &'a Arc<Fs>,
+    pub(super) this: &'a Predecessor,
+    pub(super) runtime: &'a Handle,
+}
+
+/// Why the daemon no longer serves the mount.
+pub(super) enum Ending {
+    Unmounted,
+    /// It has given up its connection and its session. The result says whether the successor works.
+    HandedOver(anyhow::Result<()>),
+}
+
+/// Where a mount's kernel connection comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    New,
+    Predecessor,
+}
+
+impl Serving<'_> {
+    /// Mounts and serves. Sets `reporter` as soon as the filesystem is mounted.
+    pub(super) fn run(
+        &self,
+        reporter: &mut Option<FlushReporter>,
+        lender: &Lender,
+    ) -> anyhow::Result<Ending> {
+        // From here on, a signal must not kill the process, because it may have unsaved writes.
+        let (asked_to_give_way, mut asked_to_end) = (successor::asks()?, Box::pin(asked_to_end()));
+        let (mounted, origin) = self.mount()?;
+        *reporter = FlushReporter::listen(mounted.device(), self.fs, lender.clone());
+        let ((ended, mut end), serving) = (oneshot::channel(), Arc::clone(&mounted));
+        std::thread::Builder::new()
+            .name("fuse".to_owned())
+            .spawn(move || ended.send(serving.run()))
+            .context("no thread for FUSE")?;
+        self.runtime.block_on(async {
+            let guard = match self.announce(&mounted, origin) {
+                Ok(guard) => guard,
+                // Programs use an adopted mount, and must not reach the directory beneath it.
+                Err(error) if origin == Origin::Predecessor => {
+                    return abort(&mounted).and(Err(error));
+                }
+                Err(error) => return unmount(mounted, end).await.and(Err(error)),
+            };
+            let mut giving_way = Box::pin(self.this.give_way(asked_to_give_way, &mounted, self.fs));
+            tokio::select! {
+                ended = &mut end => {
+                    // A successor may have unmounted it without having reported success yet.
+                    // Returning now would kill that successor.
+                    tokio::select! {
+                        () = self.this.has_tried() => {}
+                        _ = &mut giving_way => {}
+                    }
+                    ended?.context("the connection to the kernel broke")?;
+                }
+                asked = &mut asked_to_end => {
+                    asked?;
+                    drop(giving_way);
+                    unmount(mounted, end).await?;
+                }
+                ready = &mut giving_way => {
+                    reporter.iter().for_each(FlushReporter::begins);
+                    let served = match self.this.hand_over(ready).await {
+                        Ok(pid) => leave_to(pid, guard, asked_to_end.now_or_never().is_some()),
+                        Err(error) => abort(&mounted).and(Err(error)),
+                    };
+                    return Ok(Ending::HandedOver(served));
+                }
+            }
+            Ok(Ending::Unmounted)
+        })
+    }
+
+    fn mount(&self) -> anyhow::Result<(Arc<fuse::Mount>, Origin)> {
+        let mut options = self.request.mount_options(self.at);
+        if self.request.launch == Launch::Successor {
+            let adopted = self.runtime.block_on(handover::adopt(self.fs, &options));
+            if let Some(mounted) = adopted.context("the handover has failed")? {
+                return Ok((Arc::new(mounted), Origin::Predecessor));
+            }
+        }
+        // A mount that replaces another automatically keeps what `remount` has changed.
+        if options.wanted.replace || options.wanted.revive || self.request.is_supervised() {
+            let current = fuse::flags_at(self.at).context("cannot read /proc/self/mountinfo")?;
+            options.flags = current.map_or(options.flags, |shown| options.flags.updated(shown));
+        }
+        let mounted = fuse::Mount::new(Arc::clone(self.fs), self.runtime.clone(), &options)?;
+        Ok((Arc::new(mounted), Origin::New))
+    }
+
+    /// Checks that a new mount works, starts its guard, and reports that it is ready.
+    fn announce(&self, mounted: &fuse::Mount, origin: Origin) -> anyhow::Result<Guard> {
+        let Self { request, at, this, .. } = *self;
+        if origin == Origin::New {
+            probe_mount(at)?;
+        }
+        // An agent mounts again by itself, and a user sees a mount in the foreground exit.
+        let is_alone = request.launch.announces() && !request.is_supervised();
+        let connection = mounted.connection().context("its connection cannot be controlled")?;
+        let guard = guard::start(connection, is_alone.then_some((at, this)))?;
+        log::info!("{} is mounted", at.display());
+        request.daemon.write_run_file(at.display())?;
+        if request.launch.announces() {
+            leave_session();
+            print::line(background::READY);
+        }
+        Ok(guard)
+    }
+}
+
+/// Leaves the mount to a successor, and passes on a request to end that came meanwhile.
+fn leave_to(successor: u32, guard: Guard, is_asked_to_end: bool) -> anyhow::Result<()> {
+    guard.dismiss()?;
+    if is_asked_to_end {
+        Running::unready(successor).signal(libc::SIGTERM)?;
+    }
+    Ok(())
+}
+
+/// Makes programs get errors instead of waiting, as after a crash.
+fn abort(mounted: &fuse::Mount) -> anyhow::Result<()> {
+    let cut = mounted.connection().and_then(|connection| connection.cut());
+    cut.map(drop).context("the connection cannot be aborted")
+}
+
+/// Unmounts on request. Programs with open files delay the exit only briefly.
+async fn unmount(
+    mounted: Arc<fuse::Mount>,
+    end: oneshot::Receiver<std::io::Result<()>>,
+) -> anyhow::Result<()> {
+    log::info!("asked to end: unmounting");
+    // The kernel may send requests before the unmount completes, so no runtime thread may block on
+    // it.
+    let unmounted = tokio::task::spawn_blocking(move || mounted.unmount()).await?;
+    if unmounted.context("it cannot be unmounted")? == fuse::Unmounted::WhenClosed {
+        log::warn!("programs still have files open on it; they get an error from now on");
+    }
+    match tokio::time::timeout(CLOSE_TIMEOUT, end).await {
+        Ok(ended) => ended?.context("the connection to the kernel broke"),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Asks the mount for its root and its free space, as any program would. `umount` asks the same,
+/// and gets these cached answers if the cluster is unreachable by then.
+fn probe_mount(at: &Path) -> anyhow::Result<()> {
+    let room = || rustix::fs::statfs(at).map(drop).map_err(std::io::Error::from);
+    let answered = match fs::metadata(at).and_then(|_| room()) {
+        // This also counts as an answer: the client is restricted to a subtree.
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Ok(()),
+        answered => answered,
+    };
+    answered.with_context(|| format!("{} was mounted and does not answer", at.display()))
+}
