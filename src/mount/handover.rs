@@ -131,7 +131,7 @@ pub(super) async fn adopt(fs: &Arc<Fs>, options: &MountOptions) -> anyhow::Resul
     };
     channel.send(adoption.is_ok()).await?;
     let warn = |error| {
-        log::warn!("creating a new mount, so open files stay with the old process: {error}")
+        log::warn!("creating a new mount, so open files stay with the old process: {error}");
     };
     let Ok(adoption) = adoption.map_err(warn) else { return Ok(None) };
 
