@@ -19,7 +19,7 @@ use crate::common::tools::need;
 use crate::common::{ledger, wait_for};
 use crate::posix::calls::Mapping;
 use crate::posix::suites::fsx;
-use crate::upgrade::{ends, give_way, is_alive};
+use crate::upgrade::{ends, is_alive};
 
 tests![
     programs_run_through_upgrades,
@@ -35,7 +35,8 @@ const SOON: Duration = Duration::from_secs(60);
 pub(crate) fn upgrade(cluster: &Cluster) {
     let device = || fs::metadata(cluster.mnt()).expect("it is mounted").dev();
     let (old, before) = (cluster.mount_pid(0), device());
-    give_way(cluster);
+    send(old, libc::SIGUSR2);
+    wait_for("another process takes over", SOON, || (cluster.mount_pid(0) != old).then_some(()));
     ends(old);
     assert_eq!(device(), before);
 }

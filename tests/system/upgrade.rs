@@ -222,10 +222,10 @@ fn a_mount_without_agent_is_replaced() {
     assert!(lines.len() == 1 && lines[0].contains("noatime"), "{lines:?}");
 }
 
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = Duration::from_secs(20);
 
 /// Asks the mount to give way, and waits until another has its place.
-pub(crate) fn give_way(cluster: &Cluster) {
+fn give_way(cluster: &Cluster) {
     let before = cluster.mount_pid(0);
     send(before, libc::SIGUSR2);
     wait_for("another takes over", SOON, || (cluster.mount_pid(0) != before).then_some(()));

@@ -159,7 +159,7 @@ fn mount_shifted(source: &Path, target: &Path) -> io::Result<()> {
     )?;
     // The fields of `struct mount_attr`.
     let attr: [u64; 4] = [libc::MOUNT_ATTR_IDMAP, 0, 0, namespace.as_raw_fd() as u64];
-    // SAFETY: both pointers are valid during the call, and the size is that of `attr`.
+    // SAFETY: both pointers are valid during the call, and the size argument matches `attr`.
     let done = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
