@@ -46,7 +46,7 @@
 //! | `config` | configuration files, a node's directory, and finding the cluster | `config` |
 //! | `admin` | administrative requests, and the sentences and tables that report the answers | `admin::Admin` |
 //! | `metrics` | collection and export of this machine's metrics | `metrics::collect` |
-//! | `mount` | the mount daemon, its guard, and its replacement during an upgrade | `mount` |
+//! | `mount` | the mount daemon, its keeper, and its replacement during an upgrade | `mount` |
 //! | `node` | provisioning of a node, and the startup of its processes | `node` |
 //! | `gui` | the web UI and its HTTP API | `gui` |
 //! | `sim` | the deterministic simulator of a whole cluster (tests only) | `sim` |

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::env::system::files::remove_if_exists;
-use crate::env::system::lock::{BirthLock, LockError};
+use crate::env::system::lock::{BirthLock, LockError, RunLock};
 
 /// The polling interval while waiting for a process to change state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -158,6 +158,12 @@ impl Running {
     pub(crate) fn goes_on(&self) -> bool {
         let is_ending = Stat::of(self.pid).is_some_and(|stat| stat.is_ending);
         self.is_alive() && !(is_ending && self.wait_dead(Duration::from_secs(10)))
+    }
+
+    /// Returns true if its main thread has certainly exited. Other threads may be stuck in the kernel.
+    pub(crate) fn is_zombie(&self) -> bool {
+        fs::read_to_string(format!("/proc/{}/stat", self.pid))
+            .is_ok_and(|stat| Stat::parse(&stat).is_none())
     }
 
     /// Returns true if the process is alive but stopped (SIGSTOP).
@@ -340,16 +346,25 @@ impl RenamedFiles {
     ///
     /// If the files cannot be renamed. They then keep their original names.
     pub(super) fn put(run_file: &Path, pid: u32) -> io::Result<Self> {
-        let name = run_file.file_name().and_then(|name| name.to_str()?.strip_suffix(RUN));
-        let (Some(run_dir), Some(name)) = (run_file.parent(), name) else {
-            return Err(io::Error::other(format!("{} is not a run file", run_file.display())));
-        };
+        let (run_dir, name) = split(run_file)?;
         let other = aside_name(name, pid);
         // From here on, a failure undoes the renames.
         let aside = Self { run_dir: run_dir.into(), name: name.to_owned(), other, stays: false };
         fs::rename(birth_file(run_dir, name), birth_file(run_dir, &aside.other))?;
         fs::rename(run_file, self::run_file(run_dir, &aside.other))?;
         Ok(aside)
+    }
+
+    /// Returns the renamed files of a dead process, if it has left any.
+    pub(crate) fn find(run_file: &Path, pid: u32) -> Option<Self> {
+        let (run_dir, name) = split(run_file).ok()?;
+        let other = aside_name(name, pid);
+        birth_file(run_dir, &other).exists().then(|| Self {
+            run_dir: run_dir.into(),
+            name: name.to_owned(),
+            other,
+            stays: true,
+        })
     }
 
     /// Starts the successor, which holds the birth lock of the original name from its creation.
@@ -373,7 +388,7 @@ impl RenamedFiles {
         remove_all(&self.run_dir, &self.other)
     }
 
-    fn take_back(&self) -> io::Result<()> {
+    pub(crate) fn take_back(&self) -> io::Result<()> {
         let (run_dir, other) = (&self.run_dir, &self.other);
         fs::rename(birth_file(run_dir, other), birth_file(run_dir, &self.name))?;
         fs::rename(run_file(run_dir, other), run_file(run_dir, &self.name))
@@ -403,6 +418,26 @@ fn remove_all(run_dir: &Path, name: &str) -> io::Result<()> {
         remove_if_exists(&path)?;
     }
     Ok(())
+}
+
+/// Returns the directory of a run file, and the name of its process.
+fn split(run_file: &Path) -> io::Result<(&Path, &str)> {
+    let name = run_file.file_name().and_then(|name| name.to_str()?.strip_suffix(RUN));
+    run_file
+        .parent()
+        .zip(name)
+        .ok_or_else(|| io::Error::other(format!("{} is not a run file", run_file.display())))
+}
+
+/// Records that this process has inherited the birth lock of a dead one.
+pub(crate) fn pass_birth_lock(run_file: &Path, pid: u32) -> io::Result<()> {
+    let (run_dir, name) = split(run_file)?;
+    fs::write(birth_file(run_dir, name), format!("{pid}\n"))
+}
+
+/// Returns true while a mount's keeper holds the birth lock, and its new daemon is not ready.
+pub(super) fn is_restarting(run_dir: &Path, name: &str) -> bool {
+    !RunLock::is_free(&birth_file(run_dir, name)) && !matches!(find(run_dir, name), Some((_, true)))
 }
 
 fn aside_name(name: &str, pid: u32) -> String {

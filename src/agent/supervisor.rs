@@ -43,6 +43,9 @@ pub(crate) trait Node: Send + Sync + 'static {
     /// Returns true if the mountpoint has been unmounted, although its process is still running.
     fn is_unmounted(&self, mountpoint: &Path) -> bool;
 
+    /// Lets a killed mount's process exit if it is stuck in the kernel. Must not block.
+    fn unblock(&self, mountpoint: &Path);
+
     /// If the cluster has permanently removed the unit, returns a sentence that explains why it
     /// will not be started again.
     fn retired(&self, unit: &Unit) -> Option<String>;
@@ -234,10 +237,7 @@ impl Supervisor {
     fn succeed(&mut self, unit: &Unit, successor: Running) {
         let Some(process) = self.processes.remove(unit) else { return };
         let (old, pid) = (process.running.pid, successor.pid);
-        log::info!(
-            "{} is now process {pid}; {old} exits when its open files are closed",
-            unit.name
-        );
+        log::info!("{} is now process {pid} instead of {old}", unit.name);
         process.watcher.abort();
         let launch = process.launch.clone();
         self.replaced.push((unit.clone(), process));
@@ -360,7 +360,12 @@ impl Supervisor {
                 self.event(&seen.unit, Event::Ready);
             }
             What::Answered => self.event(&seen.unit, Event::Answered),
-            What::Missed => self.event(&seen.unit, Event::Missed),
+            What::Missed => {
+                if seen.unit.role == Role::Mount && process.running.is_zombie() {
+                    self.parts.node.unblock(Path::new(&process.running.address));
+                }
+                self.event(&seen.unit, Event::Missed);
+            }
             What::Succeeded(successor) => self.succeed(&seen.unit, successor),
             What::Died => self.reap(&seen.unit),
         }

@@ -8,7 +8,9 @@ use tokio::time::Instant;
 
 use super::pidfd;
 use super::probes::Prober;
+use super::processes::is_restarting;
 use super::processes::{POLL_INTERVAL, Running};
+use super::stages::Role;
 use super::stages::Unit;
 use crate::crypto::Credentials;
 
@@ -52,15 +54,24 @@ pub(super) enum What {
 /// Reports observations until the process has exited.
 pub(super) async fn watch(watched: Watched, tell: mpsc::UnboundedSender<Seen>) {
     let (unit, process) = (watched.unit.clone(), watched.process.clone());
+    let run_dir = watched.run_dir.clone();
     let tell = |what| {
         let seen = Seen { unit: unit.clone(), pid: process.pid, what };
         // A failed send only means that the supervisor has stopped.
         drop(tell.send(seen));
     };
     tokio::select! {
-        () = pidfd::ended(&process) => tell(What::Died),
+        () = pidfd::ended(&process) => {}
         () = look_after(watched, &tell) => {}
     }
+    let since = Instant::now();
+    while unit.role == Role::Mount
+        && is_restarting(&run_dir, &unit.name)
+        && since.elapsed() < START_USUALLY
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    tell(What::Died);
 }
 
 async fn look_after(mut watched: Watched, tell: &impl Fn(What)) {

@@ -211,7 +211,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Server(command) => server::run(&command, cluster),
         Command::Mount(arguments) => mount::run(&arguments, cluster),
         Command::Umount(arguments) => umount::run(&arguments),
-        Command::MountGuard(arguments) => mount_guard::run(&arguments),
+        Command::MountGuard(arguments) => mount_guard::run(arguments),
         Command::Janitor(arguments) => janitor::run(&arguments),
         Command::Shard(arguments) => return shard::run(&arguments),
         Command::Recover(arguments) => recover::run(&arguments, cluster),

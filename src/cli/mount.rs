@@ -23,7 +23,7 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// for other programs (_netdev, nofail, x-…) are accepted.
 ///
 /// SIGUSR2 upgrades the mount to the currently installed okapifs. Programs keep their open files
-/// and locks.
+/// and locks, and also keep them if the mount's process crashes.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// HOST[:PORT][,HOST…]:/[SUBDIR]: the monitors, and the directory of the filesystem to mount.
@@ -59,6 +59,10 @@ pub(super) struct Arguments {
     /// unmounted.
     #[arg(long, hide = true)]
     revive: bool,
+
+    /// Continue on the connection of a process that has died. Its keeper passes this flag.
+    #[arg(long, hide = true)]
+    restart: bool,
 }
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
@@ -66,6 +70,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         Arguments { foreground: false, .. } => Launch::Detach,
         Arguments { replace: true, .. } => Launch::Successor,
         Arguments { revive: true, .. } => Launch::Revival,
+        Arguments { restart: true, .. } => Launch::Restart,
         Arguments { announce: true, .. } => Launch::Background,
         _ => Launch::Foreground,
     };

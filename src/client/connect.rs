@@ -1,17 +1,20 @@
 //! Client startup and shutdown.
 
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 
 use super::config::{Config, ConnectError, Remember, View};
 use super::deferred_ops::sender;
 use super::files::Files;
-use super::fs::{Fs, keep_snapshots};
+use super::fs::{Fs, KERNEL_EXPIRY, keep_snapshots, park};
 use super::grants::Grants;
+use super::journal::{Duty, Journal};
 use super::locks::Locks;
 use super::net::avoided::Avoided;
 use super::net::counts::{Counted, Counts};
@@ -29,10 +32,11 @@ use super::write::pipeline;
 use super::write::placer::Placer;
 use crate::env::clock::{Clock, SleeplessClock};
 use crate::env::system::lock::{LockError, RunLock};
+use crate::env::system::monitors::MonitorLinks;
 use crate::env::system::node;
 use crate::env::system::renewal::Renewal;
 use crate::env::task;
-use crate::types::{Errno, FileKind, Ino, Program, SessionId};
+use crate::types::{Errno, FileKind, Incarnation, Ino, Program, SessionId};
 use crate::wire::metadata::{ClientInfo, Notice, Request, Response};
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
@@ -73,30 +77,15 @@ impl Fs {
         wrap: impl FnOnce(Arc<dyn Monitors>) -> Arc<dyn Monitors>,
     ) -> Result<Arc<Self>, ConnectError> {
         let Reached { link, notices, client, run_lock } = reach(&config).await?;
-        let credentials = config.credentials.clone();
         let counts = Arc::default();
         let monitors: Arc<dyn Monitors> =
             Counted::<dyn Monitors>::new(wrap(Arc::clone(&link) as _), &counts);
         close_dead_sessions(&*monitors, &client).await;
         let clock: Arc<dyn Clock> = Arc::new(SleeplessClock);
-        let (session, lost) = Session::open(Arc::clone(&monitors), clock, client).await?;
-        let servers = ServerLinks::new(credentials, monitors, Arc::clone(&session.tickets));
-        let shards = Counted::<dyn Shards>::new(Arc::new(servers), &counts);
-        let fs = Self::assemble(config, session, (shards, counts), notices, lost);
-        let (session, files) = (Arc::clone(&fs.session), Arc::clone(&fs.files));
-        let locks = Arc::clone(&fs.locks);
-        let told = Arc::clone(&fs.session);
-        link.when_attached(Box::new(move |opened| told.set_policy(&opened.policy)));
-        link.attach_with(Box::new(move || {
-            locks.waits.say_again();
-            session.doubt_keys();
-            let (session, files) = (Arc::clone(&session), Arc::clone(&files));
-            async move {
-                session.leases.clear(&files, session.monotonic()).await;
-                files.attach(&session)
-            }
-            .boxed()
-        }));
+        let (session, lost) =
+            Session::open(Arc::clone(&monitors), clock, client, Journal::create()).await?;
+        let fs = Self::assemble(config, session, (monitors, counts), notices, lost);
+        fs.attach_through(&link, None);
         match fs.start(view, run_lock).await {
             Ok(()) => Ok(fs),
             Err(error) => {
@@ -106,16 +95,71 @@ impl Fs {
         }
     }
 
+    /// Builds a client on the journal of a process that has died. This waits for no monitor, so that
+    /// programs can be killed and the filesystem unmounted while the cluster is unreachable.
+    pub(crate) fn restart(
+        config: Config,
+        view: &View,
+        journal: Journal,
+        run_lock: OwnedFd,
+    ) -> Result<Arc<Self>, ConnectError> {
+        let client = describe(&config, Path::new(""))?;
+        let (links, notices) =
+            MonitorLinks::start(&config.monitors, config.credentials.clone(), Incarnation(0));
+        let (link, counts) = (MonitorLink::over(links), Arc::default());
+        maintain(&config, renewal(&config), &link);
+        let monitors: Arc<dyn Monitors> =
+            Counted::<dyn Monitors>::new(Arc::clone(&link) as _, &counts);
+        let (session, lost) =
+            Session::from_journal(Arc::clone(&monitors), Arc::new(SleeplessClock), client, journal);
+        let fs = Self::assemble(config, session, (monitors, counts), notices, lost);
+        fs.start_again(view, run_lock);
+        fs.attach_through(&link, Some(Instant::now() + KERNEL_EXPIRY));
+        Ok(fs)
+    }
+
+    /// Lets the link attach the session. That ends the leases of an earlier process, so it waits for
+    /// the `expiry` of the names that the kernel got under them.
+    fn attach_through(&self, link: &MonitorLink, expiry: Option<Instant>) {
+        let (session, files) = (Arc::clone(&self.session), Arc::clone(&self.files));
+        let (locks, told) = (Arc::clone(&self.locks), Arc::clone(&self.session));
+        link.when_attached(Box::new(move |opened| told.set_policy(&opened.policy)));
+        link.attach_with(Box::new(move || {
+            locks.waits.say_again();
+            session.doubt_keys();
+            let (session, files) = (Arc::clone(&session), Arc::clone(&files));
+            async move {
+                session.leases.clear(&files, session.monotonic()).await;
+                if let Some(expiry) = expiry {
+                    sleep_until(expiry).await;
+                }
+                files.attach(&session)
+            }
+            .boxed()
+        }));
+    }
+
     /// Flushes all data, releases all grants and ends the session. Data that the cluster does not
     /// accept is saved on this machine. Returns a message for the user if some data did not reach
     /// the cluster.
     pub async fn shutdown(&self) -> Option<String> {
+        self.journal().set_duty(Duty::Closing);
+        let trouble = self.save_and_close().await;
+        self.journal().set_duty(Duty::Closed);
+        self.release_run_lock();
+        trouble
+    }
+
+    async fn save_and_close(&self) -> Option<String> {
         let synced = tokio::select! {
             synced = self.sync_all() => synced,
             () = self.is_stalled() => {
                 let unsaved = self.session.deferred.lock().stop();
                 for unsaved in unsaved.iter().filter(|unsaved| unsaved.step.parent().is_some()) {
                     log::error!("{} may be lost", recovery::described(&unsaved.step));
+                }
+                if !self.recovery.is_loaded() {
+                    park(self.journal(), &self.config.run_dir, &self.config.mountpoint);
                 }
                 let trouble = self.grants.keep_all(self.files.all()).await;
                 log::error!("{trouble}");
@@ -203,35 +247,44 @@ impl Fs {
     fn assemble(
         config: Config,
         session: Arc<Session>,
-        (shards, counts): (Arc<dyn Shards>, Arc<Counts>),
+        (monitors, counts): (Arc<dyn Monitors>, Arc<Counts>),
         notices: mpsc::UnboundedReceiver<Notice>,
         lost: mpsc::UnboundedReceiver<SessionId>,
     ) -> Arc<Self> {
+        let servers =
+            ServerLinks::new(config.credentials.clone(), monitors, Arc::clone(&session.tickets));
+        let shards: Arc<dyn Shards> = Counted::<dyn Shards>::new(Arc::new(servers), &counts);
         shards.update(&session.placement());
         let avoided = Avoided::new(Arc::clone(&shards));
         let placer = Placer::new(Arc::clone(&session), Arc::clone(&shards), Arc::clone(&avoided));
-        let (flusher, lanes, clean) =
-            Flusher::new(Arc::clone(&session), placer, LostFound::new(&config));
+        let (flusher, lanes, clean) = Flusher::new(
+            Arc::clone(&session),
+            placer,
+            LostFound::new(&config.run_dir, &config.mountpoint),
+        );
         vital::spawn(pipeline::run_all(Arc::clone(&flusher), lanes));
         let grants = Grants::new(Arc::clone(&session), Arc::clone(&flusher));
         let blocks = Blocks::new(Arc::clone(&session), Arc::clone(&shards), avoided, CACHE_BYTES);
         vital::spawn(Arc::clone(&blocks).give_back_idle());
         let reader = Reader::new(Arc::clone(&session), blocks);
-        let (files, unpinned) = Files::new();
+        let (files, unpinned) = Files::new(&session.journal);
+        vital::spawn(session.journal.clone().trim());
         vital::spawn(Arc::clone(&session).keep_alive());
         vital::spawn(follow_placement(Arc::clone(&session), shards));
         vital::spawn(Arc::clone(&flusher).return_reservations());
         vital::spawn(Arc::clone(&grants).release_clean(clean));
         vital::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
         vital::spawn(keep_snapshots(Arc::clone(&session)));
-        vital::spawn(Arc::clone(&files).unpin(Arc::clone(&session), unpinned));
+        vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
         vital::spawn(sender::release_idle(Arc::clone(&session)));
         let leases = &session.leases;
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
         vital::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
         let locks = Locks::new(Arc::clone(&session), Arc::clone(&files));
         vital::spawn(Arc::clone(&locks.waits).keep());
-        let recovery = Arc::new(Recovery { session, files, flusher, grants, locks });
+        let (inheritance, is_loading) = Default::default();
+        let recovery =
+            Arc::new(Recovery { session, files, flusher, grants, locks, inheritance, is_loading });
         vital::spawn(handle_notices(notices, Arc::clone(&recovery)));
         vital::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
         let fs = Self::new(config, &recovery, reader, counts);
@@ -270,29 +323,39 @@ pub(super) struct Reached {
 
 /// Connects to the monitors with a valid certificate, and starts the task that renews it.
 pub(super) async fn reach(config: &Config) -> Result<Reached, ConnectError> {
-    let node = node().map_err(ConnectError::NoNode)?;
     let (path, run_lock) = create_run_lock(&config.run_dir)?;
-    let credentials = config.credentials.clone();
-    let tls = config.config_dir.join("tls");
-    let renewal = Renewal::new(credentials.clone(), tls, config.monitors.clone());
+    let (client, renewal) = (describe(config, &path)?, renewal(config));
     renewal.within(CONNECT_TIMEOUT).await?;
     let (link, notices) =
-        MonitorLink::connect(&config.monitors, credentials, CONNECT_TIMEOUT).await?;
-    let known = Arc::clone(&link);
+        MonitorLink::connect(&config.monitors, config.credentials.clone(), CONNECT_TIMEOUT).await?;
+    maintain(config, renewal, &link);
+    Ok(Reached { link, notices, client, run_lock })
+}
+
+fn renewal(config: &Config) -> Renewal {
+    Renewal::new(config.credentials.clone(), config.config_dir.join("tls"), config.monitors.clone())
+}
+
+/// Keeps the certificate and the monitors' addresses up to date.
+fn maintain(config: &Config, renewal: Renewal, link: &Arc<MonitorLink>) {
+    let known = Arc::clone(link);
     vital::spawn(renewal.keep(move || known.links.addresses()));
     if let Some(remember) = config.remember.clone() {
         vital::spawn(save_monitors(link.links.reached(), remember));
     }
-    let client = ClientInfo {
+}
+
+fn describe(config: &Config, run_lock: &Path) -> Result<ClientInfo, ConnectError> {
+    let node = node().map_err(ConnectError::NoNode)?;
+    Ok(ClientInfo {
         node: node.id,
         boot: node.boot,
-        run_lock: path.to_string_lossy().into_owned(),
+        run_lock: run_lock.to_string_lossy().into_owned(),
         host: node.host,
         mountpoint: config.mountpoint.clone(),
         pid: std::process::id(),
         program: Program::this(),
-    };
-    Ok(Reached { link, notices, client, run_lock })
+    })
 }
 
 /// Creates the lock that shows that this process is alive. A mount keeps its lock when it is

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::core::contact::Lease;
+use super::core::dirty_attrs::LostAttrs;
 use super::core::extent_map::FileMap;
 use super::core::failures::Failures;
 use super::core::grant::{Grant, Privileges};
@@ -312,6 +313,23 @@ impl FileState {
         // Omit the mtime if a write followed, because that write's commit may arrive first.
         set.changes.mtime = set.changes.mtime.filter(|_| self.mtime().is_none());
         Some(set)
+    }
+
+    /// Returns the locally set attributes in the form that a replay needs.
+    pub(crate) fn lost_attrs(&self) -> Option<Box<LostAttrs>> {
+        Some(Box::new(LostAttrs { set: self.dirty_attrs()?, base: self.base.clone()? }))
+    }
+
+    /// Returns the blocks of a range that are not dirty, frozen or being cut.
+    pub(crate) fn saved_blocks(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        let blocks =
+            |range: Range<u64>| block_start(range.start)..range.end.next_multiple_of(BLOCK64);
+        let mut layers = Layers::new(blocks(range));
+        self.buffer.lay(&mut layers);
+        self.frozen.iter().for_each(|part| part.lay(&mut layers));
+        self.cutting().inspect(|&cut| layers.add(cut.clone(), |_| Source::Zeros));
+        let whole = |gap: &Range<u64>| gap.start.next_multiple_of(BLOCK64)..block_start(gap.end);
+        layers.gaps().iter().map(whole).filter(|gap| !gap.is_empty()).collect()
     }
 
     /// Records that the monitors have applied the locally set attributes.

@@ -196,6 +196,8 @@ impl Grants {
                 // Whatever the reply says, the grant has ended with its session.
                 _ if grants.session.id() != session => Err(Errno::Stale),
                 Ok(Reply::Inode(attr)) => {
+                    // A failed cut may have left blocks that are based on an older version.
+                    grants.session.journal.drop_saved(file.ino, &state, []);
                     grants.granted(&file, &mut state, attr, session);
                     Ok(begin_use(&file, &mut state))
                 }

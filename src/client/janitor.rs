@@ -26,6 +26,7 @@ use tokio::time::{Instant, timeout};
 use super::config::{Config, ConnectError};
 use super::connect::{Reached, close_dead_sessions, follow_placement, reach};
 use super::core::repack::{self, Load, Read};
+use super::journal::Journal;
 use super::net::avoided::Avoided;
 use super::net::link::{Monitors, Shards};
 use super::net::monitors::MonitorLink;
@@ -190,7 +191,9 @@ impl Janitor {
         let monitors = Arc::clone(&self.link) as Arc<dyn Monitors>;
         let clock = Arc::new(SystemClock::new());
         // The janitor has nothing to recover when it loses a session.
-        let (session, _) = Session::open(Arc::clone(&monitors), clock, self.client.clone()).await?;
+        let (session, _) =
+            Session::open(Arc::clone(&monitors), clock, self.client.clone(), Journal::default())
+                .await?;
         *self.session.lock() = Some(Arc::clone(&session));
         let servers =
             ServerLinks::new(self.credentials.clone(), monitors, Arc::clone(&session.tickets));

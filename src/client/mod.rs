@@ -14,14 +14,14 @@
 //! | deferred metadata operations | `deferred_ops` |
 //! | predictors of access | `prefetch` |
 //! | the loss of a session | `core::contact` (diagram), `session`, `recovery` |
+//! | the state that survives a crash or an upgrade | `journal`, `recovery::restart` |
 //! | file locks (flock and fcntl) | `locks` |
 //! | connections | `net` |
 //! | compaction and re-encoding | [`janitor`], a client without a mount |
 //!
 //! Decision logic is pure and lives in folders named `core`; the code that acts on the decisions is
-//! next to them. `deferred_ops` and `prefetch` have both kinds, and say which files are pure. No
-//! state has to survive the process, except the data that `write::lost_found` saves. `vital` spawns
-//! the tasks whose panic must end the process.
+//! next to them. `deferred_ops` and `prefetch` have both kinds, and say which files are pure.
+//! `vital` spawns the tasks whose panic must end the process.
 //!
 //! # Lock order
 //!
@@ -38,7 +38,7 @@
 //! Session::slots → Ids::pools → Session::contact
 //! ```
 //!
-//! No other lock is taken while `Session::losses` is held.
+//! The journal's lock comes last. No other lock is taken while `Session::losses` is held.
 //!
 //! The async mutex `File::order` is taken before the file's grant and before `File::state`. An
 //! operation on two files locks the lower inode number first. Recalls never take `File::order`.
@@ -52,6 +52,7 @@ mod files;
 pub mod fs;
 mod grants;
 pub mod janitor;
+pub(crate) mod journal;
 mod leases;
 mod locks;
 pub(crate) mod net;

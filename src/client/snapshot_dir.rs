@@ -19,8 +19,8 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
-use smallvec::SmallVec;
 
+use super::journal::{Journal, JournaledMap, table};
 use crate::types::{Attr, DataVersion, FileKind, Ino, Timestamp};
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query, SnapshotEntry, SnapshotId};
@@ -42,20 +42,15 @@ pub(crate) struct Shown {
 }
 
 /// The meaning of a synthetic inode number.
-#[derive(Debug)]
+#[derive(Clone, PartialEq, Debug, Encode, Decode)]
 enum Node {
     /// The list of the snapshots of a directory.
     List(Ino),
     /// An inode, and the real numbers of the directories that it was found in, most recent last.
-    Shown(Shown, SmallVec<[Ino; 1]>),
-}
-
-/// A [`Node`], as it is passed on to a mount's next process.
-#[derive(Encode, Decode)]
-pub(crate) enum NodeRow {
-    List(Ino),
     Shown(Shown, Vec<Ino>),
 }
+
+table!(Past: Ino => (Node, Attr));
 
 /// A guard that keeps a snapshot from being thinned out.
 #[derive(Debug)]
@@ -64,9 +59,8 @@ pub struct SnapshotHold {
 }
 
 /// The table of synthetic inode numbers and of snapshots in use.
-#[derive(Default)]
 pub(crate) struct Past {
-    nodes: Mutex<HashMap<Ino, (Node, Attr)>>,
+    nodes: Mutex<JournaledMap<(Node, Attr)>>,
     /// One inode of each snapshot that is held, or has been held since the last reminder to the
     /// monitors.
     held: Mutex<HashMap<SnapshotId, Arc<Shown>>>,
@@ -113,6 +107,10 @@ impl Shown {
 }
 
 impl Past {
+    pub(crate) fn new(journal: &Journal) -> Self {
+        Self { nodes: Mutex::new(JournaledMap::new(journal)), held: Mutex::default() }
+    }
+
     /// Returns the attributes of the `.snapshot` directory of `dir`.
     pub(crate) fn list(&self, dir: &Attr, snapshots: &[SnapshotEntry]) -> Attr {
         let ino = number(&[dir.ino.0]);
@@ -203,27 +201,13 @@ impl Past {
         all
     }
 
-    pub(crate) fn table(&self) -> Vec<(NodeRow, Attr)> {
-        let row = |(node, attr): &(Node, Attr)| match node {
-            Node::List(dir) => (NodeRow::List(*dir), attr.clone()),
-            Node::Shown(shown, dirs) => (NodeRow::Shown(*shown, dirs.to_vec()), attr.clone()),
-        };
-        self.nodes.lock().values().map(row).collect()
-    }
-
-    pub(crate) fn inherit(&self, table: Vec<(NodeRow, Attr)>) {
-        let node = |row| match row {
-            NodeRow::List(dir) => Node::List(dir),
-            NodeRow::Shown(shown, dirs) => Node::Shown(shown, dirs.into()),
-        };
-        self.nodes
-            .lock()
-            .extend(table.into_iter().map(|(row, attr)| (attr.ino, (node(row), attr))));
+    pub(crate) fn inherit(&self) {
+        self.nodes.lock().inherit();
     }
 
     /// Forgets an inode number that the kernel no longer refers to.
     pub(crate) fn forget(&self, ino: Ino) {
-        self.nodes.lock().remove(&ino);
+        self.nodes.lock().remove(ino);
     }
 
     /// Rewrites a query about a synthetic inode number into the query to send to the monitors.
@@ -293,14 +277,16 @@ impl Past {
         let shown = of.other(attr.ino);
         attr.ino = shown.number();
         let mut nodes = self.nodes.lock();
-        let new = || (Node::Shown(shown, SmallVec::new()), attr.clone());
-        if let (Node::Shown(_, found_in), _) = nodes.entry(attr.ino).or_insert_with(new)
+        let new = || (Node::Shown(shown, Vec::new()), attr.clone());
+        let mut node = nodes.get(&attr.ino).cloned().unwrap_or_else(new);
+        if let (Node::Shown(_, found_in), _) = &mut node
             && of.ino != shown.ino
         {
             found_in.retain(|dir| *dir != of.ino);
             found_in.drain(..found_in.len().saturating_sub(FOUND_IN_MAX - 1));
             found_in.push(of.ino);
         }
+        nodes.insert(attr.ino, node);
     }
 }
 
@@ -333,6 +319,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         | Op::Reserve(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
+        | Op::Cancel
         | Op::CloseStripes { .. } => return false,
     };
     subject.is_past()
@@ -367,7 +354,7 @@ mod tests {
 
     #[test]
     fn monitors_hear_of_snapshots_that_are_held_or_were() {
-        let past = Past::default();
+        let past = Past::new(&Journal::default());
         let [long, short, _looked_at] = [1, 2, 3].map(|op| {
             let mut attr = attr(Ino(8), 1);
             past.told(Shown::root(Ino(7), &snapshot(op)), &mut attr);

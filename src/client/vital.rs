@@ -2,8 +2,7 @@
 //!
 //! A panic normally ends only its task. Programs that wait for the task's work would then hang
 //! forever, and the agent, which restarts dead processes, would notice nothing. After an abort,
-//! programs with open files on the mount get errors at once, and all others can use the mount again
-//! shortly.
+//! the mount's keeper starts a new process.
 
 use std::panic::AssertUnwindSafe;
 

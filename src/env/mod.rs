@@ -38,6 +38,20 @@ macro_rules! sometimes {
 }
 pub(crate) use sometimes;
 
+/// Returns true in a process that the simulator has killed. Its current task runs on until it waits,
+/// and its destructors run too.
+pub(crate) fn is_killed() -> bool {
+    simulated!(process => process.is_dead());
+    false
+}
+
+/// Marks a point between two waits at which the simulator can kill the process, and returns true if
+/// it has.
+pub(crate) fn may_be_killed() -> bool {
+    simulated!(process => process.pass_kill_point());
+    false
+}
+
 /// Returns `usual`, or `small` in a simulation that shrinks sizes to make rare paths common.
 pub(crate) fn knob<T>(usual: T, small: T) -> T {
     if has_small_sizes() { small } else { usual }

@@ -11,6 +11,7 @@ use super::answer::begin;
 use super::metrics::{Kind, Wait};
 use super::mount_state::Shared;
 use super::reply::{Answer, Reply};
+use crate::client::journal::requests::Call;
 use crate::types::Ino;
 
 /// The object that receives the kernel's FUSE requests.
@@ -34,9 +35,53 @@ impl Adapter {
         reply: R,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
-        let reply = Reply::new(by, reply, &self.mine.watch, Wait::begin(kind));
+        self.start(kind, by, reply, |my, reply| {
+let question = reply.question();
+let work = Box::pin(call(Arc::clone(&my), reply));
+async move {
+let recovered = async { Box::pin(my.fs.session.when_recovered()).await };
+// Dropping the work answers with EIO, so it must outlive `refuse_truncations`.
+let mut work = work;
+if question.call.run(matches!(kind, Kind::Lock), recovered, &mut work).await.is_err() {
+log::error!("a call fails, because it keeps crashing the mount; please report this as a bug");
+my.refuse_truncations();
+} } });
+    }
+
+    /// Like [`Self::begin`], for attributes or free space. `umount` asks the root for them, so those
+    /// requests do not wait for the end of a restart.
+    pub(super) fn inspect<R: Answer, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        node: INodeNo,
+        by: &Request,
+        reply: R,
+        call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
+    ) {
+        match node {
+            INodeNo::ROOT => self.start(Kind::Lookup, by, reply, call),
+            _ => self.begin(Kind::Lookup, by, reply, call),
+        }
+    }
+
+    fn start<R: Answer, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        kind: Kind,
+        by: &Request,
+        reply: R,
+        call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
+    ) {
+        let reply = Reply::new(by, self.arrive(by), reply, &self.mine.watch, Wait::begin(kind));
         let question = reply.question();
         begin(&self.runtime, &self.mine.pause, &question, call(Arc::clone(&self.mine), reply));
+    }
+
+    pub(super) fn arrive(&self, by: &Request) -> Call {
+        self.mine.fs.session.requests.arrive(by.request_id().0)
+    }
+
+    /// Returns true if the request may be answered without [`Self::begin`].
+    pub(super) fn may_skip_queue(&self, by: &Request) -> bool {
+        self.mine.fs.session.requests.may_skip_queue(by.request_id().0)
     }
 
     /// Like [`Self::begin`], for a call that changes the inodes in `changed`, or the given names in

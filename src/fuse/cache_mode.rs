@@ -27,6 +27,7 @@ use std::time::Instant;
 
 use crate::client::PAGE_INVALIDATION_TIMEOUT;
 use crate::client::fs::{Handle, OpenMode};
+use crate::client::journal::{Journal, table};
 use crate::types::{DataVersion, Ino};
 
 /// Whether an open file goes through the kernel's page cache.
@@ -53,6 +54,7 @@ const VERSIONS_MAX: usize = 100_000;
 /// All files that are open on this mount.
 #[derive(Default)]
 pub(super) struct OpenFiles {
+    journal: Journal,
     files: HashMap<Ino, OpenFile>,
     /// The version that each file had at its last cached open.
     versions: HashMap<Ino, DataVersion>,
@@ -69,32 +71,42 @@ struct OpenFile {
 }
 
 #[derive(Clone, Copy, Encode, Decode)]
-pub(super) struct OpenHandle {
+struct OpenHandle {
     handle: Handle,
     mode: OpenMode,
     caching: Caching,
 }
 
+table!(CacheModes: u64 => (Ino, OpenHandle));
+
 impl OpenFiles {
+    pub(super) fn new(journal: &Journal) -> Self {
+        Self { journal: journal.clone(), ..Self::default() }
+    }
+
     /// Records a new handle and returns its caching mode.
     pub(super) fn open(&mut self, ino: Ino, handle: Handle, mode: OpenMode) -> Caching {
         let file = self.files.entry(ino).or_default();
+        // The request may have been resent.
+        file.handles.retain(|open| open.handle != handle);
         let caching = file.caching_of(mode);
+        self.journal.put(handle.0, &(ino, OpenHandle { handle, mode, caching }));
         file.handles.push(OpenHandle { handle, mode, caching });
         caching
     }
 
-    pub(super) fn table(&self) -> Vec<(Ino, Vec<OpenHandle>)> {
-        self.files.iter().map(|(ino, file)| (*ino, file.handles.clone())).collect()
-    }
-
-    pub(super) fn inherit(&mut self, table: Vec<(Ino, Vec<OpenHandle>)>) {
-        let file = |(ino, handles)| (ino, OpenFile { handles, end: None });
-        self.files = table.into_iter().map(file).collect();
+    pub(super) fn inherit(&mut self, is_open: impl Fn(Handle) -> bool) {
+        for (_, (ino, open)) in self.journal.all::<(Ino, OpenHandle)>() {
+            match is_open(open.handle) {
+                true => self.files.entry(ino).or_default().handles.push(open),
+                false => self.close(ino, open.handle),
+            }
+        }
     }
 
     /// Removes a closed handle.
     pub(super) fn close(&mut self, ino: Ino, handle: Handle) {
+        self.journal.remove::<(Ino, OpenHandle)>(handle.0);
         if let Some(file) = self.files.get_mut(&ino) {
             file.handles.retain(|open| open.handle != handle);
             if file.handles.is_empty() {

@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{Mode, OFlags, open, openat};
 use rustix::io::Errno;
@@ -32,10 +32,16 @@ impl From<Connection> for OwnedFd {
     }
 }
 
+impl AsFd for Connection {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
 impl Connection {
     /// Opens the directory for the filesystem with this device number. The handle always refers to
     /// the same connection, and does not block unmounting.
-    pub(super) fn of(device: &str) -> io::Result<Self> {
+    pub(crate) fn of(device: &str) -> io::Result<Self> {
         let (_, number) = device.split_once(':').unwrap_or_default();
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = match mount_fusectl() {
@@ -55,7 +61,7 @@ impl Connection {
         Ok(Self(directory))
     }
 
-    pub(super) fn try_clone(&self) -> io::Result<Self> {
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
         self.0.try_clone().map(Self)
     }
 

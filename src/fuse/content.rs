@@ -115,7 +115,8 @@ pub(super) fn read(
     };
     let wait = Wait::begin(Kind::Read);
     let until_it_is_answered = on.mine.fs.begin_read(handle);
-    match at_once(&on.runtime, || on.mine.fs.try_read(handle, offset, size)) {
+    let try_read = || on.may_skip_queue(by).then(|| on.mine.fs.try_read(handle, offset, size))?;
+    match at_once(&on.runtime, try_read) {
         Some(Ok(parts)) => {
             send(&on.mine, &parts, reply);
             return wait.end();
@@ -165,11 +166,13 @@ pub(super) fn write(
         place,
         sync: flags & libc::O_DSYNC != 0,
     };
-    let wait = Wait::begin(Kind::Write);
-    let written = on.mine.try_write(&on.runtime, write, data);
-    if let Some(result) = written.filter(|result| result.is_ok() || !is_direct) {
-        let reply = Reply::new(by, reply, &on.mine.watch, wait);
-        return contained(|| on.mine.written(write, result, reply));
+    if on.may_skip_queue(by) {
+        let (wait, call) = (Wait::begin(Kind::Write), on.arrive(by));
+        let written = call.run_at_once(|| on.mine.try_write(&on.runtime, write, data));
+        if let Some(result) = written.filter(|result| result.is_ok() || !is_direct) {
+            let reply = Reply::new(by, call, reply, &on.mine.watch, wait);
+            return contained(|| on.mine.written(write, result, reply));
+        }
     }
     let data = Bytes::copy_from_slice(data);
     on.change(Kind::Write, by, reply, vec![(write.ino, None)], move |my, reply| async move {

@@ -13,13 +13,13 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 
 use super::translate::Numbers;
 use crate::client::fs::{Fs, Listing, SnapshotHold};
+use crate::client::journal::{Journal, Table, table};
 use crate::types::{Attr, Errno, FileKind, Ino};
 use crate::wire::queries::DirEntry;
 
@@ -36,26 +36,31 @@ const AFTER_DOTS: u64 = 2;
 const NUMBERED_MAX: usize = 100_000;
 
 /// The open directories, indexed by FUSE file handle.
-#[derive(Default)]
 pub(super) struct Directories {
-    last: AtomicU64,
+    numbers: Numbers,
+    journal: Journal,
     open: Mutex<HashMap<u64, Arc<tokio::sync::Mutex<Directory>>>>,
 }
 
-/// The open directories, as they are passed on to a mount's next process.
 #[derive(Encode, Decode)]
-pub(super) struct DirectoryTable {
-    last: u64,
-    open: Vec<(u64, Ino, Places)>,
-}
+struct Opened(Ino);
+table!(Directories: u64 => Opened);
+
+/// The positions that one reply has numbered, by handle and first number.
+#[derive(Encode, Decode)]
+struct Positions(Vec<u64>);
+table!(Positions: (u64, u64) => Positions);
 
 impl Directories {
-    /// Opens a directory and returns its handle.
-    pub(super) fn open(&self, ino: Ino, numbers: Numbers, snapshot: Option<SnapshotHold>) -> u64 {
-        let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        let directory = Directory::new(ino, numbers, snapshot);
-        self.open.lock().insert(number, Arc::new(tokio::sync::Mutex::new(directory)));
-        number
+    pub(super) fn new(numbers: Numbers, journal: &Journal) -> Self {
+        Self { numbers, journal: journal.clone(), open: Mutex::default() }
+    }
+
+    /// Opens a directory under this handle.
+    pub(super) fn open(&self, number: u64, ino: Ino, snapshot: Option<SnapshotHold>) {
+        self.journal.put(number, &Opened(ino));
+        let directory = Directory::new(ino, self.numbers, snapshot);
+        self.open.lock().insert(number, Arc::new(directory.into()));
     }
 
     /// Passes the entries after `offset` to `add`, until `add` reports that the reply is full or
@@ -73,9 +78,18 @@ impl Directories {
         let offset = directory.places.find(offset);
         directory.fetch(fs, offset, with_attrs).await?;
         let mut places = std::mem::take(&mut directory.places);
+        let first = places.numbered().len();
         directory.serve(fs.root(), offset, |row| {
             places.tell(row.next, |next| add(&Row { next, ..*row }))
         });
+        if let new @ [_, ..] = &places.numbered()[first..] {
+            self.journal.update(|rows| {
+                if first == 0 {
+                    rows.remove_groups(Table::Positions, number..=number);
+                }
+                rows.put((number, first as u64), &Positions(new.to_vec()));
+            });
+        }
         directory.places = places;
         Ok(())
     }
@@ -84,28 +98,25 @@ impl Directories {
         self.open.lock().get(&number).cloned().ok_or(Errno::BadHandle)
     }
 
-    /// No request may be under way.
-    pub(super) fn table(&self) -> DirectoryTable {
-        let row = |(number, directory): (&u64, &Arc<tokio::sync::Mutex<Directory>>)| {
-            let directory = directory.try_lock().expect("the mount is at rest");
-            (*number, directory.ino, directory.places.clone())
-        };
-        let open = self.open.lock().iter().map(row).collect();
-        DirectoryTable { last: self.last.load(Ordering::Relaxed), open }
-    }
-
-    pub(super) fn inherit(&self, table: DirectoryTable, fs: &Fs) {
-        self.last.store(table.last, Ordering::Relaxed);
-        for (number, ino, places) in table.open {
-            let directory =
-                Directory { ino, portion: None, places, _snapshot: fs.hold_snapshot(ino) };
-            self.open.lock().insert(number, Arc::new(tokio::sync::Mutex::new(directory)));
+    pub(super) fn inherit(&self, fs: &Fs) {
+        let mut positions: HashMap<u64, Vec<u64>> = HashMap::new();
+        for ((number, _), Positions(more)) in self.journal.all() {
+            positions.entry(number).or_default().extend(more);
+        }
+        for (number, Opened(ino)) in self.journal.all() {
+            let mut directory = Directory::new(ino, self.numbers, fs.hold_snapshot(ino));
+            directory.places = positions.remove(&number).map_or(directory.places, Places::Numbered);
+            self.open.lock().insert(number, Arc::new(directory.into()));
         }
     }
 
     /// Closes a directory handle.
     pub(super) fn close(&self, number: u64) {
         self.open.lock().remove(&number);
+        self.journal.update(|rows| {
+            rows.remove::<Opened>(number);
+            rows.remove_groups(Table::Positions, number..=number);
+        });
     }
 }
 
@@ -118,7 +129,7 @@ struct Directory {
 }
 
 /// How positions are presented to the kernel.
-#[derive(Clone, Default, Encode, Decode)]
+#[derive(Default)]
 enum Places {
     /// Unchanged.
     #[default]
@@ -128,6 +139,13 @@ enum Places {
 }
 
 impl Places {
+    fn numbered(&self) -> &[u64] {
+        match self {
+            Self::Whole => &[],
+            Self::Numbered(known) => known,
+        }
+    }
+
     /// Returns the position for an offset from the kernel, or the end if that offset was never
     /// issued.
     fn find(&mut self, told: u64) -> u64 {
@@ -388,10 +406,10 @@ mod tests {
 
     #[test]
     fn open_directories_are_told_apart() {
-        let directories = Directories::default();
-        let open = || directories.open(Ino(1), Numbers::Whole, None);
-        let (one, two) = (open(), open());
-        assert_ne!(one, two);
+        let directories = Directories::new(Numbers::Whole, &Journal::default());
+        let (one, two) = (2, 4);
+        directories.open(one, Ino(1), None);
+        directories.open(two, Ino(1), None);
         directories.close(one);
         assert_eq!(directories.get(one).err(), Some(Errno::BadHandle));
         assert!(directories.get(two).is_ok());

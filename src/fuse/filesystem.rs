@@ -55,13 +55,14 @@ impl Filesystem for Adapter {
         }
     }
 
-    fn forget(&self, _: &Request, node: INodeNo, lookups: u64) {
+    fn forget(&self, by: &Request, node: INodeNo, lookups: u64) {
+        self.mine.fs.journal().note_request(by.request_id().0);
         contained(|| self.mine.forget(node, lookups));
     }
 
     fn getattr(&self, by: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
         let ino = self.ino(node);
-        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+        self.inspect(node, by, reply, move |my, reply| async move {
             answer!(reply, my.fs.getattr(ino).await, |attr| {
                 // The kernel passes a handle for a `read` or a seek, which use its cached size.
                 if handle.is_some() {
@@ -82,7 +83,7 @@ impl Filesystem for Adapter {
         reply: ReplyStatx,
     ) {
         let ino = self.ino(node);
-        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+        self.inspect(node, by, reply, move |my, reply| async move {
             answer!(reply, my.fs.getattr(ino).await, |attr| {
                 my.known.may_end(node, attr.size);
                 let told = my.nodes.attr(&attr);
@@ -111,6 +112,9 @@ impl Filesystem for Adapter {
         takes_set_ids: bool,
         reply: ReplyAttr,
     ) {
+        if size.is_some() && handle.is_some() && self.mine.refuses_truncations() {
+            return reply.refuse(Errno::Io);
+        }
         let [atime, mtime] = translate::times([atime, mtime]);
         let changes = SetAttr { mode: mode.map(permissions), uid, gid, size, atime, mtime };
         let author = match size {
@@ -340,6 +344,8 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let ino = self.ino(node);
+        // The kernel does not repeat a release that has failed.
+        self.mine.fs.journal().remove_handle(Handle(handle.0));
         self.begin(Kind::Open, by, reply, move |my, reply| async move {
             my.close(ino, Handle(handle.0)).await;
             reply.ok();
@@ -433,7 +439,8 @@ impl Filesystem for Adapter {
             if let Err(errno) = reader.may_list(&my.fs, ino).await {
                 return reply.error(errno);
             }
-            let handle = my.directories.open(ino, my.nodes.numbers, my.fs.hold_snapshot(ino));
+            let Handle(handle) = my.fs.files.next_handle();
+            my.directories.open(handle, ino, my.fs.hold_snapshot(ino));
             let opened = reply.send(|reply| reply.opened(FileHandle(handle), FopenFlags::empty()));
             if opened == Delivery::Abandoned {
                 my.directories.close(handle);
@@ -508,7 +515,7 @@ impl Filesystem for Adapter {
             return park();
         }
         let ino = self.ino(node);
-        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+        self.inspect(node, by, reply, move |my, reply| async move {
             let space = match my.fs.space(ino).await {
                 Err(Errno::Stale) if my.fs.if_removed(ino).await.is_some() => {
                     my.fs.space(my.fs.root()).await
@@ -632,7 +639,7 @@ impl Filesystem for Adapter {
     /// Fails with ENOTTY, because ioctls control devices and no file here is a device.
     fn ioctl(
         &self,
-        _: &Request,
+        by: &Request,
         _: INodeNo,
         _: FileHandle,
         _: IoctlFlags,
@@ -641,6 +648,7 @@ impl Filesystem for Adapter {
         _room: u32,
         reply: ReplyIoctl,
     ) {
+        self.mine.fs.journal().note_request(by.request_id().0);
         reply.error(fuser::Errno::ENOTTY);
     }
 

@@ -119,6 +119,20 @@ impl Kernel for Caches {
     }
 }
 
+/// Finds the closed files that the kernel uses, before the leases of a dead process end. The others
+/// leave the kernel's cache. This gives up after a second, because all programs wait.
+pub(super) async fn find_used(mine: Arc<Shared>) {
+    let inherited = mine.known.inherited().into_iter().map(|node| mine.nodes.ino(node));
+    let is_used = |ino: Ino| mine.fs.files.find(ino).is_some_and(|it| it.state.lock().is_used());
+    let (closed, begun) = (Vec::from_iter(inherited.filter(|ino| !is_used(*ino))), Instant::now());
+    for files in closed.chunks(PRUNED_MAX) {
+        if begun.elapsed() >= Duration::from_secs(1) {
+            break;
+        }
+        forget_entirely(Arc::clone(&mine), files.to_vec()).await;
+    }
+}
+
 /// Makes the kernel forget these files, unless something other than a cached name refers to them.
 async fn forget_entirely(mine: Arc<Shared>, closed: Vec<Ino>) {
     let knows = |ino: &Ino| mine.known.knows_file(mine.nodes.node(*ino));

@@ -1,11 +1,10 @@
 //! Passes a kernel connection on to a mount's next process.
 //!
 //! The kernel does not notice: the filesystem stays mounted, and its handles and inode numbers stay
-//! valid. The old process [pauses](super::pause) and sends its [`Tables`]. The new one has
+//! valid. The old process [pauses](super::pause) and sends its journal. The new one has
 //! [repeated the handshake](super::handshake) by then, and reads no request until the old one has
 //! given up the connection.
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -18,38 +17,29 @@ use bincode::{Decode, Encode};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::oneshot;
 
-use super::cache_mode::OpenHandle;
 use super::connection::Connection;
-use super::directory::DirectoryTable;
+use super::{forget, leftovers};
+use crate::client::journal::table;
+
 pub(crate) use super::handshake::LockWait;
 use super::handshake::{self, Feed, Handshake};
-use super::inode_table::{Inode, NameKey};
+
 use super::mount::{self, Mount, MountOptions, Parts};
 use super::mount_state::Shared;
 use super::pause::Paused;
-use super::removals::RemovalTable;
+
 use super::snapshot_numbers::SnapshotNumbers;
 use crate::client::fs::Fs;
-use crate::types::Ino;
 
 /// The values that are fixed for the life of a connection.
 #[derive(Clone, Encode, Decode)]
 pub(crate) struct Terms {
     /// `major:minor`, which distinguishes this mount from a later one at the same path.
-    pub(super) device: String,
+    pub(crate) device: String,
     pub(super) handshake: Handshake,
 }
 
-/// The adapter's record of the kernel's state.
-#[derive(Encode, Decode)]
-pub(crate) struct Tables {
-    inodes: Vec<(u64, Inode)>,
-    snapshot_numbers: SnapshotNumbers,
-    files: Vec<(Ino, Vec<OpenHandle>)>,
-    directories: DirectoryTable,
-    removals: RemovalTable,
-    lost_renames: HashMap<u32, (NameKey, NameKey)>,
-}
+table!(Terms: () => Terms);
 
 /// A connection that another process still serves. Dropping this leaves it untouched.
 pub(crate) struct Adoption {
@@ -78,26 +68,31 @@ impl Mount {
         self.state()?.pause.begin(self.mountpoint.clone(), self.threads).await
     }
 
-    pub(crate) fn tables(&self, _: &Paused) -> io::Result<Tables> {
-        let shared = self.state()?;
-        // Each statement holds one lock.
-        let snapshot_numbers = shared.nodes.snapshots.lock().clone();
-        let files = shared.open_files.lock().table();
-        let lost_renames = shared.lost_renames.0.lock().clone();
-        let (inodes, directories) = (shared.known.table(), shared.directories.table());
-        let removals = shared.removals.table();
-        Ok(Tables { inodes, snapshot_numbers, files, directories, removals, lost_renames })
+    /// Returns the descriptors that a keeper holds.
+    pub(crate) fn descriptors(&self) -> io::Result<(OwnedFd, Connection)> {
+        Ok((self.fuse_device.try_clone()?.into(), self.connection()?))
     }
 
-    /// Switches an adopted session to the device. A failure aborts the connection, because no other
-    /// process would answer its requests.
+    /// Continues on the connection of a process that has died. `fs` comes from [`Fs::restart`].
+    pub(crate) fn restart(
+        fs: &Arc<Fs>,
+        options: &MountOptions,
+        kernel: (OwnedFd, Connection),
+    ) -> io::Result<Self> {
+        let terms = fs.journal().get(()).expect("a mount records its terms");
+        let adoption = Adoption::new(Arc::clone(fs), options, terms, kernel)?;
+        adoption.inherit();
+        adoption.parts.shared.recall_requests()?;
+        let find_used = forget::find_used(Arc::clone(&adoption.parts.shared));
+        Ok(adoption.complete(Vec::new(), find_used))
+    }
+
+    /// Switches an adopted session to the device. After a failure, the keeper starts another process.
     pub(super) fn resume(&self) {
         let Some(resumption) = self.resumption.lock().take() else { return };
         if let Err(error) = self.switch(resumption) {
             log::error!("this process cannot serve the mount: {error}");
-            if let Err(error) = self.connection().and_then(|connection| connection.cut()) {
-                log::error!("the connection cannot be aborted: {error}");
-            }
+
             // The FUSE threads may be blocked on the socket.
             std::process::abort();
         }
@@ -124,35 +119,51 @@ impl Adoption {
     /// Prepares to serve a connection. After an error, `fs` can still get a new mount.
     pub(crate) fn new(
         fs: Arc<Fs>,
-        runtime: Runtime,
         options: &MountOptions,
-        (terms, fuse_device): (Terms, OwnedFd),
+        terms: Terms,
+        (fuse_device, connection): (OwnedFd, Connection),
     ) -> io::Result<Self> {
-        let kernel = (File::from(fuse_device), Connection::of(&terms.device)?);
+        let (kernel, runtime) = ((File::from(fuse_device), connection), Runtime::current());
         let repeat =
             |adapter, _: &File, threads| handshake::repeat(adapter, &terms.handshake, threads);
         let (parts, feed) = mount::begin(fs, runtime, kernel, &terms.device, options, repeat)?;
         Ok(Self { mountpoint: options.mountpoint.clone(), terms, parts, feed })
     }
 
-    /// Call this after [`Fs::inherit`].
-    pub(crate) fn inherit(&self, tables: Tables) {
-        let shared = &self.parts.shared;
-        shared.known.inherit(tables.inodes);
-        *shared.nodes.snapshots.lock() = tables.snapshot_numbers;
-        shared.open_files.lock().inherit(tables.files);
-        shared.directories.inherit(tables.directories, &shared.fs);
-        shared.removals.inherit(tables.removals);
-        *shared.lost_renames.0.lock() = tables.lost_renames;
+    /// Loads the adapter's tables. Call this after [`Fs::inherit`].
+    pub(crate) fn inherit(&self) {
+        let Shared { fs, known, nodes, open_files, directories, removals, lost_renames, .. } =
+            &*self.parts.shared;
+        *nodes.snapshots.lock() = SnapshotNumbers::new(fs.journal());
+        known.inherit();
+        fs.files.all_open().iter().for_each(|open| known.doubt(nodes.node(open.file.ino)));
+        open_files.lock().inherit(|handle| fs.files.is_open(handle));
+        directories.inherit(fs);
+        removals.inherit();
+        lost_renames.0.lock().inherit();
     }
 
     /// Takes the connection that the old process has given up, with its unanswered requests. The
-    /// receiver resolves once [`Mount::run`] uses the device, and notifications reach the kernel.
-    pub(crate) fn complete(self, waits: Vec<LockWait>) -> (Mount, oneshot::Receiver<()>) {
+    /// session continues once [`Mount::run`] uses the device, and `prepare` has run.
+    pub(crate) fn complete(
+        self,
+        waits: Vec<LockWait>,
+        prepare: impl Future + Send + 'static,
+    ) -> Mount {
         let Self { mountpoint, terms, parts, feed } = self;
         let (paused, (done, is_done)) = (parts.shared.pause.hold_waits(), oneshot::channel());
+        let (fs, shared) = (Arc::clone(&parts.shared.fs), Arc::downgrade(&parts.shared));
+        tokio::spawn(async move {
+            // The session's first step invalidates the kernel's pages, which needs the device.
+            if is_done.await.is_ok() {
+                prepare.await;
+                fs.take_over();
+                drop(fs);
+                leftovers::release(shared).await;
+            }
+        });
         let mount = Mount::of(mountpoint, terms, parts);
         *mount.resumption.lock() = Some(Resumption { feed, waits, paused, done });
-        (mount, is_done)
+        mount
     }
 }

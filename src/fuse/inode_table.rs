@@ -14,8 +14,7 @@
 //! bound, which are equal unless another machine extends the file. A local write is authoritative,
 //! because the kernel has no other write in flight that would change the file's size.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
@@ -25,15 +24,19 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::client::journal::{Journal, JournaledMap, RowKey, table};
 use crate::types::Ino;
 
 /// The time within which the kernel reports a forgotten inode and a FUSE thread reads the report.
 const FORGOTTEN_WITHIN: Duration = Duration::from_millis(20);
 
 /// The inodes that the kernel knows.
-#[derive(Default)]
 pub(super) struct Known {
-    inodes: Mutex<HashMap<INodeNo, Inode>>,
+    inodes: Mutex<JournaledMap<Inode>>,
+    /// The files whose counts come from an earlier process, and may be too high.
+    inherited: Mutex<HashSet<INodeNo>>,
+    /// The files to ask the kernel about: see [`leftovers`](super::leftovers).
+    doubted: Mutex<HashSet<INodeNo>>,
     /// The sources of the renames that the kernel is waiting for.
     renaming: Mutex<Vec<NameKey>>,
     /// Wakes [`Self::refers_to`].
@@ -55,19 +58,32 @@ impl Drop for Renaming<'_> {
     }
 }
 
-#[derive(Clone, Copy, Encode, Decode)]
-pub(super) struct Inode {
+#[derive(Clone, Copy, PartialEq, Encode, Decode)]
+struct Inode {
     is_file: bool,
     lookups: u64,
     /// The lower and upper bound of the kernel's cached size, in bytes.
     ends: (u64, u64),
+    /// The bounds after the last reply that was sent, because a crash can lose a later one.
+    delivered_ends: (u64, u64),
     /// The latest name and the one before it, which are equal if there has been only one.
     names: [NameKey; 2],
+}
+table!(Inodes: INodeNo => Inode);
+
+impl RowKey for INodeNo {
+    fn to_numbers(self) -> (u64, u64) {
+        (self.0, 0)
+    }
+
+    fn from_numbers((number, _): (u64, u64)) -> Self {
+        Self(number)
+    }
 }
 
 /// A hash of a name and its directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
-pub(super) struct NameKey(u64);
+pub(super) struct NameKey(pub(super) u64);
 
 impl NameKey {
     pub(super) fn of(dir: Ino, name: &[u8]) -> Self {
@@ -78,6 +94,17 @@ impl NameKey {
 }
 
 impl Known {
+    pub(super) fn new(journal: &Journal) -> Self {
+        let (inherited, doubted, renaming, forgotten) = Default::default();
+        Self {
+            inodes: Mutex::new(JournaledMap::new(journal)),
+            inherited,
+            doubted,
+            renaming,
+            forgotten,
+        }
+    }
+
     /// Counts a lookup whose result is about to be sent to the kernel.
     pub(super) fn looked_up(
         &self,
@@ -86,13 +113,20 @@ impl Known {
     ) {
         let is_file = kind == FileType::RegularFile;
         let mut inodes = self.inodes.lock();
-        let new = Inode { is_file, lookups: 0, ends: (size, size), names: [name; 2] };
-        let inode = inodes.entry(node).or_insert(new);
+        let new = Inode {
+            is_file,
+            lookups: 0,
+            ends: (size, size),
+            delivered_ends: (size, size),
+            names: [name; 2],
+        };
+        let mut inode = inodes.get(&node).copied().unwrap_or(new);
         inode.lookups += 1;
         inode.may_end(size);
         if inode.names[0] != name {
             inode.names = [name, inode.names[0]];
         }
+        inodes.insert(node, inode);
     }
 
     /// Notes that the kernel holds the inode named `source` until a rename is answered. Another
@@ -128,17 +162,21 @@ impl Known {
 
     /// Subtracts lookups that the kernel has forgotten. Returns true if none remain.
     pub(super) fn forgets(&self, node: INodeNo, lookups: u64) -> bool {
-        let is_gone = match self.inodes.lock().entry(node) {
-            Entry::Occupied(mut entry) => {
-                let left = entry.get().lookups.saturating_sub(lookups);
-                entry.get_mut().lookups = left;
-                if left == 0 {
-                    entry.remove();
-                }
-                left == 0
-            }
-            Entry::Vacant(_) => true,
-        };
+        let mut inodes = self.inodes.lock();
+        let is_gone = inodes.get(&node).is_none_or(|inode| inode.lookups <= lookups);
+        if is_gone {
+            inodes.remove(node);
+        } else {
+            inodes.change(node, |inode| inode.lookups -= lookups);
+        }
+        drop(inodes);
+        let mut inherited = self.inherited.lock();
+        if inherited.contains(&node) {
+            self.doubt(node);
+        }
+        if is_gone {
+            inherited.remove(&node);
+        }
         self.forgotten.notify_waiters();
         is_gone
     }
@@ -162,13 +200,35 @@ impl Known {
         timeout(FORGOTTEN_WITHIN, refers).await.unwrap_or(true)
     }
 
-    pub(super) fn table(&self) -> Vec<(u64, Inode)> {
-        self.inodes.lock().iter().map(|(node, inode)| (node.0, *inode)).collect()
+    pub(super) fn inherit(&self) {
+        let mut inodes = self.inodes.lock();
+        inodes.inherit();
+        let files =
+            HashSet::from_iter(inodes.iter().filter(|(_, it)| it.is_file).map(|(node, _)| *node));
+        for node in &files {
+            inodes.change(*node, |inode| {
+                inode.may_end(inode.delivered_ends.0);
+                inode.may_end(inode.delivered_ends.1);
+            });
+        }
+        self.doubted.lock().clone_from(&files);
+        *self.inherited.lock() = files;
     }
 
-    pub(super) fn inherit(&self, table: Vec<(u64, Inode)>) {
-        *self.inodes.lock() =
-            table.into_iter().map(|(node, inode)| (INodeNo(node), inode)).collect();
+    pub(super) fn inherited(&self) -> Vec<INodeNo> {
+        self.inherited.lock().iter().copied().collect()
+    }
+
+    pub(super) fn doubt(&self, node: INodeNo) {
+        self.doubted.lock().insert(node);
+    }
+
+    pub(super) fn take_doubted(&self) -> HashSet<INodeNo> {
+        std::mem::take(&mut self.doubted.lock())
+    }
+
+    pub(super) fn lookups(&self, node: INodeNo) -> u64 {
+        self.inodes.lock().get(&node).map_or(0, |inode| inode.lookups)
     }
 
     /// Returns true if the kernel knows the inode.
@@ -210,10 +270,13 @@ impl Known {
         self.change(node, |inode| inode.ends = (end, end));
     }
 
+    /// Records that the reply to a write or a truncation has been sent.
+    pub(super) fn delivered(&self, node: INodeNo) {
+        self.change(node, |inode| inode.delivered_ends = inode.ends);
+    }
+
     fn change(&self, node: INodeNo, change: impl FnOnce(&mut Inode)) {
-        if let Some(inode) = self.inodes.lock().get_mut(&node) {
-            change(inode);
-        }
+        self.inodes.lock().change(node, change);
     }
 }
 
@@ -238,7 +301,7 @@ mod tests {
 
     #[test]
     fn a_lookup_adds_a_name_and_a_local_rename_replaces_it() {
-        let known = Known::default();
+        let known = Known::new(&Journal::default());
         let [a, b, c] = [b"a", b"b", b"c"].map(|name| NameKey::of(Ino(1), name));
         known.looked_up(&bare(FILE, FileKind::Regular), a);
         known.renamed(FILE, b);
@@ -250,7 +313,7 @@ mod tests {
 
     #[test]
     fn an_inode_is_forgotten_with_its_last_lookup() {
-        let known = Known::default();
+        let known = Known::new(&Journal::default());
         (0..3).for_each(|_| look_up(&known, 0));
         assert!(!known.forgets(FILE, 2));
         assert!(known.forgets(FILE, 1) && known.inodes.lock().is_empty());
@@ -258,7 +321,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_referred_to_is_not_forgotten() {
-        let known = Known::default();
+        let known = Known::new(&Journal::default());
         (0..2).for_each(|_| look_up(&known, 0));
         assert!(known.refers_to(FILE, 1).await);
         let forgets = async {
@@ -272,7 +335,7 @@ mod tests {
     #[tokio::test]
     async fn the_source_of_a_rename_is_referred_to_without_a_wait() {
         use futures::FutureExt;
-        let known = Known::default();
+        let known = Known::new(&Journal::default());
         look_up(&known, 0);
         let renaming = known.renaming(NameKey::default());
         assert_eq!(known.refers_to(FILE, 0).now_or_never(), Some(true));
@@ -282,7 +345,7 @@ mod tests {
 
     #[test]
     fn a_write_is_the_last_word_on_where_a_file_ends() {
-        let known = Known::default();
+        let known = Known::new(&Journal::default());
         assert_eq!(known.ends(FILE), None);
         look_up(&known, 10);
         known.wrote_up_to(FILE, 15);

@@ -33,7 +33,7 @@ use super::connection::Connection;
 const PAUSE: Duration = Duration::from_micros(20);
 
 /// The name prefix of fuser's reader threads. A number follows it.
-const READERS: &str = "fuser-";
+pub(super) const READERS: &str = "fuser-";
 
 /// The barrier for one FUSE connection.
 pub(super) struct Listening {

@@ -72,6 +72,7 @@ pub(super) fn set(
             () = reply.interrupted(), if wait => Err(Errno::Interrupted),
         };
         answer!(reply, set, |granted| {
+            granted.announce();
             if reply.send(ReplyEmpty::ok) == Delivery::Taken {
                 granted.keep();
             }

@@ -53,10 +53,11 @@
 //! of writes has reached the cluster**. The `umount` command waits for those writes if its helper,
 //! which calls `okapifs umount`, is installed.
 //!
-//! # Upgrades
+//! # Upgrades and crashes
 //!
 //! A new process can continue on the same connection (`handover`). The old one stops reading
-//! requests (`pause`), and the new one repeats the recorded handshake (`handshake`).
+//! requests (`pause`), and the new one repeats the recorded handshake (`handshake`). After a crash,
+//! it also recovers the unanswered requests (`resend`) and corrects its tables (`leftovers`).
 //!
 //! # Deliberate omissions
 //!
@@ -82,6 +83,7 @@ mod handshake;
 mod inode_table;
 mod interrupts;
 mod invalidate;
+mod leftovers;
 mod listening;
 mod listings;
 mod locks;
@@ -100,6 +102,7 @@ mod removals;
 mod rename_call;
 mod renames;
 mod reply;
+mod resend;
 mod snapshot_numbers;
 mod thread;
 mod translate;
@@ -108,7 +111,7 @@ mod watch;
 pub(crate) use self::mountinfo::disk_of;
 pub use capabilities::request_limit;
 pub use connection::Connection;
-pub(crate) use handover::{Adoption, LockWait, Tables, Terms};
+pub(crate) use handover::{Adoption, LockWait, Terms};
 pub(crate) use mount::flags_at;
 pub use mount::{Mount, MountFlags, MountOptions, Unmounted, device_at, reserve, unmount};
 pub use mountpoint::{
@@ -116,4 +119,5 @@ pub use mountpoint::{
     resolve, usable,
 };
 pub(crate) use pause::Paused;
+pub(crate) use resend::{is_connected, wait_for_dead_threads};
 pub use translate::Numbers;

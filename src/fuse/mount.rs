@@ -157,6 +157,7 @@ impl Mount {
 
     pub(super) fn of(mountpoint: PathBuf, terms: Terms, parts: Parts) -> Self {
         let Parts { session, shared, fuse_device, connection, threads } = parts;
+        shared.fs.journal().put((), &terms);
         Self {
             mountpoint,
             terms,
@@ -266,7 +267,7 @@ impl Mount {
 
 impl Drop for Mount {
     /// Unmounts a new mount that never ran, because every access to it would hang. An adopted one
-    /// is aborted by its previous process.
+    /// is left to its keeper.
     fn drop(&mut self) {
         if self.session.get_mut().is_some() && self.resumption.get_mut().is_none() {
             self.clean_up();

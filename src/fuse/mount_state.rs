@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{SendError, Sender};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fuser::{
@@ -65,6 +65,8 @@ pub(super) struct Shared {
     pub pause: Arc<Pause>,
     /// Writes that wait until pages are dropped.
     pub invalidations: Sender<Invalidation>,
+    /// See [`Self::refuse_truncations`].
+    pub failed_blindly: Mutex<Option<Instant>>,
 }
 
 /// A directory entry and its attributes, with the times for which the kernel may cache each.
@@ -120,15 +122,17 @@ impl Shared {
         notifier: Arc<Notifier>,
         invalidations: Sender<Invalidation>,
     ) -> Self {
+        let journal = &fs.journal().clone();
         Self {
             device,
-            nodes: Nodes::new(fs.root(), numbers),
+            nodes: Nodes::new(fs.root(), numbers, journal),
             fs,
-            open_files: Mutex::default(),
-            directories: Directories::default(),
-            known: Known::default(),
-            removals: Removals::default(),
-            lost_renames: LostRenames::default(),
+            open_files: Mutex::new(OpenFiles::new(journal)),
+            directories: Directories::new(numbers, journal),
+            known: Known::new(journal),
+            removals: Removals::new(journal),
+            lost_renames: LostRenames::new(journal),
+            failed_blindly: Mutex::default(),
             notifier,
             watch: Arc::new(Watch::new()),
             pause: Arc::default(),
@@ -229,6 +233,7 @@ impl Shared {
         let told = reply.send(|reply| {
             self.known.was_cut_to(node, end);
             reply.attr(&self.fs.tell_attr(attr), &self.nodes.attr(attr));
+            self.known.delivered(node);
         });
         if told == Delivery::Abandoned {
             self.known.may_end(node, end);
@@ -365,6 +370,7 @@ impl Shared {
         let told = reply.send(|reply| {
             self.known.wrote_up_to(node, end);
             send(reply);
+            self.known.delivered(node);
         });
         if told == Delivery::Abandoned {
             self.known.may_end(node, end);

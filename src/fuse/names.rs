@@ -20,7 +20,7 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
     let (dir, name) = (on.ino(dir), name.to_vec());
     let (thread, reader) = (by.pid(), Reader::of(by));
     let drops = on.mine.removals.drops(thread, dir, &name);
-    on.mine.lost_renames.take(thread);
+    on.mine.lost_renames.forget(thread);
     on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
         let found = my.fs.lookup_for_use(dir, &name).await;
         // If the kernel has no such entry left to drop, the program would get the error. Another
@@ -75,9 +75,11 @@ pub(super) fn rename(
     let changed = vec![(dir, Some(name.clone())), (new_dir, Some(new_name.clone()))];
     let thread = by.pid();
     let names = (NameKey::of(dir, &name), NameKey::of(new_dir, &new_name));
-    if on.mine.lost_renames.take(thread) == Some(names) {
-        return reply.refuse(Errno::NotFound);
+    if on.mine.lost_renames.has(thread, names) {
+        reply.refuse(Errno::NotFound);
+        return on.mine.lost_renames.forget(thread);
     }
+    on.mine.lost_renames.forget(thread);
     if whiteout.is_some() {
         on.mine.removals.serves_overlayfs();
     }

@@ -3,8 +3,8 @@
 //! A notification may block on locks and pages that the kernel releases only after a request has
 //! been answered. So notifications are never sent from a FUSE thread or a task (K2).
 //!
-//! fuser implements most of them. This module encodes two itself: FUSE_NOTIFY_PRUNE, and a
-//! deliberately incomplete FUSE_NOTIFY_STORE, which makes the kernel increase a file's cached size.
+//! fuser implements most of them. This module encodes the others, including a deliberately
+//! incomplete FUSE_NOTIFY_STORE, which makes the kernel increase a file's cached size.
 
 #![expect(clippy::host_endian_bytes, reason = "the kernel speaks this machine's byte order")]
 
@@ -18,7 +18,9 @@ use std::sync::OnceLock;
 
 use fuser::INodeNo;
 
+const FUSE_NOTIFY_INVAL_ENTRY: u32 = 3;
 const FUSE_NOTIFY_STORE: u32 = 4;
+const FUSE_NOTIFY_RESEND: u32 = 7;
 const FUSE_NOTIFY_PRUNE: u32 = 9;
 
 /// Sends notifications on one FUSE connection.
@@ -83,17 +85,42 @@ impl Notifier {
         }
     }
 
+    /// Makes the kernel queue all unanswered requests again (Linux 6.9). Returns false if the kernel
+    /// does not support this.
+    pub(super) fn resend(&self) -> io::Result<bool> {
+        self.write_unless(libc::EINVAL, &message(FUSE_NOTIFY_RESEND, &[], &[], 0))
+    }
+
+    /// Answers a request with EIO. Returns false if it is not outstanding.
+    pub(super) fn fail(&self, unique: u64) -> io::Result<bool> {
+        let mut reply = message((-libc::EIO).cast_unsigned(), &[], &[], 0);
+        reply[8..].copy_from_slice(&unique.to_ne_bytes());
+        self.write_unless(libc::ENOENT, &reply)
+    }
+
+    /// Returns true if the kernel does not have this regular file. It asks to invalidate a name in
+    /// the file, which has no effect and otherwise fails with ENOTDIR.
+    pub(super) fn lacks_file(&self, node: INodeNo) -> bool {
+        let told = [&message(FUSE_NOTIFY_INVAL_ENTRY, &[node.0], &[1, 0], 2), &b"x\0"[..]].concat();
+        matches!(self.write_unless(libc::ENOENT, &told), Ok(false))
+    }
+
+    fn write_unless(&self, errno: i32, message: &[u8]) -> io::Result<bool> {
+        match (&self.device).write(message) {
+            Err(error) if error.raw_os_error() == Some(errno) => Ok(false),
+            written => written.map(|_| true),
+        }
+    }
+
     /// Makes the kernel forget any of these inodes that only cached names refer to (Linux 6.18).
     /// Returns false if the kernel does not support this.
     pub(super) fn prune(&self, nodes: &[INodeNo]) -> io::Result<bool> {
         let count = u32::try_from(nodes.len()).map_err(io::Error::other)?;
         let mut told = message(FUSE_NOTIFY_PRUNE, &[], &[count, 0, 0, 0], 8 * nodes.len());
         told.extend(nodes.iter().flat_map(|node| node.0.to_ne_bytes()));
-        match (&self.device).write(&told) {
-            Ok(_) => Ok(true),
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(false),
+        match self.write_unless(libc::EINVAL, &told) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-            Err(error) => Err(error),
+            written => written,
         }
     }
 }

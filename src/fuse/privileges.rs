@@ -24,6 +24,7 @@ use fuser::Request;
 
 use super::thread::Thread;
 use crate::client::fs::{Fs, SetAttr};
+use crate::client::journal::requests::without_receipts;
 use crate::types::acl::ACCESS_ACL;
 use crate::types::{Attr, Errno, FileKind, Ino};
 
@@ -123,7 +124,8 @@ pub(super) async fn take_from_owner(fs: &Fs, ino: Ino, by: Author) -> Result<(),
 /// Sets the file's mode to `left`, if given, and removes its capabilities.
 async fn take(fs: &Fs, attr: &Attr, left: Option<u16>) -> Result<(), Errno> {
     if left.is_some() {
-        fs.setattr(attr.ino, SetAttr { mode: left, ..SetAttr::default() }).await?;
+        without_receipts(fs.setattr(attr.ino, SetAttr { mode: left, ..SetAttr::default() }))
+            .await?;
     }
     let had_capabilities = attr.xattrs > 0 && take_capabilities(fs, attr.ino).await?;
     if left.is_some() || had_capabilities {
@@ -135,7 +137,7 @@ async fn take(fs: &Fs, attr: &Attr, left: Option<u16>) -> Result<(), Errno> {
 /// Removes the file's capabilities. Returns true if it had any.
 async fn take_capabilities(fs: &Fs, ino: Ino) -> Result<bool, Errno> {
     match fs.getxattr(ino, CAPABILITY).await {
-        Ok(_) => match fs.removexattr(ino, CAPABILITY).await {
+        Ok(_) => match without_receipts(fs.removexattr(ino, CAPABILITY)).await {
             Err(Errno::NoAttribute) => Ok(false),
             other => other.map(|()| true),
         },

@@ -21,19 +21,21 @@
 //! every file until it is forgotten:
 //!
 //! * While the mount is being replaced, the call would restart on the successor.
+//! * A request that is resent after a crash may have used up the restart.
 //! * The NFS server and other kernel threads would pass the error on.
 //! * So would overlayfs, which acts in the thread of any program. It tries a whiteout whenever it is
 //!   mounted, and until then it removes only its own temporary files.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 
+use super::inode_table::NameKey;
 use super::mount_state::Shared;
 use super::thread::Thread;
+use crate::client::journal::{Journal, JournaledMap, requests, table};
 use crate::types::{Errno, Ino};
 
 /// A removal: the calling thread, the directory and the name. A thread makes only one system call
@@ -41,11 +43,10 @@ use crate::types::{Errno, Ino};
 type Removal = (u32, Ino, Vec<u8>);
 
 /// The removals in progress.
-#[derive(Default)]
 pub(super) struct Removals {
-    steps: Mutex<HashMap<Removal, Step>>,
+    overlayfs: Mutex<JournaledMap<ServesOverlayfs>>,
+    steps: Mutex<JournaledMap<Step>>,
     gives_way: Arc<AtomicBool>,
-    serves_overlayfs: AtomicBool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -56,22 +57,34 @@ enum Step {
     Dropped,
 }
 
-/// The removals, as they are passed on to a mount's next process.
-#[derive(Encode, Decode)]
-pub(super) struct RemovalTable {
-    steps: HashMap<Removal, Step>,
-    serves_overlayfs: bool,
+table!(Removals: (u64, u64) => Step);
+
+fn key(thread: u32, dir: Ino, name: &[u8]) -> (u64, u64) {
+    (thread.into(), NameKey::of(dir, name).0)
 }
 
+#[derive(Clone, PartialEq, Encode, Decode)]
+struct ServesOverlayfs;
+table!(Overlayfs: () => ServesOverlayfs);
+
 impl Removals {
+    pub(super) fn new(journal: &Journal) -> Self {
+        Self {
+            overlayfs: Mutex::new(JournaledMap::new(journal)),
+            steps: Mutex::new(JournaledMap::new(journal)),
+            gives_way: Arc::default(),
+        }
+    }
+
     /// Called on each lookup. Returns true if the kernel must drop the name first.
     pub(super) fn drops(&self, thread: u32, dir: Ino, name: &[u8]) -> bool {
         let mut steps = self.steps.lock();
         if steps.is_empty() {
             return false;
         }
-        let step = steps.get_mut(&(thread, dir, name.to_vec()));
-        step.is_some_and(|step| std::mem::replace(step, Step::Dropped) == Step::Begun)
+        let before =
+            steps.change(key(thread, dir, name), |step| std::mem::replace(step, Step::Dropped));
+        before == Some(Step::Begun)
     }
 
     /// Returns the flag that the caller sets while the mount is being replaced.
@@ -79,19 +92,14 @@ impl Removals {
         Arc::clone(&self.gives_way)
     }
 
-    pub(super) fn table(&self) -> RemovalTable {
-        let serves_overlayfs = self.serves_overlayfs.load(Ordering::SeqCst);
-        RemovalTable { steps: self.steps.lock().clone(), serves_overlayfs }
-    }
-
-    pub(super) fn inherit(&self, table: RemovalTable) {
-        *self.steps.lock() = table.steps;
-        self.serves_overlayfs.store(table.serves_overlayfs, Ordering::SeqCst);
+    pub(super) fn inherit(&self) {
+        self.steps.lock().inherit();
+        self.overlayfs.lock().inherit();
     }
 
     /// Records that overlayfs has an upper directory on this mount.
     pub(super) fn serves_overlayfs(&self) {
-        self.serves_overlayfs.store(true, Ordering::SeqCst);
+        self.overlayfs.lock().insert((), ServesOverlayfs);
     }
 
     /// Returns true if ESTALE makes the kernel try this removal again.
@@ -99,18 +107,19 @@ impl Removals {
         let is_temporary =
             name.strip_prefix(b"#").is_some_and(|number| number.iter().all(u8::is_ascii_hexdigit));
         !self.gives_way.load(Ordering::SeqCst)
-            && !self.serves_overlayfs.load(Ordering::SeqCst)
+            && self.overlayfs.lock().is_empty()
+            && !requests::is_resent()
             && !is_temporary
             && Thread::of(*thread).is_some()
     }
 
     /// Ends the tracking of a removal. Returns true if the kernel has dropped the name.
-    fn is_dropped(&self, removal: &Removal) -> bool {
-        self.steps.lock().remove(removal) == Some(Step::Dropped)
+    fn end(&self, (thread, dir, name): &Removal) -> bool {
+        self.steps.lock().remove(key(*thread, *dir, name)) == Some(Step::Dropped)
     }
 
-    fn begin(&self, removal: Removal) {
-        self.steps.lock().insert(removal, Step::Begun);
+    fn begin(&self, (thread, dir, name): Removal) {
+        self.steps.lock().insert(key(thread, dir, &name), Step::Begun);
     }
 }
 
@@ -122,7 +131,7 @@ impl Shared {
             self.keep_referred(removal.clone()).await?;
             return self.unless_removed(&[*dir], self.fs.unlink(*dir, name).await).await;
         };
-        self.removals.steps.lock().remove(&removal);
+        self.removals.end(&removal);
         // The calling program was killed in the meantime.
         if !self.known.knows(self.nodes.node(ino)) {
             self.fs.forget(ino);
@@ -134,7 +143,7 @@ impl Shared {
     /// still uses it. Returns [`Errno::Stale`] to make the kernel restart the system call.
     pub(super) async fn keep_referred(&self, removal: Removal) -> Result<(), Errno> {
         let (_, dir, name) = &removal;
-        let is_dropped = self.removals.is_dropped(&removal);
+        let is_dropped = self.removals.end(&removal);
         let Some(ino) = self.fs.loses_last_name(*dir, name).await else { return Ok(()) };
         if !is_dropped {
             if !self.removals.restarts(&removal) {
@@ -157,13 +166,13 @@ mod tests {
 
     #[test]
     fn a_name_is_dropped_once_for_whoever_removes_it() {
-        let removals = Removals::default();
+        let removals = Removals::new(&Journal::default());
         let removal = || (5, Ino(7), b"a".to_vec());
-        assert!(!removals.drops(5, Ino(7), b"a") && !removals.is_dropped(&removal()));
+        assert!(!removals.drops(5, Ino(7), b"a") && !removals.end(&removal()));
         removals.begin(removal());
         assert!(!removals.drops(6, Ino(7), b"a") && !removals.drops(5, Ino(7), b"b"));
         assert!(removals.drops(5, Ino(7), b"a"));
         assert!(!removals.drops(5, Ino(7), b"a"), "it is wanted now");
-        assert!(removals.is_dropped(&removal()) && !removals.is_dropped(&removal()));
+        assert!(removals.end(&removal()) && !removals.end(&removal()));
     }
 }

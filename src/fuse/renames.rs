@@ -16,7 +16,6 @@
 //! | gone | ENOENT, so that the kernel sends the rename, which then fails with ENOENT |
 //! | an inode that the kernel has not seen there | ESTALE, so that the kernel starts again |
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -25,6 +24,7 @@ use tokio::time::timeout;
 use super::inode_table::NameKey;
 use super::mount_state::Shared;
 use super::rename_call::{self, Source};
+use crate::client::journal::{Journal, JournaledMap, table};
 use crate::env::clock::{Clock, SystemClock};
 use crate::types::{Attr, Errno, Ino};
 
@@ -37,13 +37,21 @@ const RECENT_SECONDS: i64 = 10 * 60;
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// For each thread whose rename has lost a race, the source and the target.
-#[derive(Default)]
-pub(super) struct LostRenames(pub(super) Mutex<HashMap<u32, (NameKey, NameKey)>>);
+pub(super) struct LostRenames(pub(super) Mutex<JournaledMap<(NameKey, NameKey)>>);
+table!(LostRenames: u64 => (NameKey, NameKey));
 
 impl LostRenames {
-    /// Removes and returns a thread's entry. Each lookup and rename calls this.
-    pub(super) fn take(&self, thread: u32) -> Option<(NameKey, NameKey)> {
-        self.0.lock().remove(&thread)
+    pub(super) fn new(journal: &Journal) -> Self {
+        Self(Mutex::new(JournaledMap::new(journal)))
+    }
+
+    pub(super) fn has(&self, thread: u32, names: (NameKey, NameKey)) -> bool {
+        self.0.lock().get(&thread.into()) == Some(&names)
+    }
+
+    /// Removes a thread's entry. Each lookup and rename calls this.
+    pub(super) fn forget(&self, thread: u32) {
+        self.0.lock().remove(thread.into());
     }
 }
 
@@ -77,7 +85,7 @@ impl Shared {
             Err(Errno::NotFound) => {
                 // The kernel checks no permissions for a target that it believes absent, so the
                 // rename must fail even if the source is created again before it arrives.
-                self.lost_renames.0.lock().insert(thread, (source, target));
+                self.lost_renames.0.lock().insert(thread.into(), (source, target));
                 Err(Errno::NotFound)
             }
             Err(errno) => Err(errno),

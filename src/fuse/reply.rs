@@ -22,6 +22,7 @@ use tokio::sync::Notify;
 use super::metrics::Wait;
 use super::process::{self, Fate};
 use super::watch::{Waiting, Watch};
+use crate::client::journal::requests::Call;
 use crate::types::Errno;
 
 /// Whether a reply reached the kernel.
@@ -66,6 +67,8 @@ pub(super) struct Question<R> {
     abandoned: AtomicBool,
     is_watched: AtomicBool,
     interrupted: Notify,
+    /// This comes last, because it must be dropped after the reply.
+    pub(super) call: Call,
 }
 
 impl<R: Answer> Question<R> {
@@ -90,6 +93,7 @@ impl<R: Answer> Question<R> {
     /// may die meanwhile.
     pub(super) fn begin_to_wait(self: &Arc<Self>) {
         if !self.is_watched.swap(true, Ordering::AcqRel) {
+            self.call.waits();
             self.watch.enter(self.unique, Arc::clone(self) as Arc<dyn Waiting>);
         }
     }
@@ -133,10 +137,11 @@ impl<R: Answer> Drop for Reply<R> {
 
 impl<R: Answer> Reply<R> {
     /// Creates the reply to the request `to`.
-    pub(super) fn new(to: &Request, answer: R, watch: &Arc<Watch>, wait: Wait) -> Self {
+    pub(super) fn new(to: &Request, call: Call, answer: R, watch: &Arc<Watch>, wait: Wait) -> Self {
         Self(Arc::new(Question {
             unique: to.request_id().0,
             thread: to.pid(),
+            call,
             watch: Arc::clone(watch),
             wait,
             answer: Mutex::new(Some(answer)),
@@ -226,6 +231,7 @@ pub(super) mod tests {
         let (sender, heard) = channel();
         let question = Question {
             unique: 7,
+            call: Arc::<crate::client::journal::requests::Requests>::default().arrive(7),
             thread: 0,
             watch: Arc::new(Watch::new()),
             wait: Wait::begin(Kind::Open),

@@ -8,6 +8,7 @@ use bincode::{Decode, Encode};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
+use crate::client::journal::{Journal, JournaledMap, table};
 use crate::env::random::{Random, SystemRandom};
 use crate::types::Ino;
 
@@ -17,28 +18,40 @@ pub(super) const RESERVED: RangeInclusive<u64> = 0xf000_0000..=0xffff_ffff;
 /// This many of the latest numbers stay assigned even if the kernel has forgotten their inodes.
 const KEPT: u64 = 250_000;
 
+/// The inode that has a number, and the value of `issued` when it got the number.
+#[derive(Clone, PartialEq, Encode, Decode)]
+struct Assigned(Ino, u64);
+table!(SnapshotNumbers: u64 => Assigned);
+
+#[derive(Encode, Decode)]
+struct Generation(u64);
+table!(SnapshotGeneration: () => Generation);
+
 /// The numbers that are assigned.
-#[derive(Clone, Encode, Decode)]
 pub(super) struct SnapshotNumbers {
     /// Part of their file handles, because the numbers mean something else on every mount.
     pub(super) generation: u64,
     numbers: HashMap<Ino, u64>,
-    /// The inode that has each number, and the value of `issued` when it got the number.
-    inodes: HashMap<u64, (Ino, u64)>,
+    inodes: JournaledMap<Assigned>,
     issued: u64,
     /// The value of `issued` at the last [`Self::shrink`].
     shrunk: u64,
 }
 
-impl Default for SnapshotNumbers {
-    fn default() -> Self {
-        // The kernel keeps 32 bits of a generation.
-        let generation = 1 + SystemRandom.u64() % u64::from(u32::MAX);
-        Self { generation, numbers: HashMap::new(), inodes: HashMap::new(), issued: 0, shrunk: 0 }
-    }
-}
-
 impl SnapshotNumbers {
+    /// Continues with the numbers in the journal, if there are any.
+    pub(super) fn new(journal: &Journal) -> Self {
+        // The kernel keeps 32 bits of a generation.
+        let random = || Generation(1 + SystemRandom.u64() % u64::from(u32::MAX));
+        let generation = journal.get(()).unwrap_or_else(random);
+        journal.put((), &generation);
+        let mut inodes = JournaledMap::<Assigned>::new(journal);
+        inodes.inherit();
+        let numbers = inodes.iter().map(|(number, Assigned(ino, _))| (*ino, *number)).collect();
+        let issued = inodes.values().map(|Assigned(_, at)| *at).max().unwrap_or(0);
+        Self { generation: generation.0, numbers, inodes, issued, shrunk: 0 }
+    }
+
     /// The number of an inode, which is assigned on first use.
     pub(super) fn number(&mut self, ino: Ino) -> u64 {
         if let Some(number) = self.numbers.get(&ino) {
@@ -48,7 +61,7 @@ impl SnapshotNumbers {
             let number = RESERVED.start() + self.issued % (RESERVED.end() - RESERVED.start() + 1);
             self.issued += 1;
             if !self.inodes.contains_key(&number) {
-                self.inodes.insert(number, (ino, self.issued));
+                self.inodes.insert(number, Assigned(ino, self.issued));
                 self.numbers.insert(ino, number);
                 return number;
             }
@@ -57,7 +70,7 @@ impl SnapshotNumbers {
 
     /// The inode that has a number.
     pub(super) fn ino(&self, number: u64) -> Option<Ino> {
-        self.inodes.get(&number).map(|(ino, _)| *ino)
+        self.inodes.get(&number).map(|Assigned(ino, _)| *ino)
     }
 
     /// Drops old numbers that are not in use, once enough new ones have been assigned.
@@ -66,8 +79,10 @@ impl SnapshotNumbers {
             return;
         }
         self.shrunk = self.issued;
-        self.inodes.retain(|number, (_, at)| *at + KEPT > self.issued || is_in_use(*number));
-        self.numbers.retain(|_, number| self.inodes.contains_key(number));
+        let is_old =
+            |number: u64| self.inodes[&number].1 + KEPT <= self.issued && !is_in_use(number);
+        let old = Vec::from_iter(self.numbers.extract_if(|_, number| is_old(*number)));
+        old.into_iter().for_each(|(_, number)| _ = self.inodes.remove(number));
     }
 }
 
@@ -77,7 +92,7 @@ mod tests {
 
     #[test]
     fn numbers_in_use_survive_shrinking_and_wrapping() {
-        let mut numbers = SnapshotNumbers::default();
+        let mut numbers = SnapshotNumbers::new(&Journal::default());
         let (used, unused) = (numbers.number(Ino(1)), numbers.number(Ino(2)));
         numbers.shrink(|_| false);
         assert_eq!(numbers.number(Ino(2)), unused);

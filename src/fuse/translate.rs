@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::capabilities::REQUEST_BYTES_MAX;
 use super::snapshot_numbers::{RESERVED, SnapshotNumbers};
 use crate::client::fs::{Allocate, Caller, OpenMode, Seek, SetAttr};
+use crate::client::journal::Journal;
 use crate::env::clock::{Clock, SystemClock, timestamp};
 use crate::types::{Attr, Errno, FileKind, Ino, LockMode, Timestamp};
 use crate::wire::mutations::{RenameMode, XattrMode};
@@ -77,8 +78,8 @@ impl Numbers {
 }
 
 impl Nodes {
-    pub(super) fn new(root: Ino, numbers: Numbers) -> Self {
-        Self { root, numbers, snapshots: Mutex::default() }
+    pub(super) fn new(root: Ino, numbers: Numbers, journal: &Journal) -> Self {
+        Self { root, numbers, snapshots: Mutex::new(SnapshotNumbers::new(journal)) }
     }
 
     /// Returns the generation, which is part of a file handle. The cluster never reuses an inode
@@ -405,7 +406,7 @@ mod tests {
 
     #[test]
     fn narrow_numbers_of_snapshots_fit_into_32_bits_and_are_unique() {
-        let nodes = Nodes::new(Ino::ROOT, Numbers::Narrow);
+        let nodes = Nodes::new(Ino::ROOT, Numbers::Narrow, &Journal::default());
         let past = [Ino(5).past(), Ino(1 << 40 | 5).past()];
         assert!(past.iter().all(|ino| u32::try_from(nodes.node(*ino).0).is_ok()));
         let displaced = Numbers::Narrow.meant(nodes.node(past[0]).0);
@@ -416,7 +417,7 @@ mod tests {
 
     #[test]
     fn the_root_of_a_mount_is_inode_1_to_the_kernel() {
-        let nodes = Nodes::new(Ino(70), Numbers::Whole);
+        let nodes = Nodes::new(Ino(70), Numbers::Whole, &Journal::default());
         assert_eq!(nodes.ino(INodeNo::ROOT), Ino(70));
         assert_eq!(nodes.node(Ino(70)), INodeNo::ROOT);
         assert_eq!(nodes.ino(nodes.node(Ino(71))), Ino(71));

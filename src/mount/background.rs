@@ -7,7 +7,7 @@
 //! ([`successor`](super::successor)).
 
 use std::io::{BufRead, BufReader};
-use std::process::{ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, anyhow};
 
@@ -51,5 +51,14 @@ pub(crate) fn hear(said: ChildStdout) -> anyhow::Result<()> {
                 None => return Err(anyhow!(line.to_owned())),
             },
         }
+    }
+}
+
+/// Collects a child when it exits, so that it does not become a zombie. That needs a thread,
+/// because even a killed daemon may be stuck in the kernel until a request is answered.
+pub(super) fn reap(mut child: Child) {
+    let thread = std::thread::Builder::new().name("reaper".to_owned());
+    if let Err(error) = thread.spawn(move || child.wait()) {
+        log::warn!("cannot start a thread to wait for the new process: {error}");
     }
 }

@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 
 use crate::wire;
 
-const SPACE: usize = rustix::cmsg_space!(ScmRights(1));
+const SPACE: usize = rustix::cmsg_space!(ScmRights(4));
 
 pub(super) struct Channel(UnixStream);
 
@@ -51,32 +51,32 @@ impl Channel {
         wire::decode_unbounded(&bytes).map_err(io::Error::other)
     }
 
-    pub(super) async fn send_descriptor(&self, descriptor: BorrowedFd<'_>) -> io::Result<()> {
-        let send = || {
-            let (mut space, descriptors) = ([MaybeUninit::uninit(); SPACE], [descriptor]);
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            control.push(SendAncillaryMessage::ScmRights(&descriptors));
-            Ok(sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?)
-        };
-        self.0.async_io(Interest::WRITABLE, send).await.map(drop)
+    pub(super) async fn send_descriptors(&self, all: &[BorrowedFd<'_>]) -> io::Result<()> {
+        self.0.async_io(Interest::WRITABLE, || send_descriptors(&self.0, all)).await
     }
 
-    pub(super) async fn receive_descriptor(&self) -> io::Result<OwnedFd> {
-        let receive = || {
-            let (mut space, mut byte) = ([MaybeUninit::uninit(); SPACE], [0]);
-            let mut control = RecvAncillaryBuffer::new(&mut space);
-            recvmsg(
-                &self.0,
-                &mut [IoSliceMut::new(&mut byte)],
-                &mut control,
-                RecvFlags::CMSG_CLOEXEC,
-            )?;
-            let descriptor = control.drain().find_map(|message| match message {
-                RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
-                _ => None,
-            });
-            descriptor.ok_or_else(|| io::Error::other("the other process sent no descriptor"))
-        };
-        self.0.async_io(Interest::READABLE, receive).await
+    pub(super) async fn receive_descriptors<const N: usize>(&self) -> io::Result<[OwnedFd; N]> {
+        let all = self.0.async_io(Interest::READABLE, || receive_descriptors(&self.0)).await?;
+        all.try_into().map_err(|_| io::Error::other("the other process sent too few descriptors"))
     }
+}
+
+/// Sends at most four descriptors.
+pub(super) fn send_descriptors(socket: impl AsFd, all: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); SPACE];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(all));
+    sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
+
+pub(super) fn receive_descriptors(socket: impl AsFd) -> io::Result<Vec<OwnedFd>> {
+    let (mut space, mut byte) = ([MaybeUninit::uninit(); SPACE], [0]);
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(socket, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let all = control.drain().filter_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
+        _ => None,
+    });
+    Ok(all.flatten().collect())
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 
+use super::lifeline::State;
 use super::request::Request;
+use crate::client::journal::Journal;
 use crate::client::{self, ConnectError, Fs};
 use crate::config::find::Cluster;
 use crate::config::{ClientFile, ConfigFile, edit};
@@ -50,18 +52,7 @@ pub(super) async fn connect(
 ) -> anyhow::Result<Arc<Fs>> {
     let Request { options, source, .. } = request;
     let monitors = cluster.monitors.join(", ");
-    let mut config = client::Config {
-        monitors: cluster.monitors,
-        subdir: source.subdir.clone(),
-        credentials: cluster.credentials,
-        mountpoint: at.to_string_lossy().into_owned(),
-        run_dir: request.run_dir()?,
-        remember: Some(remember_monitors(cluster.config_dir.join(ClientFile::NAME))),
-        config_dir: cluster.config_dir,
-        read_only: options.flags.is_read_only(),
-        no_atime: options.flags.is_no_atime(),
-        sync_on_close: options.sync_on_close,
-    };
+    let mut config = config(request, cluster, at)?;
     let cannot = || format!("{} cannot be mounted", source.text);
     if request.is_supervised() {
         return connect_when_possible(&config, &options.view).await.with_context(cannot);
@@ -76,6 +67,36 @@ pub(super) async fn connect(
         Ok(connected) => connected.with_context(cannot),
         Err(_) => Err(NoService(monitors).into()),
     }
+}
+
+/// Builds the client of a daemon that its keeper has started.
+pub(super) fn restart(
+    request: &Request<'_>,
+    mut cluster: Cluster,
+    others: Vec<String>,
+    state: &State,
+) -> anyhow::Result<Arc<Fs>> {
+    cluster.monitors.extend(others);
+    let config = config(request, cluster, request.mountpoint)?;
+    let journal =
+        Journal::open(state.journal.try_clone()?).context("the journal cannot be read")?;
+    Ok(Fs::restart(config, &request.options.view, journal, state.run_lock.try_clone()?)?)
+}
+
+fn config(request: &Request<'_>, cluster: Cluster, at: &Path) -> anyhow::Result<client::Config> {
+    let Request { options, source, .. } = request;
+    Ok(client::Config {
+        monitors: cluster.monitors,
+        subdir: source.subdir.clone(),
+        credentials: cluster.credentials,
+        mountpoint: at.to_string_lossy().into_owned(),
+        run_dir: request.run_dir()?,
+        remember: Some(remember_monitors(cluster.config_dir.join(ClientFile::NAME))),
+        config_dir: cluster.config_dir,
+        read_only: options.flags.is_read_only(),
+        no_atime: options.flags.is_no_atime(),
+        sync_on_close: options.sync_on_close,
+    })
 }
 
 /// Whether none of the monitors named in the source answers promptly. One that refuses this client

@@ -1,18 +1,22 @@
 //! The process that serves a mount: it connects, serves, and saves the last writes.
 
+use std::cell::OnceCell;
 use std::fs::File;
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-use super::connect::{connect, is_out_of_reach};
-use super::flush_status::FlushReporter;
+use super::background;
+use super::connect::{connect, is_out_of_reach, restart};
+use super::flush_status::{FlushReporter, is_daemon_stuck};
 use super::lender::Lender;
+use super::lifeline::{Kit, Partner};
 use super::request::{Launch, Request};
 use super::serving::{Ending, Serving};
 use super::successor::Predecessor;
-use super::{background, guard};
 use crate::agent;
 use crate::agent::daemon::serving_runtime;
 use crate::config::node_dir::mount_unit;
@@ -23,8 +27,14 @@ use crate::text::print;
 const UPGRADED: &str =
     "the mount was being upgraded: its new process may still be saving the latest writes";
 
+/// A keeper replaces a stuck daemon well within this time.
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Starts the daemon, or is the daemon, as `request.launch` says.
 pub(crate) fn run(request: &Request<'_>) -> anyhow::Result<()> {
+    if matches!(request.launch, Launch::Detach | Launch::Foreground) {
+        abort_if_stuck(&fuse::resolve(request.mountpoint)?)?;
+    }
     if request.launch == Launch::Detach {
         return detach(request);
     }
@@ -33,6 +43,26 @@ pub(crate) fn run(request: &Request<'_>) -> anyhow::Result<()> {
         print::line(format_args!("{error:#}"));
     }
     served
+}
+
+/// Aborts the connection of a mount whose daemon and keeper have both died, if a stuck thread keeps
+/// it open. Every access to that mount would hang.
+pub(crate) fn abort_if_stuck(at: &Path) -> anyhow::Result<()> {
+    if !fuse::is_seen(at)? {
+        return Ok(());
+    }
+    // A connection that is aborted already may refuse even this.
+    let Ok(device) = fuse::device_at(at) else { return Ok(()) };
+    let since = Instant::now();
+    while is_daemon_stuck(&device) {
+        if since.elapsed() >= KEEPER_TIMEOUT {
+            log::warn!("no process serves {}: aborting its connection", at.display());
+            fuse::Connection::of(&device)?.cut().context("the connection cannot be aborted")?;
+            break;
+        }
+        std::thread::sleep(KEEPER_TIMEOUT / 20);
+    }
+    Ok(())
 }
 
 /// Starts the daemon in the background, after the checks that need no cluster.
@@ -63,21 +93,32 @@ fn detach(request: &Request<'_>) -> anyhow::Result<()> {
 
 /// Mounts, and serves until the filesystem is unmounted.
 fn serve(request: &Request<'_>) -> anyhow::Result<()> {
-    let at = fuse::usable(request.mountpoint, request.wanted())?;
+    let keeper = (request.launch == Launch::Restart).then(Partner::parent).transpose()?;
+    let at = match keeper {
+        // A request to the mountpoint would wait for this process.
+        Some(_) => request.mountpoint.to_owned(),
+        None => fuse::usable(request.mountpoint, request.wanted())?,
+    };
     let (cluster, others) = request.find_cluster()?;
     let (config_dir, run_dir) = (cluster.config_dir.clone(), request.run_dir()?);
     let runtime = serving_runtime()?;
     let inside = runtime.enter();
     let _answering = request.is_supervised().then(|| agent::answer(&run_dir)).transpose()?;
-    let this = Predecessor::this_process(request.arguments(&at)?, request.daemon.clone())?;
-    // A guard, a predecessor and autofs each retry by themselves.
+    let program = request.program()?;
+    let this =
+        Predecessor::this_process(program.clone(), request.arguments(&at)?, request.daemon.clone());
+    // A keeper, a predecessor and autofs each retry by themselves.
     let may_retry = || request.launch == Launch::Background && !fuse::is_automounted(&at);
-    let fs = match runtime.block_on(connect(request, cluster, others, &at)) {
+    let connected = match &keeper {
+        Some((_, kit)) => restart(request, cluster, others, kit.state()?),
+        None => runtime.block_on(connect(request, cluster, others, &at)),
+    };
+    let fs = match connected {
         Err(error) if is_out_of_reach(&error) && may_retry() => {
             if !request.options.bg {
                 bail!("{error:#} (in /etc/fstab, the options _netdev,nofail,bg wait for it)");
             }
-            return retry_in_background(&error, &request.mount_options(&at), &this);
+            return retry_in_background(&error, request, &at, &this);
         }
         connected => connected?,
     };
@@ -94,10 +135,18 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let _metrics = agent::metrics::serve(&run_dir, unit, move |page| {
         fuse::metrics::page(page, measured.unsaved());
     });
-    let lender = Lender::start(&config_dir)?;
-    let serving = Serving { request, at: &at, fs: &fs, this: &this, runtime: runtime.handle() };
+    let lender = Lender::start(&config_dir, program)?;
+    let serving = Serving {
+        request,
+        at: &at,
+        fs: &fs,
+        this: &this,
+        runtime: runtime.handle(),
+        kept: OnceCell::new(),
+    };
     let mut reporter = None;
-    let served = serving.run(&mut reporter, &lender);
+    let served = serving.run(keeper, &mut reporter, &lender);
+    let kept = serving.kept.into_inner();
     let is_handed_over = matches!(served, Ok(Ending::HandedOver(_)));
     runtime.block_on(async {
         reporter.iter().for_each(FlushReporter::begins);
@@ -115,12 +164,23 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
         Ending::Unmounted => Ok(()),
         Ending::HandedOver(served) => served,
     });
+    if let Some(kept) = kept.filter(|_| served.is_ok()) {
+        if !is_handed_over {
+            // Programs may still have files open, and a thread may be stuck on one of their pages.
+            kept.connection().cut().context("the connection cannot be aborted")?;
+        }
+        kept.dismiss().context("the mount's keeper cannot be stopped")?;
+    }
     if is_handed_over {
         // A thread may be waiting for this process to read a request, which it never will.
         drop(inside);
         runtime.shutdown_background();
     }
-    if served.is_err() && request.launch == Launch::Foreground && !request.is_supervised() {
+    if served.is_err()
+        && !is_handed_over
+        && request.launch == Launch::Foreground
+        && !request.is_supervised()
+    {
         // No process will mount it again.
         fuse::clear_dead(&at)?;
     }
@@ -128,15 +188,17 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     this.leave()
 }
 
-/// Leaves the same state as a killed daemon: a mountpoint that fails every access, and a guard that
-/// mounts again.
+/// Leaves the same state as an aborted mount: a mountpoint that fails every access, and a keeper
+/// that mounts again.
 fn retry_in_background(
     why: &anyhow::Error,
-    wanted: &fuse::MountOptions,
+    request: &Request<'_>,
+    at: &Path,
     this: &Predecessor,
 ) -> anyhow::Result<()> {
-    let at = &wanted.mountpoint;
-    guard::start(fuse::reserve(wanted)?, Some((at, this)))?;
+    let kit = Kit { connection: fuse::reserve(&request.mount_options(at))?, state: None };
+    // The keeper needs the device number only for a restart.
+    Partner::start(&mut request.orders(at, "", this.command())?.keeper(), &kit)?;
     print::line(format_args!(
         "{}{why:#}. Retrying in the background; `umount {}` cancels",
         background::NOTE,

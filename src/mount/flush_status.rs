@@ -36,6 +36,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
 use super::lender::Lender;
+use crate::agent::processes::Running;
 use crate::client::Fs;
 use crate::env::system::run_socket::Responder;
 
@@ -209,6 +210,14 @@ impl FlushWaiter {
         }
         bail!(unheard)
     }
+}
+
+/// Returns true if the device's newest daemon has died, and still has its socket open.
+pub(super) fn is_daemon_stuck(device: &str) -> bool {
+    let peer = FlushWaiter::find(device).ok().and_then(|daemon| socket_peercred(&daemon.0).ok());
+    peer.is_some_and(|it| {
+        Running::unready(it.pid.as_raw_nonzero().get().cast_unsigned()).is_zombie()
+    })
 }
 
 /// Binds the newest socket of a device.

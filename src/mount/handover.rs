@@ -7,8 +7,8 @@
 //!                      ─── offer or none ──▶
 //!                      ◀── accepts or not ───   has repeated the FUSE handshake
 //!   saves, pauses,
-//!   saves, freezes     ─── tables ─────────▶
-//!                      ◀── ready ────────────   has restored them, and is muted
+//!   saves, freezes     ─── journal ────────▶
+//!                      ◀── ready ────────────   has loaded it, has a keeper, and is muted
 //!   gives up           ─── lock waits ─────▶    serves
 //! ```
 //!
@@ -21,16 +21,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use tokio::runtime::Handle;
+
 use tokio::time::{sleep, timeout};
 
 use super::channel::Channel;
-use crate::client::fs::{self, Frozen, Fs};
-use crate::fuse::{self, Adoption, LockWait, Mount, MountOptions, Paused, Terms};
+use super::lifeline::Kit;
+use crate::client::fs::{Frozen, Fs};
+use crate::client::journal::{Dump, Duty};
+use crate::fuse::{Adoption, Connection, LockWait, Mount, MountOptions, Paused, Terms};
 use crate::types::Ino;
 
-/// The version of the messages. Increase it with every change to them or to a table.
-const FORMAT: u32 = 1;
+/// The version of the messages. Increase it with every change to them or to a row of the journal.
+const FORMAT: u32 = 2;
 
 /// How long the daemon tries to come to rest with everything saved.
 const REST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +43,6 @@ const CALLS_TIMEOUT: Duration = Duration::from_millis(100);
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 
 type Offer = Option<((String, Ino), Terms)>;
-type Tables = (fs::Tables, fuse::Tables);
 
 /// A handover that lacks only its last message. Dropping it lets the daemon continue.
 pub(super) struct Prepared<'a> {
@@ -63,11 +64,11 @@ pub(super) async fn prepare<'a>(
         let (_uncached, ()) = tokio::join!(fs.stop_kernel_caching(), fs.save_all());
         come_to_rest(mount, fs).await
     };
-    let (paused, frozen, tables) = timeout(REST_TIMEOUT, resting).await.context(
+    let (paused, frozen, dump) = timeout(REST_TIMEOUT, resting).await.context(
         "the mount's changes could not all be saved: upgrade it again when `okapifs status` reports no problem",
     )??;
     let exchange = async {
-        channel.send(tables).await?;
+        channel.send(dump).await?;
         channel.receive::<()>().await
     };
     let ready = timeout(STEP_TIMEOUT, exchange).await.context("the new process does not answer")?;
@@ -93,8 +94,7 @@ async fn offer(channel: &mut Channel, mount: &Mount, fs: &Fs) -> anyhow::Result<
         return Ok(false);
     };
     channel.send(Offer::Some((fs.identity(), terms))).await?;
-    channel.send_descriptor(device).await?;
-    channel.send_descriptor(fs.share_run_lock()?.as_fd()).await?;
+    channel.send_descriptors(&[device, fs.share_run_lock()?.as_fd()]).await?;
     channel.receive().await.context("the new process has failed")
 }
 
@@ -102,14 +102,13 @@ async fn offer(channel: &mut Channel, mount: &Mount, fs: &Fs) -> anyhow::Result<
 async fn come_to_rest<'a>(
     mount: &Mount,
     fs: &'a Arc<Fs>,
-) -> anyhow::Result<(Paused, Frozen<'a>, Tables)> {
+) -> anyhow::Result<(Paused, Frozen<'a>, Dump)> {
     let mut patience = CALLS_TIMEOUT;
     loop {
         if let Ok(paused) = timeout(patience, mount.pause()).await {
             let paused = paused?;
-            if let Ok((frozen, client)) = timeout(STEP_TIMEOUT, fs.freeze()).await {
-                let adapter = mount.tables(&paused)?;
-                return Ok((paused, frozen, (client, adapter)));
+            if let Ok((frozen, dump)) = timeout(STEP_TIMEOUT, fs.freeze()).await {
+                return Ok((paused, frozen, dump));
             }
         }
         patience += patience / 2;
@@ -119,14 +118,20 @@ async fn come_to_rest<'a>(
 }
 
 /// The successor's side. Returns `None` if it has to create a new mount.
-pub(super) async fn adopt(fs: &Arc<Fs>, options: &MountOptions) -> anyhow::Result<Option<Mount>> {
+/// `keep` starts a keeper for the filesystem with the given device number.
+pub(super) async fn adopt(
+    fs: &Arc<Fs>,
+    options: &MountOptions,
+    keep: impl FnOnce(&str, Kit) -> anyhow::Result<()>,
+) -> anyhow::Result<Option<Mount>> {
     let Some(mut channel) = Channel::on_standard_input()? else { return Ok(None) };
     channel.send(FORMAT).await?;
     let Some((identity, terms)) = channel.receive::<Offer>().await? else { return Ok(None) };
-    let (device, run_lock) =
-        (channel.receive_descriptor().await?, channel.receive_descriptor().await?);
+    let ([device, run_lock], number) = (channel.receive_descriptors().await?, terms.device.clone());
+    let kernel = || Ok::<_, std::io::Error>((device.try_clone()?, Connection::of(&number)?));
     let adoption = match identity == fs.identity() {
-        true => Adoption::new(Arc::clone(fs), Handle::current(), options, (terms, device)),
+        _ if !fs.can_hand_over() => Err(std::io::Error::other("this process has no journal")),
+        true => Adoption::new(Arc::clone(fs), options, terms, kernel()?),
         false => Err(std::io::Error::other("the certificate or the mounted directory has changed")),
     };
     channel.send(adoption.is_ok()).await?;
@@ -135,18 +140,12 @@ pub(super) async fn adopt(fs: &Arc<Fs>, options: &MountOptions) -> anyhow::Resul
     };
     let Ok(adoption) = adoption.map_err(warn) else { return Ok(None) };
 
-    let (client, adapter) = channel.receive::<Tables>().await?;
-    let inherited = fs.inherit(client).await;
-    adoption.inherit(adapter);
+    fs.inherit(&channel.receive::<Dump>().await?, run_lock).await;
+    adoption.inherit();
+    keep(&number, Kit::new(fs, kernel()?)?)?;
     channel.send(()).await?;
 
-    let (mount, is_serving) = adoption.complete(channel.receive::<Vec<LockWait>>().await?);
-    let fs = Arc::clone(fs);
-    tokio::spawn(async move {
-        // The session's first step invalidates the kernel's pages, which needs the device.
-        if is_serving.await.is_ok() {
-            fs.take_over(inherited, run_lock).await;
-        }
-    });
-    Ok(Some(mount))
+    let waits: Vec<LockWait> = channel.receive().await?;
+    fs.journal().set_duty(Duty::Serving);
+    Ok(Some(adoption.complete(waits, async {})))
 }

@@ -91,15 +91,11 @@ pub(crate) struct Lender {
 }
 
 impl Lender {
-    pub(crate) fn start(config_dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn start(config_dir: &Path, program: PathBuf) -> anyhow::Result<Self> {
         let (orders, told) = mpsc::channel();
         let dir = LentDir::of(config_dir);
-        let keeper = Keeper {
-            program: std::env::current_exe().context("/proc is not mounted")?,
-            config_dir: config_dir.to_owned(),
-            wanted: None,
-            child: None,
-        };
+        let keeper =
+            Keeper { program, config_dir: config_dir.to_owned(), wanted: None, child: None };
         let thread = thread::Builder::new().name("lender".to_owned());
         thread.spawn(move || keeper.run(&told)).context("no thread can be started")?;
         Ok(Self { dir, orders })

@@ -6,7 +6,7 @@
 //! | [`options`], [`request`] | what to mount, and why this process was started |
 //! | [`daemon`], `connect`, `serving` | the life of the process, from connecting to unmounting |
 //! | `background` | starts a daemon and waits until it is ready |
-//! | [`guard`] | unblocks programs and mounts again if the daemon is killed |
+//! | [`keeper`], `lifeline` | start a new daemon on the same connection if the daemon dies |
 //! | `successor` | starts a new binary during an upgrade |
 //! | `handover`, `channel` | pass the kernel connection and the session on to it |
 //! | [`flush_status`] | tells `umount` and `suspend` when all data is durable |
@@ -17,9 +17,10 @@ mod channel;
 mod connect;
 pub(crate) mod daemon;
 pub(crate) mod flush_status;
-pub(crate) mod guard;
 mod handover;
+pub(crate) mod keeper;
 pub(crate) mod lender;
+mod lifeline;
 pub(crate) mod options;
 pub(crate) mod request;
 mod serving;

@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 
+use super::keeper::Orders;
 use super::options::{Options, Source};
 use crate::agent::daemon::Daemon;
 use crate::config::find::{self, Cluster, default_run_dir};
@@ -22,7 +23,9 @@ pub(crate) enum Launch {
     Background,
     /// It takes over from a running daemon during an upgrade.
     Successor,
-    /// A guard started it to replace a daemon that died.
+    /// A keeper started it to continue on the connection of a daemon that died.
+    Restart,
+    /// A keeper started it to replace a mount whose connection is aborted.
     Revival,
 }
 
@@ -93,6 +96,33 @@ impl Request<'_> {
         }
         all.extend(["--".into(), self.source.text.clone().into(), at.into()]);
         Ok(all)
+    }
+
+    /// Returns the path of the binary, which leads to the new one after an upgrade. Call this early.
+    pub(super) fn program(&self) -> anyhow::Result<PathBuf> {
+        match self.launch {
+            // The file may have been replaced before this process started.
+            Launch::Restart => Ok(std::env::args_os().next().unwrap_or_default().into()),
+            _ => std::env::current_exe().context("/proc is not mounted"),
+        }
+    }
+
+    /// `mount` is the command that starts this mount again.
+    pub(super) fn orders(
+        &self,
+        at: &Path,
+        device: &str,
+        mount: Vec<OsString>,
+    ) -> anyhow::Result<Orders> {
+        Ok(Orders {
+            at: at.to_owned(),
+            device: device.to_owned(),
+            run_dir: self.run_dir()?,
+            run_file: self.daemon.run_file.clone().filter(|_| self.is_supervised()),
+            // An agent mounts again by itself, and a user sees a mount in the foreground exit.
+            remounts: self.launch != Launch::Foreground && !self.is_supervised(),
+            mount,
+        })
     }
 
     /// Returns the run directory, and creates it if necessary.

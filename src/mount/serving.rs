@@ -1,6 +1,7 @@
 //! The middle of a daemon's life: it mounts, reports that it is ready, and serves until the
 //! filesystem is unmounted or handed over.
 
+use std::cell::OnceCell;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,14 +13,15 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::flush_status::FlushReporter;
-use super::guard::{self, Guard};
 use super::lender::Lender;
+use super::lifeline::{Kept, Kit, Partner};
 use super::request::{Launch, Request};
 use super::successor::{self, Predecessor};
 use super::{background, handover};
 use crate::agent::daemon::asked_to_end;
 use crate::agent::processes::{Running, leave_session};
 use crate::client::Fs;
+use crate::client::journal::Duty;
 use crate::fuse;
 use crate::text::print;
 
@@ -32,12 +34,14 @@ pub(super) struct Serving<'a> {
     pub(super) fs: &'a Arc<Fs>,
     pub(super) this: &'a Predecessor,
     pub(super) runtime: &'a Handle,
+    pub(super) kept: OnceCell<Kept>,
 }
 
 /// Why the daemon no longer serves the mount.
 pub(super) enum Ending {
     Unmounted,
-    /// It has given up its connection and its session. The result says whether the successor works.
+    /// Another process has its connection and its session. The result says whether the handover
+    /// has worked.
     HandedOver(anyhow::Result<()>),
 }
 
@@ -49,15 +53,20 @@ enum Origin {
 }
 
 impl Serving<'_> {
-    /// Mounts and serves. Sets `reporter` as soon as the filesystem is mounted.
+    /// Mounts and serves. Sets `reporter` as soon as the filesystem is mounted. `keeper` is the
+    /// process that has started this one after a crash.
     pub(super) fn run(
         &self,
+        keeper: Option<(Partner, Kit)>,
         reporter: &mut Option<FlushReporter>,
         lender: &Lender,
     ) -> anyhow::Result<Ending> {
         // From here on, a signal must not kill the process, because it may have unsaved writes.
         let (asked_to_give_way, mut asked_to_end) = (successor::asks()?, Box::pin(asked_to_end()));
-        let (mounted, origin) = self.mount()?;
+        let (mounted, origin) = match self.mount(keeper) {
+            Err(error) if self.fs.has_inherited() => return Ok(Ending::HandedOver(Err(error))),
+            mounted => mounted?,
+        };
         *reporter = FlushReporter::listen(mounted.device(), self.fs, lender.clone());
         let ((ended, mut end), serving) = (oneshot::channel(), Arc::clone(&mounted));
         std::thread::Builder::new()
@@ -65,15 +74,11 @@ impl Serving<'_> {
             .spawn(move || ended.send(serving.run()))
             .context("no thread for FUSE")?;
         self.runtime.block_on(async {
-            let guard = match self.announce(&mounted, origin) {
-                Ok(guard) => guard,
-                // Programs use an adopted mount, and must not reach the directory beneath it.
-                Err(error) if origin == Origin::Predecessor => {
-                    return abort(&mounted).and(Err(error));
-                }
-                Err(error) => return unmount(mounted, end).await.and(Err(error)),
-            };
-            let mut giving_way = Box::pin(self.this.give_way(asked_to_give_way, &mounted, self.fs));
+            match self.announce(&mounted, origin) { Ok(()) => {}
+// Programs use an adopted mount, which works without a run file too.
+Err(error) if origin == Origin::Predecessor => log::error!("{error:#}"),
+                Err(error) => return unmount(mounted, end).await.and(Err(error)), }
+let mut giving_way = Box::pin(self.this.give_way(asked_to_give_way, &mounted, self.fs));
             tokio::select! {
                 ended = &mut end => {
                     // A successor may have unmounted it without having reported success yet.
@@ -87,14 +92,13 @@ impl Serving<'_> {
                 asked = &mut asked_to_end => {
                     asked?;
                     drop(giving_way);
+                    self.fs.journal().set_duty(Duty::Closing);
                     unmount(mounted, end).await?;
                 }
                 ready = &mut giving_way => {
                     reporter.iter().for_each(FlushReporter::begins);
-                    let served = match self.this.hand_over(ready).await {
-                        Ok(pid) => leave_to(pid, guard, asked_to_end.now_or_never().is_some()),
-                        Err(error) => abort(&mounted).and(Err(error)),
-                    };
+                    let successor = self.this.hand_over(ready).await;
+                    let served = successor.and_then(|pid| pass_on(pid, asked_to_end.now_or_never().is_some()));
                     return Ok(Ending::HandedOver(served));
                 }
             }
@@ -102,10 +106,17 @@ impl Serving<'_> {
         })
     }
 
-    fn mount(&self) -> anyhow::Result<(Arc<fuse::Mount>, Origin)> {
+    fn mount(&self, keeper: Option<(Partner, Kit)>) -> anyhow::Result<(Arc<fuse::Mount>, Origin)> {
         let mut options = self.request.mount_options(self.at);
+        if let Some((keeper, kit)) = keeper {
+            let kernel = (kit.state()?.device.try_clone()?, kit.connection.try_clone()?);
+            let mounted = fuse::Mount::restart(self.fs, &options, kernel)?;
+            self.keep(Some(keeper), mounted.device(), kit)?;
+            return Ok((Arc::new(mounted), Origin::Predecessor));
+        }
         if self.request.launch == Launch::Successor {
-            let adopted = self.runtime.block_on(handover::adopt(self.fs, &options));
+            let keep = |device: &str, kit: Kit| self.keep(None, device, kit);
+            let adopted = self.runtime.block_on(handover::adopt(self.fs, &options, keep));
             if let Some(mounted) = adopted.context("the handover has failed")? {
                 return Ok((Arc::new(mounted), Origin::Predecessor));
             }
@@ -119,39 +130,38 @@ impl Serving<'_> {
         Ok((Arc::new(mounted), Origin::New))
     }
 
-    /// Checks that a new mount works, starts its guard, and reports that it is ready.
-    fn announce(&self, mounted: &fuse::Mount, origin: Origin) -> anyhow::Result<Guard> {
-        let Self { request, at, this, .. } = *self;
+    fn keep(&self, keeper: Option<Partner>, device: &str, kit: Kit) -> anyhow::Result<()> {
+        let orders = self.request.orders(self.at, device, self.this.command())?;
+        let kept = Kept::new(keeper, move || orders.keeper(), kit)
+            .context("the mount's keeper cannot be started")?;
+        self.kept.get_or_init(|| kept);
+        Ok(())
+    }
+
+    /// Checks that a new mount works, starts its keeper, and reports that it is ready.
+    fn announce(&self, mounted: &fuse::Mount, origin: Origin) -> anyhow::Result<()> {
+        let Self { request, at, fs, .. } = *self;
         if origin == Origin::New {
             probe_mount(at)?;
+            fs.journal().set_duty(Duty::Serving);
+            self.keep(None, mounted.device(), Kit::new(fs, mounted.descriptors()?)?)?;
         }
-        // An agent mounts again by itself, and a user sees a mount in the foreground exit.
-        let is_alone = request.launch.announces() && !request.is_supervised();
-        let connection = mounted.connection().context("its connection cannot be controlled")?;
-        let guard = guard::start(connection, is_alone.then_some((at, this)))?;
         log::info!("{} is mounted", at.display());
         request.daemon.write_run_file(at.display())?;
         if request.launch.announces() {
             leave_session();
             print::line(background::READY);
         }
-        Ok(guard)
+        Ok(())
     }
 }
 
-/// Leaves the mount to a successor, and passes on a request to end that came meanwhile.
-fn leave_to(successor: u32, guard: Guard, is_asked_to_end: bool) -> anyhow::Result<()> {
-    guard.dismiss()?;
+/// Passes on a request to end that came during the handover.
+fn pass_on(successor: u32, is_asked_to_end: bool) -> anyhow::Result<()> {
     if is_asked_to_end {
         Running::unready(successor).signal(libc::SIGTERM)?;
     }
     Ok(())
-}
-
-/// Makes programs get errors instead of waiting, as after a crash.
-fn abort(mounted: &fuse::Mount) -> anyhow::Result<()> {
-    let cut = mounted.connection().and_then(|connection| connection.cut());
-    cut.map(drop).context("the connection cannot be aborted")
 }
 
 /// Unmounts on request. Programs with open files delay the exit only briefly.

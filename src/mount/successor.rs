@@ -18,7 +18,7 @@
 //! under the original name. So two processes never share a name, and an agent that starts at any
 //! moment finds the process that currently has the name.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::iter;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -31,12 +31,13 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::background::hear;
+use super::background::{hear, reap};
 use super::channel::Channel;
 use super::handover::{self, Prepared};
 use crate::agent::daemon::Daemon;
 use crate::agent::processes::{RenamedFiles, Running, in_own_session};
 use crate::client::Fs;
+use crate::client::journal::Duty;
 use crate::fuse;
 
 /// How long a successor may take to connect and to get the mount.
@@ -88,19 +89,19 @@ pub(crate) fn asks() -> anyhow::Result<Signal> {
 
 impl Predecessor {
     /// Records how this process was started. `arguments` start the same mount in the background.
-    pub(crate) fn this_process(arguments: Vec<OsString>, daemon: Daemon) -> anyhow::Result<Self> {
-        Ok(Self {
-            program: std::env::current_exe().context("/proc is not mounted")?,
+    pub(crate) fn this_process(program: PathBuf, arguments: Vec<OsString>, daemon: Daemon) -> Self {
+        Self {
+            program,
             arguments,
             daemon,
             aside: Mutex::default(),
             trying: tokio::sync::Mutex::default(),
-        })
+        }
     }
 
     /// Returns the program and arguments that start this mount again after it has died.
-    pub(crate) fn command(&self) -> impl Iterator<Item = &OsStr> {
-        iter::once(self.program.as_os_str()).chain(self.arguments.iter().map(OsString::as_os_str))
+    pub(crate) fn command(&self) -> Vec<OsString> {
+        iter::once(self.program.clone().into()).chain(self.arguments.clone()).collect()
     }
 
     /// Starts a successor on request, until one works. Never returns if it creates a new mount.
@@ -123,6 +124,7 @@ impl Predecessor {
                 Err(_) => log::error!("no process took over in time, so this one continues"),
             }
             mounted.give_way(false);
+            fs.journal().set_duty(Duty::Serving);
         }
         std::future::pending().await
     }
@@ -132,12 +134,11 @@ impl Predecessor {
         &self,
         Ready(prepared, mut attempt): Ready<'_>,
     ) -> anyhow::Result<u32> {
-        let served = async {
-            prepared.complete().await?;
-            (&mut attempt.report).await?
-        };
-        timeout(READY_TIMEOUT, served).await.context("the new process is still not ready")??;
+        prepared.complete().await?;
+        // From here on, the successor's keeper deals with its failures.
+        let report = timeout(READY_TIMEOUT, &mut attempt.report).await;
         let pid = self.keep(attempt);
+        report.context("the new process is still not ready")???;
         log::info!("process {pid} took over the mount with its open files");
         Ok(pid)
     }
@@ -159,10 +160,15 @@ impl Predecessor {
             report = &mut attempt.report => report,
             prepared = handover::prepare(channel, mounted, fs) => match prepared? {
                 Some(prepared) => return Ok(Some(Ready(prepared, attempt))),
-                None => (&mut attempt.report).await,
+                None => {
+                    // A restart would compete with the new mount for the run file.
+                    fs.journal().set_duty(Duty::Closing);
+                    (&mut attempt.report).await
+                }
             },
         };
         report??;
+        fs.journal().set_duty(Duty::Closing);
         let pid = self.keep(attempt);
         log::info!("process {pid} took over; this one serves the open files until they are closed");
         Ok(None)
@@ -211,15 +217,6 @@ impl Predecessor {
             None if !self.daemon.run_file.as_deref().is_some_and(is_ours) => Ok(()),
             None => self.daemon.retract(),
         }
-    }
-}
-
-/// Collects a child when it exits, so that it does not become a zombie. That needs a thread,
-/// because even a killed successor may be stuck in the kernel until its connection is aborted.
-fn reap(mut child: Child) {
-    let thread = std::thread::Builder::new().name("successor".to_owned());
-    if let Err(error) = thread.spawn(move || child.wait()) {
-        log::warn!("cannot start a thread to wait for the new process: {error}");
     }
 }
 

@@ -73,7 +73,10 @@ pub(crate) async fn as_server(cluster: &Cluster, dir: &LentDir) -> anyhow::Resul
 
 /// Drains the server, and returns once the cluster has removed it.
 pub(crate) async fn drain(cluster: &Cluster, dir: &LentDir) -> anyhow::Result<()> {
-    let _running = Lender::start(&cluster.config_dir)?;
+    let _running = Lender::start(
+        &cluster.config_dir,
+        std::env::current_exe().context("/proc is not mounted")?,
+    )?;
     let server = as_server(cluster, dir).await?;
     let bar = print::progress(0, "moving shards to other computers");
     let (mut all, mut last, mut stalled) = (0, 0, 0);

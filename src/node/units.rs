@@ -17,6 +17,7 @@ use crate::config::node_dir::{self, NodeDir, mount_unit};
 use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, MountEntry, ServerFile, edit};
 use crate::crypto::Issued;
 use crate::fuse;
+use crate::mount::daemon::abort_if_stuck;
 use crate::wire::metadata::Absence;
 use crate::wire::trust::Enrolled;
 
@@ -31,6 +32,15 @@ impl Node for NodeDir {
 
     fn is_unmounted(&self, mountpoint: &Path) -> bool {
         matches!(fuse::is_there(mountpoint), Ok(false))
+    }
+
+    fn unblock(&self, mountpoint: &Path) {
+        let at = mountpoint.to_owned();
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = abort_if_stuck(&at) {
+                log::error!("programs hang on {0}: run `umount -f {0}` ({error:#})", at.display());
+            }
+        });
     }
 
     fn retired(&self, unit: &Unit) -> Option<String> {

@@ -4,6 +4,7 @@
 //! machine also runs a janitor. Like an agent, a [`Host`] restarts a process that exits.
 
 use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +17,20 @@ use tokio::time::sleep;
 
 use super::checker::Checker;
 use super::checks::{self, eventually};
+use super::crash::{Kept, Thread};
 use super::handover::Serving;
 use super::kernel::SimKernel;
 use super::store::SimStore;
 use crate::admin::{Admin, payload};
 use crate::agent::daemon::Daemon;
+use crate::client::journal::Journal;
 use crate::client::{self, Fs, janitor};
 use crate::config::node_dir::{NodeDir, make_dir};
 use crate::config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find};
 use crate::env::random::Random;
 use crate::env::sim::process::{Machine, Process};
 use crate::env::sim::world;
+use crate::env::sometimes;
 use crate::monitor::RunError;
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store};
@@ -36,6 +40,8 @@ use crate::wire::admin::{Request, Response};
 use crate::{monitor, server};
 
 const RESTART_DELAY: Duration = Duration::from_millis(500);
+
+const DAEMON_START: Duration = Duration::from_millis(20);
 
 /// The machines of a cluster, and the settings of its root volume.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -85,7 +91,7 @@ pub(super) struct HostState {
     pub(super) mount: Option<Mount>,
 }
 
-/// One run of a mount's process.
+/// One kernel connection. `process` is its keeper, which outlives its daemons.
 #[derive(Clone)]
 pub(super) struct Mount {
     pub(super) process: Arc<Process>,
@@ -246,7 +252,7 @@ impl HostState {
     fn kill(&mut self, machine: &Machine) {
         machine.hardware.lock().disks.values().for_each(|disk| disk.fail_after(0));
         self.processes.drain(..).for_each(|process| process.kill());
-        self.mount = None;
+        self.mount.take().inspect(|mount| *mount.serving.kept.lock() = None);
         let lost = self.store.snapshot();
         if age(&*lost) >= age(self.newest()) {
             self.lost_state = Some(lost);
@@ -368,22 +374,65 @@ impl Host {
         Ok(janitor::run(self.client_config("")?, shutdown).await?)
     }
 
-    async fn run_mount(self: Arc<Self>, process: Arc<Process>) -> anyhow::Result<()> {
-        let (mut fs, serving) = (self.connect().await?, Arc::<Serving>::default());
-        *serving.fs.lock() = Arc::downgrade(&fs);
+    /// Runs daemons like a keeper, and mounts again when it has to give up.
+    async fn run_mount(self: Arc<Self>, keeper: Arc<Process>) -> anyhow::Result<()> {
+        let (serving, mut left) = (Arc::<Serving>::default(), None);
+        loop {
+            let daemon = keeper.fork();
+            let running = Arc::clone(&self).run_daemon(
+                [keeper.clone(), daemon.clone()],
+                serving.clone(),
+                left,
+            );
+            tokio::select! {
+                biased;
+                () = daemon.death() => {}
+                ended = daemon.spawn(running) => return ended?,
+            }
+
+            sleep(DAEMON_START).await;
+            left = serving.kept.lock().as_ref().and_then(Kept::after_death);
+            if left.is_none() {
+                Process::new(&self.machine).spawn(async move { self.restart().await });
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// `left` is the state of the daemon before it.
+    async fn run_daemon(
+        self: Arc<Self>,
+        [process, daemon]: [Arc<Process>; 2],
+        serving: Arc<Serving>,
+        left: Option<(Journal, OwnedFd)>,
+    ) -> anyhow::Result<()> {
+        let mut fs = match left {
+            Some((journal, run_lock)) => {
+                sometimes!("a mount restarts");
+                Fs::restart(
+                    self.client_config("/mnt")?,
+                    &client::View::default(),
+                    journal,
+                    run_lock,
+                )?
+            }
+            None => self.connect().await?,
+        };
+        serving.serve(&fs);
+        serving.daemon.send_replace(Some(daemon));
         let first_session = fs.session_id();
-        self.state.lock().mount =
-            Some(Mount { process, serving: Arc::clone(&serving), first_session });
-        // Dropping a client would remove the run lock that it shares with its successor.
-        let mut muted = Vec::new();
+        self.state.lock().mount.get_or_insert(Mount {
+            process,
+            serving: serving.clone(),
+            first_session,
+        });
         loop {
             serving.asked.notified().await;
             if fs.can_hand_over() {
-                let mut other = self.connect().await?;
+                let other = self.connect().await?;
                 if serving.hand_over(&fs, &other).await {
-                    std::mem::swap(&mut fs, &mut other);
+                    fs = other;
                 }
-                muted.push(other);
             }
         }
     }
@@ -423,7 +472,16 @@ impl Mount {
 
     /// The session that the mount believes to have.
     pub(super) fn session(&self) -> SessionId {
-        self.fs().map_or(self.first_session, |fs| fs.session_id())
+        let recorded = || Some(self.serving.kept.lock().as_ref()?.session());
+        self.fs().map(|fs| fs.session_id()).or_else(recorded).unwrap_or(self.first_session)
+    }
+
+    pub(super) fn thread(&self) -> Thread<'_> {
+        Thread::new(&self.serving, &self.process)
+    }
+
+    pub(super) fn daemon(&self) -> Arc<Process> {
+        self.serving.daemon.borrow().clone().expect("a daemon has mounted it")
     }
 
     /// The mount's kernel. A mount that is never asked for it has none.
@@ -432,7 +490,7 @@ impl Mount {
         Arc::clone(self.serving.kernel.lock().get_or_insert_with(attach))
     }
 
-    /// Runs a call in the mount's process. Returns `None` if the process dies first.
+    /// Runs calls in the mount's daemon, and does not resend them. Returns `None` if it dies first.
     pub(super) async fn call<T, F>(
         &self,
         call: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
@@ -443,7 +501,7 @@ impl Mount {
     {
         let (serving, (answer, answered)) =
             (Arc::clone(&self.serving), tokio::sync::oneshot::channel());
-        self.process.spawn(async move {
+        self.daemon().spawn(async move {
             let _running = serving.calls.read().await;
             let Some(fs) = serving.fs.lock().upgrade() else { return };
             drop(answer.send(call(fs).await));

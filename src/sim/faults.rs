@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::checker::Checker;
 use super::checks::eventually;
-use super::cluster::{Cluster, Host};
+use super::cluster::{Cluster, Host, Mount};
 use crate::admin::duties;
 use crate::env::random::Random;
 use crate::env::sim::process::Process;
@@ -26,6 +26,7 @@ const CLOCK_AHEAD: Duration = Duration::from_secs(20);
 const DYING: Duration = Duration::from_millis(300);
 const DAYS_AWAY: Duration = Duration::from_secs(3 * 86_400);
 const ROTTEN_BITS: usize = 100;
+const KILL_POINTS: u64 = 16;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Fault {
@@ -71,6 +72,8 @@ pub(super) enum Kind {
     Drain,
     /// A monitor is restarted without the setting that holds the cluster's level.
     Upgrade,
+    /// A mount's daemon is killed, at once or at one of its next updates of the journal.
+    Crash,
     /// A mount is asked to hand its session over to a new client.
     Handover,
 }
@@ -175,6 +178,15 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
             host.begin_outage();
             host.upgrade();
         }
+        Kind::Crash => {
+            let Some(daemon) = host.state.lock().mount.as_ref().map(Mount::daemon) else {
+                return processes;
+            };
+            match world::get().disks.below(3) {
+                0 => daemon.kill(),
+                _ => daemon.kill_after(Some(world::get().disks.below(KILL_POINTS))),
+            }
+        }
         Kind::Handover => {
             host.state.lock().mount.iter().for_each(|it| it.serving.asked.notify_one());
         }
@@ -221,6 +233,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         }
         Kind::SlowDisk => hardware.lock().disk_delay_ms -= SLOW_DISK_MS,
         Kind::FailedSync => host.restart().await,
+        Kind::Crash => host.state.lock().mount.iter().for_each(|it| it.daemon().kill_after(None)),
         Kind::ClockAhead => hardware.lock().clock_ahead = Duration::ZERO,
         Kind::FullDisk => hardware.lock().disks.values().for_each(|disk| disk.fill(false)),
         Kind::Cut

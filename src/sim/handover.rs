@@ -3,19 +3,23 @@
 //! Both clients run in one simulated process. A lock that every call holds stands in for the pause
 //! of the FUSE threads.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, RwLock};
+use tokio::sync::{Notify, RwLock, watch};
 use tokio::time::{sleep, timeout};
 
+use super::crash::Kept;
 use super::kernel::SimKernel;
 use crate::client::Fs;
-use crate::client::fs::{Frozen, Tables};
+use crate::client::fs::Frozen;
+use crate::client::journal::{Dump, Duty};
 use crate::env::random::Random;
+use crate::env::sim::process::Process;
 use crate::env::sim::world;
-use crate::env::{sometimes, task};
+use crate::env::{is_killed, sometimes};
 use crate::wire::{decode_unbounded, encode_unbounded};
 
 /// How long calls are held back for one attempt.
@@ -31,19 +35,24 @@ pub(super) struct Serving {
     pub(super) calls: RwLock<()>,
     /// Asks for an upgrade.
     pub(super) asked: Notify,
+    /// The process that has the client.
+    pub(super) daemon: watch::Sender<Option<Arc<Process>>>,
+    pub(super) kept: Mutex<Option<Kept>>,
+    /// Numbers the requests.
+    pub(super) requests: AtomicU64,
 }
 
-/// Saves and freezes a client, and returns its tables as its successor would receive them.
-pub(super) async fn freeze(fs: &Arc<Fs>) -> (Frozen<'_>, Tables) {
-    let (frozen, tables) = fs.freeze().await;
-    (frozen, decode_unbounded(&encode_unbounded(&tables)).expect("it was encoded"))
+/// Saves and freezes a client, and returns its journal as its successor would receive it.
+pub(super) async fn freeze(fs: &Arc<Fs>) -> (Frozen<'_>, Dump) {
+    let (frozen, dump) = fs.freeze().await;
+    (frozen, decode_unbounded(&encode_unbounded(&dump)).expect("it was encoded"))
 }
 
 impl Serving {
     /// Returns true if `new` has taken over. It sometimes fails at the last moment instead.
     pub(super) async fn hand_over(&self, old: &Arc<Fs>, new: &Arc<Fs>) -> bool {
         let _uncached = old.stop_kernel_caching().await;
-        let (_paused, (frozen, tables)) = loop {
+        let (_paused, (frozen, dump)) = loop {
             let resting = async { (self.calls.write().await, freeze(old).await) };
             match timeout(PAUSE_MAX, resting).await {
                 Ok(rested) => break rested,
@@ -51,16 +60,21 @@ impl Serving {
             }
         };
         sometimes!("a mount is frozen");
-        let inherited = new.inherit(tables).await;
-        if world::get().disks.below(4) == 0 {
+        new.inherit(&dump, old.share_run_lock().expect("a descriptor")).await;
+        if is_killed() || world::get().disks.below(4) == 0 {
             return false;
         }
         frozen.give_up();
-        *self.fs.lock() = Arc::downgrade(new);
-        self.kernel.lock().iter().for_each(|kernel| new.kernel_is(kernel.clone()));
-        let (new, run_lock) = (Arc::clone(new), old.share_run_lock().expect("a descriptor"));
         sometimes!("a mount takes over a session");
-        task::spawn(async move { new.take_over(inherited, run_lock).await });
+        self.serve(new);
         true
+    }
+
+    /// Makes this the mount's client.
+    pub(super) fn serve(&self, fs: &Arc<Fs>) {
+        fs.journal().set_duty(Duty::Serving);
+        (*self.fs.lock(), *self.kept.lock()) = (Arc::downgrade(fs), Some(Kept::of(fs)));
+        self.kernel.lock().iter().for_each(|kernel| fs.kernel_is(kernel.clone()));
+        fs.take_over();
     }
 }

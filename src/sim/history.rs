@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::checker::Checker;
 use super::cluster::{Cluster, Mount};
+use super::crash::Thread;
 use crate::client::Fs;
 use crate::env::sim::marks::{DATA_PARKED, NAME_LOST, RECOVERS};
 use crate::env::sim::run::now;
@@ -89,12 +90,23 @@ impl<'a> History<'a> {
         mount: &Mount,
         what: impl Display,
         expected: &[Errno],
-        call: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
+        call: impl FnOnce(Arc<Fs>) -> F + Clone + Send + 'static,
     ) -> (Span, Option<Result<T, Errno>>)
     where
         T: Debug + Send + 'static,
         F: Future<Output = Result<T, Errno>> + Send,
     {
+        self.calls(mount, what, expected, async |thread| thread.request(call).await).await
+    }
+
+    /// Like [`Self::call`], for a step that consists of several requests.
+    pub(super) async fn calls<T: Debug>(
+        &self,
+        mount: &Mount,
+        what: impl Display,
+        expected: &[Errno],
+        requests: impl AsyncFnOnce(&Thread<'_>) -> Result<T, Errno>,
+    ) -> (Span, Option<Result<T, Errno>>) {
         let name = format!(
             "{} call {}",
             mount.process.machine.name,
@@ -103,15 +115,16 @@ impl<'a> History<'a> {
         let (first, since) = (self.owner(mount, mount.session()), Instant::now());
         let began = self.note(format_args!("{name}: {what}"));
         let is_sent = !mount.process.is_dead();
-        let answered =
-            mount.call(|fs| async move { (call(Arc::clone(&fs)).await, fs.session_id()) });
-        let Some((answer, session)) = answered.await else {
+        let thread = mount.thread();
+        let answer = requests(&thread).await;
+        let Some(session) = thread.session.get() else {
             if is_sent {
                 sleep(IN_FLIGHT_AFTER_DEATH).await;
             }
             let ended = self.note(format_args!("{name} has died with its mount"));
             return (Span { began, ended, first, by: first }, None);
         };
+
         let by = self.owner(mount, session);
         let ended = self.note(format_args!("{name} returns {answer:?}"));
         // The reader is the mount that fails.
@@ -129,6 +142,8 @@ impl<'a> History<'a> {
             // docs/mounting.md, "Network outages": a mount reports lost changes with EIO.
             Err(Errno::Io) if !self.cluster.has_session(mount.first_session) => None,
             Err(Errno::Io) if since.elapsed() >= UNREADABLE_AFTER => None,
+            // docs/mounting.md, "Crashes": a call that was running during three of them can fail.
+            Err(Errno::Io) if thread.was_refused.get() => None,
             Err(errno) if !expected.contains(&errno) => {
                 self.fail(Checker::Errors, ended, format_args!("{name} has failed: {errno}"))
             }
@@ -137,23 +152,19 @@ impl<'a> History<'a> {
         (Span { began, ended, first, by }, answer)
     }
 
-    /// Like [`Self::call`], for a change of names. It must fail if it has waited for a recovery that
+    /// Like [`Self::calls`], for a change of names. It must fail if it has waited for a recovery that
     /// lost anything, because it could depend on that (docs/mounting.md, "Network outages").
-    pub(super) async fn change<T, F>(
+    pub(super) async fn change<T: Debug>(
         &self,
         mount: &Mount,
         what: impl Display,
         expected: &[Errno],
-        call: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
-    ) -> (Span, Option<Result<T, Errno>>)
-    where
-        T: Debug + Send + 'static,
-        F: Future<Output = Result<T, Errno>> + Send,
-    {
+        requests: impl AsyncFnOnce(&Thread<'_>) -> Result<T, Errno>,
+    ) -> (Span, Option<Result<T, Errno>>) {
         let count = |mark| world::get().marks.count(mark, &mount.process.machine.name);
         let counts = || (count(RECOVERS), count(DATA_PARKED) + count(NAME_LOST));
         let (recoveries, losses) = counts();
-        let (span, answer) = self.call(mount, what, expected, call).await;
+        let (span, answer) = self.calls(mount, what, expected, requests).await;
         // In a session that was still open, the change may have been applied before the loss.
         let has_waited = self.fate(span.first, span.began) == Fate::Evicted;
         if has_waited

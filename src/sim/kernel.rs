@@ -29,6 +29,19 @@ struct Caches {
     changing: Vec<Ino>,
 }
 
+/// Ends a change, also when its daemon dies.
+struct Changing<'a>(&'a SimKernel, &'a [Ino]);
+
+impl Drop for Changing<'_> {
+    fn drop(&mut self) {
+        let changing = &mut self.0.0.lock().changing;
+        for ino in self.1 {
+            changing
+                .swap_remove(changing.iter().position(|other| other == ino).expect("it was added"));
+        }
+    }
+}
+
 impl SimKernel {
     pub(super) fn of(fs: &Fs) -> Arc<Self> {
         let kernel = Arc::new(Self::default());
@@ -67,13 +80,8 @@ impl SimKernel {
     pub(super) async fn changing<T>(&self, inos: &[Ino], change: impl Future<Output = T>) -> T {
         self.0.lock().changing.extend(inos);
         self.0.lock().answers.retain(|(ino, _), _| !inos.contains(ino));
-        let done = change.await;
-        let changing = &mut self.0.lock().changing;
-        for ino in inos {
-            changing
-                .swap_remove(changing.iter().position(|other| other == ino).expect("it was added"));
-        }
-        done
+        let _changing = Changing(self, inos);
+        change.await
     }
 
     fn cached(&self, key: &Key) -> Option<Option<Attr>> {

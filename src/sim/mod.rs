@@ -16,6 +16,7 @@
 mod checker;
 mod checks;
 mod cluster;
+mod crash;
 mod faults;
 mod handover;
 mod history;

@@ -14,7 +14,7 @@ use super::faults::{Fault, Kind};
 use super::programs::Spec;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
-use crate::env::sim::marks::{MARKS, PLACED, SENT, UNSAVED};
+use crate::env::sim::marks::{MARKS, PLACED, RECOVERS, SENT, UNSAVED};
 
 /// Faults begin within this time after the cluster is ready.
 pub(super) const FAULTS_MS: u64 = 20_000;
@@ -89,6 +89,9 @@ impl Plan {
         let has_small_sizes = random.below(2) == 0;
         if bound_ms.is_none() && random.below(2) == 0 {
             faults.extend(weather.handovers());
+        }
+        if bound_ms.is_none() && random.below(3) > 0 {
+            faults.extend(weather.crashes());
         }
         faults.sort_by_key(|fault| fault.at_ms);
         Self { seed, shape, has_small_sizes, bound_ms, programs, faults }
@@ -239,6 +242,25 @@ impl Weather<'_> {
             }
         }
         faults
+    }
+
+    /// Daemons are killed with something unsaved, or while they recover or restart.
+    fn crashes(&self) -> Vec<Timed> {
+        let rare = [
+            "a mount restarts",
+            "a mutation is cancelled",
+            "a mount is frozen",
+            "data is replayed",
+            "a name is replayed",
+            RECOVERS,
+        ];
+        let crash = |_| Timed {
+            at_ms: self.random.below(2 * FAULTS_MS),
+            mark: Some(pick(self.random, pick(self.random, &[UNSAVED, UNSAVED, &rare])).to_owned()),
+            lasts_ms: 2000,
+            fault: Fault::new(Kind::Crash, &[MARKED]),
+        };
+        (0..2 + self.random.below(10)).map(crash).collect()
     }
 
     fn any_fault(&self, kind: Kind) -> Timed {

@@ -176,16 +176,19 @@ pub enum Request {
 pub(crate) const TAKE_OVER_LEVEL: u32 = 4;
 
 /// A mount's new process continues the session of the process that it has replaced. The session
-/// keeps its locks, pins and slots, and loses its grants, ID ranges and reservations.
+/// keeps its locks, slots and reservations, and loses its ID ranges.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct TakeOver {
     pub session: SessionId,
-    /// The session's nonce so far. If it has another one, this request is a repetition.
-    pub from: u128,
-    /// The session's nonce from now on.
+    /// The session's nonce from now on. Unless it is higher than the current one, this request is
+    /// late or a repetition.
     pub nonce: u128,
     /// The new process.
     pub client: ClientInfo,
+    /// The files with unsaved data, in ascending order. The session loses all other grants.
+    pub kept_grants: Vec<Ino>,
+    /// The session loses its pins with a lower generation.
+    pub pins_from: u64,
 }
 
 /// Most mutations or queries in one request.
@@ -370,6 +373,11 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
+    /// Returns true if both are the same process, or one was started after the other had crashed.
+    pub(crate) fn is_same_mount(&self, other: &Self) -> bool {
+        *self == Self { pid: self.pid, ..other.clone() }
+    }
+
     pub fn is_mount(&self) -> bool {
         !self.mountpoint.is_empty()
     }

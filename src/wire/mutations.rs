@@ -167,6 +167,9 @@ pub enum Op {
     /// Hold a directory that is there already, to remove and rename in it. Answered by [`Reply::Held`]; by [`Errno::Busy`] if others
     /// use it. [`Self::Release`] must follow either way.
     Hold { dir: Ino },
+    /// Takes the place of a mutation whose process has died. Answered by that mutation's reply if
+    /// it was applied. Otherwise it never will be, and the answer is [`Errno::Stale`]. Level 4.
+    Cancel,
 }
 
 impl Op {
@@ -180,6 +183,7 @@ impl Op {
             | Self::Hold { .. } => 3,
             Self::Create(create) if create.holds_directory() => 3,
             Self::Rename(Rename { mode: RenameMode::Whiteout(_), .. }) => WHITEOUT_LEVEL,
+            Self::Cancel => CANCEL_LEVEL,
             _ => 1,
         }
     }
@@ -202,7 +206,11 @@ impl Op {
     /// Whether it gives something back that others may wait for. It needs nobody's permission.
     pub fn gives_back(&self) -> bool {
         match self {
-            Self::Release { .. } | Self::Commit(_) | Self::SetHeld(_) | Self::Steps(_) => true,
+            Self::Release { .. }
+            | Self::Commit(_)
+            | Self::SetHeld(_)
+            | Self::Steps(_)
+            | Self::Cancel => true,
             Self::Lock(lock) => lock.request.mode.is_none(),
             _ => false,
         }
@@ -344,6 +352,8 @@ pub enum RenameMode {
     /// Leave a whiteout under the old name (`RENAME_WHITEOUT`). Level 4.
     Whiteout(Whiteout),
 }
+
+const CANCEL_LEVEL: u32 = 4;
 
 /// The level from which a rename can leave a whiteout.
 pub(crate) const WHITEOUT_LEVEL: u32 = 4;

@@ -50,6 +50,8 @@ impl Node for TestNode {
         !mountpoint.exists()
     }
 
+    fn unblock(&self, _: &Path) {}
+
     fn retired(&self, unit: &Unit) -> Option<String> {
         let gone = self.dir.join(format!("{}.gone", unit.name)).exists();
         gone.then(|| "it was removed".to_owned())

@@ -48,8 +48,15 @@ pub(crate) struct Contact {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Working,
-    Forgetting { ended: SessionId, since: Duration },
-    Replaying { since: Duration },
+    Forgetting {
+        ended: SessionId,
+        since: Duration,
+    },
+    Replaying {
+        since: Duration,
+    },
+    /// A new process replays its predecessor's changes in the same session.
+    Resuming,
 }
 
 impl Contact {
@@ -57,6 +64,16 @@ impl Contact {
     pub(crate) fn new(session: SessionId) -> Self {
         let (lease_end, shared_term_end, last_answered) = Default::default();
         Self { session, lease_end, shared_term_end, last_answered, stage: Stage::Working }
+    }
+
+    /// The session of an earlier process, which may have been recovering since `lost_at`.
+    pub(crate) fn inherited(session: SessionId, lost_at: Option<Duration>) -> Self {
+        let stage = lost_at.map_or(Stage::Resuming, |since| Stage::Replaying { since });
+        Self { stage, ..Self::new(session) }
+    }
+
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.stage != Stage::Working
     }
 
     pub(crate) fn session(&self) -> SessionId {
@@ -90,14 +107,14 @@ impl Contact {
     }
 
     pub(crate) fn is_replaying(&self) -> bool {
-        matches!(self.stage, Stage::Replaying { .. })
+        matches!(self.stage, Stage::Replaying { .. } | Stage::Resuming)
     }
 
     /// Returns when the mount learned that it had lost its session, or `None` if it is not
-    /// recovering.
+    /// recovering from such a loss.
     pub(crate) fn recovering_since(&self) -> Option<Duration> {
         match self.stage {
-            Stage::Working => None,
+            Stage::Working | Stage::Resuming => None,
             Stage::Forgetting { since, .. } | Stage::Replaying { since } => Some(since),
         }
     }

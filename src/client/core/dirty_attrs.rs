@@ -16,6 +16,8 @@
 //! attributes first (`fs::dirty_attrs`). If the data is lost, they are sent with the next fsync or when
 //! the grant is released.
 
+use bincode::{Decode, Encode};
+
 use crate::types::{Attr, FileKind};
 use crate::wire::mutations::{AttrChanges, HeldAttrs};
 
@@ -37,7 +39,7 @@ pub(crate) fn merged(older: Option<&HeldAttrs>, newer: HeldAttrs) -> HeldAttrs {
 }
 
 /// Attribute changes that were unsaved when the session was lost.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct LostAttrs {
     pub(crate) set: HeldAttrs,
     /// The attributes that the monitors had at that time.

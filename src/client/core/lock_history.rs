@@ -6,12 +6,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
+
 use crate::types::{Ino, SessionId};
 
 /// The history is not pruned while it has fewer entries.
 const PRUNED_FROM: usize = 1024;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct WasHeld {
     pub(crate) session: SessionId,
     /// When a lock on the file was last released, or lost.
@@ -41,10 +43,13 @@ impl LockHistory {
         self.files.len() >= PRUNED_FROM.max(2 * self.kept)
     }
 
-    /// Forgets the locks that ended before the oldest unsaved change was made.
-    pub(crate) fn prune(&mut self, oldest_unsaved: Duration) {
-        self.files.retain(|_, held| held.until >= oldest_unsaved);
+    /// Forgets the locks that ended before the oldest unsaved change was made, and returns
+    /// their files.
+    pub(crate) fn prune(&mut self, oldest_unsaved: Duration) -> Vec<Ino> {
+        let pruned = self.files.extract_if(|_, held| held.until < oldest_unsaved);
+        let pruned = pruned.map(|(ino, _)| ino).collect();
         self.kept = self.files.len();
+        pruned
     }
 }
 

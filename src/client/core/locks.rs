@@ -17,6 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::client::fs::args::Handle;
 use crate::types::{HeldRanges, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
 
+/// The owner of the locks that a replay borrows. No program takes a lock during a replay.
+pub(crate) const BORROWER: LockOwner = LockOwner(u64::MAX);
+
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct OwnLocks {
     holders: BTreeMap<(LockKind, LockOwner), Held>,
@@ -113,6 +116,23 @@ impl OwnLocks {
             }
         }
         gone
+    }
+
+    /// Like [`Self::closed`], for every handle that is not open.
+    pub(crate) fn keep_open(
+        &mut self,
+        is_open: impl Fn(Handle) -> bool,
+    ) -> Vec<(LockKind, LockOwner)> {
+        self.holders.values_mut().for_each(|held| held.handles.retain(|handle| is_open(*handle)));
+        self.holders
+            .iter()
+            .filter(|(_, held)| held.handles.is_empty())
+            .map(|(key, _)| *key)
+            .collect()
+    }
+
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        self.holders.values().map(|held| held.session)
     }
 
     /// Drops the locks of a lost session. Returns the handles through which they were taken.

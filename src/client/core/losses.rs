@@ -59,9 +59,17 @@ impl Losses {
         self.count
     }
 
-    /// Returns a copy for another process. Its clock differs, so a running guard starts again.
+    /// Returns a copy for another process. A running guard starts again there.
     pub(crate) fn for_successor(&self) -> Self {
         Self { guard: None, ..self.clone() }
+    }
+
+    /// Returns numbers that change whenever [`Self::for_successor`] does.
+    pub(crate) fn summary(&self) -> [u64; 6] {
+        let sizes = [self.unreported.len(), self.names.len(), self.directories.len()];
+        let [unreported, names, directories] = sizes.map(|size| size as u64);
+        let has_directory_loss = self.has_directory_loss.into();
+        [self.count, self.count_before_recovery, has_directory_loss, unreported, names, directories]
     }
 
     pub(crate) fn recovery_begins(&mut self) {

@@ -5,11 +5,13 @@
 //! slot's last reply, and return it without applying the operation twice. A slot becomes free again
 //! only when its operation has been answered.
 
+use bincode::{Decode, Encode};
+
 use crate::types::limits::SESSION_SLOTS;
 use crate::types::{SessionId, Slot, SlotSeq};
 
 /// A slot, taken for one operation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Taken {
     pub(crate) session: SessionId,
     pub(crate) slot: Slot,

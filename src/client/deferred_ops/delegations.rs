@@ -4,6 +4,8 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
+
 use crate::client::core::metadata_cache::footprint::{inodes_of, names_of};
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp};
@@ -91,7 +93,7 @@ enum Busy {
 }
 
 /// A deferred operation, with the information needed to replay it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub struct Unsaved {
     /// The operation that is sent to the monitors.
     pub step: DeferredOp,
@@ -304,6 +306,16 @@ impl DeferredOps {
         made.retain(|_, dir| dirs.contains_key(dir));
         made.shrink_to(2 * made.len());
         idle
+    }
+
+    /// Queues the operations of an earlier process, under their numbers.
+    pub(crate) fn inherit(&mut self, ops: Vec<(DeferredSeq, Unsaved)>) {
+        self.saved = ops.first().map_or(0, |(first, _)| first - 1);
+        self.unsaved = ops.into_iter().map(|(_, op)| op).collect();
+    }
+
+    pub(crate) fn newest(&self) -> Option<&Unsaved> {
+        self.unsaved.back()
     }
 
     pub(crate) fn last(&self) -> DeferredSeq {

@@ -7,6 +7,7 @@ use crate::client::core::metadata_cache::MetadataCache;
 use crate::client::file::FileState;
 use crate::client::fs::Fs;
 use crate::client::fs::dirty_attrs::{is_plain, is_quiet};
+use crate::client::journal::requests::{self, Receipt, Step};
 use crate::env::sometimes;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
 use crate::wire::deferred_ops::{DeferredOp, Named};
@@ -31,6 +32,7 @@ impl Fs {
             session,
             now,
         );
+        self.session.journal.defer(&ops, Step::Name, &Receipt::Inode(attr.clone()));
         queue.grown(&ops);
         self.session.leases.forget_space();
         Some(attr)
@@ -109,7 +111,8 @@ impl Fs {
     ) -> Option<Attr> {
         let (queue, session) = (&self.session.deferred, self.session.id());
         let fit = || {
-            let may = self.session.may_defer() && !self.session.read_only();
+            let may =
+                self.session.may_defer() && !self.session.read_only() && !requests::is_resent();
             let attr = self.session.leases.cache.lock().named_once(parent, name);
             attr.filter(|attr| {
                 may && is_fit(attr) && !self.session.losses().protects((parent, name))
@@ -148,6 +151,7 @@ impl Fs {
         let op = take(&mut cache, Named { parent, name: name.to_vec(), ino })?;
         let time = op.time();
         ops.push(op, None, session, now);
+        self.session.journal.defer(ops, Step::Name, &Receipt::Done);
         self.session.deferred.grown(ops);
         Some(time)
     }
@@ -167,7 +171,10 @@ impl Fs {
         let before = cache.attr(ino).filter(|attr| is_plain(attr, changes))?.clone();
         let set = HeldAttrs { ino, changes, ctime: self.session.now().max(before.ctime.next()) };
         cache.set(&set);
+        let mut after = before.clone();
+        set.apply_to(&mut after);
         ops.push(DeferredOp::Set(set), Some(before), session, now);
+        self.session.journal.defer(&ops, Step::Inode, &Receipt::Inode(after));
         queue.grown(&ops);
         Some((set, cache.attr(ino)?.clone()))
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::delegations::{IDLE, Unsaved};
 use crate::client::core::contact::Contact;
 use crate::client::files::Files;
+use crate::client::journal::mutations::OpsInDoubt;
 use crate::client::recovery::Recovery;
 use crate::client::session::Session;
 use crate::client::vital;
@@ -16,43 +17,81 @@ use crate::types::{Errno, Ino};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
 
+/// Deferred operations that must be replayed one by one.
+#[derive(Default)]
+struct Refused {
+    /// The first operations, in the form in which they were sent.
+    batch: Vec<Unsaved>,
+    are_in_doubt: bool,
+}
+
 /// Sends deferred operations in order, one request at a time. Never returns.
 pub(crate) async fn run(recovery: Arc<Recovery>) {
-    let Recovery { session, files, .. } = &*recovery;
-    let queue = &session.deferred;
+    let session = &recovery.session;
     loop {
-        let mut batch = tokio::select! {
+        let is_replaying = tokio::select! {
             biased;
-            _ = session.when(Contact::is_replaying) => Vec::new(),
-            () = queue.due() => queue.lock().batch(),
+            _ = session.when(Contact::is_replaying) => true,
+            () = session.deferred.due() => false,
         };
-        let mut are_in_doubt = false;
-        if let Some(made_in) = batch.first().map(|unsaved| unsaved.session) {
-            for Unsaved { step: op, .. } in &mut batch {
-                release_if_closed(files, op);
-                files.pin_if_used(op);
-            }
-            sometimes!("deferred operations are sent");
-            let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
-            let (_, replies) =
-                session.send(made_in, vec![op], None, Some(session.leases.ask())).await;
-            let [Err(errno)] = replies[..] else {
-                queue.settle(batch.len());
-                continue;
-            };
-            are_in_doubt = errno == Errno::Io;
+        let inheritance = recovery.inheritance.lock().take();
+        if let Some(inheritance) = inheritance {
+            let (inherited, kept_grants) = recovery.load(inheritance).await;
+            let refused = send_inherited(&recovery).await.err();
+            session.take_over(&inherited, kept_grants).await;
+            replay(&recovery, refused.unwrap_or_default()).await;
+            recovery.restarted();
+        } else if is_replaying {
+            replay(&recovery, Refused::default()).await;
+        } else if let Err(refused) = send_batch(&recovery).await {
+            replay(&recovery, refused).await;
         }
-        batch.extend(queue.lock().stop().into_iter().skip(batch.len()));
-        if !batch.is_empty() {
-            log::warn!(
-                "{} metadata operations were refused, and are replayed one by one",
-                batch.len()
-            );
-        }
-        let replayed_in = recovery.replay(&batch, are_in_doubt).await;
-        queue.settle(batch.len());
-        recovery.finish(replayed_in).await;
     }
+}
+
+/// Sends the operations of an earlier process, under that process's delegations.
+async fn send_inherited(recovery: &Recovery) -> Result<(), Refused> {
+    if recovery.session.journal.get::<OpsInDoubt>(()).is_some() {
+        return Err(Refused { batch: Vec::new(), are_in_doubt: true });
+    }
+    while recovery.session.deferred.lock().unsaved() > 0 {
+        send_batch(recovery).await?;
+    }
+    Ok(())
+}
+
+async fn send_batch(Recovery { session, files, .. }: &Recovery) -> Result<(), Refused> {
+    let mut batch = session.deferred.lock().batch();
+    for Unsaved { step: op, .. } in &mut batch {
+        release_if_closed(files, op);
+        files.pin_if_used(op);
+    }
+    sometimes!("deferred operations are sent");
+    let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
+    let (_, replies) =
+        session.send(batch[0].session, vec![op], None, Some(session.leases.ask())).await;
+    if let [Err(errno)] = replies[..] {
+        return Err(Refused { batch, are_in_doubt: errno == Errno::Io });
+    }
+    session.deferred.settle(batch.len());
+    Ok(())
+}
+
+async fn replay(recovery: &Recovery, Refused { mut batch, are_in_doubt }: Refused) {
+    let Session { deferred: queue, journal, .. } = &*recovery.session;
+    let last = {
+        let mut ops = queue.lock();
+        batch.extend(ops.stop().into_iter().skip(batch.len()));
+        ops.last()
+    };
+    if !batch.is_empty() {
+        log::warn!("{} metadata operations were refused, and are replayed one by one", batch.len());
+        journal.put((), &OpsInDoubt);
+    }
+    let replayed_in = recovery.replay(&batch, are_in_doubt).await;
+    journal.settle_ops(last);
+    queue.settle(batch.len());
+    recovery.finish(replayed_in).await;
 }
 
 /// Creates a file without a grant or a pin if it is already closed and is empty.

@@ -1,7 +1,7 @@
 //! The client's tables of files and open handles, and the pins that keep open files from being
 //! freed.
 
-mod table;
+mod rows;
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -12,11 +12,12 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
-pub(crate) use self::table::FileTable;
+use self::rows::FileRow;
 use super::core::grant::Grant;
 use super::deferred_ops::delegations::DeferredOps;
 use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
+use super::journal::{Journal, requests};
 use super::prefetch::readahead::ReadAhead;
 use super::session::Session;
 use super::snapshot_dir::SnapshotHold;
@@ -40,6 +41,7 @@ const UNPIN_BATCH_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct OpenFile {
+    pub(crate) handle: Handle,
     pub(crate) file: Arc<File>,
     pub(crate) mode: OpenMode,
     pub(crate) ahead: Mutex<ReadAhead>,
@@ -80,10 +82,15 @@ impl OpenFile {
     }
 
     /// Fails once after each such loss, so that a program does not keep writing after a gap.
-    pub(crate) fn take_missed_loss(&self) -> Result<(), Errno> {
+    pub(crate) fn take_missed_loss(&self, journal: &Journal) -> Result<(), Errno> {
         let losses = self.file.state.lock().replay_losses;
         let seen = self.replay_losses_seen.fetch_max(losses, Ordering::Relaxed);
-        if seen < losses { Err(Errno::Io) } else { Ok(()) }
+        if seen >= losses {
+            return Ok(());
+        }
+        let errno = journal.reports(Errno::Io);
+        journal.record_handle(self);
+        Err(errno)
     }
 
     pub(crate) fn reads_ended(&self) -> u64 {
@@ -101,11 +108,10 @@ impl OpenFile {
 pub(crate) struct Files {
     table: Mutex<HashMap<Ino, Arc<File>>>,
     handles: RwLock<HashMap<u64, Arc<OpenFile>>>,
-    next_handle: AtomicU64,
+    journal: Journal,
     next_generation: AtomicU64,
     unpinned: mpsc::UnboundedSender<(Ino, u64)>,
-    /// The pins that were sent to `unpinned`, until the monitors have dropped them.
-    unpinning: Mutex<HashSet<(Ino, u64)>>,
+
     /// Inodes that are losing a name on this mount. `None` stands for an unknown inode.
     unlinking: Mutex<Vec<Option<Ino>>>,
 }
@@ -127,15 +133,15 @@ impl Drop for Unlinking<'_> {
 
 impl Files {
     /// Creates an empty table. The receiver gets the pins that are no longer needed.
-    pub(crate) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<(Ino, u64)>) {
+    pub(crate) fn new(journal: &Journal) -> (Arc<Self>, mpsc::UnboundedReceiver<(Ino, u64)>) {
         let (unpinned, pins) = mpsc::unbounded_channel();
         let files = Self {
             table: Mutex::default(),
             handles: RwLock::default(),
-            next_handle: AtomicU64::new(1),
+            journal: journal.clone(),
             next_generation: AtomicU64::new(CREATION + 1),
             unpinned,
-            unpinning: Mutex::default(),
+
             unlinking: Mutex::default(),
         };
         (Arc::new(files), pins)
@@ -163,12 +169,32 @@ impl Files {
     pub(crate) fn lose(&self, handle: Handle) {
         if let Some(open) = self.handles.read().get(&handle.0) {
             open.is_lost.store(true, Ordering::Relaxed);
+            self.journal.record_handle(open);
         }
     }
 
     /// Makes every open handle fail from now on.
     pub(crate) fn lose_all(&self) {
-        self.handles.read().values().for_each(|open| open.is_lost.store(true, Ordering::Relaxed));
+        self.all_open().iter().for_each(|open| self.lose(open.handle));
+    }
+
+    pub(crate) fn all_open(&self) -> Vec<Arc<OpenFile>> {
+        self.handles.read().values().cloned().collect()
+    }
+
+    pub(crate) fn is_open(&self, handle: Handle) -> bool {
+        self.handles.read().contains_key(&handle.0)
+    }
+
+    /// Returns the handle that an earlier process has opened for the running request.
+    pub(crate) fn opened_earlier(&self) -> Option<Arc<OpenFile>> {
+        let number = requests::current().filter(|_| requests::is_resent())?;
+        self.handles.read().get(&number).cloned()
+    }
+
+    /// Returns the number of the running request, or else a number that no request has.
+    pub(crate) fn next_handle(&self) -> Handle {
+        Handle(requests::current().unwrap_or_else(|| self.generation() | requests::RESENT))
     }
 
     /// While the guard lives, opening that inode (any inode, for `None`) pins it at the monitors,
@@ -200,14 +226,17 @@ impl Files {
         pin: Option<u64>,
         snapshot: Option<SnapshotHold>,
     ) -> Handle {
-        let number = self.next_handle.fetch_add(1, Ordering::Relaxed);
-        self.open_as(number, file, mode, pin, snapshot);
-        Handle(number)
+        let open = self.open_as(self.next_handle(), file, mode, pin, snapshot);
+        self.journal.add_handle(open.handle, file.ino, mode);
+        if file.state.lock().failures.count() > 0 {
+            self.journal.record_handle(&open);
+        }
+        open.handle
     }
 
     fn open_as(
         &self,
-        number: u64,
+        handle: Handle,
         file: &Arc<File>,
         mode: OpenMode,
         pin: Option<u64>,
@@ -224,6 +253,7 @@ impl Files {
             (state.failures.seen_by_new_handle(), state.replay_losses)
         };
         let open = Arc::new(OpenFile {
+            handle,
             file: Arc::clone(file),
             mode,
             ahead: Mutex::default(),
@@ -233,7 +263,7 @@ impl Files {
             reads: Default::default(),
             _snapshot: snapshot,
         });
-        self.handles.write().insert(number, Arc::clone(&open));
+        self.handles.write().insert(handle.0, Arc::clone(&open));
         open
     }
 
@@ -248,10 +278,19 @@ impl Files {
         (state.handles == 0).then(|| Arc::clone(&open.file))
     }
 
+    pub(crate) fn refers(&self, ino: Ino) {
+        let file = self.get(ino);
+        let mut state = file.state.lock();
+        state.is_referred = true;
+        self.journal.record_file(ino, &state);
+    }
+
     /// Records that the kernel no longer refers to a file.
     pub(crate) fn not_referred(&self, file: &File) {
         let mut state = file.state.lock();
-        state.is_referred = false;
+        if std::mem::take(&mut state.is_referred) {
+            self.journal.record_file(file.ino, &state);
+        }
         self.unpin_if_unused(file.ino, &mut state);
     }
 
@@ -266,7 +305,6 @@ impl Files {
 
     /// Queues a pin that is no longer needed, for the monitors to drop.
     pub(crate) fn unpin_later(&self, ino: Ino, pin: u64) {
-        self.unpinning.lock().insert((ino, pin));
         // The receiver is gone only during shutdown, which closes the session anyway.
         self.unpinned.send((ino, pin)).ok();
     }
@@ -313,6 +351,7 @@ impl Files {
         drop(file);
         if table.get(&ino).is_some_and(|file| !is_needed(file, &file.state.lock())) {
             table.remove(&ino);
+            self.journal.remove::<FileRow>(ino);
         }
     }
 
@@ -336,12 +375,13 @@ impl Files {
         }
         let kept: HashSet<Ino> = kept.into_iter().map(|(_, ino)| ino).collect();
         let mut table = self.table.lock();
-        table.retain(|ino, file| kept.contains(ino) || idle_since(file, now).is_none());
+        let idle =
+            table.extract_if(|ino, file| !kept.contains(ino) && idle_since(file, now).is_some());
+        idle.for_each(|(ino, _)| self.journal.remove::<FileRow>(ino));
     }
 
     /// Tells the monitors, in batches, which pins are no longer needed. Never returns.
     pub(crate) async fn unpin(
-        self: Arc<Self>,
         session: Arc<Session>,
         mut unpinned: mpsc::UnboundedReceiver<(Ino, u64)>,
     ) {
@@ -350,8 +390,6 @@ impl Files {
             session.deferred.save(DeferredOps::last).await;
             for pins in pins.chunks(MUTATIONS_MAX) {
                 session.tell(&Request::Unpin { session: session.id(), pins: pins.to_vec() }).await;
-                let mut unpinning = self.unpinning.lock();
-                pins.iter().for_each(|pin| _ = unpinning.remove(pin));
             }
         }
     }
@@ -396,7 +434,7 @@ mod tests {
 
     #[test]
     fn what_is_known_of_a_file_is_kept_as_long_as_it_stays_true() {
-        let (files, _unpinned) = Files::new();
+        let (files, _unpinned) = Files::new(&Journal::default());
         let at = Duration::from_secs;
         let (leased, other, open) = (Ino(1), Ino(2), Ino(3));
         for ino in [leased, other, open] {

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{Fs, SetAttr};
+use super::{Fs, Seen, SetAttr};
 use crate::client::core::grant::Grant;
 use crate::client::core::grant::Privileges;
 use crate::client::core::losses::{Effect, Name};
 use crate::client::file::{File, FileState};
 use crate::client::grants::Use;
+use crate::client::journal::requests::Step;
+use crate::client::journal::{JournaledMap, Row};
 use crate::client::session::unpack;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, VolumeId};
 use crate::wire::mutations::{AttrChanges, Op, Reply};
@@ -50,25 +52,34 @@ impl Fs {
     /// Falls back to the last `seen` value for the root while the cluster is unreachable.
     /// Unmounting and listing mounts ask for the root's attributes and free space, and must not
     /// hang.
-    async fn or_last_seen<T: Clone>(
+    async fn or_last_seen<T: Clone + PartialEq>(
         &self,
         ino: Ino,
-        seen: &Mutex<Option<T>>,
+        seen: &Mutex<JournaledMap<Seen<T>>>,
         asked: impl Future<Output = Result<T, Errno>>,
-    ) -> Result<T, Errno> {
+    ) -> Result<T, Errno>
+    where
+        Seen<T>: Row<Key = ()>,
+    {
         if ino != self.root() {
             return asked.await;
         }
+        // For the same reason, these requests do not wait for their turn before they start.
+        let asked = async {
+            drop(self.session.requests.wait_for_turn().await);
+            asked.await
+        };
         tokio::pin!(asked);
         loop {
             if let Ok(answer) = tokio::time::timeout(ROOT_TIMEOUT, &mut asked).await {
                 if let Ok(news) = &answer {
-                    *seen.lock() = Some(news.clone());
+                    seen.lock().insert((), Seen(news.clone()));
                 }
                 return answer;
             }
-            let last = seen.lock().clone().filter(|_| self.session.shared_term().is_none());
-            if let Some(last) = last {
+            let last =
+                seen.lock().get(&()).cloned().filter(|_| self.session.shared_term().is_none());
+            if let Some(Seen(last)) = last {
                 return Ok(last);
             }
         }
@@ -167,6 +178,12 @@ impl Fs {
         self.freshen(attr.clone(), told_in).await.unwrap_or(attr)
     }
 
+    /// Returns the inode as it is now, if an earlier process has done this step of the request.
+    pub(super) async fn changed_earlier(&self, step: Step) -> Option<Attr> {
+        let then = self.session.changed_earlier(step)?;
+        Some(Box::pin(self.attr(then.ino)).await.unwrap_or(then))
+    }
+
     /// Returns the attributes of a file whose grant this mount holds. Waits for a pending release
     /// or replay.
     pub(super) async fn granted_attr(&self, file: &Arc<File>) -> Option<Attr> {
@@ -185,6 +202,9 @@ impl Fs {
     }
 
     async fn change_inode_in(&self, session: SessionId, ino: Ino, op: &Op) -> Result<Attr, Errno> {
+        if let Some(attr) = self.changed_earlier(Step::Inode).await {
+            return Ok(attr);
+        }
         if let Some(file) = self.files.find(ino) {
             self.save_dirty_attrs(&file).await?;
         }

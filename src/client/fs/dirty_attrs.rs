@@ -8,6 +8,7 @@ use super::Fs;
 use crate::client::core::dirty_attrs::{SPECIAL_BITS, merged};
 use crate::client::core::grant::Grant;
 use crate::client::file::{File, FileState};
+use crate::client::journal::requests;
 use crate::types::{Attr, Errno, Ino};
 use crate::wire::mutations::{AttrChanges, HeldAttrs, Op};
 
@@ -15,7 +16,7 @@ impl Fs {
     /// Sets attributes locally if the monitors can be told later, and returns the updated
     /// attributes.
     pub(super) fn set_locally(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
-        if !self.session.may_defer() {
+        if !self.session.may_defer() || requests::is_resent() {
             return None;
         }
         let Some(file) = self.files.find(ino) else {
@@ -49,6 +50,7 @@ impl Fs {
         if changes.mtime.is_some() {
             state.forget_write_times();
         }
+        self.session.journal.set_attrs(file.ino, &state);
         state.overlay(&lease)
     }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::{Fs, Handle, OpenMode};
 use crate::client::core::grant::Grant;
+use crate::client::core::losses::Losses;
 use crate::client::deferred_ops::delegations::DeferredOps;
 use crate::client::file::{File, FileState};
 use crate::client::files::{OpenFile, Reading};
@@ -27,7 +28,10 @@ impl Fs {
         file.when(|state| (!matches!(state.grant, Grant::Releasing(_))).then_some(())).await;
         // Create the handle first, so that a concurrent close cannot drop an existing pin, and an
         // unlink cannot discard dirty data.
-        let handle = self.files.open(&file, open, None, self.hold_snapshot(ino));
+        let handle = match self.files.opened_earlier() {
+            Some(earlier) => earlier.handle,
+            None => self.files.open(&file, open, None, self.hold_snapshot(ino)),
+        };
         // Under a shared lease no pin is needed, because the monitors recall the lease before they
         // free the file. They do not recall it from the mount that removes the file.
         if file.state.lock().pin.generation().is_none()
@@ -117,7 +121,7 @@ impl Fs {
         let seen = |state: &FileState| open.seen.swap(state.failures.count(), Ordering::Relaxed);
         // The program knows now, so its next write need not fail too.
         self.report_failure(handle, open, seen).inspect_err(|_| {
-            open.take_missed_loss().ok();
+            open.take_missed_loss(&self.session.journal).ok();
         })
     }
 
@@ -130,12 +134,17 @@ impl Fs {
     ) -> Result<(), Errno> {
         let mut state = open.file.state.lock();
         let seen = seen(&state);
-        let failure = state.failures.report(seen);
+        let (failure, journal) = (state.failures.report(seen), &self.session.journal);
+        if let Err(errno) = failure {
+            journal.reports(errno);
+            journal.record_file(open.file.ino, &state);
+            journal.record_handle(open);
+        }
         drop(state);
         if failure.is_err() {
             self.session.losses().reported(open.file.ino);
         }
-        failure.and(self.check_handle(handle))
+        failure.and(journal.earlier_failure()).and(self.check_handle(handle))
     }
 
     /// Fails with [`Errno::Io`] if a lock that was taken through the handle has ended with its session.
@@ -169,6 +178,7 @@ impl Fs {
 
     /// Closes a handle.
     pub async fn release(&self, handle: Handle) {
+        self.session.journal.remove_handle(handle);
         if let Ok((_, ino)) = self.file_of(handle) {
             self.locks.closed(ino, handle).await;
         }
@@ -200,7 +210,7 @@ impl Fs {
     /// Records that the kernel may refer to a file by more than its names, until [`Self::forget`].
     /// The file is reported as open when its lease is returned.
     pub fn refers(&self, ino: Ino) {
-        self.files.get(ino).state.lock().is_referred = true;
+        self.files.refers(ino);
     }
 
     /// Remembers a directory, FIFO or similar inode that another mount may be about to remove. The
@@ -223,6 +233,7 @@ impl Fs {
 
     /// Waits until everything that this mount has buffered is durable.
     pub async fn sync_all(&self) -> Result<(), Errno> {
+        drop(self.session.requests.wait_for_turn().await);
         self.accesses.hurry();
         let failures = |file: &Arc<File>| file.state.lock().failures.count();
         let files = self.files.all();
@@ -230,7 +241,7 @@ impl Fs {
         let losses = self.session.losses().count();
         self.flusher.flush_all(&files).await;
         self.session.deferred.save(DeferredOps::last).await;
-        self.session.when(|contact| contact.recovering_since().is_none()).await;
+        self.session.when(|contact| !contact.is_recovering()).await;
         let failed = files.iter().zip(before).any(|(file, before)| failures(file) > before);
         if failed || self.session.losses().count() > losses { Err(Errno::Io) } else { Ok(()) }
     }
@@ -239,14 +250,21 @@ impl Fs {
     /// anything that no call has reported yet.
     pub async fn sync_directory(&self, dir: Ino) -> Result<(), Errno> {
         let synced = self.sync_all().await;
-        if self.session.losses().take_for_directory(dir) { Err(Errno::Io) } else { synced }
+        let reported = self.session.report_loss(|losses| losses.take_for_directory(dir));
+        reported.and(self.session.journal.earlier_failure()).and(synced)
     }
 
     /// Fails if there is an earlier loss that has not been reported, and marks it as reported.
     pub fn tell_losses(&self) -> Result<(), Errno> {
-        let files = self.files.all();
-        let lost = files.iter().filter(|file| file.state.lock().failures.collect()).count();
-        if self.session.losses().take_all() || lost > 0 { Err(Errno::Io) } else { Ok(()) }
+        let (journal, mut outcome) = (&self.session.journal, Ok(()));
+        for file in self.files.all() {
+            let mut state = file.state.lock();
+            if state.failures.collect() {
+                outcome = Err(journal.reports(Errno::Io));
+                journal.record_file(file.ino, &state);
+            }
+        }
+        self.session.report_loss(Losses::take_all).and(outcome)
     }
 
     /// Commits a file's dirty data. A failure is reported here, and again through the file's

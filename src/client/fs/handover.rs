@@ -1,51 +1,43 @@
-//! Passes the client's state on to a mount's next process.
+//! Passes the client's state on to a mount's next process, through the journal.
 //!
 //! ```text
 //!   old process                          new process
 //!   stop_kernel_caching, save_all        connects in a session of its own
 //!   (no call runs from here on)
-//!   freeze ──────────────── Tables ────▶ inherit: closes that session, and is muted
+//!   freeze ────────────────── Dump ────▶ inherit: closes that session, and is muted
 //!   Frozen::give_up ───────────────────▶ take_over
 //! ```
 //!
-//! Until [`Frozen::give_up`], the old process can continue by dropping its guards.
-//!
-//! The session stays the same, so the monitors keep its locks and nameless files without a gap. No
-//! unsaved change and no cache is passed on. The new process attaches as it would after a failover.
+//! Until [`Frozen::give_up`], the old process can continue by dropping its guards. After a crash,
+//! [`Fs::restart`] takes the place of everything before [`Fs::take_over`].
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bincode::{Decode, Encode};
 use futures::future::join_all;
 
-use super::{Fs, Started};
-use crate::client::core::locks::OwnLocks;
+use super::{Fs, Handle, Root, Started};
+use crate::client::config::View;
 use crate::client::core::metadata_cache::KERNEL_TIMEOUT;
-use crate::client::files::FileTable;
-use crate::client::session::{self, Inherited, SessionTable};
-use crate::client::vital;
+use crate::client::deferred_ops::delegations::Unsaved;
+use crate::client::file::FileState;
+use crate::client::journal::{Dump, Duty, Journal};
+use crate::client::write::lost_found::LostFound;
+use crate::client::{recovery, session, vital};
 use crate::env::system::lock::RunLock;
-use crate::types::{Attr, Ino};
-use crate::wire::queries::Space;
+use crate::env::system::panics;
+use crate::types::{Errno, Ino};
 
-/// The kernel starts a timeout only when the program's thread applies the reply.
-const APPLIED_WITHIN: Duration = Duration::from_millis(100);
+/// How long the kernel may cache a name. It starts its timeout only when the program's thread
+/// applies the reply.
+pub(in crate::client) const KERNEL_EXPIRY: Duration =
+    KERNEL_TIMEOUT.saturating_add(Duration::from_millis(100));
 /// The delay after a freeze has failed because a background task had a change in flight.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-
-/// The client state that cannot be fetched from the monitors.
-#[derive(Encode, Decode)]
-pub(crate) struct Tables {
-    session: SessionTable,
-    files: FileTable,
-    locks: Vec<(Ino, OwnLocks)>,
-    removed: Vec<Attr>,
-    root_seen: (Option<Attr>, Option<Space>),
-}
 
 /// While this guard lives, the kernel has no names or attributes cached.
 pub(crate) struct Uncached<'a>(&'a Fs);
@@ -56,13 +48,13 @@ impl Drop for Uncached<'_> {
     }
 }
 
-/// While this guard lives, the [`Tables`] stay accurate, provided that no call runs.
-pub(crate) struct Frozen<'a>(session::Frozen<'a>);
+/// While this guard lives, the [`Dump`] stays accurate, provided that no call runs.
+pub(crate) struct Frozen<'a>(session::Frozen<'a>, &'a Journal);
 
 impl Frozen<'_> {
-    /// Keeps this process muted for good. It must exit without [`Fs::shutdown`], and without
-    /// dropping the [`Fs`], which would remove the file of the shared run lock.
+    /// Keeps this process muted for good. It must exit without [`Fs::shutdown`].
     pub(crate) fn give_up(self) {
+        self.1.set_duty(Duty::Standby);
         std::mem::forget(self.0);
     }
 }
@@ -79,9 +71,13 @@ impl Fs {
         (self.config.credentials.identity().dns_name(), self.root())
     }
 
-    /// Returns a copy of the descriptor of the run lock, for [`Self::take_over`].
+    /// Returns a copy of the descriptor of the run lock, for the next process.
     pub(crate) fn share_run_lock(&self) -> io::Result<OwnedFd> {
-        self.started().run_lock.lock().descriptor().try_clone_to_owned()
+        self.started().run_lock.lock().share()
+    }
+
+    pub(in crate::client) fn release_run_lock(&self) {
+        self.started().run_lock.lock().unshare();
     }
 
     /// Returns the shared leases, which pins the closed files that the kernel still uses, and lets
@@ -90,11 +86,11 @@ impl Fs {
     pub(crate) async fn stop_kernel_caching(&self) -> Uncached<'_> {
         self.session.leases.is_leaving.store(true, Ordering::SeqCst);
         let uncached = Uncached(self);
-        tokio::join!(self.return_leases(), tokio::time::sleep(KERNEL_TIMEOUT + APPLIED_WITHIN));
+        tokio::join!(self.return_leases(), tokio::time::sleep(KERNEL_EXPIRY));
         uncached
     }
 
-    /// Waits until the monitors have every change so far. Errors are recorded in the tables, and
+    /// Waits until the monitors have every change so far. Errors are recorded in the journal, and
     /// still reach the programs.
     pub(crate) async fn save_all(self: &Arc<Self>) {
         let fs = Arc::clone(self);
@@ -114,7 +110,7 @@ impl Fs {
 
     /// Saves everything and mutes this process. No call may run. Waits while the cluster cannot
     /// take the changes.
-    pub(crate) async fn freeze(self: &Arc<Self>) -> (Frozen<'_>, Tables) {
+    pub(crate) async fn freeze(self: &Arc<Self>) -> (Frozen<'_>, Dump) {
         loop {
             self.save_all().await;
             if let Some(frozen) = self.try_freeze() {
@@ -124,38 +120,85 @@ impl Fs {
         }
     }
 
-    fn try_freeze(&self) -> Option<(Frozen<'_>, Tables)> {
+    fn try_freeze(&self) -> Option<(Frozen<'_>, Dump)> {
         let frozen =
             self.session.freeze().filter(|_| self.session.deferred.lock().unsaved() == 0)?;
-        let tables = Tables {
-            locks: self.locks.table()?,
-            files: self.files.table()?,
-            session: frozen.table(),
-            removed: self.removed.all(),
-            root_seen: (self.root_seen.attr.lock().clone(), *self.root_seen.space.lock()),
-        };
-        Some((Frozen(frozen), tables))
+        let are_saved = self.files.all().iter().all(|file| is_saved(&file.state.lock()));
+        (are_saved && self.locks.are_at_rest())
+            .then(|| (Frozen(frozen, self.journal()), self.journal().dump()))
     }
 
-    /// Adopts the predecessor's tables. Calls wait for the monitors until [`Self::take_over`].
-    pub(crate) async fn inherit(&self, tables: Tables) -> Inherited {
-        let Tables { session, files, locks, removed, root_seen } = tables;
-        let inherited = self.session.inherit(session).await;
-        self.files.inherit(files, &self.session.past);
-        self.locks.inherit(locks);
-        removed.into_iter().for_each(|attr| self.removed.remember(attr));
-        (*self.root_seen.attr.lock(), *self.root_seen.space.lock()) = root_seen;
-        inherited
+    /// Adopts the predecessor's state. Calls wait for the monitors until [`Self::take_over`].
+    pub(crate) async fn inherit(&self, dump: &Dump, run_lock: OwnedFd) {
+        let _switching = self.session.switch_to(dump).await;
+        self.restore();
+        // Another mount that found this lock free would end the session.
+        *self.started().run_lock.lock() = RunLock::inherit(&self.session.run_lock(), run_lock);
+    }
+
+    /// Like [`Self::start`] and [`Self::inherit`], for a client that was built on a journal.
+    pub(in crate::client) fn start_again(&self, view: &View, run_lock: OwnedFd) {
+        self.restore();
+        let Root(root) = self.journal().get(()).expect("a mount records its root");
+        self.start_at(root, view, RunLock::inherit(&self.session.run_lock(), run_lock));
+    }
+
+    fn restore(&self) {
+        self.removed.inherit();
+        self.root_seen.attr.lock().inherit();
+        self.root_seen.space.lock().inherit();
+        self.recovery.inherit();
     }
 
     /// Continues the session that the predecessor has given up.
-    pub(crate) async fn take_over(&self, inherited: Inherited, run_lock: OwnedFd) {
-        // Another mount that found this lock free would end the session.
-        *self.started().run_lock.lock() = RunLock::inherit(inherited.run_lock(), run_lock);
-        self.session.take_over(inherited).await;
+    pub(crate) fn take_over(&self) {
+        self.session.unmute();
+    }
+
+    pub(crate) fn has_inherited(&self) -> bool {
+        self.journal().get::<session::SessionRow>(()).is_some_and(|row| row.pins_from > 0)
+    }
+
+    pub(crate) fn journal(&self) -> &Journal {
+        &self.session.journal
+    }
+
+    pub(crate) fn handles_of(&self, ino: Ino) -> Vec<Handle> {
+        let is_open = self.files.find(ino).is_some_and(|file| file.state.lock().handles > 0);
+        let all = if is_open { self.files.all_open() } else { Vec::new() };
+        all.iter().filter(|open| open.file.ino == ino).map(|open| open.handle).collect()
+    }
+
+    /// Records a write error for each file whose mapped pages the kernel may have been writing back.
+    pub(crate) fn fail_mappings(&self) {
+        for open in self.files.all_open().iter().filter(|open| open.mode.read && open.mode.write) {
+            self.flusher.fail(open.file.ino, &mut open.file.state.lock(), Errno::Io);
+        }
     }
 
     fn started(&self) -> &Started {
         self.started.get().expect("`connect` has returned")
+    }
+}
+
+fn is_saved(state: &FileState) -> bool {
+    state.is_clean() && state.users == 0 && state.changing == 0 && !state.grant.has_dirty_attrs()
+}
+
+/// Parks the unsaved data of a journal from which no process will continue.
+pub(crate) fn park(journal: &Journal, run_dir: &Path, mountpoint: &str) {
+    let lost_found = LostFound::new(run_dir, mountpoint);
+    let parked = panics::contain(|| {
+        for (ino, _, replay) in journal.unsaved_data().iter().filter(|file| !file.2.is_empty()) {
+            lost_found.keep_now(*ino, replay, "the mount's process has died");
+        }
+        for (_, Unsaved { step, .. }) in journal.all() {
+            log::error!("{} may be lost", recovery::described(&step));
+        }
+    });
+    match parked.ok_or_else(|| lost_found.keep_journal(journal)) {
+        Ok(()) => {}
+        Err(Ok(path)) => log::error!("the journal is damaged, and is kept in {}", path.display()),
+        Err(Err(error)) => log::error!("the journal is damaged, and cannot be kept: {error}"),
     }
 }

@@ -26,6 +26,7 @@ mod xattrs;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 
 use self::accessed::Accesses;
@@ -33,6 +34,7 @@ use self::removed::Removed;
 use super::config::{Config, ConnectError, Snapdir, View};
 use super::files::Files;
 use super::grants::Grants;
+use super::journal::{JournaledMap, table};
 use super::locks::Locks;
 use super::prefetch::scans::Ahead;
 use super::recovery::Recovery;
@@ -47,7 +49,8 @@ use crate::wire::queries::Space;
 
 pub use args::{Allocate, Caller, Handle, Listing, NewInode, OpenMode, Place, Seek, SetAttr};
 pub(crate) use attrs::Changed;
-pub(crate) use handover::{Frozen, Tables};
+pub(super) use handover::KERNEL_EXPIRY;
+pub(crate) use handover::{Frozen, park};
 pub use locks::Lock;
 pub(super) use snapshots::keep_snapshots;
 
@@ -67,17 +70,26 @@ pub struct Fs {
     pub(super) ahead: Ahead,
     pub(super) removed: Removed,
     root_seen: RootSeen,
+    pub(super) recovery: Arc<Recovery>,
     status: cluster::LastAnswer,
     outlook: cluster::LastAnswer,
     started: OnceLock<Started>,
 }
 
 /// The last attributes and space usage that the monitors reported for the mount's root.
-#[derive(Debug, Default)]
 struct RootSeen {
-    attr: Mutex<Option<Attr>>,
-    space: Mutex<Option<Space>>,
+    attr: Mutex<JournaledMap<Seen<Attr>>>,
+    space: Mutex<JournaledMap<Seen<Space>>>,
 }
+
+#[derive(Clone, PartialEq, Encode, Decode)]
+struct Seen<T>(T);
+table!(RootAttr: () => Seen<Attr>);
+table!(RootSpace: () => Seen<Space>);
+
+#[derive(Encode, Decode)]
+struct Root(Ino);
+table!(Root: () => Root);
 
 struct Started {
     root: Ino,
@@ -111,10 +123,11 @@ impl Fs {
 
     pub(super) fn new(
         config: Config,
-        parts: &Recovery,
+        parts: &Arc<Recovery>,
         reader: Reader,
         counts: Arc<Counts>,
     ) -> Self {
+        let journal = &parts.session.journal;
         let is_atime_off = config.no_atime || config.read_only;
         Self {
             config,
@@ -127,8 +140,12 @@ impl Fs {
             locks: Arc::clone(&parts.locks),
             accesses: Accesses::new(Arc::clone(&parts.session), is_atime_off),
             ahead: Ahead::default(),
-            removed: Removed::default(),
-            root_seen: RootSeen::default(),
+            removed: Removed::new(journal),
+            root_seen: RootSeen {
+                attr: Mutex::new(JournaledMap::new(journal)),
+                space: Mutex::new(JournaledMap::new(journal)),
+            },
+            recovery: Arc::clone(parts),
             status: cluster::LastAnswer::default(),
             outlook: cluster::LastAnswer::default(),
             started: OnceLock::new(),
@@ -142,6 +159,12 @@ impl Fs {
             let found = self.mounted_snapshot(root, name).await;
             root = found.map_err(|_| ConnectError::NoSnapshot(name.clone()))?.ino;
         }
+        self.session.journal.put((), &Root(root));
+        self.start_at(root, view, run_lock);
+        Ok(())
+    }
+
+    fn start_at(&self, root: Ino, view: &View, run_lock: RunLock) {
         let snapdir = match &view.snapdir {
             Snapdir::Usual => SNAPDIR.to_owned(),
             Snapdir::Named(name) => name.clone(),
@@ -154,7 +177,6 @@ impl Fs {
             _hold,
             run_lock: Mutex::new(run_lock),
         });
-        Ok(())
     }
 
     /// The name under which every directory lists its snapshots.

@@ -6,6 +6,7 @@ use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::core::losses::{Effect, Name};
 use crate::client::file::File;
 use crate::client::files::{CREATION, Unlinking};
+use crate::client::journal::requests::{self, Step};
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::sometimes;
 use crate::types::limits::NAME_MAX;
@@ -57,6 +58,9 @@ impl Fs {
         self.must_be_writable()?;
         let new = &new;
         let attempt = |session| async move {
+            if let Some(attr) = self.changed_earlier(Step::Name).await {
+                return Ok(attr);
+            }
             let ino = self.session.next_inode().await;
             let delegate = new.kind == FileKind::Directory && self.session.may_defer();
             self.new_inode(session, creation(caller, (parent, name), ino, new, delegate)).await
@@ -98,8 +102,14 @@ impl Fs {
         let attempt = |session| self.create_open(session, &op, open);
         let (attr, handle) = self.session.change(Effect::Adds(&[]), attempt).await?;
         // Dirty data need not be written after the close, unless the file has a name by then.
-        self.file_of(handle)?.0.state.lock().gone = true;
+        self.set_gone(&self.file_of(handle)?.0, true);
         Ok((attr, handle))
+    }
+
+    fn set_gone(&self, file: &File, gone: bool) {
+        let mut state = file.state.lock();
+        state.gone = gone;
+        self.session.journal.record_file(file.ino, &state);
     }
 
     async fn create_open(
@@ -108,12 +118,26 @@ impl Fs {
         op: &impl Fn(Ino) -> Op,
         open: OpenMode,
     ) -> Result<(Attr, Handle), Errno> {
+        if let Some(earlier) = self.files.opened_earlier() {
+            match self.changed_earlier(Step::Name).await {
+                Some(attr) => return Ok((attr, earlier.handle)),
+                None => self.release(earlier.handle).await,
+            }
+        }
+        let (journal, early) = (&self.session.journal, requests::current().map(Handle));
+        if journal.receipt(Step::Name).is_some() {
+            // The file was created, and its handle was closed because the request was about to fail.
+            return Err(Errno::Io);
+        }
         let ino = self.session.next_inode().await;
         let file = self.files.get(ino);
+        // The next process must pin the file, even if this one never learns that it was created.
+        early.inspect(|handle| journal.add_handle(*handle, ino, open));
         file.state.lock().pin.requested = Some(CREATION);
         let created = self.new_inode(session, op(ino)).await;
         file.state.lock().pin.requested = None;
-        let attr = created?;
+        let attr =
+            created.inspect_err(|_| early.into_iter().for_each(|it| journal.remove_handle(it)))?;
         let handle = self.files.open(&file, open, Some(CREATION), None);
         self.grants.created(&file, attr.clone(), session);
         if self.session.id() == session {
@@ -136,7 +160,7 @@ impl Fs {
         if let Some(file) = self.files.find(ino) {
             // The file may have no name yet. Keep its data even if it is closed before the reply
             // arrives.
-            file.state.lock().gone = false;
+            self.set_gone(&file, false);
         }
         let op = Op::Link { ino, parent, name: name.to_vec() };
         self.change_inode(ino, &[(parent, name)], &op).await
@@ -146,6 +170,9 @@ impl Fs {
     pub async fn unlink(&self, parent: Ino, name: &[u8]) -> Result<(), Errno> {
         self.must_be_writable()?;
         let attempt = |session| async move {
+            if self.session.journal.receipt(Step::Name).is_some() {
+                return Ok(());
+            }
             let _losing = self.keep_what_is_open(parent, name).await?;
             let op = Op::Unlink { parent, name: name.to_vec() };
             let removed = unpack!(Reply::Removed, self.session.mutate(session, op).await)?;
@@ -159,7 +186,8 @@ impl Fs {
     pub async fn rmdir(&self, parent: Ino, name: &[u8]) -> Result<(), Errno> {
         self.must_be_writable()?;
         let attempt = |session| async move {
-            if self.remove_deferred(parent, name, true).await.is_some() {
+            let is_done = self.session.journal.receipt(Step::Name).is_some();
+            if is_done || self.remove_deferred(parent, name, true).await.is_some() {
                 return Ok(());
             }
             let op = Op::Rmdir { parent, name: name.to_vec() };
@@ -212,6 +240,9 @@ impl Fs {
         [(parent, name), (new_parent, new_name)]: [Name<'_>; 2],
         mode: RenameMode,
     ) -> Result<(), Errno> {
+        if self.session.journal.receipt(Step::Name).is_some() {
+            return Ok(());
+        }
         let is_plain =
             parent == new_parent && matches!(mode, RenameMode::Replace | RenameMode::NoReplace);
         if is_plain && self.rename_deferred(parent, name, new_name).await.is_some() {
@@ -339,6 +370,7 @@ impl Fs {
                 state.grant.revoked();
                 state.failures.last = None;
             }
+            self.session.journal.record_file(ino, &state);
         }
         drop(state);
         file.changed.notify_waiters();

@@ -11,7 +11,8 @@ use crate::client::core::layers::Source;
 use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
-use crate::client::session::unpack;
+use crate::client::journal::requests::{Receipt, Step};
+use crate::client::session::{Session, unpack};
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
 use crate::wire::mutations::{CloneRange, Op, Reply};
@@ -51,7 +52,7 @@ impl Fs {
         let outcome = self.session.change(Effect::Destroys(&[(file.ino, b"")]), attempt).await;
         if outcome.is_err() && was_dirty && self.session.id() != session {
             // An attempt drops buffered bytes before it asks the monitors, and no later one succeeded.
-            self.flusher.fail(&mut file.state.lock(), Errno::Io);
+            self.flusher.fail(file.ino, &mut file.state.lock(), Errno::Io);
         }
         outcome
     }
@@ -64,13 +65,17 @@ impl Fs {
         what: Allocate,
     ) -> Result<(), Errno> {
         let (file, _) = &self.file_of(handle)?;
+        let is_done = |step| self.session.journal.receipt(step).is_some();
+        if is_done(Step::Size) {
+            return Ok(());
+        }
         let _order = file.order.lock().await;
         self.save_dirty_attrs(file).await?;
         let _held = self.grants.hold(session, file).await?;
         if !matches!(what, Allocate::Punch) {
             self.check_room(file, &range).await?;
         }
-        if matches!(what, Allocate::Punch | Allocate::Zero { .. }) {
+        if matches!(what, Allocate::Punch | Allocate::Zero { .. }) && !is_done(Step::Content) {
             self.punch(session, file, range.clone()).await?;
         }
         if !what.keeps_size() && range.end > file.state.lock().granted_size()? {
@@ -136,6 +141,9 @@ impl Fs {
     ) -> Result<u64, Errno> {
         self.must_be_writable()?;
         let attempt = |session| async move {
+            if let Some(Receipt::Number(length)) = self.session.journal.receipt(Step::Content) {
+                return Ok(length);
+            }
             let ((from, from_ino), (to, to_ino)) = (self.file_of(from)?, self.file_of(to)?);
             let mtime = Timestamp::default();
             let range =
@@ -247,6 +255,9 @@ impl Fs {
         }
         let file = &self.files.get(ino);
         let attempt = |session| async move {
+            if let Some(attr) = self.changed_earlier(Step::Size).await {
+                return Ok((attr, session));
+            }
             let _order = file.order.lock().await;
             self.save_dirty_attrs(file).await?;
             let held = self.grants.hold(session, file).await?;
@@ -279,7 +290,7 @@ impl Fs {
             let (before, size_before) = (state.buffer.weight(), state.size());
             let cutting = (size < size_before).then(|| {
                 state.truncate(size);
-                Cutting::begin(file, &mut state, size..size_before)
+                Cutting::begin(file, &self.session, &mut state, size..size_before)
             });
             self.flusher.note(file, &mut state, before);
             (size_before, cutting)
@@ -287,6 +298,7 @@ impl Fs {
         self.settle(file).await;
         let truncated = |state: &mut FileState, attr: Attr| {
             state.truncate(size);
+            self.session.journal.record_file(file.ino, state);
             state.emptied |= size == 0 && before > 0;
             state.map.advance(attr.dv);
             if mtime.is_some() {
@@ -301,7 +313,7 @@ impl Fs {
                 let size = state.size().max(before);
                 state.set_size(size);
             }
-            self.not_changed(&mut state, *errno);
+            self.not_changed(file.ino, &mut state, *errno);
         })
     }
 
@@ -335,10 +347,10 @@ impl Fs {
             let before = state.buffer.weight();
             state.buffer.punch(&(first..last));
             self.flusher.note(file, &mut state, before);
-            Cutting::begin(file, &mut state, first..last.min(size))
+            Cutting::begin(file, &self.session, &mut state, first..last.min(size))
         };
         self.settle(file).await;
-        let not_done = |errno: &Errno| self.not_changed(&mut file.state.lock(), *errno);
+        let not_done = |errno: &Errno| self.not_changed(file.ino, &mut file.state.lock(), *errno);
         // The dropped data may have extended the file, in which case the monitors lack the new
         // size.
         let size = {
@@ -396,32 +408,41 @@ impl Fs {
     /// Handles the failure of a change that has already dropped dirty data. If the session has ended,
     /// the change is retried in the next. Otherwise the next sync of the file reports that the
     /// dirty data in the range is lost.
-    fn not_changed(&self, state: &mut FileState, errno: Errno) {
+    fn not_changed(&self, ino: Ino, state: &mut FileState, errno: Errno) {
         state.map.forget();
         if errno != Errno::Stale {
-            self.flusher.fail(state, errno);
+            self.flusher.fail(ino, state, errno);
         }
     }
 }
 
 /// Makes syncs, and reads of a range, wait until it is dropped. Readers would otherwise see either
 /// the older data beneath the dropped buffer, or a change that the monitors may never apply.
-struct Cutting<'a>(&'a File);
+struct Cutting<'a>(&'a File, &'a Session);
 
 impl<'a> Cutting<'a> {
-    fn begin(file: &'a File, state: &mut FileState, range: Range<u64>) -> Self {
+    fn begin(
+        file: &'a File,
+        session: &'a Session,
+        state: &mut FileState,
+        range: Range<u64>,
+    ) -> Self {
         if let Some(holding) = state.grant.holding_mut() {
             holding.cutting = Some(range);
         }
-        Self(file)
+        Self(file, session)
     }
 }
 
 impl Drop for Cutting<'_> {
     fn drop(&mut self) {
-        if let Some(holding) = self.0.state.lock().grant.holding_mut() {
-            holding.cutting = None;
+        let mut state = self.0.state.lock();
+        let cut = state.grant.holding_mut().and_then(|holding| holding.cutting.take());
+        // If the session has ended, the dropped bytes are needed until the cut is repeated.
+        if state.is_granted_in(self.1.id()) {
+            self.1.journal.drop_saved(self.0.ino, &state, cut);
         }
+        drop(state);
         self.0.changed.notify_waiters();
     }
 }

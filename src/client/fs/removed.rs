@@ -9,19 +9,23 @@
 //! Before another host removes an inode, the monitors recall its lease. The attributes are then
 //! remembered too, in case the inode is removed.
 
-use std::collections::HashMap;
-
 use parking_lot::Mutex;
 
+use crate::client::journal::{Journal, JournaledMap, table};
 use crate::types::{Attr, Ino, Timestamp};
 use crate::wire::mutations::AttrChanges;
 
-#[derive(Debug, Default)]
+table!(Removed: Ino => Attr);
+
 pub(in crate::client) struct Removed {
-    inodes: Mutex<HashMap<Ino, Attr>>,
+    inodes: Mutex<JournaledMap<Attr>>,
 }
 
 impl Removed {
+    pub(super) fn new(journal: &Journal) -> Self {
+        Self { inodes: Mutex::new(JournaledMap::new(journal)) }
+    }
+
     /// Remembers an inode whose last name was removed, or may be soon.
     pub(in crate::client) fn remember(&self, attr: Attr) {
         self.inodes.lock().insert(attr.ino, Attr { nlink: 0, ..attr });
@@ -29,11 +33,11 @@ impl Removed {
 
     /// Drops an inode that the kernel has forgotten. Returns true if it was remembered.
     pub(super) fn forget(&self, ino: Ino) -> bool {
-        self.inodes.lock().remove(&ino).is_some()
+        self.inodes.lock().remove(ino).is_some()
     }
 
-    pub(super) fn all(&self) -> Vec<Attr> {
-        self.inodes.lock().values().cloned().collect()
+    pub(super) fn inherit(&self) {
+        self.inodes.lock().inherit();
     }
 
     pub(super) fn find(&self, ino: Ino) -> Option<Attr> {
@@ -41,10 +45,10 @@ impl Removed {
     }
 
     pub(super) fn change(&self, ino: Ino, changes: &AttrChanges, now: Timestamp) -> Option<Attr> {
-        let mut inodes = self.inodes.lock();
-        let attr = inodes.get_mut(&ino)?;
-        changes.apply_to(attr);
-        attr.ctime = now;
-        Some(attr.clone())
+        self.inodes.lock().change(ino, |attr| {
+            changes.apply_to(attr);
+            attr.ctime = now;
+            attr.clone()
+        })
     }
 }

@@ -12,6 +12,7 @@ use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::files::OpenFile;
+use crate::client::journal::requests::{Receipt, Step};
 use crate::client::write::admission::{Admission, Claim, Demand};
 use crate::env::sometimes;
 use crate::types::limits::FILE_BYTES_MAX;
@@ -44,17 +45,20 @@ impl Fs {
         if !open.mode.write {
             return Err(Errno::BadHandle);
         }
-        let (file, data, prepare) = (&open.file, &data, &prepare);
+        let (file, data, prepare, journal) = (&open.file, &data, &prepare, &self.session.journal);
         let attempt = |session| async move {
             let _order = file.order.lock().await;
-            self.files.handle(handle)?.take_missed_loss()?;
+            self.files.handle(handle)?.take_missed_loss(journal)?;
+            if let Some(Receipt::Number(offset)) = journal.receipt(Step::Content) {
+                return Ok(offset);
+            }
             let _held = self.grants.hold(session, file).await?;
             prepare().await?;
-            self.write_granted(session, file, place, data).await
+            self.write_granted(session, file, place, data, Step::Content).await
         };
         let written = self.session.change(Effect::Adds(&[]), attempt).await;
         // A single failure reports a loss, whichever check found it.
-        let at = written.map_err(|errno| open.take_missed_loss().err().unwrap_or(errno))?;
+        let at = written.map_err(|errno| open.take_missed_loss(journal).err().unwrap_or(errno))?;
         if sync || open.mode.sync {
             self.flusher.flush(file).await;
             self.save_deferred_of(file.ino).await;
@@ -87,7 +91,7 @@ impl Fs {
         }
         let admission = self.flusher.admit(Demand::of(&state, blocks_of(&range)));
         let Admission::Go(_claim) = admission else { return None };
-        self.put(file, &mut state, offset, data);
+        self.put(file, &mut state, offset, data, Step::Content);
         Some(Ok(offset))
     }
 
@@ -99,6 +103,7 @@ impl Fs {
         file: &Arc<File>,
         place: Place,
         data: &[u8],
+        step: Step,
     ) -> Result<u64, Errno> {
         let offset = place.offset(file.state.lock().size());
         let range = range(offset, data)?;
@@ -117,7 +122,7 @@ impl Fs {
                 let missing: Vec<u64> = state.buffer.missing(&range, state.size()).collect();
                 if missing.iter().all(is_read) {
                     self.fill(file, &mut state, &blocks);
-                    self.put(file, &mut state, offset, data);
+                    self.put(file, &mut state, offset, data, step);
                     sometimes!("a write is buffered");
                     return Ok(offset);
                 }
@@ -160,7 +165,9 @@ impl Fs {
         while at < range.end {
             let count = (range.end - at).min(PORTION);
             let zeros = vec![0; usize::try_from(count).expect("at most a portion")];
-            self.write_granted(session, file, Place::At(at), &zeros).await?;
+            if self.session.journal.receipt(Step::Zeros(at)).is_none() {
+                self.write_granted(session, file, Place::At(at), &zeros, Step::Zeros(at)).await?;
+            }
             at += count;
         }
         Ok(())
@@ -177,12 +184,13 @@ impl Fs {
         self.flusher.note(file, state, before);
     }
 
-    fn put(&self, file: &Arc<File>, state: &mut FileState, offset: u64, data: &[u8]) {
+    fn put(&self, file: &Arc<File>, state: &mut FileState, offset: u64, data: &[u8], step: Step) {
         let before = state.buffer.weight();
         state.buffer.write(offset, data, self.session.monotonic());
         let size = state.size().max(offset + data.len() as u64);
         state.set_size(size);
         state.set_mtime(Some(self.session.now()));
+        self.session.journal.write(file.ino, state, offset..offset + data.len() as u64, step);
         self.flusher.note(file, state, before);
     }
 

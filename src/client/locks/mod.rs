@@ -21,6 +21,7 @@
 //! **Lost locks.** Locks end with their session, without the programs knowing. As on NFS, every
 //! handle through which a lock was taken then fails with EIO until it is closed.
 
+mod rows;
 mod waits;
 
 use std::collections::HashMap;
@@ -32,6 +33,7 @@ use parking_lot::Mutex;
 use tokio::runtime;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
+use self::rows::{ClosedOwner, Undo};
 use self::waits::Waits;
 use super::files::Files;
 use super::fs::args::Handle;
@@ -39,6 +41,7 @@ use super::session::Session;
 use super::vital;
 use crate::client::core::lock_history::{LockHistory, WasHeld};
 use crate::client::core::locks::OwnLocks;
+use crate::client::journal::mutations::LockRow;
 use crate::env::task;
 use crate::types::{Errno, Ino, LockKind, LockOwner, LockRange, LockRequest, SessionId};
 use crate::wire::locks::SetLock;
@@ -122,8 +125,20 @@ impl Locks {
     /// Releases a process's fcntl(2) locks, because it has closed a descriptor of the file.
     pub(crate) async fn process_closes(self: &Arc<Self>, ino: Ino, owner: LockOwner) {
         let Some(file) = self.find(ino) else { return };
+        // The program may get its reply before the locks are released.
+        let row = self.files.generation();
+        self.session.journal.put(row, &ClosedOwner(ino, owner));
+        self.release_owner(file, row, ClosedOwner(ino, owner)).await;
+    }
+
+    async fn release_owner(
+        self: &Arc<Self>,
+        file: Arc<FileLocks>,
+        row: u64,
+        ClosedOwner(ino, owner): ClosedOwner,
+    ) {
         // This includes locks that are just being granted to it.
-        self.give_up(ino, file, move |own| {
+        self.give_up(ino, file, Some(row), move |own| {
             let has_any = own.has_any(LockKind::Posix, owner);
             has_any.then_some((LockKind::Posix, owner)).into_iter().collect()
         })
@@ -133,7 +148,7 @@ impl Locks {
     /// Releases the locks that belong to a closed handle.
     pub(crate) async fn closed(self: &Arc<Self>, ino: Ino, handle: Handle) {
         let Some(file) = self.find(ino) else { return };
-        self.give_up(ino, file, move |own| own.closed(handle)).await;
+        self.give_up(ino, file, None, move |own| own.closed(handle)).await;
     }
 
     /// Handles a notice that this mount's locks on a file block a request. Replies to the monitors
@@ -141,6 +156,7 @@ impl Locks {
     pub(crate) fn doubted(self: &Arc<Self>, ino: Ino, doubt: u64) {
         let locks = Arc::clone(self);
         vital::spawn(async move {
+            drop(locks.session.requests.wait_for_turn().await);
             let session = locks.session.id();
             if let Some(file) = locks.find(ino) {
                 locks.hear_of_closed(&file).await;
@@ -192,32 +208,30 @@ impl Locks {
             self.table.lock().iter().map(|(ino, file)| (*ino, Arc::clone(file))).collect();
         for (ino, file) in files {
             let mut own = file.own.lock();
-            if own.has_any_of(session) {
-                self.history.lock().ended(ino, session, self.session.monotonic());
+            if !own.has_any_of(session) {
+                continue;
             }
+            self.note_change(ino, session);
             for handle in own.lost(session) {
                 log::error!(
                     "inode {ino}: a program's lock was lost with the session; the program gets EIO"
                 );
                 self.files.lose(handle);
             }
+            self.session.journal.update(|rows| {
+                rows.change(ino, |LockRow(own, _)| drop(own.lost(session)));
+            });
         }
         // Waiters with a lost handle fail, and the others continue to wait.
         self.waits.all_try();
     }
 
-    /// Returns the locks that programs hold, unless one of them is changing.
-    pub(crate) fn table(&self) -> Option<Vec<(Ino, OwnLocks)>> {
-        let row = |(ino, file): (&Ino, &Arc<FileLocks>)| {
-            let _turn = file.order.try_lock().ok().filter(|_| *file.closing.borrow() == 0)?;
-            Some((*ino, file.own.lock().clone()))
-        };
-        self.table.lock().iter().map(row).collect()
-    }
-
-    pub(crate) fn inherit(&self, table: Vec<(Ino, OwnLocks)>) {
-        let file = |own| Arc::new(FileLocks { own: Mutex::new(own), ..FileLocks::default() });
-        *self.table.lock() = table.into_iter().map(|(ino, own)| (ino, file(own))).collect();
+    /// Returns true unless a lock is changing.
+    pub(crate) fn are_at_rest(&self) -> bool {
+        self.table
+            .lock()
+            .values()
+            .all(|file| file.order.try_lock().is_ok() && *file.closing.borrow() == 0)
     }
 
     /// Returns the files on which this mount held a lock at or after `time`, and no longer does.
@@ -272,7 +286,13 @@ impl Locks {
                 let own = file.own.lock();
                 (own.steps(&request), request.mode.map_or(Vec::new(), |_| own.undo(&request)))
             };
+            if ticket.is_some() {
+                locks.session.journal.put(request.ino, &Undo(session, handle, undo.clone()));
+            }
             let changed = locks.change(&file, (session, handle), &steps, ticket).await;
+            if changed.is_err() {
+                locks.session.journal.remove::<Undo>(request.ino);
+            }
             let turn = Some(turn);
             drop(tell.send(changed.map(|()| Granted { locks, file, turn, handle, session, undo })));
         });
@@ -292,6 +312,7 @@ impl Locks {
             let ticket = ticket.filter(|_| request.mode.is_some());
             Op::Lock(SetLock { request: *request, ticket })
         };
+        self.record(file, steps[0].ino, (session, handle));
         let replies = self.session.mutate_all(session, steps.iter().map(set).collect()).await;
         // Under this lock, so that `lost` either sees the change or has replaced the session already.
         let mut own = file.own.lock();
@@ -317,16 +338,20 @@ impl Locks {
     fn note_change(&self, ino: Ino, session: SessionId) {
         let (mut history, now) = (self.history.lock(), self.session.monotonic());
         history.ended(ino, session, now);
+        self.session.journal.put(ino, &WasHeld { session, until: now });
         if history.is_long() {
-            history.prune(self.files.oldest_unsaved().unwrap_or(now));
+            let pruned = history.prune(self.files.oldest_unsaved().unwrap_or(now));
+            pruned.into_iter().for_each(|ino| self.session.journal.remove::<WasHeld>(ino));
         }
     }
 
-    /// Waits for its turn, and then releases all locks of the owners that `whose` returns.
+    /// Waits for its turn, and then releases all locks of the owners that `whose` returns. Then removes
+    /// the [`ClosedOwner`] with the number `row`.
     async fn give_up(
         self: &Arc<Self>,
         ino: Ino,
         file: Arc<FileLocks>,
+        row: Option<u64>,
         whose: impl FnOnce(&mut OwnLocks) -> Vec<(LockKind, LockOwner)> + Send + 'static,
     ) {
         let mut turn = Box::pin(Arc::clone(&file.order).lock_owned());
@@ -352,6 +377,7 @@ impl Locks {
             {
                 log::debug!("inode {ino}: a lock was not given up: {errno}");
             }
+            row.into_iter().for_each(|row| locks.session.journal.remove::<ClosedOwner>(row));
             file.closing.send_modify(|closing| *closing -= 1);
             drop((turn, file));
             locks.tidy(ino);
@@ -373,6 +399,7 @@ impl Locks {
             .is_some_and(|file| Arc::strong_count(file) == 1 && file.own.lock().is_empty());
         if is_idle {
             table.remove(&ino);
+            self.session.journal.remove::<LockRow>(ino);
         }
     }
 }
@@ -390,8 +417,14 @@ pub struct Granted {
 }
 
 impl Granted {
+    /// Call this before the reply is sent, so that a crash no longer undoes the lock.
+    pub(crate) fn announce(&self) {
+        self.undo.first().inspect(|step| self.locks.session.journal.remove::<Undo>(step.ino));
+    }
+
     /// Keeps the lock, because the program has received the reply.
     pub fn keep(mut self) {
+        self.announce();
         self.undo.clear();
     }
 }
@@ -408,6 +441,7 @@ impl Drop for Granted {
             if let Err(errno) = locks.change(&file, (session, handle), &undo, None).await {
                 log::debug!("an unwanted lock has gone with its file or its session: {errno}");
             }
+            locks.session.journal.remove::<Undo>(undo[0].ino);
             drop(turn);
         });
     }

@@ -81,6 +81,11 @@ impl MonitorLink {
     ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<Notice>), ConnectError> {
         let (links, told) = MonitorLinks::start(addresses, credentials, Incarnation(0));
         links.connected(timeout).await?;
+        Ok((Self::over(links), told))
+    }
+
+    /// Uses links that need not be connected yet.
+    pub(crate) fn over(links: MonitorLinks) -> Arc<Self> {
         let link = Arc::new(Self {
             links,
             served: watch::Sender::new(None),
@@ -90,7 +95,7 @@ impl MonitorLink {
             is_muted: watch::Sender::new(false),
         });
         vital::spawn(Arc::clone(&link).keep());
-        Ok((link, told))
+        link
     }
 
     /// Sets the callback that produces the `Attach` messages for each new leader. Its future

@@ -30,7 +30,12 @@ impl Recovery {
             self.drop_replay(&file);
             return Outcome::Applied;
         }
+        let is_held =
+            file.state.lock().grant.replay().is_some_and(|it| it.held_by == Some(session));
         if let Some(skip) = skip {
+            if is_held {
+                self.release(session, ino).await;
+            }
             return self.park(&file, skip).await;
         }
         if file.state.lock().session.incarnation() != session.incarnation() {
@@ -46,13 +51,21 @@ impl Recovery {
                 if let Some(outcome) = self.restore(session, &file, attr) {
                     return outcome;
                 }
-                if let Err(errno) = self.session.mutate(session, Op::Release { ino }).await {
-                    log::debug!("inode {ino}: its grant has gone already: {errno}");
-                }
+                self.release(session, ino).await;
                 self.park(&file, CHANGED).await
             }
-            Err(Errno::Stale) => self.park(&file, "this file has been removed").await,
+            Err(Errno::Stale) => {
+                // Only this mount can remove a file while it holds the grant.
+                file.state.lock().gone |= is_held;
+                self.park(&file, "this file has been removed").await
+            }
             other => self.park(&file, format!("the monitors answer {other:?}")).await,
+        }
+    }
+
+    async fn release(&self, session: SessionId, ino: Ino) {
+        if let Err(errno) = self.session.mutate(session, Op::Release { ino }).await {
+            log::debug!("inode {ino}: its grant has gone already: {errno}");
         }
     }
 
@@ -62,11 +75,18 @@ impl Recovery {
         if self.session.id() != session {
             return Some(Outcome::Interrupted);
         }
+        if let Some(replay) = state.grant.replay_mut().filter(|it| it.held_by == Some(session)) {
+            // Every change since the writes was this mount's own.
+            replay.committed(attr.dv);
+            replay.attrs.iter_mut().for_each(|attrs| attrs.base = attr.clone());
+        }
         state.grant.replay().filter(|replay| replay.is_based_on(attr.dv))?;
         let replay = self.flusher.take_replay(&mut state)?;
         let overtaken = replay.attrs.as_ref().filter(|attrs| !attrs.survive_over(&attr));
         sometimes!("data is replayed");
-        log::warn!("inode {}: replaying {} unsaved bytes", file.ino, replay.bytes());
+        if replay.held_by != Some(session) {
+            log::warn!("inode {}: replaying {} unsaved bytes", file.ino, replay.bytes());
+        }
         self.grants.granted(file, &mut state, attr, session);
         self.flusher.restore(file, &mut state, &replay);
         drop(state);
@@ -101,6 +121,7 @@ impl Recovery {
         if self.flusher.take_replay(&mut state).is_some() {
             state.forget();
             state.replayed = None;
+            self.session.journal.drop_saved(file.ino, &state, []);
         }
         drop(state);
         file.changed.notify_waiters();

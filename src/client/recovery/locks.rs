@@ -7,15 +7,24 @@
 
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
+
 use super::Recovery;
+use crate::client::core::locks::BORROWER;
 use crate::client::core::replay_plan::Plan;
 use crate::client::core::slots::BATCH_MAX;
-use crate::types::{Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
+use crate::client::journal::table;
+use crate::types::{Ino, LockKind, LockMode, LockRange, LockRequest, SessionId};
 use crate::wire::locks::SetLock;
 use crate::wire::mutations::Op;
 
 /// The two kinds do not exclude each other, so the replay takes both.
 const KINDS: [LockKind; 2] = [LockKind::Flock, LockKind::Posix];
+
+/// A file whose locks a replay may have borrowed.
+#[derive(Encode, Decode)]
+pub(super) struct Borrowed;
+table!(BorrowedLocks: Ino => Borrowed);
 
 impl Recovery {
     /// Tells the plan which of its changes were made under a lock that another session may have
@@ -30,6 +39,7 @@ impl Recovery {
         let held = self.locks.held_since(plan.oldest().map_or(lost_at, |made| made.min(lost_at)));
         for portion in held.chunks(BATCH_MAX / KINDS.len()) {
             let inos: Vec<Ino> = portion.iter().map(|(ino, _)| *ino).collect();
+            inos.iter().for_each(|ino| self.session.journal.put(*ino, &Borrowed));
             let ops = lock_ops(&inos, Some(LockMode::Exclusive));
             let replies = self.session.mutate_all(session, ops).await;
             let lockers = self.session.last_lockers(session, inos).await;
@@ -55,6 +65,7 @@ impl Recovery {
 
     pub(super) async fn return_locks(&self, session: SessionId, inos: Vec<Ino>) {
         let replies = self.session.mutate_all(session, lock_ops(&inos, None)).await;
+        inos.into_iter().for_each(|ino| self.session.journal.remove::<Borrowed>(ino));
         for errno in replies.into_iter().filter_map(Result::err) {
             log::debug!("a borrowed lock has gone with its file or its session: {errno}");
         }
@@ -62,8 +73,7 @@ impl Recovery {
 }
 
 fn lock_ops(inos: &[Ino], mode: Option<LockMode>) -> Vec<Op> {
-    // No program takes a lock during a replay, so any owner is unique.
-    let (owner, pid, range) = (LockOwner(u64::MAX), 0, LockRange::WHOLE);
+    let (owner, pid, range) = (BORROWER, 0, LockRange::WHOLE);
     let request = |ino: Ino, kind: LockKind| LockRequest { ino, kind, owner, pid, range, mode };
     let requests = inos.iter().flat_map(|ino| KINDS.map(|kind| request(*ino, kind)));
     requests.map(|request| Op::Lock(SetLock { request, ticket: None })).collect()

@@ -8,16 +8,20 @@
 //!
 //! Each change is either applied, or recorded in [`losses`](super::core::losses) and logged.
 //! [`locks`] decides which changes were made under a lock that is no longer ours. [`metadata`]
-//! replays names and attributes, and [`data`] replays the content of files.
+//! replays names and attributes, and [`data`] replays the content of files. [`restart`] prepares
+//! the same replay after a crash of the process.
 
 mod data;
 mod locks;
 mod metadata;
+mod restart;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::core::replay_plan::{Change, Item, Plan, Skip};
@@ -50,6 +54,9 @@ pub(crate) struct Recovery {
     pub(crate) flusher: Arc<Flusher>,
     pub(crate) grants: Arc<Grants>,
     pub(crate) locks: Arc<Locks>,
+    pub(crate) inheritance: Mutex<Option<restart::Inheritance>>,
+    /// True while only the journal has the unsaved changes of an earlier process.
+    pub(crate) is_loading: AtomicBool,
 }
 
 /// The result of replaying one change.

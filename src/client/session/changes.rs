@@ -14,12 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Session, unexpected};
-use crate::client::core::losses::Effect;
+use crate::client::core::losses::{Effect, Losses};
 use crate::client::core::slots::{self, Taken};
+use crate::client::journal::requests::{self, Receipt, Step};
 use crate::client::leases::Asking;
 use crate::client::{snapshot_dir, vital, wait};
 use crate::env::sometimes;
-use crate::types::{Errno, SessionId};
+use crate::types::{Attr, Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::mutations::{LastPiece, Mutation, Op, RENAME_AFTER_LEVEL, Reply};
 
@@ -41,20 +42,33 @@ impl Session {
         effect: Effect<'_>,
         attempt: impl Fn(SessionId) -> Attempt,
     ) -> Result<T, Errno> {
+        self.journal.earlier_failure()?;
         let losses_before = match self.is_recovering() {
             true => self.losses().count_before_recovery(),
             false => self.losses().count(),
         };
         loop {
             let session = self.when_recovered().await;
-            if self.losses().take_refusal(effect, losses_before, self.monotonic()) {
-                return Err(refused_after_loss());
-            }
+            let refuses =
+                |losses: &mut Losses| losses.take_refusal(effect, losses_before, self.monotonic());
+            self.report_loss(refuses).map_err(|_| refused_after_loss())?;
             let outcome = attempt(session).await;
             if !self.was_not_applied(session, &outcome) {
                 return outcome;
             }
         }
+    }
+
+    /// Fails with [`Errno::Io`] if `take` finds a loss for the running request to report.
+    pub(crate) fn report_loss(&self, take: impl FnOnce(&mut Losses) -> bool) -> Result<(), Errno> {
+        let mut losses = self.losses();
+        if take(&mut losses) { Err(self.journal.reports(Errno::Io)) } else { Ok(()) }
+    }
+
+    /// Returns the inode that an earlier process has changed in this step of the running request.
+    pub(crate) fn changed_earlier(&self, step: Step) -> Option<Attr> {
+        let Receipt::Inode(attr) = self.journal.receipt(step)? else { return None };
+        self.id_map.attrs(vec![attr]).pop()
     }
 
     /// Waits for the end of a recovery, if the mount needs one, and returns the current session.
@@ -63,7 +77,7 @@ impl Session {
             // A change that was sent in a session which ended long ago would have an unknown outcome.
             self.renew().await;
         }
-        self.when(|contact| contact.recovering_since().is_none()).await.session()
+        self.when(|contact| !contact.is_recovering()).await.session()
     }
 
     /// Whether a change failed only because `session` ended first, so that it may be tried again.
@@ -126,7 +140,9 @@ impl Session {
             }
             this.id_map.replies(replies)
         };
-        vital::spawn(work).await.unwrap_or_else(|_| vec![Err(Errno::Io); count])
+        vital::spawn(requests::for_current(work))
+            .await
+            .unwrap_or_else(|_| vec![Err(Errno::Io); count])
     }
 
     async fn mutate_portion(
@@ -176,6 +192,7 @@ impl Session {
             self.when(|contact| !contact.is_forgetting()).await;
             return (ops, vec![Err(Errno::Stale); count]);
         };
+        self.journal.sending(&taken, &ops);
         let (ops, plain) = match encrypted {
             Some(encrypted) => (encrypted, Some(ops)),
             None => (ops, None),
@@ -203,12 +220,32 @@ impl Session {
                     let now = self.clock.monotonic();
                     asking.changed(&ops, &replies, (&after, &common), now);
                 }
+                self.journal.answered(&taken, &replies, true);
                 self.slots.lock().give_back(&taken);
                 self.slots_freed.notify_waiters();
                 replies
             }
+            other => {
+                let replies = self.unanswered(&taken, sent, &other).await;
+                // The next number of each slot is uncertain. The slots come back with the next session.
+                self.slots.lock().retire(&taken);
+                replies
+            }
+        };
+        (ops, replies)
+    }
+
+    /// Returns the outcomes of the mutations in a request that was refused as a whole.
+    pub(super) async fn unanswered(
+        &self,
+        taken: &[Taken],
+        sent: Duration,
+        response: &Response,
+    ) -> Replies {
+        let (session, count) = (taken[0].session, taken.len());
+        let replies = match response {
             Response::Refused(Refusal::SessionClosed) => {
-                self.old_replies(session, &taken, sent).await.unwrap_or_else(|| {
+                self.old_replies(session, taken, sent).await.unwrap_or_else(|| {
                     log::error!(
                         "the monitors no longer know whether {count} changes of session {session} \
                          were applied; they fail with EIO, so check their files"
@@ -216,14 +253,10 @@ impl Session {
                     vec![Err(Errno::Io); count]
                 })
             }
-            other => {
-                // The request was refused as a whole, so the next number of each slot is uncertain.
-                // The slots come back with the next session.
-                self.slots.lock().retire(&taken);
-                vec![Err(unexpected(&other)); count]
-            }
+            other => vec![Err(unexpected(other)); count],
         };
-        (ops, replies)
+        self.journal.answered(taken, &replies, false);
+        replies
     }
 
     /// Asks for the replies to mutations that were in flight when their session ended. Returns

@@ -1,52 +1,51 @@
 //! Passes a session on from one process to the next. Only one of them is unmuted at any time.
 
-use std::path::Path;
+use std::ops::{Deref, DerefMut};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bincode::{Decode, Encode};
-use tokio::sync::MutexGuard;
+use tokio::sync::{MutexGuard, mpsc};
 
 use super::renewals::IDLE_INTERVAL;
 use super::{Session, unexpected};
 use crate::client::core::contact::Contact;
 use crate::client::core::losses::Losses;
 use crate::client::core::slots::Slots;
-use crate::client::snapshot_dir::NodeRow;
-use crate::env::random::{Random, SystemRandom};
-use crate::types::{Attr, SessionId, Slot, SlotSeq};
-use crate::wire::metadata::{Refusal, Request, Response, TAKE_OVER_LEVEL, TakeOver};
+use crate::client::journal::mutations::InFlight;
+use crate::client::journal::{Dump, Journal, table};
+use crate::client::net::link::Monitors;
+use crate::env::clock::Clock;
+use crate::env::sometimes;
+use crate::types::{Ino, SessionId, Slot, SlotSeq};
+use crate::wire::metadata::{
+    ClientInfo, Refusal, Request, Response, SessionOpened, TAKE_OVER_LEVEL, TakeOver,
+};
 
-#[derive(Encode, Decode)]
-pub(crate) struct SessionTable {
-    inherited: Inherited,
-    losses: Losses,
-    past: Vec<(NodeRow, Attr)>,
-}
+/// Each process has this many generations for its pins.
+const GENERATIONS: u64 = 1 << 40;
 
-/// The part of the table that is needed once the predecessor has given up the session.
-#[derive(Encode, Decode)]
-pub(crate) struct Inherited {
-    session: SessionId,
+#[derive(Clone, Encode, Decode)]
+pub(crate) struct SessionRow {
+    pub(crate) session: SessionId,
+    /// Rises with each process that takes the session over.
     nonce: u128,
     run_lock: String,
-    slots: Vec<(Slot, SlotSeq)>,
+    /// The first generation of this process's pins.
+    pub(crate) pins_from: u64,
+    /// During a recovery, the last session in which the mount worked, and when its loss was noticed.
+    pub(crate) lost: Option<(SessionId, Duration)>,
 }
+table!(Session: () => SessionRow);
+table!(Settings: () => SessionOpened);
+table!(Losses: () => Losses);
 
 /// While this guard lives, no change is in flight, and the process sends nothing to the monitors.
 pub(crate) struct Frozen<'a> {
     session: &'a Session,
     slots: Vec<(Slot, SlotSeq)>,
     _reopening: MutexGuard<'a, ()>,
-}
-
-impl Frozen<'_> {
-    pub(crate) fn table(&self) -> SessionTable {
-        let (session, slots) = (self.session, self.slots.clone());
-        let (client, nonce) = session.opener.lock().clone();
-        let losses = session.losses().for_successor();
-        let inherited =
-            Inherited { session: session.id(), nonce, run_lock: client.run_lock, slots };
-        SessionTable { inherited, losses, past: session.past.table() }
-    }
 }
 
 impl Drop for Frozen<'_> {
@@ -56,15 +55,56 @@ impl Drop for Frozen<'_> {
     }
 }
 
-impl Inherited {
-    pub(crate) fn run_lock(&self) -> &Path {
-        Path::new(&self.run_lock)
+/// The locked [`Losses`]. Changes are recorded in the journal when this is dropped.
+pub(crate) struct LossesGuard<'a> {
+    losses: parking_lot::MutexGuard<'a, Losses>,
+    before: [u64; 6],
+    journal: &'a Journal,
+}
+
+impl Deref for LossesGuard<'_> {
+    type Target = Losses;
+
+    fn deref(&self) -> &Losses {
+        &self.losses
+    }
+}
+
+impl DerefMut for LossesGuard<'_> {
+    fn deref_mut(&mut self) -> &mut Losses {
+        &mut self.losses
+    }
+}
+
+impl Drop for LossesGuard<'_> {
+    fn drop(&mut self) {
+        if self.losses.summary() != self.before {
+            self.journal.put((), &self.losses.for_successor());
+        }
     }
 }
 
 impl Session {
+    pub(crate) fn losses(&self) -> LossesGuard<'_> {
+        let losses = self.losses.lock();
+        LossesGuard { before: losses.summary(), losses, journal: &self.journal }
+    }
+
+    /// Records a new session before it is used.
+    pub(super) fn record(&self, opened: &SessionOpened, nonce: u128, lost: Option<SessionId>) {
+        let (session, run_lock) = (opened.session, self.client.lock().run_lock.clone());
+        let lost = lost.map(|lost| (lost, self.monotonic()));
+        self.journal.update(|rows| {
+            let old = rows.get::<SessionRow>(());
+            let (pins_from, lost) = old.map_or((0, lost), |old| (old.pins_from, old.lost.or(lost)));
+            rows.put((), &SessionRow { session, nonce, run_lock, pins_from, lost });
+            rows.put((), &SessionOpened { tickets: Vec::new(), ..opened.clone() });
+        });
+        self.journal.forget_slots_except(session);
+    }
+
     pub(crate) fn can_be_taken_over(&self) -> bool {
-        self.monitors.level() >= TAKE_OVER_LEVEL
+        self.monitors.level() >= TAKE_OVER_LEVEL && self.journal.is_complete()
     }
 
     /// Returns `None` while a change is in flight, or unless the session works and was renewed a
@@ -77,40 +117,87 @@ impl Session {
         Some(Frozen { session: self, slots, _reopening })
     }
 
-    /// Closes this process's own session, which it has not used, and switches to the predecessor's.
-    /// It stays muted until [`Self::take_over`].
-    pub(crate) async fn inherit(&self, table: SessionTable) -> Inherited {
-        let SessionTable { inherited, losses, past } = table;
-        let _reopening = self.reopening.lock().await;
-        self.close().await;
-        self.monitors.set_muted(true);
-        {
-            let (mut slots, mut pools) = (self.slots.lock(), self.ids.pools.lock());
-            self.contact.send_replace(Contact::new(inherited.session));
-            *slots = Slots::withheld(inherited.session);
-            pools.reset(inherited.session);
-        }
-        self.opener.lock().0.run_lock.clone_from(&inherited.run_lock);
-        *self.losses() = losses;
-        self.past.inherit(past);
-        inherited
+    /// Like [`Self::open`], for the session of a process that has died. It needs no monitor, and
+    /// is muted. [`Self::inherit`] must follow.
+    pub(crate) fn from_journal(
+        monitors: Arc<dyn Monitors>,
+        clock: Arc<dyn Clock>,
+        client: ClientInfo,
+        journal: Journal,
+    ) -> (Arc<Self>, mpsc::UnboundedReceiver<SessionId>) {
+        monitors.set_muted(true);
+        let opened: SessionOpened = journal.get(()).expect("a mount records its session");
+        Self::new(monitors, clock, client, journal, &opened)
     }
 
-    /// Starts to use the inherited session. Changes wait until the monitors have released the
-    /// predecessor's grants. If the session has ended meanwhile, the usual recovery follows.
-    pub(crate) async fn take_over(&self, Inherited { session, nonce: from, slots, .. }: Inherited) {
-        let nonce = SystemRandom.u128();
-        let client = {
-            let mut opener = self.opener.lock();
-            opener.1 = nonce;
-            opener.0.clone()
-        };
+    /// Closes this process's own session, which it has not used, mutes the process and loads the
+    /// predecessor's rows. Keep the guard until [`Self::inherit`] has returned.
+    pub(crate) async fn switch_to(&self, dump: &Dump) -> MutexGuard<'_, ()> {
+        let reopening = self.reopening.lock().await;
+        self.close().await;
+        self.monitors.set_muted(true);
+        self.journal.replace(dump);
+        reopening
+    }
+
+    /// Adopts the journal's session. It has no slots until [`Self::cancel_in_flight`].
+    pub(crate) fn inherit(&self) -> SessionRow {
+        let mut row: SessionRow = self.journal.get(()).expect("a mount records its session");
+        (row.nonce, row.pins_from) = (row.nonce + 1, row.pins_from + GENERATIONS);
+        self.journal.put((), &row);
+        self.client.lock().run_lock.clone_from(&row.run_lock);
+        *self.losses.lock() = self.journal.get(()).unwrap_or_default();
+        if row.lost.is_none() {
+            self.losses().recovery_begins();
+        }
+        self.past.inherit();
+        let (mut slots, mut pools) = (self.slots.lock(), self.ids.pools.lock());
+        self.contact.send_replace(Contact::inherited(row.session, row.lost.map(|(_, at)| at)));
+        *slots = Slots::withheld(row.session);
+        pools.reset(row.session);
+        row
+    }
+
+    pub(crate) fn run_lock(&self) -> PathBuf {
+        self.client.lock().run_lock.clone().into()
+    }
+
+    pub(crate) fn unmute(&self) {
         self.monitors.set_muted(false);
-        let request = Request::TakeOver(TakeOver { session, from, nonce, client });
+    }
+
+    /// Settles the mutations that a dead process has left unanswered, and frees the slots of its
+    /// session.
+    pub(crate) async fn cancel_in_flight(&self, inherited: SessionId) {
+        for all in
+            self.journal.in_flight().chunk_by(|one, next| one.taken.session == next.taken.session)
+        {
+            sometimes!("a mutation is cancelled");
+            let taken = &Vec::from_iter(all.iter().map(|sent| sent.taken));
+            // The latest is cancelled first, so that none is applied without the ones before it.
+            let (session, mutations) =
+                (taken[0].session, all.iter().rev().map(InFlight::settlement).collect());
+            let sent = self.monotonic();
+            match self.monitors.call(&Request::Mutate { session, mutations }).await.in_full() {
+                Response::CommonMutated(mut replies, ..) if replies.len() == taken.len() => {
+                    replies.reverse();
+                    self.journal.answered(taken, &replies, true);
+                }
+                other => drop(self.unanswered(taken, sent, &other).await),
+            }
+        }
+        self.restore_slots(inherited, self.journal.free_slots(inherited));
+    }
+
+    /// Makes the monitors release what only earlier processes knew of, unless the session has ended.
+    pub(crate) async fn take_over(&self, inherited: &SessionRow, kept_grants: Vec<Ino>) {
+        let SessionRow { session, nonce, pins_from, .. } = *inherited;
+        let client = self.client.lock().clone();
+        let request =
+            Request::TakeOver(TakeOver { session, nonce, client, kept_grants, pins_from });
         loop {
             match self.monitors.call(&request).await {
-                Response::Done => break self.restore_slots(session, slots),
-                Response::Refused(Refusal::SessionClosed) => break,
+                Response::Done | Response::Refused(Refusal::SessionClosed) => break,
                 other => _ = unexpected(&other),
             }
             tokio::time::sleep(IDLE_INTERVAL).await;

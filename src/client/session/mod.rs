@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
-pub(crate) use self::handover::{Frozen, Inherited, SessionTable};
+pub(crate) use self::handover::{Frozen, SessionRow};
 use self::ids::Ids;
 use super::core::contact::{Contact, Lease};
 use super::core::credits::{Credits, Spent};
@@ -32,6 +32,8 @@ use super::core::id_map::IdMap;
 use super::core::losses::Losses;
 use super::core::slots::Slots;
 use super::deferred_ops::queue::DeferredQueue;
+use super::journal::Journal;
+use super::journal::requests::Requests;
 use super::leases::Leases;
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
@@ -54,8 +56,10 @@ const SNAPSHOTS_SINCE: u32 = 3;
 pub(crate) struct Session {
     monitors: Arc<dyn Monitors>,
     clock: Arc<dyn Clock>,
-    /// This process and the current session's nonce, as the monitors have recorded them.
-    opener: Mutex<(ClientInfo, u128)>,
+    /// This process, as it describes itself to the monitors.
+    client: Mutex<ClientInfo>,
+    pub(crate) journal: Journal,
+    pub(crate) requests: Arc<Requests>,
     pub(crate) cluster: ClusterId,
 
     // The current session. `replace` changes the first three together.
@@ -95,19 +99,34 @@ impl Session {
         monitors: Arc<dyn Monitors>,
         clock: Arc<dyn Clock>,
         client: ClientInfo,
+        journal: Journal,
     ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<SessionId>), Refusal> {
         let (sent, nonce) = (clock.monotonic(), SystemRandom.u128());
         let opened = call_open(&*monitors, client.clone(), nonce).await?;
+        let (session, lost) = Self::new(monitors, clock, client, journal, &opened);
+        session.record(&opened, nonce, None);
+        session.begin(&opened, sent);
+        Ok((session, lost))
+    }
+
+    fn new(
+        monitors: Arc<dyn Monitors>,
+        clock: Arc<dyn Clock>,
+        client: ClientInfo,
+        journal: Journal,
+        opened: &SessionOpened,
+    ) -> (Arc<Self>, mpsc::UnboundedReceiver<SessionId>) {
         let (lost, lost_events) = mpsc::unbounded_channel();
         let session = Arc::new(Self {
             clock,
-            opener: Mutex::new((client, nonce)),
+            client: Mutex::new(client),
+            requests: Requests::new(&journal),
             cluster: opened.cluster,
             id_map: IdMap::new(opened.policy.clone()),
             leases: Arc::default(),
             slots: Mutex::new(Slots::new(opened.session)),
             ids: Ids::new(opened.session),
-            lease_length: Mutex::default(),
+            lease_length: Mutex::new(Duration::from_millis(opened.lease_ms)),
             slots_freed: Notify::new(),
             cache_used: Notify::new(),
             contact: watch::Sender::new(Contact::new(opened.session)),
@@ -117,15 +136,15 @@ impl Session {
             tickets: Arc::default(),
             credits: Mutex::default(),
             keys: Mutex::default(),
-            past: Past::default(),
+            past: Past::new(&journal),
             deferred: DeferredQueue::default(),
             reopening: tokio::sync::Mutex::default(),
-            is_read_only: AtomicBool::new(false),
+            is_read_only: AtomicBool::new(opened.policy.read_only),
             lost,
             monitors,
+            journal,
         });
-        session.begin(&opened, sent);
-        Ok((session, lost_events))
+        (session, lost_events)
     }
 
     pub(crate) fn id(&self) -> SessionId {
@@ -186,11 +205,11 @@ impl Session {
     /// Whether the mount may accept a change right now without asking the monitors.
     pub(crate) fn is_working(&self) -> bool {
         let contact = self.contact.borrow();
-        contact.recovering_since().is_none() && contact.lease(self.clock.monotonic()).is_some()
+        !contact.is_recovering() && contact.lease(self.clock.monotonic()).is_some()
     }
 
     fn is_recovering(&self) -> bool {
-        self.contact.borrow().recovering_since().is_some()
+        self.contact.borrow().is_recovering()
     }
 
     /// Waits until the state of the session meets a condition, and returns that state.
@@ -209,11 +228,10 @@ impl Session {
 
     /// See [`Contact::replayed`].
     pub(crate) fn replayed(&self, session: SessionId) {
+        let recovered =
+            |row: &mut SessionRow| row.lost = row.lost.filter(|_| row.session != session);
+        self.journal.update(|rows| rows.change((), recovered));
         self.contact.send_modify(|contact| contact.replayed(session));
-    }
-
-    pub(crate) fn losses(&self) -> MutexGuard<'_, Losses> {
-        self.losses.lock()
     }
 
     /// Returns true if changes may be deferred. The monitors must accept them exactly as applied
@@ -293,6 +311,7 @@ impl Session {
     }
 
     fn extend_lease(&self, session: SessionId, sent: Duration) {
+        self.journal.set_level(self.monitors.level());
         let lease = *self.lease_length.lock();
         self.contact.send_modify(|contact| contact.renewed(session, sent, lease));
     }
@@ -331,7 +350,7 @@ impl Session {
         }
         log::error!("the monitors have closed this mount's session {closed}; opening a new one");
         let sent = self.clock.monotonic();
-        let (client, nonce) = (self.opener.lock().0.clone(), SystemRandom.u128());
+        let (client, nonce) = (self.client.lock().clone(), SystemRandom.u128());
         let opened = match call_open(&*self.monitors, client, nonce).await {
             Ok(opened) => opened,
             Err(refusal) => {
@@ -340,11 +359,12 @@ impl Session {
                 return;
             }
         };
-        self.opener.lock().1 = nonce;
+
         self.doubt_keys();
         if !self.is_recovering() {
             self.losses().recovery_begins();
         }
+        self.record(&opened, nonce, Some(closed));
         {
             // A task that sees the new session must find no slot or ID of the old one.
             let (mut slots, mut pools) = (self.slots.lock(), self.ids.pools.lock());

@@ -202,7 +202,7 @@ fn accept(flusher: &Flusher, ready: &Ready, commit: &Commit, outcomes: &[PieceOu
                 }
             }
             // Drop the frozen data under the same lock that added it to the map.
-            state.frozen.retain(|part| part.seq != ready.frozen.seq);
+            flusher.drop_part(file.ino, &mut state, ready.frozen.seq);
         }
         at += same;
     }
@@ -231,7 +231,7 @@ fn accepted(commit: &Commit, outcomes: &[PieceOutcome]) -> u64 {
 fn forget_frozen(flusher: &Flusher, ready: &Ready) {
     for file in ready.frozen.files.values() {
         let mut state = file.state.lock();
-        state.frozen.retain(|part| part.seq != ready.frozen.seq);
+        flusher.drop_part(file.ino, &mut state, ready.frozen.seq);
         if state.may_release() {
             flusher.release_later(file);
         }
@@ -256,6 +256,7 @@ fn settle(
             state.map.advance(dv);
             if let Some(failure) = &mut state.failures.last {
                 failure.dv = failure.dv.max(dv);
+                flusher.session.journal.record_file(file.ino, state);
             }
             if let Some(replay) = state.grant.replay_mut() {
                 replay.committed(dv);
@@ -278,11 +279,11 @@ fn settle(
         }
         PieceOutcome::GrantRevoked => {
             log::error!("inode {}: written data is lost, its grant was revoked", file.ino);
-            flusher.fail(state, Errno::Io);
-            flusher.discard(file, state);
+            flusher.fail(file.ino, state, Errno::Io);
             // Under a newer grant, the data in flight would overwrite data that other clients have
             // written since.
             state.frozen.clear();
+            flusher.discard(file, state);
             state.grant.revoked();
         }
         PieceOutcome::FileGone => {
@@ -292,7 +293,7 @@ fn settle(
         }
         PieceOutcome::OverQuota => {
             log::error!("inode {}: written data is lost, the quota is used up", file.ino);
-            flusher.fail(state, Errno::OverQuota);
+            flusher.fail(file.ino, state, Errno::OverQuota);
             // Another piece of the same commit may have released the grant.
             if piece.release {
                 state.grant.not_released();

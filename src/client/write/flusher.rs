@@ -219,6 +219,7 @@ impl Flusher {
         let before = state.buffer.weight();
         state.buffer.truncate(0);
         drop(self.take_replay(state));
+        self.session.journal.drop_saved(file.ino, state, []);
         self.note(file, state, before);
     }
 

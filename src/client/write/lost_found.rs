@@ -12,9 +12,10 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::core::replay::Replay;
-use crate::client::config::Config;
+use crate::client::journal::Journal;
 use crate::env::task;
 use crate::types::Ino;
+use crate::wire;
 
 /// Run files in this directory do not survive a reboot.
 const VOLATILE: &str = "/run";
@@ -22,7 +23,7 @@ const VOLATILE: &str = "/run";
 /// off.
 const LASTING: &str = "/var/spool/okapifs";
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LostFound {
     dir: PathBuf,
     mountpoint: String,
@@ -31,10 +32,10 @@ pub(crate) struct LostFound {
 impl LostFound {
     /// Uses a directory below the run directory, or a persistent one if the run directory is
     /// volatile. The directory is created on first use.
-    pub(crate) fn new(config: &Config) -> Self {
-        let is_volatile = config.run_dir.starts_with(VOLATILE);
-        let base = if is_volatile { Path::new(LASTING) } else { &config.run_dir };
-        Self { dir: base.join("parked"), mountpoint: config.mountpoint.clone() }
+    pub(crate) fn new(run_dir: &Path, mountpoint: &str) -> Self {
+        let is_volatile = run_dir.starts_with(VOLATILE);
+        let base = if is_volatile { Path::new(LASTING) } else { run_dir };
+        Self { dir: base.join("parked"), mountpoint: mountpoint.to_owned() }
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -43,10 +44,23 @@ impl LostFound {
 
     /// Parks the bytes and logs where they are. `reason` says why they are not in their file.
     pub(crate) async fn keep(&self, ino: Ino, replay: Replay, reason: String) {
-        let (dir, bytes) = (self.dir.clone(), replay.bytes());
-        let written = task::blocking(move || write(&dir, ino, &replay)).await;
-        let mountpoint = &self.mountpoint;
-        match written.map_err(io::Error::other).flatten() {
+        let this = self.clone();
+        if let Err(error) = task::blocking(move || this.keep_now(ino, &replay, &reason)).await {
+            log::error!("inode {ino}: unsaved data was not parked: {error}");
+        }
+    }
+
+    /// Parks a copy of a journal that this program cannot interpret.
+    pub(crate) fn keep_journal(&self, journal: &Journal) -> io::Result<PathBuf> {
+        let (path, mut file) = create(&self.dir, "journal")?;
+        file.write_all(&wire::encode_unbounded(&journal.dump()))?;
+        file.sync_all().map(|()| path)
+    }
+
+    /// Like [`Self::keep`], but blocks.
+    pub(crate) fn keep_now(&self, ino: Ino, replay: &Replay, reason: &str) {
+        let (mountpoint, bytes) = (&self.mountpoint, replay.bytes());
+        match write(&self.dir, ino, replay) {
             Ok(path) => log::error!(
                 "inode {ino}: {reason}, so {bytes} bytes that programs had written here are not in it. They are kept in \
                  {path}, each at its offset; the lines of {path}.ranges, `OFFSET LENGTH`, say which they are. Find the \
@@ -64,8 +78,7 @@ impl LostFound {
 
 /// Writes the data file and the list of ranges. Returns the path of the data file.
 fn write(dir: &Path, ino: Ino, replay: &Replay) -> io::Result<PathBuf> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let (path, file) = create(dir, ino)?;
+    let (path, file) = create(dir, &format!("inode-{ino}"))?;
     for (offset, bytes) in replay.pieces() {
         file.write_all_at(bytes, offset)?;
     }
@@ -79,10 +92,11 @@ fn write(dir: &Path, ino: Ino, replay: &Replay) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-fn create(dir: &Path, ino: Ino) -> io::Result<(PathBuf, File)> {
+fn create(dir: &Path, name: &str) -> io::Result<(PathBuf, File)> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let mut number = 0;
     loop {
-        let path = dir.join(format!("inode-{ino}-{number}"));
+        let path = dir.join(format!("{name}-{number}"));
         match private(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => number += 1,
             created => return Ok((path, created?)),

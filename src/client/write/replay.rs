@@ -6,10 +6,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::core::commit_queue::FreezeSeq;
 use super::core::replay::{DIRTY, Replay};
 use super::flusher::Flusher;
 use super::freeze::Frozen;
-use crate::client::core::dirty_attrs::LostAttrs;
+
 use crate::client::file::{File, FileState};
 use crate::env::sometimes;
 use crate::types::{Errno, Ino};
@@ -27,12 +28,14 @@ impl Flusher {
             replay.add(part.seq, part.pieces);
         }
         replay.add(DIRTY, state.buffer.take_all());
-        if let Some((set, base)) = state.dirty_attrs().zip(state.base.clone()) {
-            replay.attrs = Some(Box::new(LostAttrs { set, base }));
-        }
+        replay.attrs = state.lost_attrs().or(replay.attrs);
+        self.add_replay(state, replay);
+        self.note(file, state, before);
+    }
+
+    pub(crate) fn add_replay(&self, state: &mut FileState, replay: Replay) {
         state.grant.lost(replay);
         self.replays.fetch_add(1, Ordering::Relaxed);
-        self.note(file, state, before);
     }
 
     /// Takes the pending replay, so that the caller can write it again or discard it. Called with
@@ -123,18 +126,31 @@ impl Flusher {
                 // The data was already lost with the session.
                 continue;
             }
-            state.frozen.retain(|part| part.seq != frozen.seq);
             state.grant.not_released();
-            self.fail(&mut state, errno);
+            self.fail(file.ino, &mut state, errno);
+            self.drop_part(file.ino, &mut state, frozen.seq);
             drop(state);
             file.changed.notify_waiters();
         }
     }
 
+    /// Drops a file's bytes in a frozen stripe, because they are committed or recorded as lost.
+    pub(super) fn drop_part(&self, ino: Ino, state: &mut FileState, seq: FreezeSeq) {
+        let part = state.frozen.extract_if(.., |part| part.seq == seq).next();
+        if let Some(part) = part {
+            self.session.journal.drop_saved(ino, state, part.ranges());
+        }
+    }
+
     /// Records a lost write, so that the programs that use the file get an error.
-    pub(crate) fn fail(&self, state: &mut FileState, errno: Errno) {
-        self.has_lost_writes.store(true, Ordering::Relaxed);
+    pub(crate) fn fail(&self, ino: Ino, state: &mut FileState, errno: Errno) {
+        self.note_lost_writes();
         state.failures.add(errno, state.map.dv());
+        self.session.journal.record_file(ino, state);
+    }
+
+    pub(crate) fn note_lost_writes(&self) {
+        self.has_lost_writes.store(true, Ordering::Relaxed);
     }
 
     /// A replay has lost data, attributes or the name of a file.
@@ -143,6 +159,6 @@ impl Flusher {
         state.replay_losses += 1;
         // The file's entry outlives its last use, so that a later open still reports the failure.
         state.used = self.session.monotonic();
-        self.fail(state, errno);
+        self.fail(ino, state, errno);
     }
 }

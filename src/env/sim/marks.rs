@@ -26,6 +26,9 @@ pub(crate) const UNSAVED: &[&str] =
 pub(crate) const MARKS: &[&str] = &[
     LEADS,
     "a mount is frozen",
+    "a mount restarts",
+    "a mutation is cancelled",
+    "a resent request finds a receipt",
     "a mount takes over a session",
     "a torn log entry is dropped",
     "a monitor receives the whole state",

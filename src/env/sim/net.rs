@@ -251,6 +251,9 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if crate::env::is_killed() {
+            return Poll::Pending;
+        }
         let mut connection = self.connection.lock();
         let is_flaky = world::get()
             .network

@@ -110,19 +110,29 @@ pub(crate) struct Process {
     pub(crate) machine: Arc<Machine>,
     pub(crate) pid: i32,
     state: Mutex<State>,
+    died: tokio::sync::Notify,
 }
 
 #[derive(Default)]
 struct State {
     pauses: u32,
     is_dead: bool,
+    /// How many more kill points the process passes.
+    kill_points_left: Option<u64>,
+    /// It is paused and killed together with this process.
+    child: Option<Arc<Process>>,
     tasks: BTreeMap<u64, Waker>,
 }
 
 impl Process {
     pub(crate) fn new(machine: &Arc<Machine>) -> Arc<Self> {
         let pid = NEXT_PID.fetch_add(1, Ordering::Relaxed);
-        Arc::new(Self { machine: Arc::clone(machine), pid, state: Mutex::default() })
+        Arc::new(Self {
+            machine: Arc::clone(machine),
+            pid,
+            state: Mutex::default(),
+            died: tokio::sync::Notify::new(),
+        })
     }
 
     /// Starts a task. If the process is killed, the task is dropped and the handle never resolves.
@@ -191,12 +201,15 @@ impl Process {
 
     /// Like SIGSTOP. Pauses nest.
     pub(crate) fn pause(&self) {
-        self.state.lock().pauses += 1;
+        let mut state = self.state.lock();
+        state.pauses += 1;
+        state.child.iter().for_each(|child| child.pause());
     }
 
     pub(crate) fn resume(&self) {
         let mut state = self.state.lock();
         state.pauses -= 1;
+        state.child.iter().for_each(|child| child.resume());
         state.tasks.values().for_each(Waker::wake_by_ref);
     }
 
@@ -205,6 +218,34 @@ impl Process {
         let mut state = self.state.lock();
         state.is_dead = true;
         std::mem::take(&mut state.tasks).into_values().for_each(Waker::wake);
+        state.child.iter().for_each(|child| child.kill());
+        self.died.notify_waiters();
+    }
+
+    /// Starts a child in place of the previous one. Only the running process may call this.
+    pub(crate) fn fork(&self) -> Arc<Self> {
+        Arc::clone(self.state.lock().child.insert(Self::new(&self.machine)))
+    }
+
+    /// Kills the process once it has passed this many [kill points](crate::env::may_be_killed).
+    pub(crate) fn kill_after(&self, points: Option<u64>) {
+        self.state.lock().kill_points_left = points;
+    }
+
+    /// Returns true if the process is dead now.
+    pub(in crate::env) fn pass_kill_point(&self) -> bool {
+        let left = self.state.lock().kill_points_left;
+        match left {
+            Some(0) => self.kill(),
+            left => self.kill_after(left.map(|left| left - 1)),
+        }
+        self.is_dead()
+    }
+
+    pub(crate) async fn death(&self) {
+        if !self.is_dead() {
+            self.died.notified().await;
+        }
     }
 
     pub(crate) fn is_dead(&self) -> bool {

@@ -14,6 +14,10 @@ use crate::codec::buffers::{ALIGNMENT, map};
 /// 16 MiB of zeros for each thread, and uses 1 MiB of them.
 const MAPPED_BYTES_MIN: usize = 16 << 20;
 
+/// The size of that buffer, and of the part that the largest request fills.
+const FUSE_BUFFER_BYTES: usize = (16 << 20) + 4096;
+const FUSE_REQUEST_BYTES: usize = (1 << 20) + 4096;
+
 /// The allocator of the program.
 #[derive(Debug)]
 pub struct Allocator;
@@ -24,6 +28,18 @@ impl Allocator {
     pub fn refuse_huge_pages() {
         // SAFETY: it sets a flag of this process, and takes no pointers.
         unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
+    }
+}
+
+/// Prevents page faults in a buffer for FUSE requests. The kernel fails a request with EIO, instead
+/// of resending it, if the process is killed during such a fault. This is only an attempt.
+unsafe fn make_resident(block: *mut u8) {
+    // SAFETY: the caller owns these bytes, and they are zeros already.
+    unsafe {
+        block.write_bytes(0, FUSE_REQUEST_BYTES);
+        // A fork would make the pages copy-on-write.
+        libc::madvise(block.cast(), FUSE_BUFFER_BYTES, libc::MADV_DONTFORK);
+        libc::mlock(block.cast(), FUSE_REQUEST_BYTES);
     }
 }
 
@@ -43,7 +59,12 @@ unsafe impl GlobalAlloc for Allocator {
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         if is_mapped(layout.size(), layout.align()) {
-            return map(layout.size());
+            let block = map(layout.size());
+            if layout.size() == FUSE_BUFFER_BYTES && !block.is_null() {
+                // SAFETY: the block is new, and longer than a request.
+                unsafe { make_resident(block) };
+            }
+            return block;
         }
         // SAFETY: the caller's promises are passed on.
         unsafe { MiMalloc.alloc_zeroed(layout) }

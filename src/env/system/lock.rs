@@ -8,7 +8,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -56,28 +56,35 @@ impl DirLock {
 }
 
 /// Proof that this process is alive: a file that stays locked until the value is dropped or the process ends,
-/// however it ends. Dropping removes the file.
+/// however it ends. Dropping removes the file, unless other processes may hold the lock too.
 #[derive(Debug)]
 pub(crate) struct RunLock {
     path: PathBuf,
     file: File,
+    is_shared: bool,
 }
 
 impl RunLock {
     /// Makes the file and locks it. Does not wait.
     pub(crate) fn create(path: &Path) -> Result<Self, LockError> {
         let file = take(path, path)?;
-        Ok(Self { path: path.to_owned(), file })
+        Ok(Self { path: path.to_owned(), file, is_shared: false })
     }
 
-    /// Continues the lock of another process, which has sent its [`Self::descriptor`].
+    /// Continues the lock of another process, which has called [`Self::share`].
     pub(crate) fn inherit(path: &Path, descriptor: OwnedFd) -> Self {
-        Self { path: path.to_owned(), file: descriptor.into() }
+        Self { path: path.to_owned(), file: descriptor.into(), is_shared: true }
     }
 
-    /// The lock lasts as long as any copy of this descriptor.
-    pub(crate) fn descriptor(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
+    /// Returns a descriptor for another process. The lock lasts as long as any copy of it.
+    pub(crate) fn share(&mut self) -> io::Result<OwnedFd> {
+        self.is_shared = true;
+        self.file.as_fd().try_clone_to_owned()
+    }
+
+    /// Records that no other process will need the lock.
+    pub(crate) fn unshare(&mut self) {
+        self.is_shared = false;
     }
 
     /// Whether nobody holds the lock at `path`, so that the process that made it is dead. What cannot be
@@ -93,7 +100,9 @@ impl RunLock {
 impl Drop for RunLock {
     fn drop(&mut self) {
         // Still locked: whoever opens the file from now on makes a new one. A file that stays is free.
-        if let Err(error) = fs::remove_file(&self.path) {
+        if !self.is_shared
+            && let Err(error) = fs::remove_file(&self.path)
+        {
             log::debug!("{} was not removed: {error}", self.path.display());
         }
     }

@@ -20,6 +20,7 @@ pub(crate) mod recovery;
 pub(crate) mod renewal;
 pub mod rpc;
 pub(crate) mod run_socket;
+pub(crate) mod shared_table;
 pub(crate) mod side_by_side;
 
 pub(crate) use credentials::LoadError;

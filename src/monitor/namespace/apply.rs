@@ -337,6 +337,7 @@ fn operate(
         Op::SetMd5 { ino, dv, md5 } => content::set_md5(txn, at, *ino, *dv, *md5)?,
         Op::Reserve(wanted) => quota::reserve(txn, at, session, wanted)?,
         Op::Lock(lock) => locks::set(txn, at, session, &lock.request)?,
+        Op::Cancel => return Err(Errno::Stale.into()),
         Op::LeaseInodes => sessions::lease_inodes(txn, at, session)?,
         Op::LeaseStripes { done_below } => sessions::lease_stripes(txn, at, session, *done_below)?,
         Op::CloseStripes { done_below } => {

@@ -122,6 +122,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         | Op::Reserve(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
+        | Op::Cancel
         | Op::CloseStripes { .. } => Vec::new(),
     }
 }
@@ -200,6 +201,7 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::Lock(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
+        | Op::Cancel
         | Op::CloseStripes { .. } => Ok(Vec::new()),
     }
 }
@@ -302,6 +304,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::Lock(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
+        | Op::Cancel
         | Op::CloseStripes { .. } => false,
     }
 }

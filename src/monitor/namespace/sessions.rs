@@ -88,7 +88,7 @@ pub(super) fn close(
     };
     let mut closing = session.closing.unwrap_or_default();
     if closing.grants != NO_MORE {
-        closing.grants = drop_grants(txn, id, closing.grants)?;
+        closing.grants = drop_grants(txn, id, closing.grants, &[])?;
     }
     let are_next = closing.grants == NO_MORE && !is_breathless(txn);
     if are_next && closing.locks != NO_MORE {
@@ -118,12 +118,12 @@ pub(super) fn close(
 pub(super) fn take_over(
     txn: &mut Txn<'_>,
     at: At,
-    TakeOver { session: id, from, nonce, client }: &TakeOver,
+    TakeOver { session: id, nonce, client, kept_grants, .. }: &TakeOver,
 ) -> Result<Outcome, StoreError> {
     let Some(session) = get(txn, &keys::session(*id))?.filter(|it| it.closing.is_none()) else {
         return Ok(Outcome::NoSession);
     };
-    if session.nonce != *from {
+    if session.nonce >= *nonce {
         return Ok(Outcome::Done);
     }
     if let Some(refused) = level::too_old(txn, &client.program)? {
@@ -131,11 +131,9 @@ pub(super) fn take_over(
     }
     let mut next = Ino(0);
     while next != NO_MORE && !is_breathless(txn) {
-        next = drop_grants(txn, *id, next)?;
+        next = drop_grants(txn, *id, next, kept_grants)?;
     }
-    let is_released = next == NO_MORE
-        && close_ranges(txn, at, *id, false)?
-        && quota::release(txn, at, *id, RECORDS_PER_STEP)?;
+    let is_released = next == NO_MORE && close_ranges(txn, at, *id, false)?;
     if !is_released {
         return Ok(Outcome::Partly);
     }
@@ -170,9 +168,16 @@ fn is_breathless(txn: &Txn<'_>) -> bool {
 ///
 /// Sessions end rarely, whereas grants and locks change with every file that is used. So closing
 /// scans the grants and locks of all sessions, which saves a second index key for each of them.
-fn drop_grants(txn: &mut Txn<'_>, id: SessionId, from: Ino) -> Result<Ino, StoreError> {
+fn drop_grants(
+    txn: &mut Txn<'_>,
+    id: SessionId,
+    from: Ino,
+    kept: &[Ino],
+) -> Result<Ino, StoreError> {
     let found = take(txn, &keys::grants(from), RECORDS_PER_STEP)?;
-    for (ino, _) in found.iter().filter(|(_, grant)| grant.session == id) {
+    for (ino, _) in
+        found.iter().filter(|(ino, grant)| grant.session == id && kept.binary_search(ino).is_err())
+    {
         txn.delete(&keys::grant(*ino));
     }
     let is_last = found.len() < RECORDS_PER_STEP;
@@ -258,7 +263,9 @@ pub(super) fn former_lessee(
     };
     let key = keys::range(IdKind::Inodes, ino.0 - ino.0 % IdKind::Inodes.range());
     let Some(range) = get(txn, &key)? else { return Ok(None) };
-    Ok((process(range.session)? == process(session)?).then_some(range.session))
+    let both = process(range.session)?.zip(process(session)?);
+    let is_same = both.is_some_and(|(old, new)| old.0 == new.0 && old.1.is_same_mount(&new.1));
+    Ok(is_same.then_some(range.session))
 }
 
 /// Marks an inode number as used, and deletes its range if that is exhausted.

@@ -21,6 +21,7 @@ use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::sim::checker::Checker;
 use crate::sim::cluster::Mount;
+use crate::sim::crash::Thread;
 use crate::sim::history::{Fate, History, Span};
 use crate::sim::plan::pick;
 use crate::types::{Errno, Ino, Limit, VolumeChanges};
@@ -168,16 +169,15 @@ impl<'a> Archive<'a> {
         let (dir, number) = (self.dir, self.next_number());
         let bytes = 8 + self.random.below(pick(&self.random, &SIZES)) as usize;
         let data = content(number, 0..bytes);
-        let store = move |fs: Arc<Fs>| async move {
-            let (attr, handle) =
-                fs.create(ROOT, dir, number.to_string().as_bytes(), 0o644, READ_WRITE).await?;
-            let written = fs.write(handle, Place::At(0), data, syncs).await;
-            fs.release(handle).await;
-            written.map(|_| attr.ino)
+        let store = async |thread: &Thread<'_>| {
+            let (ino, handle) = thread.create(ROOT, dir, number.to_string()).await?;
+            let written = thread.write(handle, Place::At(0), data, syncs).await;
+            thread.release(handle).await;
+            written.map(|_| ino)
         };
         let what =
             format!("store {bytes} bytes as {number}{}", if syncs { ", with O_SYNC" } else { "" });
-        if let Some(Ok(ino)) = self.history.call(mount, what, self.full, store).await.1 {
+        if let Some(Ok(ino)) = self.history.calls(mount, what, self.full, store).await.1 {
             let unsaved_on = (!syncs).then(|| mount.clone());
             self.files
                 .borrow_mut()
@@ -190,16 +190,20 @@ impl<'a> Archive<'a> {
         let (dir, temporary) = (self.dir, self.next_number());
         let new = content(temporary, 0..8 + self.random.below(pick(&self.random, &SIZES)) as usize);
         let (data, from, to) = (new.clone(), temporary.to_string(), number.to_string());
-        let replace = move |fs: Arc<Fs>| async move {
-            let (_, handle) = fs.create(ROOT, dir, from.as_bytes(), 0o644, READ_WRITE).await?;
-            let written = fs.write(handle, Place::At(0), data, false).await;
-            let closed = fs.flush(handle, false).await;
-            fs.release(handle).await;
+        let replace = async |thread: &Thread<'_>| {
+            let (_, handle) = thread.create(ROOT, dir, from.clone()).await?;
+            let written = thread.write(handle, Place::At(0), data, false).await;
+            let closed =
+                thread.request(move |fs| async move { fs.flush(handle, false).await }).await;
+            thread.release(handle).await;
             written.and(closed)?;
-            fs.rename(dir, from.as_bytes(), dir, to.as_bytes(), RenameMode::Replace).await
+            let rename = move |fs: Arc<Fs>| async move {
+                fs.rename(dir, from.as_bytes(), dir, to.as_bytes(), RenameMode::Replace).await
+            };
+            thread.request(rename).await
         };
         let what = format!("replace {number} with {} bytes, written as {temporary}", new.len());
-        let contents = match self.history.call(mount, what, self.full, replace).await.1 {
+        let contents = match self.history.calls(mount, what, self.full, replace).await.1 {
             Some(Ok(())) => vec![new],
             Some(Err(_)) => vec![old.content()],
             None => vec![old.content(), new],
@@ -211,23 +215,26 @@ impl<'a> Archive<'a> {
         let (dir, number, source) =
             (self.dir, self.next_number(), self.files.borrow()[&of].clone());
         let (ino, length) = (source.ino, source.bytes as u64);
-        let clone = move |fs: Arc<Fs>| async move {
-            let from = fs.open(ino, READ_WRITE).await?;
+        let clone = async |thread: &Thread<'_>| {
+            let from =
+                thread.request(move |fs| async move { fs.open(ino, READ_WRITE).await }).await?;
             let cloned = async {
-                let (attr, to) =
-                    fs.create(ROOT, dir, number.to_string().as_bytes(), 0o644, READ_WRITE).await?;
-                let cloned = fs.copy_range(from, 0, to, 0, length).await.and(fs.fsync(to).await);
-                fs.release(to).await;
-                cloned.map(|()| attr.ino)
+                let (ino, to) = thread.create(ROOT, dir, number.to_string()).await?;
+                let clone = move |fs: Arc<Fs>| async move {
+                    fs.copy_range(from, 0, to, 0, length).await.and(fs.fsync(to).await)
+                };
+                let cloned = thread.request(clone).await;
+                thread.release(to).await;
+                cloned.map(|()| ino)
             };
             let cloned = cloned.await;
-            fs.release(from).await;
+            thread.release(from).await;
             cloned
         };
         // Another step may remove the source meanwhile.
         let expected = [self.full, &[Errno::Stale, Errno::NotFound]].concat();
         let what = format!("clone {of} as {number}");
-        if let Some(Ok(ino)) = self.history.call(mount, what, &expected, clone).await.1 {
+        if let Some(Ok(ino)) = self.history.calls(mount, what, &expected, clone).await.1 {
             self.files.borrow_mut().insert(number, Stored { ino, ..source });
         }
     }
@@ -284,6 +291,7 @@ impl<'a> Archive<'a> {
         self.files.borrow_mut().remove(&number);
         let unlink =
             move |fs: Arc<Fs>| async move { fs.unlink(dir, number.to_string().as_bytes()).await };
+        let unlink = async |thread: &Thread<'_>| thread.request(unlink).await;
         self.history.change(mount, format!("remove {number}"), &[], unlink).await;
     }
 
@@ -311,14 +319,13 @@ impl<'a> Archive<'a> {
         self.remove(&remover, number).await;
         sleep(Duration::from_millis(self.random.below(ORPHAN_MS))).await;
         let read = move |fs: Arc<Fs>| async move {
-            let read = fs.read(handle, 0, TRANSFER_MAX as u32).await;
-            fs.release(handle).await;
-            read.map(|parts| Content(parts.concat()))
+            fs.read(handle, 0, TRANSFER_MAX as u32).await.map(|parts| Content(parts.concat()))
         };
         let (span, answer) = self
             .history
             .call(mount, format!("read the removed {number}"), &[Errno::Stale], read)
             .await;
+        mount.thread().release(handle).await;
         match answer {
             Some(Ok(Content(read))) if read == file.content() => {}
             Some(Err(_)) if self.history.fate(opened.first, span.ended) != Fate::Intact => {}

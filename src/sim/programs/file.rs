@@ -253,7 +253,7 @@ impl<'a> File<'a> {
     fn setattr(
         &self,
         changes: SetAttr,
-    ) -> impl FnOnce(Arc<Fs>) -> futures::future::BoxFuture<'static, Result<(), Errno>> + use<>
+    ) -> impl FnOnce(Arc<Fs>) -> futures::future::BoxFuture<'static, Result<(), Errno>> + Clone + use<>
     {
         let ino = self.ino;
         move |fs| Box::pin(async move { fs.setattr(ino, changes).await.map(drop) })
@@ -265,7 +265,7 @@ impl<'a> File<'a> {
         mount: &Mount,
         handle: Handle,
         what: String,
-        change: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
+        change: impl FnOnce(Arc<Fs>) -> F + Clone + Send + 'static,
         effect: impl Fn(usize) -> Option<Call>,
     ) {
         let (kernel, ino) = (mount.kernel(), self.ino);
@@ -457,7 +457,7 @@ impl<'a> File<'a> {
         let handle = self.history.call(mount, "open", &[], open).await.1?.ok()?;
         let first = self.handles.borrow_mut().entry(pid).or_insert((handle, false)).0;
         if first != handle {
-            mount.call(move |fs| async move { fs.release(handle).await }).await;
+            mount.thread().release(handle).await;
         }
         Some(first)
     }
@@ -484,7 +484,7 @@ impl<'a> File<'a> {
         mount: &Mount,
         handle: Handle,
         what: impl std::fmt::Display,
-        call: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
+        call: impl FnOnce(Arc<Fs>) -> F + Clone + Send + 'static,
         effect: impl Fn(usize, Option<&T>) -> Option<Call>,
     ) -> (Span, Option<T>)
     where

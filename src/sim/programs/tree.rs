@@ -12,11 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{READ_WRITE, ROOT, new_inode};
 use crate::client::Fs;
-use crate::client::fs::Caller;
+use crate::client::fs::{Caller, Handle};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::sim::checker::Checker;
 use crate::sim::cluster::Mount;
+use crate::sim::crash::Thread;
 use crate::sim::history::{History, Span};
 use crate::sim::models::names::{Call, Change, Name, Names, TOP, Tag};
 use crate::sim::models::unexplained;
@@ -211,6 +212,13 @@ impl<'a> Tree<'a> {
         let call = move |fs: Arc<Fs>| async move {
             kernel.changing(&dirs, apply(&fs, change, dirs, [[from.1 as u8], [to.1 as u8]])).await
         };
+        let call = async |thread: &Thread<'_>| {
+            let made = thread.request(call).await?;
+            if let Some((_, Some(handle))) = made {
+                thread.release(handle).await;
+            }
+            Ok(made.map(|(ino, _)| ino))
+        };
         let expected = [Errno::NotFound, Errno::Stale, Errno::Exists, Errno::NotEmpty];
         let (span, answer) =
             self.history.change(mount, format!("{change:?}"), &expected, call).await;
@@ -308,24 +316,24 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Returns the inode that the change has made.
+/// Returns the inode that the change has made, and the handle of a new file.
 async fn apply(
     fs: &Fs,
     change: Change,
     dirs: [Ino; 2],
     names: [[u8; 1]; 2],
-) -> Result<Option<Ino>, Errno> {
+) -> Result<Option<(Ino, Option<Handle>)>, Errno> {
     let (dir, name) = (dirs[0], &names[0]);
     let is_directory = DIRS.contains(&char::from(name[0]));
     match change {
-        Change::Make(_, uid) if is_directory => Ok(Some(
+        Change::Make(_, uid) if is_directory => Ok(Some((
             fs.make(Caller { uid, ..ROOT }, dir, name, new_inode(FileKind::Directory)).await?.ino,
-        )),
+            None,
+        ))),
         Change::Make(_, uid) => {
             let (attr, handle) =
                 fs.create(Caller { uid, ..ROOT }, dir, name, 0o644, READ_WRITE).await?;
-            fs.release(handle).await;
-            Ok(Some(attr.ino))
+            Ok(Some((attr.ino, Some(handle))))
         }
         Change::Remove(_) if is_directory => fs.rmdir(dir, name).await.map(|()| None),
         // The FUSE adapter tries a deferred removal first.

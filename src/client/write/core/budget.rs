@@ -30,6 +30,8 @@ struct Budget {
     spent: u64,
     /// Whether anything has been written since the last call to [`Budgets::idle`].
     used: bool,
+    /// An earlier process has reserved an unknown amount.
+    is_inherited: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -130,15 +132,19 @@ impl Budgets {
         bytes >= asked.bytes
     }
 
+    pub(crate) fn inherit(&mut self, volume: VolumeId) {
+        self.0.entry(volume).or_default().is_inherited = true;
+    }
+
     /// Returns the volumes that have more reserved than buffered and have not been written to since
     /// the last call. The excess is no longer available, and the caller must tell the monitors.
     pub(crate) fn idle(&mut self, session: SessionId) -> Vec<(VolumeId, Reservation)> {
         let mut idle = Vec::new();
         for (id, budget) in &mut self.0 {
             let held = budget.uncommitted + budget.claimed;
-            let is_idle = !std::mem::take(&mut budget.used) && budget.reserved_for(session) > held;
-            if is_idle {
-                budget.reserved = held;
+            let has_excess = budget.is_inherited || budget.reserved_for(session) > held;
+            if !std::mem::take(&mut budget.used) && has_excess {
+                (budget.reserved, budget.is_inherited) = (budget.reserved.min(held), false);
                 idle.push((*id, Reservation { bytes: held, spent: budget.spent }));
             }
         }

@@ -178,6 +178,16 @@ impl WriteBuffer {
         runs.into_iter().map(|(start, run)| (start, Bytes::from_owner(run.data))).collect()
     }
 
+    /// Returns the dirty pieces of a range, each with its offset and the age of its run.
+    pub(crate) fn within(&self, range: Range<u64>) -> impl Iterator<Item = (u64, &[u8], Duration)> {
+        let first = self.run_before(range.start).unwrap_or(range.start);
+        self.runs.range(first..range.end).filter_map(move |(&start, run)| {
+            let part = start.max(range.start)..range.end.min(start + run.data.len() as u64);
+            (!part.is_empty())
+                .then(|| (part.start, &run.data.as_ref()[within(&part, start)], run.born))
+        })
+    }
+
     /// Adds the dirty data to `layers`, above any layers that are added later.
     pub(crate) fn lay(&self, layers: &mut Layers) {
         let range = layers.range();

@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use super::commit_queue::FreezeSeq;
 use crate::client::core::dirty_attrs::LostAttrs;
-use crate::types::{DataVersion, Timestamp};
+use crate::types::{DataVersion, SessionId, Timestamp};
 
 /// The sequence number for data that was not frozen yet, which is newer than all frozen data.
 pub(crate) const DIRTY: FreezeSeq = FreezeSeq::MAX;
@@ -32,6 +32,8 @@ pub(crate) const DIRTY: FreezeSeq = FreezeSeq::MAX;
 #[derive(Debug)]
 pub(crate) struct Replay {
     based_on: DataVersion,
+    /// The session that has held the grant since the writes, if only their process was lost.
+    pub(crate) held_by: Option<SessionId>,
     pub(crate) size: u64,
     /// When a program last wrote, unless the mtime was set since.
     pub(crate) mtime: Option<Timestamp>,
@@ -50,7 +52,7 @@ impl Replay {
         mtime: Option<Timestamp>,
         born: Duration,
     ) -> Self {
-        Self { based_on, size, mtime, attrs: None, born, layers: BTreeMap::new() }
+        Self { based_on, held_by: None, size, mtime, attrs: None, born, layers: BTreeMap::new() }
     }
 
     /// Adds the pieces that were frozen as `seq` and will not be committed.

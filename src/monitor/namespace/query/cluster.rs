@@ -108,8 +108,8 @@ pub(crate) fn old_replies(
         Some(closing) => Some((closing.owner, closing.client)),
         None => get(read, &keys::evicted(session))?.map(|evicted| (evicted.owner, evicted.client)),
     };
-    let is_askers =
-        process.is_some_and(|(owner, client)| owner == asker.owner && client == asker.client);
+    let is_askers = process
+        .is_some_and(|(owner, client)| owner == asker.owner && client.is_same_mount(&asker.client));
     Ok(is_askers.then_some(replies))
 }
 

@@ -327,15 +327,17 @@ fn a_session_that_is_taken_over_loses_its_grants_once() {
     let client = crate::wire::metadata::ClientInfo { pid: before.client.pid + 1, ..before.client };
     let request = crate::wire::metadata::TakeOver {
         session,
-        from: before.nonce,
-        nonce: !before.nonce,
+        nonce: before.nonce + 1,
+        kept_grants: vec![files[0]],
+        pins_from: 0,
         client,
     };
     let take_over = Action::TakeOver(request.clone());
     assert_eq!(world.act(take_over.clone()), Outcome::Partly);
     assert_eq!(world.act(take_over.clone()), Outcome::Done);
     let holder = |world: &World, ino| super::super::grants::holder(&world.store, ino).unwrap();
-    assert!(files.iter().all(|ino| holder(&world, *ino).is_none()));
+    assert!(files[1..].iter().all(|ino| holder(&world, *ino).is_none()));
+    assert_eq!(holder(&world, files[0]), Some(session));
     assert!(holder(&world, others).is_some());
     assert_eq!(world.act(take_over), Outcome::Done);
     let after = super::super::query::session(&world.store, session).unwrap().unwrap();

@@ -73,6 +73,7 @@ fn grows(op: &Op) -> bool {
         | Op::Lock(_)
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
+        | Op::Cancel
         | Op::CloseStripes { .. } => false,
     }
 }

@@ -24,12 +24,13 @@ stories! { a_session_is_handed_over:
 
 impl Client<'_> {
     async fn hand_over(&self, new: &Self, meanwhile: impl Future) {
-        let (frozen, tables) = soon(freeze(&self.fs)).await;
-        let inherited = new.fs.inherit(tables).await;
+        let (frozen, dump) = soon(freeze(&self.fs)).await;
+        new.fs.inherit(&dump, self.fs.share_run_lock().unwrap()).await;
         frozen.give_up();
         self.has_handed_over.store(true, Ordering::Relaxed);
         meanwhile.await;
-        soon(new.fs.take_over(inherited, self.fs.share_run_lock().unwrap())).await;
+        new.fs.take_over();
+        soon(new.fs.session.when_recovered()).await;
     }
 
     fn exists(&self, ino: Ino) -> bool {
@@ -108,8 +109,8 @@ async fn a_session_that_ends_in_between_fails_the_locked_handles(old: &Client<'_
 async fn the_old_client_continues_if_the_new_one_fails(old: &Client<'_>) {
     let (new, (ino, handle)) = (old.successor().await, old.create().await);
     old.try_lock(handle, posix(1, Exclusive)).await.unwrap();
-    let (frozen, tables) = soon(freeze(&old.fs)).await;
-    new.fs.inherit(tables).await;
+    let (frozen, dump) = soon(freeze(&old.fs)).await;
+    new.fs.inherit(&dump, old.fs.share_run_lock().unwrap()).await;
     drop(frozen);
 
     old.write(handle, 0, b"later").await;

@@ -229,6 +229,18 @@ impl Leadership {
         let session = take_over.session;
         check_client(&take_over.client)?;
         self.check_attached(caller, session).await?;
+        if take_over.kept_grants.len() > PINS_MAX {
+            return Err(Refusal::Malformed(format!("more than {PINS_MAX} grants to keep")));
+        }
+        {
+            // A repetition must not drop the pins of files that were created since.
+            let mut state = self.state.lock();
+            if self.open(session)?.is_some_and(|record| record.nonce < take_over.nonce) {
+                state.pins.drop_older(session, take_over.pins_from);
+                state.reattached.push(session);
+                self.orphaned.notify_one();
+            }
+        }
         loop {
             match self.submit(Action::TakeOver(take_over.clone())).await? {
                 Outcome::Partly => {}

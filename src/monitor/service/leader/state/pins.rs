@@ -97,6 +97,13 @@ impl Pins {
         true
     }
 
+    /// Drops the session's pins below this generation.
+    pub(crate) fn drop_older(&mut self, session: SessionId, generation: u64) {
+        let Some(open) = self.sessions.get_mut(&session) else { return };
+        let older: Vec<(Ino, u64)> = open.extract_if(|_, newest| *newest < generation).collect();
+        older.into_iter().for_each(|(ino, _)| self.forget_keeper(session, ino));
+    }
+
     fn forget_keeper(&mut self, session: SessionId, ino: Ino) {
         if let Some(keepers) = self.keepers.get_mut(&ino) {
             keepers.retain(|keeper| *keeper != session);

@@ -134,6 +134,7 @@ pub(crate) fn changes(op: &Op) -> bool {
             | Op::Reserve(_)
             | Op::LeaseInodes
             | Op::LeaseStripes { .. }
+            | Op::Cancel
             | Op::CloseStripes { .. }
     )
 }

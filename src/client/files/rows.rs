@@ -1,0 +1,95 @@
+//! The journal's rows for files and handles.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use bincode::{Decode, Encode};
+
+use super::{CREATION, Files, OpenFile};
+use crate::client::core::failures::Failures;
+use crate::client::file::FileState;
+use crate::client::fs::args::{Handle, OpenMode};
+use crate::client::journal::{Journal, table};
+use crate::client::snapshot_dir::Past;
+use crate::types::Ino;
+
+/// The fields of a [`FileState`] that cannot be fetched from the monitors.
+#[derive(Encode, Decode)]
+pub(super) struct FileRow {
+    is_referred: bool,
+    gone: bool,
+    failures: Failures,
+    replay_losses: u64,
+}
+table!(Files: Ino => FileRow);
+
+#[derive(Encode, Decode)]
+struct HandleRow {
+    ino: Ino,
+    mode: OpenMode,
+    seen: u64,
+    replay_losses_seen: u64,
+    is_lost: bool,
+}
+table!(Handles: u64 => HandleRow);
+
+impl Journal {
+    /// Call this with the state locked, after changing one of the fields of a [`FileRow`].
+    pub(crate) fn record_file(&self, ino: Ino, state: &FileState) {
+        let FileState { is_referred, gone, replay_losses, ref failures, .. } = *state;
+        if is_referred || gone || failures.count() > 0 {
+            self.put(
+                ino,
+                &FileRow { is_referred, gone, failures: failures.clone(), replay_losses },
+            );
+        } else {
+            self.remove::<FileRow>(ino);
+        }
+    }
+
+    /// Records a handle of a file that has had no failures.
+    pub(crate) fn add_handle(&self, handle: Handle, ino: Ino, mode: OpenMode) {
+        self.put(
+            handle.0,
+            &HandleRow { ino, mode, seen: 0, replay_losses_seen: 0, is_lost: false },
+        );
+    }
+
+    /// Records the failures that a handle has seen, unless it has been released.
+    pub(crate) fn record_handle(&self, open: &OpenFile) {
+        self.update(|rows| {
+            rows.change(open.handle.0, |row: &mut HandleRow| {
+                row.seen = open.seen.load(Relaxed);
+                row.replay_losses_seen = open.replay_losses_seen.load(Relaxed);
+                row.is_lost = open.is_lost.load(Relaxed);
+            });
+        });
+    }
+
+    pub(crate) fn remove_handle(&self, handle: Handle) {
+        self.remove::<HandleRow>(handle.0);
+    }
+}
+
+impl Files {
+    /// Restores the files and handles. They get new pins when the session is attached.
+    pub(crate) fn inherit(&self, pins_from: u64, past: &Past) {
+        self.next_generation.store(pins_from + CREATION + 1, Relaxed);
+        for (ino, row) in self.journal.all::<FileRow>() {
+            let file = self.get(ino);
+            let mut state = file.state.lock();
+            (state.is_referred, state.gone) = (row.is_referred, row.gone);
+            (state.failures, state.replay_losses) = (row.failures, row.replay_losses);
+        }
+        for (number, row) in self.journal.all::<HandleRow>() {
+            let file = self.get(row.ino);
+            let open = self.open_as(Handle(number), &file, row.mode, None, past.hold(row.ino));
+            open.seen.store(row.seen, Relaxed);
+            open.replay_losses_seen.store(row.replay_losses_seen, Relaxed);
+            open.is_lost.store(row.is_lost, Relaxed);
+            if row.mode.read {
+                // The kernel's pages are then dropped before the session is attached.
+                file.state.lock().lease.obtained();
+            }
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! The journal: the state that a mount's next process needs, kept in shared memory.
+//!
+//! `docs/journal.md` has the rules. Each part of the client and of the FUSE adapter defines its own
+//! [`Row`] types, and records a change before any program or monitor can learn of it.
+//!
+//! | file | job |
+//! |---|---|
+//! | [`rows`] | typed access, and a map that records its own changes |
+//! | [`data`] | unsaved data and attributes |
+//! | [`mutations`] | slots, deferred operations, and the effect of each reply |
+//! | [`requests`] | receipts, and the admission of requests after a restart |
+
+pub(super) mod data;
+pub(super) mod mutations;
+pub(crate) mod requests;
+mod rows;
+
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+use std::{fmt, io};
+
+use bincode::{Decode, Encode};
+use parking_lot::Mutex;
+
+pub(crate) use self::rows::{JournaledMap, Row, RowKey, Rows};
+use crate::env::system::shared_table::{Key, Memory, SharedTable};
+use crate::env::{is_killed, may_be_killed};
+use crate::wire::metadata::TAKE_OVER_LEVEL;
+
+/// How often the memory of removed rows is returned to the kernel.
+const TRIM_INTERVAL: Duration = Duration::from_secs(4);
+/// The journal is given up after this many deaths without a completed restart.
+const DEATHS_MAX: u64 = 5;
+
+/// Each table holds one type of [`Row`].
+#[derive(Clone, Copy)]
+pub(crate) enum Table {
+    // The session.
+    Session,
+    Settings,
+    Slots,
+    Reservations,
+    Losses,
+    // Unsaved changes.
+    DirtyFiles,
+    Data,
+    DeferredOps,
+    OpsInDoubt,
+    // Files and locks.
+    Root,
+    RootAttr,
+    RootSpace,
+    Files,
+    Handles,
+    Removed,
+    Past,
+    Locks,
+    LockHistory,
+    ClosedOwners,
+    LockWaits,
+    BorrowedLocks,
+    // The kernel's requests.
+    Attempts,
+    Receipts,
+    // The FUSE adapter.
+    Terms,
+    Inodes,
+    CacheModes,
+    Directories,
+    Positions,
+    Removals,
+    Overlayfs,
+    LostRenames,
+    SnapshotNumbers,
+    SnapshotGeneration,
+}
+
+/// The numbers beside the rows.
+#[derive(Clone, Copy)]
+enum Word {
+    Duty,
+    Level,
+    Deaths,
+    LatestRequest,
+}
+
+/// The responsibility of the journal's process for the kernel connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Duty {
+    /// Another process answers for the connection.
+    Standby,
+    Serving,
+    /// The mount is ending, and may have unsaved changes.
+    Closing,
+    /// Everything has been saved or parked.
+    Closed,
+}
+
+/// Why no new process may continue from a journal.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unusable {
+    #[error("it was not serving the mountpoint")]
+    NotServing,
+    #[error("the cluster's compatibility level is below {TAKE_OVER_LEVEL}")]
+    LevelTooLow,
+    #[error("its journal has overflowed")]
+    Incomplete,
+    #[error("it has died {DEATHS_MAX} times in a row")]
+    KeepsDying,
+}
+
+/// Clones share one journal. The default journal records nothing.
+#[derive(Clone, Default)]
+pub(crate) struct Journal(Option<Arc<Shared>>);
+
+struct Shared {
+    memory: Arc<Memory>,
+    /// Take no other lock while holding this one.
+    rows: Mutex<Rows>,
+}
+
+/// A copy of all rows, for the process that takes over in an upgrade.
+#[derive(Encode, Decode)]
+pub(crate) struct Dump {
+    rows: Vec<(Key, Vec<u8>)>,
+    latest_request: u64,
+}
+
+impl Journal {
+    /// Creates an empty journal. A mount also works without one, so a failure is only logged.
+    pub(crate) fn create() -> Self {
+        SharedTable::create("okapifs-journal").map(Self::of).unwrap_or_else(|error| {
+            log::warn!(
+                "open files will not survive a crash or an upgrade, because the journal cannot be \
+                 created ({error}): lift the limits `ulimit -v` and `ulimit -f`"
+            );
+            Self::default()
+        })
+    }
+
+    /// Opens the journal of a process that has died.
+    pub(crate) fn open(descriptor: OwnedFd) -> io::Result<Self> {
+        SharedTable::open(descriptor).map(Self::of)
+    }
+
+    fn of(table: SharedTable) -> Self {
+        let memory = Arc::clone(table.memory());
+        Self(Some(Arc::new(Shared { memory, rows: Mutex::new(Rows(table)) })))
+    }
+
+    pub(crate) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.0.as_ref()?.memory.descriptor())
+    }
+
+    /// Changes any number of rows atomically.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Rows)) {
+        let Some(shared) = self.shared() else { return };
+        let mut rows = shared.rows.lock();
+        change(&mut rows);
+        if rows.0.has_changed() && !may_be_killed() {
+            rows.0.commit();
+            may_be_killed();
+        }
+    }
+
+    pub(crate) fn put<R: Row>(&self, key: R::Key, row: &R) {
+        self.update(|rows| rows.put(key, row));
+    }
+
+    pub(crate) fn remove<R: Row>(&self, key: R::Key) {
+        self.update(|rows| rows.remove::<R>(key));
+    }
+
+    pub(crate) fn get<R: Row>(&self, key: R::Key) -> Option<R> {
+        self.read(|rows| rows.get(key))
+    }
+
+    /// Returns a table's rows in the order of their keys.
+    pub(crate) fn all<R: Row>(&self) -> Vec<(R::Key, R)> {
+        self.read(|rows| rows.all().collect())
+    }
+
+    fn read<T: Default>(&self, look: impl FnOnce(&Rows) -> T) -> T {
+        self.0.as_ref().map(|shared| look(&shared.rows.lock())).unwrap_or_default()
+    }
+
+    pub(crate) fn dump(&self) -> Dump {
+        let copy = |(key, value): (Key, &[u8])| (key, value.to_vec());
+        let rows = self.read(|rows| rows.0.range(..).map(copy).collect());
+        Dump { rows, latest_request: self.load(Word::LatestRequest) }
+    }
+
+    pub(super) fn replace(&self, dump: &Dump) {
+        self.note_request(dump.latest_request);
+        self.update(|Rows(table)| {
+            let old: Vec<Key> = table.range(..).map(|(key, _)| key).collect();
+            old.into_iter().for_each(|key| table.remove(key));
+            dump.rows.iter().for_each(|(key, value)| table.put(*key, &[value]));
+        });
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.0.as_ref().is_some_and(|shared| shared.memory.is_complete())
+    }
+
+    pub(crate) fn duty(&self) -> Duty {
+        let mut all = [Duty::Standby, Duty::Serving, Duty::Closed].into_iter();
+        all.find(|duty| *duty as u64 == self.load(Word::Duty)).unwrap_or(Duty::Closing)
+    }
+
+    pub(crate) fn set_duty(&self, duty: Duty) {
+        self.store(Word::Duty, duty as u64);
+    }
+
+    pub(super) fn set_level(&self, level: u32) {
+        self.store(Word::Level, level.into());
+    }
+
+    /// Counts the death of the journal's process, and decides whether another may continue.
+    pub(crate) fn count_death(&self) -> Result<(), Unusable> {
+        let deaths = self.load(Word::Deaths).saturating_add(1);
+        self.store(Word::Deaths, deaths);
+        match self.duty() {
+            Duty::Standby | Duty::Closing | Duty::Closed => Err(Unusable::NotServing),
+            _ if self.load(Word::Level) < u64::from(TAKE_OVER_LEVEL) => Err(Unusable::LevelTooLow),
+            _ if !self.is_complete() => Err(Unusable::Incomplete),
+            _ if deaths >= DEATHS_MAX => Err(Unusable::KeepsDying),
+            Duty::Serving => Ok(()),
+        }
+    }
+
+    pub(super) fn forget_deaths(&self) {
+        self.store(Word::Deaths, 0);
+    }
+
+    /// Returns unused memory to the kernel. Never returns.
+    pub(super) async fn trim(self) {
+        loop {
+            tokio::time::sleep(TRIM_INTERVAL).await;
+            if let Some(Err(error)) = self.shared().map(|shared| shared.rows.lock().0.trim()) {
+                log::debug!("the journal keeps its unused memory: {error}");
+            }
+        }
+    }
+
+    /// The destructors of a process that the simulator has killed must change nothing.
+    fn shared(&self) -> Option<&Shared> {
+        self.0.as_deref().filter(|_| !is_killed())
+    }
+
+    fn word(&self, word: Word) -> Option<&AtomicU64> {
+        Some(self.shared()?.memory.word(word as usize))
+    }
+
+    fn load(&self, word: Word) -> u64 {
+        self.word(word).map_or(0, |word| word.load(SeqCst))
+    }
+
+    fn store(&self, word: Word, value: u64) {
+        self.word(word).inspect(|word| word.store(value, SeqCst));
+    }
+}
+
+impl fmt::Debug for Journal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Journal")
+    }
+}
+
+/// Makes a type the [`Row`] of a [`Table`].
+macro_rules! table {
+    ($table:ident: $key:ty => $row:ty) => {
+        impl $crate::client::journal::Row for $row {
+            type Key = $key;
+            const TABLE: $crate::client::journal::Table = $crate::client::journal::Table::$table;
+        }
+    };
+}
+pub(crate) use table;

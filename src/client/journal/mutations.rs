@@ -1,0 +1,255 @@
+//! The journal's record of mutations, from their slot to the effect of their reply.
+//!
+//! A reply changes the journal in the same way whether it reaches the process that sent the
+//! mutation or that process's successor.
+
+use bincode::{Decode, Encode};
+
+use super::data::DirtyFile;
+use super::requests::{self, Receipt, Step};
+use super::{Journal, Rows, Table, table};
+use crate::client::core::locks::{BORROWER, OwnLocks};
+use crate::client::core::slots::Taken;
+use crate::client::deferred_ops::delegations::{DeferredOps, DeferredSeq, Unsaved};
+use crate::client::fs::args::Handle;
+use crate::types::limits::SESSION_SLOTS;
+use crate::types::{Attr, Errno, Ino, SessionId, Slot, SlotSeq, VolumeId};
+use crate::wire::locks::SetLock;
+use crate::wire::mutations::{Commit, Mutation, Op, PieceOutcome, Reply};
+
+#[derive(Encode, Decode)]
+enum SlotRow {
+    /// The slot's next number.
+    Free(SlotSeq),
+    InFlight(Box<InFlight>),
+    /// The next number is unknown.
+    Retired,
+}
+table!(Slots: (u64, u64) => SlotRow);
+
+#[derive(Encode, Decode)]
+pub(crate) struct InFlight {
+    pub(crate) taken: Taken,
+    op: Op,
+    /// The kernel request that the mutation serves.
+    request: Option<u64>,
+    order: (u64, u32),
+}
+
+/// The locks on a file, and the handle through which the change in flight was requested.
+#[derive(Encode, Decode)]
+pub(crate) struct LockRow(pub(crate) OwnLocks, pub(crate) Handle);
+table!(Locks: Ino => LockRow);
+
+/// A volume in which space may be reserved.
+#[derive(Encode, Decode)]
+pub(crate) struct Reservation(pub(crate) VolumeId);
+table!(Reservations: u64 => Reservation);
+
+/// The monitors may have applied some of the recorded deferred operations.
+#[derive(Encode, Decode)]
+pub(crate) struct OpsInDoubt;
+table!(OpsInDoubt: () => OpsInDoubt);
+table!(DeferredOps: DeferredSeq => Unsaved);
+
+impl InFlight {
+    /// Returns the mutation that settles this one after its process has died.
+    pub(crate) fn settlement(&self) -> Mutation {
+        let Taken { slot, seq, .. } = self.taken;
+        // A cut may have been applied in part, so it has to be completed.
+        let is_cut = matches!(self.op, Op::Truncate { .. } | Op::Punch { .. });
+        Mutation { slot, seq, op: if is_cut { self.op.clone() } else { Op::Cancel } }
+    }
+}
+
+impl Journal {
+    pub(crate) fn sending(&self, taken: &[Taken], ops: &[Op]) {
+        let request = requests::current();
+        self.update(|rows| {
+            for ((&taken, op), place) in taken.iter().zip(ops).zip(0..) {
+                let (op, order) = (op.clone(), (rows.0.version(), place));
+                let row = SlotRow::InFlight(Box::new(InFlight { taken, op, request, order }));
+                rows.put(key(taken), &row);
+            }
+        });
+    }
+
+    /// Applies the replies to mutations. Their slots become free if `are_slots_intact`.
+    pub(crate) fn answered(
+        &self,
+        taken: &[Taken],
+        replies: &[Result<Reply, Errno>],
+        are_slots_intact: bool,
+    ) {
+        self.update(|rows| {
+            for (&taken, reply) in taken.iter().zip(replies) {
+                let Some(SlotRow::InFlight(sent)) = rows.get(key(taken)) else { continue };
+                match reply {
+                    Ok(reply) => rows.applied(&sent, reply),
+                    Err(Errno::Io) => rows.in_doubt(&sent),
+                    Err(_) => {}
+                }
+                let next = SlotRow::Free(SlotSeq(taken.seq.0 + 1));
+                rows.put(key(taken), if are_slots_intact { &next } else { &SlotRow::Retired });
+            }
+        });
+    }
+
+    /// Returns the unanswered mutations in the order in which they were sent.
+    pub(crate) fn in_flight(&self) -> Vec<InFlight> {
+        let mut all = Vec::from_iter(self.all().into_iter().filter_map(|(_, row)| match row {
+            SlotRow::InFlight(sent) => Some(*sent),
+            SlotRow::Free(_) | SlotRow::Retired => None,
+        }));
+        all.sort_by_key(|sent| sent.order);
+        all
+    }
+
+    pub(crate) fn free_slots(&self, session: SessionId) -> Vec<(Slot, SlotSeq)> {
+        let free = |slot: u16| match self.get((session.0, slot.into())) {
+            None => Some((Slot(slot), SlotSeq(1))),
+            Some(SlotRow::Free(next)) => Some((Slot(slot), next)),
+            Some(SlotRow::InFlight(_) | SlotRow::Retired) => None,
+        };
+        (0..SESSION_SLOTS).rev().filter_map(free).collect()
+    }
+
+    /// Drops the slots of other sessions, unless their outcome is still awaited.
+    pub(crate) fn forget_slots_except(&self, session: SessionId) {
+        for (key, row) in self.all::<SlotRow>() {
+            if key.0 != session.0 && !matches!(row, SlotRow::InFlight(_)) {
+                self.remove::<SlotRow>(key);
+            }
+        }
+    }
+
+    /// Records the operation that was just deferred.
+    pub(crate) fn defer(&self, ops: &DeferredOps, step: Step, receipt: &Receipt) {
+        self.update(|rows| {
+            rows.put(ops.last(), ops.newest().expect("one was just deferred"));
+            rows.add_receipt(step, receipt);
+        });
+    }
+
+    /// Drops the deferred operations up to `last`, which a replay has applied or lost.
+    pub(crate) fn settle_ops(&self, last: DeferredSeq) {
+        self.update(|rows| {
+            rows.remove_groups(Table::DeferredOps, 0..=last);
+            rows.remove::<OpsInDoubt>(());
+        });
+    }
+}
+
+impl Rows {
+    fn applied(&mut self, sent: &InFlight, reply: &Reply) {
+        if let Some((request, step)) = sent.request.zip(step_of(&sent.op)) {
+            let receipt = match (&sent.op, reply) {
+                (Op::Clone(range) | Op::CloneAsOf { range, .. }, _) => {
+                    Receipt::Number(range.length)
+                }
+                (_, Reply::Inode(attr) | Reply::HeldDirectory(attr)) => {
+                    Receipt::Inode(attr.clone())
+                }
+                _ => Receipt::Done,
+            };
+            self.put(step.key(request), &receipt);
+        }
+        match (&sent.op, reply) {
+            (Op::Commit(commit), Reply::Committed(outcomes)) => self.committed(commit, outcomes),
+            (Op::Release { ino }, _) => self.released(*ino),
+            (Op::SetHeld(sets), _) => {
+                sets.iter().for_each(|set| self.change_file(set.ino, |file| file.attrs = None));
+            }
+            (Op::Steps(ops), _) => {
+                let first = self.all::<Unsaved>().next().map_or(1, |(seq, _)| seq);
+                self.remove_groups(Table::DeferredOps, 0..=first + ops.len() as u64 - 1);
+            }
+            (Op::Lock(SetLock { request, .. }), _) if request.owner != BORROWER => {
+                self.change(request.ino, |LockRow(own, handle)| {
+                    own.done(request, *handle, sent.taken.session);
+                });
+            }
+            (Op::Reserve(wanted), Reply::Reserved { bytes: 0 }) => {
+                self.remove::<Reservation>(wanted.volume.0);
+            }
+            (Op::Reserve(wanted), _) => self.put(wanted.volume.0, &Reservation(wanted.volume)),
+            (op, Reply::Inode(attr)) => self.inode_changed(op, attr),
+            _ => {}
+        }
+    }
+
+    /// A clone needs no case here, because its files are clean.
+    fn inode_changed(&mut self, op: &Op, attr: &Attr) {
+        let (cut, sets_mtime) = match *op {
+            Op::Truncate { size, mtime, .. } => (Some(size..u64::MAX), mtime.is_some()),
+            Op::Punch { offset, length, .. } => (Some(offset..offset + length), true),
+            Op::SetAttr { changes, .. } => (None, changes.mtime.is_some()),
+            _ => return,
+        };
+        if sets_mtime {
+            self.change_file(attr.ino, |file| file.mtime = None);
+        }
+        if let Some(range) = cut {
+            self.cut(attr.ino, range);
+            self.change_file(attr.ino, |file| file.based_on = file.based_on.max(attr.dv));
+        }
+    }
+
+    fn committed(&mut self, commit: &Commit, outcomes: &[PieceOutcome]) {
+        let pieces = Vec::from_iter(commit.pieces.iter().zip(outcomes));
+        for pieces in pieces.chunk_by(|one, next| one.0.piece.ino == next.0.piece.ino) {
+            let versions = pieces.iter().map(|(_, outcome)| match outcome {
+                PieceOutcome::Accepted { dv, .. } => Some(*dv),
+                _ => None,
+            });
+            let are_accepted = versions.clone().all(|version| version.is_some());
+            let ino = pieces[0].0.piece.ino;
+            if are_accepted && pieces.iter().any(|(piece, _)| piece.release) {
+                self.drop_file(ino);
+            }
+            self.change_file(ino, |file| {
+                file.based_on = versions.flatten().fold(file.based_on, Ord::max);
+                file.is_held &= are_accepted;
+            });
+        }
+    }
+
+    fn in_doubt(&mut self, sent: &InFlight) {
+        match (&sent.op, sent.request) {
+            (Op::Steps(_), _) => self.put((), &OpsInDoubt),
+            (Op::Release { ino }, _) => self.released(*ino),
+            (Op::Commit(commit), _) => {
+                commit.pieces.iter().for_each(|piece| self.released(piece.piece.ino));
+            }
+            (op, Some(request)) if step_of(op).is_some() => {
+                self.put(Step::Failure.key(request), &Receipt::Failed(Errno::Io));
+            }
+            _ => {}
+        }
+    }
+
+    fn released(&mut self, ino: Ino) {
+        self.change_file(ino, |file| file.is_held = false);
+    }
+
+    fn change_file(&mut self, ino: Ino, change: impl FnOnce(&mut DirtyFile)) {
+        self.change(ino, change);
+    }
+}
+
+/// Returns `None` for a mutation that a resent request may repeat.
+fn step_of(op: &Op) -> Option<Step> {
+    match op {
+        Op::Create(_) | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_) => Some(Step::Name),
+        Op::Link { .. } | Op::SetAttr { .. } | Op::SetXattr { .. } | Op::RemoveXattr { .. } => {
+            Some(Step::Inode)
+        }
+        Op::Truncate { mtime: Some(_), .. } => Some(Step::Size),
+        Op::Punch { .. } | Op::Clone(_) | Op::CloneAsOf { .. } => Some(Step::Content),
+        _ => None,
+    }
+}
+
+fn key(taken: Taken) -> (u64, u64) {
+    (taken.session.0, taken.slot.0.into())
+}

@@ -1,0 +1,136 @@
+//! Typed access to the journal's tables.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::ops::{Deref, RangeInclusive};
+
+use bincode::{Decode, Encode};
+
+use super::{Journal, Table};
+use crate::env::system::shared_table::{Key, SharedTable};
+use crate::types::Ino;
+use crate::wire::{decode_unbounded, encode_unbounded};
+
+pub(crate) trait Row: Encode + Decode<()> {
+    type Key: RowKey;
+    const TABLE: Table;
+}
+
+/// A key, which is stored as two numbers. Keys with the same first number form a *group*.
+pub(crate) trait RowKey: Copy + Eq + Hash {
+    fn to_numbers(self) -> (u64, u64);
+    fn from_numbers(numbers: (u64, u64)) -> Self;
+}
+
+macro_rules! row_key {
+    ($type:ty, $key:pat => $to:expr, $numbers:pat => $from:expr) => {
+        impl RowKey for $type {
+            fn to_numbers(self) -> (u64, u64) {
+                let $key = self;
+                $to
+            }
+
+            fn from_numbers($numbers: (u64, u64)) -> Self {
+                $from
+            }
+        }
+    };
+}
+row_key!((), () => (0, 0), _ => ());
+row_key!(u64, number => (number, 0), (number, _) => number);
+row_key!(Ino, Self(number) => (number, 0), (number, _) => Self(number));
+row_key!((u64, u64), numbers => numbers, numbers => numbers);
+
+/// All tables, during a [`Journal::update`].
+pub(crate) struct Rows(pub(super) SharedTable);
+
+impl Rows {
+    pub(crate) fn get<R: Row>(&self, key: R::Key) -> Option<R> {
+        self.0.get(stored::<R>(key)).map(decoded)
+    }
+
+    pub(crate) fn put<R: Row>(&mut self, key: R::Key, row: &R) {
+        self.0.put(stored::<R>(key), &[&encode_unbounded(row)]);
+    }
+
+    pub(crate) fn remove<R: Row>(&mut self, key: R::Key) {
+        self.0.remove(stored::<R>(key));
+    }
+
+    /// Changes a row, if it exists.
+    pub(crate) fn change<R: Row>(&mut self, key: R::Key, change: impl FnOnce(&mut R)) {
+        if let Some(mut row) = self.get::<R>(key) {
+            change(&mut row);
+            self.put(key, &row);
+        }
+    }
+
+    pub(crate) fn all<R: Row>(&self) -> impl Iterator<Item = (R::Key, R)> {
+        let rows = self.0.range(groups(R::TABLE, 0..=u64::MAX));
+        rows.map(|(key, row)| (R::Key::from_numbers((key.1, key.2)), decoded(row)))
+    }
+
+    pub(crate) fn remove_groups(&mut self, table: Table, numbers: RangeInclusive<u64>) {
+        let keys: Vec<Key> = self.0.range(groups(table, numbers)).map(|(key, _)| key).collect();
+        keys.into_iter().for_each(|key| self.0.remove(key));
+    }
+}
+
+pub(super) fn groups(table: Table, numbers: RangeInclusive<u64>) -> RangeInclusive<Key> {
+    (table as u32, *numbers.start(), 0)..=(table as u32, *numbers.end(), u64::MAX)
+}
+
+fn stored<R: Row>(key: R::Key) -> Key {
+    let (group, number) = key.to_numbers();
+    (R::TABLE as u32, group, number)
+}
+
+fn decoded<R: Row>(row: &[u8]) -> R {
+    decode_unbounded(row).expect("a program with the same format has written the row")
+}
+
+/// A map in memory that records each change in the journal.
+pub(crate) struct JournaledMap<R: Row> {
+    map: HashMap<R::Key, R>,
+    journal: Journal,
+}
+
+impl<R: Row + Clone + PartialEq> JournaledMap<R> {
+    pub(crate) fn new(journal: &Journal) -> Self {
+        Self { map: HashMap::new(), journal: journal.clone() }
+    }
+
+    /// Replaces the entries with the rows that an earlier process has recorded.
+    pub(crate) fn inherit(&mut self) {
+        self.map = self.journal.all().into_iter().collect();
+    }
+
+    pub(crate) fn insert(&mut self, key: R::Key, row: R) {
+        if self.map.get(&key) != Some(&row) {
+            self.journal.put(key, &row);
+            self.map.insert(key, row);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, key: R::Key) -> Option<R> {
+        self.map.remove(&key).inspect(|_| self.journal.remove::<R>(key))
+    }
+
+    /// Changes an entry, if it exists.
+    pub(crate) fn change<T>(&mut self, key: R::Key, change: impl FnOnce(&mut R) -> T) -> Option<T> {
+        let row = self.map.get_mut(&key)?;
+        let (before, outcome) = (row.clone(), change(row));
+        if *row != before {
+            self.journal.put(key, row);
+        }
+        Some(outcome)
+    }
+}
+
+impl<R: Row> Deref for JournaledMap<R> {
+    type Target = HashMap<R::Key, R>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.map
+    }
+}

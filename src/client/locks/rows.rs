@@ -1,0 +1,76 @@
+//! The journal's rows for locks, and their restoration in a new process.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+use futures::future::{join, join_all};
+use parking_lot::Mutex;
+
+use super::{FileLocks, Granted, Locks};
+use crate::client::core::lock_history::WasHeld;
+use crate::client::core::locks::OwnLocks;
+use crate::client::fs::args::Handle;
+use crate::client::journal::mutations::LockRow;
+use crate::client::journal::table;
+use crate::types::{Ino, LockOwner, LockRequest, SessionId};
+
+/// A process that has closed a file, and whose fcntl(2) locks on it are not released yet.
+#[derive(Encode, Decode)]
+pub(super) struct ClosedOwner(pub(super) Ino, pub(super) LockOwner);
+table!(ClosedOwners: u64 => ClosedOwner);
+table!(LockHistory: Ino => WasHeld);
+
+/// The steps that undo an attempt of a waiting program, until that program is told of its success.
+#[derive(Encode, Decode)]
+pub(super) struct Undo(pub(super) SessionId, pub(super) Handle, pub(super) Vec<LockRequest>);
+table!(LockWaits: Ino => Undo);
+
+impl Locks {
+    /// Records a file's locks before a change. The journal applies the reply by itself.
+    pub(super) fn record(
+        &self,
+        file: &FileLocks,
+        ino: Ino,
+        (session, handle): (SessionId, Handle),
+    ) {
+        let own = file.own.lock();
+        if own.has_any_of(session) {
+            self.note_change(ino, session);
+        }
+        self.session.journal.put(ino, &LockRow(own.clone(), handle));
+    }
+
+    /// Restores the locks, and begins to release those of closed files.
+    pub(crate) async fn inherit(self: &Arc<Self>) {
+        let journal = &self.session.journal;
+        for (ino, WasHeld { session, until }) in journal.all() {
+            self.history.lock().ended(ino, session, until);
+        }
+        let (mut sessions, mut files) = (BTreeSet::new(), Vec::new());
+        for (ino, LockRow(own, _)) in journal.all() {
+            sessions.extend(own.sessions());
+            let file = Arc::new(FileLocks { own: Mutex::new(own), ..FileLocks::default() });
+            self.table.lock().insert(ino, Arc::clone(&file));
+            files.push((ino, file));
+        }
+        sessions.remove(&self.session.id());
+        sessions.into_iter().for_each(|ended| self.lost(ended));
+
+        // A signal may have ended the wait. Otherwise the kernel sends the request again.
+        for (ino, Undo(session, handle, undo)) in journal.all() {
+            let (locks, file) = (Arc::clone(self), self.find(ino).unwrap_or_default());
+            let turn = Some(Arc::clone(&file.order).lock_owned().await);
+            drop(Granted { locks, file, turn, handle, session, undo });
+        }
+        let handles = files.into_iter().map(|(ino, file)| {
+            let files = Arc::clone(&self.files);
+            let closed = move |own: &mut OwnLocks| own.keep_open(|handle| files.is_open(handle));
+            self.give_up(ino, file, None, closed)
+        });
+        let owners = journal.all::<ClosedOwner>().into_iter().map(|(row, closed)| {
+            self.release_owner(self.find(closed.0).unwrap_or_default(), row, closed)
+        });
+        join(join_all(handles), join_all(owners)).await;
+    }
+}

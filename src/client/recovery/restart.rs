@@ -1,0 +1,106 @@
+//! Loads the state that an earlier process has left in the journal, and prepares its replay.
+//! `docs/journal.md` lists the steps.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use super::Recovery;
+use super::locks::Borrowed;
+use crate::client::deferred_ops::delegations::Unsaved;
+use crate::client::journal::mutations::Reservation;
+use crate::client::journal::requests::Turn;
+use crate::client::session::SessionRow;
+use crate::client::vital;
+use crate::types::Ino;
+use crate::wire::metadata::PINS_MAX;
+
+/// A session that this process has adopted, while the kernel's requests are still held back.
+pub(crate) struct Inheritance {
+    session: SessionRow,
+    turn: Turn,
+}
+
+impl Recovery {
+    /// Restores the state that does not depend on the mutations in flight. The task that sends
+    /// deferred operations does the rest.
+    pub(crate) fn inherit(&self) {
+        // That task wakes up as soon as the session is adopted.
+        let mut inheritance = self.inheritance.lock();
+        let (turn, session) = (self.session.requests.inherit(), self.session.inherit());
+        self.files.inherit(session.pins_from, &self.session.past);
+        for file in self.files.all() {
+            let mut state = file.state.lock();
+            state.used = self.session.monotonic();
+            if state.failures.count() > 0 {
+                self.flusher.note_lost_writes();
+            }
+        }
+        self.is_loading.store(true, SeqCst);
+        *inheritance = Some(Inheritance { session, turn });
+    }
+
+    pub(crate) fn is_loaded(&self) -> bool {
+        !self.is_loading.load(SeqCst)
+    }
+
+    /// Restores the unsaved changes and the locks, and lets the requests in. Returns the arguments
+    /// for [`Session::take_over`](crate::client::session::Session::take_over).
+    pub(crate) async fn load(&self, inheritance: Inheritance) -> (SessionRow, Vec<Ino>) {
+        let Inheritance { session: inherited, turn } = inheritance;
+        self.session.cancel_in_flight(inherited.session).await;
+        if inherited
+            .lost
+            .is_some_and(|(lost, _)| lost.incarnation() != inherited.session.incarnation())
+        {
+            self.files.lose_all();
+        }
+        self.load_deferred_ops();
+        let kept_grants = self.load_data(&inherited);
+        self.is_loading.store(false, SeqCst);
+        self.locks.inherit().await;
+        drop(turn);
+        let borrowed = self.session.journal.all().into_iter().map(|(ino, Borrowed)| ino);
+        self.return_locks(inherited.session, borrowed.collect()).await;
+        (inherited, kept_grants)
+    }
+
+    fn load_deferred_ops(&self) {
+        let ops = self.session.journal.all::<Unsaved>();
+        for (_, Unsaved { step, .. }) in &ops {
+            // The process may have died before it learned whether the kernel uses the file.
+            step.removed().into_iter().for_each(|ino| self.files.refers(ino));
+        }
+        self.session.deferred.lock().inherit(ops);
+        self.session.deferred.settle(0);
+    }
+
+    /// Returns the files whose grants the session must keep, in ascending order.
+    fn load_data(&self, inherited: &SessionRow) -> Vec<Ino> {
+        let (journal, mut held) = (&self.session.journal, Vec::new());
+        journal.limit_held(PINS_MAX);
+        for (ino, session, replay) in journal.unsaved_data() {
+            let file = self.files.get(ino);
+            let mut state = file.state.lock();
+            if replay.is_empty() {
+                journal.drop_saved(ino, &state, []);
+                continue;
+            }
+            held.extend((replay.held_by == Some(inherited.session)).then_some(ino));
+            state.session = session;
+            self.flusher.add_replay(&mut state, replay);
+        }
+        held
+    }
+
+    /// Ends a restart after its replay.
+    pub(crate) fn restarted(&self) {
+        for (_, Reservation(volume)) in self.session.journal.all() {
+            self.flusher.budgets.lock().inherit(volume);
+        }
+        let session = self.session.clone();
+        vital::spawn(async move {
+            drop(session.requests.wait_for_turn().await);
+            session.journal.forget_deaths();
+            log::info!("the mount has resumed");
+        });
+    }
+}

@@ -1,0 +1,80 @@
+//! Deals with the requests that a dead daemon has read and not answered.
+//!
+//! From Linux 6.9 on, the kernel sends them again. An older kernel cannot even list them, so every
+//! number that may be outstanding is answered with EIO.
+
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::listening::READERS;
+use super::mount_state::Shared;
+
+/// A request that never had to wait has a number this close to the latest one.
+const NUMBERS_NEARBY: u64 = 100_000;
+/// The time within which the kernel truncates a file after a direct write has failed.
+const TRUNCATED_WITHIN: Duration = Duration::from_secs(2);
+/// A killed thread that still runs after this long is stuck elsewhere.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Shared {
+    /// Call this before any request is read.
+    pub(super) fn recall_requests(&self) -> io::Result<()> {
+        if self.notifier.resend()? {
+            return Ok(());
+        }
+        // The kernel gives its requests even numbers.
+        let latest = self.fs.journal().latest_request() & !1;
+        let nearby =
+            (latest.saturating_sub(NUMBERS_NEARBY).max(2)..latest + NUMBERS_NEARBY).step_by(2);
+        let mut failed = 0;
+        for unique in self.fs.session.requests.unclaimed().into_iter().chain(nearby) {
+            failed += u64::from(self.notifier.fail(unique)?);
+        }
+        // This process may also follow one that has died right after failing requests.
+        self.refuse_truncations();
+        if failed > 0 {
+            log::error!(
+                "{failed} calls have failed with EIO; from Linux 6.9 on they would continue"
+            );
+            self.fs.fail_mappings();
+        }
+        Ok(())
+    }
+
+    /// Call this when a request fails without [`Self::guard_end`]. The kernel's truncation would
+    /// look like any ftruncate(2).
+    pub(super) fn refuse_truncations(&self) {
+        *self.failed_blindly.lock() = Some(Instant::now());
+    }
+
+    pub(super) fn refuses_truncations(&self) -> bool {
+        self.failed_blindly.lock().is_some_and(|at| at.elapsed() < TRUNCATED_WITHIN)
+    }
+}
+
+/// Returns false once the filesystem is unmounted everywhere, or its connection is aborted.
+pub(crate) fn is_connected(device: impl AsFd) -> io::Result<bool> {
+    let mut device = [PollFd::new(&device, PollFlags::empty())];
+    poll(&mut device, Some(&Timespec::default()))?;
+    Ok(!device[0].revents().contains(PollFlags::ERR))
+}
+
+/// Waits until no thread of a killed daemon can read a request or change its journal.
+pub(crate) fn wait_for_dead_threads(pid: u32) {
+    let since = Instant::now();
+    let threads = || fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    while threads().any(|thread| may_act(&thread.path())) && since.elapsed() < EXIT_TIMEOUT {
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn may_act(thread: &Path) -> bool {
+    // A thread that has just exited has no files.
+    let stat = fs::read_to_string(thread.join("stat")).unwrap_or_default();
+    stat.rsplit_once(") ")
+        .is_some_and(|(name, state)| name.contains(READERS) || state.starts_with('R'))
+}

@@ -1,0 +1,177 @@
+//! Scenarios in which a mount's daemon is killed, and its keeper starts another.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::join;
+use tokio::time::sleep;
+
+use crate::client::Fs;
+use crate::client::fs::{Allocate, Handle, Lock, Place, SetAttr};
+use crate::env::sim::process;
+use crate::sim::cluster::{Cluster, Mount, Shape};
+use crate::sim::faults::{Fault, Kind};
+use crate::sim::programs::{READ_WRITE, ROOT, new_inode};
+use crate::sim::run::scenario;
+use crate::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange};
+use crate::wire::mutations::{RenameMode, XattrMode};
+
+const END: Place = Place::End { offset: 0, known: None };
+
+/// Makes one request on a mount.
+macro_rules! request {
+    ($mount:expr, $($call:tt)*) => {
+        $mount.thread().request(move |fs: Arc<Fs>| async move { fs.$($call)* }).await
+    };
+}
+
+async fn create(mount: &Mount, dir: Ino, name: &str) -> (Ino, Handle) {
+    mount.thread().create(ROOT, dir, name.to_owned()).await.unwrap()
+}
+
+async fn append(mount: &Mount, handle: Handle, data: &[u8], syncs: bool) -> u64 {
+    mount.thread().write(handle, END, Bytes::copy_from_slice(data), syncs).await.unwrap()
+}
+
+async fn read(mount: &Mount, ino: Ino) -> Vec<u8> {
+    let handle = request!(mount, open(ino, READ_WRITE).await).unwrap();
+    let parts = request!(mount, read(handle, 0, 1 << 20).await).unwrap();
+    mount.thread().release(handle).await;
+    parts.concat()
+}
+
+async fn lock(mount: &Mount, handle: Handle, waits: bool) -> Result<(), Errno> {
+    let (owner, mode) = (LockOwner(handle.0), Some(LockMode::Exclusive));
+    let lock = Lock { kind: LockKind::Flock, owner, pid: 1, range: LockRange::WHOLE, mode };
+    request!(mount, set_lock(handle, lock, waits).await.map(|granted| granted.keep()))
+}
+
+/// Runs `script` again and again, and kills the daemon one kill point later each time.
+async fn at_every_kill_point(cluster: &Cluster, script: impl AsyncFn(&Mount, &Mount, Ino)) {
+    let (mount, other) = (cluster.mount(1), cluster.mount(2));
+    for point in 0.. {
+        log::warn!("kill point {point}");
+        let new = || new_inode(FileKind::Directory);
+        let dir =
+            request!(mount, make(ROOT, Ino::ROOT, format!("{point}").as_bytes(), new()).await);
+        let daemon = mount.daemon();
+        daemon.kill_after(Some(point));
+        script(&mount, &other, dir.unwrap().ino).await;
+        daemon.kill_after(None);
+        assert!(cluster.has_session(mount.first_session));
+        if !daemon.is_dead() {
+            return assert!(point > 20, "the script has only {point} kill points");
+        }
+    }
+}
+
+#[test]
+fn a_kill_at_any_point_changes_content_once() {
+    scenario(Shape::SMALL, async |cluster| {
+        at_every_kill_point(cluster, async |mount, other, dir| {
+            let (ino, handle) = create(mount, dir, "file").await;
+            assert_eq!(append(mount, handle, &[1; 5000], false).await, 0);
+            request!(
+                mount,
+                setattr(ino, SetAttr { mode: Some(0o600), ..SetAttr::default() }).await
+            )
+            .unwrap();
+            assert_eq!(append(mount, handle, &[2; 100], true).await, 5000);
+            assert_eq!(append(mount, handle, &[3; 9000], false).await, 5100);
+            request!(mount, setattr(ino, SetAttr { size: Some(9000), ..SetAttr::default() }).await)
+                .unwrap();
+            request!(mount, fallocate(handle, 10, 8290, Allocate::Punch).await).unwrap();
+            mount.thread().release(handle).await;
+            assert!(read(other, ino).await == [&[1; 10][..], &[0; 8290], &[3; 700]].concat());
+            assert_eq!(request!(other, getattr(ino).await).unwrap().mode, 0o600);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_kill_at_any_point_changes_names_once() {
+    scenario(Shape { is_encrypted: true, ..Shape::SMALL }, async |cluster| {
+        at_every_kill_point(cluster, async |mount, other, dir| {
+            let fifo = || new_inode(FileKind::Fifo);
+            let first = request!(mount, make(ROOT, dir, b"a", fifo()).await).unwrap().ino;
+            request!(mount, rename(dir, b"a", dir, b"b", RenameMode::NoReplace).await).unwrap();
+            // The changes after this one are no longer deferred.
+            request!(other, lookup(dir, b"b").await).unwrap();
+            let (second, handle) = create(mount, dir, "a").await;
+            request!(mount, rename(dir, b"a", dir, b"b", RenameMode::Exchange).await).unwrap();
+            request!(mount, link(second, dir, b"c").await).unwrap();
+            request!(mount, unlink(dir, b"b").await).unwrap();
+            request!(mount, setxattr(second, b"user.x", b"", XattrMode::Create, false).await)
+                .unwrap();
+            mount.thread().release(handle).await;
+            let entries = request!(other, readdir(dir, 0, 10, false).await).unwrap().entries;
+            let mut names = Vec::from_iter(entries.iter().map(|entry| (entry.name[0], entry.ino)));
+            names.sort_unstable();
+            assert_eq!(names, [(b'a', first), (b'c', second)]);
+            assert!(mount.fs().is_none_or(|fs| fs.files.all_open().is_empty()));
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_kill_at_any_point_neither_frees_nor_leaks_a_lock() {
+    scenario(Shape::SMALL, async |cluster| {
+        at_every_kill_point(cluster, async |mount, other, dir| {
+            let (ino, handle) = create(mount, dir, "file").await;
+            lock(mount, handle, true).await.unwrap();
+            let theirs = request!(other, open(ino, READ_WRITE).await).unwrap();
+            assert_eq!(lock(other, theirs, false).await, Err(Errno::WouldBlock));
+            mount.thread().release(handle).await;
+            lock(other, theirs, true).await.unwrap();
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_poisonous_request_fails_alone() {
+    scenario(Shape::SMALL, async |cluster| {
+        let mount = &cluster.mount(1);
+        let ((ino, handle), thread) = (create(mount, Ino::ROOT, "file").await, mount.thread());
+        let poison = thread.request(|_| async {
+            sleep(Duration::from_millis(1)).await;
+            process::current().unwrap().kill();
+            Ok(())
+        });
+        let appends = async {
+            for byte in 0..10 {
+                append(mount, handle, &[byte], true).await;
+            }
+        };
+        assert_eq!(join!(poison, appends).0, Err(Errno::Io));
+        assert!(thread.was_refused.get());
+        assert_eq!(read(&cluster.mount(2), ino).await, Vec::from_iter(0..10));
+    });
+}
+
+#[test]
+fn a_crash_with_an_expired_session_ends_in_a_replay_or_an_error() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (mount, other) = (&cluster.mount(1), &cluster.mount(2));
+        let (unchanged, kept) = create(mount, Ino::ROOT, "unchanged").await;
+        let (changed, lost) = create(mount, Ino::ROOT, "changed").await;
+        let away = async {
+            join!(append(mount, kept, b"kept", false), append(mount, lost, b"lost", false));
+            mount.daemon().kill();
+            let theirs = request!(other, open(changed, READ_WRITE).await).unwrap();
+            append(other, theirs, b"theirs", true).await;
+        };
+        Fault::new(Kind::Cut, &["mount-1"]).during(cluster, away).await;
+        request!(mount, fsync(kept).await).unwrap();
+        // The error must survive one crash before it is reported, and one in the middle.
+        mount.daemon().kill();
+        request!(mount, fsync(kept).await).unwrap();
+        mount.daemon().kill_after(Some(7));
+        assert_eq!(request!(mount, fsync(lost).await), Err(Errno::Io));
+        assert_eq!(read(other, unchanged).await, b"kept");
+        assert_eq!(read(other, changed).await, b"theirs");
+    });
+}
