@@ -1,11 +1,11 @@
 //! Tests that the agent automatically restarts a process that dies or hangs, exactly once.
 
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
+use crate::common::daemons::Mount;
 use crate::common::runner::tests;
 use crate::common::{stays, wait_for};
 use serde_json::Value;
@@ -21,7 +21,6 @@ tests![
     a_killed_monitor_is_back_and_the_mount_goes_on,
     a_mount_that_hangs_or_dies_is_mounted_again,
     nothing_is_written_beneath_a_mount_that_died,
-    a_mount_that_dies_while_pages_are_read_ends_nobody,
     what_lies_beneath_a_mount_does_not_keep_it_away,
     an_agent_adopts_what_its_predecessor_left,
     what_fails_again_and_again_is_tried_slowly_and_reported,
@@ -93,9 +92,8 @@ fn a_killed_monitor_is_back_and_the_mount_goes_on() {
 /// Programs go on writing while the next one waits for the monitors, and the disk beneath is not what they mean.
 fn nothing_is_written_beneath_a_mount_that_died() {
     let cluster = Cluster::supervised(3, 2, 1);
-    let (monitor, mount) = (cluster.unit_pid("monitor-1"), cluster.mount_pid(0));
-    send(monitor, libc::SIGSTOP);
-    send(mount, libc::SIGKILL);
+    send(cluster.unit_pid("monitor-1"), libc::SIGSTOP);
+    Mount::of(&cluster, &cluster.mnt()).kill_both();
     let (file, mut attempts) = (cluster.mnt().join("file"), 0);
     stays("nothing can be written", Duration::from_secs(3), || {
         attempts += 1;
@@ -114,12 +112,14 @@ fn a_mount_that_hangs_or_dies_is_mounted_again() {
     cluster.sync();
     // What the kernel remembers of the dead one's root is no sign of life.
     assert!(cluster.mnt().is_dir());
-    send(cluster.unit_pid("mount-"), libc::SIGKILL);
+    let mount = Mount::of(&cluster, &cluster.mnt());
+    mount.kill_both();
     wait_start(&cluster, "mount-", 2, SOON);
     assert_eq!(fs::read_to_string(&file).expect("read"), "content");
 
-    send(cluster.unit_pid("mount-"), libc::SIGSTOP);
-    wait_start(&cluster, "mount-", 3, HUNG);
+    // The agent kills a daemon that hangs, and the keeper starts the next one.
+    mount.resumes_after(|| mount.replace(libc::SIGSTOP));
+    cluster.wait_healthy();
     assert_eq!(fs::read_to_string(&file).expect("read"), "content");
 
     // What somebody has unmounted stays so until it is asked for.
@@ -133,43 +133,6 @@ fn a_mount_that_hangs_or_dies_is_mounted_again() {
     let here = cluster.mnt().display().to_string();
     assert_eq!(mounts.lines().filter(|line| line.contains(&here)).count(), 1, "{mounts}");
     cluster.assert_clean();
-}
-
-/// One that has the kernel forget pages that are just being read cannot even die by itself: who reads them waits for an
-/// answer, and it for who reads them.
-fn a_mount_that_dies_while_pages_are_read_ends_nobody() {
-    let mut cluster = Cluster::new(3, 2, 1);
-    let elsewhere = cluster.add_mount();
-    let mut file = File::create(elsewhere.join("file")).expect("made");
-    file.write_all(&vec![7; 3 << 20]).and_then(|()| file.sync_all()).expect("written");
-    drop(file);
-    let servers = ["server-1", "server-2", "server-3"];
-    servers.iter().for_each(|name| cluster.signal_server(name, libc::SIGSTOP));
-    let mut reader = Command::new("cat");
-    reader.arg(cluster.mnt().join("file")).stdout(Stdio::null());
-    let mut reader = reader.spawn().expect("it can be run");
-    let daemon = cluster.mount_pid(0);
-    wait_for("it waits for pages", SOON, || waits_in(reader.id(), "folio").then_some(()));
-    let mut writer = Command::new("truncate");
-    writer.args(["-s", "1"]).arg(elsewhere.join("file"));
-    let mut writer = writer.spawn().expect("it can be run");
-    wait_for("they are to be forgotten", SOON, || waits_in(daemon, "folio").then_some(()));
-    send(daemon, libc::SIGKILL);
-    let ended = wait_for("who reads is told", SOON, || reader.try_wait().expect("asked"));
-    assert!(!ended.success());
-    // It would wait until the dead one's lease is over.
-    writer.kill().and_then(|()| writer.wait()).expect("it ends");
-    servers.iter().for_each(|name| cluster.signal_server(name, libc::SIGCONT));
-}
-
-/// Whether a thread of that process waits in a function of the kernel that is called like that.
-fn waits_in(pid: u32, function: &str) -> bool {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).expect("it is there");
-    let mut threads = threads.filter_map(Result::ok);
-    threads.any(|thread| {
-        let waits = fs::read_to_string(thread.path().join("wchan"));
-        waits.is_ok_and(|waits| waits.contains(function))
-    })
 }
 
 fn what_lies_beneath_a_mount_does_not_keep_it_away() {

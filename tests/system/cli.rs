@@ -9,6 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, need_fuse, send, success, text};
+use crate::common::daemons::Mount;
 use crate::common::runner::{runs_in, tests};
 use crate::common::wait_for;
 
@@ -451,9 +452,8 @@ fn a_dead_mount_is_cleared_by_its_owner_alone() {
         of_one.map(|client| (number(&client["id"]), number(&client["pid"]))).collect()
     };
     let before = mounts_of_one(&cluster);
-    let [(dead, pid)] = before[..] else { panic!("not one mount: {before:?}") };
-    send(u32::try_from(pid).expect("a pid"), libc::SIGKILL);
-    // Else it is mounted again.
+    let [(dead, _)] = before[..] else { panic!("not one mount: {before:?}") };
+    Mount::of(&cluster, &at).kill_both();
     success(Command::new("umount").arg("-l").arg(at));
     cluster.mount_as(two, &source);
     assert_eq!(mounts_of_one(&cluster), before, "it is none of the other's business");

@@ -3,13 +3,14 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::cluster::{OKAPIFS, need_fuse, pids_in, print_logs, send, text};
+use crate::common::cluster::{OKAPIFS, need_fuse, pids_in, print_logs, text};
+use crate::common::daemons::{abort_mounts_in, kill_all};
 use crate::common::net::Net;
 use crate::common::runner::{runs_in, tests};
 use crate::common::wait_until;
@@ -107,15 +108,8 @@ impl Drop for Site {
                 .flatten()
                 .for_each(|home| print_logs(&home.path()));
         }
-        Command::new("umount").arg("-l").arg(self.mnt()).output().expect("umount can be run");
-        loop {
-            let pids = pids_in(self.dir.path());
-            if pids.is_empty() {
-                break;
-            }
-            pids.into_iter().for_each(|pid| send(pid, libc::SIGKILL));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        kill_all(|| pids_in(self.dir.path()));
+        abort_mounts_in(self.dir.path());
     }
 }
 

@@ -1,11 +1,11 @@
-//! Tests of upgrades in which a mount's new process continues on the old one's kernel connection.
+//! Tests in which a mount's new daemon continues on the old one's kernel connection, after an
+//! upgrade or a crash.
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::mem::MaybeUninit;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -13,80 +13,76 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, fcntl_lock, inotify};
 
 use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success};
-use crate::common::mounts::shell;
+use crate::common::daemons::{Mount, Replace, need_resend};
+use crate::common::mounts::{finish, read_line, shell, spawn};
 use crate::common::runner::{long, tests};
 use crate::common::tools::need;
+use crate::common::workloads::Workloads;
 use crate::common::{ledger, wait_for};
 use crate::posix::calls::Mapping;
-use crate::posix::suites::fsx;
-use crate::upgrade::{ends, is_alive};
+use crate::upgrade::ends;
 
 tests![
     programs_run_through_upgrades,
+    programs_run_through_crashes,
     what_programs_hold_survives_an_upgrade,
+    what_programs_hold_survives_a_crash,
     locks_and_their_waiters_survive_an_upgrade,
+    locks_and_their_waiters_survive_a_crash,
     a_failed_upgrade_leaves_the_mount_as_it_was,
     a_mount_without_agent_is_guarded_after_an_upgrade,
 ];
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Upgrades the first mount, and checks that the old process exits and the device number stays.
-pub(crate) fn upgrade(cluster: &Cluster) {
-    let device = || fs::metadata(cluster.mnt()).expect("it is mounted").dev();
-    let (old, before) = (cluster.mount_pid(0), device());
-    send(old, libc::SIGUSR2);
-    wait_for("another process takes over", SOON, || (cluster.mount_pid(0) != old).then_some(()));
-    ends(old);
-    assert_eq!(device(), before);
-}
-
-fn spawn(dir: &Path, script: &str) -> Child {
-    let mut command = Command::new("sh");
-    command.args(["-ec", script]).current_dir(dir);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("sh can be run")
-}
-
-fn read_line(child: &mut Child) -> String {
-    let mut line = String::new();
-    BufReader::new(child.stdout.as_mut().expect("piped")).read_line(&mut line).expect("read");
-    line
-}
-
-/// Closes the input of a script, and returns the rest of its output.
-fn finish(child: Child) -> String {
-    let output = child.wait_with_output().expect("it ends");
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).expect("text")
-}
-
 fn programs_run_through_upgrades() {
-    need(&["sqlite3"]);
+    programs_run_through(Mount::upgrade, if long() { (4, 25) } else { (1, 3) });
+}
+
+fn programs_run_through_crashes() {
+    need_resend();
+    programs_run_through(Mount::crash, if long() { (8, 125) } else { (1, 4) });
+}
+
+/// Each replacement pauses its mount for a second, so a long run uses several mounts at once.
+fn programs_run_through(replace: Replace, (mounts, times): (usize, usize)) {
     let mut cluster = Cluster::supervised(3, 2, 1);
-    let (mnt, other) = (cluster.mnt(), cluster.add_mount());
-    let programs = ledger::start(&mnt, "ledger");
-    shell(&mnt, "sqlite3 db 'create table t(x)'");
-    let insert = "n=0; until [ -e enough ]; do \
-        sqlite3 -cmd '.timeout 60000' db 'insert into t values(1)'; n=$((n + 1)); done; echo $n";
-    let writers = [&mnt, &mnt].map(|dir| spawn(dir, insert));
+    let mountpoints: Vec<_> = (0..mounts).map(|_| cluster.add_mount()).collect();
+    let workloads = Workloads::start(&cluster, &mountpoints);
+    // The ledger never pauses, so only the first mount runs it.
+    let mut ledger = Some(ledger::start(&mountpoints[0], "ledger"));
     thread::scope(|scope| {
-        let checked = scope.spawn(|| fsx(&cluster, [&mnt, &mnt], 41));
-        for _ in 0..if long() { 100 } else { 3 } {
-            programs.work_on(20);
-            upgrade(&cluster);
+        for (at, mut workloads) in mountpoints.iter().zip(workloads) {
+            let (mount, ledger) = (Mount::of(&cluster, at), ledger.take());
+            scope.spawn(move || {
+                for _ in 0..times {
+                    replace(&mount);
+                    // A call that is in flight during three crashes in a row may fail.
+                    workloads.none_is_stuck();
+                    if let Some(ledger) = &ledger {
+                        ledger.none_is_stuck();
+                    }
+                }
+                if let Some(ledger) = ledger {
+                    println!("the ledger: {}", ledger.finish());
+                }
+                workloads.finish();
+            });
         }
-        checked.join().expect("fsx has found no error");
     });
-    fs::write(mnt.join("enough"), "").expect("written");
-    let rows: u64 =
-        writers.map(|it| finish(it).trim().parse::<u64>().expect("a number")).iter().sum();
-    println!("through upgrades: {}", programs.finish());
-    let found = shell(&other, "sqlite3 db 'pragma integrity_check; select count(*) from t'");
-    assert_eq!(found, format!("ok\n{rows}\n"));
     cluster.assert_clean();
 }
 
 fn what_programs_hold_survives_an_upgrade() {
+    what_programs_hold_survives(Mount::upgrade);
+}
+
+fn what_programs_hold_survives_a_crash() {
+    need_resend();
+    what_programs_hold_survives(Mount::crash);
+}
+
+fn what_programs_hold_survives(replace: Replace) {
     need(&["unshare"]);
     let mut cluster = Cluster::supervised(3, 2, 1);
     let (mnt, other) = (cluster.mnt(), cluster.add_mount());
@@ -115,8 +111,9 @@ fn what_programs_hold_survives_an_upgrade() {
     let mut container = spawn(&mnt, &format!("exec unshare --mount sh -ec '{script}'"));
     assert_eq!(read_line(&mut container), "ready\n");
 
-    upgrade(&cluster);
-    upgrade(&cluster);
+    let mount = Mount::of(&cluster, &mnt);
+    replace(&mount);
+    replace(&mount);
 
     fs::remove_file(other.join("single")).expect("removed");
     assert_eq!(finish(container), "before\nafter\nold\ninner\nold\n");
@@ -137,7 +134,7 @@ fn what_programs_hold_survives_an_upgrade() {
         inotify::Reader::new(&watcher, &mut buffer).next().expect("an event").file_name(),
         Some(c"new")
     );
-    let pid = cluster.mount_pid(0);
+    let pid = mount.daemon();
     wait_for("the monitors know the new process", SOON, || {
         let status = cluster.status();
         let mut sessions = status["clients"].as_array().expect("a list").iter();
@@ -147,6 +144,15 @@ fn what_programs_hold_survives_an_upgrade() {
 }
 
 fn locks_and_their_waiters_survive_an_upgrade() {
+    locks_and_their_waiters_survive(Mount::upgrade);
+}
+
+fn locks_and_their_waiters_survive_a_crash() {
+    need_resend();
+    locks_and_their_waiters_survive(Mount::crash);
+}
+
+fn locks_and_their_waiters_survive(replace: Replace) {
     need(&["flock"]);
     let mut cluster = Cluster::supervised(3, 2, 1);
     let (mnt, other) = (cluster.mnt(), cluster.add_mount());
@@ -166,7 +172,7 @@ fn locks_and_their_waiters_survive_an_upgrade() {
         (waits_for_it("exec flock held cat held"), waits_for_it("exec flock held true"));
     let mut impatient = waits_for_it("exec flock --timeout 600 --conflict-exit-code 7 held true");
 
-    let is_over = AtomicBool::new(false);
+    let (mount, is_over) = (Mount::of(&cluster, &mnt), AtomicBool::new(false));
     thread::scope(|scope| {
         scope.spawn(|| {
             let [held, ranged] =
@@ -177,9 +183,9 @@ fn locks_and_their_waiters_survive_an_upgrade() {
                     .expect_err("it is held");
             }
         });
-        let upgraded = scope.spawn(|| (0..2).for_each(|_| upgrade(&cluster))).join();
+        let replaced = scope.spawn(|| (0..2).for_each(|_| replace(&mount))).join();
         is_over.store(true, Ordering::Relaxed);
-        upgraded.expect("it is upgraded");
+        replaced.expect("the daemon is replaced");
     });
 
     // Signals still end the waits.
@@ -215,7 +221,7 @@ fn a_failed_upgrade_leaves_the_mount_as_it_was() {
     cluster.install(|path| fs::copy(OKAPIFS, path).map(drop));
     file.sync_all().expect("the lock is still held");
     assert_eq!(cluster.mount_pid(0), old);
-    upgrade(&cluster);
+    Mount::of(&cluster, &mnt).upgrade();
     assert_eq!(file.metadata().expect("it is open").len(), written);
     cluster.assert_clean();
 }
@@ -223,26 +229,18 @@ fn a_failed_upgrade_leaves_the_mount_as_it_was() {
 fn a_mount_without_agent_is_guarded_after_an_upgrade() {
     let mut cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mount_root_with("noatime");
-    let pid = || {
-        let running = fs::read(cluster.root().join("run/mount-other1.json")).ok()?;
-        let running: serde_json::Value = serde_json::from_slice(&running).ok()?;
-        u32::try_from(running["pid"].as_u64()?).ok()
-    };
-    let replace = |signal| {
-        let old = pid().expect("it runs");
-        send(old, signal);
-        wait_for("another process serves the mount", SOON, || pid().filter(|new| *new != old));
-        ends(old);
-    };
-    let (mut file, before) = (File::create(mnt.join("file")).expect("made"), pids_in(&mnt));
-    replace(libc::SIGUSR2);
-    assert!(!before.into_iter().any(is_alive), "the old guard is still there");
-    file.write_all(b"kept").and_then(|()| file.sync_all()).expect("written");
+    let mount = Mount::of(&cluster, &mnt);
+    let (mut file, keeper) = (File::create(mnt.join("file")).expect("made"), mount.keeper());
+    mount.upgrade();
+    ends(keeper);
+    file.write_all(b"kept").expect("written");
+    mount.crash();
+    mount.upgrade();
+    file.sync_all().expect("it is still open");
     drop(file);
 
-    replace(libc::SIGKILL);
-    replace(libc::SIGUSR2);
     fs::write(mnt.join("last"), "saved by umount").expect("written");
     success(Command::new(OKAPIFS).arg("umount").arg(&mnt));
     assert_eq!(shell(&cluster.mnt(), "cat file last"), "keptsaved by umount");
+    wait_for("no process is left", SOON, || pids_in(&mnt).is_empty().then_some(()));
 }

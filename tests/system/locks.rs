@@ -12,6 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, send, success};
+use crate::common::daemons::Mount;
 use crate::common::runner::{long, tests};
 use crate::common::{stays, wait_for};
 
@@ -242,10 +243,10 @@ fn locks_outlive_leaders_and_end_with_their_mount() {
         let leader = cluster.leader();
         send(cluster.unit_pid(&leader), libc::SIGKILL);
     });
-    // A mount dies. It comes back, and what its programs had open says so.
+    // A mount dies with its keeper. It comes back, and what its programs had open says so.
     flock(&here, libc::LOCK_EX).expect("free");
     let waiting = begin(move || flock(&there, libc::LOCK_EX).map(|()| there));
-    cluster.kill_mount(0);
+    Mount::of(&cluster, &cluster.mnt()).kill_both();
     let there = soon(waiting).expect("the dead hold nothing");
     assert_eq!(flock(&here, libc::LOCK_EX), Err(libc::ENOTCONN));
     drop(here);

@@ -12,6 +12,7 @@ mod cli;
 mod clocks;
 mod cluster;
 mod common;
+mod crashes;
 mod cut_off;
 mod damage;
 mod emptied;
@@ -69,6 +70,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("cluster", cluster::TESTS),
     ("network", network::TESTS),
     ("handover", handover::TESTS),
+    ("crashes", crashes::TESTS),
     ("lending", lending::TESTS),
     ("janitor", janitor::TESTS),
     ("encryption", encryption::TESTS),

@@ -10,11 +10,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success, text};
+use crate::common::daemons::Mount;
 use crate::common::files::{Random, assert_same, copy, files_below, make_tree, sha256};
 use crate::common::runner::{long, skip, tests};
 use crate::common::shadow;
 use crate::common::{stays, wait_for};
-use serde_json::Value;
 
 tests![
     a_tree_survives_everything,
@@ -448,23 +448,16 @@ fn a_mount_without_an_agent_is_back_when_it_was_killed() {
     let mut cluster = Cluster::new(3, 2, 1);
     let at = cluster.mount_root_with("sync_on_close");
     fs::write(at.join("file"), "content").expect("written");
-    let daemon = || {
-        let running = fs::read(cluster.root().join("run/mount-other1.json")).expect("there");
-        let running: Value = serde_json::from_slice(&running).expect("it is JSON");
-        u32::try_from(running["pid"].as_u64().expect("a number")).expect("a pid")
-    };
+    let mount = Mount::of(&cluster, &at);
     for _ in 0..2 {
-        let killed = daemon();
-        send(killed, libc::SIGKILL);
-        wait_for("it is mounted again", Duration::from_secs(30), || {
-            (daemon() != killed).then(|| fs::read(at.join("file")).ok()).flatten()
-        });
+        mount.crash();
+        assert_eq!(fs::read_to_string(at.join("file")).expect("read"), "content");
     }
     // Asked to end, as a machine that goes down does, it ends, and nobody mounts it again.
-    let last = daemon();
-    send(last, libc::SIGTERM);
-    let is_there = || Path::new(&format!("/proc/{last}")).exists();
-    wait_for("it has ended", Duration::from_secs(30), || (!is_there()).then_some(()));
+    send(mount.daemon(), libc::SIGTERM);
+    wait_for("both processes exit", Duration::from_secs(30), || {
+        pids_in(&at).is_empty().then_some(())
+    });
     stays("it is not mounted", Duration::from_secs(3), || !at.join("file").exists());
 }
 
@@ -575,9 +568,9 @@ fn a_mount_that_is_cut_off_the_kernel_is_back() {
 /// A mount was killed, and the next one waits for the monitors: what the first has left is there until then.
 fn nothing_dead_is_left_when_all_is_stopped() {
     let cluster = Cluster::supervised(3, 2, 1);
-    let (before, mount) = (cluster.pids(), cluster.mount_pid(0));
+    let before = cluster.pids();
     send(cluster.unit_pid("monitor-1"), libc::SIGSTOP);
-    send(mount, libc::SIGKILL);
+    Mount::of(&cluster, &cluster.mnt()).kill_both();
     wait_for("the next one has begun", Duration::from_secs(30), || {
         cluster.pids().iter().any(|pid| !before.contains(pid)).then_some(())
     });

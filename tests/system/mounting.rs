@@ -3,15 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
-use serde_json::Value;
-
-use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::daemons::Mount;
 use crate::common::runner::{skip, tests};
-use crate::common::wait_for;
 
 tests![
     a_replaced_mount_keeps_its_options,
@@ -20,26 +17,6 @@ tests![
     a_user_namespace_can_mount
 ];
 
-const SOON: Duration = Duration::from_secs(30);
-
-/// Sends a signal to a mount's process, and waits until another process has mounted in its place.
-fn replace(run_file: &Path, signal: i32) {
-    let pid = || {
-        let running: Value = serde_json::from_slice(&fs::read(run_file).ok()?).ok()?;
-        u32::try_from(running["pid"].as_u64()?).ok()
-    };
-    let before = pid().expect("it runs");
-    send(before, signal);
-    wait_for("another process takes over", SOON, || pid().filter(|now| *now != before));
-}
-
-/// The run file of the mount that the agent runs.
-fn agents_run_file(cluster: &Cluster) -> PathBuf {
-    let files = fs::read_dir(cluster.root().join("run")).expect("there").flatten();
-    let mut paths = files.map(|file| file.path());
-    paths.find(|path| path.to_string_lossy().ends_with("mnt0.json")).expect("it is mounted")
-}
-
 fn remount(at: &Path, options: &str) {
     let mut mount = Command::new("mount");
     mount.env("LIBMOUNT_FORCE_MOUNT2", "always");
@@ -47,15 +24,20 @@ fn remount(at: &Path, options: &str) {
 }
 
 fn a_replaced_mount_keeps_its_options() {
-    let mut cluster = Cluster::supervised(3, 2, 1);
-    let by_hand = (cluster.mount_root_with("nodev"), cluster.root().join("run/mount-other1.json"));
-    for (at, run_file) in [by_hand, (cluster.mnt(), agents_run_file(&cluster))] {
+    options_are_kept(Cluster::supervised(3, 2, 1));
+    // Below level 4, both signals lead to a new mount.
+    options_are_kept(Cluster::held_at(3, 1));
+}
+
+fn options_are_kept(mut cluster: Cluster) {
+    for at in [cluster.mount_root_with("nodev"), cluster.mnt()] {
+        let mount = Mount::of(&cluster, &at);
         let options =
             || success(Command::new("findmnt").args(["-no", "VFS-OPTIONS,FS-OPTIONS"]).arg(&at));
         remount(&at, "ro,noexec,sync");
         let remounted = options();
         for signal in [libc::SIGUSR2, libc::SIGKILL] {
-            replace(&run_file, signal);
+            mount.replace(signal);
             assert_eq!(options(), remounted, "after signal {signal}");
             let refused = fs::write(at.join("file"), "").expect_err("it is read-only");
             assert_eq!(refused.raw_os_error(), Some(libc::EROFS));
@@ -68,7 +50,7 @@ fn a_replaced_mount_keeps_its_options() {
 fn a_replaced_mount_repeats_no_metric() {
     let cluster = Cluster::held_at(3, 1);
     let _keeps_the_old_process = File::create(cluster.mnt().join("open")).expect("created");
-    replace(&agents_run_file(&cluster), libc::SIGUSR2);
+    Mount::of(&cluster, &cluster.mnt()).replace(libc::SIGUSR2);
     fs::write(cluster.mnt().join("file"), "1234567").expect("written");
     let page = text(&cluster.okapifs(&["metrics"]));
     let mut seen = BTreeSet::new();

@@ -12,6 +12,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, success, text};
+use crate::common::daemons::Mount;
 use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
 use crate::common::runner::{only_if_long, skip, tests};
@@ -139,7 +140,7 @@ fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
         (cluster.status()["level"] == LEVEL).then_some(())
     });
     assert_same(&source, &copy);
-    crate::handover::upgrade(&cluster);
+    Mount::of(&cluster, &cluster.mnt()).upgrade();
     cluster.assert_clean();
 }
 

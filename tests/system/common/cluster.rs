@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::daemons::{abort_mounts_in, keepers_in, kill_all};
 use super::faults::Killer;
 use super::runner::{encrypted, leaders_killed, long, runs_in, server_dead, skip};
 use super::{wait_for, wait_until};
@@ -318,7 +319,7 @@ impl Cluster {
     }
 
     fn mount_with(&mut self, options: &str, source: &str) -> (PathBuf, String) {
-        let mountpoint = self.dir.path().join(format!("other{}", self.others.len()));
+        let mountpoint = self.dir.path().join(format!("other{}", self.others.len() + 1));
         fs::create_dir(&mountpoint).expect("made");
         self.others.push(mountpoint.clone());
         let options = format!("{options},run_dir={}", self.dir.path().display());
@@ -444,11 +445,6 @@ impl Cluster {
         u32::try_from(self.unit(name)["pid"].as_u64().expect("it runs")).expect("a pid")
     }
 
-    /// Kills the process of a mount.
-    pub(crate) fn kill_mount(&self, number: usize) {
-        send(self.mount_pid(number), libc::SIGKILL);
-    }
-
     /// Process id of a mount.
     pub(crate) fn mount_pid(&self, number: usize) -> u32 {
         let status = self.status();
@@ -488,12 +484,7 @@ impl Cluster {
 
     /// Pulls the plug.
     pub(crate) fn kill_everything(&self) {
-        for pid in self.pids() {
-            send(pid, libc::SIGKILL);
-        }
-        wait_for("all processes are dead", Duration::from_secs(20), || {
-            self.pids().is_empty().then_some(())
-        });
+        kill_all(|| [self.pids(), keepers_in(self.scratch())].concat());
     }
 }
 
@@ -515,19 +506,15 @@ impl Drop for Cluster {
         }
         if std::thread::panicking() {
             print_logs(&self.root());
+            // Mounts without an agent log there.
+            print_logs_in(self.scratch());
         }
+        kill_all(|| [self.pids(), pids_in(self.scratch())].concat());
+        abort_mounts_in(self.scratch());
         let of_cluster = (0..self.mounts).map(|number| self.mount(number));
         for mountpoint in self.others.iter().cloned().chain(of_cluster) {
             let mount = Command::new("umount").arg("-l").arg(mountpoint).output();
             mount.expect("umount can be run");
-        }
-        // Not `wait_for`: a panic while another one unwinds would end the whole test program.
-        while !self.pids().is_empty() {
-            // Each time: the agent may have started one more before it died.
-            for pid in self.pids() {
-                send(pid, libc::SIGKILL);
-            }
-            std::thread::sleep(Duration::from_millis(10));
         }
     }
 }
@@ -546,9 +533,13 @@ fn install(dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<()>) -> Path
 
 /// The last lines of every log of a cluster's or node's directory, for whoever has to find out what went wrong.
 pub(crate) fn print_logs(root: &Path) {
+    print_logs_in(&root.join("logs"));
+}
+
+fn print_logs_in(dir: &Path) {
     let mut out = std::io::stderr().lock();
-    let logs = fs::read_dir(root.join("logs")).into_iter().flatten().flatten();
-    for log in logs {
+    let logs = fs::read_dir(dir).into_iter().flatten().flatten();
+    for log in logs.filter(|log| log.file_name().to_string_lossy().contains(".log")) {
         let text = fs::read_to_string(log.path()).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         // Where nobody reads any more (`| head`), a panic would end the whole program, and leave its clusters behind.
@@ -634,7 +625,7 @@ pub(crate) fn send(pid: u32, signal: i32) {
 }
 
 /// Whether a living process is one of ours: a test never signals a stranger.
-fn is_okapifs(pid: u32) -> bool {
+pub(crate) fn is_okapifs(pid: u32) -> bool {
     let program = fs::read_link(format!("/proc/{pid}/exe"));
     program.is_ok_and(|program| program.to_string_lossy().contains("okapifs"))
 }

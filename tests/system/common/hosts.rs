@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::cluster::{OKAPIFS, need_fuse, pids_in, send, success, text};
+use super::cluster::{OKAPIFS, need_fuse, pids_in, success, text};
+use super::daemons::{abort_mounts_in, kill_all};
 use super::net::Net;
 use super::runner::runs_in;
 use super::{wait_for, wait_until};
@@ -251,16 +252,14 @@ impl Drop for Hosts {
         if std::thread::panicking() {
             self.print_logs();
         }
-        for mountpoint in &self.mounts {
-            Command::new("umount").arg("-l").arg(mountpoint).output().expect("umount can be run");
-        }
+        // This includes the keepers and lent servers that mounts have started.
+        kill_all(|| pids_in(self.dir.path()));
+        abort_mounts_in(self.dir.path());
         for (_, process) in &mut self.processes {
             // One that has ended already is what it should be.
             drop(process.kill());
             drop(process.wait());
         }
-        // Lent servers, which mounts have started.
-        pids_in(self.dir.path()).into_iter().for_each(|pid| send(pid, libc::SIGKILL));
     }
 }
 

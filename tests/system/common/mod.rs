@@ -8,10 +8,13 @@
 //! * [`shadow`] runs the same random operations on a mount and on a local directory.
 //! * [`load`] has background workloads, [`ledger`] has workloads that record acknowledged
 //!   operations, and [`programs`] is the basis of both.
+//! * [`workloads`] runs real programs in a loop, and checks them through a second mount.
+//! * [`daemons`] upgrades and kills the processes of a mount.
 //! * [`faults`] has faults that can be injected into any test.
 //! * [`tools`] provides third-party test suites.
 
 pub(crate) mod cluster;
+pub(crate) mod daemons;
 pub(crate) mod disks;
 pub(crate) mod faults;
 pub(crate) mod files;
@@ -25,6 +28,7 @@ pub(crate) mod programs;
 pub(crate) mod runner;
 pub(crate) mod shadow;
 pub(crate) mod tools;
+pub(crate) mod workloads;
 
 use std::fmt;
 use std::time::{Duration, Instant};

@@ -1,8 +1,9 @@
 //! Helpers for working on mounts and counting the messages that they send.
 
 use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output, Stdio};
 
 use super::cluster::{Cluster, OKAPIFS, success};
 
@@ -32,6 +33,26 @@ pub(crate) fn xattr(path: &Path, name: &str) -> String {
 
 pub(crate) fn shell(dir: &Path, line: &str) -> String {
     success(Command::new("sh").arg("-c").arg(line).current_dir(dir))
+}
+
+/// Starts a script with pipes for its input and output.
+pub(crate) fn spawn(dir: &Path, script: &str) -> Child {
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).current_dir(dir);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("sh can be run")
+}
+
+pub(crate) fn read_line(child: &mut Child) -> String {
+    let mut line = String::new();
+    BufReader::new(child.stdout.as_mut().expect("piped")).read_line(&mut line).expect("read");
+    line
+}
+
+/// Closes the input of a script, and returns the rest of its output.
+pub(crate) fn finish(child: Child) -> String {
+    let output = child.wait_with_output().expect("it ends");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).expect("text")
 }
 
 /// Runs a shell line as a user with these groups, the first one primary. `okapifs` is a command in it.

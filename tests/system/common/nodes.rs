@@ -10,7 +10,8 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::cluster::{OKAPIFS, need_fuse, pids_of, print_logs, send, success, text};
+use super::cluster::{OKAPIFS, need_fuse, pids_of, print_logs, success, text};
+use super::daemons::{abort_mounts_in, keepers_in, kill_all};
 use super::runner::runs_in;
 use super::{wait_for, wait_until};
 
@@ -120,23 +121,16 @@ impl Machines {
     /// Pulls the plug of a machine.
     pub(crate) fn kill(&mut self, number: usize) {
         let home = self.home(number);
-        for pid in pids_of(&home) {
-            send(pid, libc::SIGKILL);
-        }
+        let mountpoint = self.mountpoint(number);
+        let processes = || [pids_of(&home), keepers_in(&mountpoint)].concat();
+        kill_all(processes);
         if let Some(mut agent) = self.agents[number - 1].take() {
             agent.kill().expect("it runs or has ended");
             agent.wait().expect("it ends");
         }
         // What the agent has started meanwhile, too.
-        while let Some(pid) = pids_of(&home).first() {
-            send(*pid, libc::SIGKILL);
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        Command::new("umount")
-            .arg("-l")
-            .arg(self.mountpoint(number))
-            .output()
-            .expect("umount can be run");
+        kill_all(processes);
+        abort_mounts_in(&mountpoint);
     }
 
     /// Mounts the cluster on a machine, until its plug is pulled.

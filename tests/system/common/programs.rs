@@ -134,8 +134,9 @@ impl Programs {
 
     /// Waits until every program has finished the round that it is in.
     pub(crate) fn none_is_stuck(&self) {
-        for Program { name, begun, .. } in &self.programs {
-            let round = begun.load(Ordering::Relaxed);
+        let rounds: Vec<u64> =
+            self.programs.iter().map(|it| it.begun.load(Ordering::Relaxed)).collect();
+        for (Program { name, begun, .. }, round) in self.programs.iter().zip(rounds) {
             let has_finished = || (begun.load(Ordering::Relaxed) > round).then_some(());
             wait_for(&format!("{name} finishes a round"), TIMEOUT, has_finished);
         }

@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use libtest_mimic::{Arguments, Completion, Trial};
 
-use super::cluster::{pids_in, send};
+use super::cluster::pids_in;
+use super::daemons::{abort_mounts_in, kill_all};
 
 /// The longest a test may take, and the longest with `--long`.
 const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -187,7 +188,8 @@ fn end_hanging() {
     for test in running.values_mut().filter(|test| test.since.elapsed() > patience) {
         for dir in std::mem::take(&mut test.dirs) {
             println!("test {} hangs: after {patience:?} what runs in {dir:?} is ended", test.name);
-            pids_in(&dir).into_iter().for_each(|pid| send(pid, libc::SIGKILL));
+            kill_all(|| pids_in(&dir));
+            abort_mounts_in(&dir);
         }
     }
 }

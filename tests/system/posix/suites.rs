@@ -119,7 +119,7 @@ pub(crate) fn fsx_on_two_mounts() {
 
 /// Always two at once, on files of their own. One of each two works beside a program that has the file open for
 /// writing only: then nothing goes through the kernel's page cache but mappings.
-pub(crate) fn fsx(cluster: &Cluster, mounts: [&Path; 2], first_seed: u64) {
+fn fsx(cluster: &Cluster, mounts: [&Path; 2], first_seed: u64) {
     let fsx = program("fsx", "0.3.2");
     // With `--long` both tests together, which run at the same time, do 20 seeds.
     let (seeds, operations) = if long() { (10, 100_000) } else { (2, 2000) };
@@ -150,7 +150,7 @@ pub(crate) fn fsx(cluster: &Cluster, mounts: [&Path; 2], first_seed: u64) {
 
 /// Every kind of operation there is. With every other pair of seeds, what was written through a mapping is left to the
 /// kernel to write back.
-fn fsx_config(seed: u64) -> String {
+pub(crate) fn fsx_config(seed: u64) -> String {
     format!(
         "flen = 1048576\nnomsyncafterwrite = {}\n\
          [opsize]\nmax = 131072\n\
