@@ -49,22 +49,23 @@ fn programs_run_through(replace: Replace, (mounts, times): (usize, usize)) {
     let mut cluster = Cluster::supervised(3, 2, 1);
     let mountpoints: Vec<_> = (0..mounts).map(|_| cluster.add_mount()).collect();
     let workloads = Workloads::start(&cluster, &mountpoints);
-    // The ledger never pauses, so only the first mount runs it.
+    // The ledger never pauses, so it runs only for the first few rounds of one mount.
     let mut ledger = Some(ledger::start(&mountpoints[0], "ledger"));
     thread::scope(|scope| {
         for (at, mut workloads) in mountpoints.iter().zip(workloads) {
-            let (mount, ledger) = (Mount::of(&cluster, at), ledger.take());
+            let (mount, mut ledger) = (Mount::of(&cluster, at), ledger.take());
             scope.spawn(move || {
-                for _ in 0..times {
+                workloads.none_is_stuck();
+                for round in 1..=times {
                     replace(&mount);
                     // A call that is in flight during three crashes in a row may fail.
                     workloads.none_is_stuck();
                     if let Some(ledger) = &ledger {
                         ledger.none_is_stuck();
                     }
-                }
-                if let Some(ledger) = ledger {
-                    println!("the ledger: {}", ledger.finish());
+                    if let Some(ledger) = ledger.take_if(|_| round == times.min(5)) {
+                        println!("the ledger: {}", ledger.finish());
+                    }
                 }
                 workloads.finish();
             });

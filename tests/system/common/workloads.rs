@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::thread;
 use std::time::Duration;
 
 use super::cluster::Cluster;
@@ -19,13 +20,13 @@ use crate::posix::suites::fsx_config;
 /// Long enough for several mounts to create a PostgreSQL cluster at once.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// `next` counts the rounds in `n`. Its pause leaves CPU time for the slower programs.
+/// `next` counts the rounds in `n`.
 const PRELUDE: &str = r#"
     n=0
     trap 'echo "round $n failed: $BASH_COMMAND"' ERR
     next() {
         until [ -e "$LOCAL/../../go" ]; do : > "$LOCAL/ready"; sleep 0.5; done
-        sleep "$PAUSE"
+        sleep 0.02
         [ ! -e "$LOCAL/enough" ] && echo "round $((++n))"
     }
 "#;
@@ -123,7 +124,6 @@ impl Workloads {
             script.wait_until("is set up", |script| script.local.join("ready").exists());
         }
         fs::write(cluster.scratch().join("workloads/go"), "").expect("written");
-        all.iter_mut().for_each(Self::none_is_stuck);
         all
     }
 
@@ -151,7 +151,6 @@ impl Workloads {
             let output = File::create(local.join("output")).expect("made");
             let mut bash = Command::new("bash");
             bash.arg("-Eec").arg([PRELUDE, script].concat()).current_dir(here).process_group(0);
-            bash.env("PAUSE", if long() { "0.3" } else { "0.02" });
             bash.envs(tools.clone()).env("THERE", there).env("LOCAL", &local);
             bash.stdin(Stdio::null()).stdout(output.try_clone().expect("cloned")).stderr(output);
             Script { child: bash.spawn().expect("bash can be run"), local }
@@ -159,12 +158,23 @@ impl Workloads {
         Self(scripts.into_iter().map(start).collect())
     }
 
-    /// Waits until every program has got past the call that it is in.
+    /// Waits until every program has got past the call that it is in. In a long run, the faster
+    /// ones are stopped meanwhile, or they would take the CPUs from the others.
     pub(crate) fn none_is_stuck(&mut self) {
-        let before: Vec<u64> = self.0.iter().map(Script::progress).collect();
-        for (script, before) in self.0.iter_mut().zip(before) {
-            script.wait_until("makes progress", |script| script.progress() > before);
-        }
+        thread::scope(|scope| {
+            for script in &mut self.0 {
+                scope.spawn(move || {
+                    let before = script.progress();
+                    script.wait_until("makes progress", |script| script.progress() > before);
+                    if long() {
+                        script.signal(libc::SIGSTOP);
+                    }
+                });
+            }
+        });
+        self.0.iter().for_each(|script| script.signal(libc::SIGCONT));
+        // The next fault should find them in the middle of their calls.
+        thread::sleep(Duration::from_millis(30));
     }
 
     /// Lets the programs finish their rounds and check their results.
@@ -185,6 +195,11 @@ struct Script {
 }
 
 impl Script {
+    fn signal(&self, signal: i32) {
+        // SAFETY: killpg(3) takes two numbers and touches no memory of ours.
+        unsafe { libc::killpg(self.child.id().cast_signed(), signal) };
+    }
+
     fn wait_until(&mut self, what: &str, is_so: impl Fn(&Self) -> bool) {
         wait_for(&format!("{} {what}", self.local.display()), TIMEOUT, || {
             assert!(!self.has_succeeded(), "it has ended early");
@@ -210,9 +225,9 @@ impl Script {
 impl Drop for Script {
     /// Sends SIGTERM, because PostgreSQL would leave its shared memory behind after SIGKILL.
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            // SAFETY: killpg(3) takes two numbers and touches no memory of ours.
-            unsafe { libc::killpg(self.child.id().cast_signed(), libc::SIGTERM) };
+        if thread::panicking() {
+            self.signal(libc::SIGTERM);
+            self.signal(libc::SIGCONT);
         }
     }
 }
