@@ -160,7 +160,8 @@ impl Running {
         self.is_alive() && !(is_ending && self.wait_dead(Duration::from_secs(10)))
     }
 
-    /// Returns true if its main thread has certainly exited. Other threads may be stuck in the kernel.
+    /// Returns true if its main thread has certainly exited. Other threads may be stuck in the
+    /// kernel.
     pub(crate) fn is_zombie(&self) -> bool {
         fs::read_to_string(format!("/proc/{}/stat", self.pid))
             .is_ok_and(|stat| Stat::parse(&stat).is_none())
@@ -436,7 +437,7 @@ pub(crate) fn pass_birth_lock(run_file: &Path, pid: u32) -> io::Result<()> {
 }
 
 /// Returns true while a mount's keeper holds the birth lock, and its new daemon is not ready.
-pub(super) fn is_restarting(run_dir: &Path, name: &str) -> bool {
+pub(crate) fn is_restarting(run_dir: &Path, name: &str) -> bool {
     !RunLock::is_free(&birth_file(run_dir, name)) && !matches!(find(run_dir, name), Some((_, true)))
 }
 

@@ -95,8 +95,8 @@ impl Fs {
         }
     }
 
-    /// Builds a client on the journal of a process that has died. This waits for no monitor, so that
-    /// programs can be killed and the filesystem unmounted while the cluster is unreachable.
+    /// Builds a client on the journal of a process that has died. This waits for no monitor, so
+    /// that programs can be killed and the filesystem unmounted while the cluster is unreachable.
     pub(crate) fn restart(
         config: Config,
         view: &View,
@@ -118,8 +118,8 @@ impl Fs {
         Ok(fs)
     }
 
-    /// Lets the link attach the session. That ends the leases of an earlier process, so it waits for
-    /// the `expiry` of the names that the kernel got under them.
+    /// Lets the link attach the session. That ends the leases of an earlier process, so it waits
+    /// for the `expiry` of the names that the kernel got under them.
     fn attach_through(&self, link: &MonitorLink, expiry: Option<Instant>) {
         let (session, files) = (Arc::clone(&self.session), Arc::clone(&self.files));
         let (locks, told) = (Arc::clone(&self.locks), Arc::clone(&self.session));

@@ -38,8 +38,8 @@ macro_rules! sometimes {
 }
 pub(crate) use sometimes;
 
-/// Returns true in a process that the simulator has killed. Its current task runs on until it waits,
-/// and its destructors run too.
+/// Returns true in a process that the simulator has killed. Its current task runs on until it
+/// waits, and its destructors run too.
 pub(crate) fn is_killed() -> bool {
     simulated!(process => process.is_dead());
     false

@@ -36,20 +36,26 @@ impl Adapter {
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
         self.start(kind, by, reply, |my, reply| {
-let question = reply.question();
-let work = Box::pin(call(Arc::clone(&my), reply));
-async move {
-let recovered = async { Box::pin(my.fs.session.when_recovered()).await };
-// Dropping the work answers with EIO, so it must outlive `refuse_truncations`.
-let mut work = work;
-if question.call.run(matches!(kind, Kind::Lock), recovered, &mut work).await.is_err() {
-log::error!("a call fails, because it keeps crashing the mount; please report this as a bug");
-my.refuse_truncations();
-} } });
+            let question = reply.question();
+            // Dropping the work answers with EIO, so it must outlive `refuse_truncations`.
+            let mut work = Box::pin(call(Arc::clone(&my), reply));
+            async move {
+                let recovered = async { Box::pin(my.fs.session.when_recovered()).await };
+                if question
+                    .call
+                    .run(matches!(kind, Kind::Lock), recovered, &mut work)
+                    .await
+                    .is_err()
+                {
+                    log::error!("a call keeps crashing the mount, and fails; please report this");
+                    my.refuse_truncations();
+                }
+            }
+        });
     }
 
-    /// Like [`Self::begin`], for attributes or free space. `umount` asks the root for them, so those
-    /// requests do not wait for the end of a restart.
+    /// Like [`Self::begin`], for attributes or free space. `umount` asks the root for them, so
+    /// those requests do not wait for the end of a restart.
     pub(super) fn inspect<R: Answer, F: Future<Output = ()> + Send + 'static>(
         &self,
         node: INodeNo,

@@ -34,6 +34,7 @@ use super::reply::{Answer, Delivery};
 use super::translate::{self, caller, file_type, permissions};
 use super::{content, listings, names};
 use crate::client::fs::{Handle, NewInode, SetAttr};
+use crate::client::journal::requests::RESENT;
 use crate::types::{self, Errno, FileKind, LockKind, LockRange};
 
 impl Filesystem for Adapter {
@@ -325,6 +326,9 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let (ino, owner) = (self.ino(node), types::LockOwner(owner.0));
+        if !self.may_skip_queue(by) {
+            self.mine.fs.locks.record_close(by.request_id().0 & !RESENT, ino, owner);
+        }
         self.begin(Kind::Open, by, reply, move |my, reply| async move {
             // Release the locks first, because other programs may be waiting for them.
             my.fs.drop_locks(ino, owner).await;

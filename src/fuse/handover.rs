@@ -87,7 +87,8 @@ impl Mount {
         Ok(adoption.complete(Vec::new(), find_used))
     }
 
-    /// Switches an adopted session to the device. After a failure, the keeper starts another process.
+    /// Switches an adopted session to the device. After a failure, the keeper starts another
+    /// process.
     pub(super) fn resume(&self) {
         let Some(resumption) = self.resumption.lock().take() else { return };
         if let Err(error) = self.switch(resumption) {

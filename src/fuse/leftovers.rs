@@ -23,8 +23,6 @@ pub(super) async fn release(weak: Weak<Shared>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         if !session.is_working() {
-            denied.keys().for_each(|node| _ = weak.upgrade().map(|mine| mine.known.doubt(*node)));
-            denied.clear();
             continue;
         }
         if !session.requests.unclaimed().is_empty() {

@@ -1,12 +1,16 @@
 //! Handlers for FUSE requests about flock(2) and fcntl(2) locks.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
 use fuser::{FileHandle, ReplyEmpty, ReplyLock, Request};
 
 use super::adapter::Adapter;
 use super::answer::{answer, or_refuse};
 use super::handshake::LockWait;
 use super::metrics::Kind;
-use super::reply::{Answer, Delivery};
+use super::mount_state::Shared;
+use super::reply::{Answer, Delivery, Reply};
 use super::translate::lock_mode;
 use crate::client::fs::{Handle, Lock};
 use crate::types::{Errno, LockKind, LockMode, LockOwner, LockRange};
@@ -56,8 +60,9 @@ pub(super) fn set(
 ) {
     let lock = Lock { mode: or_refuse!(reply, lock_mode(mode)), ..lock };
     let (unique, thread, handle) = (by.request_id().0, by.pid(), Handle(handle));
-    on.begin(Kind::Lock, by, reply, move |my, reply| async move {
+    let set = move |my: Arc<Shared>, reply: Reply<ReplyEmpty>| async move {
         let (attempt, question) = (|| my.fs.set_lock(handle, lock, wait), reply.question());
+        question.ends_at_signal.store(false, SeqCst);
         let setting = async {
             if !wait || lock.mode.is_none() {
                 return attempt().await;
@@ -77,5 +82,9 @@ pub(super) fn set(
                 granted.keep();
             }
         });
+    };
+    on.begin(Kind::Lock, by, reply, |my, reply| {
+        reply.question().ends_at_signal.store(wait && lock.mode.is_some(), SeqCst);
+        set(my, reply)
     });
 }

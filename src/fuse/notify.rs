@@ -85,8 +85,8 @@ impl Notifier {
         }
     }
 
-    /// Makes the kernel queue all unanswered requests again (Linux 6.9). Returns false if the kernel
-    /// does not support this.
+    /// Makes the kernel queue all unanswered requests again (Linux 6.9). Returns false if the
+    /// kernel does not support this.
     pub(super) fn resend(&self) -> io::Result<bool> {
         self.write_unless(libc::EINVAL, &message(FUSE_NOTIFY_RESEND, &[], &[], 0))
     }

@@ -67,6 +67,8 @@ pub(super) struct Question<R> {
     abandoned: AtomicBool,
     is_watched: AtomicBool,
     interrupted: Notify,
+    /// Any signal abandons the request, because it is a wait that has not started.
+    pub(super) ends_at_signal: AtomicBool,
     /// This comes last, because it must be dropped after the reply.
     pub(super) call: Call,
 }
@@ -106,6 +108,9 @@ impl<R: Answer> Waiting for Question<R> {
 
     fn interrupt(&self) {
         self.interrupted.notify_one();
+        if self.ends_at_signal.swap(false, Ordering::SeqCst) {
+            self.abandon();
+        }
     }
 
     fn abandon(&self) {
@@ -148,6 +153,7 @@ impl<R: Answer> Reply<R> {
             abandoned: AtomicBool::new(false),
             is_watched: AtomicBool::new(false),
             interrupted: Notify::new(),
+            ends_at_signal: AtomicBool::new(false),
         }))
     }
 
@@ -239,6 +245,7 @@ pub(super) mod tests {
             abandoned: AtomicBool::new(false),
             is_watched: AtomicBool::new(false),
             interrupted: Notify::new(),
+            ends_at_signal: AtomicBool::new(false),
         };
         (Reply(Arc::new(question)), heard)
     }

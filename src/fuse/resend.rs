@@ -32,7 +32,12 @@ impl Shared {
             (latest.saturating_sub(NUMBERS_NEARBY).max(2)..latest + NUMBERS_NEARBY).step_by(2);
         let mut failed = 0;
         for unique in self.fs.session.requests.unclaimed().into_iter().chain(nearby) {
-            failed += u64::from(self.notifier.fail(unique)?);
+            if self.notifier.fail(unique)? {
+                if failed == 0 {
+                    self.fs.fail_mappings();
+                }
+                failed += 1;
+            }
         }
         // This process may also follow one that has died right after failing requests.
         self.refuse_truncations();
@@ -40,7 +45,6 @@ impl Shared {
             log::error!(
                 "{failed} calls have failed with EIO; from Linux 6.9 on they would continue"
             );
-            self.fs.fail_mappings();
         }
         Ok(())
     }

@@ -5,13 +5,13 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
 use super::background;
 use super::connect::{connect, is_out_of_reach, restart};
-use super::flush_status::{FlushReporter, is_daemon_stuck};
+use super::flush_status::FlushReporter;
+use super::keeper::abort_if_stuck;
 use super::lender::Lender;
 use super::lifeline::{Kit, Partner};
 use super::request::{Launch, Request};
@@ -27,9 +27,6 @@ use crate::text::print;
 const UPGRADED: &str =
     "the mount was being upgraded: its new process may still be saving the latest writes";
 
-/// A keeper replaces a stuck daemon well within this time.
-const KEEPER_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Starts the daemon, or is the daemon, as `request.launch` says.
 pub(crate) fn run(request: &Request<'_>) -> anyhow::Result<()> {
     if matches!(request.launch, Launch::Detach | Launch::Foreground) {
@@ -43,26 +40,6 @@ pub(crate) fn run(request: &Request<'_>) -> anyhow::Result<()> {
         print::line(format_args!("{error:#}"));
     }
     served
-}
-
-/// Aborts the connection of a mount whose daemon and keeper have both died, if a stuck thread keeps
-/// it open. Every access to that mount would hang.
-pub(crate) fn abort_if_stuck(at: &Path) -> anyhow::Result<()> {
-    if !fuse::is_seen(at)? {
-        return Ok(());
-    }
-    // A connection that is aborted already may refuse even this.
-    let Ok(device) = fuse::device_at(at) else { return Ok(()) };
-    let since = Instant::now();
-    while is_daemon_stuck(&device) {
-        if since.elapsed() >= KEEPER_TIMEOUT {
-            log::warn!("no process serves {}: aborting its connection", at.display());
-            fuse::Connection::of(&device)?.cut().context("the connection cannot be aborted")?;
-            break;
-        }
-        std::thread::sleep(KEEPER_TIMEOUT / 20);
-    }
-    Ok(())
 }
 
 /// Starts the daemon in the background, after the checks that need no cluster.

@@ -7,14 +7,15 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
 use super::background;
+use super::flush_status::is_daemon_stuck;
 use super::lifeline::{Kit, Partner, THIS_PROGRAM};
 use crate::agent::backoff;
 use crate::agent::processes::{RenamedFiles, pass_birth_lock};
@@ -24,6 +25,8 @@ use crate::fuse;
 
 /// The pause after a daemon could not be started, for example for lack of memory.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A keeper replaces a stuck daemon well within this time.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The keeper's command line.
 #[derive(Clone, Debug)]
@@ -67,7 +70,9 @@ pub(crate) fn run(orders: &Orders) -> anyhow::Result<()> {
     let duty = journal.as_ref().map_or(Duty::Closed, Journal::duty);
     let Kit { connection, state } = kit;
     drop(state);
-    if duty != Duty::Standby {
+    if duty == Duty::Standby {
+        abort_if_stuck(&orders.at)?;
+    } else {
         connection.cut().context("the connection cannot be aborted")?;
     }
     if let (Some(journal), Duty::Serving | Duty::Closing) = (journal, duty) {
@@ -114,6 +119,26 @@ fn restart_while_possible(orders: &Orders, mut daemon: Partner, kit: &Kit) -> Op
             log::warn!("the agent will not find process {}: {error}", daemon.pid());
         }
     }
+}
+
+/// Aborts the connection of a mount whose daemon and keeper have both died, if a stuck thread keeps
+/// it open. Every access to that mount would hang.
+pub(crate) fn abort_if_stuck(at: &Path) -> anyhow::Result<()> {
+    if !fuse::is_seen(at)? {
+        return Ok(());
+    }
+    // A connection that is aborted already may refuse even this.
+    let Ok(device) = fuse::device_at(at) else { return Ok(()) };
+    let since = Instant::now();
+    while is_daemon_stuck(&device) {
+        if since.elapsed() >= STUCK_TIMEOUT {
+            log::warn!("no process serves {}: aborting its connection", at.display());
+            fuse::Connection::of(&device)?.cut().context("the connection cannot be aborted")?;
+            break;
+        }
+        thread::sleep(STUCK_TIMEOUT / 20);
+    }
+    Ok(())
 }
 
 /// Takes back the run file of a daemon that has died in the middle of an upgrade.

@@ -98,7 +98,8 @@ impl Request<'_> {
         Ok(all)
     }
 
-    /// Returns the path of the binary, which leads to the new one after an upgrade. Call this early.
+    /// Returns the path of the binary, which leads to the new one after an upgrade. Call this
+    /// early.
     pub(super) fn program(&self) -> anyhow::Result<PathBuf> {
         match self.launch {
             // The file may have been replaced before this process started.

@@ -74,11 +74,13 @@ impl Serving<'_> {
             .spawn(move || ended.send(serving.run()))
             .context("no thread for FUSE")?;
         self.runtime.block_on(async {
-            match self.announce(&mounted, origin) { Ok(()) => {}
-// Programs use an adopted mount, which works without a run file too.
-Err(error) if origin == Origin::Predecessor => log::error!("{error:#}"),
-                Err(error) => return unmount(mounted, end).await.and(Err(error)), }
-let mut giving_way = Box::pin(self.this.give_way(asked_to_give_way, &mounted, self.fs));
+            match self.announce(&mounted, origin) {
+                Ok(()) => {}
+                // Programs use an adopted mount, which works without a run file too.
+                Err(error) if origin == Origin::Predecessor => log::error!("{error:#}"),
+                Err(error) => return unmount(mounted, end).await.and(Err(error)),
+            }
+            let mut giving_way = Box::pin(self.this.give_way(asked_to_give_way, &mounted, self.fs));
             tokio::select! {
                 ended = &mut end => {
                     // A successor may have unmounted it without having reported success yet.
@@ -98,7 +100,8 @@ let mut giving_way = Box::pin(self.this.give_way(asked_to_give_way, &mounted, se
                 ready = &mut giving_way => {
                     reporter.iter().for_each(FlushReporter::begins);
                     let successor = self.this.hand_over(ready).await;
-                    let served = successor.and_then(|pid| pass_on(pid, asked_to_end.now_or_never().is_some()));
+                    let is_asked = asked_to_end.now_or_never().is_some();
+                    let served = successor.and_then(|pid| pass_on(pid, is_asked));
                     return Ok(Ending::HandedOver(served));
                 }
             }

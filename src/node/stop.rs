@@ -1,12 +1,12 @@
 //! Stops a node's processes in order.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
 use super::systemd;
-use crate::agent::processes::{Running, Stopped};
+use crate::agent::processes::{Running, Stopped, find, is_restarting};
 use crate::agent::stages::{self, Role, Unit};
 use crate::config::node_dir::{AGENT, NodeDir, mount_unit};
 use crate::env::system::files::remove_if_exists;
@@ -16,6 +16,7 @@ use crate::text::print;
 
 /// How long a process may take to exit cleanly. A mount first flushes all its buffered data.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Stops all processes of a node in order. Returns true if systemd was running the agent.
 pub(crate) fn node(dir: &NodeDir) -> anyhow::Result<bool> {
@@ -79,10 +80,29 @@ fn stop_one(dir: &NodeDir, unit: &Unit, process: &Running) -> anyhow::Result<()>
     if let Some(Ok(Ok(Err(trouble)))) = last_words.map(std::thread::JoinHandle::join) {
         print::note(format_args!("{} is unmounted, but {trouble:#}", unit.name));
     }
+    if unit.role == Role::Mount
+        && let Some(next) = restarted(dir, unit)
+    {
+        return stop_one(dir, unit, &next);
+    }
     if let Some(at) = at {
         fuse::clear_dead(&at)?;
     }
     Ok(remove_if_exists(&dir.run_file(&unit.name))?)
+}
+
+/// Returns the process that a mount's keeper has started, because the last one did not end cleanly.
+fn restarted(dir: &NodeDir, unit: &Unit) -> Option<Running> {
+    let since = Instant::now();
+    while dir.run_file(&unit.name).exists()
+        && is_restarting(&dir.run(), &unit.name)
+        && since.elapsed() < RESTART_TIMEOUT
+    {
+        std::thread::sleep(RESTART_TIMEOUT / 250);
+    }
+    find(&dir.run(), &unit.name)
+        .filter(|(next, is_ready)| *is_ready && next.goes_on())
+        .map(|(next, _)| next)
 }
 
 /// Returns the mountpoint of a mount's process. A process that is not ready has not reported one,

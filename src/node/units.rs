@@ -17,7 +17,7 @@ use crate::config::node_dir::{self, NodeDir, mount_unit};
 use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, MountEntry, ServerFile, edit};
 use crate::crypto::Issued;
 use crate::fuse;
-use crate::mount::daemon::abort_if_stuck;
+use crate::mount::keeper::abort_if_stuck;
 use crate::wire::metadata::Absence;
 use crate::wire::trust::Enrolled;
 

@@ -152,8 +152,8 @@ impl<'a> History<'a> {
         (Span { began, ended, first, by }, answer)
     }
 
-    /// Like [`Self::calls`], for a change of names. It must fail if it has waited for a recovery that
-    /// lost anything, because it could depend on that (docs/mounting.md, "Network outages").
+    /// Like [`Self::calls`], for a change of names. It must fail if it has waited for a recovery
+    /// that lost anything, because it could depend on that (docs/mounting.md, "Network outages").
     pub(super) async fn change<T: Debug>(
         &self,
         mount: &Mount,

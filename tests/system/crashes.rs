@@ -109,7 +109,7 @@ fn a_daemon_that_dies_in_a_notification_is_replaced() {
 }
 
 fn the_agent_frees_programs_when_both_processes_die() {
-    only_if_long("the agent waits for 15 s");
+    only_if_long("the agent waits for several seconds");
     let mut cluster = Cluster::supervised(3, 2, 1);
     let at = cluster.add_mount();
     let mount = Mount::of(&cluster, &at);

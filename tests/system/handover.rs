@@ -184,7 +184,8 @@ fn locks_and_their_waiters_survive(replace: Replace) {
                     .expect_err("it is held");
             }
         });
-        let replaced = scope.spawn(|| (0..2).for_each(|_| replace(&mount))).join();
+        let replaced =
+            scope.spawn(|| [replace, replace, Mount::upgrade].map(|step| step(&mount))).join();
         is_over.store(true, Ordering::Relaxed);
         replaced.expect("the daemon is replaced");
     });
@@ -208,7 +209,7 @@ fn a_failed_upgrade_leaves_the_mount_as_it_was() {
     file.lock().expect("free");
     // A successor that accepts the offer and then hangs: it sends the format and `true`.
     cluster.install(|path| {
-        let (format, accepts) = (r"\4\0\0\0\0\0\0\0\1\0\0\0", r"\1\0\0\0\0\0\0\0\1");
+        let (format, accepts) = (r"\4\0\0\0\0\0\0\0\2\0\0\0", r"\1\0\0\0\0\0\0\0\1");
         fs::write(path, format!("#!/bin/sh\nprintf '{format}{accepts}' >&0\nexec sleep 600\n"))?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o755))
     });

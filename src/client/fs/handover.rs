@@ -169,7 +169,8 @@ impl Fs {
         all.iter().filter(|open| open.file.ino == ino).map(|open| open.handle).collect()
     }
 
-    /// Records a write error for each file whose mapped pages the kernel may have been writing back.
+    /// Records a write error for each file whose mapped pages the kernel may have been writing
+    /// back.
     pub(crate) fn fail_mappings(&self) {
         for open in self.files.all_open().iter().filter(|open| open.mode.read && open.mode.write) {
             self.flusher.fail(open.file.ino, &mut open.file.state.lock(), Errno::Io);

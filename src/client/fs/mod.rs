@@ -65,7 +65,7 @@ pub struct Fs {
     pub(super) reader: Arc<Reader>,
     pub(crate) files: Arc<Files>,
     pub(crate) counts: Arc<Counts>,
-    pub(super) locks: Arc<Locks>,
+    pub(crate) locks: Arc<Locks>,
     pub(crate) accesses: Arc<Accesses>,
     pub(super) ahead: Ahead,
     pub(super) removed: Removed,

@@ -126,7 +126,8 @@ impl Fs {
         }
         let (journal, early) = (&self.session.journal, requests::current().map(Handle));
         if journal.receipt(Step::Name).is_some() {
-            // The file was created, and its handle was closed because the request was about to fail.
+            // The file was created, and its handle was closed because the request was about to
+            // fail.
             return Err(Errno::Io);
         }
         let ino = self.session.next_inode().await;

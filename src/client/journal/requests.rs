@@ -115,6 +115,14 @@ impl Requests {
         unique & RESENT == 0 && self.queued.load(SeqCst) == 0
     }
 
+    /// Clears the requests of suspicion, because their process has not died. The waits for locks
+    /// that it passes on must start before the session continues.
+    pub(crate) fn clear_attempts(&self) {
+        for (id, _) in self.journal.all::<Attempts>() {
+            self.journal.put(id, &Attempts::default());
+        }
+    }
+
     /// Holds all requests back, in a process that has not served any.
     pub(crate) fn inherit(self: &Arc<Self>) -> Turn {
         let waiting = self.journal.all::<Attempts>().into_iter().map(|(id, _)| id);
@@ -130,9 +138,13 @@ impl Requests {
         if self.queued.load(SeqCst) == 0 || CURRENT.try_get().is_ok() {
             return None;
         }
+        Some(self.take_turn().await)
+    }
+
+    async fn take_turn(self: &Arc<Self>) -> Turn {
         let mut turn = self.enqueue();
         turn.guard = Some(Arc::clone(&self.turn).lock_owned().await);
-        Some(turn)
+        turn
     }
 
     fn enqueue(self: &Arc<Self>) -> Turn {
@@ -187,8 +199,7 @@ impl Call {
             }
             if reruns > 0 {
                 if turn.is_none() {
-                    turn.insert(self.requests.enqueue()).guard =
-                        Some(Arc::clone(&self.requests.turn).lock_owned().await);
+                    turn = Some(self.requests.take_turn().await);
                 }
                 recovered.await;
             }
@@ -200,7 +211,8 @@ impl Call {
                 return Ok(outcome);
             }
         }
-        // The first poll takes the request's place in other queues, such as that for a file's locks.
+        // The first poll takes the request's place in other queues, such as that for a file's
+        // locks.
         if turn.is_some()
             && let Poll::Ready(outcome) = futures::poll!(&mut work)
         {

@@ -124,10 +124,11 @@ impl Locks {
 
     /// Releases a process's fcntl(2) locks, because it has closed a descriptor of the file.
     pub(crate) async fn process_closes(self: &Arc<Self>, ino: Ino, owner: LockOwner) {
-        let Some(file) = self.find(ino) else { return };
-        // The program may get its reply before the locks are released.
-        let row = self.files.generation();
-        self.session.journal.put(row, &ClosedOwner(ino, owner));
+        let Handle(row) = self.files.next_handle();
+        let Some(file) = self.find(ino) else {
+            return self.session.journal.remove::<ClosedOwner>(row);
+        };
+        self.record_close(row, ino, owner);
         self.release_owner(file, row, ClosedOwner(ino, owner)).await;
     }
 
@@ -193,6 +194,9 @@ impl Locks {
             let open = handles.into_iter().filter_map(|handle| self.files.handle(handle).ok());
             let open: Vec<_> = open.map(|open| (open.reads_ended(), open)).collect();
             self.session.leases.hear_kernel_out().await;
+            // After a restart they may still be queued, and only another task can wait for them.
+            let requests = Arc::clone(&self.session.requests);
+            drop(vital::spawn(async move { drop(requests.wait_for_turn().await) }).await);
             for (_, open) in &open {
                 open.when_read().await;
             }
@@ -345,8 +349,8 @@ impl Locks {
         }
     }
 
-    /// Waits for its turn, and then releases all locks of the owners that `whose` returns. Then removes
-    /// the [`ClosedOwner`] with the number `row`.
+    /// Waits for its turn, and then releases all locks of the owners that `whose` returns. Then
+    /// removes the [`ClosedOwner`] with the number `row`.
     async fn give_up(
         self: &Arc<Self>,
         ino: Ino,

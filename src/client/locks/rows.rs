@@ -27,6 +27,12 @@ pub(super) struct Undo(pub(super) SessionId, pub(super) Handle, pub(super) Vec<L
 table!(LockWaits: Ino => Undo);
 
 impl Locks {
+    /// Records a close under its request's number. The program may get its reply before its locks
+    /// are released.
+    pub(crate) fn record_close(&self, request: u64, ino: Ino, owner: LockOwner) {
+        self.session.journal.put(request, &ClosedOwner(ino, owner));
+    }
+
     /// Records a file's locks before a change. The journal applies the reply by itself.
     pub(super) fn record(
         &self,

@@ -227,7 +227,8 @@ impl Session {
             }
             other => {
                 let replies = self.unanswered(&taken, sent, &other).await;
-                // The next number of each slot is uncertain. The slots come back with the next session.
+                // The next number of each slot is uncertain. The slots come back with the next
+                // session.
                 self.slots.lock().retire(&taken);
                 replies
             }

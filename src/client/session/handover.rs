@@ -34,7 +34,8 @@ pub(crate) struct SessionRow {
     run_lock: String,
     /// The first generation of this process's pins.
     pub(crate) pins_from: u64,
-    /// During a recovery, the last session in which the mount worked, and when its loss was noticed.
+    /// During a recovery, the last session in which the mount worked, and when its loss was
+    /// noticed.
     pub(crate) lost: Option<(SessionId, Duration)>,
 }
 table!(Session: () => SessionRow);
@@ -137,6 +138,7 @@ impl Session {
         self.close().await;
         self.monitors.set_muted(true);
         self.journal.replace(dump);
+        self.requests.clear_attempts();
         reopening
     }
 
@@ -189,7 +191,8 @@ impl Session {
         self.restore_slots(inherited, self.journal.free_slots(inherited));
     }
 
-    /// Makes the monitors release what only earlier processes knew of, unless the session has ended.
+    /// Makes the monitors release what only earlier processes knew of, unless the session has
+    /// ended.
     pub(crate) async fn take_over(&self, inherited: &SessionRow, kept_grants: Vec<Ino>) {
         let SessionRow { session, nonce, pins_from, .. } = *inherited;
         let client = self.client.lock().clone();
