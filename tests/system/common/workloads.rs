@@ -211,9 +211,13 @@ impl Script {
         fs::metadata(self.local.join("output")).expect("there").len()
     }
 
-    /// Returns false while the script runs, and panics with its last lines if it has failed.
+    /// Keeps an unfinished script running. Panics with the last lines of one that has failed.
     fn has_succeeded(&mut self) -> bool {
-        let Some(status) = self.child.try_wait().expect("ours") else { return false };
+        let Some(status) = self.child.try_wait().expect("ours") else {
+            // A child that is being forked gets its group's SIGSTOP, but misses the SIGCONT.
+            self.signal(libc::SIGCONT);
+            return false;
+        };
         let output = fs::read_to_string(self.local.join("output")).expect("read");
         let lines: Vec<&str> = output.lines().collect();
         let last = lines[lines.len().saturating_sub(80)..].join("\n");
