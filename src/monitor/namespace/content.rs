@@ -8,6 +8,7 @@ use super::extents::{RECORDS_PER_STEP, Surgery, clip, overlapping};
 use super::fail::Fail;
 use super::inodes::{At, live, regular};
 use super::keys;
+use super::level::level;
 use super::quota;
 use super::records::{Grant, Inode};
 use super::snapshot_view::Past;
@@ -15,6 +16,7 @@ use super::snapshots;
 use super::txn::{Txn, get};
 use crate::monitor::store::Read;
 use crate::types::{DataVersion, Errno, Extent, Ino, SessionId, Timestamp, limits};
+use crate::wire::metadata::TAKE_OVER_LEVEL;
 use crate::wire::mutations::{CloneRange, Reply};
 use crate::wire::queries::SnapshotId;
 
@@ -205,8 +207,12 @@ pub(super) fn acquire(
     ino: Ino,
 ) -> Result<Reply, Fail> {
     let inode = regular(txn, ino)?;
-    let birth = at.op;
-    txn.put(&keys::grant(ino), &Grant { session, birth });
+    // A restarted mount asks again for the grants that cover its unsaved data. A new `birth` would
+    // tell waiting snapshots and readers that the data has been committed.
+    let is_held = get(txn, &keys::grant(ino))?.is_some_and(|grant| grant.session == session);
+    if !is_held || level(txn)? < TAKE_OVER_LEVEL {
+        txn.put(&keys::grant(ino), &Grant { session, birth: at.op });
+    }
     Ok(Reply::Inode(inode.attr(ino)))
 }
 

@@ -15,6 +15,7 @@ use crate::sim::faults::{Fault, Kind};
 use crate::sim::programs::{READ_WRITE, ROOT, new_inode};
 use crate::sim::run::scenario;
 use crate::types::{Errno, FileKind, Ino, LockKind, LockMode, LockOwner, LockRange};
+use crate::wire::admin::Request;
 use crate::wire::mutations::{RenameMode, XattrMode};
 
 const END: Place = Place::End { offset: 0, known: None };
@@ -128,6 +129,26 @@ fn a_kill_at_any_point_neither_frees_nor_leaks_a_lock() {
             lock(other, theirs, true).await.unwrap();
         })
         .await;
+    });
+}
+
+#[test]
+fn a_snapshot_during_a_restart_has_the_unsaved_writes() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (mount, other) = (&cluster.mount(1), &cluster.mount(2));
+        let (_, handle) = create(mount, Ino::ROOT, "file").await;
+        append(mount, handle, b"saved", true).await;
+        // The lookup recalls the directory, so the snapshot waits only for the file.
+        request!(other, lookup(Ino::ROOT, b"file").await).unwrap();
+        append(mount, handle, b", unsaved", false).await;
+        mount.daemon().kill();
+        let snapshot = Request::CreateSnapshot { directory: Ino::ROOT, name: "s".to_owned() };
+        cluster.admin.change(snapshot).await.unwrap();
+        let mut ino = Ino::ROOT;
+        for name in [".snapshot", "s", "file"] {
+            ino = request!(other, lookup(ino, name.as_bytes()).await).unwrap().ino;
+        }
+        assert_eq!(request!(other, getattr(ino).await).unwrap().size, 14);
     });
 }
 
