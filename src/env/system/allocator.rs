@@ -106,8 +106,9 @@ mod tests {
     }
 
     #[test]
-    fn long_zeros_take_no_memory_where_a_block_was_before() {
-        let long = layout(MAPPED_BYTES_MIN + 4096);
+    fn a_fuse_buffer_takes_only_the_memory_of_one_request() {
+        Allocator::refuse_huge_pages();
+        let long = layout(FUSE_BUFFER_BYTES);
         let mut pages = vec![0_u8; long.size() / ALIGNMENT];
         // SAFETY: each block is given back once, with its layout; there is a byte for each page.
         unsafe {
@@ -116,7 +117,8 @@ mod tests {
             assert_eq!(libc::mincore(block.cast(), long.size(), pages.as_mut_ptr()), 0);
             Allocator.dealloc(block, long);
         }
-        assert_eq!(pages.iter().filter(|page| *page & 1 == 1).count(), 0);
+        let resident = pages.iter().filter(|page| *page & 1 == 1).count();
+        assert_eq!(resident * ALIGNMENT, FUSE_REQUEST_BYTES);
     }
 
     #[test]

@@ -322,13 +322,14 @@ fn an_open_file_outlives_its_name() {
 fn a_session_that_is_taken_over_loses_its_grants_once() {
     let mut world = World::new(2);
     let files = Vec::from_iter((0..3_000).map(|n| world.file(0, &n.to_string())));
+    let (&kept, lost) = files.split_last().unwrap();
     let (session, others) = (world.session(0), world.file(1, "other"));
     let before = super::super::query::session(&world.store, session).unwrap().unwrap();
     let client = crate::wire::metadata::ClientInfo { pid: before.client.pid + 1, ..before.client };
     let request = crate::wire::metadata::TakeOver {
         session,
         nonce: before.nonce + 1,
-        kept_grants: vec![files[0]],
+        kept_grants: vec![kept],
         pins_from: 0,
         client,
     };
@@ -336,8 +337,8 @@ fn a_session_that_is_taken_over_loses_its_grants_once() {
     assert_eq!(world.act(take_over.clone()), Outcome::Partly);
     assert_eq!(world.act(take_over.clone()), Outcome::Done);
     let holder = |world: &World, ino| super::super::grants::holder(&world.store, ino).unwrap();
-    assert!(files[1..].iter().all(|ino| holder(&world, *ino).is_none()));
-    assert_eq!(holder(&world, files[0]), Some(session));
+    assert!(lost.iter().all(|ino| holder(&world, *ino).is_none()));
+    assert_eq!(holder(&world, kept), Some(session));
     assert!(holder(&world, others).is_some());
     assert_eq!(world.act(take_over), Outcome::Done);
     let after = super::super::query::session(&world.store, session).unwrap().unwrap();
@@ -410,7 +411,9 @@ fn an_evicted_session_can_learn_what_it_was_answered_and_one_that_ended_leaves_n
     assert_eq!(replies(&world, &asker), Some(vec![Some(last), None, None]));
     let mut another = asker.clone();
     another.client.pid += 1;
-    assert_eq!(replies(&world, &another), None, "another process");
+    assert_eq!(replies(&world, &another), replies(&world, &asker), "a restarted daemon");
+    another.client.run_lock = "another".to_owned();
+    assert_eq!(replies(&world, &another), None, "another mount");
     let thief = Session { owner: "thief".to_owned(), ..asker.clone() };
     assert_eq!(replies(&world, &thief), None, "it says the same of itself");
     assert_eq!(query::evicted(&world.store).unwrap().len(), 1);
