@@ -479,9 +479,8 @@ fn what_up_has_mounted_is_seen() {
             other.kill().and_then(|()| other.wait()).expect("ours");
         }
     }
-    wait_for("the process before has ended", Duration::from_secs(30), || {
-        let mounts = pids_in(&mnt).len();
-        (mounts == 1).then_some(())
+    wait_for("only the new daemon and its keeper are left", Duration::from_secs(30), || {
+        (pids_in(&mnt).len() == 2).then_some(())
     });
     cluster.assert_clean();
 }
