@@ -1,5 +1,6 @@
 //! Computers that lend their disks go offline and come back.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use crate::sim::checker::Checker;
 use crate::sim::checks::eventually;
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::run::scenario;
-use crate::types::{Errno, Health, ServerState, StorageClass, VolumeChanges};
+use crate::types::{Errno, ServerState, StorageClass, VolumeChanges};
 use crate::wire::admin::{Request, Status};
 use crate::wire::metadata;
 
@@ -61,8 +62,12 @@ impl Lender {
         process.kill();
     }
 
-    fn count_files(&self, prefix: &str) -> usize {
-        self.machine.disk(&self.home).files().iter().filter(|path| path.starts_with(prefix)).count()
+    fn files(&self, prefix: &str) -> Vec<PathBuf> {
+        let all = self.machine.disk(&self.home).files();
+        all.iter()
+            .filter(|path| path.starts_with(prefix))
+            .map(|path| self.home.join(path))
+            .collect()
     }
 }
 
@@ -89,12 +94,12 @@ fn all_lenders_leave_at_once_and_come_back() {
         for number in 1..=LENDERS {
             lenders.push(Lender::enroll(cluster, number).await.unwrap());
         }
-        let shards = || Vec::from_iter(lenders.iter().map(|one| one.count_files("shards/")));
+        let shards = || BTreeSet::from_iter(lenders.iter().flat_map(|one| one.files("shards/")));
         let links = Vec::from_iter(lenders.iter().flat_map(|lender| {
             let (ip, hosts) = (lender.machine.ip, cluster.hosts.iter());
             hosts.flat_map(move |host| [(ip, host.machine.ip), (host.machine.ip, ip)])
         }));
-        let mut shards_of_tree = Vec::new();
+        let mut shards_of_removed = BTreeSet::new();
         let fill_volume = async {
             let directory = writer.mkdir("lent").await.unwrap();
             let (data, parity, class) = (Some(4), Some(4), Some(StorageClass::LENT));
@@ -102,9 +107,10 @@ fn all_lenders_leave_at_once_and_come_back() {
             admin.have_done(&Request::CreateVolume { directory, changes }).await.unwrap();
             admin.have_done(&Request::SetHistory { directory, days: 0 }).await.unwrap();
             writer.write_tree("lent/tree").await;
-            shards_of_tree = shards();
+            let shards_of_tree = shards();
             writer.fill("lent/removed", MIB).await;
-            assert_ne!(shards(), shards_of_tree);
+            shards_of_removed = &shards() - &shards_of_tree;
+            assert!(!shards_of_removed.is_empty());
         };
         longest_wait(cluster, "other volume", async {
             while_online(cluster, &lenders, fill_volume).await;
@@ -119,8 +125,12 @@ fn all_lenders_leave_at_once_and_come_back() {
         let (is_safe, why) = LossReport::of(admin, &stopped).await.unwrap().verdict(&stopped);
         assert!(is_safe, "{why}");
         writer.unlink("lent/removed").await.unwrap();
+        // A write leaves out a lender that is slow at that moment, which is rightly reported.
+        let is_calm = |status: &Status| {
+            status.rebuild.is_none()
+                && status.reasons.iter().all(|why| why.contains("written with too little parity"))
+        };
         // Longer than the 15 s after which a silent server is rebuilt.
-        let is_calm = |status: &Status| status.health == Health::Ok && status.rebuild.is_none();
         assert_stays(cluster, 17, is_calm).await;
 
         links.iter().for_each(|&(from, to)| world::get().network.lock().mend(from, to));
@@ -128,13 +138,16 @@ fn all_lenders_leave_at_once_and_come_back() {
             reader.assert_tree("lent/tree").await;
             reader.assert_tree("while they leave").await;
             eventually(Checker::Leaks, async || {
-                ensure!(shards() == shards_of_tree, "the removed file still has shards");
+                ensure!(
+                    shards().is_disjoint(&shards_of_removed),
+                    "the removed file still has shards"
+                );
                 Ok(())
             })
             .await;
             check_data(cluster).await.unwrap();
         })
         .await;
-        assert!(lenders.iter().all(|one| one.count_files("backup/metadata") == 0));
+        assert!(lenders.iter().all(|one| one.files("backup/metadata").is_empty()));
     });
 }
