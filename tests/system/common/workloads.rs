@@ -142,7 +142,9 @@ impl Workloads {
         fs::create_dir_all(cluster.scratch().join(&home)).expect("made");
         for seed in 0..4 {
             let config = cluster.scratch().join(&home).join(format!("fsx-{seed}.toml"));
-            fs::write(config, fsx_config(seed)).expect("written");
+            // SIGSTOP makes sendfile(2) return early on any filesystem, and fsx then waits forever.
+            let sendfile = if long() { "sendfile = 0" } else { "sendfile = 2" };
+            fs::write(config, fsx_config(seed).replace("sendfile = 2", sendfile)).expect("written");
         }
         let start = |(name, script): (&str, &str)| {
             let [here, there, local] =
