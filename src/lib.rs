@@ -45,6 +45,8 @@
 //! | `text` | parsing of sizes and times, and all printing | `text::print` |
 //! | `config` | configuration files, a node's directory, and finding the cluster | `config` |
 //! | `admin` | administrative requests, and the sentences and tables that report the answers | `admin::Admin` |
+//! | `survey` | the differences between two snapshots of a tree, and the sizes of its directories | `survey` |
+//! | `mirror` | a plain copy of a tree in another filesystem | `mirror` |
 //! | `metrics` | collection and export of this machine's metrics | `metrics::collect` |
 //! | `mount` | the mount daemon, its keeper, and its replacement during an upgrade | `mount` |
 //! | `node` | provisioning of a node, and the startup of its processes | `node` |
@@ -75,6 +77,7 @@ pub mod env;
 pub mod fuse;
 mod gui;
 mod metrics;
+mod mirror;
 #[doc(hidden)]
 pub mod monitor;
 mod mount;
@@ -86,6 +89,7 @@ mod restore;
 pub mod server;
 #[cfg(test)]
 mod sim;
+mod survey;
 mod text;
 #[doc(hidden)]
 pub mod types;

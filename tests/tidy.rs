@@ -29,6 +29,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("text", "types wire env"),
     ("config", "base agent text"),
     ("admin", "base agent restore text config"),
+    ("survey", "base text config admin"),
+    ("mirror", "base text config admin survey"),
     ("metrics", "base monitor config admin"),
     ("mount", "base client fuse agent text config"),
     ("node", "base monitor server client fuse agent recover text config admin metrics mount"),
@@ -36,7 +38,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("gui", "base fuse restore config admin metrics"),
     (
         "cli",
-        "base server fuse agent recover rescue restore text config admin metrics mount node gui",
+        "base server fuse agent recover rescue restore text config admin survey mirror metrics mount node gui",
     ),
 ];
 
@@ -53,6 +55,8 @@ const AT_HOME: &[(&str, &[&str])] = &[
             "text/",
             "config/",
             "admin/",
+            "survey/",
+            "mirror/",
             "metrics/",
             "mount/",
             "node/",

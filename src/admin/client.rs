@@ -17,8 +17,9 @@ use crate::env::system::rpc::{ConnectError, Connection};
 use crate::types::{DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId};
 use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
+use crate::wire::mirrors::{self, Mirror};
 use crate::wire::servers::{DESCRIPTION_LEVEL, Description};
-use crate::wire::{self, metadata, retention, trust};
+use crate::wire::{self, metadata, retention, survey, trust};
 
 /// The timeout for connecting to the first monitor. It allows for a few attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -261,6 +262,14 @@ impl Admin {
             return Ok(Vec::new());
         }
         payload!(self.ask(&Request::Descriptions).await?, Response::Descriptions)
+    }
+
+    /// Returns the mirrors that this client may see; none while the cluster's level is too low.
+    pub(crate) async fn mirrors(&self) -> anyhow::Result<Vec<Mirror>> {
+        if self.level() < survey::LEVEL {
+            return Ok(Vec::new());
+        }
+        payload!(self.ask(&Request::Mirror(mirrors::Request::List)).await?, Response::Mirrors)
     }
 
     /// Returns all clients, including revoked ones.

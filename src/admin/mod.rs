@@ -11,6 +11,7 @@ pub(crate) mod extents;
 pub(crate) mod fleet;
 pub(crate) mod losses;
 pub(crate) mod machines;
+pub(crate) mod mirrors;
 pub(crate) mod protection;
 pub(crate) mod quorum;
 pub(crate) mod retirement;

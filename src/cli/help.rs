@@ -4,9 +4,12 @@
 const GROUPS: &[(&str, &[&str])] = &[
     ("Run a cluster", &["up", "down", "join", "init", "setup", "upgrade", "config", "agent"]),
     ("Use the files", &["mount", "umount", "sync", "md5sum", "suspend", "gui"]),
-    ("Restore files", &["restore", "history", "snapshot", "recover", "rescue"]),
+    (
+        "Back up and restore",
+        &["restore", "history", "snapshot", "diff", "mirror", "recover", "rescue"],
+    ),
     ("Check health and speed", &["status", "events", "top", "metrics", "check", "bench"]),
-    ("Inspect data", &["why", "where", "shard"]),
+    ("Inspect data", &["du", "why", "where", "shard"]),
     ("Manage hardware", &["machine", "server", "monitor", "safe-to-stop", "simulate-loss", "lend"]),
     ("Control access", &["volume", "token", "client", "key"]),
 ];

@@ -11,7 +11,9 @@ mod bench;
 mod check;
 mod client;
 mod config;
+mod diff;
 mod down;
+mod du;
 mod events;
 mod gui;
 mod help;
@@ -26,6 +28,7 @@ mod machine;
 mod man;
 mod md5sum;
 mod metrics;
+mod mirror;
 mod monitor;
 mod mount;
 mod mount_guard;
@@ -83,6 +86,9 @@ enum Command {
     Gui(gui::Arguments),
     Restore(restore::Arguments),
     History(history::Arguments),
+    Diff(diff::Arguments),
+    Du(du::Arguments),
+    Mirror(mirror::Arguments),
     Events(events::Arguments),
     Top(top::Arguments),
     Metrics(metrics::Arguments),
@@ -202,6 +208,9 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Client(command) => client::run(&command, cluster),
         Command::Volume(command) => volume::run(&command, cluster),
         Command::History(arguments) => history::run(&arguments),
+        Command::Diff(arguments) => diff::run(&arguments, cluster),
+        Command::Du(arguments) => du::run(&arguments),
+        Command::Mirror(arguments) => mirror::run(&arguments, cluster),
         Command::Restore(arguments) => restore::run(&arguments, cluster),
         Command::Key(command) => key::run(&command, cluster),
         Command::Snapshot(command) => snapshot::run(&command, cluster),

@@ -53,17 +53,23 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         return Ok(ExitCode::from(code));
     }
     let cluster = find::cluster_at(arguments.path.as_deref(), cluster)?;
-    let (spare, status, outlook, units) = admin::run(&cluster, async |admin| {
+    let (spare, status, outlook, mirrors, units) = admin::run(&cluster, async |admin| {
         let (status, outlook) = (admin.status().await?, admin.outlook(&[]).await?);
-        Ok((admin.spare(&status, outlook.as_ref()).await, status, outlook, units(&cluster).await))
+        let spare = admin.spare(&status, outlook.as_ref()).await;
+        Ok((spare, status, outlook, admin.mirrors().await?, units(&cluster).await))
     })?;
     if arguments.json {
         let mut json = serde_json::to_value(&status)?;
         json["units"] = units.iter().map(unit_json).collect();
         json["outlook"] = serde_json::to_value(&outlook)?;
+        json["mirrors"] = mirrors.iter().map(admin::mirrors::json).collect();
         print::line(serde_json::to_string_pretty(&json)?);
     } else {
         show(&status, outlook.as_ref(), &spare, arguments.long);
+        if !mirrors.is_empty() {
+            print::line("");
+            print::table(&admin::mirrors::table(&mirrors));
+        }
         show_units(&units, arguments.long);
     }
     Ok(ExitCode::SUCCESS)

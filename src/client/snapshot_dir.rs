@@ -227,6 +227,7 @@ impl Past {
             Query::Lock { .. }
             | Query::Freeing { .. }
             | Query::Gates { .. }
+            | Query::Survey(_)
             | Query::Encrypted
             | Query::Key { .. }
             | Query::AsOf { .. } => return None,
@@ -267,6 +268,7 @@ impl Past {
             | Answer::Snapshots(_)
             | Answer::Freeing(_)
             | Answer::Gates(_)
+            | Answer::Survey(_)
             | Answer::Encrypted(_)
             | Answer::Key(_) => {}
         }

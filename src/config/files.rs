@@ -330,6 +330,33 @@ impl ConfigFile for MountsFile {
     const KEYS: &'static [Key] = &[];
 }
 
+/// `mirrors.toml`: the mirrors that a node keeps up to date.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MirrorsFile {
+    #[serde(default)]
+    pub(crate) mirror: Vec<MirrorEntry>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MirrorEntry {
+    /// Both paths are absolute.
+    pub(crate) source: PathBuf,
+    pub(crate) destination: PathBuf,
+    /// The time between two runs.
+    pub(crate) every_s: u64,
+    #[serde(default)]
+    pub(crate) in_place: bool,
+}
+
+impl ConfigFile for MirrorsFile {
+    const NAME: &'static str = "mirrors.toml";
+    const ABOUT: &'static str = "The mirrors that this machine's agent keeps up to date. `okapifs mirror --every` changes this file.";
+    const ROLE: &'static str = "MIRRORS";
+    const KEYS: &'static [Key] = &[];
+}
+
 fn parse_cluster(text: &str, file: &str) -> anyhow::Result<ClusterId> {
     let Some(id) = ClusterId::parse(text) else {
         bail!(

@@ -20,5 +20,6 @@ mod values;
 pub(crate) mod xattr;
 
 pub(crate) use files::{
-    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountEntry, MountsFile, ServerFile,
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MirrorEntry, MirrorsFile, MonitorFile,
+    MountEntry, MountsFile, ServerFile,
 };

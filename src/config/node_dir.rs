@@ -9,6 +9,7 @@
 //!     monitor-N/monitor.toml, tls/  a monitor and all its state
 //!     server-N/server.toml, tls/    a storage server and all its shards
 //!     mounts.toml                   the mounts on this machine
+//!     mirrors.toml                  the mirrors that this machine updates
 //!     run/NAME.json, NAME.birth     the running processes
 //!     logs/NAME.log                 their logs
 //! ```

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::bail;
 
 use super::sample::samples;
-use crate::admin::Admin;
+use crate::admin::{Admin, mirrors};
 use crate::config::find::{self, default_run_dir};
 use crate::config::node_dir::NodeDir;
 use crate::config::running;
@@ -142,6 +142,19 @@ async fn of_cluster(node: &Path) -> anyhow::Result<String> {
         "volume_quota_bytes",
         "The volume's quota, if it has one.",
         volumes().filter_map(|(label, volume)| Some((label, volume.quota_bytes?))),
+    );
+    let mirrors = admin.mirrors().await?;
+    let ids = Vec::from_iter(mirrors.iter().map(|mirror| format!("{:08x}", mirror.id)));
+    let mirrors = || ids.iter().map(|id| Some(("mirror", id.as_str()))).zip(&mirrors);
+    page.gauges(
+        "mirror_age_seconds",
+        "The age of the mirror's last complete copy, if it has one.",
+        mirrors().filter_map(|(label, mirror)| Some((label, mirrors::age_s(mirror)?))),
+    );
+    page.gauges(
+        "mirror_overdue",
+        "1 if the mirror has a schedule, and no complete copy from its last two periods.",
+        mirrors().map(|(label, mirror)| (label, u8::from(mirrors::is_overdue(mirror)))),
     );
     Ok(page.text())
 }

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::ports::ANY_PORT;
-use super::{notify, units};
+use super::{mirrors, notify, units};
 use crate::agent::daemon::Daemon;
 use crate::agent::notify::Notifier;
 use crate::agent::plan::Policy;
@@ -61,6 +61,7 @@ pub(crate) async fn serve(
             company.spawn(exporter::keep(dir.clone(), file));
         }
         company.spawn(notify::keep(dir.clone()));
+        company.spawn(mirrors::keep(dir.clone()));
         daemon.announce(address);
     };
     agent::run(config, is_ready, shutdown)

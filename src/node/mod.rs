@@ -19,6 +19,7 @@ mod enroll;
 pub(crate) mod join;
 pub(crate) mod lend;
 pub(crate) mod listen;
+pub(crate) mod mirrors;
 pub(crate) mod new_monitor;
 pub(crate) mod new_server;
 mod notify;

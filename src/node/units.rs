@@ -215,7 +215,7 @@ pub(crate) fn process(
 }
 
 /// Returns the path at which this program was started, so that later starts use an upgraded binary.
-fn program() -> anyhow::Result<std::path::PathBuf> {
+pub(super) fn program() -> anyhow::Result<std::path::PathBuf> {
     let path = std::env::current_exe().context("/proc is not mounted")?;
     let text = path.to_string_lossy();
     // The kernel appends this suffix if the binary was replaced while it runs.

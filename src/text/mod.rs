@@ -2,6 +2,7 @@
 
 pub(crate) mod duration;
 pub(crate) mod file;
+pub(crate) mod path;
 pub(crate) mod print;
 pub(crate) mod size;
 pub(crate) mod when;

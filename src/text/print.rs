@@ -4,9 +4,10 @@
 //! redirected separately.
 
 use std::fmt::Display;
-use std::io::Write;
+use std::io::{BufWriter, ErrorKind, Write};
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
 
@@ -17,6 +18,17 @@ pub(crate) fn line(text: impl Display) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = writeln!(out, "{text}").and_then(|()| out.flush()) {
         log::debug!("standard output is closed: {error}");
+    }
+}
+
+/// Prints a long result. A closed pipe is not an error, but any other failure is, so that a full
+/// disk cannot shorten the result unnoticed.
+pub(crate) fn all(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> anyhow::Result<()> {
+    let mut out = BufWriter::new(std::io::stdout().lock());
+    let written = parts.into_iter().try_for_each(|part| out.write_all(part.as_ref()));
+    match written.and_then(|()| out.flush()) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("the output cannot be written"),
     }
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::events::Event;
 use super::lending::Away;
+use super::mirrors::{self, Mirror};
 use super::queries::MapSlice;
 use super::retention::Protection;
 use super::servers::{Description, Scrubbed};
@@ -137,6 +138,9 @@ pub enum Request {
     /// [`Response::Done`] once it has been enrolled, or by [`Response::NotFound`] if no node is
     /// willing. Level 4.
     ReplaceMonitor { name: String },
+    /// About mirrors and temporary snapshots. Answered by [`Response::Mirrors`],
+    /// [`Response::SnapshotCreated`] or [`Response::Done`]. Level 4.
+    Mirror(mirrors::Request),
 }
 
 /// A snapshot.
@@ -198,6 +202,8 @@ pub enum Response {
     Protections(Vec<Protection>),
     /// Level 4.
     Descriptions(Vec<(ServerId, Description)>),
+    /// Level 4.
+    Mirrors(Vec<Mirror>),
 }
 
 /// From this level on, a change can be sent with an id and is then applied only once.

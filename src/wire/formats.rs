@@ -202,7 +202,7 @@ mod tests {
 
     use super::*;
     use crate::wire::frame::{Kind, Prefix};
-    use crate::wire::{admin, agent, hello, metadata, peers, shards, trust};
+    use crate::wire::{admin, agent, hello, metadata, mirrors, peers, shards, trust};
 
     #[test]
     fn formats_of_messages_are_those_of_their_level() {
@@ -224,6 +224,7 @@ mod tests {
             admin::Response,
             trust::Request,
             trust::Response,
+            mirrors::Request,
         ];
         let mut found = Vec::from(types);
         found.push(("a frame", Format::Bytes(frame.to_bytes().into())));

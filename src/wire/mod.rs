@@ -37,6 +37,7 @@ pub mod lending;
 pub(crate) mod locks;
 pub(crate) mod machines;
 pub mod metadata;
+pub(crate) mod mirrors;
 pub mod mutations;
 pub(crate) mod peers;
 pub mod queries;
@@ -44,6 +45,7 @@ pub(crate) mod recovery;
 pub(crate) mod retention;
 pub mod servers;
 pub mod shards;
+pub(crate) mod survey;
 pub(crate) mod trust;
 
 pub use codec::{DecodeError, decode, encode, encode_behind, try_encode};

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 
 use super::keys::Lent;
+use super::survey::{Page, Step};
 use crate::types::{
     Attr, Conflict, DataVersion, Extent, FileKind, Gates, Ino, LockRequest, OpSeq, Sealing,
     SessionId, StripeRecord, Timestamp, VolumeId,
@@ -98,6 +99,8 @@ pub enum Query {
         dir: Ino,
         ino: Ino,
     },
+    /// One page of a survey. Answered by [`Answer::Survey`]. Level 4.
+    Survey(Step),
 }
 
 /// From this level on, the monitors record and report the [`Gates`] of old versions.
@@ -152,6 +155,7 @@ pub enum Answer {
     Encrypted(Vec<(VolumeId, Sealing)>),
     Key(Lent),
     Gates(Gates),
+    Survey(Page),
 }
 
 /// A part of a file's map.

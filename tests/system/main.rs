@@ -8,6 +8,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests talk to people")]
 
 mod agent;
+mod backups;
 mod cli;
 mod clocks;
 mod cluster;
@@ -63,6 +64,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("leases", leases::TESTS),
     ("held", held::TESTS),
     ("history_model", history_model::TESTS),
+    ("backups", backups::TESTS),
     ("recover", recover::TESTS),
     ("cut_off", cut_off::TESTS),
     ("emptied", emptied::TESTS),

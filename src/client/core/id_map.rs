@@ -11,6 +11,7 @@
 use crate::types::{Attr, ClientPolicy, Errno, Gates};
 use crate::wire::mutations::{Create, Op, Rename, RenameMode, Reply, TmpFile, Whiteout};
 use crate::wire::queries::Answer;
+use crate::wire::survey::Row;
 
 /// Translates in both directions.
 #[derive(Clone, Debug, Default)]
@@ -95,6 +96,13 @@ impl IdMap {
                     for gate in above_then.iter_mut().chain(above_since).chain(itself_since) {
                         gate.uid = self.policy.to_local(gate.uid);
                         gate.gid = self.policy.to_local(gate.gid);
+                    }
+                }
+                Answer::Survey(page) => {
+                    for row in &mut page.rows {
+                        if let Row::Sum { uid, .. } = row {
+                            *uid = self.policy.to_local(*uid);
+                        }
                     }
                 }
                 Answer::Bytes(_)

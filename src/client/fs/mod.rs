@@ -20,6 +20,7 @@ mod ranges;
 mod referred;
 mod removed;
 mod snapshots;
+mod survey;
 mod writing;
 mod xattrs;
 

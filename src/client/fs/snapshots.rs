@@ -10,6 +10,7 @@ use crate::client::snapshot_dir::{Shown, SnapshotHold};
 use crate::env::sometimes;
 use crate::types::{Attr, Errno, FileKind, Gates, Ino};
 use crate::wire::metadata::MUTATIONS_MAX;
+use crate::wire::mirrors::TEMPORARY;
 use crate::wire::queries::{Answer, DirEntry, OPEN_SNAPSHOT_INTERVAL, Query};
 
 /// The position of the first entry, after `.` and `..`.
@@ -90,7 +91,10 @@ impl Fs {
     }
 
     pub(super) async fn list_snapshots(&self, dir: Ino, after: u64) -> Result<Listing, Errno> {
-        let snapshots = (FIRST..).zip(self.session.snapshots(dir).await?);
+        let mut snapshots = self.session.snapshots(dir).await?;
+        // Temporary snapshots can be entered by name, but they are not versions to restore.
+        snapshots.retain(|snapshot| !snapshot.name.starts_with(TEMPORARY));
+        let snapshots = (FIRST..).zip(snapshots);
         let left: Vec<_> = snapshots.filter(|(next, _)| *next > after).collect();
         let mut entries = Vec::new();
         for portion in left.chunks(MUTATIONS_MAX) {

@@ -14,6 +14,7 @@ use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
 use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino};
 use crate::wire::mutations::{AttrChanges, Op, XattrMode};
 use crate::wire::queries::{Answer, MapSlice, Query};
+use crate::wire::survey;
 
 /// The prefix of the virtual attributes.
 const OURS: &[u8] = b"user.okapifs.";
@@ -30,6 +31,14 @@ impl Fs {
     pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, Errno> {
         if let Some(ours) = name.strip_prefix(OURS) {
             return self.our_attribute(ino, ours).await;
+        }
+        if name == survey::INODE_ATTRIBUTE.as_bytes()
+            && let Some((_, real)) = self.session.past.origin(ino)
+        {
+            return Ok(real.to_string().into_bytes());
+        }
+        if let Some(step) = name.strip_prefix(survey::ATTRIBUTE.as_bytes()) {
+            return self.survey_attribute(step).await;
         }
         if self.has_no_xattrs(ino).await {
             return Err(if name == LABEL { Errno::NotSupported } else { Errno::NoAttribute });

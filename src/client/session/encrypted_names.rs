@@ -17,6 +17,7 @@ use crate::types::{Errno, Ino, Sealing, VolumeId, sealed};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{Create, Op};
 use crate::wire::queries::{Answer, Query};
+use crate::wire::survey::{Page, Row};
 
 /// The volume and name key of each inode in a request, or `None` if its names are not encrypted.
 #[derive(Default)]
@@ -67,6 +68,18 @@ impl Session {
             }
         }
         Ok(keys)
+    }
+
+    /// Decrypts the names in a page of a survey.
+    pub(crate) async fn decrypt_page(&self, page: &mut Page) -> Result<(), Errno> {
+        let encrypted = self.encrypted().await?;
+        for name in page.rows.iter_mut().filter_map(Row::name_mut) {
+            if encrypted.get(&name.volume) == Some(&Sealing::ContentsAndNames) {
+                let key = self.name_key(name.volume).await?;
+                name.bytes = key.decrypt_name(name.dir, &name.bytes).ok_or(Errno::Io)?;
+            }
+        }
+        Ok(())
     }
 
     async fn find_name_key(

@@ -258,6 +258,10 @@ impl Session {
         self.monitors.level() >= GATES_LEVEL
     }
 
+    pub(crate) fn knows_surveys(&self) -> bool {
+        self.monitors.level() >= crate::wire::survey::LEVEL
+    }
+
     /// Returns the raw bytes that may be buffered and uncommitted for volumes that use this kind of
     /// space.
     pub(crate) fn credit(&self, kind: RoomKind) -> u64 {

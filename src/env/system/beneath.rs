@@ -152,6 +152,12 @@ impl Dir {
         self.resolve(Path::new(""), OFlags::TMPFILE | OFlags::RDWR, mode.into()).map(File::from)
     }
 
+    /// Creates a file with a free name, which only its owner may use.
+    pub(crate) fn create(&self, name: &OsStr) -> Result<File, PathError> {
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR;
+        self.resolve(name.as_ref(), flags, 0o600.into()).map(File::from)
+    }
+
     /// Gives an open file a name that is free.
     pub(crate) fn link(&self, file: &File, name: &OsStr) -> Result<(), PathError> {
         fs::linkat(CWD, by_descriptor(file), self, name, AtFlags::SYMLINK_FOLLOW)
@@ -160,6 +166,19 @@ impl Dir {
 
     pub(crate) fn make_dir(&self, name: &OsStr, mode: u32) -> Result<(), PathError> {
         fs::mkdirat(self, name, mode.into()).map_err(self.error(name))
+    }
+
+    /// Opens a directory, and first creates it for its owner alone if the name is free.
+    pub(crate) fn ensure_dir(&self, name: &OsStr) -> Result<Self, PathError> {
+        match self.make_dir(name, 0o700) {
+            Err(error) if !error.is(Errno::EXIST) => Err(error),
+            _ => self.dir(name),
+        }
+    }
+
+    /// Makes the directory's entries durable.
+    pub(crate) fn sync(&self) -> Result<(), PathError> {
+        self.file("", OFlags::DIRECTORY)?.sync_all().map_err(self.error(""))
     }
 
     /// Makes a directory that nobody else may enter, and opens it.
@@ -204,6 +223,11 @@ impl Dir {
         how: RenameFlags,
     ) -> Result<(), PathError> {
         fs::renameat_with(self, from, self, to, how).map_err(self.error(to))
+    }
+
+    /// Moves a name to another directory, and replaces any file that is there.
+    pub(crate) fn move_to(&self, name: &OsStr, to: &Self, new: &OsStr) -> Result<(), PathError> {
+        fs::renameat(self, name, to, new).map_err(to.error(new))
     }
 
     /// Removes a name and all that is below it; `removed` hears of each file.

@@ -13,6 +13,7 @@ use std::path::Path;
 
 use rustix::buffer::spare_capacity;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
 
 use super::beneath::by_descriptor;
 
@@ -75,10 +76,14 @@ pub(crate) fn overwrite(mut from: &File, mut to: &File) -> io::Result<()> {
     to.sync_all()
 }
 
-/// Whether it was done: `false` in the place of a refusal for want of rights.
+/// Returns false instead of an error if the caller may not do it, or the filesystem cannot.
 pub(crate) fn is_allowed(done: io::Result<()>) -> io::Result<bool> {
     match done {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(false),
+        Err(error)
+            if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) =>
+        {
+            Ok(false)
+        }
         done => done.map(|()| true),
     }
 }
@@ -118,7 +123,10 @@ fn xattr(path: &Path, name: &OsStr) -> io::Result<Vec<u8>> {
 
 fn xattr_names(path: &Path) -> io::Result<BTreeSet<OsString>> {
     let mut list = Vec::with_capacity(XATTR_BYTES_MAX);
-    rustix::fs::listxattr(path, spare_capacity(&mut list))?;
+    match rustix::fs::listxattr(path, spare_capacity(&mut list)) {
+        Ok(_) | Err(Errno::NOTSUP) => {}
+        Err(errno) => return Err(errno.into()),
+    }
     let names = list.split(|byte| *byte == 0).filter(|name| !name.is_empty());
     Ok(names.map(|name| OsStr::from_bytes(name).to_owned()).collect())
 }

@@ -9,8 +9,8 @@ use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Remembered, Txn, exists, get};
 use super::{
     attrs, commit, deferred_ops, early_drops, encryption, events, grants, history, holdings,
-    incarnations, level, locks, monitors, moves, orphans, protection, quota, receipts, relocate,
-    rename, retention, servers, sessions, stripes, sweep, tree, trust, usage, volumes,
+    incarnations, level, locks, mirrors, monitors, moves, orphans, protection, quota, receipts,
+    relocate, rename, retention, servers, sessions, stripes, sweep, tree, trust, usage, volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{
@@ -109,6 +109,11 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::CreateSnapshot { directory, name } => {
             return retention::create(txn, at, *directory, name);
         }
+        Action::CreateTemporary { directory, name } => {
+            return mirrors::create_snapshots(txn, at, *directory, name);
+        }
+        Action::RecordMirror { owner, mirror } => return mirrors::record(txn, owner, mirror),
+        Action::ForgetMirror { id } => txn.delete(&keys::mirror(*id)),
         Action::DeleteSnapshot { directory, name } => {
             return retention::delete(txn, *directory, name);
         }

@@ -15,11 +15,13 @@ use crate::wire::admin::ONCE_LEVEL;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
 use crate::wire::metadata::{TAKE_OVER_LEVEL, TakeOver};
+use crate::wire::mirrors::Mirror;
 use crate::wire::mutations::{Mutation, Reply};
 use crate::wire::peers::Profile;
 use crate::wire::retention;
 use crate::wire::servers::{DESCRIPTION_LEVEL, Description, Register};
 use crate::wire::shards::ShardId;
+use crate::wire::survey;
 
 /// One Raft entry: a list of actions that are applied in order and independently, each with its own
 /// `OpSeq`.
@@ -341,6 +343,26 @@ pub enum Action {
     },
     /// Passes a session on to a new process.
     TakeOver(TakeOver),
+    /// Creates a temporary snapshot of a directory's volume and of each volume below it. The
+    /// outcome of this and the next action is [`Outcome::Done`] or [`Outcome::Refused`].
+    CreateTemporary {
+        /// The directory.
+        directory: Ino,
+        /// The name of all these snapshots.
+        name: String,
+    },
+    /// Adds or replaces the record of a mirror.
+    RecordMirror {
+        /// The name of the client that asks.
+        owner: String,
+        /// The mirror.
+        mirror: Mirror,
+    },
+    /// Removes the record of a mirror.
+    ForgetMirror {
+        /// The mirror's id.
+        id: u32,
+    },
 }
 
 impl Action {
@@ -424,6 +446,9 @@ impl Action {
             Self::Once { .. } => ONCE_LEVEL,
             Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
             Self::TakeOver(_) => TAKE_OVER_LEVEL,
+            Self::CreateTemporary { .. }
+            | Self::RecordMirror { .. }
+            | Self::ForgetMirror { .. } => survey::LEVEL,
         }
     }
 }

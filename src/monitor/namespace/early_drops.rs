@@ -15,7 +15,7 @@ use crate::wire::events::EventKind;
 /// A volume that keeps losing history gets one event in this many seconds.
 const EVENT_INTERVAL_S: u64 = 3600;
 
-/// Deletes the listed snapshots, if they are automatic and not protected.
+/// Deletes the listed snapshots, unless they are named or protected.
 pub(super) fn drop_snapshots(
     txn: &mut Txn<'_>,
     at: At,
@@ -25,13 +25,14 @@ pub(super) fn drop_snapshots(
     let is_protected = protection::of_snapshots(txn, volume)?;
     let mut dropped: Vec<(OpSeq, Snapshot)> =
         snapshots::standing(txn, volume).collect::<Result<_, _>>()?;
-    dropped
-        .retain(|(op, one)| one.is_automatic() && !is_protected(*op) && names.contains(&one.name));
+    dropped.retain(|(op, one)| !one.is_named() && !is_protected(*op) && names.contains(&one.name));
+    for (op, snapshot) in &dropped {
+        txn.put(&keys::snapshot(volume, *op), &Snapshot { deleted: true, ..snapshot.clone() });
+    }
+    // Losing a temporary snapshot leaves the history complete.
+    dropped.retain(|(_, one)| one.is_automatic());
     let Some(&(newest, _)) = dropped.last() else { return Ok(()) };
     let count = counted(dropped.len() as u64, "snapshot");
-    for (op, snapshot) in dropped {
-        txn.put(&keys::snapshot(volume, op), &Snapshot { deleted: true, ..snapshot });
-    }
     let before = get(txn, &keys::early_drop(volume))?;
     let newest = before.as_ref().map_or(newest, |before| before.newest.max(newest));
     let is_recent = |time: &Timestamp| at.time.seconds.abs_diff(time.seconds) < EVENT_INTERVAL_S;

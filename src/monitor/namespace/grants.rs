@@ -225,6 +225,7 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
         | Query::Freeing { .. }
         | Query::Encrypted
         | Query::Key { .. }
+        | Query::Survey(_)
         | Query::AsOf { .. } => Ok(Vec::new()),
     }
 }

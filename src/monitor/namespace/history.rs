@@ -70,7 +70,7 @@ pub(super) fn end(txn: &mut Txn<'_>, volume: VolumeId) -> Result<bool, StoreErro
     if known.is_empty() {
         return Ok(true);
     }
-    let is_asked_for = |snapshot: &Snapshot| !snapshot.deleted && !snapshot.is_automatic();
+    let is_asked_for = |snapshot: &Snapshot| !snapshot.deleted && snapshot.is_named();
     if known.iter().any(|(_, snapshot)| is_asked_for(snapshot)) || keeps_files(txn, volume)? {
         return Ok(false);
     }
@@ -85,9 +85,10 @@ pub(super) fn end(txn: &mut Txn<'_>, volume: VolumeId) -> Result<bool, StoreErro
 fn keeps_files(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
     let mut oldest = OpSeq(0);
     if level(read)? >= retention::LEVEL {
-        // Records that only deleted snapshots showed cannot be restored, even before they are
-        // swept.
-        let Some((op, _)) = standing(read, volume).next().transpose()? else { return Ok(false) };
+        // Records that only deleted or temporary snapshots show cannot be restored.
+        let is_temporary = |(_, snapshot): &(OpSeq, Snapshot)| snapshot.is_temporary();
+        let first = standing(read, volume).find(|found| !found.as_ref().is_ok_and(is_temporary));
+        let Some((op, _)) = first.transpose()? else { return Ok(false) };
         oldest = op;
     }
     let all = keys::deads(volume, oldest, OpSeq(u64::MAX));

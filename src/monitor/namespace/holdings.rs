@@ -176,7 +176,7 @@ fn footprint(
             continue;
         }
         let covers = |protection: &Protection| protection.covers(op);
-        if !snapshot.is_automatic() || protection.as_ref().is_some_and(covers) {
+        if snapshot.is_named() || protection.as_ref().is_some_and(covers) {
             pins.push(op);
         }
         let (name, time, own) = (snapshot.name, snapshot.time.seconds, ops.len());

@@ -27,6 +27,7 @@
 //! NB/ volume:8 op:8           Holding    how much that snapshot is the last one to show
 //! ND/ volume:8                EarlyDrop  history that was dropped early
 //! NH/ volume:8                History    how long automatic snapshots are kept
+//! NM/ id:4                    MirrorRecord  a copy outside the cluster
 //! NP/ volume:8                Protection
 //! O/ session:8 ino:8          Orphan
 //! P/ ino:8 offset:8           Piece      one extent of a file
@@ -65,9 +66,9 @@ use smallvec::SmallVec;
 use super::records::{
     Authority, Client, Cluster, Counter, Dead, DeadShard, Described, EarlyDrop, Encryption, Entry,
     EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode, LinkName, Locks, Master,
-    Member, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery,
-    Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage,
-    Volume, Xattr,
+    Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record,
+    Recovery, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token,
+    Usage, Volume, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -285,6 +286,7 @@ keyed! {
     Holding "NB/" -> (VolumeId, OpSeq) = |f| Some((VolumeId(f.u64()?), OpSeq(f.u64()?)));
     EarlyDrop "ND/" -> VolumeId = |f| f.u64().map(VolumeId);
     Protection "NP/" -> VolumeId = |f| f.u64().map(VolumeId);
+    MirrorRecord "NM/" -> u32 = |f| f.array().map(u32::from_be_bytes);
     Orphan "O/" -> (SessionId, Ino) = |f| Some((SessionId(f.u64()?), Ino(f.u64()?)));
     Piece "P/" -> (Ino, u64) = |f| Some((Ino(f.u64()?), f.u64()?));
     SlotReply "Q/" -> (SessionId, Slot) = |f| Some((SessionId(f.u64()?), Slot(f.u16()?)));
@@ -319,6 +321,7 @@ pub const SMALL: &[&str] = &[
     Holding::TAG,
     EarlyDrop::TAG,
     Protection::TAG,
+    MirrorRecord::TAG,
     Orphan::TAG,
     Usage::TAG,
     Reservation::TAG,
@@ -496,8 +499,17 @@ pub(super) fn protection(volume: VolumeId) -> Key<Protection> {
     key(&[&be(volume.0)])
 }
 
+pub(super) fn mirror(id: u32) -> Key<MirrorRecord> {
+    key(&[&id.to_be_bytes()])
+}
+
 pub(super) fn inode(ino: Ino) -> Key<Inode> {
     key(&[&be(ino.0)])
+}
+
+/// The inodes from `first` up to and including `last`.
+pub(super) fn inodes(first: Ino, last: Ino) -> Span<Inode> {
+    Span::of_prefix(inode(last)).starting_at(inode(first))
 }
 
 pub(super) fn locks(ino: Ino) -> Key<Locks> {

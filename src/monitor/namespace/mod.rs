@@ -53,7 +53,8 @@
 //! Snapshots have several modules. `snapshots` is their table. `retention`, `thinning` and
 //! `protection` decide when they are created and deleted, and `early_drops` records those that are
 //! dropped because space is short. `history` and `shelving` keep the records that they show,
-//! `holdings` counts those records, [`snapshot_view`] reads them, and `sweep` frees them.
+//! `holdings` counts those records, [`snapshot_view`] reads them, and `sweep` frees them. `mirrors`
+//! manages the temporary snapshots of `okapifs diff` and `okapifs mirror`.
 
 mod acl;
 mod apply;
@@ -79,6 +80,7 @@ mod keys;
 mod level;
 pub(crate) mod locks;
 mod merge;
+mod mirrors;
 mod monitors;
 mod moves;
 mod orphans;

@@ -21,6 +21,7 @@ use crate::types::{
 };
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
+use crate::wire::mirrors::Mirror;
 use crate::wire::mutations::Reply;
 use crate::wire::peers::Profile;
 use crate::wire::retention::Weakening;
@@ -282,6 +283,13 @@ records! {
         announced: Timestamp,
         /// The newest snapshot that was dropped.
         newest: OpSeq,
+    }
+
+    /// `NM`: a copy of a directory outside the cluster. Level 4.
+    MirrorRecord {
+        /// The name of the client that recorded it.
+        owner: String,
+        mirror: Mirror,
     }
 
     /// `NP`: a protected volume. Level 4.

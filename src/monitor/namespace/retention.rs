@@ -13,7 +13,7 @@ use super::level::level;
 use super::records::{History, Protection, Snapshot};
 use super::snapshots::{self, name_of, named, standing};
 use super::txn::{Txn, exists, get, last, scan};
-use super::{keys, protection, thinning};
+use super::{keys, mirrors, protection, thinning};
 use crate::env::steady::Aging;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{Ino, OpSeq, VolumeId, limits};
@@ -51,7 +51,7 @@ pub(super) fn create(
     }
     let is_apart = level(txn)? >= LEVEL;
     let counts = |found: &Result<(_, Snapshot), StoreError>| {
-        !is_apart || found.as_ref().is_ok_and(|(_, one)| !one.deleted && !one.is_automatic())
+        !is_apart || found.as_ref().is_ok_and(|(_, one)| !one.deleted && one.is_named())
     };
     if scan(txn, &keys::snapshots(volume)).filter(counts).count() >= SNAPSHOTS_MAX {
         return Ok(Outcome::Refused(format!(
@@ -201,7 +201,7 @@ pub(crate) fn history_since(read: &dyn Read, volume: VolumeId) -> Result<Option<
     Ok(None)
 }
 
-/// Returns the automatic snapshots that need not be kept any longer, by volume and name.
+/// Returns the automatic and temporary snapshots that need not be kept any longer, by volume and name.
 pub(crate) fn superfluous(
     read: &dyn Read,
     ages: Aging,
@@ -214,7 +214,7 @@ pub(crate) fn superfluous(
             automatic.entry(volume).or_default().push((op, snapshot));
         }
     }
-    let mut all = Vec::new();
+    let mut all = mirrors::unused(read, ages, &is_read)?;
     for (volume, snapshots) in automatic {
         let made: Vec<i64> = snapshots.iter().map(|(_, one)| one.time.seconds).collect();
         let (days, is_protected) = (days(read, volume)?, protection::of_snapshots(read, volume)?);

@@ -11,12 +11,23 @@ use super::records::Snapshot;
 use super::txn::{Txn, get, last, scan};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{OpSeq, Timestamp, VolumeId};
+use crate::wire::mirrors::TEMPORARY;
 use crate::wire::queries::SnapshotId;
 
 impl Snapshot {
-    /// Returns true if it belongs to the history. Other names begin with a letter.
+    /// Returns true if it belongs to the history.
     pub(super) fn is_automatic(&self) -> bool {
         self.name.starts_with(|c: char| c.is_ascii_digit())
+    }
+
+    /// Returns true if `okapifs diff` or `okapifs mirror` made it.
+    pub(super) fn is_temporary(&self) -> bool {
+        self.name.starts_with(TEMPORARY)
+    }
+
+    /// Returns true if an administrator made it. Its name then begins with a letter.
+    pub(super) fn is_named(&self) -> bool {
+        !self.is_automatic() && !self.is_temporary()
     }
 }
 

@@ -25,6 +25,8 @@ use crate::sim::plan::pick;
 use crate::types::limits::{BLOCK, SNAPDIR};
 use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange};
 use crate::wire::admin::{Request, Response};
+use crate::wire::mirrors::{self, TEMPORARY};
+use crate::wire::survey;
 
 const CELLS: usize = 12;
 /// The size and the mode follow the cells in the list of registers.
@@ -368,12 +370,16 @@ impl<'a> File<'a> {
         let (admin, directory) = (&self.history.cluster.admin, Ino::ROOT);
         let names = Vec::from_iter(self.snapshots.borrow().keys().cloned());
         if names.len() < SNAPSHOTS_MAX {
-            let name = format!("s{}-in-{}", self.next_number(), self.dir);
+            let mut name = format!("s{}-in-{}", self.next_number(), self.dir);
+            let mut request = Request::CreateSnapshot { directory, name: name.clone() };
+            // The snapshots of `diff` and `mirror` make the same promises.
+            if admin.level() >= survey::LEVEL && self.random.below(3) == 0 {
+                name.insert(0, TEMPORARY);
+                request =
+                    Request::Mirror(mirrors::Request::Snapshot { directory, name: name.clone() });
+            }
             let began = self.history.note(format_args!("create the snapshot {name}"));
-            let created = admin
-                .change(Request::CreateSnapshot { directory, name: name.clone() })
-                .await
-                .map_err(|error| error.to_string());
+            let created = admin.change(request).await.map_err(|error| error.to_string());
             let ended = self.history.note(format_args!("the snapshot {name}: {created:?}"));
             let Ok(created) = created else { return };
             let is_complete = !matches!(created, Response::SnapshotCreated { absent_mounts } if !absent_mounts.is_empty());

@@ -20,6 +20,7 @@ pub(super) fn subject_of(query: &Query) -> Option<Ino> {
         | Query::Snapshots { .. }
         | Query::Freeing { .. }
         | Query::Gates { .. }
+        | Query::Survey(_)
         | Query::Encrypted
         | Query::Key { .. }
         | Query::AsOf { .. } => None,

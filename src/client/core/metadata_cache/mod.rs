@@ -190,6 +190,7 @@ impl MetadataCache {
             | Query::Snapshots { .. }
             | Query::Freeing { .. }
             | Query::Gates { .. }
+            | Query::Survey(_)
             | Query::Encrypted
             | Query::Key { .. }
             | Query::AsOf { .. } => None,

@@ -4,7 +4,7 @@
 //! holders commit their changes (see [`grants`](super::grants)). The rest serves the service. `cluster`
 //! reads the member tables and counters, `risk` reports the redundancy of stripes, `rebuild` finds
 //! shards to rebuild, `compaction` finds stripes to rewrite, and `shards` compares a server's
-//! shards with those that it should have.
+//! shards with those that it should have. `survey` serves `okapifs diff`, `mirror` and `du`.
 
 mod cluster;
 mod compaction;
@@ -14,6 +14,7 @@ mod map;
 mod rebuild;
 mod risk;
 mod shards;
+mod survey;
 mod trust;
 mod volumes;
 
@@ -37,6 +38,7 @@ use crate::wire::queries::{Answer, MapSlice, Query, SnapshotEntry, SnapshotId};
 pub(crate) use super::early_drops::shortened;
 pub(crate) use super::encryption::{bares_name, encryption, master};
 pub(crate) use super::holdings::{Footprint, Held, footprints};
+pub(crate) use super::mirrors::all as mirrors;
 pub(crate) use super::protection::{adds_to_protected, protected_volumes, protections};
 pub(crate) use super::receipts::has_receipt;
 pub(crate) use super::recovery::{knows, recovery};
@@ -56,6 +58,7 @@ pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe, ordered_by};
 pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };
+pub(crate) use survey::volumes_under;
 pub(crate) use trust::{authority, client_policy, clients, may_monitor, member, tokens};
 pub(crate) use volumes::{Fullness, space_of, usage, volume_entries, volumes};
 
@@ -117,8 +120,10 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
             }
             Answer::Gates(gates::of(read, *snapshot, *entered, (*dir, *ino))?)
         }
+        Query::Survey(step) => Answer::Survey(survey::page(read, step)?),
         Query::AsOf { snapshot, query } => {
-            if matches!(**query, Query::AsOf { .. }) || !stands(read, *snapshot)? {
+            if matches!(**query, Query::AsOf { .. } | Query::Survey(_)) || !stands(read, *snapshot)?
+            {
                 return Err(Errno::Stale.into());
             }
             tell(&Past::new(read, *snapshot), query, budget)?

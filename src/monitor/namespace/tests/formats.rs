@@ -5,8 +5,9 @@ use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
     Authority, Client, Cluster, Counter, Dead, DeadShard, Described, EarlyDrop, Encryption, Entry,
     EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode, LinkName, Locks, Master,
-    Member, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Recovery, Reference,
-    Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage, Volume, Xattr,
+    Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Recovery,
+    Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage,
+    Volume, Xattr,
 };
 use crate::wire::formats::{check, formats};
 
@@ -37,6 +38,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Locks,
         Master,
         Member,
+        MirrorRecord,
         Monitor,
         Move,
         Old,

@@ -12,6 +12,7 @@ mod history;
 mod incarnations;
 mod level;
 mod locks;
+mod mirrors;
 mod model;
 mod monitors;
 mod moves;

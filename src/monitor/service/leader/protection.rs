@@ -6,7 +6,7 @@ use super::Leadership;
 use super::state::stopwatches::Stopwatches;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
-use crate::types::Ino;
+use crate::types::{Ino, VolumeId};
 use crate::wire::metadata::Refusal;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ impl Leadership {
         if days == 0 {
             return self.submit_about(action).await.map(|()| Vec::new());
         }
-        self.submit_after_writes(directory, action).await
+        self.submit_after_writes(&[VolumeId::of(directory)], action).await
     }
 
     /// Ages the protected volumes, until the leadership is over.

@@ -7,6 +7,8 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::try_join_all;
+
 use super::Leadership;
 use super::state::evicted::replaces;
 use crate::monitor::namespace::command::Action;
@@ -27,21 +29,21 @@ impl Leadership {
         directory: Ino,
         name: String,
     ) -> Result<Vec<String>, Refusal> {
-        self.submit_after_writes(directory, Action::CreateSnapshot { directory, name }.once(id))
-            .await
+        let action = Action::CreateSnapshot { directory, name }.once(id);
+        self.submit_after_writes(&[VolumeId::of(directory)], action).await
     }
 
-    /// Submits an action that makes a snapshot, after the mounts have saved their writes to the
-    /// volume. Returns the mounts that could not.
+    /// Submits an action that makes a snapshot, after the mounts have saved their writes to these
+    /// volumes. Returns the mounts that could not.
     pub(super) async fn submit_after_writes(
         &self,
-        directory: Ino,
+        volumes: &[VolumeId],
         action: Action,
     ) -> Result<Vec<String>, Refusal> {
         let returned = self.returned_mounts()?;
         // Directories first: with them come files that nobody here knew of.
         for kind in [FileKind::Directory, FileKind::Regular] {
-            self.recall_in(VolumeId::of(directory), kind).await?;
+            try_join_all(volumes.iter().map(|volume| self.recall_in(*volume, kind))).await?;
         }
         self.submit_about(action).await?;
         let evicted = query::evicted_mounts(&*self.store)?.into_iter();

@@ -11,6 +11,7 @@ mod races;
 mod rebuild;
 mod recovery;
 mod silent_mounts;
+mod surveys;
 mod workload;
 
 use std::process::ExitCode;

@@ -232,6 +232,8 @@ impl Leadership {
             | admin::Request::NewKey { .. }
             | admin::Request::Trust(_) => policy.admin,
             admin::Request::Status { .. } | admin::Request::Placement => true,
+            // These requests check the policy themselves.
+            admin::Request::Mirror(_) => true,
             _ => policy.admin || policy.subtree.is_empty(),
         };
         may.then_some(()).ok_or(Refusal::Forbidden)

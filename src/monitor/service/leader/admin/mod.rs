@@ -2,5 +2,6 @@
 
 pub(crate) mod health;
 mod losses;
+mod mirrors;
 mod requests;
 pub(crate) mod status;

@@ -15,6 +15,7 @@ use crate::monitor::store::{Read, Store, StoreError};
 use crate::types::{FileKind, Ino, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
+use crate::wire::mirrors;
 
 /// Most records looked at in one step of a check.
 const CHECK_RECORDS: u64 = 5_000;
@@ -31,7 +32,7 @@ impl Leadership {
         request: Request,
     ) -> Result<Response, Refusal> {
         let is_status = match &request {
-            Request::Status { .. } => true,
+            Request::Status { .. } | Request::Mirror(mirrors::Request::List) => true,
             Request::Outlook { without } => without.is_empty(),
             _ => false,
         };
@@ -141,6 +142,7 @@ impl Leadership {
             Request::Protections => Ok(Response::Protections(query::protections(&*self.store)?)),
             Request::Descriptions => Ok(Response::Descriptions(query::descriptions(&*self.store)?)),
             Request::ReplaceMonitor { name } => self.replace_monitor(&name).await,
+            Request::Mirror(request) => self.serve_mirror(by, id, request).await,
             Request::Snapshots => {
                 self.on_snapshot(query::all_snapshots).await.map(Response::Snapshots)
             }
@@ -265,5 +267,6 @@ fn changes_files(request: &Request) -> bool {
             | Request::CreateEncrypted { .. }
             | Request::Encrypt { .. }
             | Request::NewKey { .. }
+            | Request::Mirror(mirrors::Request::Snapshot { .. })
     )
 }

@@ -71,6 +71,7 @@ impl Leadership {
             true => None,
             false => self.state.lock().backups.complaint(self.clock.monotonic()),
         };
+        let mirrors = query::mirrors(&*self.store)?.into_iter().map(|record| record.mirror);
         Ok(Snapshot {
             without_agent: self.without_agent(&servers, &monitors)?,
             volumes: self.volumes_status(!servers.is_empty())?,
@@ -84,6 +85,7 @@ impl Leadership {
             backups,
             dropped: self.recently_dropped()?,
             protections: query::protections(&*self.store)?,
+            overdue_mirrors: mirrors.filter(|it| it.is_overdue(self.clock.now().seconds)).collect(),
             recovery: query::recovery(&*self.store)?,
         })
     }

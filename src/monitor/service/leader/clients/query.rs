@@ -85,6 +85,14 @@ impl Leadership {
             Query::Key { volume, birth } => {
                 Ok((self.lend_key(*volume, *birth).await?.map(Answer::Key), Vec::new(), Vec::new()))
             }
+            Query::Survey(_) => {
+                let asked = query.clone();
+                let page = self.on_snapshot(move |read| query::answer(read, &asked)).await?;
+                if page.is_ok() {
+                    self.state.lock().snapshot_reads.note(query, self.clock.monotonic());
+                }
+                Ok((page, Vec::new(), Vec::new()))
+            }
             Query::Open { ino, generation } => {
                 // Pinned first and looked at after, so that it cannot go in between.
                 self.wait_past(|in_the_way| {

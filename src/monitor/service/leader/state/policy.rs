@@ -77,6 +77,17 @@ impl Restriction {
         if let Query::Gates { snapshot, entered, dir, ino } = query {
             return self.keeps_out(&[*entered, *dir, *ino], &Past::new(state, *snapshot));
         }
+        if let Query::Survey(step) = query
+            && let views @ [_, ..] = step.survey.snapshots().as_slice()
+        {
+            for view in views {
+                let errno = self.keeps_out(&[step.survey.scope()], &Past::new(state, *view))?;
+                if errno.is_some() {
+                    return Ok(errno);
+                }
+            }
+            return Ok(None);
+        }
         let ino = named_by_query(query);
         let way = self.subtree.iter().flat_map(|subtree| &subtree.way);
         let leads_on = way.into_iter().any(|(dir, next)| match query {
@@ -168,6 +179,7 @@ fn named_by_query(query: &Query) -> Ino {
         Query::Encrypted => Ino::ROOT,
         Query::Key { volume, .. } => volume.directory(),
         Query::AsOf { query, .. } => named_by_query(query),
+        Query::Survey(step) => step.survey.scope(),
         Query::Lock { request, .. } => request.ino,
     }
 }

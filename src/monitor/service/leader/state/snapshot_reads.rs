@@ -21,10 +21,16 @@ impl SnapshotReads {
 
     /// A question was answered. Those for attributes do not count: `ls .snapshot` would keep all.
     pub(crate) fn note(&mut self, query: &Query, now: Duration) {
-        if let Query::AsOf { snapshot, query } = query
-            && matches!(**query, Query::Map { .. } | Query::ReadDir { .. })
-        {
-            self.latest.insert(*snapshot, now);
+        match query {
+            Query::AsOf { snapshot, query }
+                if matches!(**query, Query::Map { .. } | Query::ReadDir { .. }) =>
+            {
+                self.latest.insert(*snapshot, now);
+            }
+            Query::Survey(step) => {
+                self.latest.extend(step.survey.snapshots().into_iter().map(|read| (read, now)));
+            }
+            _ => {}
         }
     }
 

@@ -1,9 +1,11 @@
-//! Warnings about history: it was dropped early, or its protection is about to be weakened.
+//! Warnings about old versions: history was dropped early, its protection is about to be weakened,
+//! or a mirror is overdue.
 
 use super::{Reason, Snapshot};
 use crate::env::steady::Aging;
 use crate::types::{Health, Timestamp};
 use crate::wire::admin::{counted, listed};
+use crate::wire::mirrors::Mirror;
 use crate::wire::retention::{Protection, Weakening, time_left};
 
 /// The warning about dropped history ends this many seconds after the last drop.
@@ -50,7 +52,24 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
             listed(&full)
         ));
     }
+    reasons.extend(snapshot.overdue_mirrors.iter().map(overdue));
     reasons.into_iter().map(|why| (Health::Warn, why)).collect()
+}
+
+fn overdue(Mirror { id, host, destination, copied, trouble, .. }: &Mirror) -> String {
+    let state = match *copied {
+        Some(seconds) => {
+            format!("its last complete copy is from {}", Timestamp { seconds, nanos: 0 })
+        }
+        None => "it has no complete copy yet".to_owned(),
+    };
+    let advice = match trouble {
+        Some(trouble) => format!("the last run failed: {trouble}"),
+        None => format!(
+            "see logs/mirror.log on that machine, or give the mirror up with `okapifs mirror --forget {id:08x}`"
+        ),
+    };
+    format!("the mirror at {host}:{destination} is overdue, and {state}; {advice}")
 }
 
 fn dropped(Dropped { path, days, complete_since }: &Dropped) -> String {

@@ -28,6 +28,7 @@ use crate::wire::admin::{
 };
 use crate::wire::machines::{Machine, host};
 use crate::wire::metadata::Absence;
+use crate::wire::mirrors::Mirror;
 use crate::wire::retention::Protection;
 use crate::wire::servers::Usage;
 
@@ -59,6 +60,7 @@ pub(crate) struct Snapshot {
     pub(crate) without_agent: BTreeSet<String>,
     pub(crate) dropped: Vec<Dropped>,
     pub(crate) protections: Vec<Protection>,
+    pub(crate) overdue_mirrors: Vec<Mirror>,
     pub(crate) recovery: Option<Recovery>,
 }
 

@@ -1,0 +1,81 @@
+//! Carries out the requests of `okapifs diff` and `okapifs mirror`.
+//!
+//! A machine that makes backups should not need the right to administer the cluster. So any client
+//! may take temporary snapshots of the directories that it can read, and record its own mirrors.
+
+use crate::crypto::Identity;
+use crate::monitor::namespace::command::Action;
+use crate::monitor::namespace::query;
+use crate::monitor::service::leader::Leadership;
+use crate::wire::admin::Response;
+use crate::wire::metadata::Refusal;
+use crate::wire::mirrors::{Mirror, Request, TEMPORARY, TOO_MANY_SNAPSHOTS};
+use crate::wire::queries::Query;
+
+/// The shares of the cluster's limits that clients without the right to administer may use. They
+/// can then never block an administrator's backups.
+const MIRRORS_PER_CLIENT: usize = 20;
+const TEMPORARY_PER_VOLUME: usize = 500;
+
+impl Leadership {
+    pub(super) async fn serve_mirror(
+        &self,
+        by: &Identity,
+        once: Option<u128>,
+        request: Request,
+    ) -> Result<Response, Refusal> {
+        let policy = self.policy_of(&by.name)?;
+        let mut records = query::mirrors(&*self.store)?;
+        let action = match request {
+            Request::List => {
+                let sees_all = policy.admin || policy.subtree.is_empty();
+                records.retain(|record| sees_all || record.owner == by.name);
+                return Ok(Response::Mirrors(records.into_iter().map(|it| it.mirror).collect()));
+            }
+            Request::Snapshot { directory, name } => {
+                if let Some(restriction) = self.restriction(&policy)?
+                    && restriction
+                        .hides(&Query::Snapshots { ino: directory }, &*self.store)?
+                        .is_some()
+                {
+                    return Err(Refusal::Forbidden);
+                }
+                let volumes = query::volumes_under(&*self.store, directory)?;
+                for volume in volumes.iter().filter(|_| !policy.admin) {
+                    let all = query::snapshots(&*self.store, *volume)?.into_iter();
+                    if all.filter(|it| it.name.starts_with(TEMPORARY)).count()
+                        >= TEMPORARY_PER_VOLUME
+                    {
+                        return Err(Refusal::Malformed(TOO_MANY_SNAPSHOTS.to_owned()));
+                    }
+                }
+                let action = Action::CreateTemporary { directory, name }.once(once);
+                let absent_mounts = self.submit_after_writes(&volumes, action).await?;
+                return Ok(Response::SnapshotCreated { absent_mounts });
+            }
+            Request::Record(Mirror { id, .. }) | Request::Forget { id }
+                if !policy.admin
+                    && records.iter().any(|it| it.mirror.id == id && it.owner != by.name) =>
+            {
+                return Err(Refusal::Malformed(format!(
+                    "another machine has recorded this mirror: run `okapifs mirror --forget {id:08x}` there, or as an administrator"
+                )));
+            }
+            Request::Record(Mirror { id, .. })
+                if !policy.admin
+                    && records
+                        .iter()
+                        .filter(|it| it.owner == by.name && it.mirror.id != id)
+                        .count()
+                        >= MIRRORS_PER_CLIENT =>
+            {
+                return Err(Refusal::Malformed(format!(
+                    "this client has {MIRRORS_PER_CLIENT} mirrors already: remove one with `okapifs mirror --forget ID`"
+                )));
+            }
+            Request::Record(mirror) => Action::RecordMirror { owner: by.name.clone(), mirror },
+            Request::Forget { id } => Action::ForgetMirror { id },
+        };
+        self.submit_about(action.once(once)).await.map(|()| Response::Done)
+    }
+}

@@ -1,0 +1,46 @@
+//! Prints paths so that no name can pass for another, for two names, or for a message.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use data_encoding::HEXLOWER;
+use serde_json::Value;
+
+/// Returns a plain path as it is. Any other is put in double quotes, with escapes such as `\n`,
+/// `\u{202e}` and, for a byte that is not UTF-8, `\xFF`.
+pub(crate) fn quoted(path: &Path) -> String {
+    let escaped = format!("{path:?}");
+    match path.to_str() {
+        Some("") => ".".to_owned(),
+        Some(text) if escaped.len() == text.len() + 2 && !text.contains(' ') => text.to_owned(),
+        _ => escaped,
+    }
+}
+
+/// Adds a path to a JSON object. JSON has no strings of bytes, so a path that is not UTF-8 is also
+/// added in hex, as `FIELD_hex`.
+pub(crate) fn insert(object: &mut Value, field: &str, path: &Path) {
+    let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+    object[field] = path.to_string_lossy().into();
+    if path.to_str().is_none() {
+        object[format!("{field}_hex")] = HEXLOWER.encode(path.as_os_str().as_bytes()).into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+
+    use super::*;
+
+    #[test]
+    fn unusual_names_are_quoted() {
+        let shown = |bytes: &[u8]| quoted(OsStr::from_bytes(bytes).as_ref());
+        assert_eq!(shown("photos/Zoë.jpg".as_bytes()), "photos/Zoë.jpg");
+        assert_eq!(shown(b"a -> b"), r#""a -> b""#);
+        assert_eq!(shown(b"a\nremoved b"), r#""a\nremoved b""#);
+        assert_eq!(shown(b"\"a\""), r#""\"a\"""#);
+        assert_eq!(shown(b"\x1b[2J\xff"), r#""\u{1b}[2J\xFF""#);
+        assert_eq!(shown("a\u{202e}b\u{a0}".as_bytes()), r#""a\u{202e}b\u{a0}""#);
+    }
+}

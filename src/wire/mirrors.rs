@@ -1,0 +1,66 @@
+//! The monitors' record of a mirror, and the requests of `okapifs mirror`. Level 4.
+//!
+//! `diff` and `mirror` read *temporary snapshots*. Such a snapshot gives way like history, but is
+//! not part of it. It is deleted about ten minutes after its last use, unless it is a mirror's base.
+
+use bincode::{Decode, Encode};
+
+use crate::types::Ino;
+
+/// The name of a temporary snapshot begins with this character, and no other name does.
+pub(crate) const TEMPORARY: char = '_';
+
+pub(crate) const TOO_MANY_SNAPSHOTS: &str =
+    "`okapifs diff` and `okapifs mirror` have made too many snapshots: try again in ten minutes";
+
+/// The most bytes that each text in a [`Mirror`] may have.
+pub(crate) const TEXT_BYTES_MAX: usize = 1024;
+
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub enum Request {
+    /// Lists the mirrors that the client may see.
+    List,
+    /// Creates a temporary snapshot of a directory's volume and of all volumes below it.
+    Snapshot {
+        directory: Ino,
+        name: String,
+    },
+    /// Adds or replaces the record of a mirror.
+    Record(Mirror),
+    Forget {
+        id: u32,
+    },
+}
+
+/// A copy of a directory outside the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct Mirror {
+    /// Chosen at random, and also stored in the destination.
+    pub id: u32,
+    /// The machine that makes the copy. Both paths are printable, and refer to that machine.
+    pub host: String,
+    pub source: String,
+    pub destination: String,
+    /// The time between two runs; 0 if the mirror has no schedule.
+    pub every_s: u64,
+    /// The temporary snapshots that its next run may need, at most two.
+    pub bases: Vec<String>,
+    /// The time of its first snapshot, in seconds since 1970.
+    pub created: i64,
+    /// The time of the latest snapshot that was copied completely.
+    pub copied: Option<i64>,
+    /// Why the latest run failed, if it did. Every client can read this, so it names no file.
+    pub trouble: Option<String>,
+}
+
+impl Mirror {
+    /// Returns true if it has a schedule, and no complete copy from the last two periods.
+    pub(crate) fn is_overdue(&self, now: i64) -> bool {
+        let age_s = now.saturating_sub(self.copied.unwrap_or(self.created)).max(0);
+        self.every_s > 0 && age_s.cast_unsigned() > self.every_s.saturating_mul(2)
+    }
+
+    pub(crate) fn is_at(&self, host: &str, destination: &str) -> bool {
+        self.host == host && self.destination == destination
+    }
+}

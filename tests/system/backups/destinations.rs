@@ -1,0 +1,220 @@
+//! Mirrors on real filesystems, and on disks that are full, unplugged or not mounted.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use super::mirror::prepare;
+use super::{HOME, assert_fails, assert_mirrored, mirror, mirror_command, mirror_fails};
+use crate::common::cluster::{Cluster, send, success};
+use crate::common::files::make_tree;
+use crate::common::mounts::shell;
+use crate::common::runner::skip;
+use crate::common::tools::need;
+use crate::common::wait_for;
+
+/// EXT4_IOC_SHUTDOWN, and its flag that discards the journal's unwritten part.
+const SHUTDOWN: (libc::Ioctl, u32) = (0x8004_587d, 2);
+
+/// A filesystem on a loop device.
+struct Disk {
+    at: PathBuf,
+    device: String,
+    kind: &'static str,
+}
+
+impl Disk {
+    fn new(cluster: &Cluster, kind: &'static str, mib: u64) -> Self {
+        let mkfs = format!("mkfs.{}", kind.trim_end_matches("-fuse"));
+        need(&["losetup", &mkfs]);
+        let (at, image) = (cluster.scratch().join(kind), cluster.scratch().join("disk.img"));
+        File::create(&image).and_then(|file| file.set_len(mib << 20)).expect("made");
+        fs::create_dir(&at).expect("made");
+        success(Command::new(mkfs).arg(&image));
+        let found = Command::new("losetup").args(["--find", "--show"]).arg(image).output();
+        let device = String::from_utf8(found.expect("run").stdout).expect("text").trim().to_owned();
+        if device.is_empty() {
+            skip("there is no loop device");
+        }
+        let disk = Self { at, device, kind };
+        disk.mount();
+        disk
+    }
+
+    fn mount(&self) {
+        success(Command::new("mount").args(["-t", self.kind, &self.device]).arg(&self.at));
+    }
+
+    fn unmount(&self) {
+        success(Command::new("umount").arg(&self.at));
+    }
+
+    /// Loses all that has not reached the disk, and makes every further call fail.
+    fn unplug(&self) {
+        let root = File::open(&self.at).expect("opened");
+        // SAFETY: this ioctl reads one u32, which outlives the call.
+        assert_eq!(unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN.0, &SHUTDOWN.1) }, 0);
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        drop(Command::new("umount").arg("-l").arg(&self.at).status());
+        drop(Command::new("losetup").args(["--detach", &self.device]).status());
+    }
+}
+
+pub(super) fn ext4_that_is_unplugged_during_a_run_or_not_mounted() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, _) = prepare(&cluster, "for n in $(seq 150); do echo old > $n; done");
+    let disk = Disk::new(&cluster, "ext4", 128);
+    mirror(&source, &disk.at, &[]);
+    assert_mirrored(&source, &disk.at);
+
+    shell(&source, "for n in $(seq 150); do echo new > $n; done");
+    let mut run = mirror_command(&source, &disk.at, &[]);
+    let run = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it can be run");
+    // It moves on only a little between two looks, so that it cannot finish first.
+    wait_for("a file is replaced", Duration::from_secs(120), || {
+        send(run.id(), libc::SIGCONT);
+        let mut kept = fs::read_dir(disk.at.join(HOME).join("replaced")).expect("read");
+        std::thread::sleep(Duration::from_millis(5));
+        send(run.id(), libc::SIGSTOP);
+        kept.next()
+    })
+    .expect("read");
+    disk.unplug();
+    send(run.id(), libc::SIGCONT);
+    assert_fails(&run.wait_with_output().expect("it ends"), "has stopped working");
+
+    disk.unmount();
+    mirror_fails(&source, &disk.at, &[], "mount the disk");
+    assert_eq!(shell(&disk.at, "ls -A"), "");
+    disk.mount();
+    assert_eq!(shell(&disk.at, "cat $(seq 150) | grep -cxE 'old|new'"), "150\n");
+    mirror(&source, &disk.at, &[]);
+    assert_mirrored(&source, &disk.at);
+    let kept =
+        shell(&disk.at.join(HOME), "grep -rlx old replaced | xargs -n1 basename | sort -u | wc -l");
+    assert_eq!(kept, "150\n");
+}
+
+pub(super) fn a_full_destination_keeps_the_last_complete_copy() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, _) = prepare(&cluster, "yes 1 | head -c 10M > a; yes 1 | head -c 4M > b");
+    let disk = Disk::new(&cluster, "ext4", 32);
+    let copy = disk.at.join("copy");
+    let versions = |name: &str| {
+        shell(&copy, &format!("find . -name {name} -exec head -qn1 {{}} + | sort | xargs"))
+    };
+    // Runs are told apart by the second in which they begin.
+    let next_second = || {
+        let now = shell(&source, "date +%s");
+        wait_for("a second has passed", Duration::from_secs(10), || {
+            (shell(&source, "date +%s") != now).then_some(())
+        });
+    };
+    mirror(&source, &copy, &[]);
+    shell(&source, "yes 2 | head -c 4M > b");
+    mirror(&source, &copy, &[]);
+    assert_eq!(versions("b"), "1 2\n");
+
+    // An old version from a completed run gives way, but only if that helps.
+    next_second();
+    let free = rustix::fs::statvfs(&copy)
+        .map(|disk| disk.f_bavail * disk.f_frsize)
+        .expect("it is mounted");
+    shell(&source, &format!("yes | head -c {} > large", free + (6 << 20)));
+    mirror_fails(&source, &copy, &[], "the destination is full");
+    assert_eq!(versions("b"), "1 2\n");
+    next_second();
+    shell(&source, &format!("yes | head -c {} > large", free + (1 << 20)));
+    mirror(&source, &copy, &[]);
+    assert_eq!(versions("b"), "2\n");
+
+    // Files from the last complete copy do not.
+    shell(&source, "rm a; yes 3 | head -c 8M > c; echo small > d");
+    for _ in 0..2 {
+        next_second();
+        mirror_fails(&source, &copy, &[], "the destination is full");
+        assert_eq!(["a", "b", "c", "d"].map(versions), ["1\n", "2\n", "\n", "small\n"]);
+    }
+    let trouble = cluster.status()["mirrors"][0]["trouble"].to_string();
+    assert!(trouble.contains("is full") && !trouble.contains("c:"), "{trouble}");
+    shell(&copy, &format!("rm -r {HOME}/replaced/*"));
+    mirror(&source, &copy, &[]);
+    assert_mirrored(&source, &copy);
+}
+
+pub(super) fn exfat_gets_the_content_and_a_list_of_what_it_cannot_hold() {
+    need(&["mount.exfat-fuse"]);
+    let cluster = Cluster::new(3, 2, 1);
+    let script = "mkdir Dir; echo 1 > Dir/file; echo 2 > Name; ln Name hard; ln -s Name soft; mkfifo pipe; chown 5 Name";
+    let (source, _) = prepare(&cluster, script);
+    let disk = Disk::new(&cluster, "exfat-fuse", 32);
+    let list = |dir: &Path| {
+        shell(dir, &format!("grep -r --exclude-dir={HOME} -D skip . | LC_ALL=C sort | xargs"))
+    };
+    let said = mirror(&source, &disk.at, &[]);
+    for lack in ["the owner, mode", "hard links, so 2 names", "special files, so it lacks 2 files"]
+    {
+        assert!(said.contains(lack), "{said}");
+    }
+    assert_eq!(list(&disk.at), "Dir/file:1 Name:2 hard:2\n");
+
+    shell(&source, "mkdir dir; echo 3 > dir/file; echo 4 > name; echo 5 > 'a:b'; echo 6 > hard");
+    mirror_fails(&source, &disk.at, &[], "3 paths could not be copied");
+    shell(&source, "rm dir/file a:b");
+    mirror_fails(&source, &disk.at, &[], "cannot tell this name from another");
+    assert_eq!(list(&disk.at), "Dir/file:1 Name:6 hard:6\n");
+
+    shell(&source, "rmdir dir; rm Name; mv Dir DIR");
+    mirror(&source, &disk.at, &[]);
+    assert_eq!(list(&disk.at), "DIR/file:1 hard:6 name:4\n");
+    assert!(mirror(&source, &disk.at, &["--verify"]).contains(" 0 copied"));
+    assert_eq!(list(&disk.at), list(&source));
+}
+
+pub(super) fn only_changed_blocks_are_written_to_a_clone_or_in_place() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, plain) = prepare(&cluster, "yes | head -c 4M > image");
+    let disk = Disk::new(&cluster, "xfs", 320);
+    let copies = [(&disk.at, &[][..], "1\n"), (&plain, &["--in-place"], "0\n")];
+    copies.iter().for_each(|(copy, flags, _)| drop(mirror(&source, copy, flags)));
+    shell(
+        &source,
+        "echo changed | dd of=image bs=1M seek=2 conv=notrunc; fallocate -p -l 1M image",
+    );
+    for (copy, flags, kept) in copies {
+        let said = mirror(&source, copy, flags);
+        assert!(said.contains("1 copied (64.0 KiB)"), "{said}");
+        assert_mirrored(&source, copy);
+        assert_eq!(shell(&copy.join(HOME), "find replaced -type f | wc -l"), kept);
+    }
+}
+
+pub(super) fn a_second_cluster_holds_everything() {
+    let (cluster, mut second) = (Cluster::new(3, 2, 1), Cluster::new(3, 2, 1));
+    let (source, _) = prepare(&cluster, "echo old > file");
+    cluster.save_key();
+    cluster.have_done(&[
+        "volume",
+        "create",
+        &source.join("secret").to_string_lossy(),
+        "--encrypt-names",
+    ]);
+    make_tree(&source.join("secret/tree"), 40, 1, 2);
+    let copy = second.mnt().join("copy");
+    assert!(mirror(&source, &copy, &[]).contains("the copy of an encrypted volume is plain"));
+    shell(
+        &source,
+        "mv secret moved; mv moved/tree moved/renamed; echo new > file; echo x > moved/new",
+    );
+    let said = mirror(&source, &copy, &[]);
+    assert!(said.contains("2 copied (6 bytes), 2 renamed"), "{said}");
+    second.kill_everything();
+    assert_mirrored(&source, &second.add_mount().join("copy"));
+    assert_eq!(shell(&copy.join(HOME), "cat replaced/*/file"), "old\n");
+}

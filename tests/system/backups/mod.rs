@@ -1,0 +1,80 @@
+//! Tests of `okapifs diff`, `du` and `mirror`.
+
+mod destinations;
+mod mirror;
+mod model;
+mod surveys;
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::{Command, Output};
+
+use crate::common::cluster::{OKAPIFS, success, text};
+use crate::common::runner::tests;
+
+tests![
+    model::killed_runs_lose_nothing_and_the_next_run_repairs_them,
+    mirror::a_run_copies_only_what_changed_and_keeps_what_it_replaces,
+    mirror::renames_are_finished_after_a_kill_even_without_the_source,
+    mirror::a_lost_base_or_verify_finds_every_difference,
+    mirror::wrong_places_are_refused,
+    mirror::the_agent_repeats_runs_and_status_warns_when_they_fail,
+    mirror::a_restricted_client_mirrors_only_its_subtree,
+    destinations::ext4_that_is_unplugged_during_a_run_or_not_mounted,
+    destinations::a_full_destination_keeps_the_last_complete_copy,
+    destinations::exfat_gets_the_content_and_a_list_of_what_it_cannot_hold,
+    destinations::only_changed_blocks_are_written_to_a_clone_or_in_place,
+    destinations::a_second_cluster_holds_everything,
+    surveys::diff_lists_each_kind_of_change_and_quotes_names,
+    surveys::diff_finds_the_state_at_a_time,
+    surveys::diff_finds_hard_links_that_were_removed_since,
+    surveys::diff_fails_if_a_volume_has_left_since,
+    surveys::long_lists_with_encrypted_names_are_complete,
+    surveys::du_counts_files_users_and_history,
+];
+
+const HOME: &str = ".okapifs-mirror";
+
+/// Returns the command `okapifs mirror`.
+fn mirror_command(source: &Path, destination: &Path, flags: &[&str]) -> Command {
+    let mut command = Command::new(OKAPIFS);
+    command.arg("mirror").args([source, destination]).args(flags);
+    command
+}
+
+/// Makes a run that must succeed, and returns all that it has printed.
+fn mirror(source: &Path, destination: &Path, flags: &[&str]) -> String {
+    let output = mirror_command(source, destination, flags).output().expect("it can be run");
+    assert!(output.status.success(), "{}", text(&output));
+    text(&output)
+}
+
+/// Makes a run that must fail for that reason.
+fn mirror_fails(source: &Path, destination: &Path, flags: &[&str], why: &str) {
+    let output = mirror_command(source, destination, flags).output().expect("it can be run");
+    assert_fails(&output, why);
+}
+
+fn assert_fails(output: &Output, why: &str) {
+    assert!(output.status.code() == Some(1) && text(output).contains(why), "{}", text(output));
+}
+
+/// Returns what rsync would change in a mirror.
+fn rsync_changes(source: &Path, destination: &Path, flags: &[impl AsRef<OsStr>]) -> String {
+    let mut rsync = Command::new("rsync");
+    rsync.args(["-niaAXc", "--delete", "--modify-window=-1", "--exclude=/lost+found"]).args(flags);
+    success(rsync.arg(format!("--exclude=/{HOME}")).args([source.join(""), destination.join("")]))
+}
+
+fn assert_mirrored(source: &Path, destination: &Path) {
+    assert_eq!(rsync_changes(source, destination, &["-H"]), "");
+}
+
+/// Returns a command that is killed when one of its threads makes a system call for the nth time.
+fn killed_at(command: &Command, calls: &str, nth: u64) -> Command {
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-o", "/dev/null", "-e", &format!("trace={calls}"), "-e"]);
+    strace.arg(format!("inject={calls}:signal=KILL:when={nth}"));
+    strace.arg(command.get_program()).args(command.get_args());
+    strace
+}
