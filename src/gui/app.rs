@@ -26,6 +26,8 @@ pub(super) struct App {
     pub(super) mounts: Mounts,
     /// The progress of each long-running change, by path.
     pub(super) progress: Mutex<HashMap<PathBuf, String>>,
+    /// The IDs of the latest archive downloads that have ended, each with its error if it failed.
+    pub(super) archives: Mutex<Vec<(String, Option<String>)>>,
 }
 
 impl App {
@@ -38,6 +40,7 @@ impl App {
             traffic: Mutex::default(),
             mounts: Mounts::new(Arc::clone(&host)),
             progress: Mutex::default(),
+            archives: Mutex::default(),
             host,
         }
     }

@@ -1,5 +1,5 @@
-//! Handlers for requests that change the namespace: creating folders, renaming, deleting and
-//! restoring.
+//! Handlers for requests that change the namespace: creating folders, renaming, moving, deleting
+//! and restoring.
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use axum::Json;
 use axum::http::StatusCode;
-use rustix::fs::RenameFlags;
+use rustix::fs::{RenameFlags, renameat_with};
+use rustix::io::Errno;
 use serde_json::{Value, json};
 
 use super::app::Shared;
@@ -31,7 +32,7 @@ const LINES_MAX: usize = 20;
 #[derive(serde::Deserialize)]
 pub(super) struct Change {
     path: String,
-    /// For a rename: the new path, in the same folder.
+    /// For a rename: the new path, in the same folder. For a move: the destination folder.
     to: Option<String>,
     /// For a restore: the name of a snapshot, or `None` to restore a deleted file.
     at: Option<String>,
@@ -60,6 +61,45 @@ pub(super) async fn rename(app: Shared, Json(change): Json<Change>) -> Answer {
         Ok(Json(json!({})))
     };
     app.mounts.at(decode(&change.path), rename).await
+}
+
+/// Moves an entry into another folder. It keeps its name, and never replaces anything.
+pub(super) async fn move_entry(app: Shared, Json(change): Json<Change>) -> Answer {
+    let to = change.to.ok_or_else(|| Failure::malformed("choose a folder to move it to"))?;
+    let to = decode(&to);
+    let mountpoint = app.mounts.mountpoint_of(&to)?;
+    let work = move |target: &Target| {
+        let refusal = |status, why: &str| {
+            let (from, to) = (target.path.display(), to.display());
+            Failure(status, format!("{from} cannot be moved to {to}, {why}"))
+        };
+        let conflict = |why: &str| refusal(StatusCode::CONFLICT, why);
+        let across = |border: &str| {
+            let advice = "use `mv` in a terminal, which copies the data and deletes the original";
+            conflict(&format!("which is in another {border}: {advice}"))
+        };
+        let (parent, name) = target.parent()?;
+        if mountpoint != target.mountpoint {
+            return Err(across("mount"));
+        }
+        let destination = target.open(&to)?;
+        if to.starts_with(&target.path) {
+            return Err(conflict("because a folder cannot contain itself: choose another folder"));
+        }
+        if target.path.parent() == Some(to.as_path()) {
+            return Err(conflict("because it is already there: choose another folder"));
+        }
+        let moved = renameat_with(&parent, name, &destination, name, RenameFlags::NOREPLACE);
+        moved.map(|()| Json(json!({}))).map_err(|errno| match errno {
+            Errno::XDEV => across("volume"),
+            Errno::EXIST => conflict("where that name already exists: rename one of the two"),
+            Errno::ACCESS | Errno::PERM => {
+                refusal(StatusCode::FORBIDDEN, "because you lack permission: ask the owners")
+            }
+            _ => parent.error(name)(errno).into(),
+        })
+    };
+    app.mounts.at(decode(&change.path), work).await
 }
 
 /// Says whether a path could be restored if it were deleted, and for how long.

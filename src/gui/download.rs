@@ -23,8 +23,8 @@ use super::failure::Failure;
 use super::mounts::{SILENCE_TIMEOUT, Target};
 use super::params::{Params, encode, readable};
 
-const CHUNK_BYTES: u64 = 256 << 10;
-const CHUNKS_AHEAD: usize = 4;
+pub(super) const CHUNK_BYTES: u64 = 256 << 10;
+pub(super) const CHUNKS_AHEAD: usize = 4;
 
 pub(super) async fn file(
     app: Shared,
@@ -91,7 +91,8 @@ fn part(file: &Metadata, asked: &HeaderMap) -> (response::Builder, Range<u64>) {
     (head.header(header::CONTENT_LENGTH, range.end - range.start), range)
 }
 
-fn describe(head: response::Builder, path: &Path, is_saved: bool) -> response::Builder {
+/// Adds the headers that say whether the browser displays or saves the file, and under which name.
+pub(super) fn describe(head: response::Builder, path: &Path, is_saved: bool) -> response::Builder {
     let (how, kind) = match shown_as(path).filter(|_| !is_saved) {
         Some(kind) => ("inline", kind),
         None => ("attachment", "application/octet-stream"),

@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use rustix::io::Errno;
 use serde_json::{Value, json};
+use tokio::task::JoinError;
 
 use crate::env::system::beneath::PathError;
 use crate::restore;
@@ -28,6 +29,12 @@ impl Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         (self.0, Json(json!({ "error": self.1 }))).into_response()
+    }
+}
+
+impl From<JoinError> for Failure {
+    fn from(error: JoinError) -> Self {
+        Self::unavailable(format!("{error}: see the log"))
     }
 }
 

@@ -15,34 +15,108 @@ use crate::env::clock::timestamp;
 use crate::env::system::beneath::{Dir, PathError, if_there};
 use crate::restore::{self, Snapshot, Version};
 
-/// The number of entries per page. All names are read and sorted, but attributes are fetched for
-/// only this many, because each may need a query to the monitors.
+/// The number of entries per page. All names are read and sorted. When they are sorted by name,
+/// attributes are fetched for only this many, because each may need a query to the monitors.
 const PAGE_ENTRIES: usize = 200;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Order {
+    Name,
+    Size,
+    Time,
+}
 
 /// Selects the entries to list.
 struct Page {
     /// A substring that the names must contain, in lower case.
     part: String,
+    only_folders: bool,
+    order: Order,
+    is_descending: bool,
     from: usize,
 }
 
+/// The part of an entry that is needed to sort it.
+struct Row {
+    name: OsString,
+    is_folder: bool,
+    /// The size or the time, depending on the order. Entries of equal rank are sorted by name.
+    rank: i128,
+}
+
 impl Page {
+    fn new(params: &Params) -> Result<Self, Failure> {
+        let order = match params.text("sort").as_deref() {
+            None | Some("name") => Order::Name,
+            Some("size") => Order::Size,
+            Some("time") => Order::Time,
+            Some(_) => return Err(Failure::malformed("write name, size or time after sort=")),
+        };
+        Ok(Self {
+            part: params.text("match").unwrap_or_default().to_lowercase(),
+            only_folders: params.has("folders"),
+            order,
+            is_descending: params.has("descending"),
+            from: params.number("from")?,
+        })
+    }
+
+    fn matches(&self, name: &OsStr, is_folder: bool) -> bool {
+        (is_folder || !self.only_folders)
+            && (self.part.is_empty() || folded(name).contains(&self.part))
+    }
+
+    /// Reads and ranks the matching entries of a folder. Each entry is ranked as soon as its name
+    /// is read, because the kernel then fetches the attributes together with the next names.
+    fn rows(&self, target: &Target, dir: &Dir) -> Result<Vec<Row>, Failure> {
+        let (mut rows, mut ranked) = (Vec::new(), Ok(()));
+        dir.each_name(|name, is_folder| {
+            if ranked.is_ok() && target.is_awaited() && self.matches(name, is_folder) {
+                let row = |rank| Row { name: name.to_owned(), is_folder, rank };
+                ranked = self.rank(dir, name.as_ref()).map(|rank| rows.push(row(rank)));
+            }
+        })?;
+        ranked?;
+        Ok(rows)
+    }
+
+    fn rank(&self, dir: &Dir, way: &Path) -> Result<i128, PathError> {
+        if self.order == Order::Name {
+            return Ok(0);
+        }
+        Ok(match restore::if_shown(dir.metadata(way))? {
+            Some(found) if self.order == Order::Time => {
+                i128::from(found.mtime()) * 1_000_000_000 + i128::from(found.mtime_nsec())
+            }
+            Some(found) if found.is_file() => found.len().into(),
+            _ => 0,
+        })
+    }
+
     /// Builds the page, with folders first. An entry is omitted if `describe` finds that it is gone
     /// or that this user may not access it.
     fn of(
         &self,
-        mut names: Vec<(OsString, bool)>,
+        mut rows: Vec<Row>,
         describe: impl Fn(&OsStr) -> Result<Value, PathError>,
     ) -> Result<Value, Failure> {
-        let folded = |name: &OsStr| name.to_string_lossy().to_lowercase();
-        names.retain(|(name, _)| self.part.is_empty() || folded(name).contains(&self.part));
-        names.sort_by_cached_key(|(name, is_directory)| (!is_directory, natural(&folded(name))));
-        let mut entries = Vec::new();
-        for (name, _) in names.iter().skip(self.from).take(PAGE_ENTRIES) {
-            entries.extend(restore::if_shown(describe(name))?);
+        let sign = if self.is_descending { -1 } else { 1 };
+        rows.sort_by_cached_key(|row| {
+            (!row.is_folder, sign * row.rank, natural(&folded(&row.name)))
+        });
+        if self.is_descending && self.order == Order::Name {
+            rows.chunk_by_mut(|a, b| a.is_folder == b.is_folder).for_each(<[Row]>::reverse);
         }
-        Ok(json!({ "total": names.len(), "page": PAGE_ENTRIES, "entries": entries }))
+        let mut entries = Vec::new();
+        for row in rows.iter().skip(self.from).take(PAGE_ENTRIES) {
+            entries.extend(restore::if_shown(describe(&row.name))?);
+        }
+        Ok(json!({ "total": rows.len(), "page": PAGE_ENTRIES, "entries": entries }))
     }
+}
+
+fn folded(name: &OsStr) -> String {
+    name.to_string_lossy().to_lowercase()
 }
 
 /// Returns a sort key that puts `2` before `10`, by prefixing each number with its length.
@@ -59,15 +133,14 @@ fn natural(name: &str) -> Vec<u8> {
 }
 
 pub(super) async fn dir(app: Shared, params: Params) -> Answer {
-    let part = params.text("match").unwrap_or_default().to_lowercase();
-    let page = Page { part, from: params.number("from")? };
+    let page = Page::new(&params)?;
     let (at, is_gone) = (params.text("at"), params.has("gone"));
     let list = move |target: &Target| match at {
         Some(at) => as_it_was(target, &at, &page),
         None if is_gone => gone(target, &page),
         None => {
             let dir = target.open(&target.path)?;
-            page.of(dir.names()?, |name| entry(target, name, &dir, name.as_ref()))
+            page.of(page.rows(target, &dir)?, |name| entry(target, name, &dir, name.as_ref()))
         }
     };
     app.mounts.at(params.path()?, list).await.map(Json)
@@ -76,7 +149,7 @@ pub(super) async fn dir(app: Shared, params: Params) -> Answer {
 fn as_it_was(target: &Target, at: &str, page: &Page) -> Result<Value, Failure> {
     let (above, way) = target.find(Some(at))?;
     let (then, now) = (above.dir(way)?, if_there(target.open(&target.path))?);
-    page.of(then.names()?, |name| {
+    page.of(page.rows(target, &then)?, |name| {
         let changed =
             now.as_ref().map(|now| if_there(restore::is_changed(&then, now, name.as_ref())));
         let mut entry = entry(target, name, &then, name.as_ref())?;
@@ -93,7 +166,16 @@ fn as_it_was(target: &Target, at: &str, page: &Page) -> Result<Value, Failure> {
 fn gone(target: &Target, page: &Page) -> Result<Value, Failure> {
     let dir = target.open(&target.path)?;
     let removed = restore::removed_from(&dir)?;
-    page.of(removed.keys().map(|name| (name.clone(), false)).collect(), |name| {
+    let mut rows = Vec::new();
+    for (name, snapshot) in removed.iter().filter(|(name, _)| page.matches(name, false)) {
+        // This list shows when an entry was last seen instead of its modification time.
+        let rank = match page.order {
+            Order::Time => timestamp(snapshot.made).seconds.into(),
+            _ => page.rank(&dir, &snapshot.way_to(name))?,
+        };
+        rows.push(Row { name: name.clone(), is_folder: false, rank });
+    }
+    page.of(rows, |name| {
         let snapshot = &removed[name];
         let mut entry = entry(target, name, &dir, &snapshot.way_to(name))?;
         entry["at"] = snapshot.name.as_str().into();

@@ -17,6 +17,7 @@
 //! are plain ES modules in `assets/`, and docs/browser.md lists the requests that they make.
 
 mod app;
+mod archive;
 mod assets;
 mod changes;
 mod cluster;
@@ -31,6 +32,7 @@ mod params;
 mod peer;
 mod serve;
 mod sessions;
+mod tar;
 mod traffic;
 mod upload;
 

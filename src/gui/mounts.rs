@@ -5,7 +5,7 @@
 
 use std::ffi::OsStr;
 use std::path::{Component, Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -40,21 +40,28 @@ impl Mounts {
         path: PathBuf,
         work: impl FnOnce(&Target) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
-        let is_plain = !path.components().any(|part| part == Component::ParentDir);
-        let mounts = self.host.mounts().into_iter().filter(|mount| path.starts_with(mount));
-        let mountpoint = mounts.max().filter(|_| is_plain).ok_or_else(|| outside(&path))?;
+        let mountpoint = self.mountpoint_of(&path)?;
         let free = tokio::time::timeout(THREAD_TIMEOUT, Arc::clone(&self.threads).acquire_owned());
         let Ok(Ok(thread)) = free.await else {
             return Err(Failure::unavailable("the mount does not answer: see the overview"));
         };
+        let waiting = Arc::new(());
+        let caller = Arc::downgrade(&waiting);
         let working = tokio::task::spawn_blocking(move || {
             let _taken = thread;
             // Opened for each request, because the filesystem may have been remounted, and an open
             // descriptor would block `umount`.
             let root = Dir::open(&mountpoint)?;
-            work(&Target { path: path.components().collect(), mountpoint, root })
+            work(&Target { path: path.components().collect(), mountpoint, root, caller })
         });
-        working.await.map_err(|error| Failure::unavailable(format!("{error}: see the log")))?
+        working.await?
+    }
+
+    /// Returns the innermost mount that contains a path, without accessing any mount.
+    pub(super) fn mountpoint_of(&self, path: &Path) -> Result<PathBuf, PathError> {
+        let is_plain = !path.components().any(|part| part == Component::ParentDir);
+        let mounts = self.host.mounts().into_iter().filter(|mount| path.starts_with(mount));
+        mounts.max().filter(|_| is_plain).ok_or_else(|| outside(path))
     }
 }
 
@@ -63,9 +70,16 @@ pub(super) struct Target {
     pub(super) path: PathBuf,
     pub(super) mountpoint: PathBuf,
     root: Dir,
+    caller: Weak<()>,
 }
 
 impl Target {
+    /// Returns false once the caller has stopped waiting, usually because the browser has closed
+    /// the connection. Long work that changes nothing should then stop.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.caller.strong_count() > 0
+    }
+
     /// Opens any directory of the same mount.
     pub(super) fn open(&self, path: &Path) -> Result<Dir, PathError> {
         self.root.dir(self.below(path)?)

@@ -3,6 +3,7 @@
 //! A file name is a byte string, which JSON and JavaScript cannot represent. So paths are sent
 //! percent-encoded, and the readable form of a name is used only for display.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -69,6 +70,15 @@ impl Params {
 
     pub(super) fn path(&self) -> Result<PathBuf, Failure> {
         self.all("path").next().map(decode).ok_or_else(|| Failure::malformed("add ?path=PATH"))
+    }
+
+    /// Returns the values of all `name` parameters. Each must be a single path component.
+    pub(super) fn names(&self) -> Result<BTreeSet<OsString>, Failure> {
+        let checked = |name: PathBuf| match name.file_name() == Some(name.as_os_str()) {
+            true => Ok(name.into_os_string()),
+            false => Err(Failure::malformed("write a name without a slash after name=")),
+        };
+        self.all("name").map(decode).map(checked).collect()
     }
 }
 

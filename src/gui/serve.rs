@@ -22,7 +22,7 @@ use super::machine::ThisMachine;
 use super::params::encode;
 use super::peer::Peer;
 use super::sessions::secret;
-use super::{assets, changes, cluster, download, listing, traffic, upload};
+use super::{archive, assets, changes, cluster, download, listing, traffic, upload};
 use crate::env::clock::{Clock, SleeplessClock};
 
 /// The server takes the first free port in this range, or any port if all are in use.
@@ -115,7 +115,10 @@ fn routes(app: &Arc<App>) -> Router {
         .route("/versions", get(listing::versions))
         .route("/snapshots", get(listing::snapshots))
         .route("/file", get(download::file).put(upload::file))
+        .route("/archive", get(archive::download))
+        .route("/archive/outcome", get(archive::outcome))
         .route("/rename", post(changes::rename))
+        .route("/move", post(changes::move_entry))
         .route("/retention", get(changes::retention))
         .route("/delete", post(changes::delete))
         .route("/restore", post(changes::restore))

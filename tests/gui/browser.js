@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import fs from 'node:fs';
 import axe from 'axe-core';
 import { chromium } from 'playwright-core';
-import { PATIENCE_MS, SCRATCH } from './common.js';
+import { PATIENCE_MS, SCRATCH, until } from './common.js';
 
 /** Has a user's browser do something, and fails if a script of the pages did, or anything came from elsewhere. */
 export async function browse(uid, work) {
@@ -35,6 +35,10 @@ export const sees = (within, text) => within.getByText(text).filter({ visible: t
 export const press = (within, name) => within.getByRole('button', { name, exact: true }).first().click();
 export const follow = (within, name) => within.getByRole('link', { name, exact: true }).first().click();
 export const row = (page, name) => page.locator('.entry').filter({ has: page.getByText(name, { exact: true }) });
+
+/** Waits until the file list begins with these names. */
+export const shows = (page, names) => until(`the list begins with ${names}`, async () =>
+  String((await page.locator('.entry .name bdi').allTextContents()).slice(0, names.length)) === String(names));
 
 /** axe-core finds nothing, and nothing is wider than the screen. */
 export async function inspect(page, name) {

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import fs from 'node:fs';
-import { browse, follow, inspect, press, row, sees } from './browser.js';
+import { browse, follow, inspect, press, row, sees, shows } from './browser.js';
 import { LONG, MNT, SCRATCH, okapifs, pidOf, run, timed } from './common.js';
 
 const [MIB, FILES] = LONG ? [1024, 100_000] : [64, 250];
@@ -22,12 +22,21 @@ await browse(0, async (page) => {
   const [download] = await Promise.all([page.waitForEvent('download'), follow(row(page, 'large'), 'Download')]);
   assert.equal(md5(await download.path()), md5(`${SCRATCH}/large`));
   console.log(`${MIB} MiB up and down: at most ${peakMiB()} MiB of memory, ${before} before`);
+  await page.getByLabel('Select large').check();
+  const [archive] = await Promise.all([page.waitForEvent('download'), press(page.getByLabel('Selection'), 'Download')]);
+  assert.equal(run('sh', ['-c', 'tar -xOf "$0" | md5sum', await archive.path()]).split(' ')[0], md5(`${SCRATCH}/large`));
   assert(peakMiB() < before + 32, 'files pass through');
 
   await timed(`first rows of ${FILES}`, () => follow(page, 'many').then(() => row(page, 'photo 2.jpg').waitFor()));
   await press(page, 'Next');
   await row(page, 'photo 201.jpg').waitFor();
   if (LONG) await inspect(page, 'many');
+  // The two largest files are on different pages when sorted by name.
+  for (const [number, size] of [[3, 1], [FILES, 2]]) fs.truncateSync(`${MNT}/many/photo ${number}.jpg`, size);
+  const photos = (...numbers) => shows(page, numbers.map((number) => `photo ${number}.jpg`));
+  await timed(`${FILES} sorted by size`, () => press(page, 'Size').then(() => photos(FILES, 3, 1)));
+  await press(page, 'Next');
+  await photos(200, 201);
   await page.getByLabel('Filter by name').fill('PHOTO 77.');
   await row(page, 'photo 77.jpg').waitFor();
   assert.equal(await page.locator('.entry').count(), 1);

@@ -16,6 +16,8 @@ tests![
     no_other_user_gets_in_and_no_path_leads_out,
     a_mount_that_hangs_holds_up_nothing_else,
     a_node_may_do_without,
+    entries_are_sorted_selected_moved_and_downloaded,
+    archives_are_exact_and_moves_replace_nothing,
     names_contents_and_other_pages_run_nothing,
     large_files_and_folders_pass_through
 ];
@@ -42,6 +44,14 @@ fn names_contents_and_other_pages_run_nothing() {
 
 fn large_files_and_folders_pass_through() {
     play("sizes.js");
+}
+
+fn entries_are_sorted_selected_moved_and_downloaded() {
+    play("selection.js");
+}
+
+fn archives_are_exact_and_moves_replace_nothing() {
+    play("trees.js");
 }
 
 fn play(scenario: &str) {

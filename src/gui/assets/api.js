@@ -7,9 +7,9 @@ const REST_MAX_MS = 30_000;
 
 export const GONE = 'the process behind this page does not answer: run `okapifs gui` for a new link';
 
-/** `path` is percent-encoded already; what is empty or false is left out. */
+/** Builds a query string. `path` and `name` must already be percent-encoded. Empty and false values are omitted. */
 export function query(params) {
-  const pair = (key, value) => (value === true ? key : `${key}=${key === 'path' ? value : encodeURIComponent(value)}`);
+  const pair = (key, value) => (value === true ? key : `${key}=${['path', 'name'].includes(key) ? value : encodeURIComponent(value)}`);
   return Object.entries(params).flatMap(([key, all]) => [all].flat().filter(Boolean).map((one) => pair(key, one))).join('&');
 }
 

@@ -1,10 +1,12 @@
 // One row of a folder, and what can be done with it. Questions open below the row: nothing pops up.
 
-import { get, post, query, url } from './api.js';
+import { get, poll, post, query, url } from './api.js';
 import { button, el, notice, say, setText, svg } from './dom.js';
 import { bytes, child, exactTime, time } from './text.js';
 
 const PROGRESS_MS = 500;
+// The server rejects URLs of 64 KiB or more.
+const URL_BYTES_MAX = 65_000;
 const ICONS = { dir: 'M2 4h6l2 2h8v10H2z', file: 'M5 2h7l4 4v12H5zM12 2v4h4', link: 'M4 16v-3q0-5 5-5h7m-4-4 4 4-4 4', other: 'M5 5h10v10H5z' };
 
 export const folderLink = (view) => `#/files?${query(view)}`;
@@ -12,7 +14,29 @@ export const folderLink = (view) => `#/files?${query(view)}`;
 const openLink = (path, at, ...label) => el('a', { href: url('file', { path, at }), target: '_blank' }, ...label);
 const downloadLink = (path, at) => el('a.plain', { href: url('file', { path, at, download: true }), download: '' }, 'Download');
 
-const onEscape = (close) => ({ key }) => {
+/** Downloads an archive. A browser does not tell the page why a download failed, so the page asks the server. */
+export function saveArchive({ note, signal }, contents) {
+  const [id, ended] = [crypto.randomUUID(), new AbortController()];
+  const href = url('archive', { ...contents, id });
+  if (href.length > URL_BYTES_MAX) return note.tell('these names are too long for one download: select fewer, or download the whole folder', true);
+  note.tell('');
+  el('a', { href, download: '' }).click();
+  poll(AbortSignal.any([signal, ended.signal]), async (turn) => {
+    const { has_ended, trouble } = await get('archive/outcome', { id }, turn);
+    if (has_ended) ended.abort();
+    if (trouble) note.tell(`the download failed: ${trouble}`, true);
+    return PROGRESS_MS;
+  }, note.fail);
+}
+
+function archiveLink(folder, path, at) {
+  const onclick = (event) => (event.preventDefault(), saveArchive(folder, { path, at }));
+  return el('a.plain', { href: url('archive', { path, at }), onclick }, 'Download');
+}
+
+export const icon = (kind) => svg('svg', { class: `icon ${kind}`, viewBox: '0 0 20 20', 'aria-hidden': true }, svg('path', { d: ICONS[kind] }));
+
+export const onEscape = (close) => ({ key }) => {
   if (key === 'Escape') close();
 };
 
@@ -97,14 +121,14 @@ function nameOf({ name, kind, path, at, target }) {
   return kind === 'file' ? openLink(path, at, text) : el('span', text, target && el('span.quiet', ' → ', el('bdi', target)));
 }
 
-export function entryRow(entry, folder) {
+export function entryRow(entry, folder, checkbox) {
   let opened;
   function action(label, open) {
     const element = button(label, () => {
       const wasOpen = element.ariaExpanded === 'true';
       opened?.();
       if (wasOpen) return;
-      const panel = el('div.panel', { onkeydown: onEscape(close) });
+      const panel = el('div.panel', { role: 'cell', onkeydown: onEscape(close) });
       function close() {
         if (panel.contains(document.activeElement)) element.focus();
         panel.remove();
@@ -121,10 +145,11 @@ export function entryRow(entry, folder) {
   const actions = folder.isPast
     ? [(since || kind === 'dir') && putBack(folder, path, folder.at)]
     : [kind === 'file' && action('Versions', versions), action('Rename', rename), action('Delete', remove)];
-  const [size, date] = [el('span.quiet.figure'), el('span.quiet.figure')];
-  const icon = svg('svg', { class: `icon ${kind}`, viewBox: '0 0 20 20', 'aria-hidden': true }, svg('path', { d: ICONS[kind] }));
-  const name = el('span.name', icon, nameOf(entry), folder.at && since && el('span.tag', `${since} since`));
-  const row = el('li.entry', name, size, date, el('span.actions', kind === 'file' && downloadLink(path, at), ...actions));
+  const cell = (classes, ...children) => el(`span${classes}`, { role: 'cell' }, ...children);
+  const [size, date] = [cell('.quiet.figure'), cell('.quiet.figure')];
+  const name = cell('.name', checkbox, icon(kind), nameOf(entry), folder.at && since && el('span.tag', `${since} since`));
+  const download = kind === 'dir' ? archiveLink(folder, path, at) : kind === 'file' && downloadLink(path, at);
+  const row = el('div.entry', { role: 'row' }, name, size, date, cell('.actions', download, ...actions));
   return [row, (now) => {
     setText(size, kind === 'file' ? bytes(now.size) : '');
     setText(date, now.seen ? `last seen ${time(now.seen)}` : time(now.mtime));

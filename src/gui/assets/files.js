@@ -1,21 +1,21 @@
 // A folder as it is, as it was, or what is gone from it.
 
-import { get, poll, post, query } from './api.js';
-import { button, command, el, notice, rows, setText } from './dom.js';
-import { entryRow, folderLink, longChange, nameForm } from './entry.js';
+import { get, post } from './api.js';
+import { button, command, el, notice } from './dom.js';
+import { folderLink, longChange, nameForm } from './entry.js';
+import { listing } from './listing.js';
 import { child, exactTime, readable } from './text.js';
 import { acceptUploads, uploads } from './uploads.js';
-
-const TYPING_MS = 200;
 
 export function filesPage({ about, params, signal }) {
   const path = params.path ?? about.mounts[0];
   if (!path) return [el('h1.head', 'Nothing is mounted on this machine'), el('p', command('okapifs mount HOST:/ /mnt/okapi'))];
   const view = { path, at: params.at && readable(params.at), gone: params.gone };
-  const folder = { ...view, isPast: Boolean(view.at || view.gone), note: notice(), signal };
+  const mount = about.mounts.filter((one) => `${path}/`.startsWith(`${one}/`)).sort().at(-1) ?? path;
+  const folder = { ...view, mount, isPast: Boolean(view.at || view.gone), note: notice(), signal };
   const { filter, list, refresh } = listing(view, folder);
   folder.refresh = refresh;
-  const head = breadcrumbs(view, about.mounts);
+  const head = breadcrumbs(view, mount, about.mounts);
   if (folder.isPast) {
     const preview = el('div');
     const rollBack = folder.at && button('Roll back to this', () => offerRollback(folder, preview));
@@ -32,8 +32,7 @@ export function filesPage({ about, params, signal }) {
   return [head, tools, naming, uploads, folder.note.element, list];
 }
 
-function breadcrumbs(view, mounts) {
-  const mount = mounts.filter((one) => `${view.path}/`.startsWith(`${one}/`)).sort().at(-1) ?? view.path;
+function breadcrumbs(view, mount, mounts) {
   const parts = [mount, ...view.path.slice(mount.length).split('/').filter(Boolean)];
   const crumbs = parts.flatMap((part, at) => {
     const name = el('bdi', readable(part));
@@ -73,40 +72,4 @@ async function offerRollback(folder, place) {
   const summary = el('p', el('bdi', plan.sentence), '. A snapshot keeps the current state, so you can undo this.');
   place.replaceChildren(el('div.card', summary, examples, el('div.buttons', yes, no)));
   no.focus();
-}
-
-function whyEmpty({ at, gone }, match) {
-  if (match) return 'no name here contains that';
-  if (gone) return 'no snapshot shows a deleted file here';
-  return at ? 'this folder was empty' : 'this folder is empty: drop files anywhere on the page';
-}
-
-function listing(view, folder) {
-  let [from, pageSize, typing] = [0, 0];
-  const [entries, state, count] = [el('ul.entries'), notice(), el('span.quiet')];
-  const show = rows(entries, ({ path, kind, at, since }) => query({ path, kind, at, since }), (entry) => entryRow(entry, folder));
-  function turnTo(first) {
-    from = first;
-    state.soon('Looking…');
-    return refresh();
-  }
-  const [previous, next] = [['Previous', -1], ['Next', 1]].map(([label, step]) =>
-    button(label, () => turnTo(from + step * pageSize).then(() => scrollTo(0, 0))));
-  previous.hidden = next.hidden = true;
-  const oninput = () => (clearTimeout(typing), (typing = setTimeout(turnTo, TYPING_MS, 0)));
-  const filter = el('input', { type: 'search', placeholder: 'Filter…', ariaLabel: 'Filter by name', oninput });
-
-  async function look(signal) {
-    const answer = await get('dir', { ...view, match: filter.value, from }, signal);
-    const [end, total] = [Math.min(from + answer.page, answer.total), answer.total];
-    pageSize = answer.page;
-    show(answer.entries);
-    state.tell(total ? '' : whyEmpty(view, filter.value));
-    [previous.hidden, next.hidden] = [!from, end === total];
-    const [first, last, all] = [from + 1, end, total].map((number) => number.toLocaleString());
-    setText(count, total > pageSize ? `${first} to ${last} of ${all}` : '');
-  }
-  state.soon('waiting for the mount…');
-  const refresh = poll(folder.signal, look, (error) => (show([]), state.fail(error)));
-  return { filter, refresh, list: el('div.card', state.element, entries, el('div.buttons.pager', count, previous, next)) };
 }

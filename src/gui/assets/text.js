@@ -27,6 +27,8 @@ export function readable(path) {
   return path.replace(/(%[\da-f]{2})+/gi, decode).replace(/[\p{Cc}\p{Bidi_Control}]/gu, '\ufffd');
 }
 
+export const entries = (count) => (count === 1 ? '1 entry' : `${count} entries`);
+
 export const child = (dir, name) => `${dir}/${encodeURIComponent(name)}`;
 
 export const quoted = (word) => (/^[\w./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);

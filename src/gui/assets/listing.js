@@ -1,0 +1,81 @@
+// The table of a folder's entries, with its filter, its sortable headings and its pages.
+
+import { get, poll, query } from './api.js';
+import { button, el, notice, rows, setText } from './dom.js';
+import { entryRow } from './entry.js';
+import { selection } from './selection.js';
+
+const TYPING_MS = 200;
+
+// The order is kept when the user opens another folder.
+let order = { sort: 'name', descending: false };
+
+function whyEmpty({ at, gone }, match) {
+  if (match) return 'no name here contains that';
+  if (gone) return 'no snapshot shows a deleted file here';
+  return at ? 'this folder was empty' : 'this folder is empty: drop files anywhere on the page';
+}
+
+/** The first click on Size or Modified puts the largest or newest entry first. The next click reverses the order. */
+function headings({ gone }, checkbox, changed) {
+  const labels = { name: 'Name', size: 'Size', time: gone ? 'Last seen' : 'Modified' };
+  const cells = Object.entries(labels).map(([sort, label]) => {
+    const choose = button(label, () => {
+      order = { sort, descending: order.sort === sort ? !order.descending : sort !== 'name' };
+      mark();
+      changed();
+    }, '.plain');
+    const isName = sort === 'name';
+    return [sort, el(isName ? 'span.name' : 'span.figure', { role: 'columnheader', ariaLabel: label }, isName && checkbox, choose)];
+  });
+  function mark() {
+    const direction = order.descending ? 'descending' : 'ascending';
+    for (const [sort, cell] of cells) cell.ariaSort = sort === order.sort ? direction : null;
+  }
+  mark();
+  return el('div.headings', { role: 'row' }, ...cells.map(([, cell]) => cell));
+}
+
+export function listing(view, folder) {
+  let [from, pageSize, typing] = [0, 0];
+  const [body, state, count] = [el('div', { role: 'rowgroup' }), notice(), el('span.quiet')];
+  // Deleted entries come from different snapshots, so they cannot share an archive.
+  const chosen = view.gone && !view.at ? undefined : selection(folder);
+  const table = el('div', { role: 'table', ariaLabel: 'Files', hidden: true }, headings(view, chosen?.all, () => turnTo(0)), body);
+  const showRows = rows(body, ({ path, kind, at, since }) => query({ path, kind, at, since }), (entry) =>
+    entryRow(entry, folder, chosen?.checkbox(entry)));
+  function show(entries) {
+    table.hidden = !entries.length;
+    showRows(entries);
+    chosen?.restrictTo(entries);
+  }
+  function turnTo(first) {
+    from = first;
+    state.soon('Looking…');
+    return refresh();
+  }
+  const [previous, next] = [['Previous', -1], ['Next', 1]].map(([label, step]) =>
+    button(label, () => turnTo(from + step * pageSize).then(() => scrollTo(0, 0))));
+  previous.hidden = next.hidden = true;
+  const oninput = () => (clearTimeout(typing), (typing = setTimeout(turnTo, TYPING_MS, 0)));
+  const filter = el('input', { type: 'search', placeholder: 'Filter…', ariaLabel: 'Filter by name', oninput });
+
+  async function look(signal) {
+    const answer = await get('dir', { ...view, ...order, match: filter.value, from }, signal);
+    const [end, total] = [Math.min(from + answer.page, answer.total), answer.total];
+    pageSize = answer.page;
+    // All entries of the last page may have been moved or deleted.
+    if (from && from >= total) {
+      from = Math.max(Math.ceil(total / pageSize) - 1, 0) * pageSize;
+      return look(signal);
+    }
+    show(answer.entries);
+    state.tell(total ? '' : whyEmpty(view, filter.value));
+    [previous.hidden, next.hidden] = [!from, end === total];
+    const [first, last, all] = [from + 1, end, total].map((number) => number.toLocaleString());
+    setText(count, total > pageSize ? `${first} to ${last} of ${all}` : '');
+  }
+  state.soon('waiting for the mount…');
+  const refresh = poll(folder.signal, look, (error) => (show([]), state.fail(error)));
+  return { filter, refresh, list: el('div.card', state.element, table, el('div.buttons.pager', count, previous, next), chosen?.bar) };
+}
