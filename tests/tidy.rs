@@ -35,7 +35,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("mount", "base client fuse agent text config"),
     ("node", "base monitor server client fuse agent recover text config admin metrics mount"),
     ("sim", "base monitor server client agent recover config admin node"),
-    ("gui", "base fuse restore config admin metrics"),
+    ("gui", "base fuse restore config admin survey metrics"),
     (
         "cli",
         "base server fuse agent recover rescue restore text config admin survey mirror metrics mount node gui",

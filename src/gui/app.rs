@@ -10,6 +10,7 @@ use super::latest::Latest;
 use super::machine::{Question, ThisMachine};
 use super::mounts::Mounts;
 use super::sessions::{Sessions, secret};
+use super::sizes::Sizes;
 use super::traffic::Traffic;
 
 pub(super) type Shared = axum::extract::State<Arc<App>>;
@@ -24,6 +25,7 @@ pub(super) struct App {
     pub(super) volumes: Arc<Latest>,
     pub(super) traffic: Mutex<Traffic>,
     pub(super) mounts: Mounts,
+    pub(super) sizes: Sizes,
     /// The progress of each long-running change, by path.
     pub(super) progress: Mutex<HashMap<PathBuf, String>>,
     /// The IDs of the latest archive downloads that have ended, each with its error if it failed.
@@ -39,6 +41,7 @@ impl App {
             volumes: Latest::new(Arc::clone(&host), Question::Volumes),
             traffic: Mutex::default(),
             mounts: Mounts::new(Arc::clone(&host)),
+            sizes: Sizes::new(),
             progress: Mutex::default(),
             archives: Mutex::default(),
             host,

@@ -11,6 +11,7 @@ use super::app::Shared;
 use super::failure::{Answer, Failure};
 use super::mounts::Target;
 use super::params::{Params, encode, readable};
+use super::sizes::{self, Measured};
 use crate::env::clock::timestamp;
 use crate::env::system::beneath::{Dir, PathError, if_there};
 use crate::restore::{self, Snapshot, Version};
@@ -34,6 +35,8 @@ struct Page {
     order: Order,
     is_descending: bool,
     from: usize,
+    /// Empty if the folder has not been measured, and in the history.
+    sizes: Measured,
 }
 
 /// The part of an entry that is needed to sort it.
@@ -58,6 +61,7 @@ impl Page {
             order,
             is_descending: params.has("descending"),
             from: params.number("from")?,
+            sizes: Measured::default(),
         })
     }
 
@@ -89,6 +93,7 @@ impl Page {
                 i128::from(found.mtime()) * 1_000_000_000 + i128::from(found.mtime_nsec())
             }
             Some(found) if found.is_file() => found.len().into(),
+            Some(found) if found.is_dir() => self.sizes.get(way).map_or(0, |it| it.bytes.into()),
             _ => 0,
         })
     }
@@ -135,15 +140,28 @@ fn natural(name: &str) -> Vec<u8> {
 pub(super) async fn dir(app: Shared, params: Params) -> Answer {
     let page = Page::new(&params)?;
     let (at, is_gone) = (params.text("at"), params.has("gone"));
+    let sizes = app.sizes.of(&params.path()?);
     let list = move |target: &Target| match at {
         Some(at) => as_it_was(target, &at, &page),
         None if is_gone => gone(target, &page),
-        None => {
-            let dir = target.open(&target.path)?;
-            page.of(page.rows(target, &dir)?, |name| entry(target, name, &dir, name.as_ref()))
-        }
+        None => live(target, &Page { sizes, ..page }),
     };
     app.mounts.at(params.path()?, list).await.map(Json)
+}
+
+pub(super) async fn folder_sizes(app: Shared, params: Params) -> Answer {
+    app.sizes.measure(&app.mounts, params.path()?).await
+}
+
+fn live(target: &Target, page: &Page) -> Result<Value, Failure> {
+    let dir = target.open(&target.path)?;
+    page.of(page.rows(target, &dir)?, |name| {
+        let mut entry = entry(target, name, &dir, name.as_ref())?;
+        if let Some(total) = page.sizes.get(Path::new(name)).filter(|_| entry["kind"] == "dir") {
+            entry["usage"] = sizes::describe(total);
+        }
+        Ok(entry)
+    })
 }
 
 fn as_it_was(target: &Target, at: &str, page: &Page) -> Result<Value, Failure> {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::admin::losses::LossReport;
 use crate::admin::volumes::Volume;
-use crate::admin::{Admin, duties, machines, summary, tables};
+use crate::admin::{Admin, duties, machines, mirrors, summary, tables};
 use crate::config::node_dir::NodeDir;
 use crate::config::{find, xattr};
 use crate::env::system::node;
@@ -182,6 +182,10 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
     });
     let mut told = json!(status);
     told["outlook"] = json!(outlook);
+    match admin.mirrors().await {
+        Ok(all) => told["mirrors"] = all.iter().map(mirrors::json).collect(),
+        Err(error) => log::debug!("the mirrors cannot be listed: {error:#}"),
+    }
     told["says"] = json!({
         "spare": admin.spare(&status, outlook.as_ref()).await,
         "history": outlook.as_ref().and_then(summary::history),

@@ -32,6 +32,7 @@ mod params;
 mod peer;
 mod serve;
 mod sessions;
+mod sizes;
 mod tar;
 mod traffic;
 mod upload;

@@ -18,7 +18,7 @@ use crate::restore::Place;
 
 const THREADS_MAX: usize = 16;
 /// How long a request waits for a free thread.
-const THREAD_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const THREAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// A browser that sends or receives nothing for this long is considered gone, which frees its
 /// thread.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);

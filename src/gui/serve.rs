@@ -112,6 +112,7 @@ fn routes(app: &Arc<App>) -> Router {
         .route("/losses", get(cluster::losses))
         .route("/server", post(cluster::set_duty))
         .route("/dir", get(listing::dir).post(changes::make_dir))
+        .route("/sizes", get(listing::folder_sizes))
         .route("/versions", get(listing::versions))
         .route("/snapshots", get(listing::snapshots))
         .route("/file", get(download::file).put(upload::file))

@@ -50,7 +50,8 @@ fs.symlinkSync('../../outside', `${MNT}/anna/swapped`);
 for (const dir of [outside, `${MNT}/../outside`, `${MNT}/%2e%2e/outside`, `${MNT}/anna/out`, `${MNT}/anna/swapped`]) {
   const path = `${dir}/secret`;
   const answers = await Promise.all([
-    ...[`dir?path=${dir}`, `archive?path=${dir}`, `file?path=${path}`, `file?path=${path}&at=before`, `versions?path=${path}`].map((what) => ask(what)),
+    ...[`dir?path=${dir}`, `archive?path=${dir}`, `sizes?path=${dir}`].map((what) => ask(what)),
+    ...[`file?path=${path}`, `file?path=${path}&at=before`, `versions?path=${path}`].map((what) => ask(what)),
     ask(`file?path=${path}&replace`, { method: 'PUT' }),
     post('move', { path, to: MNT }),
     ...['dir', 'delete', 'rename', 'restore'].map((what) => post(what, { path, to: `${dir}/other` })),

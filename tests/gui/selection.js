@@ -28,6 +28,7 @@ await browse(0, async (page) => {
   await follow(page, 'Files');
   await follow(page, 'anna');
   await shows(page, [MARKUP, 'box', 'a', 'b', 'c', 'd']);
+  await page.getByTitle(/^No folder sizes: only root/).waitFor();
 
   for (const [heading, direction, names] of [
     ['Size', 'descending', [MARKUP, 'box', 'b', 'a', 'c', 'd']],

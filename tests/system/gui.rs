@@ -18,6 +18,7 @@ tests![
     a_node_may_do_without,
     entries_are_sorted_selected_moved_and_downloaded,
     archives_are_exact_and_moves_replace_nothing,
+    root_sees_folder_sizes_and_mirrors,
     names_contents_and_other_pages_run_nothing,
     large_files_and_folders_pass_through
 ];
@@ -52,6 +53,10 @@ fn entries_are_sorted_selected_moved_and_downloaded() {
 
 fn archives_are_exact_and_moves_replace_nothing() {
     play("trees.js");
+}
+
+fn root_sees_folder_sizes_and_mirrors() {
+    play("surveys.js");
 }
 
 fn play(scenario: &str) {

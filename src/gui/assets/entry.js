@@ -121,6 +121,11 @@ function nameOf({ name, kind, path, at, target }) {
   return kind === 'file' ? openLink(path, at, text) : el('span', text, target && el('span.quiet', ' → ', el('bdi', target)));
 }
 
+function usageDetails({ files, history_bytes }) {
+  const counted = files === 1 ? '1 file' : `${files.toLocaleString()} files`;
+  return history_bytes ? `${counted}; snapshots hold another ${bytes(history_bytes)}` : counted;
+}
+
 export function entryRow(entry, folder, checkbox) {
   let opened;
   function action(label, open) {
@@ -151,7 +156,9 @@ export function entryRow(entry, folder, checkbox) {
   const download = kind === 'dir' ? archiveLink(folder, path, at) : kind === 'file' && downloadLink(path, at);
   const row = el('div.entry', { role: 'row' }, name, size, date, cell('.actions', download, ...actions));
   return [row, (now) => {
-    setText(size, kind === 'file' ? bytes(now.size) : '');
+    const count = kind === 'file' ? now.size : now.usage?.bytes;
+    setText(size, count === undefined ? '' : bytes(count));
+    size.title = now.usage ? usageDetails(now.usage) : '';
     setText(date, now.seen ? `last seen ${time(now.seen)}` : time(now.mtime));
   }];
 }

@@ -6,6 +6,9 @@ import { entryRow } from './entry.js';
 import { selection } from './selection.js';
 
 const TYPING_MS = 200;
+// Measuring a large tree keeps the monitors busy, so the pause after it is a multiple of the time that it took.
+const SIZES_REST_FACTOR = 20;
+const SIZES_REST_MIN_MS = 30_000;
 
 // The order is kept when the user opens another folder.
 let order = { sort: 'name', descending: false };
@@ -33,7 +36,25 @@ function headings({ gone }, checkbox, changed) {
     for (const [sort, cell] of cells) cell.ariaSort = sort === order.sort ? direction : null;
   }
   mark();
-  return el('div.headings', { role: 'row' }, ...cells.map(([, cell]) => cell));
+  return [el('div.headings', { role: 'row' }, ...cells.map(([, cell]) => cell)), Object.fromEntries(cells).size];
+}
+
+/** Has the server measure the subfolders, whose sizes then arrive with the listing. If it cannot, the heading's tooltip says why. */
+function folderSizes({ path, signal: ended }, heading, measured) {
+  let [due, turn] = [0];
+  async function measureIfDue() {
+    const begun = performance.now();
+    if (begun < due) return;
+    [due, turn] = [Infinity, new AbortController()];
+    const signal = AbortSignal.any([ended, turn.signal]);
+    const trouble = await get('sizes', { path }, signal).then(() => '', (error) => `No folder sizes: ${error.message}`);
+    if (signal.aborted) return;
+    const now = performance.now();
+    due = now + Math.max(SIZES_REST_MIN_MS, (now - begun) * SIZES_REST_FACTOR);
+    heading.title = trouble;
+    if (!trouble) measured();
+  }
+  return { measureIfDue, expire: () => (turn?.abort(), (due = 0)) };
 }
 
 export function listing(view, folder) {
@@ -41,7 +62,9 @@ export function listing(view, folder) {
   const [body, state, count] = [el('div', { role: 'rowgroup' }), notice(), el('span.quiet')];
   // Deleted entries come from different snapshots, so they cannot share an archive.
   const chosen = view.gone && !view.at ? undefined : selection(folder);
-  const table = el('div', { role: 'table', ariaLabel: 'Files', hidden: true }, headings(view, chosen?.all, () => turnTo(0)), body);
+  const [head, sizeHeading] = headings(view, chosen?.all, () => turnTo(0));
+  const table = el('div', { role: 'table', ariaLabel: 'Files', hidden: true }, head, body);
+  const sizes = folderSizes(folder, sizeHeading, () => reload());
   const showRows = rows(body, ({ path, kind, at, since }) => query({ path, kind, at, since }), (entry) =>
     entryRow(entry, folder, chosen?.checkbox(entry)));
   function show(entries) {
@@ -52,7 +75,7 @@ export function listing(view, folder) {
   function turnTo(first) {
     from = first;
     state.soon('Looking…');
-    return refresh();
+    return reload();
   }
   const [previous, next] = [['Previous', -1], ['Next', 1]].map(([label, step]) =>
     button(label, () => turnTo(from + step * pageSize).then(() => scrollTo(0, 0))));
@@ -70,12 +93,14 @@ export function listing(view, folder) {
       return look(signal);
     }
     show(answer.entries);
+    if (!folder.isPast && answer.entries.some(({ kind }) => kind === 'dir')) sizes.measureIfDue();
     state.tell(total ? '' : whyEmpty(view, filter.value));
     [previous.hidden, next.hidden] = [!from, end === total];
     const [first, last, all] = [from + 1, end, total].map((number) => number.toLocaleString());
     setText(count, total > pageSize ? `${first} to ${last} of ${all}` : '');
   }
   state.soon('waiting for the mount…');
-  const refresh = poll(folder.signal, look, (error) => (show([]), state.fail(error)));
+  const reload = poll(folder.signal, look, (error) => (show([]), state.fail(error)));
+  const refresh = () => (sizes.expire(), reload());
   return { filter, refresh, list: el('div.card', state.element, table, el('div.buttons.pager', count, previous, next), chosen?.bar) };
 }

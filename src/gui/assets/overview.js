@@ -21,7 +21,7 @@ export function overviewPage(page) {
     first.hidden = !answer.volumes?.every((volume) => volume.used_files <= 1);
     return soon(answer);
   }, () => volumes.show([]));
-  return [verdict, first, space, traffic, volumes.element, latelySection(page)];
+  return [verdict, first, space, traffic, volumes.element, mirrorsSection(page), latelySection(page)];
 }
 
 function sentences(kind) {
@@ -113,6 +113,27 @@ function volumesSection() {
     }];
   });
   return { element, show: (volumes) => ((element.hidden = !volumes.length), show(volumes)) };
+}
+
+function mirrorsSection({ health, signal }) {
+  const list = el('ul');
+  const element = hidden(section('Mirrors', list));
+  const show = rows(list, (mirror) => mirror.id, () => {
+    const [source, destination, age, late, failed] = [el('bdi'), el('bdi'), el('span.quiet'), el('p.wrong'), el('p.wrong')];
+    return [el('li.mirror', el('p.line', el('span', source, ' → ', destination), age), late, failed), (mirror) => {
+      setText(source, mirror.source);
+      setText(destination, `${mirror.host}:${mirror.destination}`);
+      setText(age, mirror.age_s === null ? 'no complete copy yet' : `copied ${ago(mirror.age_s)}`);
+      setText(late, mirror.overdue ? `Overdue: check that ${mirror.host} is running and can write to the destination` : '');
+      say(failed, mirror.trouble && `the last run failed: ${mirror.trouble}`);
+    }];
+  });
+  health.listen(signal, ({ mirrors = [], age_s: cached_s }) => {
+    element.hidden = !mirrors.length;
+    // The status comes from a cache, which keeps its last answer while the monitors are unreachable.
+    show(mirrors.map((mirror) => ({ ...mirror, age_s: mirror.age_s === null ? null : mirror.age_s + cached_s })));
+  });
+  return element;
 }
 
 function latelySection({ signal }) {

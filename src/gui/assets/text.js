@@ -18,7 +18,8 @@ export const exactTime = format('medium');
 export function ago(seconds) {
   if (seconds < 3) return 'just now';
   if (seconds < 120) return `${seconds} s ago`;
-  return seconds < 7200 ? `${Math.round(seconds / 60)} minutes ago` : `${Math.round(seconds / 3600)} hours ago`;
+  if (seconds < 7200) return `${Math.round(seconds / 60)} minutes ago`;
+  return seconds < 172_800 ? `${Math.round(seconds / 3600)} hours ago` : `${Math.round(seconds / 86_400)} days ago`;
 }
 
 /** A percent-encoded path, for reading only: its bytes need not be text. */
