@@ -3,12 +3,12 @@
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use super::mirror::prepare;
-use super::{HOME, assert_fails, assert_mirrored, mirror, mirror_command, mirror_fails};
-use crate::common::cluster::{Cluster, send, success};
+use super::{HOME, PausedRun, assert_fails, assert_mirrored, mirror, mirror_command, mirror_fails};
+use crate::common::cluster::{Cluster, success};
 use crate::common::files::make_tree;
 use crate::common::mounts::shell;
 use crate::common::runner::skip;
@@ -74,20 +74,14 @@ pub(super) fn ext4_that_is_unplugged_during_a_run_or_not_mounted() {
     assert_mirrored(&source, &disk.at);
 
     shell(&source, "for n in $(seq 150); do echo new > $n; done");
-    let mut run = mirror_command(&source, &disk.at, &[]);
-    let run = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it can be run");
-    // It moves on only a little between two looks, so that it cannot finish first.
+    // Each replaced file is linked into `replaced`, and there are more files than threads.
+    let run = PausedRun::spawn(&mirror_command(&source, &disk.at, &[]), "linkat", 2);
     wait_for("a file is replaced", Duration::from_secs(120), || {
-        send(run.id(), libc::SIGCONT);
-        let mut kept = fs::read_dir(disk.at.join(HOME).join("replaced")).expect("read");
-        std::thread::sleep(Duration::from_millis(5));
-        send(run.id(), libc::SIGSTOP);
-        kept.next()
+        fs::read_dir(disk.at.join(HOME).join("replaced")).expect("read").next()
     })
     .expect("read");
     disk.unplug();
-    send(run.id(), libc::SIGCONT);
-    assert_fails(&run.wait_with_output().expect("it ends"), "has stopped working");
+    assert_fails(&run.finish(), "has stopped working");
 
     disk.unmount();
     mirror_fails(&source, &disk.at, &[], "mount the disk");

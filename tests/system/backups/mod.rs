@@ -7,10 +7,13 @@ mod surveys;
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
-use crate::common::cluster::{OKAPIFS, success, text};
+use crate::common::cluster::{OKAPIFS, send, success, text};
 use crate::common::runner::tests;
+use crate::common::tools::need;
+use crate::common::wait_for;
 
 tests![
     model::killed_runs_lose_nothing_and_the_next_run_repairs_them,
@@ -72,9 +75,44 @@ fn assert_mirrored(source: &Path, destination: &Path) {
 
 /// Returns a command that is killed when one of its threads makes a system call for the nth time.
 fn killed_at(command: &Command, calls: &str, nth: u64) -> Command {
+    signaled_at(command, "KILL", calls, nth)
+}
+
+fn signaled_at(command: &Command, signal: &str, calls: &str, nth: u64) -> Command {
     let mut strace = Command::new("strace");
-    strace.args(["-f", "-o", "/dev/null", "-e", &format!("trace={calls}"), "-e"]);
-    strace.arg(format!("inject={calls}:signal=KILL:when={nth}"));
+    // With -D, the program keeps the pid of the spawned process.
+    strace.args(["-D", "-f", "-o", "/dev/null", "-e", &format!("trace={calls}"), "-e"]);
+    strace.arg(format!("inject={calls}:signal={signal}:when={nth}"));
     strace.arg(command.get_program()).args(command.get_args());
     strace
+}
+
+/// A run that stops when one of its threads makes a system call for the nth time.
+struct PausedRun(Option<Child>);
+
+impl PausedRun {
+    fn spawn(command: &Command, calls: &str, nth: u64) -> Self {
+        need(&["strace"]);
+        let mut command = signaled_at(command, "STOP", calls, nth);
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        Self(Some(child.expect("it can be run")))
+    }
+
+    /// Lets the run continue to its end. Each of its threads may stop it once more.
+    fn finish(mut self) -> Output {
+        let child = self.0.as_mut().expect("it has not finished");
+        wait_for("the run has ended", Duration::from_secs(120), || {
+            send(child.id(), libc::SIGCONT);
+            child.try_wait().expect("it is our child")
+        });
+        self.0.take().expect("it has not finished").wait_with_output().expect("it has ended")
+    }
+}
+
+impl Drop for PausedRun {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.0 {
+            drop(child.kill());
+        }
+    }
 }

@@ -1,9 +1,6 @@
 //! Surveys and temporary snapshots, while leaders are replaced.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
-
-use tokio::time::sleep;
 
 use super::files::Files;
 use super::wait_until_all_vote;
@@ -49,7 +46,7 @@ fn a_survey_lists_every_change_once_although_each_page_has_another_leader() {
                 other => panic!("{other:?}"),
             }));
             (next, pages) = (page.next, pages + 1);
-            sleep(Duration::from_secs(2)).await;
+            wait_until_all_vote(cluster).await;
         }
         changed.sort();
         assert!(pages >= 3 && changed == Vec::from_iter(names), "{pages} pages: {changed:?}");
