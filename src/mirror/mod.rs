@@ -91,10 +91,10 @@ fn attempt(job: &Job<'_>) -> anyhow::Result<Report> {
 
     let tree = Tree::new(&Dir::open(&job.source)?)?;
     let cluster = find::cluster_of(&job.source, job.cluster)?;
-    let record = Record::find(&cluster, job)?;
+    let record = Record { cluster: &cluster, job };
     refusals::check_places(job, &tree)?;
     if earlier.is_none() {
-        refusals::check_new(job, existing.is_some(), record.is_known())?;
+        refusals::check_new(job, existing.is_some(), record.exists()?)?;
     }
     let destination = existing.map_or_else(|| Destination::create(&job.destination), Ok)?;
 
@@ -113,7 +113,7 @@ fn attempt(job: &Job<'_>) -> anyhow::Result<Report> {
 
     let mut diff = Diff::default();
     if has_base {
-        record.update(&state, &[&state.base, &name], record.trouble())?;
+        record.update(&state, &[&state.base, &name])?;
         let mut base = View::named(&tree, &volumes, &state.base)?;
         let progress = |count: usize| (job.progress)(&format_args!("found {count} changes"));
         diff = diff::compare((&mut base, &mut target), Renames::Detect, &progress)?;
@@ -135,7 +135,7 @@ fn attempt(job: &Job<'_>) -> anyhow::Result<Report> {
     state.moves = renames.iter().map(|rename| rename.to.clone()).collect();
     (state.origin, state.base) = (origin, name);
     destination.save(&state)?;
-    record.update(&state, &[&state.base], record.trouble())?;
+    record.update(&state, &[&state.base])?;
     (job.accepted)()?;
 
     let renamed =
@@ -151,7 +151,7 @@ fn attempt(job: &Job<'_>) -> anyhow::Result<Report> {
     }
     destination.save(&state)?;
     ensure!(report.failed == 0, report.failure());
-    record.update(&state, &[&state.base], None)?;
+    record.complete(&state)?;
     destination.replaced.expire()?;
     Ok(report)
 }

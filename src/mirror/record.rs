@@ -15,47 +15,47 @@ use crate::wire::admin::Request;
 use crate::wire::mirrors::{self, Mirror, TEXT_BYTES_MAX};
 use crate::wire::survey::LEVEL;
 
+/// Each change reads the record again, because a run can take days, and the user may end its
+/// schedule or forget the mirror meanwhile.
 pub(super) struct Record<'a> {
-    cluster: &'a Cluster,
-    job: &'a Job<'a>,
-    /// What the monitors knew of this destination's path before the run.
-    known: Option<Mirror>,
+    pub(super) cluster: &'a Cluster,
+    pub(super) job: &'a Job<'a>,
 }
 
-impl<'a> Record<'a> {
-    pub(super) fn find(cluster: &'a Cluster, job: &'a Job<'a>) -> anyhow::Result<Self> {
-        let known = admin::run_at(cluster, LEVEL, async |admin| at(admin, &job.destination).await)?;
-        Ok(Self { cluster, job, known })
+impl Record<'_> {
+    /// Returns true if the monitors have a record of a mirror at the destination's path.
+    pub(super) fn exists(&self) -> anyhow::Result<bool> {
+        admin::run_at(self.cluster, LEVEL, async |admin| {
+            Ok(at(admin, &self.job.destination).await?.is_some())
+        })
     }
 
-    pub(super) fn is_known(&self) -> bool {
-        self.known.is_some()
-    }
-
-    /// Returns why the previous run failed. That stays on record until a run completes.
-    pub(super) fn trouble(&self) -> Option<String> {
-        self.known.as_ref()?.trouble.clone()
-    }
-
-    pub(super) fn update(
-        &self,
-        state: &State,
-        bases: &[&String],
-        trouble: Option<String>,
-    ) -> anyhow::Result<()> {
+    /// Records the mirror and the snapshots that it needs. The reason for an earlier failure stays.
+    pub(super) fn update(&self, state: &State, bases: &[&String]) -> anyhow::Result<()> {
         let Job { source, destination, every_s, .. } = self.job;
-        let mirror = Mirror {
-            id: state.id,
-            host: host()?,
-            source: text(&quoted(source)),
-            destination: text(&quoted(destination)),
-            every_s: every_s.or(self.known.as_ref().map(|known| known.every_s)).unwrap_or(0),
-            bases: bases.iter().map(|name| (*name).clone()).collect(),
-            created: state.created,
-            copied: state.copied,
-            trouble,
-        };
-        admin::run_at(self.cluster, LEVEL, async |admin| store(admin, mirror).await)
+        admin::run_at(self.cluster, LEVEL, async |admin| {
+            let known = at(admin, destination).await?;
+            let mirror = Mirror {
+                id: state.id,
+                host: host()?,
+                source: text(&quoted(source)),
+                destination: text(&quoted(destination)),
+                every_s: every_s.or(known.as_ref().map(|known| known.every_s)).unwrap_or(0),
+                bases: bases.iter().map(|name| (*name).clone()).collect(),
+                created: state.created,
+                copied: state.copied,
+                trouble: known.and_then(|known| known.trouble),
+            };
+            store(admin, mirror).await
+        })
+    }
+
+    /// Records a complete copy, unless the mirror was forgotten during the run.
+    pub(super) fn complete(&self, state: &State) -> anyhow::Result<()> {
+        admin::run_at(self.cluster, LEVEL, async |admin| match with_id(admin, state.id).await? {
+            Some(own) => store(admin, Mirror { copied: state.copied, trouble: None, ..own }).await,
+            None => Ok(()),
+        })
     }
 }
 
@@ -85,8 +85,8 @@ pub(crate) fn unschedule(cluster: &Cluster, destination: &Path) -> anyhow::Resul
 /// belongs to this machine.
 pub(crate) fn forget(cluster: &Cluster, id: u32) -> anyhow::Result<(Mirror, bool)> {
     admin::run_at(cluster, LEVEL, async |admin| {
-        let found = admin.mirrors().await?.into_iter().find(|mirror| mirror.id == id);
-        let mirror = found
+        let mirror = with_id(admin, id)
+            .await?
             .with_context(|| format!("there is no mirror {id:08x}: `okapifs status` lists them"))?;
         admin.have_done(&Request::Mirror(mirrors::Request::Forget { id })).await?;
         let is_own = mirror.host == host()?;
@@ -100,6 +100,10 @@ async fn at(admin: &Admin, destination: &Path) -> anyhow::Result<Option<Mirror>>
     let (host, destination) = (host()?, text(&quoted(destination)));
     let here = admin.mirrors().await?.into_iter().filter(|it| it.is_at(&host, &destination));
     Ok(here.max_by_key(|mirror| (mirror.every_s, mirror.copied)))
+}
+
+async fn with_id(admin: &Admin, id: u32) -> anyhow::Result<Option<Mirror>> {
+    Ok(admin.mirrors().await?.into_iter().find(|mirror| mirror.id == id))
 }
 
 async fn store(admin: &Admin, mirror: Mirror) -> anyhow::Result<()> {

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{HOME, assert_fails, assert_mirrored, killed_at, mirror, mirror_command, mirror_fails};
+use super::{
+    HOME, PausedRun, assert_fails, assert_mirrored, killed_at, mirror, mirror_command, mirror_fails,
+};
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::files::make_tree;
 use crate::common::mounts::{shell, shell_as};
@@ -160,6 +162,27 @@ pub(super) fn the_agent_repeats_runs_and_status_warns_when_they_fail() {
         is_forgotten
     });
     assert!(!shell(&cluster.root(), "cat mirrors.toml").contains("destination"));
+}
+
+pub(super) fn a_run_does_not_undo_every_off_or_forget() {
+    let cluster = Cluster::supervised(3, 2, 1);
+    let (source, copy) = prepare(&cluster, "echo one > file");
+    mirror(&source, &copy, &["--every", "1h"]);
+    let during_a_run = |name: &str, action: &dyn Fn()| {
+        fs::write(source.join(name), "").expect("written");
+        let run = PausedRun::spawn(&mirror_command(&source, &copy, &[]), "syncfs", 1);
+        wait_for("the run has copied the file", SOON, || copy.join(name).exists().then_some(()));
+        action();
+        let output = run.finish();
+        assert!(output.status.success(), "{}", text(&output));
+        cluster.status()["mirrors"][0].clone()
+    };
+
+    let listed = during_a_run("second", &|| drop(mirror(&source, &copy, &["--every", "off"])));
+    assert!(listed["every_s"].is_null() && !listed["copied"].is_null(), "{listed}");
+    let id = listed["id"].as_str().expect("text");
+    let listed = during_a_run("third", &|| cluster.have_done(&["mirror", "--forget", id]));
+    assert!(listed.is_null(), "{listed}");
 }
 
 pub(super) fn a_restricted_client_mirrors_only_its_subtree() {

@@ -22,6 +22,7 @@ tests![
     mirror::a_lost_base_or_verify_finds_every_difference,
     mirror::wrong_places_are_refused,
     mirror::the_agent_repeats_runs_and_status_warns_when_they_fail,
+    mirror::a_run_does_not_undo_every_off_or_forget,
     mirror::a_restricted_client_mirrors_only_its_subtree,
     destinations::ext4_that_is_unplugged_during_a_run_or_not_mounted,
     destinations::a_full_destination_keeps_the_last_complete_copy,
