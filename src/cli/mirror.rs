@@ -102,7 +102,6 @@ pub(super) fn run(arguments: &Arguments, chosen: Option<&str>) -> anyhow::Result
         new_source: arguments.new_source,
         new_destination: arguments.new_destination,
         accepted: &accepted,
-        progress: &|_| {},
     };
     let began = Instant::now();
     once(&job)?;
@@ -119,9 +118,7 @@ pub(super) fn run(arguments: &Arguments, chosen: Option<&str>) -> anyhow::Result
 /// Makes one run, and prints its result.
 fn once(job: &Job<'_>) -> anyhow::Result<()> {
     let status = print::Status::new();
-    let (source, destination) = (job.source.clone(), job.destination.clone());
-    let report =
-        mirror::run(&Job { source, destination, progress: &|it| status.show(it), ..*job })?;
+    let report = mirror::run(job, &|line| status.show(line))?;
     drop(status);
     let now = when::printed(SystemClock::new().now().seconds);
     print::line(format_args!("{now}  {} is up to date; {report}", quoted(&job.destination)));

@@ -160,11 +160,11 @@ impl Destination {
         error.path.starts_with(self.root.path_of("")) && fatal.into_iter().any(|it| error.is(it))
     }
 
-    /// Lists a directory, without the state directory and without the `lost+found` of a new disk.
+    /// Lists the mirrored names in a directory.
     pub(super) fn names(&self, dir: &Path) -> Result<Vec<OsString>, PathError> {
         let mut names = Vec::from_iter(self.root.dir(dir)?.names()?.into_iter().map(|it| it.0));
         if dir.as_os_str().is_empty() {
-            names.retain(|name| name != HOME && name != "lost+found");
+            names.retain(|name| is_content(name));
         }
         Ok(names)
     }
@@ -284,6 +284,12 @@ impl Destination {
             false => error,
         })
     }
+}
+
+/// Returns false for the names at the top of a destination that are not part of the copy: the state
+/// directory, and the `lost+found` of a new disk.
+pub(super) fn is_content(name: &OsStr) -> bool {
+    name != HOME && name != "lost+found"
 }
 
 /// Returns `None` only for a name that certainly does not exist.

@@ -30,9 +30,8 @@ mod source;
 mod state;
 
 pub(crate) use record::{forget, unschedule};
-pub(crate) use report::Report;
+pub(crate) use report::{Progress, Report};
 
-use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -66,12 +65,11 @@ pub(crate) struct Job<'a> {
     pub(crate) new_destination: bool,
     /// Is called once the source and the destination have passed all checks.
     pub(crate) accepted: &'a (dyn Fn() -> anyhow::Result<()> + Sync),
-    pub(crate) progress: &'a (dyn Fn(&dyn Display) + Sync),
 }
 
 /// Brings a mirror up to date, and tells the monitors how that went.
-pub(crate) fn run(job: &Job<'_>) -> anyhow::Result<Report> {
-    let done = attempt(job);
+pub(crate) fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
+    let done = attempt(job, progress);
     if let Err(error) = &done
         && !error.is::<InUse>()
         && let Err(unrecorded) = record::failure(job, error)
@@ -81,7 +79,7 @@ pub(crate) fn run(job: &Job<'_>) -> anyhow::Result<Report> {
     done
 }
 
-fn attempt(job: &Job<'_>) -> anyhow::Result<Report> {
+fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     // This comes first, so that an interrupted run leaves nothing out of place if the source is lost.
     let existing = Destination::open(&job.destination)?;
     let earlier = existing.as_ref().map(Destination::load).transpose()?.flatten();
@@ -115,8 +113,8 @@ fn attempt(job: &Job<'_>) -> anyhow::Result<Report> {
     if has_base {
         record.update(&state, &[&state.base, &name])?;
         let mut base = View::named(&tree, &volumes, &state.base)?;
-        let progress = |count: usize| (job.progress)(&format_args!("found {count} changes"));
-        diff = diff::compare((&mut base, &mut target), Renames::Detect, &progress)?;
+        let found = |count: usize| progress(&format_args!("found {count} changes"));
+        diff = diff::compare((&mut base, &mut target), Renames::Detect, &found)?;
         note_lost_bases(&diff);
     }
     if destination.is_empty()? {
@@ -140,7 +138,7 @@ fn attempt(job: &Job<'_>) -> anyhow::Result<Report> {
 
     let renamed =
         moves::perform(&destination, &renames, &mut work).with_context(|| unplugged(job))?;
-    let reconciler = Reconciler::new(job, &source, &destination, &work, state.copied);
+    let reconciler = Reconciler::new(job, progress, &source, &destination, &work, state.copied);
     let (mut report, failed): (Report, Doubts) = reconciler.run(&mut target)?;
     report.renamed = renamed;
     report.shortcomings().iter().for_each(print::note);

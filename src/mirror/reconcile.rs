@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::destination::{Destination, HOME, if_missing};
 use super::doubts::Doubts;
 use super::files::Files;
-use super::report::{Report, Tally};
+use super::report::{Progress, Report, Tally};
 use super::source::Source;
 use super::{Job, unplugged};
 use crate::env::system::beneath::PathError;
@@ -36,12 +36,13 @@ impl<'a> Reconciler<'a> {
     /// `copied` is the time of the last complete copy.
     pub(super) fn new(
         job: &'a Job<'a>,
+        progress: Progress<'a>,
         source: &'a Source,
         destination: &'a Destination,
         doubts: &'a Doubts,
         copied: Option<i64>,
     ) -> Self {
-        let (tally, large) = (Tally::new(job.progress), Mutex::default());
+        let (tally, large) = (Tally::new(progress), Mutex::default());
         let files =
             Files { source, destination, doubts, tally, in_place: job.in_place, copied, large };
         let (directories, linked, failed) = Default::default();

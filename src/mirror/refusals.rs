@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 
 use super::Job;
-use super::destination::HOME;
+use super::destination::is_content;
 use super::state::Origin;
 use crate::env::system::beneath::Dir;
 use crate::survey::Tree;
@@ -61,7 +61,7 @@ pub(super) fn check_new(job: &Job<'_>, has_home: bool, is_known: bool) -> anyhow
     let mut names = Vec::new();
     if job.destination.is_dir() {
         names = Dir::open(&job.destination)?.names()?;
-        names.retain(|(name, _)| name != HOME && name != "lost+found");
+        names.retain(|(name, _)| is_content(name));
     }
     match (names.is_empty(), has_home) {
         (false, false) => bail!("{shown} is neither empty nor a mirror: choose a new directory"),

@@ -74,14 +74,17 @@ impl Display for Report {
     }
 }
 
+/// Shows a line that describes how far a run has come.
+pub(crate) type Progress<'a> = &'a (dyn Fn(&dyn Display) + Sync);
+
 /// A report that many threads add to, and that is shown as it grows.
 pub(super) struct Tally<'a> {
     report: Mutex<Report>,
-    progress: &'a (dyn Fn(&dyn Display) + Sync),
+    progress: Progress<'a>,
 }
 
 impl<'a> Tally<'a> {
-    pub(super) fn new(progress: &'a (dyn Fn(&dyn Display) + Sync)) -> Self {
+    pub(super) fn new(progress: Progress<'a>) -> Self {
         Self { report: Mutex::default(), progress }
     }
 
