@@ -44,7 +44,7 @@ struct Arguments {
     #[arg(long, default_value = env!("CARGO_BIN_EXE_okapifs"))]
     program: PathBuf,
 
-    /// What `cargo bench` passes.
+    /// Ignored. `cargo bench` passes this flag to every benchmark.
     #[arg(long, hide = true)]
     bench: bool,
 }

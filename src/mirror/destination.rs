@@ -4,7 +4,7 @@
 //! .okapifs-mirror/lock          locked while a run works here
 //!                 state         see `state`
 //!                 new/          copies that are not finished yet
-//!                 moving/       what is being renamed, see `moves`
+//!                 moving/       files that are being renamed, see `moves`
 //!                 replaced/     old files, see `replaced`
 //! ```
 //!

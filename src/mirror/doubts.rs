@@ -9,7 +9,7 @@ use bincode::{Decode, Encode};
 use crate::survey::diff::{Diff, What};
 use crate::wire::survey::Difference;
 
-/// What proves that a file in the destination has the right content.
+/// The comparison that a file in the destination must pass to count as up to date.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode)]
 pub(super) enum Check {
     /// The same size and mtime.

@@ -50,7 +50,7 @@ use crate::survey::{SnapshotGone, Tree, Volume};
 use crate::text::path::quoted;
 use crate::text::print;
 
-/// What a run is asked to do.
+/// The paths and options of a run.
 pub(crate) struct Job<'a> {
     /// Both paths are absolute.
     pub(crate) source: PathBuf,
@@ -118,7 +118,7 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
         note_lost_bases(&diff);
     }
     if destination.is_empty()? {
-        // Whatever this program puts into an empty destination is whole.
+        // Files appear only when they are complete, so their sizes and mtimes can be trusted.
         state.doubts.add_tree(Path::new(""), Check::Times);
     } else if !has_base {
         state.doubts.add_tree(Path::new(""), Check::Content);

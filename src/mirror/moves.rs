@@ -35,7 +35,7 @@ pub(super) fn perform(
     }
     let targets = Vec::from_iter(renames.iter().map(|rename| rename.to.clone()));
     failed.extend(finish(destination, &targets)?);
-    // What should have moved is still in the way, wherever other renames have taken it.
+    // A failed rename leaves its source behind, possibly in a directory that was itself renamed.
     let moved: HashMap<&Path, &Path> = renames.iter().map(|it| (&*it.from, &*it.to)).collect();
     for Rename { from, to } in failed.iter().map(|number| &renames[*number]) {
         let taken = |above: &Path| Some(moved.get(above)?.join(from.strip_prefix(above).ok()?));

@@ -1,4 +1,4 @@
-//! Counts what a run does, and puts it into words.
+//! Counts the work of a run, and formats its summary.
 
 use std::fmt::{self, Display};
 use std::io::ErrorKind;

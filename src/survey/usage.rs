@@ -13,7 +13,7 @@ use crate::env::system::beneath::Dir;
 use crate::types::Ino;
 use crate::wire::survey::{Cursor, Row, Step, Survey, Total};
 
-/// The space that a tree takes. It is approximate while files change, and clones count in full.
+/// The space that a tree uses. It is approximate while files change, and clones count in full.
 #[derive(Debug)]
 pub(crate) struct Usage {
     /// Each directory down to the requested depth, with everything below it. The paths are

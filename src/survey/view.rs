@@ -18,7 +18,7 @@ use crate::types::{FileKind, Ino, VolumeId};
 use crate::wire::queries::{SnapshotEntry, SnapshotId};
 use crate::wire::survey::{Name, Row, Survey};
 
-/// What is known of a volume at some moment.
+/// The state of one volume at the time of a view.
 #[derive(Clone, Debug)]
 pub(crate) enum State {
     Snapshot(SnapshotEntry),

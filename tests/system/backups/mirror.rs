@@ -1,4 +1,4 @@
-//! What a run does, what it refuses, and how it is scheduled and watched.
+//! Tests of `okapifs mirror`: copying, refusals, schedules and warnings.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
