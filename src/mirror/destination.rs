@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use parking_lot::{Mutex, ReentrantMutex};
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 use rustix::io::Errno;
 
 use super::replaced::Replaced;
@@ -176,9 +176,17 @@ impl Destination {
             Err(error) if [Errno::NOTDIR, Errno::LOOP].into_iter().any(|it| error.is(it)) => None,
             found => if_missing(found)?,
         };
-        match found.is_some() && !self.is_spelled(path)? {
-            true => Err(self.root.error(path)(io::Error::other(Collision))),
-            false => Ok(found),
+        if found.is_none() || self.is_spelled(path)? {
+            return Ok(found);
+        }
+        // The kernel caches each spelling separately, so this one may outlive a removed file.
+        let uncached = self.root.handle(path).and_then(|handle| {
+            let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+            statx(handle, "", flags, StatxFlags::BASIC_STATS).map_err(self.root.error(path))
+        });
+        match if_missing(uncached)? {
+            Some(_) => Err(self.root.error(path)(io::Error::other(Collision))),
+            None => Ok(None),
         }
     }
 

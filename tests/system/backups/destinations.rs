@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
 use std::time::Duration;
 
 use super::mirror::prepare;
@@ -165,7 +166,14 @@ pub(super) fn exfat_gets_the_content_and_a_list_of_what_it_cannot_hold() {
     assert_eq!(list(&disk.at), "Dir/file:1 Name:6 hard:6\n");
 
     shell(&source, "rmdir dir; rm Name; mv Dir DIR");
-    mirror(&source, &disk.at, &[]);
+    thread::scope(|scope| {
+        let run = scope.spawn(|| mirror(&source, &disk.at, &[]));
+        // These lookups keep `name` in the kernel's cache, as another spelling of `Name`.
+        wait_for("the run has ended", Duration::from_secs(120), || {
+            drop(fs::metadata(disk.at.join("name")));
+            run.is_finished().then_some(())
+        });
+    });
     assert_eq!(list(&disk.at), "DIR/file:1 hard:6 name:4\n");
     assert!(mirror(&source, &disk.at, &["--verify"]).contains(" 0 copied"));
     assert_eq!(list(&disk.at), list(&source));
