@@ -26,6 +26,7 @@ use super::core::contact::{Lease, SharedTerm};
 use super::core::metadata_cache::{
     ChangeEffects, FillToken, Invalidation, KERNEL_TIMEOUT, MetadataCache,
 };
+use super::core::unanswered::{Subject, Unanswered};
 use super::vital;
 use crate::types::{Attr, Errno, Ino, LeaseStamp};
 use crate::wire::leases::{Aftermath, Leased};
@@ -74,6 +75,7 @@ pub struct Stale {
 #[derive(Default)]
 pub(crate) struct Leases {
     pub(super) cache: Mutex<MetadataCache>,
+    unanswered: Mutex<Unanswered>,
     pub(super) kernel: OnceLock<Arc<dyn Kernel>>,
     pub(super) returns: Mutex<Returns>,
     pub(super) returned: Notify,
@@ -99,17 +101,24 @@ pub(crate) struct Asking<'a> {
     leases: &'a Leases,
     token: FillToken,
     is_answered: bool,
+    changes: Vec<Subject>,
 }
 
 impl Leases {
     /// Begins a cache fill. Call this before sending a request to the monitors.
     pub(crate) fn ask(&self) -> Asking<'_> {
-        Asking { leases: self, token: self.cache.lock().begin_fill(), is_answered: false }
+        self.ask_to_change(&[])
+    }
+
+    /// Like [`Self::ask`]. Until the reply, the cache does not answer for the subjects of `ops`.
+    pub(crate) fn ask_to_change(&self, ops: &[Op]) -> Asking<'_> {
+        let changes = self.unanswered.lock().begin(ops);
+        Asking { leases: self, token: self.cache.lock().begin_fill(), is_answered: false, changes }
     }
 
     /// Returns the cached reply to a query, if there is one.
     pub(crate) fn answer(&self, query: &Query, _: &SharedTerm) -> Option<Result<Answer, Errno>> {
-        self.cache.lock().get(query)
+        self.cache.lock().get(query).filter(|answer| !self.unanswered.lock().affects(query, answer))
     }
 
     /// Returns true if the cache has a reply to this query, which may be out of date.
@@ -122,7 +131,10 @@ impl Leases {
     }
 
     pub(crate) fn named(&self, parent: Ino, name: &[u8], _: &SharedTerm) -> Option<Ino> {
-        self.cache.lock().named(parent, name)
+        self.cache
+            .lock()
+            .named(parent, name)
+            .filter(|_| !self.unanswered.lock().contains(parent, Some(name)))
     }
 
     /// Returns the root volume's space usage as of the last renewal, unless this mount has changed
@@ -248,5 +260,6 @@ impl Drop for Asking<'_> {
         if !self.is_answered {
             self.leases.cache.lock().end_fill(&self.token);
         }
+        self.leases.unanswered.lock().end(&self.changes);
     }
 }

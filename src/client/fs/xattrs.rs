@@ -66,7 +66,8 @@ impl Fs {
             Some(file) => self.granted_attr(&file).await,
             None => None,
         };
-        held.or_else(|| self.session.cached_attr(ino)).is_some_and(|attr| attr.xattrs == 0)
+        let cached = || unpack!(Answer::Attr, self.session.cached(&Query::Attr { ino })?).ok();
+        held.or_else(cached).is_some_and(|attr| attr.xattrs == 0)
     }
 
     /// Sets an extended attribute. An ACL also sets the mode, and clears the setgid bit if

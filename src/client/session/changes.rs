@@ -165,7 +165,8 @@ impl Session {
             let replies = vec![Err(refused_after_loss()); ops.len()];
             (ops, replies)
         } else {
-            self.send(session, ops, after, Some(self.leases.ask())).await
+            let asking = self.leases.ask_to_change(&ops);
+            self.send(session, ops, after, Some(asking)).await
         };
         let (mut deferred, now) = (self.deferred.lock(), self.monotonic());
         ops.iter().zip(&replies).for_each(|(op, reply)| deferred.end(op, reply, now));

@@ -121,3 +121,34 @@ fn a_deposed_leader_that_wakes_up_does_not_report_its_old_status() {
         }
     });
 }
+
+/// The author of a change keeps its lease, and the cut delays the reply that updates its cache.
+#[test]
+fn a_mount_does_not_show_the_old_state_once_others_see_its_unanswered_change() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (author, other) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        other.write_synced("file", b"old").await.unwrap();
+        let mode = async |files: &Files| files.stat("file").await.map(|attr| attr.mode);
+        for is_rename in [false, true] {
+            let (ino, old) = (author.stat("file").await.unwrap().ino, mode(&author).await);
+            let change = async {
+                sleep(Duration::from_millis(1)).await;
+                if is_rename {
+                    return author.rename("file", "renamed").await;
+                }
+                let changes = SetAttr { mode: Some(0o400), ..SetAttr::default() };
+                author.call(move |fs| async move { fs.setattr(ino, changes).await.map(drop) }).await
+            };
+            let look = async {
+                while mode(&other).await == old {
+                    sleep(Duration::from_millis(10)).await;
+                }
+                timeout(Duration::from_millis(100), mode(&author)).await
+            };
+            let cut = Fault::new(Kind::CutIncoming, &["mount-1"]);
+            let (seen, changed) = tokio::join!(cut.during(cluster, look), change);
+            changed.unwrap();
+            assert_ne!(seen, Ok(old), "is_rename: {is_rename}");
+        }
+    });
+}
