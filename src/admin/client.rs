@@ -19,7 +19,7 @@ use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
 use crate::wire::mirrors::{self, Mirror};
 use crate::wire::servers::{DESCRIPTION_LEVEL, Description};
-use crate::wire::{self, metadata, retention, survey, trust};
+use crate::wire::{self, containers, metadata, retention, survey, trust};
 
 /// The timeout for connecting to the first monitor. It allows for a few attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -277,6 +277,14 @@ impl Admin {
         payload!(self.ask_trust(trust::Request::Clients).await?, trust::Response::Clients)
     }
 
+    /// Returns the terms of tokens and clients; none while the cluster's level is too low.
+    pub(crate) async fn terms(&self) -> anyhow::Result<trust::AllTerms> {
+        if self.level() < containers::LEVEL {
+            return Ok(trust::AllTerms::default());
+        }
+        payload!(self.ask_trust(trust::Request::Terms).await?, trust::Response::Terms)
+    }
+
     /// Returns the protected volumes; `None` while the cluster's level is too low for protection.
     pub(crate) async fn protections(&self) -> anyhow::Result<Option<Vec<retention::Protection>>> {
         if self.level() < retention::LEVEL {
@@ -304,7 +312,10 @@ impl Admin {
         &self,
         question: trust::Request,
     ) -> anyhow::Result<trust::Response> {
-        let only_reads = matches!(question, trust::Request::Tokens | trust::Request::Clients);
+        let only_reads = matches!(
+            question,
+            trust::Request::Tokens | trust::Request::Clients | trust::Request::Terms
+        );
         let request = Request::Trust(question);
         let answer = if only_reads { self.ask(&request).await } else { self.change(request).await };
         payload!(answer?, Response::Trust)

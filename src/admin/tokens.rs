@@ -10,7 +10,7 @@ use crate::crypto::Token;
 use crate::env::clock::{Clock, SystemClock};
 use crate::text::file;
 use crate::types::{ClientPolicy, MonitorGrant, Timestamp, TokenGrant, TokenRole};
-use crate::wire::trust::{Request, Response};
+use crate::wire::trust::{Request, Response, Terms};
 
 /// How long the token that `okapifs init` prints may be redeemed, in seconds.
 pub(crate) const FIRST_TOKEN_S: u64 = 24 * 60 * 60;
@@ -32,12 +32,16 @@ pub(crate) async fn make(
     cluster: &find::Cluster,
     lifetime_s: u64,
     grant: TokenGrant,
+    terms: Terms,
 ) -> anyhow::Result<(Token, Timestamp)> {
     let now = SystemClock::new().now();
-    let seconds = now.seconds.saturating_add(i64::try_from(lifetime_s)?);
+    let seconds = now.seconds.saturating_add_unsigned(lifetime_s);
     let expires = Timestamp { seconds, ..now };
     let token = Token::new(grant.role, expires, cluster.credentials.authority());
-    let request = Request::AddToken { hash: token.hash(), lifetime_s, grant };
+    let request = match terms == Terms::default() {
+        true => Request::AddToken { hash: token.hash(), lifetime_s, grant },
+        false => Request::AddTokenWith { hash: token.hash(), lifetime_s, grant, terms },
+    };
     match admin.ask_trust(request).await? {
         Response::TokenAdded { expires } => Ok((token, expires)),
         _ => Err(unexpected()),

@@ -15,6 +15,7 @@ use crate::agent::ADMINISTRATOR;
 use crate::config::find;
 use crate::text::print;
 use crate::wire::admin::{Status, listed};
+use crate::wire::containers;
 use crate::wire::trust::{ClientEntry, Request};
 
 /// Manage clients and their permissions.
@@ -51,7 +52,11 @@ pub(super) struct Set {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    admin::run(&cluster, async |admin| match command {
+    let level = match command {
+        Command::Set(set) if set.policy.volumes()?.is_some() => containers::LEVEL,
+        _ => 0,
+    };
+    admin::run_at(&cluster, level, async |admin| match command {
         Command::List => list(admin).await,
         Command::Set(arguments) => set(arguments, admin).await,
         Command::Revoke { name, consent } => revoke(admin, name, *consent).await,
@@ -126,11 +131,12 @@ fn left_behind(status: &Status, known: &[String], client: &str) -> Vec<String> {
 }
 
 async fn list(admin: &Admin) -> anyhow::Result<()> {
+    let terms = admin.terms().await?;
     let mut rows = vec![["CLIENT", "MAY"].map(str::to_owned).to_vec()];
     rows.extend(admin.clients().await?.into_iter().map(|client| {
         let may = match client.revoked {
             true => "nothing: revoked".to_owned(),
-            false => policy::describe(&client.policy),
+            false => policy::describe(&client.policy, terms.volumes.get(&client.name)),
         };
         vec![client.name, may]
     }));
@@ -145,6 +151,9 @@ async fn set(arguments: &Set, admin: &Admin) -> anyhow::Result<()> {
         bail!("there is no client {name}; `okapifs client list` shows all");
     };
     let policy = arguments.policy.change(known.policy)?;
+    if let Some(path) = arguments.policy.volumes()? {
+        admin.ask_trust(Request::SetVolumes { name: name.clone(), path }).await?;
+    }
     admin.ask_trust(Request::SetClient { name, policy }).await?;
     Ok(())
 }

@@ -8,10 +8,13 @@ use crate::config::find;
 use crate::env::clock::{Clock, SystemClock};
 use crate::text::{duration, print, when, words};
 use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
-use crate::wire::trust::{Request, Response, TokenEntry};
+use crate::wire::containers;
+use crate::wire::trust::{FOREVER_S, NEVER_S, Request, Response, Terms, TokenEntry};
 
 /// The number of digits of a token's ID that are shown.
 const ID_DIGITS: usize = 12;
+/// The default lifetime of a single-use token.
+const LIFETIME_S: u64 = 3600;
 
 /// Manage the tokens that machines use to join the cluster.
 #[derive(clap::Subcommand, Debug)]
@@ -19,7 +22,7 @@ pub(super) enum Command {
     New(New),
     /// List valid tokens, and recently used or expired ones.
     List,
-    /// Revoke a token that has not been used yet.
+    /// Revoke a token. Machines that have already joined with it stay members.
     Revoke {
         /// The token's ID from `okapifs token list`, the token itself, or @FILE to read it from a
         /// file.
@@ -27,7 +30,7 @@ pub(super) enum Command {
     },
 }
 
-/// Create a single-use token for one machine to join the cluster.
+/// Create a token with which one machine can join the cluster.
 ///
 /// Prints only the token. On the new machine, run `okapifs join HOST TOKEN`. With `--role client`,
 /// the options set the client's permissions. A node's client has all permissions unless the options
@@ -48,9 +51,14 @@ pub(super) struct New {
     #[arg(long, value_enum, ignore_case = true)]
     monitor: Option<MonitorWish>,
 
-    /// How long the token is valid, such as 90s, 15m, 2h or 1 week. The maximum is 30d.
-    #[arg(long, default_value = "1h", value_parser = lifetime)]
-    expires: u64,
+    /// How long the token is valid, such as 90s, 15m, 2h or 1 week. The maximum is 30d [default:
+    /// 1h, but a reusable token is valid until it is revoked].
+    #[arg(long, value_parser = lifetime)]
+    expires: Option<u64>,
+
+    /// Let any number of clients join with this token, such as the nodes of a Kubernetes cluster.
+    #[arg(long)]
+    reusable: bool,
 
     #[command(flatten)]
     policy: policy::Arguments,
@@ -72,6 +80,10 @@ enum MonitorWish {
 }
 
 impl New {
+    fn terms(&self) -> anyhow::Result<Terms> {
+        Ok(Terms { is_reusable: self.reusable, volumes: self.policy.volumes()?.flatten() })
+    }
+
     /// Decides whether the node may run a monitor. A monitor has full control, so a node without
     /// admin permission gets one only on explicit request.
     fn monitor(&self, role: TokenRole, policy: &ClientPolicy) -> anyhow::Result<MonitorGrant> {
@@ -88,7 +100,11 @@ impl New {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    admin::run(&cluster, async |admin| match command {
+    let level = match command {
+        Command::New(new) if new.terms()? != Terms::default() => containers::LEVEL,
+        _ => 0,
+    };
+    admin::run_at(&cluster, level, async |admin| match command {
         Command::New(arguments) => new(arguments, &cluster, admin).await,
         Command::List => list(admin).await,
         Command::Revoke { id } => revoke(id, admin).await,
@@ -105,15 +121,21 @@ async fn new(arguments: &New, cluster: &find::Cluster, admin: &Admin) -> anyhow:
     let policy = arguments.policy.change(usual)?;
     let monitor = arguments.monitor(role, &policy)?;
     let grant = TokenGrant { role, name: arguments.name.clone(), policy, monitor };
-    let (token, expires) = tokens::make(admin, cluster, arguments.expires, grant).await?;
+    let lifetime_s =
+        arguments.expires.unwrap_or(if arguments.reusable { FOREVER_S } else { LIFETIME_S });
+    let (token, expires) =
+        tokens::make(admin, cluster, lifetime_s, grant, arguments.terms()?).await?;
     print::line(&token);
-    let expires = when::printed(expires.seconds);
-    print::note(format_args!("token {} expires at {expires}", id_of(token.hash())));
+    let id = id_of(token.hash());
+    print::note(match expires.seconds {
+        NEVER_S => format!("token {id} is valid until you run `okapifs token revoke {id}`"),
+        seconds => format!("token {id} expires at {}", when::printed(seconds)),
+    });
     Ok(())
 }
 
 async fn list(admin: &Admin) -> anyhow::Result<()> {
-    let tokens = tokens(admin).await?;
+    let (tokens, mut terms) = (tokens(admin).await?, admin.terms().await?.tokens);
     let now = SystemClock::new().now();
     let heading = ["ID", "ROLE", "NAME", "STATE", "GRANTS"].map(str::to_owned).to_vec();
     let mut rows = vec![heading];
@@ -122,7 +144,10 @@ async fn list(admin: &Admin) -> anyhow::Result<()> {
             TokenRole::Node => "node",
             TokenRole::Client => "client",
         };
-        let expires = when::printed(token.expires.seconds);
+        let expires = match token.expires.seconds {
+            NEVER_S => "revoked".to_owned(),
+            seconds => when::printed(seconds),
+        };
         let state = match &token.used {
             Some(used) => format!("used by {} at {}", used.name, when::printed(used.time.seconds)),
             None if token.expires < now => format!("expired at {expires}"),
@@ -133,20 +158,21 @@ async fn list(admin: &Admin) -> anyhow::Result<()> {
             role.to_owned(),
             token.grant.name.clone().unwrap_or_else(|| "-".to_owned()),
             state,
-            describe(&token.grant),
+            describe(&token.grant, &terms.remove(&token.hash).unwrap_or_default()),
         ]
     }));
     print::table(&rows);
     Ok(())
 }
 
-fn describe(grant: &TokenGrant) -> String {
+fn describe(grant: &TokenGrant, terms: &Terms) -> String {
     let monitor = match grant.monitor {
         MonitorGrant::Never => "",
         MonitorGrant::WhileFew => " monitor=auto",
         MonitorGrant::Always => " monitor=always",
     };
-    format!("{}{monitor}", policy::describe(&grant.policy))
+    let reusable = if terms.is_reusable { " reusable" } else { "" };
+    format!("{}{monitor}{reusable}", policy::describe(&grant.policy, terms.volumes.as_ref()))
 }
 
 async fn revoke(id: &str, admin: &Admin) -> anyhow::Result<()> {

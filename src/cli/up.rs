@@ -33,6 +33,7 @@ use crate::text::print;
 use crate::types::{Width, limits};
 use crate::wire::admin::Status;
 use crate::wire::machines::Machine;
+use crate::wire::trust::Terms;
 
 /// Create, start and mount a cluster on this machine.
 ///
@@ -221,7 +222,8 @@ async fn invite(
     status: &Status,
 ) -> anyhow::Result<()> {
     let (token, _) =
-        tokens::make(admin, cluster, tokens::FIRST_TOKEN_S, tokens::node_grant()).await?;
+        tokens::make(admin, cluster, tokens::FIRST_TOKEN_S, tokens::node_grant(), Terms::default())
+            .await?;
     let monitor = cluster.monitors.first().map_or("HOST", String::as_str);
     print::line(format_args!("One more machine, within a day: okapifs join {monitor} {token}"));
     print::line(format_args!(

@@ -13,6 +13,7 @@ use crate::config::find;
 use crate::text::print;
 use crate::types::VolumeId;
 use crate::wire::admin::{Request, Response, counted};
+use crate::wire::containers;
 
 /// Delete a volume with all its files and snapshots.
 ///
@@ -66,7 +67,14 @@ pub(super) fn run(
                 print::bytes(volume.status.used_bytes)
             ))?;
         }
-        delete_snapshots(admin, id, name).await
+        delete_snapshots(admin, id, name).await?;
+        if admin.level() >= containers::LEVEL {
+            let (directory, change) = (id.directory(), containers::Change::ForceDelete);
+            admin
+                .have_done(&Request::Containers(containers::Request::Change { directory, change }))
+                .await?;
+        }
+        Ok(())
     })?;
     remove_tree(&real, device)?;
     print::line(format_args!("deleted the volume {shown}"));

@@ -8,6 +8,7 @@ use std::borrow::Borrow;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::containers;
 use super::events::Event;
 use super::lending::Away;
 use super::mirrors::{self, Mirror};
@@ -141,6 +142,8 @@ pub enum Request {
     /// About mirrors and temporary snapshots. Answered by [`Response::Mirrors`],
     /// [`Response::SnapshotCreated`] or [`Response::Done`]. Level 4.
     Mirror(mirrors::Request),
+    /// About container volumes. Answered by [`Response::Containers`] or [`Response::Done`]. Level 4.
+    Containers(containers::Request),
 }
 
 /// A snapshot.
@@ -204,6 +207,8 @@ pub enum Response {
     Descriptions(Vec<(ServerId, Description)>),
     /// Level 4.
     Mirrors(Vec<Mirror>),
+    /// Level 4.
+    Containers(containers::Listing),
 }
 
 /// From this level on, a change can be sent with an id and is then applied only once.

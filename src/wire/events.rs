@@ -57,6 +57,8 @@ pub enum EventKind {
     MachineDown,
     /// Level 4.
     MachineBack,
+    /// A container volume was deleted. Level 4.
+    VolumeDeleted,
 }
 
 impl EventKind {

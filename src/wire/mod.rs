@@ -25,6 +25,7 @@ pub(crate) mod agent;
 pub(crate) mod backup;
 mod codec;
 pub(crate) mod compaction;
+pub(crate) mod containers;
 pub mod deferred_ops;
 pub(crate) mod events;
 #[cfg(test)]

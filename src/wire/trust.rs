@@ -3,6 +3,8 @@
 //! [`Join`] is the one thing that somebody without a certificate may ask a monitor; [`Request`] is what
 //! administrators ask about tokens and clients.
 
+use std::collections::BTreeMap;
+
 use bincode::{Decode, Encode};
 
 use crate::types::{
@@ -150,6 +152,34 @@ pub enum Request {
     RevokeClient { name: String },
     /// Revokes a member for ever, if the cluster knows it. Answered by [`Response::Done`]. Level 4.
     Revoke { kind: MemberKind, name: String },
+    /// Like [`Self::AddToken`]. A reusable token may have the lifetime [`FOREVER_S`]. Level 4.
+    AddTokenWith { hash: TokenHash, lifetime_s: u64, grant: TokenGrant, terms: Terms },
+    /// Sets the directory in which a client may manage container volumes. Answered by
+    /// [`Response::Done`]. Level 4.
+    SetVolumes { name: String, path: Option<String> },
+    /// Answered by [`Response::Terms`]. Level 4.
+    Terms,
+}
+
+/// The lifetime of a token that is valid until it is revoked.
+pub(crate) const FOREVER_S: u64 = u64::MAX;
+/// When such a token expires, in seconds since 1970.
+pub(crate) const NEVER_S: i64 = i64::MAX;
+
+/// The additions of level 4 to [`TokenGrant`], whose format is fixed.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub struct Terms {
+    /// Any number of clients may join with the token.
+    pub is_reusable: bool,
+    /// The absolute path of the directory in which they may manage container volumes.
+    pub volumes: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
+pub struct AllTerms {
+    pub tokens: BTreeMap<TokenHash, Terms>,
+    /// Each client's directory for container volumes.
+    pub volumes: BTreeMap<String, String>,
 }
 
 /// The answer to a [`Request`].
@@ -163,6 +193,8 @@ pub enum Response {
     },
     Tokens(Vec<TokenEntry>),
     Clients(Vec<ClientEntry>),
+    /// Level 4.
+    Terms(AllTerms),
 }
 
 /// A token, as administrators see it.

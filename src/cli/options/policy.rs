@@ -31,19 +31,33 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = yes_or_no)]
     root_squash: Option<bool>,
 
+    /// Let the client create and delete container volumes in this directory, given as a path from
+    /// the filesystem's root. `none` withdraws that right.
+    #[arg(long, value_name = "PATH")]
+    volumes: Option<String>,
+
     /// Allow the client to administer the cluster: its tokens, clients and members.
     #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = yes_or_no)]
     admin: Option<bool>,
 }
 
 impl Arguments {
+    /// Returns the value of `--volumes`, if the option was given.
+    pub(crate) fn volumes(&self) -> anyhow::Result<Option<Option<String>>> {
+        match &self.volumes {
+            None => Ok(None),
+            Some(word) if words::is_off(word) => Ok(Some(None)),
+            Some(path) => Ok(Some(Some(format!("/{}", below_root("--volumes", path)?)))),
+        }
+    }
+
     /// Returns the policy with the given options applied.
     pub(crate) fn change(&self, mut policy: ClientPolicy) -> anyhow::Result<ClientPolicy> {
         if self.ro || self.rw {
             policy.read_only = self.ro;
         }
         if let Some(path) = &self.subtree {
-            policy.subtree = subtree(path)?;
+            policy.subtree = below_root("--subtree", path)?.into_bytes();
         }
         if let Some(map) = &self.uid_map {
             policy.id_map = id_map(map)?;
@@ -55,7 +69,7 @@ impl Arguments {
 }
 
 /// Describes a policy in a few words.
-pub(crate) fn describe(policy: &ClientPolicy) -> String {
+pub(crate) fn describe(policy: &ClientPolicy, volumes: Option<&String>) -> String {
     let mut words = vec![if policy.read_only { "ro" } else { "rw" }.to_owned()];
     if !policy.subtree.is_empty() {
         words.push(format!("subtree=/{}", String::from_utf8_lossy(&policy.subtree)));
@@ -74,15 +88,16 @@ pub(crate) fn describe(policy: &ClientPolicy) -> String {
     if policy.admin {
         words.push("admin".to_owned());
     }
+    words.extend(volumes.map(|path| format!("volumes={path}")));
     words.join(" ")
 }
 
-fn subtree(path: &str) -> anyhow::Result<Vec<u8>> {
+fn below_root(option: &str, path: &str) -> anyhow::Result<String> {
     let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
     if !path.starts_with('/') || names.iter().any(|name| matches!(*name, "." | "..")) {
-        bail!("--subtree {path:?} is not a path from the root of the filesystem: write /DIR/…");
+        bail!("{option} {path:?} is not a path from the root of the filesystem: write /DIR/…");
     }
-    Ok(names.join("/").into_bytes())
+    Ok(names.join("/"))
 }
 
 fn id_map(text: &str) -> anyhow::Result<Vec<IdRange>> {
@@ -121,7 +136,7 @@ mod tests {
             ..Arguments::default()
         };
         let policy = arguments.change(ClientPolicy::default()).expect("good");
-        assert_eq!(describe(&policy), "ro subtree=/a/b uid-map=1000:5000:10,0:70000:1 admin");
+        assert_eq!(describe(&policy, None), "ro subtree=/a/b uid-map=1000:5000:10,0:70000:1 admin");
         let back = Arguments {
             rw: true,
             subtree: Some("/".to_owned()),
@@ -129,13 +144,13 @@ mod tests {
             admin: Some(false),
             ..Arguments::default()
         };
-        assert_eq!(describe(&back.change(policy).expect("good")), "rw");
+        assert_eq!(describe(&back.change(policy).expect("good"), None), "rw");
     }
 
     #[test]
     fn what_makes_no_sense_is_refused() {
         for path in ["a", "", "/a/../b"] {
-            subtree(path).expect_err(path);
+            below_root("--subtree", path).expect_err(path);
         }
         for map in ["1:2", "1:2:0", "a:b:c", "4294967295:0:1", "1:2:3:4"] {
             id_map(map).expect_err(map);

@@ -113,6 +113,9 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
             return mirrors::create_snapshots(txn, at, *directory, name);
         }
         Action::RecordMirror { owner, mirror } => return mirrors::record(txn, owner, mirror),
+        Action::Container { client, directory, change } => {
+            return super::containers::apply(txn, at, client, *directory, change);
+        }
         Action::ForgetMirror { id } => txn.delete(&keys::mirror(*id)),
         Action::DeleteSnapshot { directory, name } => {
             return retention::delete(txn, *directory, name);

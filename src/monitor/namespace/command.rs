@@ -12,6 +12,7 @@ use crate::types::{
     SessionId, Slot, SlotSeq, TicketKey, Timestamp, VolumeChanges, VolumeId, Width,
 };
 use crate::wire::admin::ONCE_LEVEL;
+use crate::wire::containers;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
 use crate::wire::metadata::{TAKE_OVER_LEVEL, TakeOver};
@@ -363,6 +364,15 @@ pub enum Action {
         /// The mirror's id.
         id: u32,
     },
+    /// Creates, changes or deletes a container volume.
+    Container {
+        /// The name of the client that asks.
+        client: String,
+        /// The volume's directory.
+        directory: Ino,
+        /// The change.
+        change: containers::Change,
+    },
 }
 
 impl Action {
@@ -404,6 +414,10 @@ impl Action {
     fn own_level(&self) -> u32 {
         match self {
             Self::Mutate { mutation, .. } => mutation.op.since(),
+            Self::Container { .. }
+            | Self::Trust(TrustAction::AddTokenWith { .. } | TrustAction::SetVolumes { .. }) => {
+                containers::LEVEL
+            }
             Self::Bootstrap { .. }
             | Self::AddMonitor { .. }
             | Self::IntroduceMonitor { .. }

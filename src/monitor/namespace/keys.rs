@@ -6,13 +6,16 @@
 //! ```text
 //! A/ kind:1 start:8           Range      ids leased to a session; kind I (inodes) or S (stripes)
 //! B/ volume:8                 Volume     policy of a volume
+//! BC/ volume:8                ContainerVolume
 //! C/ session:8                Session
 //! D/ parent:8 hash:8 name     Entry      the hash is the readdir position, see `name_hash`
 //! E/ca                        Authority  the cluster's certificate authority, its key encrypted
 //! E/client/ name              Client     a client's permissions
 //! E/master                    Master     identifies the master key; not the key itself
 //! E/member/ role:1 name       Member     a public key; the role is stored as its first letter
+//! E/terms/ hash:32            TokenTerms
 //! E/token/ hash:32            Token      by the SHA-256 of its secret
+//! E/volumes/ name             VolumeHome where a client may manage container volumes
 //! F/ stripe:8 ino:8 window:8  Reference  window = file offset / 16 MiB
 //! G/ server:8 stripe:8 i:1    DeadShard  a shard that a server must delete
 //! H/ key birth:8              Old        an old value of that key, while a snapshot shows it
@@ -64,11 +67,11 @@ use md5::{Digest, Md5};
 use smallvec::SmallVec;
 
 use super::records::{
-    Authority, Client, Cluster, Counter, Dead, DeadShard, Described, EarlyDrop, Encryption, Entry,
-    EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode, LinkName, Locks, Master,
-    Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record,
-    Recovery, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token,
-    Usage, Volume, Xattr,
+    Authority, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard, Described, EarlyDrop,
+    Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode,
+    LinkName, Locks, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
+    Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply,
+    Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -251,13 +254,16 @@ macro_rules! keyed {
 keyed! {
     Range "A/" -> (IdKind, u64) = |f| Some((kind_of(f.u8()?)?, f.u64()?));
     Volume "B/" -> VolumeId = |f| f.u64().map(VolumeId);
+    ContainerVolume "BC/" -> VolumeId = |f| f.u64().map(VolumeId);
     Session "C/" -> SessionId = |f| f.u64().map(SessionId);
     Entry "D/" -> (Ino, u64, Vec<u8>) = |f| Some((Ino(f.u64()?), f.u64()?, f.rest()));
     Authority "E/ca" -> () = |_| Some(());
     Client "E/client/" -> String = |f| f.text();
     Master "E/master" -> () = |_| Some(());
     Member "E/member/" -> (Role, String) = |f| Some((role_of(f.u8()?)?, f.text()?));
+    TokenTerms "E/terms/" -> TokenHash = |f| f.array().map(TokenHash);
     Token "E/token/" -> TokenHash = |f| f.array().map(TokenHash);
+    VolumeHome "E/volumes/" -> String = |f| f.text();
     Reference "F/" -> (StripeId, Ino, u64) = |f| {
         Some((StripeId(f.u64()?), Ino(f.u64()?), f.u64()?))
     };
@@ -312,6 +318,7 @@ keyed! {
 pub const SMALL: &[&str] = &[
     Range::TAG,
     Volume::TAG,
+    ContainerVolume::TAG,
     Session::TAG,
     Evicted::TAG,
     Locks::TAG,
@@ -411,6 +418,18 @@ pub(super) fn members(role: Role) -> Span<Member> {
 
 pub(super) fn token(hash: TokenHash) -> Key<Token> {
     key(&[&hash.0])
+}
+
+pub(super) fn token_terms(hash: TokenHash) -> Key<TokenTerms> {
+    key(&[&hash.0])
+}
+
+pub(super) fn volume_home(client: &str) -> Key<VolumeHome> {
+    key(&[client.as_bytes()])
+}
+
+pub(super) fn container_volume(volume: VolumeId) -> Key<ContainerVolume> {
+    key(&[&be(volume.0)])
 }
 
 pub(super) fn reference(stripe: StripeId, ino: Ino, window: u64) -> Key<Reference> {

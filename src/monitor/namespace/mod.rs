@@ -63,6 +63,7 @@ pub(crate) mod backup;
 pub mod check;
 pub mod command;
 mod commit;
+pub(crate) mod containers;
 mod content;
 mod deferred_ops;
 mod early_drops;

@@ -101,9 +101,7 @@ pub(super) fn set(
         defer(txn, at, volume, Weakening::Period(days))?;
     } else if days > 0 {
         if days > protection.days {
-            let text =
-                format!("its daily snapshots are protected for {}", counted(days.into(), "day"));
-            announce(txn, at, volume, &text)?;
+            announce_period(txn, at, volume, days)?;
         }
         protection.days = days;
         save(txn, at, volume, protection);
@@ -111,6 +109,27 @@ pub(super) fn set(
         make_snapshot_if_due(txn, at, volume)?;
     }
     Ok(Outcome::Done)
+}
+
+/// Protects a volume that this action has created. Its first change makes the first snapshot.
+pub(super) fn begin(
+    txn: &mut Txn<'_>,
+    at: At,
+    volume: VolumeId,
+    days: u32,
+) -> Result<(), StoreError> {
+    save(txn, at, volume, Protection { days, ..Protection::default() });
+    announce_period(txn, at, volume, days)
+}
+
+fn announce_period(
+    txn: &mut Txn<'_>,
+    at: At,
+    volume: VolumeId,
+    days: u32,
+) -> Result<(), StoreError> {
+    let text = format!("its daily snapshots are protected for {}", counted(days.into(), "day"));
+    announce(txn, at, volume, &text)
 }
 
 /// Makes the protected snapshot of the day, if the volume needs one. Returns true if it did.

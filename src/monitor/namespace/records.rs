@@ -19,6 +19,7 @@ use crate::types::{
     ServerDuty, ServerId, SessionId, ShardIndex, SignedNotice, SlotSeq, StorageClass, StripeId,
     StripeRecord, TicketKey, Timestamp, TokenGrant, TokenUse, VolumeId, VolumePolicy, Weight,
 };
+use crate::wire::containers::Settings;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
 use crate::wire::mirrors::Mirror;
@@ -560,6 +561,31 @@ records! {
         used: Option<TokenUse>,
         /// When it was written.
         birth: OpSeq,
+    }
+
+    /// `E/terms`: additions to a token's grant. Level 4.
+    #[derive(Default)]
+    TokenTerms {
+        is_reusable: bool,
+        /// The [`VolumeHome`] of the clients that join with it.
+        home: Option<Ino>,
+    }
+
+    /// `E/volumes`: the directory in which a client may manage container volumes. Level 4.
+    VolumeHome {
+        /// `None` once the right is withdrawn. A path would let the client rename other
+        /// directories into its reach.
+        directory: Option<Ino>,
+        birth: OpSeq,
+    }
+
+    /// `BC`: a volume that a container engine has created. Level 4.
+    ContainerVolume {
+        settings: Settings,
+        /// The clients that have used it, and have not deleted it since.
+        users: BTreeSet<String>,
+        /// The client that should remove its files, and when it was deleted.
+        deleted: Option<(Option<String>, Timestamp)>,
     }
 
     /// `YE`: an event.

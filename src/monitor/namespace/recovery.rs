@@ -12,7 +12,7 @@ use super::inodes::At;
 use super::keys::{self, IdKind, Keyed};
 use super::records::{
     Authority, Client, Cluster, Counter, Master, Member, Monitor, MonitorState, Origin, Recovery,
-    Server, Token,
+    Server, Token, VolumeHome,
 };
 use super::trust::MemberKey;
 use super::txn::{Txn, exists, get, scan, take};
@@ -27,8 +27,16 @@ use crate::wire::peers::Profile;
 use crate::wire::recovery::{Following, Roster};
 
 /// The key prefixes of a [`Roster`].
-pub(crate) const ROSTER: [&str; 7] =
-    [Authority::TAG, Client::TAG, Master::TAG, Member::TAG, Monitor::TAG, Server::TAG, "meta/"];
+pub(crate) const ROSTER: [&str; 8] = [
+    Authority::TAG,
+    Client::TAG,
+    Master::TAG,
+    Member::TAG,
+    VolumeHome::TAG,
+    Monitor::TAG,
+    Server::TAG,
+    "meta/",
+];
 
 /// Everything that a recovery adds to the surviving state.
 pub(crate) struct Refounding<'a> {
@@ -168,6 +176,13 @@ fn merge_members(txn: &mut Txn<'_>, other: &dyn Read, recovered: OpSeq) -> Resul
         };
         txn.put(&keys::client(&name), &Client { policy, birth: theirs.birth });
     }
+    for found in scan(other, &keys::all::<VolumeHome>()) {
+        let (name, theirs) = found?;
+        let ours = get(txn, &keys::volume_home(&name))?;
+        if theirs.birth > recovered && ours.is_none_or(|ours| ours.directory.is_some()) {
+            txn.put(&keys::volume_home(&name), &theirs);
+        }
+    }
     Ok(())
 }
 
@@ -187,7 +202,7 @@ fn stricter(ours: ClientPolicy, theirs: ClientPolicy) -> ClientPolicy {
 /// Ends all tokens, and records the authority and the members of the recovering machine.
 fn renew_trust(txn: &mut Txn<'_>, at: At, new: &Refounding<'_>) -> Result<(), StoreError> {
     for (hash, _) in take(txn, &keys::all::<Token>(), usize::MAX)? {
-        txn.delete(&keys::token(hash));
+        super::trust::delete_token(txn, hash)?;
     }
     let (certificate, sealed_key) = new.authority.clone();
     txn.put(&keys::authority(), &Authority { certificate, sealed_key, birth: at.op });

@@ -9,9 +9,9 @@ use super::inodes::{At, change_directory, directory, entry, named};
 use super::keys;
 use super::records::Entry;
 use super::tree::{Keepers, check_empty, create, enter, leave, remove, rename_link};
-use super::txn::Txn;
+use super::txn::{Txn, exists};
 use crate::monitor::store::Read;
-use crate::types::{Attr, Errno, FileKind, Ino, limits};
+use crate::types::{Attr, Errno, FileKind, Ino, VolumeId, limits};
 use crate::wire::mutations::{Rename, RenameMode, Reply, check_name};
 
 /// Renames an entry. If that removes an inode's last name, the sessions in `keepers` pin it until
@@ -30,6 +30,12 @@ pub(super) fn rename(
     let there = entry(txn, rename.new_parent, &rename.new_name)?;
     if from.volume != to.volume {
         return Err(Errno::CrossVolume.into());
+    }
+    // Engines know their volumes by name.
+    for entry in there.iter().chain([&moved]).filter(|entry| entry.kind == FileKind::Directory) {
+        if exists(txn, &keys::container_volume(VolumeId::of(entry.ino)))? {
+            return Err(Errno::Busy.into());
+        }
     }
     let (moved, replaced) = match (rename.mode, there) {
         (mode, Some(_)) if !mode.replaces() && mode != RenameMode::Exchange => {

@@ -5,6 +5,7 @@
 //! inode's path can be found, and the tree can be checked in both directions.
 
 use super::acl;
+use super::containers;
 use super::encryption;
 use super::fail::Fail;
 use super::gates;
@@ -235,13 +236,13 @@ pub(super) fn rmdir(
     remove(txn, at, (parent, name), &entry, keepers).map(Reply::Removed)
 }
 
-/// Fails if a directory has entries, or is a volume with snapshots that must not be lost. Otherwise
-/// a volume's snapshots are deleted with it.
+/// Fails if a directory has entries, is a live container volume, or is a volume with snapshots that
+/// must not be lost. Otherwise a volume's snapshots are deleted with it.
 pub(super) fn check_empty(txn: &mut Txn<'_>, ino: Ino) -> Result<(), Fail> {
     if named(txn, ino)?.size > 0 {
         return Err(Errno::NotEmpty.into());
     }
-    match history::end(txn, VolumeId::of(ino))? {
+    match !containers::is_live(txn, ino)? && history::end(txn, VolumeId::of(ino))? {
         true => Ok(()),
         false => Err(Errno::Busy.into()),
     }

@@ -32,6 +32,9 @@ pub(super) fn change(
         if exists(txn, &keys::early_drop(volume))? {
             txn.delete(&keys::early_drop(volume));
         }
+        if exists(txn, &keys::container_volume(volume))? {
+            txn.delete(&keys::container_volume(volume));
+        }
         if exists(txn, &keys::encryption(volume))? {
             txn.delete(&keys::encryption(volume));
         }

@@ -6,9 +6,9 @@ use super::super::extents::{clip, overlapping};
 use super::super::keys::{self, Fields, IdKind, Keyed, WINDOW_BYTES};
 use super::super::orphans::NOBODY;
 use super::super::records::{
-    Dead, DeadShard, EarlyDrop, Entry, Grant, Guard, Holding, Inode, LinkName, Locks, Move, Old,
-    Orphan, Piece, Protection, Range, Reference, Reservation, Session, Shard, SlotReply, Snapshot,
-    Stripe, StripeState, Xattr,
+    ContainerVolume, Dead, DeadShard, EarlyDrop, Entry, Grant, Guard, Holding, Inode, LinkName,
+    Locks, Move, Old, Orphan, Piece, Protection, Range, Reference, Reservation, Session, Shard,
+    SlotReply, Snapshot, Stripe, StripeState, Xattr,
 };
 use super::super::stripes::{is_part, shards, windows};
 use super::super::txn::{exists, get, parse, scan};
@@ -61,6 +61,7 @@ impl Look<'_> {
             key if is::<Locks>(key) => self.locks(parse(pair)?),
             key if is::<LinkName>(key) => self.link_name(parse(pair)?),
             key if is::<Holding>(key) => self.holding(parse(pair)?),
+            key if is::<ContainerVolume>(key) => self.container_volume(parse(pair)?),
             key if is::<EarlyDrop>(key) => self.early_drop(parse(pair)?),
             key if is::<Protection>(key) => self.protection(parse(pair)?),
             key if is::<Orphan>(key) => self.orphan(parse(pair)?),
@@ -424,6 +425,12 @@ impl Look<'_> {
         self.demand(is_sound, || {
             format!("snapshot {op} of volume {volume} is said to hold what it cannot show")
         });
+        Ok(())
+    }
+
+    fn container_volume(&mut self, (volume, _): <ContainerVolume as Pairs>::Parsed) -> Checked {
+        let has_volume = exists(self.read, &keys::volume(volume))?;
+        self.demand(has_volume, || format!("container volume {volume} is not a volume"));
         Ok(())
     }
 

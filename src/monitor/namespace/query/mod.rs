@@ -59,7 +59,7 @@ pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };
 pub(crate) use survey::volumes_under;
-pub(crate) use trust::{authority, client_policy, clients, may_monitor, member, tokens};
+pub(crate) use trust::{authority, client_policy, clients, may_monitor, member, terms, tokens};
 pub(crate) use volumes::{Fullness, space_of, usage, volume_entries, volumes};
 
 /// The default size limit for the parts of a reply that can be paged (maps and listings).

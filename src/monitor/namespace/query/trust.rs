@@ -1,11 +1,13 @@
 //! Queries about members, tokens and clients.
 
 use super::super::keys;
-use super::super::records::{Authority, Member, Token};
+use super::super::records::{Authority, Member, Token, TokenTerms, VolumeHome};
 use super::super::txn::{get, scan};
 use crate::crypto::Role;
+use crate::monitor::namespace::containers::path_of;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{ClientPolicy, TokenHash};
+use crate::wire::trust::{AllTerms, Terms};
 
 /// Returns the certificate authority with its encrypted key, or `None` before the cluster is
 /// founded.
@@ -48,4 +50,18 @@ pub(crate) fn clients(read: &dyn Read) -> Result<Vec<(String, ClientPolicy, bool
         clients.push((name, policy, member.revoked));
     }
     Ok(clients)
+}
+
+/// Returns the terms of all tokens and clients that have any.
+pub(crate) fn terms(read: &dyn Read) -> Result<AllTerms, StoreError> {
+    let mut all = AllTerms::default();
+    for found in scan(read, &keys::all::<TokenTerms>()) {
+        let (hash, TokenTerms { is_reusable, home }) = found?;
+        all.tokens.insert(hash, Terms { is_reusable, volumes: path_of(read, home)? });
+    }
+    for found in scan(read, &keys::all::<VolumeHome>()) {
+        let (name, home) = found?;
+        all.volumes.extend(path_of(read, home.directory)?.map(|path| (name, path)));
+    }
+    Ok(all)
 }

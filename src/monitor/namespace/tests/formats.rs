@@ -3,11 +3,11 @@
 use crate::monitor::founding::Founding;
 use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
-    Authority, Client, Cluster, Counter, Dead, DeadShard, Described, EarlyDrop, Encryption, Entry,
-    EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode, LinkName, Locks, Master,
-    Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Recovery,
-    Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, Usage,
-    Volume, Xattr,
+    Authority, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard, Described, EarlyDrop,
+    Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode,
+    LinkName, Locks, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
+    Range, Receipt, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot,
+    Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::wire::formats::{check, formats};
 
@@ -19,6 +19,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Authority,
         Client,
         Cluster,
+        ContainerVolume,
         Counter,
         Dead,
         DeadShard,
@@ -57,8 +58,10 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Snapshot,
         Stripe,
         Token,
+        TokenTerms,
         Usage,
         Volume,
+        VolumeHome,
         Xattr,
     ];
     check("monitor/namespace/formats.table", &found);

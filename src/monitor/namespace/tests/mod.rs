@@ -3,6 +3,7 @@
 
 mod attrs;
 mod compaction;
+mod containers;
 mod content;
 mod deferred_ops;
 mod encryption;

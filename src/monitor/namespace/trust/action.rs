@@ -3,7 +3,7 @@
 use bincode::{Decode, Encode};
 
 use crate::crypto::Role;
-use crate::types::{ClientPolicy, KeyHash, Timestamp, TokenGrant, TokenHash, TokenRole};
+use crate::types::{ClientPolicy, Ino, KeyHash, Timestamp, TokenGrant, TokenHash, TokenRole};
 use crate::wire::trust::{Enrolling, TokenRefusal};
 
 /// An action on members or tokens.
@@ -50,6 +50,16 @@ pub enum TrustAction {
     },
     /// Revokes a member permanently.
     Revoke { role: Role, name: String },
+    /// Adds a token that is reusable, or whose clients may manage the volumes in `home`. Level 4.
+    AddTokenWith {
+        hash: TokenHash,
+        lifetime_s: u64,
+        grant: TokenGrant,
+        is_reusable: bool,
+        home: Option<Ino>,
+    },
+    /// Sets the directory in which a client may manage container volumes. Level 4.
+    SetVolumes { name: String, directory: Option<Ino> },
 }
 
 /// The initial trust records of a cluster.

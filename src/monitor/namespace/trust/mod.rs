@@ -7,7 +7,7 @@
 //! its policy in one command, and the other is told which machine won. The certificates are signed
 //! afterwards, outside the state machine, because signing needs randomness. If the reply is lost,
 //! the same machine asks again with the same keys and gets the same result. A token that can no
-//! longer be used is deleted after some days.
+//! longer be used is deleted after some days. A reusable token is never marked as used.
 //!
 //! A node's token may also grant a monitor, and the first three machines of a cluster get one
 //! automatically. That is decided here, because the log orders machines that join at the same time.
@@ -26,11 +26,13 @@ use super::command::Outcome;
 use super::inodes::At;
 use super::keys;
 use super::monitors;
-use super::records::{Authority, Client, Member, Server, Token};
+use super::records::{Authority, Client, Member, Server, Token, TokenTerms, VolumeHome};
 use super::txn::{Txn, exists, get, scan};
 use crate::crypto::Role;
 use crate::monitor::store::StoreError;
-use crate::types::{KeyHash, MonitorGrant, MonitorId, Timestamp, TokenHash, TokenRole, TokenUse};
+use crate::types::{
+    KeyHash, MonitorGrant, MonitorId, Timestamp, TokenGrant, TokenHash, TokenRole, TokenUse,
+};
 use crate::wire::trust::{Enrolling, TokenRefusal, monitor_name, server_name};
 
 /// How long a token that can no longer be used is remembered.
@@ -63,15 +65,18 @@ pub(super) fn apply(
     let outcome = match action {
         TrustAction::Found(founding) => found(txn, at, founding)?,
         TrustAction::AddToken { hash, lifetime_s, grant } => {
-            forget_tokens(txn, at.time)?;
-            let expires = later(at.time, *lifetime_s);
-            let token = Token { grant: grant.clone(), expires, used: None, birth: at.op };
-            txn.put(&keys::token(*hash), &token);
-            TrustOutcome::Token { expires }
+            add_token(txn, at, *hash, *lifetime_s, grant)?
+        }
+        TrustAction::AddTokenWith { hash, lifetime_s, grant, is_reusable, home } => {
+            txn.put(
+                &keys::token_terms(*hash),
+                &TokenTerms { is_reusable: *is_reusable, home: *home },
+            );
+            add_token(txn, at, *hash, *lifetime_s, grant)?
         }
         TrustAction::RevokeToken(hash) => {
             let known = exists(txn, &keys::token(*hash))?;
-            txn.delete(&keys::token(*hash));
+            delete_token(txn, *hash)?;
             if known { TrustOutcome::Done } else { TrustOutcome::Unknown }
         }
         TrustAction::Redeem { hash, name, keys } => redeem(txn, at, *hash, name, keys)?,
@@ -82,14 +87,18 @@ pub(super) fn apply(
             enroll_server(txn, at, name, *key)?
         }
         TrustAction::Renew(member) => renew(txn, at, member)?,
+        TrustAction::SetClient { name, .. } | TrustAction::SetVolumes { name, .. }
+            if get(txn, &keys::member(Role::Client, name))?.is_none_or(|member| member.revoked) =>
+        {
+            TrustOutcome::Unknown
+        }
         TrustAction::SetClient { name, policy } => {
-            if get(txn, &keys::member(Role::Client, name))?.is_none_or(|member| member.revoked) {
-                TrustOutcome::Unknown
-            } else {
-                let client = Client { policy: policy.clone(), birth: at.op };
-                txn.put(&keys::client(name), &client);
-                TrustOutcome::Done
-            }
+            txn.put(&keys::client(name), &Client { policy: policy.clone(), birth: at.op });
+            TrustOutcome::Done
+        }
+        TrustAction::SetVolumes { name, directory } => {
+            txn.put(&keys::volume_home(name), &VolumeHome { directory: *directory, birth: at.op });
+            TrustOutcome::Done
         }
         TrustAction::Revoke { role, name } => revoke(txn, at, *role, name)?,
     };
@@ -110,6 +119,27 @@ fn found(txn: &mut Txn<'_>, at: At, founding: &Founding) -> Result<TrustOutcome,
         txn.put(&keys::token(hash), &Token { grant, expires, used: None, birth: at.op });
     }
     Ok(TrustOutcome::Done)
+}
+
+fn add_token(
+    txn: &mut Txn<'_>,
+    at: At,
+    hash: TokenHash,
+    lifetime_s: u64,
+    grant: &TokenGrant,
+) -> Result<TrustOutcome, StoreError> {
+    forget_tokens(txn, at.time)?;
+    let expires = later(at.time, lifetime_s);
+    txn.put(&keys::token(hash), &Token { grant: grant.clone(), expires, used: None, birth: at.op });
+    Ok(TrustOutcome::Token { expires })
+}
+
+pub(super) fn delete_token(txn: &mut Txn<'_>, hash: TokenHash) -> Result<(), StoreError> {
+    txn.delete(&keys::token(hash));
+    if exists(txn, &keys::token_terms(hash))? {
+        txn.delete(&keys::token_terms(hash));
+    }
+    Ok(())
 }
 
 fn redeem(
@@ -137,6 +167,12 @@ fn redeem(
         return Ok(TrustOutcome::Refused(TokenRefusal::Expired(token.expires)));
     }
     let wanted = token.grant.name.as_deref().unwrap_or(wanted);
+    let TokenTerms { is_reusable, home } = get(txn, &keys::token_terms(hash))?.unwrap_or_default();
+    if let (true, [key]) = (is_reusable, keys)
+        && let (name, true) = member_name(txn, Role::Client, wanted, *key, is_taken)?
+    {
+        return Ok(TrustOutcome::Redeemed { role, name, monitor: false });
+    }
     let name = free_name(txn, wanted)?;
     let members = certificates(role, &name);
     let fewest = if role == TokenRole::Node { members.len() - 1 } else { members.len() };
@@ -163,8 +199,13 @@ fn redeem(
     }
     let client = Client { policy: token.grant.policy.clone(), birth: at.op };
     txn.put(&keys::client(&name), &client);
-    token.used = Some(TokenUse { name: name.clone(), time: at.time, keys: keys.to_vec() });
-    txn.put(&keys::token(hash), &token);
+    if home.is_some() {
+        txn.put(&keys::volume_home(&name), &VolumeHome { directory: home, birth: at.op });
+    }
+    if !is_reusable {
+        token.used = Some(TokenUse { name: name.clone(), time: at.time, keys: keys.to_vec() });
+        txn.put(&keys::token(hash), &token);
+    }
     Ok(TrustOutcome::Redeemed { role, name, monitor })
 }
 
@@ -323,7 +364,7 @@ fn forget_tokens(txn: &mut Txn<'_>, now: Timestamp) -> Result<(), StoreError> {
         }
     }
     for hash in old {
-        txn.delete(&keys::token(hash));
+        delete_token(txn, hash)?;
     }
     Ok(())
 }

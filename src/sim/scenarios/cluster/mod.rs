@@ -1,5 +1,6 @@
 //! Scenarios in which machines fail, join and leave.
 
+mod containers;
 mod crashes;
 mod damage;
 mod files;

@@ -14,16 +14,17 @@ use std::sync::Arc;
 use super::readmission::role_of;
 use crate::crypto::{self, Authority, AuthorityError, Identity, Role};
 use crate::monitor::namespace::command::{Action, Outcome};
-use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::Token;
 use crate::monitor::namespace::trust::{MemberKey, TrustAction, TrustOutcome, certificates};
+use crate::monitor::namespace::{containers, query};
 use crate::monitor::service::leader::Leadership;
-use crate::types::{ClientPolicy, IdRange, TokenHash, TokenRole};
+use crate::types::{ClientPolicy, IdRange, Ino, TokenGrant, TokenHash, TokenRole};
 use crate::wire::admin;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::trust::{
-    self, ClientEntry, Enroll, Enrolled, Enrolling, Join, Joined, MemberKind, TokenEntry,
+    self, ClientEntry, Enroll, Enrolled, Enrolling, FOREVER_S, Join, Joined, MemberKind, NEVER_S,
+    Terms, TokenEntry,
 };
 
 /// Most certificates that one join may ask for.
@@ -102,7 +103,9 @@ impl Leadership {
         let Some((_, token)) = tokens.iter().find(|(known, _)| *known == hash) else {
             return Ok(());
         };
-        if ages.is_future(token.expires.seconds.saturating_sub_unsigned(LIFETIME_MAX_S)) {
+        if token.expires.seconds != NEVER_S
+            && ages.is_future(token.expires.seconds.saturating_sub_unsigned(LIFETIME_MAX_S))
+        {
             return Err(Refusal::Malformed(format!(
                 "this token was created on a clock far ahead of the monitors' clock, which says {}: check their clock, then create another with `okapifs token new`",
                 ages.now
@@ -233,7 +236,7 @@ impl Leadership {
             | admin::Request::Trust(_) => policy.admin,
             admin::Request::Status { .. } | admin::Request::Placement => true,
             // These requests check the policy themselves.
-            admin::Request::Mirror(_) => true,
+            admin::Request::Mirror(_) | admin::Request::Containers(_) => true,
             _ => policy.admin || policy.subtree.is_empty(),
         };
         may.then_some(()).ok_or(Refusal::Forbidden)
@@ -249,12 +252,33 @@ impl Leadership {
             trust::Request::Tokens => return self.tokens(),
             trust::Request::Clients => return self.clients(),
             trust::Request::AddToken { hash, lifetime_s, grant } => {
-                if let Some(name) = &grant.name {
-                    check_name(name)?;
-                }
-                check_policy(&grant.policy)?;
+                check_grant(&grant)?;
                 let lifetime_s = lifetime_s.min(LIFETIME_MAX_S);
                 TrustAction::AddToken { hash, lifetime_s, grant }
+            }
+            trust::Request::AddTokenWith { hash, mut lifetime_s, grant, terms } => {
+                let Terms { is_reusable, volumes } = terms;
+                check_grant(&grant)?;
+                if is_reusable && (grant.role != TokenRole::Client || grant.policy.admin) {
+                    return Err(Refusal::Malformed(
+                        "a reusable token is only for ordinary clients: pass --role client, and omit --admin".to_owned(),
+                    ));
+                }
+                if !is_reusable || lifetime_s != FOREVER_S {
+                    lifetime_s = lifetime_s.min(LIFETIME_MAX_S);
+                }
+                let home = self.volume_home(volumes)?;
+                TrustAction::AddTokenWith { hash, lifetime_s, grant, is_reusable, home }
+            }
+            trust::Request::Terms => {
+                return Ok(trust::Response::Terms(query::terms(&*self.store)?));
+            }
+            trust::Request::SetVolumes { name, path } => {
+                let action = TrustAction::SetVolumes {
+                    name: name.clone(),
+                    directory: self.volume_home(path)?,
+                };
+                return self.set_client(id, &name, action).await;
             }
             trust::Request::RevokeToken(hash) => TrustAction::RevokeToken(hash),
             trust::Request::SetClient { name, policy } => {
@@ -262,7 +286,8 @@ impl Leadership {
                 if !policy.admin {
                     self.refuse_the_only_administrator(&name)?;
                 }
-                return self.set_client(id, name, policy).await;
+                let action = TrustAction::SetClient { name: name.clone(), policy };
+                return self.set_client(id, &name, action).await;
             }
             trust::Request::RevokeClient { name }
             | trust::Request::Revoke { kind: MemberKind::Client, name } => {
@@ -280,6 +305,15 @@ impl Leadership {
             TrustOutcome::Unknown => Err(Refusal::Malformed("there is no such token".to_owned())),
             other => Err(unexpected(&other)),
         }
+    }
+
+    fn volume_home(&self, path: Option<String>) -> Result<Option<Ino>, Refusal> {
+        let Some(path) = path else { return Ok(None) };
+        containers::directory_at(&*self.store, &path)?.map(Some).ok_or_else(|| {
+            Refusal::Malformed(format!(
+                "the filesystem has no directory {path}: create it with `mkdir -m 700 MOUNT{path}`"
+            ))
+        })
     }
 
     fn tokens(&self) -> Result<trust::Response, Refusal> {
@@ -312,16 +346,15 @@ impl Leadership {
     async fn set_client(
         &self,
         id: Option<u128>,
-        name: String,
-        policy: ClientPolicy,
+        name: &str,
+        action: TrustAction,
     ) -> Result<trust::Response, Refusal> {
-        let action = TrustAction::SetClient { name: name.clone(), policy };
         match self.submit_trust(id, action).await? {
             TrustOutcome::Done => {}
-            TrustOutcome::Unknown => return Err(no_client(&name)),
+            TrustOutcome::Unknown => return Err(no_client(name)),
             other => return Err(unexpected(&other)),
         }
-        self.restrict_sessions_of(&name)?;
+        self.restrict_sessions_of(name)?;
         self.wait_for_backups().await?;
         Ok(trust::Response::Done)
     }
@@ -384,6 +417,11 @@ impl Leadership {
             ))
         })
     }
+}
+
+fn check_grant(grant: &TokenGrant) -> Result<(), Refusal> {
+    grant.name.as_deref().map_or(Ok(()), check_name)?;
+    check_policy(&grant.policy)
 }
 
 fn check_name(name: &str) -> Result<(), Refusal> {

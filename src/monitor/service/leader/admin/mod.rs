@@ -1,5 +1,6 @@
 //! The leader's handling of administrative commands, status and health.
 
+mod containers;
 pub(crate) mod health;
 mod losses;
 mod mirrors;

@@ -15,7 +15,7 @@ use crate::monitor::store::{Read, Store, StoreError};
 use crate::types::{FileKind, Ino, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
-use crate::wire::mirrors;
+use crate::wire::{containers, mirrors};
 
 /// Most records looked at in one step of a check.
 const CHECK_RECORDS: u64 = 5_000;
@@ -143,6 +143,9 @@ impl Leadership {
             Request::Descriptions => Ok(Response::Descriptions(query::descriptions(&*self.store)?)),
             Request::ReplaceMonitor { name } => self.replace_monitor(&name).await,
             Request::Mirror(request) => self.serve_mirror(by, id, request).await,
+            Request::Containers(request) => {
+                self.serve_containers(by.name.clone(), id, request).await
+            }
             Request::Snapshots => {
                 self.on_snapshot(query::all_snapshots).await.map(Response::Snapshots)
             }
@@ -162,7 +165,7 @@ impl Leadership {
     }
 
     /// Has an action done by which an empty directory becomes a volume, or another kind of one.
-    async fn begin_volume(
+    pub(super) async fn begin_volume(
         self: &Arc<Self>,
         directory: Ino,
         action: Action,
@@ -255,6 +258,9 @@ impl Leadership {
 
 /// Returns true if a request would make a change that a repeated recovery loses.
 fn changes_files(request: &Request) -> bool {
+    if let Request::Containers(containers::Request::Change { change, .. }) = request {
+        return *change != containers::Change::Use;
+    }
     matches!(
         request,
         Request::AllowDeleting { .. }

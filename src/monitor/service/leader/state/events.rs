@@ -68,6 +68,7 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
         | EventKind::HistoryDropped
         | EventKind::Protection
         | EventKind::Recovery
+        | EventKind::VolumeDeleted
         | EventKind::ClientEvicted => None,
     }
 }

@@ -1,0 +1,41 @@
+//! Carries out the requests of the volume plugin and the CSI driver.
+
+use std::sync::Arc;
+
+use crate::monitor::namespace::command::Action;
+use crate::monitor::namespace::containers;
+use crate::monitor::service::leader::Leadership;
+use crate::wire::admin::Response;
+use crate::wire::containers::{Change, Request};
+use crate::wire::metadata::Refusal;
+
+impl Leadership {
+    pub(super) async fn serve_containers(
+        self: &Arc<Self>,
+        client: String,
+        once: Option<u128>,
+        request: Request,
+    ) -> Result<Response, Refusal> {
+        match request {
+            Request::List { name } => {
+                let now = self.clock.now();
+                let listing = self
+                    .on_snapshot(move |read| containers::list(read, &client, name.as_deref(), now));
+                listing.await?.map(Response::Containers).map_err(Refusal::Malformed)
+            }
+            Request::Change { directory, change } => {
+                // The state machine checks this again, but only after leases have been recalled.
+                containers::authorize(&*self.store, &client, directory, &change)?
+                    .map_err(Refusal::Malformed)?;
+                let action = Action::Container { client, directory, change }.once(once);
+                if let Change::Create(_) = change {
+                    return self.begin_volume(directory, action).await;
+                }
+                self.submit_about(action).await?;
+                // A deletion leaves snapshots to sweep.
+                self.orphaned.notify_one();
+                Ok(Response::Done)
+            }
+        }
+    }
+}
