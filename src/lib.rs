@@ -50,6 +50,7 @@
 //! | `metrics` | collection and export of this machine's metrics | `metrics::collect` |
 //! | `mount` | the mount daemon, its keeper, and its replacement during an upgrade | `mount` |
 //! | `node` | provisioning of a node, and the startup of its processes | `node` |
+//! | `containers` | volumes for Docker, Podman and Kubernetes | `containers` |
 //! | `gui` | the web UI and its HTTP API | `gui` |
 //! | `sim` | the deterministic simulator of a whole cluster (tests only) | `sim` |
 //! | [`cli`] | the command line, with one file per command | [`cli`] |
@@ -69,6 +70,7 @@ pub mod client;
 #[doc(hidden)]
 pub mod codec;
 mod config;
+mod containers;
 #[doc(hidden)]
 pub mod crypto;
 #[doc(hidden)]

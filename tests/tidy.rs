@@ -34,11 +34,12 @@ const LAYERS: &[(&str, &str)] = &[
     ("metrics", "base monitor config admin"),
     ("mount", "base client fuse agent text config"),
     ("node", "base monitor server client fuse agent recover text config admin metrics mount"),
+    ("containers", "base fuse agent text config admin mount node"),
     ("sim", "base monitor server client agent recover config admin node"),
     ("gui", "base fuse restore config admin survey metrics"),
     (
         "cli",
-        "base server fuse agent recover rescue restore text config admin survey mirror metrics mount node gui",
+        "base server fuse agent recover rescue restore text config admin survey mirror metrics mount node containers gui",
     ),
 ];
 
@@ -60,6 +61,7 @@ const AT_HOME: &[(&str, &[&str])] = &[
             "metrics/",
             "mount/",
             "node/",
+            "containers/",
             "gui/",
             "sim/",
             "cli/",
@@ -68,7 +70,9 @@ const AT_HOME: &[(&str, &[&str])] = &[
     ("clap", &["agent/daemon.rs", "cli/"]),
     ("indicatif", &["text/", "admin/check.rs", "cli/"]),
     ("reed_solomon_erasure", &["codec/"]),
-    ("axum", &["gui/"]),
+    ("axum", &["gui/", "containers/"]),
+    ("tonic", &["containers/csi/", "containers/kubernetes/"]),
+    ("kube", &["containers/kubernetes/"]),
     ("tower_http", &["gui/"]),
     ("aes_siv", &["crypto/"]),
     ("rcgen", &["crypto/"]),

@@ -11,6 +11,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Check health and speed", &["status", "events", "top", "metrics", "check", "bench"]),
     ("Inspect data", &["du", "why", "where", "shard"]),
     ("Manage hardware", &["machine", "server", "monitor", "safe-to-stop", "simulate-loss", "lend"]),
+    ("Serve containers", &["plugin", "csi"]),
     ("Control access", &["volume", "token", "client", "key"]),
 ];
 

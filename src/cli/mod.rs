@@ -11,6 +11,7 @@ mod bench;
 mod check;
 mod client;
 mod config;
+mod csi;
 mod diff;
 mod down;
 mod du;
@@ -33,6 +34,7 @@ mod monitor;
 mod mount;
 mod mount_guard;
 mod options;
+mod plugin;
 mod recover;
 mod rescue;
 mod restore;
@@ -126,6 +128,9 @@ enum Command {
     Mount(mount::Arguments),
     Umount(umount::Arguments),
     Suspend(suspend::Arguments),
+    Plugin(plugin::Arguments),
+    #[command(subcommand)]
+    Csi(csi::Command),
     #[command(hide = true)]
     LentServer(lent_server::Arguments),
     #[command(hide = true)]
@@ -147,6 +152,8 @@ impl Command {
             Self::Mount(_)
             | Self::MountGuard(_)
             | Self::Agent(_)
+            | Self::Plugin(_)
+            | Self::Csi(_)
             | Self::Janitor(_)
             | Self::LentServer(_) => true,
             _ => false,
@@ -204,6 +211,8 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Lend(arguments) => lend::run(&arguments, cluster),
         Command::LentServer(arguments) => lent_server::run(&arguments),
         Command::Suspend(arguments) => suspend::run(&arguments),
+        Command::Plugin(arguments) => plugin::run(&arguments, cluster),
+        Command::Csi(command) => csi::run(&command),
         Command::Token(command) => token::run(&command, cluster),
         Command::Client(command) => client::run(&command, cluster),
         Command::Volume(command) => volume::run(&command, cluster),

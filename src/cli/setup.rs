@@ -17,6 +17,8 @@ use crate::text::print;
 const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
 const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");
 const SLEEP: &str = include_str!("../../mount-helpers/okapifs-sleep.service");
+const PLUGIN: &str = include_str!("../../mount-helpers/okapifs-plugin.service");
+const PLUGIN_SOCKET: &str = include_str!("../../mount-helpers/okapifs-plugin.socket");
 const PRE_DOWN: &str = include_str!("../../mount-helpers/okapifs-pre-down");
 /// The path of the binary in the Debian package.
 const PACKAGED: &str = "usr/bin/okapifs";
@@ -92,6 +94,8 @@ fn parts() -> anyhow::Result<Vec<Part>> {
         local(&format!("lib/systemd/system/{}", systemd::NAME), systemd::UNIT.into(), PUBLIC),
         local(&format!("lib/systemd/{generator}"), script.into(), EXECUTABLE),
         local("lib/systemd/system/okapifs-sleep.service", SLEEP.into(), PUBLIC),
+        local("lib/systemd/system/okapifs-plugin.service", PLUGIN.into(), PUBLIC),
+        local("lib/systemd/system/okapifs-plugin.socket", PLUGIN_SOCKET.into(), PUBLIC),
         // NetworkManager does not look below /usr/local.
         file(
             "etc/NetworkManager/dispatcher.d/pre-down.d/okapifs".to_owned(),

@@ -108,7 +108,7 @@ mod thread;
 mod translate;
 mod watch;
 
-pub(crate) use self::mountinfo::disk_of;
+pub(crate) use self::mountinfo::{MountEntry, disk_of, mounted_at};
 pub use capabilities::request_limit;
 pub use connection::Connection;
 pub(crate) use handover::{Adoption, LockWait, Terms};

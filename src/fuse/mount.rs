@@ -40,9 +40,7 @@ use super::forget::{Caches, release_unused};
 use super::handover::{Resumption, Terms};
 use super::listening::Listening;
 use super::mount_state::Shared;
-use super::mountpoint::{
-    self, FSTYPE, MountError, Place, SUBTYPE, Wanted, c_string, detach, umount2,
-};
+use super::mountpoint::{self, MountError, Place, SUBTYPE, Wanted, c_string, detach, umount2};
 use super::notify::Notifier;
 use super::translate::Numbers;
 use super::watch::Watch;
@@ -250,7 +248,7 @@ impl Mount {
     /// Returns true if this filesystem is the one visible at the mountpoint.
     pub(super) fn is_mounted(&self) -> io::Result<bool> {
         let entry = mountinfo::mounted_at(&self.mountpoint)?;
-        Ok(entry.is_some_and(|entry| entry.device == self.device() && entry.fstype == FSTYPE))
+        Ok(entry.is_some_and(|entry| entry.device == self.device() && entry.is_okapifs()))
     }
 
     /// Detaches the mount, so that it is not left behind without a daemon.
@@ -369,7 +367,7 @@ impl MountFlags {
 
 /// The current flags of the OkapiFS mount at `path`, alive or dead, including changes by `remount`.
 pub(crate) fn flags_at(path: &Path) -> io::Result<Option<MountFlags>> {
-    let ours = mountinfo::mounted_at(path)?.filter(|entry| entry.fstype == FSTYPE);
+    let ours = mountinfo::mounted_at(path)?.filter(|entry| entry.is_okapifs());
     Ok(ours.map(|entry| MountFlags::shown(&entry.mount_options, &entry.filesystem_options)))
 }
 

@@ -8,31 +8,45 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+/// The filesystem type of an OkapiFS mount.
+pub(super) const FSTYPE: &str = "fuse.okapifs";
+
 /// One mounted filesystem.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct MountEntry {
+pub(crate) struct MountEntry {
     /// The mount ID.
     id: u64,
     /// The ID of the parent mount.
     parent: u64,
     /// `major:minor`, which is unique among the mounted filesystems.
     pub device: String,
+    /// The directory of the filesystem that a bind mount shows, or `/`.
+    pub root: PathBuf,
     /// The path at which it is mounted.
     pub mountpoint: PathBuf,
     /// Type, subtype included.
     pub fstype: String,
     /// The device or other source that is mounted.
-    source: String,
+    pub source: String,
     /// The options of this mount, separated by commas.
     pub mount_options: String,
     /// The options of the filesystem, which all its mounts share.
     pub filesystem_options: String,
 }
 
+impl MountEntry {
+    pub(crate) fn is_okapifs(&self) -> bool {
+        self.fstype == FSTYPE
+    }
+
+    pub(crate) fn all() -> io::Result<Vec<Self>> {
+        Ok(parse(&std::fs::read("/proc/self/mountinfo")?).collect())
+    }
+}
+
 /// Returns the filesystem that is visible at `mountpoint`, if any is mounted there.
-pub(super) fn mounted_at(mountpoint: &Path) -> io::Result<Option<MountEntry>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    Ok(seen_at(mountpoint, parse(&table)))
+pub(crate) fn mounted_at(mountpoint: &Path) -> io::Result<Option<MountEntry>> {
+    Ok(seen_at(mountpoint, MountEntry::all()?.into_iter()))
 }
 
 /// Returns the mountpoint and the device of the filesystem that holds `path`.
@@ -85,7 +99,9 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mut number = || std::str::from_utf8(fields.next()?).ok()?.parse().ok();
     let (id, parent) = (number()?, number()?);
     let device = fields.next()?;
-    let mountpoint = fields.nth(1)?;
+    let (root, mountpoint) = (fields.next()?, fields.next()?);
+    // The kernel also adds this to a name that has merely left its cache.
+    let root = root.strip_suffix(b"//deleted").unwrap_or(root);
     let mount_options = fields.next()?;
     let mut fields = fields.skip_while(|field| *field != b"-");
     let (fstype, source, filesystem_options) = (fields.nth(1)?, fields.next()?, fields.next()?);
@@ -93,6 +109,7 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
         id,
         parent,
         device: String::from_utf8_lossy(device).into_owned(),
+        root: PathBuf::from(OsString::from_vec(unescape(root))),
         mountpoint: PathBuf::from(OsString::from_vec(unescape(mountpoint))),
         fstype: String::from_utf8_lossy(fstype).into_owned(),
         source: String::from_utf8_lossy(&unescape(source)).into_owned(),
@@ -139,6 +156,7 @@ mod tests {
                 id: 40,
                 parent: 22,
                 device: "0:57".to_owned(),
+                root: PathBuf::from("/"),
                 mountpoint: PathBuf::from("/mnt/with a\\blank"),
                 fstype: "fuse.okapifs".to_owned(),
                 source: "host:/".to_owned(),

@@ -6,12 +6,10 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use super::mountinfo;
+use super::mountinfo::{self, FSTYPE};
 
 /// The FUSE subtype of OkapiFS.
 pub(super) const SUBTYPE: &str = "okapifs";
-/// The filesystem type of an OkapiFS mount.
-pub(super) const FSTYPE: &str = "fuse.okapifs";
 
 /// The conditions on a mountpoint's state before mounting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -118,7 +116,7 @@ pub fn is_dead(path: &Path) -> bool {
 /// # Errors
 /// When `/proc` is unavailable.
 pub fn is_seen(path: &Path) -> io::Result<bool> {
-    Ok(mountinfo::mounted_at(path)?.is_some_and(|entry| entry.fstype == FSTYPE))
+    Ok(mountinfo::mounted_at(path)?.is_some_and(|entry| entry.is_okapifs()))
 }
 
 /// Returns true if OkapiFS is mounted at `path`, even beneath other mounts.
@@ -202,7 +200,7 @@ pub(super) fn check(path: &Path, wanted: Wanted) -> Result<Place, MountError> {
 /// its mount behind, and every access fails with "transport endpoint is not connected".
 fn what_is_mounted(path: &Path) -> Result<Place, MountError> {
     let entry = mountinfo::mounted_at(path).map_err(|error| unusable(path, error))?;
-    if entry.is_none_or(|entry| entry.fstype != FSTYPE) {
+    if entry.is_none_or(|entry| !entry.is_okapifs()) {
         return Ok(Place::Bare);
     }
     match ask(path) {

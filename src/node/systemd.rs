@@ -13,6 +13,7 @@ use crate::text::print;
 /// The unit file from the repository.
 pub(crate) const UNIT: &str = include_str!("../../mount-helpers/okapifs-agent.service");
 pub(crate) const NAME: &str = "okapifs-agent.service";
+const PLUGIN: &str = "okapifs-plugin.service";
 /// The generator that orders fstab mounts after the unit: its path within a systemd directory, and
 /// its script.
 pub(crate) const GENERATOR: (&str, &str) =
@@ -73,6 +74,15 @@ fn start() -> anyhow::Result<()> {
 /// Restarts the agent that [`stop`] stopped, and returns once it is ready.
 pub(crate) fn resume() -> anyhow::Result<()> {
     systemctl(&["start", NAME]).map(drop)
+}
+
+/// Restarts the volume plugin if its process is outdated. Returns true if it did.
+pub(crate) fn restart_plugin(is_outdated: fn(u32) -> bool) -> anyhow::Result<bool> {
+    let pid = || systemctl(&["show", "--property=MainPID", "--value", PLUGIN]);
+    if !is_booted() || !pid()?.trim().parse().is_ok_and(is_outdated) {
+        return Ok(false);
+    }
+    systemctl(&["try-restart", PLUGIN]).map(|_| true)
 }
 
 /// Stops the agent with this process ID through systemd, which would otherwise restart it at once.

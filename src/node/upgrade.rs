@@ -34,6 +34,9 @@ pub(crate) fn run(dir: &NodeDir) -> anyhow::Result<()> {
         print::line(format_args!("the mount of process {pid} is being upgraded"));
         Running::unready(pid).signal(libc::SIGUSR2)?;
     }
+    if systemd::restart_plugin(is_outdated)? {
+        print::line("restarted the volume plugin");
+    }
     Ok(())
 }
 

@@ -5,5 +5,6 @@ pub(crate) mod file;
 pub(crate) mod path;
 pub(crate) mod print;
 pub(crate) mod size;
+pub(crate) mod volume;
 pub(crate) mod when;
 pub(crate) mod words;

@@ -13,6 +13,7 @@ mod cli;
 mod clocks;
 mod cluster;
 mod common;
+mod containers;
 mod crashes;
 mod cut_off;
 mod damage;
@@ -100,6 +101,11 @@ const TESTS: &[(&str, &[Test])] = &[
     ("figures", figures::TESTS),
     ("machines", machines::TESTS),
     ("cli", cli::TESTS),
+    ("containers", containers::plugin::TESTS),
+    #[cfg(feature = "kubernetes")]
+    ("containers", containers::csi::TESTS),
+    #[cfg(feature = "kubernetes")]
+    ("containers", containers::kubernetes::TESTS),
     // Browsers take the processors, which tests with deadlines need.
     ("gui", gui::TESTS),
 ];

@@ -1,0 +1,92 @@
+//! The CSI driver, which runs on each Kubernetes node without sidecars.
+//!
+//! It serves three sockets: one on which it registers with the kubelet, one with the Node service,
+//! and one with the Controller service. The [controller](super::kubernetes) gets only the last, so
+//! it cannot mount anything on its node.
+
+pub(super) mod access;
+mod bind;
+pub(super) mod client;
+mod controller;
+mod host;
+mod membership;
+pub(super) mod messages;
+mod node;
+mod registration;
+mod routes;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tonic::Status;
+
+use super::calls::{self, InProgress};
+use super::shared_mount::SharedMount;
+use super::volumes::Volumes;
+use crate::env::system::files::remove_if_exists;
+
+/// The driver's name in Kubernetes.
+pub(super) const NAME: &str = "okapifs";
+/// Holds the node's identity and the program that its mount runs.
+const STATE_DIR: &str = "/var/lib/okapifs-csi";
+const RUN_DIR: &str = "/run/okapifs-csi";
+pub(super) const CONTROLLER_SOCKET: &str = "/var/lib/okapifs-csi/controller/csi.sock";
+
+struct Driver {
+    node_name: String,
+    node_socket: PathBuf,
+    volumes: Arc<Volumes>,
+    in_progress: InProgress,
+}
+
+/// Serves until SIGTERM. The mount and the pods' bind mounts stay.
+pub(crate) fn run(
+    node_name: &str,
+    secret: &Path,
+    kubelet_dir: &Path,
+    mount_options: &[String],
+) -> anyhow::Result<()> {
+    let secret = membership::Secret::open(secret)?;
+    host::enter()?;
+    let program = Path::new(STATE_DIR).join("okapifs");
+    let mount =
+        SharedMount::new(RUN_DIR.as_ref(), program.clone(), mount_options, host::cgroups()?)?;
+    host::install(&program)?;
+    let cluster =
+        membership::start(secret, Path::new(STATE_DIR).join("client"), node_name.to_owned())?;
+    let driver = Arc::new(Driver {
+        node_name: node_name.to_owned(),
+        node_socket: kubelet_dir.join("plugins/okapifs/csi.sock"),
+        volumes: Volumes::start(cluster, mount)?,
+        in_progress: InProgress::default(),
+    });
+    let registration = kubelet_dir.join(registration::SOCKET);
+    calls::serve(async {
+        let mut servers = Vec::new();
+        for (socket, routes) in [
+            (Path::new(CONTROLLER_SOCKET), routes::controller()),
+            (&driver.node_socket, routes::node()),
+            (&registration, registration::routes()),
+        ] {
+            servers.push(
+                axum::serve(calls::listen(socket)?, routes.with_state(Arc::clone(&driver)))
+                    .into_future(),
+            );
+        }
+        futures::future::try_join_all(servers).await?;
+        Ok(())
+    })?;
+    Ok(remove_if_exists(&registration)?)
+}
+
+/// Fails if a field that the specification requires is missing.
+fn require(field: &str, is_given: bool) -> Result<(), Status> {
+    is_given
+        .then_some(())
+        .ok_or_else(|| Status::invalid_argument(format!("the request needs {field}")))
+}
+
+/// Returns true for the ID of a static volume, which is the absolute path of an existing directory.
+fn is_static(volume_id: &str) -> bool {
+    volume_id.starts_with('/')
+}

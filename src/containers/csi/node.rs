@@ -1,0 +1,177 @@
+//! The Node service of CSI, which gives pods bind mounts of their volumes.
+//!
+//! The mount table is its only state. Repeating a publication and unpublishing therefore work after
+//! a restart of the driver, and while the cluster is unreachable.
+
+use std::fs::Permissions;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::OFlags;
+use rustix::mount::MountAttrFlags;
+use tonic::Status;
+
+use super::access::Access;
+use super::messages::{
+    NodeGetVolumeStatsResponse, NodePublishVolumeRequest, VolumeAtPath, VolumeUsage,
+};
+use super::{Driver, bind, is_static, require};
+use crate::containers::calls::{Error, Operation};
+use crate::containers::shared_mount::shown_by;
+use crate::env::system::beneath::{Dir, PathError};
+use crate::fuse::{self, MountEntry};
+
+/// The units of [`VolumeUsage`].
+const BYTES: i32 = 1;
+const INODES: i32 = 2;
+/// The group may do everything, and new files inherit it.
+const GROUP_MODE: u32 = 0o2070;
+
+pub(super) fn publish(driver: &Driver, request: NodePublishVolumeRequest) -> Result<(), Status> {
+    let (id, target) = (&request.volume_id, resolve(&request.volume_id, &request.target_path)?);
+    require("a volume_capability", request.volume_capability.is_some())?;
+    let mut access = Access::of(&request.volume_capability.unwrap_or_default())
+        .map_err(Status::failed_precondition)?;
+    if request.readonly {
+        access.flags |= MountAttrFlags::MOUNT_ATTR_RDONLY;
+    }
+    let _operation = begin(driver, &target)?;
+    let shared = driver.volumes.mount.entry().map_err(Error::from)?;
+    let Some(present) = fuse::mounted_at(&target)? else {
+        let _exclusive = access.is_exclusive.then(|| be_only_user(driver, id)).transpose()?;
+        return attach(driver, id, &target, &access);
+    };
+    if !shows(&present, id) || !access.is_given_by(&present.mount_options) {
+        return Err(Status::already_exists(format!(
+            "{} has another volume or other options: unpublish it first",
+            target.display()
+        )));
+    }
+    if shared.is_some_and(|shared| shared.device == present.device) {
+        return Ok(());
+    }
+    // The shared mount was replaced, and a container that restarts needs the new one. After an error
+    // that sounds final, the kubelet would try to clean up beneath the running pod.
+    let repaired =
+        drop_subpaths(&present.device).and_then(|()| attach(driver, id, &target, &access));
+    repaired.map_err(|error| Status::unavailable(error.message()))
+}
+
+pub(super) fn unpublish(driver: &Driver, request: VolumeAtPath) -> Result<(), Status> {
+    let target = resolve(&request.volume_id, &request.path)?;
+    let _operation = begin(driver, &target)?;
+    // The directory of a static volume may have been renamed since.
+    if !is_static(&request.volume_id)
+        && fuse::mounted_at(&target)?.is_some_and(|entry| !shows(&entry, &request.volume_id))
+    {
+        return Err(not_published(&request));
+    }
+    bind::remove(&target).map_err(|error| {
+        Status::internal(format!("{} cannot be removed: {error}", target.display()))
+    })
+}
+
+pub(super) fn usage(
+    driver: &Driver,
+    request: VolumeAtPath,
+) -> Result<NodeGetVolumeStatsResponse, Status> {
+    let target = resolve(&request.volume_id, &request.path)?;
+    // This call blocks during an outage, and must not keep the pod from being removed.
+    let _operation =
+        driver.in_progress.begin(format!("another query about {}", target.display()))?;
+    fuse::mounted_at(&target)?
+        .filter(|entry| shows(entry, &request.volume_id))
+        .ok_or_else(|| not_published(&request))?;
+    let space = rustix::fs::statvfs(&target).map_err(std::io::Error::from)?;
+    let usage = |unit: i32, size: u64, total: u64, free: u64| {
+        let [total, available] = [total, free]
+            .map(|count| i64::try_from(count.saturating_mul(size)).unwrap_or(i64::MAX));
+        VolumeUsage { available, total, used: total - available, unit }
+    };
+    Ok(NodeGetVolumeStatsResponse {
+        usage: vec![
+            usage(BYTES, space.f_frsize, space.f_blocks, space.f_bavail),
+            usage(INODES, 1, space.f_files, space.f_ffree),
+        ],
+    })
+}
+
+/// Opens the directory of a dynamic or a static volume.
+pub(super) fn open(driver: &Driver, id: &str) -> Result<Dir, Status> {
+    if !is_static(id) {
+        return Ok(driver.volumes.open(&driver.volumes.find(id)?.0, id)?);
+    }
+    require(
+        "a volume_id without ..",
+        Path::new(id).components().all(|part| part != Component::ParentDir),
+    )?;
+    driver.volumes.open(&driver.volumes.list(None)?, id).map_err(|error| match error {
+        Error::NotFound(_) => Status::not_found(format!("the filesystem has no directory {id:?}: create it, or give a path without symbolic links")),
+        other => other.into(),
+    })
+}
+
+fn attach(driver: &Driver, id: &str, target: &Path, access: &Access) -> Result<(), Status> {
+    let dir = open(driver, id)?;
+    if let Some(group) = access.group.filter(|_| !access.is_read_only() && !is_static(id)) {
+        give_to_group(&dir, group).map_err(Error::from)?;
+    }
+    bind::attach(&dir, target, access.flags).map_err(|error| {
+        Status::internal(format!("{id} cannot be mounted on {}: {error}", target.display()))
+    })
+}
+
+/// Removes the kubelet's own bind mounts of a replaced filesystem. It makes them again when a
+/// container with a `subPath` starts, but fails on dead ones.
+fn drop_subpaths(device: &str) -> Result<(), Status> {
+    for entry in MountEntry::all()? {
+        if entry.device == device && entry.mountpoint.iter().any(|name| name == "volume-subpaths") {
+            bind::detach(&entry.mountpoint)?;
+        }
+    }
+    Ok(())
+}
+
+/// Applies `fsGroup` to the top directory only.
+fn give_to_group(dir: &Dir, group: u32) -> Result<(), PathError> {
+    let (file, before) = (dir.file("", OFlags::DIRECTORY)?, dir.metadata("")?);
+    if before.gid() != group || before.mode() & GROUP_MODE != GROUP_MODE {
+        fchown(&file, None, Some(group)).map_err(dir.error(""))?;
+        file.set_permissions(Permissions::from_mode(before.mode() | GROUP_MODE))
+            .map_err(dir.error(""))?;
+    }
+    Ok(())
+}
+
+/// Fails if another pod on this node has the volume, or is getting it.
+fn be_only_user(driver: &Driver, id: &str) -> Result<Operation, Status> {
+    let operation = driver.in_progress.begin(format!("another publication of {id}"))?;
+    let is_user =
+        |entry: &MountEntry| entry.mountpoint != driver.volumes.mount.path() && shows(entry, id);
+    if MountEntry::all()?.iter().any(is_user) {
+        return Err(Status::failed_precondition(format!(
+            "the access mode of {id} allows one pod: stop the other pod first"
+        )));
+    }
+    Ok(operation)
+}
+
+fn shows(entry: &MountEntry, id: &str) -> bool {
+    entry.is_okapifs() && shown_by(entry).is_ok_and(|path| path.ends_with(id))
+}
+
+/// Checks the fields that every call has, and returns the path as the mount table would show it.
+fn resolve(id: &str, path: &str) -> Result<PathBuf, Status> {
+    require("a volume_id", !id.is_empty())?;
+    require("an absolute path", path.starts_with('/'))?;
+    // Nothing is mounted in a directory that does not exist.
+    Ok(fuse::resolve(path.as_ref()).unwrap_or_else(|_| path.into()))
+}
+
+fn begin(driver: &Driver, target: &Path) -> Result<Operation, Error> {
+    driver.in_progress.begin(format!("another call for {}", target.display()))
+}
+
+fn not_published(VolumeAtPath { volume_id, path }: &VolumeAtPath) -> Status {
+    Status::not_found(format!("the volume {volume_id} is not published at {path}"))
+}

@@ -1,0 +1,26 @@
+//! Volumes for Docker, Podman and Kubernetes.
+//!
+//! A container volume is an OkapiFS volume. Each machine has one mount, which outlives the process
+//! that starts it, and containers get bind mounts of its subdirectories.
+//!
+//! | module | job |
+//! |---|---|
+//! | `volumes` | creates, finds, grows and deletes volumes |
+//! | `options` | checks the names and options that users give |
+//! | `shared_mount` | starts, repairs and upgrades the machine's mount |
+//! | `purge` | removes the files of a deleted volume |
+//! | `calls` | sockets, deadlines and errors for both protocols |
+//! | [`plugin`] | the volume plugin for Docker and Podman |
+//! | `csi` | the CSI driver on each Kubernetes node |
+//! | `kubernetes` | the controller, which turns claims into CSI calls |
+
+mod calls;
+#[cfg(feature = "kubernetes")]
+pub(crate) mod csi;
+#[cfg(feature = "kubernetes")]
+pub(crate) mod kubernetes;
+mod options;
+pub(crate) mod plugin;
+mod purge;
+mod shared_mount;
+mod volumes;
