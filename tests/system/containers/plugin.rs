@@ -195,6 +195,13 @@ fn an_interrupted_deletion_is_finished() {
     site.run(1, "test -d /mnt/okapi/containers/large");
     assert_eq!(site.run(3, "docker volume ls -q"), "photos");
     reboot(&site, "docker");
+    // The speed depends on the machine's load, so each step has its own deadline.
+    for left in (1..10).rev().map(|step| step * 500) {
+        site.eventually(
+            1,
+            &format!("test $(stat -c %s /mnt/okapi/containers/large/many || echo 0) -le {left}"),
+        );
+    }
     site.eventually(1, "test ! -e /mnt/okapi/containers/large");
     site.run(1, "test -s /mnt/okapi/containers/photos/greeting; okapifs check");
 }

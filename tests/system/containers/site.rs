@@ -33,7 +33,7 @@ impl Site {
         success(Command::new("strip").arg(OKAPIFS).arg("-o").arg(site.path().join("okapifs")));
         for host in 1..=3 {
             site.script(&format!("host boot {host}"));
-            site.run(host, "ln -s $PWD/okapifs /usr/local/bin; echo 10.77.0.1 host1 >> /etc/hosts");
+            site.run(host, "ln -s $PWD/okapifs /usr/local/bin");
         }
         site.start_cluster();
         site
