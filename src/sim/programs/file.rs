@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, prepared, read_path};
 use crate::client::Fs;
@@ -33,6 +35,8 @@ const CELLS: usize = 12;
 const SIZE: usize = CELLS;
 const MODE: usize = CELLS + 1;
 const SNAPSHOTS_MAX: usize = 3;
+/// docs/retention.md keeps a temporary snapshot for about ten minutes. Clocks may be a little ahead.
+const TEMPORARY_LIFETIME: Duration = Duration::from_secs(9 * 60);
 const NAME: &str = "file";
 const WRITER: &str = "mount-1";
 
@@ -80,6 +84,8 @@ pub(in crate::sim) struct File<'a> {
 
 struct Snapshot {
     created: Span,
+    /// When a temporary snapshot may disappear.
+    expiry: Option<Instant>,
     is_complete: bool,
     first_read: Option<Vec<u8>>,
 }
@@ -378,6 +384,7 @@ impl<'a> File<'a> {
                 request =
                     Request::Mirror(mirrors::Request::Snapshot { directory, name: name.clone() });
             }
+            let expiry = name.starts_with(TEMPORARY).then(|| Instant::now() + TEMPORARY_LIFETIME);
             let began = self.history.note(format_args!("create the snapshot {name}"));
             let created = admin.change(request).await.map_err(|error| error.to_string());
             let ended = self.history.note(format_args!("the snapshot {name}: {created:?}"));
@@ -386,7 +393,7 @@ impl<'a> File<'a> {
             let created = self.history.span_without_mount(began, ended);
             self.snapshots
                 .borrow_mut()
-                .insert(name, Snapshot { created, is_complete, first_read: None });
+                .insert(name, Snapshot { created, expiry, is_complete, first_read: None });
         } else if self.random.below(4) > 0 {
             self.read_snapshot(mount, pick(&self.random, &names)).await;
         } else {
@@ -415,6 +422,8 @@ impl<'a> File<'a> {
                 snapshot.first_read = Some(bytes);
             }
             (Ok(Content(bytes)), Some(first)) if bytes == *first => {}
+            (Err(Errno::NotFound | Errno::Stale), _)
+                if snapshot.expiry.is_some_and(|expiry| Instant::now() >= expiry) => {}
             _ => self.history.fail(
                 Checker::Snapshots,
                 span.ended,
