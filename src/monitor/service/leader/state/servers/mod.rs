@@ -8,6 +8,7 @@
 //! narrower. [`rebuild`](super::rebuild) decides what the servers' status means for the data.
 
 mod away;
+mod closed;
 mod copies;
 mod room;
 
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 pub(crate) use copies::ORDERS_MAX;
 
+use self::closed::ClosedRanges;
 use crate::monitor::namespace::query::{Absences, Lost};
 use crate::monitor::namespace::records;
 use crate::types::limits::STRIPE_BYTES_MAX;
@@ -146,9 +148,7 @@ struct Server {
     told_room: u64,
     heartbeat: Duration,
     inventory: Inventory,
-    /// Parts of it that it is to list besides, by their first stripe, and the one after their last: what of them no
-    /// stripe names now is garbage. None touches another.
-    closed: BTreeMap<StripeId, StripeId>,
+    closed: ClosedRanges,
     missing: BTreeSet<ShardId>,
     /// Orders to delete up to there are held back (see [`copies`]).
     held_up_to: Option<ShardId>,
@@ -216,7 +216,7 @@ impl Servers {
             given_up: record.given_up,
             heartbeat: now,
             inventory: Inventory::start(cause),
-            closed: BTreeMap::new(),
+            closed: ClosedRanges::default(),
             missing: BTreeSet::new(),
             held_up_to: None,
             trouble: None,
@@ -385,14 +385,14 @@ impl Servers {
     /// Nobody can commit stripes with these ids any more: what servers have of them is theirs for good, or garbage.
     pub(crate) fn closed(&mut self, ids: &[Listing]) {
         for server in self.servers.values_mut() {
-            ids.iter().for_each(|ids| server.note_closed(*ids));
+            ids.iter().for_each(|ids| server.closed.add(*ids));
         }
     }
 
     /// Has a server list its shards of one stripe.
     pub(crate) fn list_again(&mut self, id: ServerId, stripe: StripeId) {
         if let Some(server) = self.servers.get_mut(&id) {
-            server.note_closed(Listing { from: stripe, to: StripeId(stripe.0 + 1) });
+            server.closed.add(Listing { from: stripe, to: StripeId(stripe.0 + 1) });
         }
     }
 
@@ -684,30 +684,16 @@ impl Server {
         is_up && self.entry.duty == ServerDuty::Serve
     }
 
-    /// It is to list these besides; what touches them is one with them.
-    fn note_closed(&mut self, ids: Listing) {
-        let Listing { mut from, mut to } = ids;
-        while let Some((&first, &end)) =
-            self.closed.range(..=to).next_back().filter(|(_, end)| **end >= from)
-        {
-            self.closed.remove(&first);
-            (from, to) = (from.min(first), to.max(end));
-        }
-        self.closed.insert(from, to);
-    }
-
     /// The range that it must list next, if any.
     fn next_listing(&mut self, now: Duration) -> Option<Listing> {
         match self.inventory {
             Inventory::Partial { .. } => Some(Listing::ALL),
             Inventory::Complete { at } if now.saturating_sub(at) >= LIST_INTERVAL => {
                 self.inventory = Inventory::start(Cause::Routine);
-                self.closed.clear();
+                self.closed = ClosedRanges::default();
                 Some(Listing::ALL)
             }
-            Inventory::Complete { .. } => {
-                self.closed.first_key_value().map(|(&from, &to)| Listing { from, to })
-            }
+            Inventory::Complete { .. } => self.closed.ask(),
         }
     }
 
@@ -717,11 +703,7 @@ impl Server {
             Inventory::Partial { up_to, .. } if from > *up_to => {}
             Inventory::Partial { up_to, .. } if to < Listing::ALL.end() => *up_to = to.max(*up_to),
             Inventory::Partial { .. } => self.inventory = Inventory::Complete { at: now },
-            Inventory::Complete { .. } => {
-                if let Some(end) = self.closed.remove(&from.stripe).filter(|end| to.stripe < *end) {
-                    self.closed.insert(to.stripe, end);
-                }
-            }
+            Inventory::Complete { .. } => self.closed.listed(from.stripe, to.stripe),
         }
     }
 

@@ -99,14 +99,18 @@ fn whoever_may_be_stopped_at_any_moment_is_not_counted_on() {
     assert_eq!((servers.absent(), servers.not_counted_on()), (BTreeSet::new(), [ONE].into()));
 }
 
+fn ids(from: u64, to: u64) -> Listing {
+    Listing { from: StripeId(from), to: StripeId(to) }
+}
+
+fn heartbeat(servers: &mut Servers) -> Option<Listing> {
+    servers.heartbeat(ONE, EPOCH, Usage::default(), &[], at(1)).expect("it is known")
+}
+
 #[test]
 fn what_is_left_of_closed_ids_is_listed() {
     let mut servers = one_server();
-    let ids = |from, to| Listing { from: StripeId(from), to: StripeId(to) };
     servers.closed(&[ids(10, 20), ids(30, 40)]);
-    let heartbeat = |servers: &mut Servers| {
-        servers.heartbeat(ONE, EPOCH, Usage::default(), &[], at(1)).expect("it is known")
-    };
     assert_eq!(heartbeat(&mut servers), Some(Listing::ALL), "all of it first");
     servers.listed(ONE, EPOCH, shard(0), END, [], at(1));
     assert_eq!(heartbeat(&mut servers), Some(ids(10, 20)));
@@ -119,6 +123,27 @@ fn what_is_left_of_closed_ids_is_listed() {
     // However many there are, they become few.
     servers.closed(&[ids(50, 60), ids(70, 80), ids(60, 70)]);
     assert_eq!(heartbeat(&mut servers), Some(ids(50, 80)));
+}
+
+#[test]
+fn a_range_that_closes_while_its_listing_is_compared_is_listed_again() {
+    let mut servers = one_server();
+    servers.listed(ONE, EPOCH, shard(0), END, [], at(1));
+    servers.closed(&[ids(10, 20)]);
+    servers.listed(ONE, EPOCH, shard(10), shard(20), [], at(1));
+    assert_eq!(heartbeat(&mut servers), Some(ids(10, 20)));
+}
+
+#[test]
+fn a_stripe_that_is_listed_again_and_again_does_not_block_higher_ranges() {
+    let mut servers = one_server();
+    servers.listed(ONE, EPOCH, shard(0), END, [], at(1));
+    servers.closed(&[ids(30, 40)]);
+    for expected in [ids(5, 6), ids(30, 40), ids(5, 6)] {
+        servers.list_again(ONE, StripeId(5));
+        assert_eq!(heartbeat(&mut servers), Some(expected));
+        servers.listed(ONE, EPOCH, expected.first(), expected.end(), [], at(1));
+    }
 }
 
 #[test]
