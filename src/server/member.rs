@@ -115,8 +115,9 @@ impl MemberTask {
             membership.report_lost(self.shared.store.take_lost());
             let (restored, unrestored) = self.restorer.take_done();
             membership.report_restores(restored, unrestored);
-            membership.list_if_idle(|| self.shared.late_puts.lock().take());
-            let step = membership.next(self.shared.clock.monotonic());
+            let now = self.shared.clock.monotonic();
+            membership.list_if_idle(now, || self.shared.unlisted.lock().due(now));
+            let step = membership.next(now);
             let done = tokio::select! {
                 biased;
                 Ok(()) = recoveries.changed() => None,
@@ -324,9 +325,6 @@ impl MemberTask {
             other => return Err(unexpected(&other)),
         };
         link.monitors.learn(&answer.monitors);
-        if let Some(ids) = answer.list {
-            self.shared.late_puts.lock().asked_for(ids);
-        }
         self.restorer.order(std::mem::take(&mut answer.restore));
         let was = membership.deletes();
         let spared = self.shared.followed().filter(|_| membership.spares());
@@ -347,6 +345,8 @@ impl MemberTask {
         link: &mut Link,
     ) -> Result<(), CallFailure> {
         let as_of = membership.seen();
+        // This need not wait for the reply: a failed listing is repeated or replaced by a full one.
+        self.shared.unlisted.lock().cover(from..end);
         let (mut shards, rest) = self.shared.store.inventory(from, PORTION_SHARDS);
         shards.retain(|(shard, _)| *shard < end);
         let to = rest.map_or(end, |rest| rest.min(end));

@@ -9,7 +9,7 @@
 //! * [`store`] keeps the shards in a directory, on top of the [`Disk`](crate::env::disk::Disk)
 //!   trait.
 //! * [`membership`] is the pure logic that decides what to send to the monitors and when, and
-//!   `member` sends it.
+//!   `member` sends it. `unlisted` tracks the new shards that the server has not listed yet.
 //! * `service` answers calls on thread pools (`workers`), for callers that have tickets
 //!   (`admission`). Its `scheduler` lets small puts overtake large ones.
 //! * `reaper` deletes shards in the background, and `scrub` looks for shards that the disk has
@@ -24,7 +24,6 @@
 mod admission;
 pub(crate) mod backup;
 mod inspect;
-mod late_puts;
 mod member;
 mod membership;
 pub(crate) mod metrics;
@@ -41,6 +40,7 @@ pub mod store;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod unlisted;
 mod unsent;
 mod witness;
 mod workers;

@@ -112,7 +112,7 @@ pub(crate) async fn run(
         admission: Default::default(),
         throttle: Arc::new(throttle),
         scrubbed: Default::default(),
-        late_puts: Default::default(),
+        unlisted: Default::default(),
         sharers: Arc::clone(&config.sharers),
     });
     let dir = config.dir.display().to_string();

@@ -158,9 +158,10 @@ impl Service {
     ) -> Result<Response, Refusal> {
         let _running = self.scheduler.begin(is_small(image.len() as u64)).await;
         let shared = Arc::clone(&self.shared);
-        let put = self.writers.run(move || shared.store.put_new(id, &image));
+        let put = self.writers.run(move || {
+            shared.store.put_new(id, &image).inspect(|_| shared.unlisted.lock().stored(id))
+        });
         let hash = put.await.map_err(|Panicked| Refusal::Disk)??;
-        self.shared.late_puts.lock().stored(id.stripe);
         Ok(Response::Stored { hash, epoch: standing.member.epoch })
     }
 
@@ -310,7 +311,7 @@ mod tests {
             standing: RwLock::new(standing),
             admission: Admission::default(),
             scrubbed: Mutex::default(),
-            late_puts: Mutex::default(),
+            unlisted: Mutex::default(),
             sharers: Arc::new(|| 1),
         };
         shared.admission.learn(ServerId(7), KEY);

@@ -6,10 +6,10 @@ use parking_lot::{Mutex, RwLock};
 
 use super::admission::Admission;
 use super::backup::survey::Surveyor;
-use super::late_puts::LatePuts;
 use super::membership::Standing;
 use super::store::Store;
 use super::throttle::Throttle;
+use super::unlisted::UnlistedPuts;
 use super::witness::Witness;
 use crate::crypto::Credentials;
 use crate::env::clock::Clock;
@@ -29,7 +29,7 @@ pub(super) struct Shared {
     /// What was found on the disk, as the monitors are told.
     pub(super) scrubbed: Mutex<Scrubbed>,
     pub(super) sharers: Sharers,
-    pub(super) late_puts: Mutex<LatePuts>,
+    pub(super) unlisted: Mutex<UnlistedPuts>,
     pub(super) credentials: Credentials,
     pub(super) witness: Mutex<Witness>,
     pub(super) surveyor: Surveyor,

@@ -217,9 +217,12 @@ impl Membership {
         self.unrestored.waiting.extend(unrestored);
     }
 
-    /// Starts the listing that `wanted` returns, unless another one is in progress.
-    pub(crate) fn list_if_idle(&mut self, wanted: impl FnOnce() -> Option<Listing>) {
-        self.listing = self.listing.or_else(|| wanted().map(|ids| (ids.first(), ids.end())));
+    /// Starts the listing that `wanted` returns, unless another one is in progress or a heartbeat is
+    /// due. The reply to that heartbeat may ask for a listing, which takes priority.
+    pub(crate) fn list_if_idle(&mut self, now: Duration, wanted: impl FnOnce() -> Option<Listing>) {
+        if self.listing.is_none() && now < self.next_call {
+            self.listing = wanted().map(|ids| (ids.first(), ids.end()));
+        }
     }
 
     /// There is something to tell that should not wait for a second.

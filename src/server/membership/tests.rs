@@ -52,6 +52,22 @@ fn it_registers_and_sends_a_heartbeat_each_second() {
 }
 
 #[test]
+fn the_servers_own_listings_do_not_displace_one_that_the_leader_asks_for() {
+    let mut membership = registered(0, 5);
+    let own = Listing { from: StripeId(7), to: StripeId(8) };
+    membership.list_if_idle(ms(10), || Some(own));
+    assert_eq!(membership.next(ms(10)), heartbeat(&[], &[]));
+    let answer = HeartbeatReply { list: Some(Listing::ALL), ..reply(5) };
+    membership.heartbeat_answered(ms(10), ms(20), answer);
+    for ids in [Listing::ALL, own] {
+        membership.list_if_idle(ms(20), || Some(own));
+        let (from, end) = (ids.first(), ids.end());
+        assert_eq!(membership.next(ms(20)), Step::List { member: MEMBER, from, end });
+        membership.listed(end, Vec::new(), 0, ms(20));
+    }
+}
+
+#[test]
 fn reports_are_repeated_until_they_are_answered() {
     let mut membership = registered(0, 5);
     membership.report_reaped(vec![shard(1)]);

@@ -92,6 +92,31 @@ fn a_shard_that_is_rebuilt_after_its_file_was_removed_is_deleted() {
     });
 }
 
+/// The put is delayed in the network, so the mount stores the shard elsewhere and closes the range.
+/// The leader dies before it can ask the server for that range, and the put arrives after the full
+/// listing for the next leader.
+#[test]
+fn a_shard_that_arrives_after_the_listing_for_a_new_leader_is_deleted() {
+    scenario(Shape::SMALL, async |cluster| {
+        let files = Files::on(cluster, 1);
+        files.write_synced("connects", &[7; 300_000]).await.unwrap();
+        let write = async {
+            sleep(Duration::from_millis(10)).await;
+            files.write_synced("file", &[7; 20_000]).await.unwrap();
+            files.0.call(|fs| async move { fs.shutdown().await }).await;
+            cluster.host("mount-1").restart().await;
+            cluster.host("monitor-1").restart().await;
+        };
+        let list = async {
+            Fault::new(Kind::Cut, &["server-3"]).from(&["monitor-1"]).during(cluster, write).await;
+            sleep(Duration::from_secs(5)).await;
+        };
+        Fault::new(Kind::CutOutgoing, &["mount-1"]).from(&["server-3"]).during(cluster, list).await;
+        sleep(Duration::from_secs(30)).await;
+        check_leaks(cluster).await;
+    });
+}
+
 #[test]
 fn a_deposed_leader_that_wakes_up_does_not_report_its_old_status() {
     scenario(Shape { monitors: 3, ..Shape::SMALL }, async |cluster| {
