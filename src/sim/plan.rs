@@ -93,6 +93,9 @@ impl Plan {
         if bound_ms.is_none() && random.below(3) > 0 {
             faults.extend(weather.crashes());
         }
+        if bound_ms.is_none() && random.below(8) == 0 {
+            faults.extend(weather.torn_logs());
+        }
         faults.sort_by_key(|fault| fault.at_ms);
         Self { seed, shape, has_small_sizes, bound_ms, programs, faults }
     }
@@ -261,6 +264,18 @@ impl Weather<'_> {
             fault: Fault::new(Kind::Crash, &[MARKED]),
         };
         (0..2 + self.random.below(10)).map(crash).collect()
+    }
+
+    /// All monitors lose power while they log a change. Few power cuts tear an entry, because it
+    /// must span two sectors, so a storm alone almost never does.
+    fn torn_logs(&self) -> Vec<Timed> {
+        let cut = |_| Timed {
+            at_ms: self.random.below(FAULTS_MS),
+            mark: Some(SENT.to_owned()),
+            lasts_ms: 100,
+            fault: Fault { machines: self.all("monitor"), ..Fault::new(Kind::PowerCutInJob, &[]) },
+        };
+        (0..4).map(cut).collect()
     }
 
     fn any_fault(&self, kind: Kind) -> Timed {
