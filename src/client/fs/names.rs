@@ -37,13 +37,21 @@ impl Fs {
             }
             self.list_ahead(parent).await;
         }
-        let session = self.session.id();
-        let found = unpack!(Answer::Attr, self.session.query_cached(lookup).await);
-        match self.found_in(parent, found).await {
-            Err(Errno::NotFound) if name == self.snapdir() && !parent.is_past() => {
-                self.snapshots_of(parent).await
+        let mut session = self.session.id();
+        let mut answer = self.session.query_cached(lookup).await;
+        loop {
+            let found = match self.found_in(parent, unpack!(Answer::Attr, answer)).await {
+                Err(Errno::NotFound) if name == self.snapdir() && !parent.is_past() => {
+                    return self.snapshots_of(parent).await;
+                }
+                found => found?,
+            };
+            match self.freshen(found, session).await {
+                // The inode was removed after the reply, and another one may have its name now.
+                Err(Errno::Stale) => session = self.session.id(),
+                fresh => return fresh,
             }
-            found => self.freshen(found?, session).await,
+            answer = self.session.query(Query::Lookup { parent, name: name.to_vec() }).await;
         }
     }
 

@@ -1,13 +1,17 @@
 //! Scenarios of dirty attributes, which are sent with a file's first commit.
 
-use tokio::join;
+use std::time::Duration;
 
-use super::harness::Client;
+use tokio::join;
+use tokio::time::sleep;
+
+use super::harness::{Client, until};
 use super::tap::{Stage, is_commit, ops};
 use crate::client::fs::{Changed, Handle, SetAttr};
 use crate::types::{Attr, Errno, Ino, Timestamp};
 use crate::wire::metadata::Request;
-use crate::wire::mutations::Op;
+use crate::wire::mutations::{Op, RenameMode};
+use crate::wire::queries::Query;
 
 const LONG_AGO: Timestamp = Timestamp { seconds: 1000, nanos: 7 };
 /// The mode, the owner and the mtime that [`unpack`] sets.
@@ -26,6 +30,7 @@ stories! { dirty_attributes_reach_the_monitors_in_order:
     attributes_of_committed_content_are_saved_at_once,
     a_chmod_that_keeps_a_new_files_mode_is_sent_later,
     the_holder_looks_up_a_committed_file_without_asking,
+    a_lookup_finds_the_file_that_replaced_the_one_in_its_outdated_reply,
 }
 
 /// Creates a file as tar does.
@@ -176,4 +181,26 @@ async fn the_holder_looks_up_a_committed_file_without_asking(client: &Client<'_>
     let before = queries();
     assert_eq!(client.fs.lookup(Ino::ROOT, b"held").await.unwrap().size, 7);
     assert_eq!(queries(), before);
+}
+
+/// The session ends during the lookup, so the mount asks for the file's attributes again.
+async fn a_lookup_finds_the_file_that_replaced_the_one_in_its_outdated_reply(client: &Client<'_>) {
+    let (other, dir, session) = (client.other(), Ino::ROOT, client.fs.session_id());
+    let (old, new) = (other.create_in(dir, "old").await, other.create_in(dir, "new").await);
+    join!(other.close(old.0, old.1), other.close(new.0, new.1));
+    let reply = client.tap.hold(Stage::Reply, |call| {
+        matches!(call, Request::Query { queries, .. } if matches!(queries[..], [Query::Lookup { .. }]))
+    });
+    let replace = async {
+        let _reply = reply.await;
+        client.evict().await;
+        other.fs.rename(dir, b"new", dir, b"old", RenameMode::Replace).await.unwrap();
+        other.fs.forget(old.0);
+        until(|| client.fs.session_id() != session).await;
+        while client.fs.getattr(old.0).await.is_ok() {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let (found, ()) = join!(client.fs.lookup(dir, b"old"), replace);
+    assert_eq!(found.map(|attr| attr.ino), Ok(new.0));
 }
