@@ -14,12 +14,15 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::{ConnectError, Connection};
+use crate::types::level::{
+    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, ONCE_LEVEL, OUTLOOK_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL,
+};
 use crate::types::{DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId};
 use crate::wire::admin::{self, Request, Response};
 use crate::wire::events::Event;
 use crate::wire::mirrors::{self, Mirror};
-use crate::wire::servers::{DESCRIPTION_LEVEL, Description};
-use crate::wire::{self, containers, metadata, retention, survey, trust};
+use crate::wire::servers::Description;
+use crate::wire::{self, metadata, retention, trust};
 
 /// The timeout for connecting to the first monitor. It allows for a few attempts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
@@ -29,9 +32,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for an election if the monitors have no leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The lowest compatibility level at which the monitors report the fault tolerance.
-const OUTLOOK_LEVEL: u32 = 3;
 
 /// Marks the error of a change that was sent but never answered.
 #[derive(Debug, thiserror::Error)]
@@ -125,7 +125,7 @@ impl Admin {
     pub(crate) async fn change(&self, request: Request) -> anyhow::Result<Response> {
         // Waits for a leader, so that a cluster without one gives a definite failure.
         self.placement().await?;
-        let answer = if self.level() >= admin::ONCE_LEVEL {
+        let answer = if self.level() >= ONCE_LEVEL {
             self.repeat(&metadata::Request::AdminOnce { id: SystemRandom.u128(), request }).await
         } else {
             // Older monitors cannot recognize a repetition.
@@ -266,7 +266,7 @@ impl Admin {
 
     /// Returns the mirrors that this client may see; none while the cluster's level is too low.
     pub(crate) async fn mirrors(&self) -> anyhow::Result<Vec<Mirror>> {
-        if self.level() < survey::LEVEL {
+        if self.level() < SURVEY_LEVEL {
             return Ok(Vec::new());
         }
         payload!(self.ask(&Request::Mirror(mirrors::Request::List)).await?, Response::Mirrors)
@@ -279,7 +279,7 @@ impl Admin {
 
     /// Returns the terms of tokens and clients; none while the cluster's level is too low.
     pub(crate) async fn terms(&self) -> anyhow::Result<trust::AllTerms> {
-        if self.level() < containers::LEVEL {
+        if self.level() < CONTAINERS_LEVEL {
             return Ok(trust::AllTerms::default());
         }
         payload!(self.ask_trust(trust::Request::Terms).await?, trust::Response::Terms)
@@ -287,7 +287,7 @@ impl Admin {
 
     /// Returns the protected volumes; `None` while the cluster's level is too low for protection.
     pub(crate) async fn protections(&self) -> anyhow::Result<Option<Vec<retention::Protection>>> {
-        if self.level() < retention::LEVEL {
+        if self.level() < RETENTION_LEVEL {
             return Ok(None);
         }
         payload!(self.ask(&Request::Protections).await?, Response::Protections).map(Some)

@@ -18,6 +18,7 @@ use crate::crypto::{AuthorityError, Issued, NewKey};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::node;
 use crate::types::MonitorId;
+use crate::types::level::NODE_LEVEL;
 use crate::wire::agent::{UnitState, UnitStatus};
 use crate::wire::metadata::{
     Absence, AgentHeartbeat, AgentHeartbeatReply, NodeHeartbeat, Refusal, Request, Response,
@@ -31,8 +32,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to keep looking for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The lowest compatibility level at which the monitors accept a heartbeat with the node's details.
-const NODE_LEVEL: u32 = 3;
 /// A server that is down after this many failures in ten minutes will not recover by itself.
 const FAILURES_MAX: u32 = 3;
 

@@ -14,8 +14,8 @@ use crate::admin::{self, Admin};
 use crate::agent::ADMINISTRATOR;
 use crate::config::find;
 use crate::text::print;
+use crate::types::level::CONTAINERS_LEVEL;
 use crate::wire::admin::{Status, listed};
-use crate::wire::containers;
 use crate::wire::trust::{ClientEntry, Request};
 
 /// Manage clients and their permissions.
@@ -53,7 +53,7 @@ pub(super) struct Set {
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     let level = match command {
-        Command::Set(set) if set.policy.volumes()?.is_some() => containers::LEVEL,
+        Command::Set(set) if set.policy.volumes()?.is_some() => CONTAINERS_LEVEL,
         _ => 0,
     };
     admin::run_at(&cluster, level, async |admin| match command {

@@ -9,7 +9,8 @@ use crate::config::find;
 use crate::crypto::volume::MasterKey;
 use crate::env::system::files::write_atomic;
 use crate::text::{self, print};
-use crate::types::{ClusterId, MonitorRole, sealed};
+use crate::types::level::ENCRYPTION_LEVEL;
+use crate::types::{ClusterId, MonitorRole};
 use crate::wire::admin::{Request, Response};
 
 /// Back up or restore the master encryption key.
@@ -36,7 +37,7 @@ pub(super) enum Command {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
-    admin::run_at(&cluster, sealed::LEVEL, async |admin| {
+    admin::run_at(&cluster, ENCRYPTION_LEVEL, async |admin| {
         let id = cluster.credentials.identity().cluster;
         match command {
             Command::Save { file } => save(admin, id, file).await,

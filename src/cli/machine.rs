@@ -8,7 +8,7 @@ use crate::admin::retirement::Retirement;
 use crate::admin::{self, Admin};
 use crate::config::find;
 use crate::text::print;
-use crate::wire::servers::DESCRIPTION_LEVEL;
+use crate::types::level::DESCRIPTION_LEVEL;
 
 /// List the machines with their disks, or retire one.
 #[derive(clap::Subcommand, Debug)]

@@ -7,7 +7,6 @@ use std::time::SystemTime;
 
 use anyhow::bail;
 
-use super::snapshot;
 use crate::admin;
 use crate::agent::daemon::{asked_to_end, serving_runtime};
 use crate::config::find;
@@ -16,6 +15,7 @@ use crate::env::system::beneath::Dir;
 use crate::restore::{self, Job, Mode, Progress, Report, Undo, Watcher, When};
 use crate::text::{print, when};
 use crate::types::Ino;
+use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::wire::admin::{Request, counted};
 
 /// Restore deleted files or earlier versions, or roll a directory back.
@@ -146,5 +146,5 @@ fn take_snapshot(
     let existing = path.ancestors().find(|above| above.is_dir() && !above.is_symlink());
     let cluster = find::cluster_of(existing.unwrap_or(path), cluster)?;
     let request = Request::CreateSnapshot { directory, name: name.to_owned() };
-    admin::run_at(&cluster, snapshot::LEVEL, async |admin| admin.change(request).await.map(drop))
+    admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| admin.change(request).await.map(drop))
 }

@@ -11,6 +11,7 @@ use crate::admin::{self, Admin, payload, unexpected};
 use crate::config::find;
 use crate::text::{print, when};
 use crate::types::VolumeId;
+use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::wire::admin::{Request, Response, SnapshotStatus, counted, listed};
 use crate::wire::retention::time_left;
 
@@ -83,7 +84,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
         Command::Delete(Delete { showing: Some(path), yes, .. }) => {
             let showing = Showing::of(path)?;
             let cluster = find::cluster_of(&showing.nearest, cluster)?;
-            admin::run_at(&cluster, LEVEL, async |admin| {
+            admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
                 delete_showing(admin, path, &showing, *yes).await
             })
         }
@@ -92,7 +93,7 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
             let directory = find::directory_of(path)?;
             let request = Request::DeleteSnapshot { directory, name: name.clone() };
             let cluster = find::cluster_of(path, cluster)?;
-            admin::run_at(&cluster, LEVEL, async |admin| {
+            admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
                 admin.have_done(&request).await.with_context(|| path.display().to_string())
             })?;
             print::line(format_args!("deleted snapshot {name} of {}", path.display()));
@@ -106,7 +107,7 @@ fn create(path: &Path, name: &str, cluster: Option<&str>) -> anyhow::Result<()> 
     let directory = find::directory_of(path)?;
     let request = Request::CreateSnapshot { directory, name: name.to_owned() };
     let cluster = find::cluster_of(path, cluster)?;
-    let answer = admin::run_at(&cluster, LEVEL, async |admin| {
+    let answer = admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
         admin.change(request).await.with_context(|| path.display().to_string())
     })?;
     warn_of_absent_mounts(&format!("snapshot {name}"), answer)
@@ -215,11 +216,8 @@ async fn all(admin: &Admin) -> anyhow::Result<Vec<Listed>> {
     Ok(snapshots.into_iter().filter_map(listed).collect())
 }
 
-/// The lowest compatibility level that supports snapshots.
-pub(super) const LEVEL: u32 = 3;
-
 fn list(path: Option<&Path>, json: bool, cluster: Option<&str>) -> anyhow::Result<()> {
-    let snapshots = admin::run_at(&find::cluster_at(path, cluster)?, LEVEL, all)?;
+    let snapshots = admin::run_at(&find::cluster_at(path, cluster)?, SNAPSHOTS_LEVEL, all)?;
     if json {
         let snapshots: Vec<Value> = snapshots.iter().map(Listed::json).collect();
         print::line(serde_json::to_string_pretty(&snapshots)?);

@@ -7,8 +7,8 @@ use crate::admin::{self, Admin, payload, tokens};
 use crate::config::find;
 use crate::env::clock::{Clock, SystemClock};
 use crate::text::{duration, print, when, words};
+use crate::types::level::CONTAINERS_LEVEL;
 use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
-use crate::wire::containers;
 use crate::wire::trust::{FOREVER_S, NEVER_S, Request, Response, Terms, TokenEntry};
 
 /// The number of digits of a token's ID that are shown.
@@ -101,7 +101,7 @@ impl New {
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     let level = match command {
-        Command::New(new) if new.terms()? != Terms::default() => containers::LEVEL,
+        Command::New(new) if new.terms()? != Terms::default() => CONTAINERS_LEVEL,
         _ => 0,
     };
     admin::run_at(&cluster, level, async |admin| match command {

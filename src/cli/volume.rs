@@ -14,7 +14,8 @@ use crate::config::find;
 use crate::config::node_dir::NodeDir;
 use crate::text::print;
 use crate::text::volume::{bytes, class, days, files};
-use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId, sealed};
+use crate::types::level::{ENCRYPTION_LEVEL, RETENTION_LEVEL, SNAPSHOTS_LEVEL};
+use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId};
 use crate::wire::admin::{Request, ServerStatus, VolumeOutlook, VolumeStatus, counted, listed};
 use crate::wire::retention::{self, Weakening};
 
@@ -273,7 +274,7 @@ fn encrypt(
     news: &str,
 ) -> anyhow::Result<()> {
     let cluster = find::cluster_of(path, cluster)?;
-    admin::run_at(&cluster, sealed::LEVEL, async |admin| {
+    admin::run_at(&cluster, ENCRYPTION_LEVEL, async |admin| {
         key::warn_of_whole_key(admin).await?;
         admin.have_done(request).await.with_context(|| path.display().to_string())?;
         print::line(format_args!("{}: {news}", path.display()));
@@ -284,7 +285,7 @@ fn encrypt(
 fn set_history(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
     let Some(days) = change.history else { return Ok(()) };
     let cluster = find::cluster_of(&change.path, cluster)?;
-    admin::run_at(&cluster, snapshot::LEVEL, async |admin| {
+    admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
         let volumes = admin.outlook(&[]).await?.unwrap_or_default().volumes;
         let before = volumes.iter().find(|volume| volume.id == VolumeId::of(directory));
         let path = change.path.display();
@@ -306,7 +307,7 @@ fn set_history(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow
 fn protect(change: &Change, directory: Ino, cluster: Option<&str>) -> anyhow::Result<()> {
     let Some(days) = change.protect else { return Ok(()) };
     let (cluster, path) = (find::cluster_of(&change.path, cluster)?, change.path.display());
-    admin::run_at(&cluster, retention::LEVEL, async |admin| {
+    admin::run_at(&cluster, RETENTION_LEVEL, async |admin| {
         let answer = admin.change(Request::Protect { directory, days }).await;
         snapshot::warn_of_absent_mounts(
             "the protected snapshot",
@@ -367,7 +368,7 @@ async fn unprotect(path: &Path, node: &NodeDir, yes: bool) -> anyhow::Result<()>
         !monitors.is_empty(),
         "this machine has no monitor: run the command as root on the machines that `okapifs monitor list` shows"
     );
-    let admin = Admin::connect_at(&cluster, retention::LEVEL).await?;
+    let admin = Admin::connect_at(&cluster, RETENTION_LEVEL).await?;
     let volumes = admin.volumes().await?;
     let mut found = volumes.iter().find(|volume| Path::new(&volume.path) == path);
     if found.is_none() && path.is_dir() {

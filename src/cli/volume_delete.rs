@@ -12,6 +12,7 @@ use crate::admin::{self, Admin, payload};
 use crate::config::find;
 use crate::text::print;
 use crate::types::VolumeId;
+use crate::types::level::CONTAINERS_LEVEL;
 use crate::wire::admin::{Request, Response, counted};
 use crate::wire::containers;
 
@@ -68,7 +69,7 @@ pub(super) fn run(
             ))?;
         }
         delete_snapshots(admin, id, name).await?;
-        if admin.level() >= containers::LEVEL {
+        if admin.level() >= CONTAINERS_LEVEL {
             let (directory, change) = (id.directory(), containers::Change::ForceDelete);
             admin
                 .have_done(&Request::Containers(containers::Request::Change { directory, change }))

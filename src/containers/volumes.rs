@@ -19,8 +19,9 @@ use crate::admin::{self, payload};
 use crate::config::find::Cluster;
 use crate::env::system::beneath::{Dir, if_there};
 use crate::types::Ino;
+use crate::types::level::CONTAINERS_LEVEL;
 use crate::wire::admin::{Request, Response};
-use crate::wire::containers::{self, Change, LEVEL, Listing, Settings, State, Volume};
+use crate::wire::containers::{self, Change, Listing, Settings, State, Volume};
 
 /// How often the mount is checked, and unfinished deletions are continued.
 pub(super) const UPKEEP_INTERVAL: Duration = Duration::from_secs(30);
@@ -54,7 +55,7 @@ impl Volumes {
     pub(super) fn list(&self, name: Option<&str>) -> Result<Listing, Error> {
         let request =
             Request::Containers(containers::Request::List { name: name.map(str::to_owned) });
-        Ok(admin::run_at(&(self.cluster)()?, LEVEL, async |admin| {
+        Ok(admin::run_at(&(self.cluster)()?, CONTAINERS_LEVEL, async |admin| {
             payload!(admin.ask(&request).await?, Response::Containers)
         })?)
     }
@@ -95,7 +96,9 @@ impl Volumes {
 
     pub(super) fn change(&self, directory: Ino, change: Change) -> Result<(), Error> {
         let request = Request::Containers(containers::Request::Change { directory, change });
-        Ok(admin::run_at(&(self.cluster)()?, LEVEL, async |admin| admin.have_done(&request).await)?)
+        Ok(admin::run_at(&(self.cluster)()?, CONTAINERS_LEVEL, async |admin| {
+            admin.have_done(&request).await
+        })?)
     }
 
     /// Deletes a volume with its files and its history, if it exists.

@@ -11,9 +11,9 @@ use crate::admin::{self, Admin};
 use crate::config::find::{self, Cluster};
 use crate::env::system::node;
 use crate::text::path::quoted;
+use crate::types::level::SURVEY_LEVEL;
 use crate::wire::admin::Request;
 use crate::wire::mirrors::{self, Mirror, TEXT_BYTES_MAX};
-use crate::wire::survey::LEVEL;
 
 /// Each change reads the record again, because a run can take days, and the user may end its
 /// schedule or forget the mirror meanwhile.
@@ -25,7 +25,7 @@ pub(super) struct Record<'a> {
 impl Record<'_> {
     /// Returns true if the monitors have a record of a mirror at the destination's path.
     pub(super) fn exists(&self) -> anyhow::Result<bool> {
-        admin::run_at(self.cluster, LEVEL, async |admin| {
+        admin::run_at(self.cluster, SURVEY_LEVEL, async |admin| {
             Ok(at(admin, &self.job.destination).await?.is_some())
         })
     }
@@ -33,7 +33,7 @@ impl Record<'_> {
     /// Records the mirror and the snapshots that it needs. The reason for an earlier failure stays.
     pub(super) fn update(&self, state: &State, bases: &[&String]) -> anyhow::Result<()> {
         let Job { source, destination, every_s, .. } = self.job;
-        admin::run_at(self.cluster, LEVEL, async |admin| {
+        admin::run_at(self.cluster, SURVEY_LEVEL, async |admin| {
             let known = at(admin, destination).await?;
             let mirror = Mirror {
                 id: state.id,
@@ -52,9 +52,13 @@ impl Record<'_> {
 
     /// Records a complete copy, unless the mirror was forgotten during the run.
     pub(super) fn complete(&self, state: &State) -> anyhow::Result<()> {
-        admin::run_at(self.cluster, LEVEL, async |admin| match with_id(admin, state.id).await? {
-            Some(own) => store(admin, Mirror { copied: state.copied, trouble: None, ..own }).await,
-            None => Ok(()),
+        admin::run_at(self.cluster, SURVEY_LEVEL, async |admin| {
+            match with_id(admin, state.id).await? {
+                Some(own) => {
+                    store(admin, Mirror { copied: state.copied, trouble: None, ..own }).await
+                }
+                None => Ok(()),
+            }
         })
     }
 }
@@ -65,7 +69,7 @@ pub(super) fn failure(job: &Job<'_>, error: &anyhow::Error) -> anyhow::Result<()
         find::cluster_of(&job.source, job.cluster).or_else(|_| find::cluster(job.cluster))?;
     // The causes of the error may name files.
     let trouble = Some(text(&error.to_string()));
-    admin::run_at(&cluster, LEVEL, async |admin| match at(admin, &job.destination).await? {
+    admin::run_at(&cluster, SURVEY_LEVEL, async |admin| match at(admin, &job.destination).await? {
         Some(known) if known.source == text(&quoted(&job.source)) => {
             store(admin, Mirror { trouble, ..known }).await
         }
@@ -75,7 +79,7 @@ pub(super) fn failure(job: &Job<'_>, error: &anyhow::Error) -> anyhow::Result<()
 
 /// Records that the mirror at a destination of this machine has no schedule, and is never overdue.
 pub(crate) fn unschedule(cluster: &Cluster, destination: &Path) -> anyhow::Result<()> {
-    admin::run_at(cluster, LEVEL, async |admin| match at(admin, destination).await? {
+    admin::run_at(cluster, SURVEY_LEVEL, async |admin| match at(admin, destination).await? {
         Some(known) => store(admin, Mirror { every_s: 0, ..known }).await,
         None => Ok(()),
     })
@@ -84,7 +88,7 @@ pub(crate) fn unschedule(cluster: &Cluster, destination: &Path) -> anyhow::Resul
 /// Removes the record of a mirror, which releases its base. Returns the record, and whether it
 /// belongs to this machine.
 pub(crate) fn forget(cluster: &Cluster, id: u32) -> anyhow::Result<(Mirror, bool)> {
-    admin::run_at(cluster, LEVEL, async |admin| {
+    admin::run_at(cluster, SURVEY_LEVEL, async |admin| {
         let mirror = with_id(admin, id)
             .await?
             .with_context(|| format!("there is no mirror {id:08x}: `okapifs status` lists them"))?;

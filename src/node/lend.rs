@@ -15,8 +15,9 @@ use crate::crypto::{Issued, NewKey};
 use crate::env::system::{ReservedPort, credentials};
 use crate::mount::lender::{Lender, LentDir};
 use crate::text::print;
+use crate::types::level::LENDING_LEVEL;
 use crate::wire::admin::counted;
-use crate::wire::lending::{self, Lending};
+use crate::wire::lending::Lending;
 use crate::wire::metadata::{Request, Response};
 
 const DEFAULT_DIR: &str = "/var/lib/okapifs-lent";
@@ -39,7 +40,7 @@ pub(crate) async fn create(
         None => make_dir(Path::new(DEFAULT_DIR), 0o700).map(|()| Path::new(DEFAULT_DIR))?,
     };
     ensure!(find::inode_of(disk).is_err(), "{} is on OkapiFS: name a local disk", disk.display());
-    let (home, admin) = (dir.path(), Admin::connect_at(cluster, lending::LEVEL).await?);
+    let (home, admin) = (dir.path(), Admin::connect_at(cluster, LENDING_LEVEL).await?);
     new_server::put_on_disk(home, disk)?;
     let key = NewKey::generate().context("no key can be made")?;
     let enrolled = payload!(

@@ -14,8 +14,8 @@ use crate::crypto::{Credentials, Role, Token};
 use crate::env::system::{credentials, recovery};
 use crate::text::print;
 use crate::types::SignedNotice;
+use crate::types::level::RECOVERY_LEVEL;
 use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::recovery::LEVEL;
 use crate::wire::trust::{Enrolled, MemberKind, Readmit};
 
 /// A member's new certificate, which is not saved yet.
@@ -37,7 +37,7 @@ fn ask(monitor: &str, token: &Token, member: &Credentials) -> anyhow::Result<Opt
     let (secret, name, request) = (token.secret(), identity.name.clone(), member.request()?);
     let request =
         Request::Readmit(Readmit { secret, cluster: identity.cluster, kind, name, request });
-    match block_on(join::call(monitor, token, &request, LEVEL))? {
+    match block_on(join::call(monitor, token, &request, RECOVERY_LEVEL))? {
         Some(Response::Readmitted(enrolled, notice)) => Ok(Some(Readmitted { enrolled, notice })),
         None | Some(Response::Refused(Refusal::NotOwner | Refusal::Revoked)) => Ok(None),
         Some(Response::Refused(refusal)) => Err(refusal.into()),
@@ -79,7 +79,7 @@ pub(crate) fn sort_disks(monitor: &str, token: &Token, given: &[PathBuf]) -> any
                 Some(readmitted) => sorted.returning.push((server, readmitted)),
                 None if server.credentials.authority() == token.authority => {
                     print::note(format_args!(
-                        "{} is left alone: that server was removed, or the cluster is below compatibility level {LEVEL}",
+                        "{} is left alone: that server was removed, or the cluster is below compatibility level {RECOVERY_LEVEL}",
                         server.home.display()
                     ));
                     sorted.former.push(server.home);

@@ -21,8 +21,9 @@ use crate::monitor::store::memory::MemoryStore;
 use crate::monitor::store::{Batch, Store, StoreError};
 use crate::server::backup::file;
 use crate::server::backup::survey::Surveyor;
+use crate::types::level::RECOVERY_LEVEL;
 use crate::types::{OpSeq, Position, SignedNotice, Timestamp};
-use crate::wire::recovery::{LEVEL, Report, Request, Response, Roster, State};
+use crate::wire::recovery::{Report, Request, Response, Roster, State};
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -83,7 +84,7 @@ impl Source {
         logged: Option<Position>,
     ) -> Result<Option<Self>, StoreError> {
         let roster = load(roster)?;
-        if query::level(&roster)? < LEVEL {
+        if query::level(&roster)? < RECOVERY_LEVEL {
             return Ok(None);
         }
         let position = logged.map_or_else(|| offline::applied(&roster), Ok)?;

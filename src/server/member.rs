@@ -15,13 +15,12 @@ use super::witness::{self, Witness};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::rpc::ConnectError;
 use crate::env::task;
+use crate::types::level::DESCRIPTION_LEVEL;
 use crate::types::{OpSeq, Program, ServerId};
 use crate::wire::lending::Lending;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::recovery::Following;
-use crate::wire::servers::{
-    self, Compared, DESCRIPTION_LEVEL, Description, Heartbeat, Inventory, Usage, Witnessed,
-};
+use crate::wire::servers::{self, Compared, Description, Heartbeat, Inventory, Usage, Witnessed};
 use crate::wire::shards::ShardId;
 
 /// How long the monitors may take to answer; they may have to elect a leader.

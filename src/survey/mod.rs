@@ -23,11 +23,12 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::system::beneath::Dir;
 use crate::text::path::quoted;
 use crate::text::print;
+use crate::types::level::SURVEY_LEVEL;
 use crate::types::{Ino, Timestamp, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::mirrors::{self, TEMPORARY};
 use crate::wire::queries::SnapshotEntry;
-use crate::wire::survey::{ATTRIBUTE, Cursor, LEVEL, PAGE_BYTES_MAX, Page, Row, Step, Survey};
+use crate::wire::survey::{ATTRIBUTE, Cursor, PAGE_BYTES_MAX, Page, Row, Step, Survey};
 use crate::wire::{decode, encode};
 
 /// Marks the error of a survey whose snapshot no longer exists.
@@ -87,7 +88,7 @@ impl Tree {
             Ok(_) => Ok(decode(&value)?),
             Err(Errno::STALE) => Err(SnapshotGone.into()),
             Err(Errno::NODATA | Errno::NOTSUP) => bail!(
-                "this needs level {LEVEL}, an upgraded mount, and root outside a container: see `okapifs status` and `okapifs upgrade`"
+                "this needs level {SURVEY_LEVEL}, an upgraded mount, and root outside a container: see `okapifs status` and `okapifs upgrade`"
             ),
             Err(errno) => Err(anyhow!(
                 "{} cannot be surveyed: {errno}; see `okapifs status`",
@@ -146,8 +147,9 @@ impl Tree {
     pub(crate) fn take_snapshot(&self, cluster: &Cluster, purpose: &str) -> anyhow::Result<String> {
         let name = format!("{TEMPORARY}{purpose}-{:016x}", SystemRandom.u128() as u64);
         let request = mirrors::Request::Snapshot { directory: self.top, name: name.clone() };
-        let answer =
-            admin::run_at(cluster, LEVEL, async |it| it.change(Request::Mirror(request)).await)?;
+        let answer = admin::run_at(cluster, SURVEY_LEVEL, async |it| {
+            it.change(Request::Mirror(request)).await
+        })?;
         let Response::SnapshotCreated { absent_mounts } = answer else {
             return Err(admin::unexpected());
         };

@@ -9,6 +9,56 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+// Each constant is the lowest level at which its sentence is true.
+
+/// Volumes have snapshots and history.
+pub(crate) const SNAPSHOTS_LEVEL: u32 = 3;
+/// Volumes can be encrypted.
+pub(crate) const ENCRYPTION_LEVEL: u32 = 3;
+/// All members keep the data of other storage classes away from lent servers.
+pub(crate) const LENDING_LEVEL: u32 = 3;
+/// The monitors report which failures the cluster can tolerate.
+pub(crate) const OUTLOOK_LEVEL: u32 = 3;
+/// An agent's heartbeat describes its node.
+pub(crate) const NODE_LEVEL: u32 = 3;
+/// The leader can ask a client which locks it still holds.
+pub(crate) const LOCK_CHECK_LEVEL: u32 = 3;
+/// The leader tells a client which directories other clients also use.
+pub(crate) const COMMON_LEVEL: u32 = 3;
+
+/// An administrative command can carry an ID, and is then applied only once.
+pub(crate) const ONCE_LEVEL: u32 = 4;
+/// The leader knows which session last locked a file.
+pub(crate) const LAST_LOCKERS_LEVEL: u32 = 4;
+/// A replay fails if its effect is already present. The client never repeats a deferred operation
+/// that may have been applied, so that effect is another machine's work.
+pub(crate) const STRICT_REDO_LEVEL: u32 = 4;
+/// A leader that has forgotten a session's replies says so, instead of answering "not applied".
+pub(crate) const FORGOTTEN_REPLIES_LEVEL: u32 = 4;
+/// Volumes can be protected, and the state counts the bytes that snapshots hold.
+pub(crate) const RETENTION_LEVEL: u32 = 4;
+/// The monitors record and report the [`Gates`](super::Gates) of old versions.
+pub(crate) const GATES_LEVEL: u32 = 4;
+/// The leader relies on the short term of shared leases. The level cannot rise while an older
+/// client has a session, so no longer lease is outstanding then.
+pub(crate) const SHORT_TERM_LEVEL: u32 = 4;
+/// A client can send a rename before the last piece of its file is accepted.
+pub(crate) const RENAME_AFTER_LEVEL: u32 = 4;
+/// The servers' metadata backups hold everything that a recovery needs.
+pub(crate) const RECOVERY_LEVEL: u32 = 4;
+/// Servers describe their machines and disks.
+pub(crate) const DESCRIPTION_LEVEL: u32 = 4;
+/// A rename can leave a whiteout.
+pub(crate) const WHITEOUT_LEVEL: u32 = 4;
+/// A new process can take over a session.
+pub(crate) const TAKE_OVER_LEVEL: u32 = 4;
+/// A new process can cancel the unanswered mutations of a dead one.
+pub(crate) const CANCEL_LEVEL: u32 = 4;
+/// The monitors answer surveys, and keep records of mirrors.
+pub(crate) const SURVEY_LEVEL: u32 = 4;
+/// The cluster has container volumes and reusable tokens.
+pub(crate) const CONTAINERS_LEVEL: u32 = 4;
+
 /// The levels that a program knows, both ends included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Levels {

@@ -13,7 +13,7 @@ mod cluster;
 mod errno;
 pub(crate) mod gates;
 mod ids;
-mod level;
+pub(crate) mod level;
 pub mod limits;
 mod lock;
 mod recovery;

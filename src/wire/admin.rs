@@ -211,9 +211,6 @@ pub enum Response {
     Containers(containers::Listing),
 }
 
-/// From this level on, a change can be sent with an id and is then applied only once.
-pub(crate) const ONCE_LEVEL: u32 = 4;
-
 /// What can be spared, everything taken together that is away or may be at any moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct Outlook {

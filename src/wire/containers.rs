@@ -4,9 +4,6 @@ use bincode::{Decode, Encode};
 
 use crate::types::{Ino, Sealing, VolumeChanges};
 
-/// The compatibility level of container volumes and of reusable tokens.
-pub(crate) const LEVEL: u32 = 4;
-
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
     /// Asks for a [`Listing`] with all of the caller's volumes, or only the one with this name.

@@ -42,9 +42,6 @@ pub(crate) const SHARED_TERM: Duration = Duration::from_millis(2500);
 /// How long after a successful renewal the leader may revoke a client's shared leases. The
 /// difference from [`SHARED_TERM`] allows for clock drift.
 pub(crate) const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
-/// From this level on, the leader relies on the short term. The level cannot rise while a session
-/// of an older client exists, so no longer lease is outstanding then.
-pub(crate) const SHORT_TERM_LEVEL: u32 = 4;
 
 /// See [`Request::GiveBack`](super::metadata::Request::GiveBack).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

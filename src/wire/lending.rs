@@ -10,9 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Epoch;
 
-/// From this level on everybody keeps other data away from lent servers.
-pub(crate) const LEVEL: u32 = 3;
-
 /// What the names of lent servers begin with.
 pub(crate) const PREFIX: &str = "lent-";
 

@@ -24,9 +24,6 @@ use crate::types::{Errno, Ino, LockRequest};
 /// Most waits in one request.
 pub(crate) const WAITS_MAX: usize = 512;
 
-/// From this level on, the leader knows which session has last locked a file.
-pub(crate) const LAST_LOCKERS_LEVEL: u32 = 4;
-
 /// Take or give up a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct SetLock {

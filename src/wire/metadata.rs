@@ -172,9 +172,6 @@ pub enum Request {
     TakeOver(TakeOver),
 }
 
-/// The level from which a process can take over a session.
-pub(crate) const TAKE_OVER_LEVEL: u32 = 4;
-
 /// A mount's new process continues the session of the process that it has replaced. The session
 /// keeps its locks, slots and reservations, and loses its ID ranges.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

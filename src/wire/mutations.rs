@@ -10,6 +10,7 @@ use super::compaction::Relocate;
 use super::deferred_ops::DeferredOp;
 use super::locks::SetLock;
 use super::queries::SnapshotId;
+use crate::types::level::{CANCEL_LEVEL, WHITEOUT_LEVEL};
 use crate::types::{
     Attr, DataVersion, Epoch, Errno, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
     StripeRecord, Timestamp, VolumeId, limits, sealed,
@@ -25,9 +26,6 @@ pub struct Mutation {
     /// What is to be done.
     pub op: Op,
 }
-
-/// From this level on, a rename can be sent before its file's [`LastPiece`] is accepted.
-pub(crate) const RENAME_AFTER_LEVEL: u32 = 4;
 
 /// The only unsaved piece of a closed file. The file is complete once it contains this piece.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -352,11 +350,6 @@ pub enum RenameMode {
     /// Leave a whiteout under the old name (`RENAME_WHITEOUT`). Level 4.
     Whiteout(Whiteout),
 }
-
-const CANCEL_LEVEL: u32 = 4;
-
-/// The level from which a rename can leave a whiteout.
-pub(crate) const WHITEOUT_LEVEL: u32 = 4;
 
 /// A character device with the number 0:0, by which overlayfs hides a name of a lower layer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

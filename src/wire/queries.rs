@@ -103,9 +103,6 @@ pub enum Query {
     Survey(Step),
 }
 
-/// From this level on, the monitors record and report the [`Gates`] of old versions.
-pub(crate) const GATES_LEVEL: u32 = 4;
-
 /// Which snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode)]
 pub struct SnapshotId {

@@ -8,9 +8,6 @@ use bincode::{Decode, Encode};
 use super::backup::Change;
 use crate::types::{OpSeq, Position, SignedNotice, Timestamp};
 
-/// From this level on, the servers' backups hold all that a recovery needs.
-pub(crate) const LEVEL: u32 = 4;
-
 /// The name in the monitor's certificate that `okapifs recover` issues for itself. Issuing
 /// such a certificate takes the authority's key.
 pub(crate) const OPERATOR: &str = "recovery";

@@ -8,9 +8,6 @@ use bincode::{Decode, Encode};
 use super::admin::counted;
 use crate::types::VolumeId;
 
-/// From this level on, volumes can be protected and the state counts what snapshots hold.
-pub(crate) const LEVEL: u32 = 4;
-
 /// The protection of one volume.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Protection {

@@ -45,9 +45,6 @@ pub struct Register {
     pub witnessed: Witnessed,
 }
 
-/// From this level on, servers send a [`Description`].
-pub(crate) const DESCRIPTION_LEVEL: u32 = 4;
-
 /// A server sends this after it has registered, and again after each change. Level 4.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Description {

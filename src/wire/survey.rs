@@ -12,9 +12,6 @@ use bincode::{Decode, Encode};
 use super::queries::{SnapshotEntry, SnapshotId};
 use crate::types::{FileKind, Ino, OpSeq, Timestamp, VolumeId};
 
-/// The lowest compatibility level that has surveys and mirrors.
-pub(crate) const LEVEL: u32 = 4;
-
 /// The monitors do not check a user's permissions. The kernel restricts the namespace `trusted` to
 /// root, and keeps unprivileged containers out of it.
 pub(crate) const ATTRIBUTE: &str = "trusted.okapifs.survey.";

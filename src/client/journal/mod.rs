@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 pub(crate) use self::rows::{JournaledMap, Row, RowKey, Rows};
 use crate::env::system::shared_table::{Key, Memory, SharedTable};
 use crate::env::{is_killed, may_be_killed};
-use crate::wire::metadata::TAKE_OVER_LEVEL;
+use crate::types::level::TAKE_OVER_LEVEL;
 
 /// How often the memory of removed rows is returned to the kernel.
 const TRIM_INTERVAL: Duration = Duration::from_secs(4);

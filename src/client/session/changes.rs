@@ -20,12 +20,11 @@ use crate::client::journal::requests::{self, Receipt, Step};
 use crate::client::leases::Asking;
 use crate::client::{snapshot_dir, vital, wait};
 use crate::env::sometimes;
+use crate::types::level::{FORGOTTEN_REPLIES_LEVEL, RENAME_AFTER_LEVEL};
 use crate::types::{Attr, Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::mutations::{LastPiece, Mutation, Op, RENAME_AFTER_LEVEL, Reply};
+use crate::wire::mutations::{LastPiece, Mutation, Op, Reply};
 
-/// Below this level, a leader that has forgotten a session's replies answers "not applied".
-const FORGOTTEN_REPLIES_LEVEL: u32 = 4;
 /// Such a leader keeps them for ten minutes. This leaves a margin for clocks.
 const OLD_REPLIES_TRUSTED: Duration = Duration::from_secs(9 * 60);
 

@@ -18,10 +18,9 @@ use crate::client::journal::{Dump, Journal, table};
 use crate::client::net::link::Monitors;
 use crate::env::clock::Clock;
 use crate::env::sometimes;
+use crate::types::level::TAKE_OVER_LEVEL;
 use crate::types::{Ino, SessionId, Slot, SlotSeq};
-use crate::wire::metadata::{
-    ClientInfo, Refusal, Request, Response, SessionOpened, TAKE_OVER_LEVEL, TakeOver,
-};
+use crate::wire::metadata::{ClientInfo, Refusal, Request, Response, SessionOpened, TakeOver};
 
 /// Each process has this many generations for its pins.
 const GENERATIONS: u64 = 1 << 40;

@@ -9,7 +9,8 @@ use std::time::Duration;
 use super::Session;
 use crate::client::session::unpack;
 use crate::crypto::volume::names::NameKey;
-use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId, sealed};
+use crate::types::level::ENCRYPTION_LEVEL;
+use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId};
 use crate::wire::queries::{Answer, Query};
 
 /// How long a key is assumed to be its volume's newest.
@@ -49,7 +50,7 @@ impl Session {
             };
             // A mount that has not yet seen the higher level cannot have a file in an encrypted
             // volume.
-            if self.monitors.level() < sealed::LEVEL {
+            if self.monitors.level() < ENCRYPTION_LEVEL {
                 return Ok(Arc::clone(&self.keys.lock().encrypted));
             }
             let all = unpack!(Answer::Encrypted, self.ask_aside(Query::Encrypted).await)?;

@@ -40,6 +40,7 @@ use super::net::tickets::Tickets;
 use super::snapshot_dir::Past;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
+use crate::types::level::{GATES_LEVEL, SNAPSHOTS_LEVEL, SURVEY_LEVEL, WHITEOUT_LEVEL};
 use crate::types::{
     ClientPolicy, ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId,
     Timestamp, VolumeId,
@@ -47,11 +48,7 @@ use crate::types::{
 use crate::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
 };
-use crate::wire::mutations::{Op, WHITEOUT_LEVEL};
-use crate::wire::queries::GATES_LEVEL;
-
-/// The lowest compatibility level that supports snapshots.
-const SNAPSHOTS_SINCE: u32 = 3;
+use crate::wire::mutations::Op;
 
 pub(crate) struct Session {
     monitors: Arc<dyn Monitors>,
@@ -251,7 +248,7 @@ impl Session {
     }
 
     pub(crate) fn knows_snapshots(&self) -> bool {
-        self.monitors.level() >= SNAPSHOTS_SINCE
+        self.monitors.level() >= SNAPSHOTS_LEVEL
     }
 
     pub(crate) fn knows_gates(&self) -> bool {
@@ -259,7 +256,7 @@ impl Session {
     }
 
     pub(crate) fn knows_surveys(&self) -> bool {
-        self.monitors.level() >= crate::wire::survey::LEVEL
+        self.monitors.level() >= SURVEY_LEVEL
     }
 
     /// Returns the raw bytes that may be buffered and uncommitted for volumes that use this kind of

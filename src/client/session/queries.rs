@@ -10,10 +10,11 @@
 
 use super::{Session, unexpected, unpack};
 use crate::client::leases::Asking;
+use crate::types::level::LAST_LOCKERS_LEVEL;
 use crate::types::{Attr, Errno, Ino, SessionId};
 use crate::wire::admin;
 use crate::wire::leases::Leased;
-use crate::wire::locks::{self, Awaited, LockWait};
+use crate::wire::locks::{Awaited, LockWait};
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::queries::{Answer, Query, SnapshotEntry};
 
@@ -167,7 +168,7 @@ impl Session {
         inos: Vec<Ino>,
     ) -> Vec<Option<SessionId>> {
         let count = inos.len();
-        if self.monitors.level() >= locks::LAST_LOCKERS_LEVEL {
+        if self.monitors.level() >= LAST_LOCKERS_LEVEL {
             match self.monitors.call(&Request::LastLockers { session, inos }).await {
                 Response::LastLockers(lockers) if lockers.len() == count => return lockers,
                 Response::Refused(Refusal::SessionClosed) => self.reopen(session).await,

@@ -15,9 +15,9 @@ use super::records::{
 };
 use super::txn::{get, scan};
 use crate::monitor::store::{Batch, Pair, Pairs, Read, Slice, StoreError, prefix_end};
+use crate::types::level::RECOVERY_LEVEL;
 use crate::types::{Extent, Ino, OpSeq, StripeId, TicketKey};
 use crate::wire::mutations::check_name;
-use crate::wire::recovery;
 
 /// The key families that no backup holds. Stored replies are no secret, but they change with every
 /// mutation, and no session survives a recovery.
@@ -32,7 +32,7 @@ pub(crate) type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 /// Returns true if the record with that key is backed up at that level.
 pub(crate) fn is_backed_up(key: &[u8], level: u32) -> bool {
     let is_among = |tags: &[&str]| tags.iter().any(|tag| key.starts_with(tag.as_bytes()));
-    if level >= recovery::LEVEL { !is_among(&LEFT_OUT) } else { is_among(&FILES_ONLY) }
+    if level >= RECOVERY_LEVEL { !is_among(&LEFT_OUT) } else { is_among(&FILES_ONLY) }
 }
 
 /// Returns a record as a backup holds it.
@@ -76,7 +76,7 @@ pub(crate) fn pairs_from<'a>(
     from: &[u8],
     level: u32,
 ) -> impl Iterator<Item = Result<Pair, StoreError>> + use<'a> {
-    let tags: &[&str] = if level >= recovery::LEVEL { &[""] } else { &FILES_ONLY };
+    let tags: &[&str] = if level >= RECOVERY_LEVEL { &[""] } else { &FILES_ONLY };
     let span = |tag: &&str| (tag.as_bytes().max(from).to_vec(), prefix_end(tag.as_bytes()));
     let spans = Vec::from_iter(tags.iter().map(span));
     let pairs = spans.into_iter().flat_map(|(from, to)| -> Pairs<'a> { read.scan(&from, &to) });
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn a_backup_holds_every_record_but_no_secret() {
         let families = keys::TAGS.iter().copied().chain(["meta/"]);
-        let left_out = families.filter(|tag| !is_backed_up(tag.as_bytes(), recovery::LEVEL));
+        let left_out = families.filter(|tag| !is_backed_up(tag.as_bytes(), RECOVERY_LEVEL));
         // Before you add a family of keys, decide whether it may be stored on servers.
         assert_eq!(keys::TAGS.len(), 44);
         assert_eq!(Vec::from_iter(left_out), ["E/ca", "E/terms/", "E/token/", "Q/"]);

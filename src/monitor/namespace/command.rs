@@ -7,22 +7,22 @@ use bincode::{Decode, Encode};
 
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
+use crate::types::level::{
+    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
+};
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
     SessionId, Slot, SlotSeq, TicketKey, Timestamp, VolumeChanges, VolumeId, Width,
 };
-use crate::wire::admin::ONCE_LEVEL;
 use crate::wire::containers;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::ClientInfo;
-use crate::wire::metadata::{TAKE_OVER_LEVEL, TakeOver};
+use crate::wire::metadata::TakeOver;
 use crate::wire::mirrors::Mirror;
 use crate::wire::mutations::{Mutation, Reply};
 use crate::wire::peers::Profile;
-use crate::wire::retention;
-use crate::wire::servers::{DESCRIPTION_LEVEL, Description, Register};
+use crate::wire::servers::{Description, Register};
 use crate::wire::shards::ShardId;
-use crate::wire::survey;
 
 /// One Raft entry: a list of actions that are applied in order and independently, each with its own
 /// `OpSeq`.
@@ -416,7 +416,7 @@ impl Action {
             Self::Mutate { mutation, .. } => mutation.op.since(),
             Self::Container { .. }
             | Self::Trust(TrustAction::AddTokenWith { .. } | TrustAction::SetVolumes { .. }) => {
-                containers::LEVEL
+                CONTAINERS_LEVEL
             }
             Self::Bootstrap { .. }
             | Self::AddMonitor { .. }
@@ -456,13 +456,13 @@ impl Action {
             Self::Protect { .. }
             | Self::AgeProtection { .. }
             | Self::LiftProtection { .. }
-            | Self::DropHistory { .. } => retention::LEVEL,
+            | Self::DropHistory { .. } => RETENTION_LEVEL,
             Self::Once { .. } => ONCE_LEVEL,
             Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
             Self::TakeOver(_) => TAKE_OVER_LEVEL,
             Self::CreateTemporary { .. }
             | Self::RecordMirror { .. }
-            | Self::ForgetMirror { .. } => survey::LEVEL,
+            | Self::ForgetMirror { .. } => SURVEY_LEVEL,
         }
     }
 }

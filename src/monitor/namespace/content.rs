@@ -15,8 +15,8 @@ use super::snapshot_view::Past;
 use super::snapshots;
 use super::txn::{Txn, get};
 use crate::monitor::store::Read;
+use crate::types::level::TAKE_OVER_LEVEL;
 use crate::types::{DataVersion, Errno, Extent, Ino, SessionId, Timestamp, limits};
-use crate::wire::metadata::TAKE_OVER_LEVEL;
 use crate::wire::mutations::{CloneRange, Reply};
 use crate::wire::queries::SnapshotId;
 

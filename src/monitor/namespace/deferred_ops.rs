@@ -17,6 +17,7 @@ use super::records::{Entry, Grant, Inode};
 use super::tree::Keepers;
 use super::txn::{Txn, get};
 use super::{attrs, grants, history, level, quota, rename, sessions, tree};
+use crate::types::level::STRICT_REDO_LEVEL;
 use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
 use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
 use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
@@ -24,10 +25,6 @@ use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
 /// Once deferred operations have changed this many records, the files that they remove are left for
 /// later commands to free, because one file may take half of a command.
 const FREED_UP_TO: usize = limits::COMMAND_RECORDS_MAX / 4;
-
-/// From this level on, a replay fails if its effect is there already: the client never repeats a
-/// deferred operation that may have been applied, so that effect is another machine's work.
-const STRICT_REDO_LEVEL: u32 = 4;
 
 /// Delegates a directory to a session, unless another session holds it. Volumes with an inode quota
 /// have no delegations.

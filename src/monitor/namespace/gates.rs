@@ -25,8 +25,9 @@ use super::txn::{Txn, exists, get, scan};
 use crate::monitor::store::{Read, StoreError, prefix_end};
 use crate::types::acl::ACCESS_ACL;
 use crate::types::gates::{EXECUTE, READ};
+use crate::types::level::GATES_LEVEL;
 use crate::types::{FileKind, Gate, Gates, Ino, OpSeq, VolumeId, limits};
-use crate::wire::queries::{GATES_LEVEL, SnapshotId};
+use crate::wire::queries::SnapshotId;
 
 /// A [`Guard`] that would cover more directories, or more bytes of ACLs, admits only the owner.
 const GUARD_DEPTH_MAX: usize = 256;

@@ -32,8 +32,8 @@ use super::snapshots::{latest, standing};
 use super::txn::{Txn, exists, get, last, parse, scan};
 use super::usage;
 use crate::monitor::store::{Batch, Read, Slice, StoreError, prefix_end};
+use crate::types::level::RETENTION_LEVEL;
 use crate::types::{Extent, Ino, OpSeq, VolumeId};
-use crate::wire::retention;
 
 /// Maximum number of kept records that the removal of a volume examines.
 const LOOK: usize = 512;
@@ -84,7 +84,7 @@ pub(super) fn end(txn: &mut Txn<'_>, volume: VolumeId) -> Result<bool, StoreErro
 /// kept records to examine.
 fn keeps_files(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
     let mut oldest = OpSeq(0);
-    if level(read)? >= retention::LEVEL {
+    if level(read)? >= RETENTION_LEVEL {
         // Records that only deleted or temporary snapshots show cannot be restored.
         let is_temporary = |(_, snapshot): &(OpSeq, Snapshot)| snapshot.is_temporary();
         let first = standing(read, volume).find(|found| !found.as_ref().is_ok_and(is_temporary));

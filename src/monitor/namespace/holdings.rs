@@ -25,8 +25,8 @@ use super::records::{Dead, Holding, Protection, Size, Snapshot, Volume};
 use super::txn::{Txn, exists, get, parse, scan};
 use super::usage;
 use crate::monitor::store::{Batch, Read, StoreError};
+use crate::types::level::RETENTION_LEVEL;
 use crate::types::{OpSeq, VolumeId};
-use crate::wire::retention::LEVEL;
 
 /// The metadata that a snapshot from below level 4 is assumed to hold, in bytes.
 const UNCOUNTED_METADATA: u64 = 1 << 20;
@@ -61,7 +61,7 @@ pub(super) fn kept_by(changes: [&Batch; 2]) -> Result<Vec<Kept>, StoreError> {
 
 /// Counts data that has just been kept.
 pub(super) fn add(txn: &mut Txn<'_>, kept: &[Kept]) -> Result<(), StoreError> {
-    if kept.is_empty() || level(txn)? < LEVEL {
+    if kept.is_empty() || level(txn)? < RETENTION_LEVEL {
         return Ok(());
     }
     for run in kept.chunk_by(|one, next| (one.volume, one.died) == (next.volume, next.died)) {

@@ -19,8 +19,8 @@ use super::keys;
 use super::records::{Counter, Evicted, Monitor, MonitorState, Server, Session};
 use super::txn::{Txn, get, scan};
 use crate::monitor::store::{Read, StoreError};
+use crate::types::level::RETENTION_LEVEL;
 use crate::types::{Levels, OpSeq, Program};
-use crate::wire::retention;
 
 /// The level of a cluster whose state does not name one.
 const FIRST: u32 = 1;
@@ -87,7 +87,7 @@ pub(super) fn raise(txn: &mut Txn<'_>, op: OpSeq, to: u32) -> Result<Outcome, St
         return Ok(Outcome::Refused(why));
     }
     let before = level(txn)?;
-    if before < retention::LEVEL && to >= retention::LEVEL {
+    if before < RETENTION_LEVEL && to >= RETENTION_LEVEL {
         txn.put(&keys::holdings_since(), &Counter { value: op.0 });
     }
     let level = before.max(to);

@@ -16,10 +16,11 @@ use super::txn::{Txn, exists, get, last, scan};
 use super::{keys, mirrors, protection, thinning};
 use crate::env::steady::Aging;
 use crate::monitor::store::{Read, StoreError};
+use crate::types::level::RETENTION_LEVEL;
 use crate::types::{Ino, OpSeq, VolumeId, limits};
 use crate::wire::mutations::Op;
 use crate::wire::queries::SnapshotId;
-use crate::wire::retention::{LEVEL, Weakening, time_left};
+use crate::wire::retention::{Weakening, time_left};
 
 /// Maximum number of named snapshots per volume. Below level 4, automatic ones count too.
 const SNAPSHOTS_MAX: usize = 1_000;
@@ -49,7 +50,7 @@ pub(super) fn create(
             "there is a snapshot {name} already: take another name"
         )));
     }
-    let is_apart = level(txn)? >= LEVEL;
+    let is_apart = level(txn)? >= RETENTION_LEVEL;
     let counts = |found: &Result<(_, Snapshot), StoreError>| {
         !is_apart || found.as_ref().is_ok_and(|(_, one)| !one.deleted && one.is_named())
     };
@@ -119,7 +120,7 @@ fn mark_volume(txn: &mut Txn<'_>, at: At, volume: VolumeId) -> Result<(), StoreE
         return Ok(());
     }
     let latest = match level(txn)? {
-        LEVEL.. => snapshots::latest_automatic(txn, volume)?,
+        RETENTION_LEVEL.. => snapshots::latest_automatic(txn, volume)?,
         _ => snapshots::latest(txn, volume)?,
     };
     // The latest snapshot may also be dated in the future, by another leader's clock.

@@ -15,6 +15,7 @@ use super::trust;
 use super::txn::{Txn, exists, get, scan, take};
 use crate::crypto::Role;
 use crate::monitor::store::{Read, StoreError};
+use crate::types::level::LENDING_LEVEL;
 use crate::types::{
     Epoch, OpSeq, ServerChanges, ServerDuty, ServerId, StorageClass, StripeId, TicketKey, Weight,
     limits,
@@ -60,7 +61,7 @@ pub(super) fn register(
             (id, Server { epoch, info, given_up: false, birth: at.op, ..server })
         }
         None => {
-            let is_lent = name.starts_with(lending::PREFIX) && query::level(txn)? >= lending::LEVEL;
+            let is_lent = name.starts_with(lending::PREFIX) && query::level(txn)? >= LENDING_LEVEL;
             let class = if is_lent { StorageClass::LENT } else { StorageClass::NONE };
             (ServerId(at.op.0), Server { class, ..Server::new(name, info, key, at.op) })
         }

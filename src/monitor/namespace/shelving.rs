@@ -17,8 +17,8 @@ use super::records::{Inode, Record, Size};
 use super::txn::{Txn, scan};
 use super::usage;
 use crate::monitor::store::{Read, StoreError, prefix_end};
+use crate::types::level::RETENTION_LEVEL;
 use crate::types::{DataVersion, Ino, OpSeq};
-use crate::wire::retention::LEVEL;
 
 /// The part of a file's life that snapshots show.
 pub(super) struct Life {
@@ -30,7 +30,7 @@ pub(super) struct Life {
 
 /// Returns the life of a file whose inode is kept. Returns `None` below level 4.
 pub(super) fn life(read: &dyn Read, ino: Ino) -> Result<Option<Life>, StoreError> {
-    if level(read)? < LEVEL {
+    if level(read)? < RETENTION_LEVEL {
         return Ok(None);
     }
     let key = keys::inode(ino);

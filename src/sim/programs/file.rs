@@ -24,11 +24,11 @@ use crate::sim::history::{Fate, History, Span};
 use crate::sim::models::register::{Call, Register};
 use crate::sim::models::unexplained;
 use crate::sim::plan::pick;
+use crate::types::level::SURVEY_LEVEL;
 use crate::types::limits::{BLOCK, SNAPDIR};
 use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange};
 use crate::wire::admin::{Request, Response};
 use crate::wire::mirrors::{self, TEMPORARY};
-use crate::wire::survey;
 
 const CELLS: usize = 12;
 /// The size and the mode follow the cells in the list of registers.
@@ -379,7 +379,7 @@ impl<'a> File<'a> {
             let mut name = format!("s{}-in-{}", self.next_number(), self.dir);
             let mut request = Request::CreateSnapshot { directory, name: name.clone() };
             // The snapshots of `diff` and `mirror` make the same promises.
-            if admin.level() >= survey::LEVEL && self.random.below(3) == 0 {
+            if admin.level() >= SURVEY_LEVEL && self.random.below(3) == 0 {
                 name.insert(0, TEMPORARY);
                 request =
                     Request::Mirror(mirrors::Request::Snapshot { directory, name: name.clone() });

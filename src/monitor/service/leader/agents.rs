@@ -8,11 +8,9 @@ use crate::crypto::{Identity, Role};
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::Server;
 use crate::types::ServerId;
+use crate::types::level::NODE_LEVEL;
 use crate::wire::metadata::{AgentHeartbeat, NodeHeartbeat, Refusal, Response};
 use crate::wire::peers::Profile;
-
-/// From this level on agents say on which node they are.
-const NODE_LEVEL: u32 = 3;
 
 impl Leadership {
     /// An agent tells of its node.

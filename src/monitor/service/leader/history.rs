@@ -13,9 +13,9 @@ use super::state::giving_way::{Drops, GivingWay, Shortage, Situation};
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::store::StoreError;
+use crate::types::level::RETENTION_LEVEL;
 use crate::types::{Ino, OpSeq};
 use crate::wire::metadata::Refusal;
-use crate::wire::retention;
 
 /// How often the leader checks whether space is short.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,7 +117,7 @@ impl Leadership {
     async fn drop_early(&self, drops: Drops) -> Result<(), Refusal> {
         for (volume, names) in drops {
             log::warn!("space is short: volume {volume} loses {} of its snapshots", names.len());
-            if query::level(&*self.store)? >= retention::LEVEL {
+            if query::level(&*self.store)? >= RETENTION_LEVEL {
                 self.submit(Action::DropHistory { volume, names: Vec::from_iter(names) }).await?;
                 self.orphaned.notify_one();
                 continue;

@@ -7,7 +7,8 @@ use crate::crypto::volume::MasterKey;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
-use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId, sealed};
+use crate::types::level::ENCRYPTION_LEVEL;
+use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId};
 use crate::wire::events::EventKind;
 use crate::wire::keys::Lent;
 use crate::wire::metadata::Refusal;
@@ -33,7 +34,7 @@ impl Leadership {
 
     pub(crate) async fn give_master_key(&self, to: &Identity) -> Result<Secret, Refusal> {
         let vault = &self.member.vault;
-        vault.is_wanted.store(query::level(&*self.store)? >= sealed::LEVEL, Ordering::Relaxed);
+        vault.is_wanted.store(query::level(&*self.store)? >= ENCRYPTION_LEVEL, Ordering::Relaxed);
         let key = vault.open().await;
         vault.is_wanted.store(false, Ordering::Relaxed);
         let why = "too few monitors supplied their parts of the key: `okapifs status` says which to start";

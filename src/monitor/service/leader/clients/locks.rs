@@ -13,14 +13,13 @@ use crate::monitor::namespace::{locks, query};
 use crate::monitor::service::leader::state::lock_queues::Owner;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::StoreError;
+use crate::types::level::LOCK_CHECK_LEVEL;
 use crate::types::{Errno, Ino, LockRequest, SessionId};
 use crate::wire::encode;
 use crate::wire::locks::{Awaited, Forgotten, LockWait, SetLock, WAITS_MAX};
 use crate::wire::metadata::{Notice, Refusal, Response};
 use crate::wire::mutations::Op;
 
-/// From this level on clients can be asked what they still lock.
-const LOCK_CHECK_LEVEL: u32 = 3;
 /// How long they may take: one that cannot hear its kernel keeps its locks.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 

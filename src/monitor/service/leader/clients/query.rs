@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::{Read, StoreError};
+use crate::types::level::COMMON_LEVEL;
 use crate::types::{Errno, FileKind, Ino, LeaseStamp, SessionId};
 use crate::wire::leases::{Aftermath, Leased, names_told_by, told_of};
 use crate::wire::metadata::{Refusal, Response};
@@ -18,9 +19,6 @@ use crate::wire::queries::{Answer, Query, Space};
 
 /// Bytes that the maps and listings in one response may take together.
 const ANSWERS_BYTES: usize = 1 << 20;
-
-/// From this level on clients are told which directories are common.
-const COMMON_LEVEL: u32 = 3;
 
 /// What a question is answered, the inodes of which nothing in it may be believed later, and the common directories of
 /// which it tells names.

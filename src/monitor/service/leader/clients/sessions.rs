@@ -12,8 +12,9 @@ use crate::monitor::service::leader::state::sessions::{LEASE, Renewal, Wanted};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::StoreError;
+use crate::types::level::SHORT_TERM_LEVEL;
 use crate::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
-use crate::wire::leases::{GiveBack, SHORT_TERM_LEVEL};
+use crate::wire::leases::GiveBack;
 use crate::wire::metadata::{
     Attach, ClientInfo, PINS_MAX, Refusal, Renew, Renewed, Response, SessionEntry, SessionOpened,
     TakeOver,

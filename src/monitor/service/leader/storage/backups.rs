@@ -8,9 +8,9 @@ use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::leader::state::backups::{COPIES_MIN, Duty};
 use crate::monitor::service::origin::Origin;
 use crate::types::ServerId;
+use crate::types::level::RECOVERY_LEVEL;
 use crate::wire::backup::{Ask, Turn};
 use crate::wire::metadata::{Refusal, Response};
-use crate::wire::recovery;
 
 /// How long a command that takes rights away waits for the backups.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ impl Leadership {
     /// Waits until the backups have all changes so far. A command that takes rights away calls
     /// this, so that a recovery cannot bring them back.
     pub(crate) async fn wait_for_backups(&self) -> Result<(), Refusal> {
-        if query::level(&*self.store)? < recovery::LEVEL {
+        if query::level(&*self.store)? < RECOVERY_LEVEL {
             return Ok(());
         }
         let state = query::op_seq(&*self.store)?;

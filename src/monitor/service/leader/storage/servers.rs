@@ -9,15 +9,16 @@ use crate::monitor::service::leader::state::servers::ORDERS_MAX;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::Read;
+use crate::types::level::RECOVERY_LEVEL;
 use crate::types::{Epoch, OpSeq, ServerId, ShardHash, ShardIndex, StripeId, TicketKey};
 use crate::wire::events::EventKind;
+use crate::wire::lending;
 use crate::wire::metadata::{Refusal, Response};
 use crate::wire::servers::{
     Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Restores,
     Usage, Witnessed,
 };
 use crate::wire::shards::ShardId;
-use crate::wire::{lending, recovery};
 
 /// The most bytes of text in a server's description.
 const DESCRIPTION_BYTES_MAX: usize = 8 << 10;
@@ -177,7 +178,7 @@ impl Leadership {
         usage: Usage,
         shards: &mut Vec<ShardId>,
     ) -> Result<Option<OpSeq>, Refusal> {
-        if shards.is_empty() || query::level(&*self.store)? < recovery::LEVEL {
+        if shards.is_empty() || query::level(&*self.store)? < RECOVERY_LEVEL {
             return Ok(None);
         }
         let mut orders = Vec::new();
