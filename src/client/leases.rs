@@ -23,11 +23,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::core::contact::{Lease, SharedTerm};
-use super::core::metadata_cache::{
-    ChangeEffects, FillToken, Invalidation, KERNEL_TIMEOUT, MetadataCache,
-};
+use super::core::metadata_cache::{ChangeEffects, FillToken, Invalidation, MetadataCache};
 use super::core::unanswered::{Subject, Unanswered};
 use super::vital;
+use crate::types::timing::KERNEL_TIMEOUT;
 use crate::types::{Attr, Errno, Ino, LeaseStamp};
 use crate::wire::leases::{Aftermath, Leased};
 use crate::wire::mutations::{Op, Reply};

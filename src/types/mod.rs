@@ -20,6 +20,7 @@ mod recovery;
 pub mod sealed;
 mod stripe;
 mod ticket;
+pub(crate) mod timing;
 mod trust;
 mod volume;
 
@@ -40,7 +41,8 @@ pub use lock::{Conflict, HeldRanges, LockKind, LockMode, LockRange, LockRequest}
 pub(crate) use recovery::{RecoveryNotice, SignedNotice};
 pub use sealed::{KeyId, Seal, Sealing, Secret};
 pub use stripe::{Codec, Extent, ShardHash, ShardPlace, StripePiece, StripeRecord, Width};
-pub use ticket::{Operation, SignedTicket, TICKET_LIFE, TICKETS_MAX, Ticket, TicketKey};
+pub use ticket::{Operation, SignedTicket, TICKETS_MAX, Ticket, TicketKey};
+pub use timing::TICKET_LIFE;
 pub use trust::{
     ClientPolicy, IdRange, KeyHash, MonitorGrant, NOBODY, TokenGrant, TokenHash, TokenRole,
     TokenUse,

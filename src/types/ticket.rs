@@ -8,9 +8,6 @@ use bincode::{Decode, Encode};
 
 use super::{ServerId, SessionId, StripeId, Timestamp};
 
-/// For how long a ticket is good: a client that is to be kept out is out after that.
-pub const TICKET_LIFE: Duration = Duration::from_secs(60);
-
 /// Most tickets that anybody has for one server.
 pub const TICKETS_MAX: usize = 256;
 

@@ -22,26 +22,17 @@
 //! given on a file that another session holds.
 //!
 //! Shared leases have a short **term**, so that a dead machine delays a change only briefly. A
-//! client uses them for [`SHARED_TERM`] after it sent a successful renewal. The leader waits for a
-//! recalled lease for [`SHARED_TIMEOUT`] after it granted that renewal.
+//! client uses them for `SHARED_TERM` after it sent a successful renewal. The leader waits for a
+//! recalled lease for `SHARED_TIMEOUT` after it granted that renewal.
 //!
 //! [`Notice::Invalidate`]: super::metadata::Notice::Invalidate
 //! [`Request::GiveBack`]: super::metadata::Request::GiveBack
-
-use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
 use super::mutations::{Op, Reply};
 use super::queries::{Answer, Query};
 use crate::types::{Attr, Errno, FileKind, Ino, LeaseStamp, SessionId};
-
-/// How long after sending a successful renewal a client may use its shared leases. A client that
-/// supports [`SHORT_TERM_LEVEL`] keeps this term whatever the cluster's level is.
-pub(crate) const SHARED_TERM: Duration = Duration::from_millis(2500);
-/// How long after a successful renewal the leader may revoke a client's shared leases. The
-/// difference from [`SHARED_TERM`] allows for clock drift.
-pub(crate) const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// See [`Request::GiveBack`](super::metadata::Request::GiveBack).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

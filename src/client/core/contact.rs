@@ -21,7 +21,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use crate::types::SessionId;
-use crate::wire::leases::SHARED_TERM;
+use crate::types::timing::SHARED_TERM;
 
 /// Proof that the session's lease held a moment ago. Every function that answers under a grant
 /// takes one.

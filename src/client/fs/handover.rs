@@ -22,7 +22,6 @@ use futures::future::join_all;
 
 use super::{Fs, Handle, Root, Started};
 use crate::client::config::View;
-use crate::client::core::metadata_cache::KERNEL_TIMEOUT;
 use crate::client::deferred_ops::delegations::Unsaved;
 use crate::client::file::FileState;
 use crate::client::journal::{Dump, Duty, Journal};
@@ -30,6 +29,7 @@ use crate::client::write::lost_found::LostFound;
 use crate::client::{recovery, session, vital};
 use crate::env::system::lock::RunLock;
 use crate::env::system::panics;
+use crate::types::timing::KERNEL_TIMEOUT;
 use crate::types::{Errno, Ino};
 
 /// How long the kernel may cache a name. It starts its timeout only when the program's thread

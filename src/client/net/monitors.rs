@@ -34,6 +34,7 @@ use crate::client::vital;
 use crate::crypto::Credentials;
 use crate::env::system::monitors::{MonitorLinks, Pause, Target};
 use crate::env::system::rpc::{CallError, ConnectError};
+use crate::types::timing::{CALL_TIMEOUT, OPERATION_TIMEOUT};
 use crate::types::{Incarnation, LeaseStamp};
 use crate::wire;
 use crate::wire::metadata::{Attach, Notice, Refusal, Request, Response, SessionOpened};
@@ -41,11 +42,6 @@ use crate::wire::metadata::{Attach, Notice, Refusal, Request, Response, SessionO
 /// The timeout for requests that a monitor can answer at once. After it, the client tries another
 /// monitor.
 const PROMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The default timeout, which is longer than the longest recall.
-const CALL_TIMEOUT: Duration = Duration::from_secs(25);
-/// The timeout for queries and mutations. It is long because a grant's holder may itself be waiting
-/// for servers, and the session's renewals already detect a dead monitor.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The delay before reconnecting after a monitor has refused an expired certificate.
 const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -228,7 +224,7 @@ impl MonitorLink {
         let timeout = match request {
             Request::Renew(_) => PROMPT_TIMEOUT,
             Request::Mutate { .. } | Request::RenameAfter { .. } | Request::Query { .. } => {
-                SESSION_TIMEOUT
+                OPERATION_TIMEOUT
             }
             _ => CALL_TIMEOUT,
         };

@@ -21,12 +21,10 @@ use crate::client::leases::Asking;
 use crate::client::{snapshot_dir, vital, wait};
 use crate::env::sometimes;
 use crate::types::level::{FORGOTTEN_REPLIES_LEVEL, RENAME_AFTER_LEVEL};
+use crate::types::timing::OLD_REPLIES_TRUSTED;
 use crate::types::{Attr, Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::mutations::{LastPiece, Mutation, Op, Reply};
-
-/// Such a leader keeps them for ten minutes. This leaves a margin for clocks.
-const OLD_REPLIES_TRUSTED: Duration = Duration::from_secs(9 * 60);
 
 type Replies = Vec<Result<Reply, Errno>>;
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 use tokio::sync::{MutexGuard, mpsc};
 
-use super::renewals::IDLE_INTERVAL;
 use super::{Session, unexpected};
 use crate::client::core::contact::Contact;
 use crate::client::core::losses::Losses;
@@ -19,6 +18,7 @@ use crate::client::net::link::Monitors;
 use crate::env::clock::Clock;
 use crate::env::sometimes;
 use crate::types::level::TAKE_OVER_LEVEL;
+use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{Ino, SessionId, Slot, SlotSeq};
 use crate::wire::metadata::{ClientInfo, Refusal, Request, Response, SessionOpened, TakeOver};
 
@@ -202,7 +202,7 @@ impl Session {
                 Response::Done | Response::Refused(Refusal::SessionClosed) => break,
                 other => _ = unexpected(&other),
             }
-            tokio::time::sleep(IDLE_INTERVAL).await;
+            tokio::time::sleep(IDLE_RENEWAL_INTERVAL).await;
         }
         self.renew_with(true).await;
     }

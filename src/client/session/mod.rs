@@ -41,6 +41,7 @@ use super::snapshot_dir::Past;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
 use crate::types::level::{GATES_LEVEL, SNAPSHOTS_LEVEL, SURVEY_LEVEL, WHITEOUT_LEVEL};
+use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{
     ClientPolicy, ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId,
     Timestamp, VolumeId,
@@ -356,7 +357,7 @@ impl Session {
             Ok(opened) => opened,
             Err(refusal) => {
                 log::error!("no new session could be opened: {refusal}");
-                tokio::time::sleep(renewals::IDLE_INTERVAL).await;
+                tokio::time::sleep(IDLE_RENEWAL_INTERVAL).await;
                 return;
             }
         };

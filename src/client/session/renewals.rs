@@ -4,7 +4,7 @@
 //! times as often as an idle one. When the term lapses, the cache is kept. Calls that it could
 //! answer wait for one renewal, instead of each asking a leader that may be overloaded.
 //!
-//! [`SHARED_TERM`]: crate::wire::leases::SHARED_TERM
+//! [`SHARED_TERM`]: crate::types::timing::SHARED_TERM
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::Session;
 use crate::client::core::contact::{Contact, SharedTerm};
 use crate::client::vital;
+use crate::types::timing::{BUSY_RENEWAL_INTERVAL, IDLE_RENEWAL_INTERVAL};
 use crate::wire::queries::Query;
 
-/// The time between two renewals of an idle mount.
-pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The time between two renewals of a mount that uses its cache.
-const BUSY_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum interval between renewals that are sent to get new tickets.
 const TICKETS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -29,8 +26,8 @@ impl Session {
         let mut sent = Instant::now();
         loop {
             let is_due = async {
-                sleep_until(sent + BUSY_INTERVAL).await;
-                timeout_at(sent + IDLE_INTERVAL, self.cache_used.notified()).await.ok();
+                sleep_until(sent + BUSY_RENEWAL_INTERVAL).await;
+                timeout_at(sent + IDLE_RENEWAL_INTERVAL, self.cache_used.notified()).await.ok();
             };
             let wants_tickets = tokio::select! {
                 () = self.tickets.wanted() => true,
@@ -64,7 +61,7 @@ impl Session {
         if self.shared_term().is_none() && self.leases.knows(query) {
             let is_over = |contact: &Contact| {
                 contact.shared_term(self.monotonic()).is_some()
-                    || contact.last_answered() + BUSY_INTERVAL >= began
+                    || contact.last_answered() + BUSY_RENEWAL_INTERVAL >= began
             };
             self.when(is_over).await;
         }

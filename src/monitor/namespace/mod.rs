@@ -110,12 +110,12 @@ pub(crate) mod txn;
 mod usage;
 mod volumes;
 
+pub use crate::types::timing::REPLIES_KEPT;
 pub use apply::apply;
 /// The name under which this module was released.
 #[doc(hidden)]
 pub use grants as caps;
 pub use keys::SMALL;
-pub use sessions::REPLIES_KEPT;
 /// The name under which this module was released.
 #[doc(hidden)]
 pub use snapshot_view as past;

@@ -8,12 +8,10 @@
 //!
 //! A session may be evicted while its process is alive but disconnected. That process opens a new
 //! session and asks for the results of the mutations that it had sent. The slots of an evicted
-//! session are therefore kept for at least [`REPLIES_KEPT`] (`J` records since when). A mutation
+//! session are therefore kept for at least `REPLIES_KEPT` (`J` records since when). A mutation
 //! that has a stored reply is not applied twice, and one without a reply can never be applied. The
 //! session's inode numbers are kept just as long, because the process may have shown some to its
 //! programs and will create those files again.
-
-use std::time::Duration;
 
 use super::command::Outcome;
 use super::fail::Fail;
@@ -31,9 +29,6 @@ use crate::monitor::store::StoreError;
 use crate::types::{Errno, Ino, SessionId, StripeId, limits};
 use crate::wire::metadata::{ClientInfo, TakeOver};
 use crate::wire::mutations::{Op, Reply};
-
-/// The shortest time for which the replies of an evicted session are kept.
-pub const REPLIES_KEPT: Duration = Duration::from_secs(600);
 
 /// A command stops closing a session once it has changed this many records. Its last step may touch
 /// at most a few thousand more.

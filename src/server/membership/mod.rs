@@ -36,18 +36,15 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use crate::types::timing::{HEARTBEAT_INTERVAL, MONITORS_TIMEOUT};
 use crate::types::{Epoch, Incarnation, OpSeq, RecoveryNotice, ServerId, StripeId};
 use crate::wire::servers::{HeartbeatReply, Listing, Registered};
 use crate::wire::shards::ShardId;
 
-/// How often a server says that it lives.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How soon after the last one a heartbeat comes that should not wait.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How soon a call that failed is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long without an answer until a server only reads.
-const MONITORS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Within this time ...
 const GARBAGE_PERIOD: Duration = Duration::from_secs(60 * 60);
 /// ... one part in so many of all shards may turn out to be garbage ...

@@ -43,13 +43,12 @@ use std::time::Duration;
 
 use self::footprint::{inodes_of, names_left, names_of, subject_of};
 use self::inode::CachedInode;
+use crate::types::timing::KERNEL_TIMEOUT;
 use crate::types::{Attr, Errno, Ino, LeaseStamp};
 use crate::wire::leases::{Aftermath, Leased, names_told_by, told_of};
 use crate::wire::mutations::{Op, Rename, Reply};
 use crate::wire::queries::{Answer, Query};
 
-/// The `attr_valid` and `entry_valid` timeouts in replies to the kernel.
-pub(crate) const KERNEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for names in a directory that other clients also know. Repeated lookups of a name
 /// are still cheap, and a change that waits for the name to expire is barely delayed.
 const SHARED_DIR_TIMEOUT: Duration = Duration::from_millis(20);

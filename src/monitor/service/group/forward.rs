@@ -29,6 +29,7 @@ use crate::env::system::rpc::{Caller, Connection, IN_FLIGHT_BYTES, call_cost};
 use crate::env::task;
 use crate::monitor::service::connections::{Connections, Leader};
 use crate::types::Incarnation;
+use crate::types::timing::FORWARD_TIMEOUT;
 use crate::wire::metadata::Request as Call;
 use crate::wire::peers::{Forward, Notice, Request, Response};
 use crate::wire::{decode, encode};
@@ -37,8 +38,6 @@ use crate::wire::{decode, encode};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long nobody tries again after that failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Longer than callers wait: it is they who give up.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(6 * 60);
 
 /// What calls that may wait for others take of the leader's patience.
 const WAITING_BYTES: usize = IN_FLIGHT_BYTES / 4 * 3;
@@ -151,7 +150,7 @@ impl Forwarding {
             let request = encode(&Request::ForwardClosed { origin: caller.id });
             task::spawn(async move {
                 // With the connection the leader forgets all of them.
-                drop(link.connection.call(request, Vec::new(), ANSWER_TIMEOUT).await);
+                drop(link.connection.call(request, Vec::new(), FORWARD_TIMEOUT).await);
             });
         }
     }
@@ -216,7 +215,7 @@ impl Link {
     async fn pass_on(&self, request: &Request, header: Vec<u8>) -> Option<Vec<u8>> {
         let request = encode(request);
         let _credit = self.credit_for(request.len() + header.len(), &header).await;
-        let answer = self.connection.call(request, vec![header.into()], ANSWER_TIMEOUT).await;
+        let answer = self.connection.call(request, vec![header.into()], FORWARD_TIMEOUT).await;
         let (header, payload) = answer.ok()?;
         match decode(&header) {
             Ok(Response::Forwarded) => Some(payload.to_vec()),

@@ -36,7 +36,7 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::sim::run::simulate;
 use crate::env::system::rpc::Connection;
 use crate::env::task;
-use crate::monitor::service::leader::state::sessions::{LEASE, RECALL_TIMEOUT, SESSION_TIMEOUT};
+use crate::types::timing::{LEASE, RECALL_TIMEOUT, SESSION_TIMEOUT};
 use crate::types::{ClusterId, DiskRoom, Incarnation, MonitorId, Width};
 use crate::types::{
     Codec, DataVersion, Epoch, Errno, FileKind, Ino, Program, ServerId, SessionId, ShardHash,

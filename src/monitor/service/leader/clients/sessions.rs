@@ -8,11 +8,12 @@ use crate::monitor::namespace::{query, records};
 use crate::monitor::raft::Proof;
 use crate::monitor::service::leader::state::credits::Room;
 use crate::monitor::service::leader::state::evicted;
-use crate::monitor::service::leader::state::sessions::{LEASE, Renewal, Wanted};
+use crate::monitor::service::leader::state::sessions::{Renewal, Wanted};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::StoreError;
 use crate::types::level::SHORT_TERM_LEVEL;
+use crate::types::timing::LEASE;
 use crate::types::{Ino, LeaseStamp, SessionId, Slot, SlotSeq, VolumeId};
 use crate::wire::leases::GiveBack;
 use crate::wire::metadata::{

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use crate::monitor::namespace::REPLIES_KEPT;
 use crate::monitor::namespace::records::{Evicted, Session};
+use crate::types::timing::REPLIES_KEPT;
 use crate::types::{Levels, SessionId, Timestamp};
 
 const KEPT_FOR_MOUNTS: Duration = Duration::from_secs(30 * 24 * 60 * 60);

@@ -1,6 +1,6 @@
 //! Tracks which client sessions are alive.
 //!
-//! Renewals keep a session alive. The client stops using its grants and locks [`LEASE`] after it *sent*
+//! Renewals keep a session alive. The client stops using its grants and locks `LEASE` after it *sent*
 //! the last renewal that was answered. The leader evicts the session [`SESSION_TIMEOUT`] after that
 //! renewal *arrived*. The difference allows for clock drift and message delay. Because the client's
 //! timer starts earlier and is shorter, the client always stops before its grants and leases are
@@ -31,15 +31,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::types::timing::{RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT};
 use crate::types::{Ino, LeaseStamp, SessionId};
-use crate::wire::leases::SHARED_TIMEOUT;
-
-/// How long after sending its last renewal a client may use its grants and locks.
-pub(crate) const LEASE: Duration = Duration::from_secs(12);
-/// How long after its last renewal a session is evicted.
-pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a holder that was asked to release an inode may show no progress before its lease is not prolonged.
-pub(crate) const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a holder is told that an inode is recalled: each time somebody looks would be too much.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
@@ -341,6 +334,7 @@ impl Live {
 mod tests {
     use super::*;
     use crate::env::fixtures::at;
+    use crate::types::timing::LEASE;
 
     const ONE: SessionId = SessionId(1);
     const TWO: SessionId = SessionId(2);

@@ -21,6 +21,7 @@ use self::closed::ClosedRanges;
 use crate::monitor::namespace::query::{Absences, Lost};
 use crate::monitor::namespace::records;
 use crate::types::limits::STRIPE_BYTES_MAX;
+use crate::types::timing::{DOWN_TIMEOUT, SUSPECT_TIMEOUT};
 use crate::types::{
     Epoch, PlacementMap, ServerChanges, ServerDuty, ServerEntry, ServerId, ServerState,
     StorageClass, StripeId, StripeRecord, Timestamp, VolumeEntry, VolumeId,
@@ -29,10 +30,6 @@ use crate::wire::metadata::Absence;
 use crate::wire::servers::{Listing, Scrubbed, Usage};
 use crate::wire::shards::ShardId;
 
-/// A server silent for this long gets no new data.
-pub(crate) const SUSPECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A server silent for this long is down.
-pub(crate) const DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// A server lists what it has when it registers, when another monitor leads, and this often besides.
 const LIST_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Clients hear of a server's room when it has changed by one part in so many ...
