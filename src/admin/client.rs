@@ -14,6 +14,7 @@ use crate::env::random::{Random, SystemRandom};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::{ConnectError, Connection};
+use crate::env::task;
 use crate::types::level::{
     CONTAINERS_LEVEL, DESCRIPTION_LEVEL, ONCE_LEVEL, OUTLOOK_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL,
 };
@@ -383,9 +384,9 @@ pub(crate) fn run_at<T>(
 /// Runs `work` on a single-threaded runtime, which is enough for a command that only sends requests
 /// and waits.
 pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    tokio::runtime::Builder::new_current_thread()
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("the runtime cannot be started")?
-        .block_on(work)
+        .context("the runtime cannot be started")?;
+    task::block_on(&runtime, work)
 }

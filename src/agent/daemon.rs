@@ -14,6 +14,7 @@ use crate::env::metrics::Page;
 use crate::env::system::files::remove_if_exists;
 use crate::env::system::panics;
 use crate::env::system::run_socket::Responder;
+use crate::env::task;
 
 /// The arguments with which an agent starts a daemon. A daemon that is started by hand has none.
 #[derive(clap::Args, Clone, Debug)]
@@ -60,7 +61,7 @@ impl Daemon {
 pub(crate) fn serving_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.context("the runtime cannot be started")?;
-    runtime.spawn(panics::keep_blocking_thread());
+    task::spawn_on(runtime.handle(), panics::keep_blocking_thread());
     Ok(runtime)
 }
 

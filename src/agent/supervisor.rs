@@ -23,6 +23,7 @@ use crate::crypto::Credentials;
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::run_socket;
+use crate::env::task;
 use crate::wire::agent::{Outcome, UnitState, UnitStatus};
 
 /// After this time the node is reported as ready to the service manager even if some units are not,
@@ -332,7 +333,7 @@ impl Supervisor {
             run_file: launch.run_file(),
             credentials: self.parts.credentials.clone(),
         };
-        let watcher = tokio::spawn(watch(watched, self.tell.clone())).abort_handle();
+        let watcher = task::spawn(watch(watched, self.tell.clone())).abort_handle();
         let process = Process { launch, running, is_ready, child, watcher };
         self.processes.insert(unit.clone(), process);
     }

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::config::find;
 use crate::config::node_dir::{AGENT, NodeDir};
+use crate::env::task;
 use crate::node::{agent, stop};
 
 /// Run and supervise a node's monitors, servers and mounts.
@@ -35,7 +36,7 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let dir = NodeDir::new(&arguments.dir)?;
     let ready = arguments.daemon.run_file.clone().unwrap_or_else(|| dir.run_file(AGENT));
-    serving_runtime()?.block_on(async {
+    task::block_on(&serving_runtime()?, async {
         let (end, shutdown) = watch::channel(false);
         let serving = agent::serve(&dir, arguments.restarts.into(), ready, shutdown);
         until_asked(serving, end).await?

@@ -8,6 +8,7 @@ use crate::agent;
 use crate::agent::daemon::{Daemon, asked_to_end};
 use crate::config::find;
 use crate::config::node_dir::{GUI, NodeDir};
+use crate::env::task;
 use crate::gui::machine::ThisMachine;
 use crate::gui::{Server, links};
 use crate::text::print;
@@ -34,7 +35,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let ended = runtime.block_on(async {
+    let ended = task::block_on(&runtime, async {
         match &arguments.node {
             Some(dir) => serve_node(&NodeDir::new(dir)?, arguments).await,
             None => print_link(this_machine(arguments, cluster)?).await,

@@ -21,6 +21,7 @@ use crate::agent::daemon::asked_to_end;
 use crate::agent::stages::{Role, Unit};
 use crate::config::find;
 use crate::config::node_dir::{AGENT, NodeDir, make_dir};
+use crate::env::task;
 use crate::gui::links;
 use crate::node::listen::{Stopped, Target};
 use crate::node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
@@ -158,9 +159,7 @@ async fn supervise(
     let (end, shutdown) = watch::channel(false);
     let (dir, policy) = (dir.clone(), arguments.restarts.into());
     let agent =
-        tokio::spawn(
-            async move { agent::serve(&dir, policy, dir.run_file(AGENT), shutdown).await },
-        );
+        task::spawn(async move { agent::serve(&dir, policy, dir.run_file(AGENT), shutdown).await });
     Ok(Supervision::Here { end, agent })
 }
 

@@ -15,6 +15,7 @@ use crate::agent::daemon::{asked_to_end, serving_runtime};
 use crate::config::node_dir::make_dir;
 use crate::env::system::beneath::PathError;
 use crate::env::system::files::{SECRET, remove_if_exists};
+use crate::env::task;
 use crate::wire::metadata::Refusal;
 
 /// Why a call has failed. The engine shows the sentence to the user.
@@ -81,7 +82,7 @@ pub(super) async fn within<T: Send + 'static, E: From<Error> + Send + 'static>(
     deadline: Duration,
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
-    match tokio::time::timeout(deadline, tokio::task::spawn_blocking(work)).await {
+    match tokio::time::timeout(deadline, task::blocking(work)).await {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(_)) | Err(_) => Err(Error::Unavailable(format!(
             "the OkapiFS cluster did not answer within {} s: check `okapifs status`, and try again",
@@ -104,7 +105,7 @@ pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
 /// Serves until SIGTERM. Calls in progress are abandoned, because engines can repeat every call.
 pub(super) fn serve(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime = serving_runtime()?;
-    let ended = runtime.block_on(async {
+    let ended = task::block_on(&runtime, async {
         tokio::select! {
             asked = asked_to_end() => asked,
             served = serving => served,

@@ -78,7 +78,8 @@ impl Adapter {
     ) {
         let reply = Reply::new(by, self.arrive(by), reply, &self.mine.watch, Wait::begin(kind));
         let question = reply.question();
-        begin(&self.runtime, &self.mine.pause, &question, call(Arc::clone(&self.mine), reply));
+        let call = Box::pin(call(Arc::clone(&self.mine), reply));
+        begin(&self.runtime, &self.mine.pause, &question, call);
     }
 
     pub(super) fn arrive(&self, by: &Request) -> Call {

@@ -5,15 +5,16 @@
 //! no-op waker. If it is pending, it is spawned as a task. The task's first poll registers the real
 //! waker and sees any event that happened in between.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
 use super::pause::Pause;
 use super::reply::{Answer, Question};
 use crate::env::system::panics;
+use crate::env::task;
 use crate::types::Errno;
 
 /// Passes a successful result to `$ok`, or replies with the errno.
@@ -43,9 +44,8 @@ pub(super) fn begin<R: Answer>(
     runtime: &Handle,
     pause: &Pause,
     question: &Arc<Question<R>>,
-    call: impl Future<Output = ()> + Send + 'static,
+    mut call: BoxFuture<'static, ()>,
 ) {
-    let mut call = Box::pin(call);
     let _runtime_of_this_thread = runtime.enter();
     let mut nobody = Context::from_waker(Waker::noop());
     match panics::contain(|| call.as_mut().poll(&mut nobody)) {
@@ -53,10 +53,10 @@ pub(super) fn begin<R: Answer>(
         Some(Poll::Pending) => {
             question.begin_to_wait();
             let counted = pause.count_call();
-            drop(runtime.spawn(async move {
+            task::spawn_on(runtime, async move {
                 panics::contain_future(call).await;
                 drop(counted);
-            }));
+            });
         }
         // The panic itself was logged.
         None => {}
@@ -97,15 +97,17 @@ mod tests {
 
         let here = ended.clone();
         let question = asked().0.question();
-        begin(runtime.handle(), &Pause::default(), &question, async move {
+        let call = Box::pin(async move {
             here.send(thread::current().id()).unwrap();
         });
+        begin(runtime.handle(), &Pause::default(), &question, call);
         assert_eq!(ends.recv().unwrap(), thread::current().id());
 
-        begin(runtime.handle(), &Pause::default(), &question, async move {
+        let call = Box::pin(async move {
             gone.await.unwrap();
             ended.send(thread::current().id()).unwrap();
         });
+        begin(runtime.handle(), &Pause::default(), &question, call);
         assert!(ends.try_recv().is_err());
         go.send(()).unwrap();
         assert_ne!(ends.recv().unwrap(), thread::current().id());
@@ -116,9 +118,8 @@ mod tests {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let question = asked().0.question();
-        begin(runtime.handle(), &Pause::default(), &question, async {
-            panic!("expected by this test")
-        });
+        let call = Box::pin(async { panic!("expected by this test") });
+        begin(runtime.handle(), &Pause::default(), &question, call);
         let answer = at_once::<()>(runtime.handle(), || panic!("expected by this test"));
         assert_eq!(answer, Some(Err(Errno::Io)));
         contained(|| panic!("expected by this test"));

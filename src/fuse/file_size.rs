@@ -26,6 +26,7 @@ use std::time::Instant;
 use fuser::INodeNo;
 
 use super::mount_state::Shared;
+use crate::env::task;
 use crate::types::{Attr, Ino};
 
 impl Shared {
@@ -46,7 +47,7 @@ impl Shared {
         }
         // The kernel writes dirty pages back before it drops them.
         let notifier = Arc::clone(&self.notifier);
-        let taken = tokio::task::spawn_blocking(move || notifier.inval_inode(node, 0, 0)).await;
+        let taken = task::blocking(move || notifier.inval_inode(node, 0, 0)).await;
         if let Err(error) = taken.map_err(io::Error::other).and_then(|taken| taken) {
             log::warn!(
                 "changes to memory mappings of inode {ino} may become visible late: {error}"
@@ -63,7 +64,7 @@ impl Shared {
         }
         // The notification may block on a page that is being read.
         let (notifier, node) = (Arc::clone(&self.notifier), self.nodes.node(ino));
-        let told = tokio::task::spawn_blocking(move || notifier.reaches(node, end)).await;
+        let told = task::blocking(move || notifier.reaches(node, end)).await;
         match told.map_err(io::Error::other).and_then(|told| told) {
             Ok(()) => self.open_files.lock().knows(ino, end),
             Err(error) => {

@@ -37,6 +37,7 @@ use super::invalidate::clamp;
 use super::listening::Listening;
 use super::mount_state::Shared;
 use crate::client::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
+use crate::env::task;
 use crate::types::{Attr, Ino};
 
 /// The time within which a program's thread applies a reply.
@@ -88,7 +89,7 @@ impl Kernel for Caches {
 
     fn hear_out(&self) -> BoxFuture<'static, ()> {
         let listening = Arc::clone(&self.listening);
-        let heard = self.runtime.spawn_blocking(move || listening.hear_out());
+        let heard = task::blocking_on(&self.runtime, move || listening.hear_out());
         async move {
             if let Err(error) = heard.await.map_err(io::Error::other).and_then(|heard| heard) {
                 log::warn!("messages from the kernel may be handled late: {error}");
@@ -187,7 +188,7 @@ pub(super) async fn release_unused(mine: Weak<Shared>) {
 async fn prune(mine: &Shared, files: &[Ino]) -> io::Result<bool> {
     let nodes: Vec<INodeNo> = files.iter().map(|ino| mine.nodes.node(*ino)).collect();
     let notifier = Arc::clone(&mine.notifier);
-    tokio::task::spawn_blocking(move || notifier.prune(&nodes)).await.map_err(io::Error::other)?
+    task::blocking(move || notifier.prune(&nodes)).await.map_err(io::Error::other)?
 }
 
 impl Caches {
@@ -203,7 +204,7 @@ impl Caches {
             return std::future::ready(()).boxed();
         }
         let (mine, stale) = (Arc::clone(mine), Arc::clone(stale));
-        let working = self.runtime.spawn_blocking(move || work(&mine, &stale));
+        let working = task::blocking_on(&self.runtime, move || work(&mine, &stale));
         async move {
             if let Err(error) = working.await {
                 log::error!("the kernel may use stale cached entries for a second: {error}");

@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use super::connection::Connection;
 use super::{forget, leftovers};
 use crate::client::journal::table;
+use crate::env::task;
 
 pub(crate) use super::handshake::LockWait;
 use super::handshake::{self, Feed, Handshake};
@@ -154,7 +155,7 @@ impl Adoption {
         let Self { mountpoint, terms, parts, feed } = self;
         let (paused, (done, is_done)) = (parts.shared.pause.hold_waits(), oneshot::channel());
         let (fs, shared) = (Arc::clone(&parts.shared.fs), Arc::downgrade(&parts.shared));
-        tokio::spawn(async move {
+        task::spawn(async move {
             // The session's first step invalidates the kernel's pages, which needs the device.
             if is_done.await.is_ok() {
                 prepare.await;

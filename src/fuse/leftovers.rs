@@ -13,6 +13,7 @@ use std::time::Duration;
 use fuser::INodeNo;
 
 use super::mount_state::Shared;
+use crate::env::task;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -54,7 +55,7 @@ async fn ask(
         let counted = nodes.into_iter().map(|node| (node, mine.known.lookups(node)));
         counted.filter(|(node, _)| mine.notifier.lacks_file(*node)).collect()
     };
-    Ok(tokio::task::spawn_blocking(asking).await?)
+    Ok(task::blocking(asking).await?)
 }
 
 async fn forget(mine: &Shared, node: INodeNo, lookups: u64) {

@@ -46,6 +46,7 @@ use super::translate::Numbers;
 use super::watch::Watch;
 use super::{handshake, invalidate, mountinfo};
 use crate::client::fs::Fs;
+use crate::env::task;
 
 /// How far the kernel reads ahead, in KiB: several requests, to keep all FUSE threads busy.
 const READ_AHEAD_KIB: u32 = 4096;
@@ -437,7 +438,7 @@ pub(super) fn begin<T>(
     let (session, outcome) = handshake(adapter, &fuse_device, threads)?;
     notifier.begin(session.notifier());
     invalidate::start(notifier, queue)?;
-    runtime.spawn(release_unused(Arc::downgrade(&shared)));
+    task::spawn_on(&runtime, release_unused(Arc::downgrade(&shared)));
     fs.kernel_is(Arc::new(Caches::new(listening, &shared, runtime)));
     Ok((Parts { session, shared, fuse_device, connection, threads }, outcome))
 }

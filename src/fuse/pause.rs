@@ -22,6 +22,7 @@ use tokio::sync::watch;
 
 use super::handshake::LockWait;
 use super::reply::Question;
+use crate::env::task;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -116,7 +117,7 @@ impl Pause {
     ) -> io::Result<Paused> {
         let (paused, this) = (Paused(Arc::clone(self)), Arc::clone(self));
         let round = self.threads.lock().round;
-        tokio::task::spawn_blocking(move || this.park_all(&mountpoint, round, threads)).await??;
+        task::blocking(move || this.park_all(&mountpoint, round, threads)).await??;
         self.is_on.send_replace(true);
         while !self.is_at_rest() {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -26,6 +26,7 @@ use super::mount_state::Shared;
 use super::rename_call::{self, Source};
 use crate::client::journal::{Journal, JournaledMap, table};
 use crate::env::clock::{Clock, SystemClock};
+use crate::env::task;
 use crate::types::{Attr, Errno, Ino};
 
 /// A rename sets the ctime, so an inode with an older ctime than this was not just renamed. The
@@ -95,7 +96,7 @@ impl Shared {
     /// The source of the rename that a thread is making, if its target is this name.
     async fn source_of_rename(&self, thread: u32, (dir, name): (Ino, &[u8])) -> Option<Source> {
         let (device, dir, name) = (self.device.clone(), self.nodes.node(dir), name.to_vec());
-        let inspection = tokio::task::spawn_blocking(move || {
+        let inspection = task::blocking(move || {
             rename_call::source(thread, &device, (dir, &name), INSPECTION_TIMEOUT)
         });
         match timeout(INSPECTION_TIMEOUT, inspection).await {

@@ -30,6 +30,7 @@ use super::mounts::{SILENCE_TIMEOUT, Target};
 use super::params::Params;
 use super::tar::{self, Kind};
 use crate::env::system::beneath::{Dir, PathError};
+use crate::env::task;
 
 /// How many finished downloads are remembered for [`outcome`].
 const OUTCOMES_MAX: usize = 64;
@@ -47,7 +48,7 @@ pub(super) async fn download(app: Shared, params: Params) -> Result<Response, Fa
         archive.pack(above.dir(way)?, folder_name(&target.path), names)
     };
     let (app, id) = (Arc::clone(&app), params.text("id"));
-    let packing = tokio::spawn(async move {
+    let packing = task::spawn(async move {
         let packed = app.mounts.at(path, pack).await;
         remember(&app, id, packed.as_ref().err());
         packed

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::machine::{Question, ThisMachine};
+use crate::env::task;
 
 /// How long a page waits for a fresh reply before it gets the cached one.
 const FRESH_TIMEOUT: Duration = Duration::from_millis(150);
@@ -57,7 +58,7 @@ impl Latest {
     /// `trouble`.
     pub(super) async fn get(self: &Arc<Self>) -> Value {
         if self.known.lock().begin_asking(Instant::now()) {
-            let asking = tokio::spawn(Arc::clone(self).ask());
+            let asking = task::spawn(Arc::clone(self).ask());
             // The query continues in the background after the timeout.
             drop(tokio::time::timeout(FRESH_TIMEOUT, asking).await);
         }

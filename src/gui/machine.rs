@@ -16,6 +16,7 @@ use crate::admin::{Admin, duties, machines, mirrors, summary, tables};
 use crate::config::node_dir::NodeDir;
 use crate::config::{find, xattr};
 use crate::env::system::node;
+use crate::env::task;
 use crate::fuse;
 use crate::metrics::collect;
 use crate::metrics::sample::samples;
@@ -83,7 +84,7 @@ impl ThisMachine {
         let admin = Arc::new(Admin::connect(&find::configured(keys)?).await?);
         *self.admin.lock() = Arc::downgrade(&admin);
         let kept = Arc::clone(&admin);
-        tokio::spawn(tokio::time::sleep(CONNECTION_LIFETIME).map(|()| drop(kept)));
+        task::spawn(tokio::time::sleep(CONNECTION_LIFETIME).map(|()| drop(kept)));
         Ok(admin)
     }
 
@@ -91,7 +92,7 @@ impl ThisMachine {
         if self.keys.is_none() && matches!(question, Question::Status) {
             let mount = self.mounts().into_iter().next();
             let mount = mount.context("nothing is mounted here: ask root to mount it")?;
-            return tokio::task::spawn_blocking(move || status_by_mount(&mount)).await?;
+            return task::blocking(move || status_by_mount(&mount)).await?;
         }
         let admin = self.admin().await?;
         Ok(match question {
@@ -110,8 +111,7 @@ impl ThisMachine {
             }
             Question::Snapshot { mount, directory, name } => {
                 let keys = self.keys.clone().unwrap_or_default().to_string_lossy().into_owned();
-                tokio::task::spawn_blocking(move || find::cluster_of(&mount, Some(&keys)))
-                    .await??;
+                task::blocking(move || find::cluster_of(&mount, Some(&keys))).await??;
                 admin.change(Request::CreateSnapshot { directory, name }).await?;
                 json!({})
             }

@@ -14,6 +14,7 @@ use tokio::sync::Semaphore;
 use super::failure::Failure;
 use super::machine::ThisMachine;
 use crate::env::system::beneath::{Dir, PathError};
+use crate::env::task;
 use crate::restore::Place;
 
 const THREADS_MAX: usize = 16;
@@ -47,7 +48,7 @@ impl Mounts {
         };
         let waiting = Arc::new(());
         let caller = Arc::downgrade(&waiting);
-        let working = tokio::task::spawn_blocking(move || {
+        let working = task::blocking(move || {
             let _taken = thread;
             // Opened for each request, because the filesystem may have been remounted, and an open
             // descriptor would block `umount`.

@@ -20,6 +20,7 @@ use super::successor::Predecessor;
 use crate::agent;
 use crate::agent::daemon::serving_runtime;
 use crate::config::node_dir::mount_unit;
+use crate::env::task;
 use crate::fuse;
 use crate::text::print;
 
@@ -88,7 +89,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let may_retry = || request.launch == Launch::Background && !fuse::is_automounted(&at);
     let connected = match &keeper {
         Some((_, kit)) => restart(request, cluster, others, kit.state()?),
-        None => runtime.block_on(connect(request, cluster, others, &at)),
+        None => task::block_on(&runtime, connect(request, cluster, others, &at)),
     };
     let fs = match connected {
         Err(error) if is_out_of_reach(&error) && may_retry() => {
@@ -125,7 +126,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let served = serving.run(keeper, &mut reporter, &lender);
     let kept = serving.kept.into_inner();
     let is_handed_over = matches!(served, Ok(Ending::HandedOver(_)));
-    runtime.block_on(async {
+    task::block_on(&runtime, async {
         reporter.iter().for_each(FlushReporter::begins);
         let trouble = if is_handed_over { None } else { fs.shutdown().await };
         // The lent server says goodbye before `umount` returns, because the network may go down

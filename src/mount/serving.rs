@@ -22,6 +22,7 @@ use crate::agent::daemon::asked_to_end;
 use crate::agent::processes::{Running, leave_session};
 use crate::client::Fs;
 use crate::client::journal::Duty;
+use crate::env::task;
 use crate::fuse;
 use crate::text::print;
 
@@ -175,7 +176,7 @@ async fn unmount(
     log::info!("asked to end: unmounting");
     // The kernel may send requests before the unmount completes, so no runtime thread may block on
     // it.
-    let unmounted = tokio::task::spawn_blocking(move || mounted.unmount()).await?;
+    let unmounted = task::blocking(move || mounted.unmount()).await?;
     if unmounted.context("it cannot be unmounted")? == fuse::Unmounted::WhenClosed {
         log::warn!("programs still have files open on it; they get an error from now on");
     }

@@ -28,7 +28,6 @@ use std::time::Duration;
 use anyhow::Context;
 use parking_lot::Mutex;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::background::{hear, reap};
@@ -38,6 +37,7 @@ use crate::agent::daemon::Daemon;
 use crate::agent::processes::{RenamedFiles, Running, in_own_session};
 use crate::client::Fs;
 use crate::client::journal::Duty;
+use crate::env::task;
 use crate::fuse;
 
 /// How long a successor may take to connect and to get the mount.
@@ -76,7 +76,7 @@ struct Attempt {
     process: Process,
     aside: Option<RenamedFiles>,
     /// Resolves to its report.
-    report: JoinHandle<anyhow::Result<()>>,
+    report: task::Job<anyhow::Result<()>>,
 }
 
 /// A successor that is ready to serve this process's connection.
@@ -195,7 +195,7 @@ impl Predecessor {
         let mut child =
             child.with_context(|| format!("{} cannot be run", self.program.display()))?;
         let said = child.stdout.take().expect("it is piped");
-        let report = tokio::task::spawn_blocking(move || hear(said));
+        let report = task::blocking(move || hear(said));
         Ok((Attempt { process: Process(Some(child)), aside, report }, channel))
     }
 

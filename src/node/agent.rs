@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use super::ports::ANY_PORT;
 use super::{mirrors, notify, units};
@@ -15,6 +14,7 @@ use crate::agent::{self, Config};
 use crate::config::address::refuse_wildcard;
 use crate::config::node_dir::{NodeDir, make_dir};
 use crate::config::{AgentFile, ConfigFile, MonitorFile, find};
+use crate::env::task::JoinSet;
 use crate::metrics::exporter;
 
 /// Runs the agent of `dir` until `shutdown` turns true. The processes that it started keep running.

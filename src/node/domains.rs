@@ -20,6 +20,7 @@ use crate::admin::agent_link::AgentLink;
 use crate::config::node_dir::NodeDir;
 use crate::config::{ConfigFile, ServerFile};
 use crate::env::system::node;
+use crate::env::task;
 use crate::types::ServerState;
 use crate::wire::admin::Status;
 
@@ -100,7 +101,7 @@ async fn restart_in(dir: &NodeDir, admin: &Admin, name: &str, domain: &str) -> a
     let home = dir.of(name);
     ServerFile { domain: domain.to_owned(), ..ServerFile::load(&home)? }.save(&home)?;
     if let Some(process) = dir.process(name) {
-        tokio::task::spawn_blocking(move || process.stop(RESTART_TIMEOUT)).await??;
+        task::blocking(move || process.stop(RESTART_TIMEOUT)).await??;
     }
     if let Some(agent) = AgentLink::connect(dir).await? {
         agent.refresh().await?;

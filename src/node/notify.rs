@@ -17,6 +17,7 @@ use crate::admin::Admin;
 use crate::config::node_dir::NodeDir;
 use crate::config::{AgentFile, ConfigFile};
 use crate::env::system::files::{PUBLIC, write_atomic};
+use crate::env::task;
 
 /// The pause between two looks. A health counts once two looks in a row have seen it, so an
 /// election or a quick restart sends no message.
@@ -40,7 +41,7 @@ pub(super) async fn keep(node: NodeDir) {
         if seen.replace(health.clone()).as_ref() != Some(&health) || health == delivered {
             continue;
         }
-        let running = tokio::task::spawn_blocking(move || run(&program, &status));
+        let running = task::blocking(move || run(&program, &status));
         match running.await.map_err(anyhow::Error::from).flatten() {
             Ok(()) => {
                 if let Err(error) = write_atomic(&file, health.as_bytes(), PUBLIC) {

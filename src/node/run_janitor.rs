@@ -10,6 +10,7 @@ use crate::client::{self, janitor};
 use crate::config::find;
 use crate::config::node_dir::NodeDir;
 use crate::env::system::priority;
+use crate::env::task;
 
 pub(crate) fn run(dir: &NodeDir, daemon: &Daemon) -> anyhow::Result<()> {
     priority::give_way();
@@ -27,12 +28,12 @@ pub(crate) fn run(dir: &NodeDir, daemon: &Daemon) -> anyhow::Result<()> {
         no_atime: true,
         sync_on_close: false,
     };
-    serving_runtime()?.block_on(async {
+    task::block_on(&serving_runtime()?, async {
         let _answering = agent::answer(&dir.run())?;
         let _metrics = agent::metrics::serve(&dir.run(), "janitor".to_owned(), |_| {});
         let (end, shutdown) = watch::channel(false);
         let working = janitor::run(config, shutdown);
-        tokio::spawn(domains::unite_in_time(dir.clone()));
+        task::spawn(domains::unite_in_time(dir.clone()));
         // The janitor is ready at once, because it has nothing to do until the monitors are up.
         daemon.write_run_file(dir.root().display())?;
         until_asked(working, end).await?.context("the janitor cannot continue")

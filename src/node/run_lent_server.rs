@@ -13,6 +13,7 @@ use crate::agent::daemon::{serving_runtime, until_asked};
 use crate::config::address::NodeAddress;
 use crate::config::{ClientFile, ConfigFile, ServerFile};
 use crate::env::system::lock::LockError;
+use crate::env::task;
 use crate::mount::lender::LentDir;
 use crate::server::{self, Config, RunError};
 
@@ -44,7 +45,7 @@ pub(crate) fn run(config_dir: &Path) -> anyhow::Result<()> {
         let ready = |address, _| log::info!("ready at {address}");
         server::run(Config { listen, ..config }, ready, shutdown).await
     };
-    let ended = serving_runtime()?.block_on(async {
+    let ended = task::block_on(&serving_runtime()?, async {
         tokio::select! {
             ended = until_asked(serving, end.clone()) => ended,
             never = watching => never,

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::config::address::refuse_wildcard;
 use crate::config::{ConfigFile, MonitorFile, find};
+use crate::env::task;
 use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
 use crate::types::{Incarnation, MonitorId};
 
@@ -29,7 +30,7 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
     }
     let config = config(dir, &file, daemon)?;
     refuse_wildcard(&file.listen)?;
-    serving_runtime()?.block_on(async {
+    task::block_on(&serving_runtime()?, async {
         let (end, shutdown) = watch::channel(false);
         let _metrics = daemon.serve_metrics(dir, monitor::metrics::page);
         let announcer = daemon.clone();

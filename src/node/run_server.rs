@@ -12,6 +12,7 @@ use crate::config::node_dir::NodeDir;
 use crate::config::{ConfigFile, ServerFile, find};
 use crate::crypto::Credentials;
 use crate::env::system::recovery;
+use crate::env::task;
 use crate::fuse;
 use crate::server::{self, Config, JoinError, RunError};
 use crate::wire::servers::Description;
@@ -31,11 +32,11 @@ pub(crate) fn run(dir: &Path, overrides: &[String], daemon: &Daemon) -> anyhow::
     let node = std::path::absolute(dir)?.parent().map(NodeDir::new).transpose()?;
     let node = node.filter(NodeDir::has_agent);
     let config = Config { description: describe(dir, node.as_ref()), ..config(dir, &file)? };
-    serving_runtime()?.block_on(async {
+    task::block_on(&serving_runtime()?, async {
         let ((end, shutdown), dir) = (watch::channel(false), config.dir.clone());
         let _metrics = daemon.serve_metrics(&dir, server::metrics::page);
         if let Some(node) = node {
-            tokio::spawn(pass_on_recoveries(config.credentials.clone(), node));
+            task::spawn(pass_on_recoveries(config.credentials.clone(), node));
         }
         let serving = server::run(config, |address, _| daemon.announce(address), shutdown);
         note_end(&dir, until_asked(serving, end).await?)?;

@@ -16,6 +16,7 @@ use crate::agent::{Node, Site};
 use crate::config::node_dir::{self, NodeDir, mount_unit};
 use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, MountEntry, ServerFile, edit};
 use crate::crypto::Issued;
+use crate::env::task;
 use crate::fuse;
 use crate::mount::keeper::abort_if_stuck;
 use crate::wire::metadata::Absence;
@@ -36,7 +37,7 @@ impl Node for NodeDir {
 
     fn unblock(&self, mountpoint: &Path) {
         let at = mountpoint.to_owned();
-        tokio::task::spawn_blocking(move || {
+        task::blocking(move || {
             if let Err(error) = abort_if_stuck(&at) {
                 log::error!("programs hang on {0}: run `umount -f {0}` ({error:#})", at.display());
             }

@@ -13,6 +13,7 @@ use crate::admin::{Admin, block_on};
 use crate::agent::processes::Running;
 use crate::agent::stages::Role;
 use crate::config::node_dir::{AGENT, NodeDir};
+use crate::env::task;
 use crate::text::print;
 use crate::types::ServerState;
 
@@ -67,7 +68,7 @@ async fn restart_units(dir: &NodeDir) -> anyhow::Result<()> {
         }
         print::line(format_args!("restarting {}", unit.name));
         let old = process.pid;
-        tokio::task::spawn_blocking(move || process.stop(STOP_TIMEOUT)).await??;
+        task::blocking(move || process.stop(STOP_TIMEOUT)).await??;
         if let Some(agent) = AgentLink::connect(dir).await? {
             agent.refresh().await?;
         }

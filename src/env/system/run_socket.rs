@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 use super::files::remove_if_exists;
+use crate::env::task;
 
 /// What is asked of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,7 +80,7 @@ impl Responder {
         answer: impl Fn(UnixStream) -> F + Send + 'static,
     ) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
-        let task = tokio::spawn(answer_all(UnixListener::from_std(listener)?, answer));
+        let task = task::spawn(answer_all(UnixListener::from_std(listener)?, answer));
         Ok(Self { socket: None, task })
     }
 }
@@ -98,7 +99,7 @@ async fn answer_all<F: Future<Output = io::Result<()>> + Send + 'static>(
     let failed = |error: io::Error| log::debug!("a local process was not answered: {error}");
     loop {
         match listener.accept().await {
-            Ok((asker, _)) => drop(tokio::spawn(answer(asker).unwrap_or_else(failed))),
+            Ok((asker, _)) => drop(task::spawn(answer(asker).unwrap_or_else(failed))),
             Err(error) => {
                 failed(error);
                 // Without free descriptors, the next attempt would fail at once too.
