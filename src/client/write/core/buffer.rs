@@ -16,6 +16,12 @@
 //! Runs are disjoint and at most a stripe long. Adjacent runs are not merged, because that would
 //! copy data; packing joins them later. A thousand random writes of one block each thus become a
 //! thousand small runs in one tree, and each costs the same.
+//!
+//! # Invariants
+//!
+//! * Every run begins on a block boundary, is not empty, and fits in a stripe.
+//! * Runs do not overlap.
+//! * The buffer's [`Weight`] is the sum of the weights of its runs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -71,6 +77,10 @@ impl Weight {
     }
 
     fn remove(&mut self, other: Self) {
+        assert!(
+            self.bytes >= other.bytes && self.small >= other.small && self.full >= other.full,
+            "the buffer's weight must include every run"
+        );
         self.bytes -= other.bytes;
         self.small -= other.small;
         self.full -= other.full;
@@ -107,7 +117,7 @@ impl WriteBuffer {
     /// Supplies the content of a block that was [`Self::missing`]. `data` is a whole block, or as
     /// much of it as the file has. Does nothing if the block is already buffered.
     pub(crate) fn fill(&mut self, block: u64, data: &[u8], now: Duration) {
-        debug_assert_eq!(block % BLOCK64, 0);
+        assert_eq!(block % BLOCK64, 0, "a fill must begin on a block boundary");
         if !self.holds(block) {
             self.put(block, data, now);
         }
@@ -141,6 +151,10 @@ impl WriteBuffer {
 
     /// Discards the blocks in `range`. Both ends must be multiples of the block size.
     pub(crate) fn punch(&mut self, range: &Range<u64>) {
+        assert!(
+            range.start.is_multiple_of(BLOCK64) && range.end.is_multiple_of(BLOCK64),
+            "a hole must consist of whole blocks: {range:?}"
+        );
         let first = self.run_before(range.start).unwrap_or(range.start);
         let touched: Vec<u64> =
             self.runs.range(first..range.end).map(|(&start, _)| start).collect();
@@ -173,6 +187,8 @@ impl WriteBuffer {
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<(u64, Bytes)> {
+        let bytes: u64 = self.runs.values().map(|run| run.data.len() as u64).sum();
+        assert_eq!(bytes, self.weight.bytes, "the buffer's weight must match its runs");
         self.weight = Weight::default();
         let runs = std::mem::take(&mut self.runs);
         runs.into_iter().map(|(start, run)| (start, Bytes::from_owner(run.data))).collect()
@@ -201,7 +217,10 @@ impl WriteBuffer {
 
     fn take(&mut self, start: u64) -> Option<(u64, Run)> {
         let run = self.runs.remove(&start)?;
-        self.weight.remove(Weight::of(run.data.len() as u64));
+        let length = run.data.len() as u64;
+        assert!((1..=RUN_MAX).contains(&length), "a run must have data and fit in a stripe");
+        assert!(self.runs.range(start..start + length).next().is_none(), "runs must not overlap");
+        self.weight.remove(Weight::of(length));
         Some((start, run))
     }
 
@@ -240,7 +259,7 @@ impl WriteBuffer {
                 return count;
             }
         }
-        debug_assert_eq!(offset % BLOCK64, 0, "a run begins on a block");
+        assert_eq!(offset % BLOCK64, 0, "a run must begin on a block boundary");
         let count = free.min(usize::try_from(RUN_MAX).expect("fits"));
         let mut fresh = RunBuffer::default();
         fresh.append(&data[..count]);

@@ -6,6 +6,13 @@
 //!
 //! A sequential writer does not need one commit request per stripe, so ready stripes wait briefly
 //! to form a batch, unless a caller is waiting for them.
+//!
+//! # Invariants
+//!
+//! * The queue is sorted by sequence number, and holds each stripe at most once.
+//! * After each insertion, a stripe either becomes ready once or is dropped.
+//! * At most one request is in flight, and it is never empty.
+//! * A refused stripe returns to the queue before the next request is sent.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -57,17 +64,21 @@ impl<T> CommitQueue<T> {
     /// position.
     pub(crate) fn insert(&mut self, stripe: Outline) {
         let at = self.entries.partition_point(|entry| entry.stripe.seq < stripe.seq);
+        if let Some(next) = self.entries.get(at) {
+            assert_ne!(next.stripe.seq, stripe.seq, "a stripe must not be queued twice");
+            assert!(!self.sending, "a refused stripe must return before the next request");
+        }
         self.entries.insert(at, Entry { stripe, ready: None });
     }
 
     pub(crate) fn ready(&mut self, seq: FreezeSeq, now: Duration, commit: T) {
-        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.stripe.seq == seq) {
-            entry.ready = Some((now, commit));
-        }
+        let at = self.position_of_unready(seq);
+        self.entries[at].ready = Some((now, commit));
     }
 
     pub(crate) fn drop_entry(&mut self, seq: FreezeSeq) {
-        self.entries.retain(|entry| entry.stripe.seq != seq);
+        let at = self.position_of_unready(seq);
+        self.entries.remove(at);
     }
 
     /// Returns true if a stripe that was frozen before this one is still in the queue.
@@ -81,6 +92,7 @@ impl<T> CommitQueue<T> {
 
     /// Records that the batch from [`Self::next_batch`] was answered.
     pub(crate) fn answered(&mut self) {
+        assert!(self.sending, "only a request in flight can be answered");
         self.sending = false;
     }
 
@@ -98,6 +110,7 @@ impl<T> CommitQueue<T> {
         };
         let batch = self.sendable().take(BATCH_STRIPES).take_while(fits);
         let positions: Vec<usize> = batch.map(|(at, _)| at).collect();
+        assert!(!positions.is_empty(), "a batch that is due must not be empty");
         self.sending = true;
         let remove = |(removed, at): (usize, usize)| self.entries.remove(at - removed)?.ready;
         positions.into_iter().enumerate().filter_map(remove).map(|(_, commit)| commit).collect()
@@ -107,6 +120,14 @@ impl<T> CommitQueue<T> {
     pub(crate) fn deadline(&self) -> Option<Duration> {
         let ready = self.sendable().filter_map(|(_, entry)| entry.ready.as_ref());
         ready.map(|(since, _)| *since + BATCH_DELAY).min()
+    }
+
+    /// Returns the position of a stripe that is being placed.
+    fn position_of_unready(&self, seq: FreezeSeq) -> usize {
+        let found = self.entries.binary_search_by_key(&seq, |entry| entry.stripe.seq);
+        let at = found.expect("a stripe stays in the queue while it is being placed");
+        assert!(self.entries[at].ready.is_none(), "a placement must end only once");
+        at
     }
 
     fn is_due(&self, now: Duration) -> bool {
