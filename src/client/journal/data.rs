@@ -40,14 +40,19 @@ impl Journal {
     pub(crate) fn write(&self, ino: Ino, state: &FileState, written: Range<u64>, step: Step) {
         let blocks = block_start(written.start)..written.end.next_multiple_of(BLOCK64);
         self.update(|rows| {
+            let mut recorded_to = written.start;
             for (start, bytes, born) in state.buffer.within(blocks) {
-                rows.cut(ino, start..(start + bytes.len() as u64).next_multiple_of(BLOCK64));
+                assert_eq!(start % BLOCK64, 0, "a row must begin on a block boundary");
+                assert!(start <= recorded_to, "a write must be recorded without gaps");
+                recorded_to = start + bytes.len() as u64;
+                rows.cut(ino, start..recorded_to.next_multiple_of(BLOCK64));
                 let born: Born = (born.as_nanos() as u64).to_le_bytes();
                 let offsets = (start..).step_by(row_bytes_max());
                 for (offset, piece) in offsets.zip(bytes.chunks(row_bytes_max())) {
                     rows.0.put(key(ino, offset), &[&born, piece]);
                 }
             }
+            assert!(recorded_to >= written.end, "a write must be recorded up to its end");
             rows.describe(ino, state);
             rows.add_receipt(step, &Receipt::Number(written.start));
         });
@@ -78,7 +83,15 @@ impl Journal {
             self.update(|rows| rows.drop_file(ino));
         } else if state.grant.replay().is_none() {
             let saved = ranges.into_iter().flat_map(|range| state.saved_blocks(range));
-            self.update(|rows| saved.for_each(|blocks| rows.cut(ino, blocks)));
+            self.update(|rows| {
+                for blocks in saved {
+                    assert!(
+                        blocks.start.is_multiple_of(BLOCK64) && blocks.end.is_multiple_of(BLOCK64),
+                        "saved data must be dropped in whole blocks: {blocks:?}"
+                    );
+                    rows.cut(ino, blocks);
+                }
+            });
         }
     }
 

@@ -9,6 +9,15 @@
 //! | [`data`] | unsaved data and attributes |
 //! | [`mutations`] | slots, deferred operations, and the effect of each reply |
 //! | [`requests`] | receipts, and the admission of requests after a restart |
+//!
+//! # Invariants
+//!
+//! * Every byte of a write is recorded in the same update as its receipt.
+//! * Rows of data begin on block boundaries, and saved data is dropped in whole blocks.
+//! * Every mutation is recorded in its own slot before it is sent, and gets one outcome.
+//!
+//! The assertions check only values that this process supplies. A stored row may come from another
+//! process, and may be missing after the journal has overflowed.
 
 pub(super) mod data;
 pub(super) mod mutations;

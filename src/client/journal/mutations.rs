@@ -64,6 +64,7 @@ impl InFlight {
 
 impl Journal {
     pub(crate) fn sending(&self, taken: &[Taken], ops: &[Op]) {
+        assert_eq!(taken.len(), ops.len(), "every mutation must have a slot");
         let request = requests::current();
         self.update(|rows| {
             for ((&taken, op), place) in taken.iter().zip(ops).zip(0..) {
@@ -81,6 +82,7 @@ impl Journal {
         replies: &[Result<Reply, Errno>],
         are_slots_intact: bool,
     ) {
+        assert_eq!(taken.len(), replies.len(), "every mutation must have an outcome");
         self.update(|rows| {
             for (&taken, reply) in taken.iter().zip(replies) {
                 let Some(SlotRow::InFlight(sent)) = rows.get(key(taken)) else { continue };
