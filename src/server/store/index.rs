@@ -1,5 +1,12 @@
 //! The index of shards and their locations. It exists only in memory, and is built only by the scan
 //! at start-up.
+//!
+//! # Invariants
+//!
+//! * The record of a packed shard is exactly as long as its image.
+//! * A shard is marked as [`Condition::Deleting`] before it is removed, and is not replaced in
+//!   between.
+//! * `used_bytes` is the total length of all images.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -85,16 +92,29 @@ impl Index {
 
     /// Notes a shard; gives back what was noted before.
     pub(super) fn insert(&mut self, id: ShardId, entry: Entry) -> Option<Entry> {
+        if let Place::Pack(record) = entry.place {
+            assert_eq!(record.length, entry.image_bytes, "a record must be as long as its image");
+        }
         self.used_bytes += u64::from(entry.image_bytes);
         let before = self.shards.insert(id, entry);
-        self.used_bytes -= before.map_or(0, |entry| u64::from(entry.image_bytes));
+        if let Some(old) = before {
+            assert_ne!(old.condition, Condition::Deleting, "a put must not undo a deletion");
+            self.subtract(old);
+        }
         before
     }
 
     /// Forgets a shard.
     pub(super) fn remove(&mut self, id: ShardId) {
-        let removed = self.shards.remove(&id);
-        self.used_bytes -= removed.map_or(0, |entry| u64::from(entry.image_bytes));
+        if let Some(old) = self.shards.remove(&id) {
+            assert_eq!(old.condition, Condition::Deleting, "only a deletion may remove a shard");
+            self.subtract(old);
+        }
+    }
+
+    fn subtract(&mut self, entry: Entry) {
+        let left = self.used_bytes.checked_sub(u64::from(entry.image_bytes));
+        self.used_bytes = left.expect("the used bytes include every image");
     }
 
     /// Changes how a shard is, if it is still the one that was looked at. Says whether it was, and how it was.

@@ -11,6 +11,13 @@
 //! A shard is deleted in place: first a dead mark is made durable, and then its blocks are returned
 //! to the filesystem. A segment without live shards is removed. If a crash brings the file back,
 //! its images are still marked as dead.
+//!
+//! # Invariants
+//!
+//! * Images consist of whole blocks, and a read stays within one image.
+//! * At most one segment accepts new images, and it accepts none after an append to it has failed.
+//! * A segment's tally counts every live image and every append in progress. The segment is removed
+//!   only when both counts are zero.
 
 use std::collections::HashMap;
 use std::io;
@@ -103,6 +110,7 @@ impl Packs {
     /// Stores an image; it is durable on return.
     pub(super) fn append(&self, image: &[u8]) -> Result<Record, WriteFailed> {
         let length = u32::try_from(image.len()).expect("small images come here");
+        assert_eq!(length % BLOCK, 0, "an image must consist of whole blocks");
         let (writing, offset) =
             self.reserve(length).map_err(|error| WriteFailed { error, is_undone: true })?;
         let record = Record { segment: writing.number, offset, length };
@@ -125,6 +133,8 @@ impl Packs {
         offset: u32,
         length: usize,
     ) -> io::Result<bytes::Bytes> {
+        let end = u64::from(offset) + length as u64;
+        assert!(end <= u64::from(record.length), "a read must stay within its image");
         let file = self.file(record.segment)?;
         file.read(u64::from(record.offset) + u64::from(offset), length)
     }
@@ -175,6 +185,7 @@ impl Packs {
         let Some(tally) = state.tallies.get_mut(&number) else {
             return false;
         };
+        assert!(dead <= tally.alive as usize, "the tally must include every live image");
         tally.alive -= u32::try_from(dead).expect("no more than are alive");
         let is_over = tally.alive == 0 && tally.appending == 0 && !tally.is_current;
         if is_over {
@@ -241,6 +252,7 @@ impl Packs {
             }
         };
         let tally = state.tallies.get_mut(&current.number).expect("tallied when begun");
+        assert!(tally.is_current && !tally.is_broken, "a retired segment must not get new images");
         let offset = tally.end;
         tally.end += length;
         tally.appending += 1;
@@ -252,6 +264,7 @@ impl Packs {
     }
 
     fn begin_segment(&self, state: &mut State) -> io::Result<Arc<Writing>> {
+        assert!(state.current.is_none(), "the previous segment must be retired first");
         let number = state.next_number;
         state.next_number += 1;
         let file = self.disk.create(&path(number), Access::Cached)?;
@@ -269,6 +282,7 @@ impl Packs {
     fn finish(&self, writing: &Arc<Writing>, is_durable: bool) {
         let mut state = self.state.lock();
         let tally = state.tallies.get_mut(&writing.number).expect("kept while appended to");
+        assert!(tally.appending > 0, "the tally must include every append in progress");
         tally.appending -= 1;
         tally.alive += u32::from(is_durable);
         tally.is_broken |= !is_durable;
