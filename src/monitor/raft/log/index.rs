@@ -46,7 +46,7 @@ impl Segment {
 
     /// Notes its next entry.
     pub(super) fn push(&mut self, position: Position, offset: u64, length: usize) {
-        debug_assert_eq!(position.index, self.next());
+        assert_eq!(position.index, self.next(), "a segment's entries must be consecutive");
         self.entries.push(Slot { term: position.term, offset, length });
     }
 
@@ -123,13 +123,9 @@ impl Index {
     /// Adds entries that follow the last one.
     pub(super) fn push(&mut self, records: &[Record]) {
         for record in records {
-            debug_assert!(
-                self.cache
-                    .back()
-                    .is_none_or(|last| last.position.index + 1 == record.position.index),
-                "a hole before {:?}",
-                record.position
-            );
+            if let Some(last) = self.last() {
+                assert_eq!(record.position.index, last.index + 1, "entries must be consecutive");
+            }
             self.cache_bytes += record.body.len();
             self.cache.push_back(record.clone());
         }

@@ -23,6 +23,18 @@
 //! with the next entries and costs no extra sync.
 //!
 //! This module does not depend on openraft.
+//!
+//! # Invariants
+//!
+//! * Entries have consecutive indexes: in memory, within a segment, and from one segment to the
+//!   next.
+//! * An append is acknowledged only after all its entries are synced.
+//! * A new segment begins only after the previous one is synced.
+//! * The index of a durable entry is written again only after a truncation.
+//! * No truncation or purge runs while an append is partly written.
+//!
+//! A gap on disk is an error in [`recovery`], and a message with a gap is refused before it reaches
+//! the log. Neither trips an assertion.
 
 mod again;
 mod files;

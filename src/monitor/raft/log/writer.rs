@@ -175,11 +175,16 @@ impl Writer {
             _ => &[],
         });
         self.full_disk.check()?;
+        let last = records.clone().next_back().map(|record| record.position.index);
         for record in records.skip(self.buffered) {
             self.buffer_entry(record)?;
             self.buffered += 1;
         }
         self.flush()?;
+        assert!(
+            last.is_none_or(|last| last < self.durable),
+            "entries must be synced before they are acknowledged"
+        );
         self.buffered = 0;
         Ok(())
     }
@@ -187,6 +192,7 @@ impl Writer {
     /// Adds an entry to the buffer, in a new segment if the newest is full.
     fn buffer_entry(&mut self, record: &Record) -> io::Result<()> {
         let index = record.position.index;
+        assert!(index >= self.durable, "durable entry {index} must not be written again");
         let full = {
             let index = self.index.lock();
             let newest = index.segments.back().map(|segment| segment.bytes);
@@ -247,6 +253,11 @@ impl Writer {
 
     /// Begins a segment. Its header is durable before anything is written behind it.
     fn begin_segment(&self, first: u64) -> io::Result<()> {
+        let previous_end = self.index.lock().segments.back().map(Segment::next);
+        if let Some(end) = previous_end {
+            assert_eq!(first, end, "segments must be consecutive");
+            assert!(end <= self.durable, "the previous segment must be synced first");
+        }
         let name = segment_name(first);
         self.spare.become_segment(&name)?;
         self.files.write_at(&name, 0, &record::segment_head(first))?;
@@ -258,6 +269,7 @@ impl Writer {
 
     /// Removes whole segments first, newest first, so that a crash in between leaves no gap.
     fn truncate(&mut self, first: u64) -> io::Result<()> {
+        assert!(self.buffer.is_empty(), "a truncation must not interrupt an append");
         let (removed, kept) = {
             let mut index = self.index.lock();
             let before: Vec<u64> = index.segments.iter().map(|segment| segment.first).collect();
@@ -279,6 +291,7 @@ impl Writer {
 
     /// Where the log begins is durable before any segment goes.
     fn purge(&mut self, upto: Position) -> io::Result<()> {
+        assert!(self.buffer.is_empty(), "a purge must not interrupt an append");
         let (vote, purged) = {
             let mut index = self.index.lock();
             self.obsolete.extend(index.purge(upto));
