@@ -191,8 +191,10 @@ impl<'t, 'a> Surgery<'t, 'a> {
         self.txn.delete(&keys::piece(ino, extent.offset));
         self.references.take(ino, extent);
         let bytes = u64::from(extent.length);
+        invariant!(inode.stored >= bytes, "an inode must count all its extents");
         inode.stored = inode.stored.saturating_sub(bytes);
         usage::change(self.txn, inode.volume, |usage| {
+            invariant!(usage.bytes >= bytes, "a volume must count all its extents");
             usage.bytes = usage.bytes.saturating_sub(bytes);
         })
     }
@@ -208,6 +210,10 @@ impl<'t, 'a> Surgery<'t, 'a> {
     }
 
     fn put(&mut self, ino: Ino, inode: &mut Inode, extent: Extent) -> Result<(), StoreError> {
+        invariant!(
+            extent.length > 0 && extent.offset.is_multiple_of(u64::from(limits::BLOCK)),
+            "an extent must have data and begin on a block boundary"
+        );
         let key = keys::piece(ino, extent.offset);
         self.txn.put(&key, &Piece::from(extent));
         self.references.add(ino, &extent);

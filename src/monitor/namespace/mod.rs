@@ -50,11 +50,23 @@
 //! 8. Usage counters equal a recount, and every inode and stripe belongs to an existing volume.
 //! 9. A lock is held by an existing session on an existing inode, and no two locks conflict.
 //!
+//! `extents` and `stripes` also check parts of 4, 5 and 8 at each change, with `invariant!`.
+//!
 //! Snapshots have several modules. `snapshots` is their table. `retention`, `thinning` and
 //! `protection` decide when they are created and deleted, and `early_drops` records those that are
 //! dropped because space is short. `history` and `shelving` keep the records that they show,
 //! `holdings` counts those records, [`snapshot_view`] reads them, and `sweep` frees them. `mirrors`
 //! manages the temporary snapshots of `okapifs diff` and `okapifs mirror`.
+
+/// Asserts in debug builds and in all tests, so also in an optimized simulator. A release does not
+/// check it, because all monitors apply the same command, and a panic would stop all of them.
+macro_rules! invariant {
+    ($condition:expr, $message:literal) => {
+        if cfg!(any(test, debug_assertions)) {
+            assert!($condition, $message);
+        }
+    };
+}
 
 mod acl;
 mod apply;

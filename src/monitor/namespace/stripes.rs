@@ -116,6 +116,10 @@ fn settle_window(
     change: Change,
 ) -> Result<i64, StoreError> {
     let (parts, before) = get(txn, key)?.map_or((0, 0), |known| (known.parts, known.bytes));
+    invariant!(
+        before.checked_add_signed(change.bytes).is_some(),
+        "a reference must count all its extents"
+    );
     let bytes = before.saturating_add_signed(change.bytes);
     if bytes > 0 {
         let parts = counted(parts, change.parts);
@@ -139,12 +143,17 @@ fn settle_stripe(
     let Some(mut stripe) = get(txn, &keys::stripe(id))? else {
         return Ok(());
     };
+    invariant!(
+        matches!(stripe.state, StripeState::Live { .. }),
+        "an extent must not refer to a dead stripe"
+    );
     let StripeState::Live { references, parts, bytes } = &mut stripe.state else {
         return Ok(());
     };
     *references = counted(*references, change.records);
     *parts = counted(*parts, change.parts);
     *bytes = bytes.saturating_add_signed(change.bytes);
+    invariant!((*references == 0) == (*bytes == 0), "a stripe must die with its last live byte");
     if *references == 0 {
         return delete(txn, at, stripe);
     }
