@@ -39,7 +39,7 @@ spec:
         - operator: Exists
       containers:
         - name: okapifs
-          image: localhost/okapifs:0.2.0
+          image: localhost/okapifs:0.3.0
           command: [okapifs, csi, node, --name=$(NODE_NAME), --kubelet-dir=/var/lib/kubelet]
           env:
             - name: NODE_NAME
@@ -109,7 +109,7 @@ spec:
             matchLabels: {app: okapifs-controller}
       containers:
         - name: okapifs
-          image: localhost/okapifs:0.2.0
+          image: localhost/okapifs:0.3.0
           command: [okapifs, csi, controller]
           resources:
             requests: {cpu: 10m, memory: 32Mi}

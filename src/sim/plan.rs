@@ -69,7 +69,7 @@ impl Plan {
         let (servers, mounts) = (u16::from(data + parity) + spares, pick(random, &[2, 3, 4]));
         let is_encrypted = random.below(4) == 0;
         let day = random.below(10);
-        let (has_reader, held_level) = (day >= 8, (day == 9).then_some(3));
+        let (has_reader, held_level) = (day >= 8, (day == 9).then(|| pick(random, &[3, 4])));
         let shape = Shape { monitors, servers, mounts, data, parity, is_encrypted, ..Shape::SMALL };
         let shape = Shape { has_reader, held_level, ..shape };
         let weather = Weather { random, shape };

@@ -69,8 +69,8 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// The levels of this program. Levels 1 to 3 are released and fixed; level 4 may still change.
-    pub const OURS: Self = Self { oldest: 1, newest: 4 };
+    /// The levels of this program. Levels 1 to 4 are released and fixed; level 5 may still change.
+    pub const OURS: Self = Self { oldest: 1, newest: 5 };
 
     pub fn only(level: u32) -> Self {
         Self { oldest: level, newest: level }

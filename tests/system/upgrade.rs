@@ -23,7 +23,7 @@ use serde_json::Value;
 
 /// The levels of the two releases.
 const OLD: u64 = 3;
-const NEW: u64 = 4;
+const NEW: u64 = okapifs::types::Levels::OURS.newest as u64;
 /// What is promised of operations that wait for a new leader, on a machine with nothing else to do.
 const PROMISED: Duration = Duration::from_secs(3);
 /// What is asked of a busy one.

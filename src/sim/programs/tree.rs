@@ -22,6 +22,7 @@ use crate::sim::history::{History, Span};
 use crate::sim::models::names::{Call, Change, Name, Names, TOP, Tag};
 use crate::sim::models::unexplained;
 use crate::sim::plan::pick;
+use crate::types::level::WHITEOUT_LEVEL;
 use crate::types::{Errno, FileKind, Ino};
 use crate::wire::mutations::RenameMode;
 
@@ -128,9 +129,9 @@ impl<'a> Tree<'a> {
             Step::Rename => _ = self.change(mount, rename).await,
             Step::Move => {
                 let to = (self.directory(mount).await, other);
-                // Whiteouts need level 4.
-                let has_whiteout =
-                    self.history.cluster.shape.held_level.is_none() && self.random.below(3) == 0;
+                let held_level = self.history.cluster.shape.held_level;
+                let has_whiteout = held_level.is_none_or(|level| level >= WHITEOUT_LEVEL)
+                    && self.random.below(3) == 0;
                 let leaves = has_whiteout.then(|| self.new_tag());
                 self.whiteouts.borrow_mut().extend(leaves);
                 self.change(mount, Change::Rename { from: name, to, replaces: true, leaves }).await;

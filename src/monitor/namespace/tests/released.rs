@@ -20,13 +20,14 @@ struct Release {
     of_crowd: u64,
 }
 
-const RELEASES: [Release; 2] = [
+const RELEASES: [Release; 3] = [
     Release { level: 2, of_model: 0xa993_db58_5a81_4db5, of_crowd: 0x5bb8_577d_4b69_b091 },
     Release { level: 3, of_model: 0xa0c0_34f2_a39c_d634, of_crowd: 0xfae1_4e05_afb7_c07c },
+    Release { level: 4, of_model: 0xaf0e_4e9f_e667_5a22, of_crowd: 0x1251_8062_82d4_2697 },
 ];
 
-/// The same for the log with snapshots, at level 3.
-const OF_HISTORY: u64 = 0x640e_8741_f948_5741;
+/// The same for the log with snapshots, at levels 3 and 4.
+const OF_HISTORY: [u64; 2] = [0x640e_8741_f948_5741, 0x3412_21a7_da55_5292];
 
 fn released(level: u32) -> Program {
     Program { release: "0.1.0".to_owned(), level }
@@ -70,8 +71,13 @@ fn random_actions_write_what_they_wrote_in_the_release() {
 
 #[test]
 fn snapshots_keep_what_they_kept_in_the_release() {
+    let found = [3, 4].map(of_history);
+    assert_eq!(found, OF_HISTORY, "{found:#x?}");
+}
+
+fn of_history(level: u32) -> u64 {
     let (directory, volume) = (Ino::ROOT, VolumeId::ROOT);
-    let found = of_random_actions(3, |run, step| {
+    of_random_actions(level, |run, step| {
         let action = match step % 40 {
             0 => Action::SetHistory { directory, days: u32::from(step % 80 == 0) },
             5 | 15 => Action::CreateSnapshot { directory, name: format!("s{step}") },
@@ -80,8 +86,7 @@ fn snapshots_keep_what_they_kept_in_the_release() {
             _ => return,
         };
         run.world.act(action);
-    });
-    assert_eq!(found, OF_HISTORY, "{found:#x}");
+    })
 }
 
 #[test]
