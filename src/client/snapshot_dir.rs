@@ -20,7 +20,7 @@ use bincode::{Decode, Encode};
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
 
-use super::journal::{Journal, JournaledMap, table};
+use super::journal::{Journal, JournaledMap, tables};
 use crate::types::{Attr, DataVersion, FileKind, Ino, Timestamp};
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query, SnapshotEntry, SnapshotId};
@@ -50,7 +50,7 @@ enum Node {
     Shown(Shown, Vec<Ino>),
 }
 
-table!(Past: Ino => (Node, Attr));
+tables!(Past: Ino => (Node, Attr));
 
 /// A guard that keeps a snapshot from being thinned out.
 #[derive(Debug)]

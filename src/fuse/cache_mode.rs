@@ -27,7 +27,7 @@ use std::time::Instant;
 
 use crate::client::PAGE_INVALIDATION_TIMEOUT;
 use crate::client::fs::{Handle, OpenMode};
-use crate::client::journal::{Journal, table};
+use crate::client::journal::{Journal, tables};
 use crate::types::{DataVersion, Ino};
 
 /// Whether an open file goes through the kernel's page cache.
@@ -70,14 +70,14 @@ struct OpenFile {
     end: Option<u64>,
 }
 
-#[derive(Clone, Copy, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Encode, Decode)]
 struct OpenHandle {
     handle: Handle,
     mode: OpenMode,
     caching: Caching,
 }
 
-table!(CacheModes: u64 => (Ino, OpenHandle));
+tables!(CacheModes: u64 => (Ino, OpenHandle));
 
 impl OpenFiles {
     pub(super) fn new(journal: &Journal) -> Self {

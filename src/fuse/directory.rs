@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use super::translate::Numbers;
 use crate::client::fs::{Fs, Listing, SnapshotHold};
-use crate::client::journal::{Journal, Table, table};
+use crate::client::journal::{Journal, Table, tables};
 use crate::types::{Attr, Errno, FileKind, Ino};
 use crate::wire::queries::DirEntry;
 
@@ -42,14 +42,17 @@ pub(super) struct Directories {
     open: Mutex<HashMap<u64, Arc<tokio::sync::Mutex<Directory>>>>,
 }
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 struct Opened(Ino);
-table!(Directories: u64 => Opened);
 
 /// The positions that one reply has numbered, by handle and first number.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 struct Positions(Vec<u64>);
-table!(Positions: (u64, u64) => Positions);
+
+tables! {
+    Directories: u64 => Opened,
+    Positions: (u64, u64) => Positions,
+}
 
 impl Directories {
     pub(super) fn new(numbers: Numbers, journal: &Journal) -> Self {

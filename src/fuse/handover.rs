@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use super::connection::Connection;
 use super::{forget, leftovers};
-use crate::client::journal::table;
+use crate::client::journal::tables;
 use crate::env::task;
 
 pub(crate) use super::handshake::LockWait;
@@ -33,14 +33,14 @@ use super::snapshot_numbers::SnapshotNumbers;
 use crate::client::fs::Fs;
 
 /// The values that are fixed for the life of a connection.
-#[derive(Clone, Encode, Decode)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct Terms {
     /// `major:minor`, which distinguishes this mount from a later one at the same path.
     pub(crate) device: String,
     pub(super) handshake: Handshake,
 }
 
-table!(Terms: () => Terms);
+tables!(Terms: () => Terms);
 
 /// A connection that another process still serves. Dropping this leaves it untouched.
 pub(crate) struct Adoption {

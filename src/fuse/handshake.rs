@@ -27,14 +27,14 @@ const FUSE_LK_FLOCK: u32 = 1;
 const NO_REQUEST: u64 = 1;
 
 /// The kernel's FUSE_INIT and its answer, which hold for the life of a connection.
-#[derive(Clone, Encode, Decode)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(super) struct Handshake {
     request: Vec<u8>,
     reply: Vec<u8>,
 }
 
 /// A request that waits for a lock.
-#[derive(Clone, Copy, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Encode, Decode)]
 pub(crate) struct LockWait {
     pub(super) unique: u64,
     pub(super) thread: u32,

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::client::journal::{Journal, JournaledMap, RowKey, table};
+use crate::client::journal::{Journal, JournaledMap, RowKey, tables};
 use crate::types::Ino;
 
 /// The time within which the kernel reports a forgotten inode and a FUSE thread reads the report.
@@ -58,7 +58,7 @@ impl Drop for Renaming<'_> {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Encode, Decode)]
+#[derive(Clone, Copy, PartialEq, Debug, Encode, Decode)]
 struct Inode {
     is_file: bool,
     lookups: u64,
@@ -69,7 +69,7 @@ struct Inode {
     /// The latest name and the one before it, which are equal if there has been only one.
     names: [NameKey; 2],
 }
-table!(Inodes: INodeNo => Inode);
+tables!(Inodes: INodeNo => Inode);
 
 impl RowKey for INodeNo {
     fn to_numbers(self) -> (u64, u64) {

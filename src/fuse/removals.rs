@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use super::inode_table::NameKey;
 use super::mount_state::Shared;
 use super::thread::Thread;
-use crate::client::journal::{Journal, JournaledMap, requests, table};
+use crate::client::journal::{Journal, JournaledMap, requests, tables};
 use crate::types::{Errno, Ino};
 
 /// A removal: the calling thread, the directory and the name. A thread makes only one system call
@@ -57,15 +57,17 @@ enum Step {
     Dropped,
 }
 
-table!(Removals: (u64, u64) => Step);
-
 fn key(thread: u32, dir: Ino, name: &[u8]) -> (u64, u64) {
     (thread.into(), NameKey::of(dir, name).0)
 }
 
-#[derive(Clone, PartialEq, Encode, Decode)]
+#[derive(Clone, PartialEq, Debug, Encode, Decode)]
 struct ServesOverlayfs;
-table!(Overlayfs: () => ServesOverlayfs);
+
+tables! {
+    Removals: (u64, u64) => Step,
+    Overlayfs: () => ServesOverlayfs,
+}
 
 impl Removals {
     pub(super) fn new(journal: &Journal) -> Self {

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::inode_table::NameKey;
 use super::mount_state::Shared;
 use super::rename_call::{self, Source};
-use crate::client::journal::{Journal, JournaledMap, table};
+use crate::client::journal::{Journal, JournaledMap, tables};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::task;
 use crate::types::{Attr, Errno, Ino};
@@ -39,7 +39,7 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// For each thread whose rename has lost a race, the source and the target.
 pub(super) struct LostRenames(pub(super) Mutex<JournaledMap<(NameKey, NameKey)>>);
-table!(LostRenames: u64 => (NameKey, NameKey));
+tables!(LostRenames: u64 => (NameKey, NameKey));
 
 impl LostRenames {
     pub(super) fn new(journal: &Journal) -> Self {

@@ -8,7 +8,7 @@ use bincode::{Decode, Encode};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
-use crate::client::journal::{Journal, JournaledMap, table};
+use crate::client::journal::{Journal, JournaledMap, tables};
 use crate::env::random::{Random, SystemRandom};
 use crate::types::Ino;
 
@@ -19,13 +19,16 @@ pub(super) const RESERVED: RangeInclusive<u64> = 0xf000_0000..=0xffff_ffff;
 const KEPT: u64 = 250_000;
 
 /// The inode that has a number, and the value of `issued` when it got the number.
-#[derive(Clone, PartialEq, Encode, Decode)]
+#[derive(Clone, PartialEq, Debug, Encode, Decode)]
 struct Assigned(Ino, u64);
-table!(SnapshotNumbers: u64 => Assigned);
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 struct Generation(u64);
-table!(SnapshotGeneration: () => Generation);
+
+tables! {
+    SnapshotNumbers: u64 => Assigned,
+    SnapshotGeneration: () => Generation,
+}
 
 /// The numbers that are assigned.
 pub(super) struct SnapshotNumbers {

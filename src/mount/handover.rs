@@ -31,7 +31,8 @@ use crate::client::journal::{Dump, Duty};
 use crate::fuse::{Adoption, Connection, LockWait, Mount, MountOptions, Paused, Terms};
 use crate::types::Ino;
 
-/// The version of the messages. Increase it with every change to them or to a row of the journal.
+/// The version of the messages and of the journal's rows. A released daemon hands over only to this
+/// version, so it must stay: `docs/formats.md` says how the journal can still grow.
 const FORMAT: u32 = 2;
 
 /// How long the daemon tries to come to rest with everything saved.
@@ -148,4 +149,17 @@ pub(super) async fn adopt(
     let waits: Vec<LockWait> = channel.receive().await?;
     fs.journal().set_duty(Duty::Serving);
     Ok(Some(adoption.complete(waits, async {})))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::formats::{Format, check_handover, formats};
+
+    #[test]
+    fn formats_of_the_handover_are_those_of_the_release() {
+        let mut found = Vec::from(formats![Offer, Dump, LockWait]);
+        found.push(("the version", Format::Bytes(FORMAT.to_le_bytes().into())));
+        check_handover(&found);
+    }
 }

@@ -8,21 +8,20 @@ use super::{CREATION, Files, OpenFile};
 use crate::client::core::failures::Failures;
 use crate::client::file::FileState;
 use crate::client::fs::args::{Handle, OpenMode};
-use crate::client::journal::{Journal, table};
+use crate::client::journal::{Journal, tables};
 use crate::client::snapshot_dir::Past;
 use crate::types::Ino;
 
 /// The fields of a [`FileState`] that cannot be fetched from the monitors.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(super) struct FileRow {
     is_referred: bool,
     gone: bool,
     failures: Failures,
     replay_losses: u64,
 }
-table!(Files: Ino => FileRow);
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 struct HandleRow {
     ino: Ino,
     mode: OpenMode,
@@ -30,7 +29,11 @@ struct HandleRow {
     replay_losses_seen: u64,
     is_lost: bool,
 }
-table!(Handles: u64 => HandleRow);
+
+tables! {
+    Files: Ino => FileRow,
+    Handles: u64 => HandleRow,
+}
 
 impl Journal {
     /// Call this with the state locked, after changing one of the fields of a [`FileRow`].

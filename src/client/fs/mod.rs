@@ -35,7 +35,7 @@ use self::removed::Removed;
 use super::config::{Config, ConnectError, Snapdir, View};
 use super::files::Files;
 use super::grants::Grants;
-use super::journal::{JournaledMap, table};
+use super::journal::{JournaledMap, tables};
 use super::locks::Locks;
 use super::prefetch::scans::Ahead;
 use super::recovery::Recovery;
@@ -83,14 +83,17 @@ struct RootSeen {
     space: Mutex<JournaledMap<Seen<Space>>>,
 }
 
-#[derive(Clone, PartialEq, Encode, Decode)]
+#[derive(Clone, PartialEq, Debug, Encode, Decode)]
 struct Seen<T>(T);
-table!(RootAttr: () => Seen<Attr>);
-table!(RootSpace: () => Seen<Space>);
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 struct Root(Ino);
-table!(Root: () => Root);
+
+tables! {
+    RootAttr: () => Seen<Attr>,
+    RootSpace: () => Seen<Space>,
+    Root: () => Root,
+}
 
 struct Started {
     root: Ino,

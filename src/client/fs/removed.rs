@@ -11,11 +11,11 @@
 
 use parking_lot::Mutex;
 
-use crate::client::journal::{Journal, JournaledMap, table};
+use crate::client::journal::{Journal, JournaledMap, tables};
 use crate::types::{Attr, Ino, Timestamp};
 use crate::wire::mutations::AttrChanges;
 
-table!(Removed: Ino => Attr);
+tables!(Removed: Ino => Attr);
 
 pub(in crate::client) struct Removed {
     inodes: Mutex<JournaledMap<Attr>>,

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::requests::{Receipt, Step};
 use super::rows::groups;
-use super::{Journal, Rows, Table, table};
+use super::{Journal, Rows, Table, tables};
 use crate::client::core::dirty_attrs::LostAttrs;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::FileState;
@@ -24,7 +24,7 @@ use crate::types::{DataVersion, Ino, SessionId, Timestamp};
 /// A row of data begins with the time of the write, in nanoseconds.
 type Born = [u8; 8];
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(super) struct DirtyFile {
     session: SessionId,
     /// False if that session may have released the grant.
@@ -33,7 +33,7 @@ pub(super) struct DirtyFile {
     pub(super) mtime: Option<Timestamp>,
     pub(super) attrs: Option<Box<LostAttrs>>,
 }
-table!(DirtyFiles: Ino => DirtyFile);
+tables!(DirtyFiles: Ino => DirtyFile);
 
 impl Journal {
     /// Records a write that is now in the file's buffer.

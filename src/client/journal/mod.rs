@@ -45,6 +45,9 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(4);
 const DEATHS_MAX: u64 = 5;
 
 /// Each table holds one type of [`Row`].
+///
+/// An upgrade passes rows from one release to the next under their table's position in this list.
+/// So add a table only at the end, and expect it to be empty after an upgrade.
 #[derive(Clone, Copy)]
 pub(crate) enum Table {
     // The session.
@@ -132,7 +135,7 @@ struct Shared {
 }
 
 /// A copy of all rows, for the process that takes over in an upgrade.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(crate) struct Dump {
     rows: Vec<(Key, Vec<u8>)>,
     latest_request: u64,
@@ -279,13 +282,23 @@ impl fmt::Debug for Journal {
     }
 }
 
-/// Makes a type the [`Row`] of a [`Table`].
-macro_rules! table {
-    ($table:ident: $key:ty => $row:ty) => {
-        impl $crate::client::journal::Row for $row {
+/// Makes each type the [`Row`] of a [`Table`], and tests that their formats have not changed.
+macro_rules! tables {
+    ($($table:ident: $key:ty => $row:ty),+ $(,)?) => {
+        $(impl $crate::client::journal::Row for $row {
             type Key = $key;
             const TABLE: $crate::client::journal::Table = $crate::client::journal::Table::$table;
+        })+
+
+        #[test]
+        fn formats_of_journal_rows_are_those_of_the_release() {
+            use $crate::client::journal::Table;
+            use $crate::wire::formats::{Format, check_handover, fingerprint};
+            check_handover(&[$((
+                &format!("table {}: {}", Table::$table as u32, stringify!($table)),
+                Format::Type(fingerprint::<$row>),
+            )),+]);
         }
     };
 }
-pub(crate) use table;
+pub(crate) use tables;

@@ -7,7 +7,7 @@ use bincode::{Decode, Encode};
 
 use super::data::DirtyFile;
 use super::requests::{self, Receipt, Step};
-use super::{Journal, Rows, Table, table};
+use super::{Journal, Rows, Table, tables};
 use crate::client::core::locks::{BORROWER, OwnLocks};
 use crate::client::core::slots::Taken;
 use crate::client::deferred_ops::delegations::{DeferredOps, DeferredSeq, Unsaved};
@@ -17,7 +17,7 @@ use crate::types::{Attr, Errno, Ino, SessionId, Slot, SlotSeq, VolumeId};
 use crate::wire::locks::SetLock;
 use crate::wire::mutations::{Commit, Mutation, Op, PieceOutcome, Reply};
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 enum SlotRow {
     /// The slot's next number.
     Free(SlotSeq),
@@ -25,9 +25,8 @@ enum SlotRow {
     /// The next number is unknown.
     Retired,
 }
-table!(Slots: (u64, u64) => SlotRow);
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(crate) struct InFlight {
     pub(crate) taken: Taken,
     op: Op,
@@ -37,20 +36,24 @@ pub(crate) struct InFlight {
 }
 
 /// The locks on a file, and the handle through which the change in flight was requested.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(crate) struct LockRow(pub(crate) OwnLocks, pub(crate) Handle);
-table!(Locks: Ino => LockRow);
 
 /// A volume in which space may be reserved.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(crate) struct Reservation(pub(crate) VolumeId);
-table!(Reservations: u64 => Reservation);
 
 /// The monitors may have applied some of the recorded deferred operations.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(crate) struct OpsInDoubt;
-table!(OpsInDoubt: () => OpsInDoubt);
-table!(DeferredOps: DeferredSeq => Unsaved);
+
+tables! {
+    Slots: (u64, u64) => SlotRow,
+    Locks: Ino => LockRow,
+    Reservations: u64 => Reservation,
+    OpsInDoubt: () => OpsInDoubt,
+    DeferredOps: DeferredSeq => Unsaved,
+}
 
 impl InFlight {
     /// Returns the mutation that settles this one after its process has died.

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
-use super::{Journal, Rows, Table, Word, table};
+use super::{Journal, Rows, Table, Word, tables};
 use crate::env::sometimes;
 use crate::types::{Attr, Errno};
 
@@ -49,7 +49,7 @@ pub(crate) enum Step {
     Zeros(u64),
 }
 
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(crate) enum Receipt {
     Done,
     Inode(Attr),
@@ -57,15 +57,18 @@ pub(crate) enum Receipt {
     Number(u64),
     Failed(Errno),
 }
-table!(Receipts: (u64, u64) => Receipt);
 
 /// A request that has had to wait, or has been resent.
-#[derive(Clone, Copy, Default, Encode, Decode)]
+#[derive(Clone, Copy, Default, Debug, Encode, Decode)]
 struct Attempts {
     reruns: u8,
     is_alone: bool,
 }
-table!(Attempts: u64 => Attempts);
+
+tables! {
+    Receipts: (u64, u64) => Receipt,
+    Attempts: u64 => Attempts,
+}
 
 #[derive(Default)]
 pub(crate) struct Requests {

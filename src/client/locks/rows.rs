@@ -12,19 +12,22 @@ use crate::client::core::lock_history::WasHeld;
 use crate::client::core::locks::OwnLocks;
 use crate::client::fs::args::Handle;
 use crate::client::journal::mutations::LockRow;
-use crate::client::journal::table;
+use crate::client::journal::tables;
 use crate::types::{Ino, LockOwner, LockRequest, SessionId};
 
 /// A process that has closed a file, and whose fcntl(2) locks on it are not released yet.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(super) struct ClosedOwner(pub(super) Ino, pub(super) LockOwner);
-table!(ClosedOwners: u64 => ClosedOwner);
-table!(LockHistory: Ino => WasHeld);
 
 /// The steps that undo an attempt of a waiting program, until that program is told of its success.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(super) struct Undo(pub(super) SessionId, pub(super) Handle, pub(super) Vec<LockRequest>);
-table!(LockWaits: Ino => Undo);
+
+tables! {
+    ClosedOwners: u64 => ClosedOwner,
+    LockHistory: Ino => WasHeld,
+    LockWaits: Ino => Undo,
+}
 
 impl Locks {
     /// Records a close under its request's number. The program may get its reply before its locks

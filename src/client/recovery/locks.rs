@@ -13,7 +13,7 @@ use super::Recovery;
 use crate::client::core::locks::BORROWER;
 use crate::client::core::replay_plan::Plan;
 use crate::client::core::slots::BATCH_MAX;
-use crate::client::journal::table;
+use crate::client::journal::tables;
 use crate::types::{Ino, LockKind, LockMode, LockRange, LockRequest, SessionId};
 use crate::wire::locks::SetLock;
 use crate::wire::mutations::Op;
@@ -22,9 +22,9 @@ use crate::wire::mutations::Op;
 const KINDS: [LockKind; 2] = [LockKind::Flock, LockKind::Posix];
 
 /// A file whose locks a replay may have borrowed.
-#[derive(Encode, Decode)]
+#[derive(Debug, Encode, Decode)]
 pub(super) struct Borrowed;
-table!(BorrowedLocks: Ino => Borrowed);
+tables!(BorrowedLocks: Ino => Borrowed);
 
 impl Recovery {
     /// Tells the plan which of its changes were made under a lock that another session may have

@@ -13,7 +13,7 @@ use crate::client::core::contact::Contact;
 use crate::client::core::losses::Losses;
 use crate::client::core::slots::Slots;
 use crate::client::journal::mutations::InFlight;
-use crate::client::journal::{Dump, Journal, table};
+use crate::client::journal::{Dump, Journal, tables};
 use crate::client::net::link::Monitors;
 use crate::env::clock::Clock;
 use crate::env::sometimes;
@@ -25,7 +25,7 @@ use crate::wire::metadata::{ClientInfo, Refusal, Request, Response, SessionOpene
 /// Each process has this many generations for its pins.
 const GENERATIONS: u64 = 1 << 40;
 
-#[derive(Clone, Encode, Decode)]
+#[derive(Clone, Debug, Encode, Decode)]
 pub(crate) struct SessionRow {
     pub(crate) session: SessionId,
     /// Rises with each process that takes the session over.
@@ -37,9 +37,12 @@ pub(crate) struct SessionRow {
     /// noticed.
     pub(crate) lost: Option<(SessionId, Duration)>,
 }
-table!(Session: () => SessionRow);
-table!(Settings: () => SessionOpened);
-table!(Losses: () => Losses);
+
+tables! {
+    Session: () => SessionRow,
+    Settings: () => SessionOpened,
+    Losses: () => Losses,
+}
 
 /// While this guard lives, no change is in flight, and the process sends nothing to the monitors.
 pub(crate) struct Frozen<'a> {
