@@ -142,6 +142,7 @@ impl Packs {
     /// Marks images dead. Those returned are durably so.
     pub(super) fn mark_dead(&self, mut records: Vec<Record>) -> Vec<Record> {
         records.sort_unstable();
+        records.dedup();
         let mut marked = Vec::new();
         for records in records.chunk_by(|a, b| a.segment == b.segment) {
             let number = records[0].segment;

@@ -75,6 +75,15 @@ fn packs_of(disk: &SimDisk) -> Vec<String> {
 }
 
 #[test]
+fn deleting_a_packed_shard_twice_in_one_call_keeps_its_neighbour() {
+    let (disk, store) = empty_store();
+    put_all(&store, [1, 2], SMALL);
+    // A restart retires the segment, which is then removed with its last shard.
+    open(&disk).delete(&[id(1), id(1)]);
+    assert_eq!(listed(&open(&disk)), [2]);
+}
+
+#[test]
 fn shards_come_go_and_come_back_after_a_restart() {
     let (disk, store) = empty_store();
     for (stripe, length) in [(1, SMALL), (2, LARGE), (3, 1), (4, 4 << 20)] {
