@@ -4,12 +4,21 @@
 # `tests/system/released.rs` has today's program open it. What a release has stored once must open in every
 # later one, so an archive that is here stays as it is; a new release adds its own.
 set -eu
+# The volume plugin uses fixed paths, and the archive must not name the machine that made it.
+if [ "$(uname -n)" != released ]; then
+    # shellcheck disable=SC2016 # The inner shell expands its arguments.
+    exec unshare --mount --uts sh -ec 'hostname released; exec "$@"' sh "$0" "$@"
+fi
+mount -t tmpfs none /run
+mount -t tmpfs none /var/lib
+[ ! -e /etc/machine-id ] || mount --bind /dev/null /etc/machine-id
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 program=$(readlink -f "$1") name=$2
 scratch=$(mktemp -d)
 mnt=$scratch/mnt cluster=$scratch/cluster
 end() {
-    umount -l "$mnt" 2> /dev/null || true
+    jobs -p | xargs -r kill
+    findmnt -rn -t fuse.okapifs -o TARGET | grep -E "^($mnt|/run/)" | xargs -r umount -l
     "$program" down "$cluster" > /dev/null 2>&1 || true
     rm -rf "$scratch"
 }
@@ -54,6 +63,24 @@ noise 3 3000 > volume/mirrored
 cp files/large volume/copy && rm volume/copy
 touch -h -d '2001-02-03 04:05:06.789' files/* names/*
 
+"$program" plugin --cluster "$cluster" 2> "$scratch/plugin.log" &
+curl --silent --show-error --fail-with-body --retry 10 --retry-all-errors --unix-socket /run/docker/plugins/okapifs.sock \
+    --data '{"Name": "database", "Opts": {"size": "50M", "history": "off", "uid": "999"}}' http://localhost/VolumeDriver.Create
+kill $! && wait
+findmnt -rn -t fuse.okapifs -o TARGET | grep ^/run/ | xargs umount
+noise 7 2000 > containers/database/table
+
+# The mirror is one rename, one new file and one removal behind. A protected snapshot holds the removed file.
+"$program" volume create protected --cluster "$cluster" > /dev/null
+"$program" volume set protected --history off --cluster "$cluster"
+mkdir protected/directory
+for file in directory/{1..20} removed; do echo "$file" > "protected/$file"; done
+"$program" volume set protected --protect 7d --cluster "$cluster"
+"$program" mirror protected "$cluster/mirror" --cluster "$cluster"
+mv protected/directory protected/renamed
+echo added > protected/added
+rm protected/removed
+
 "$program" key save "$cluster/master.key" --cluster "$cluster" > /dev/null
 "$program" volume create encrypted --encrypt --cluster "$cluster" > /dev/null
 "$program" volume create hidden --encrypt-names --cluster "$cluster" > /dev/null
@@ -83,10 +110,16 @@ for volume in "${volumes[@]}"; do
     noise 6 100 >> "$volume/past/overwritten"
 done
 
+last='the last change'
+"$program" sync "$mnt" > /dev/null
+mkdir "volume/$last"
 cd /
 "$program" sync "$mnt" > /dev/null
-"$here/list.sh" "$mnt" "${volumes[@]}" > "$here/$name.list"
+"$here/list.sh" "$mnt" "${volumes[@]}" protected > "$here/$name.list"
 umount "$mnt"
+for server in "$cluster"/server-*; do
+    until grep -qsF "$last" "$server/backup/metadata"; do sleep 1; done
+done
 "$program" down "$cluster" > /dev/null
-tar -C "$cluster" --sort=name --sparse --exclude=./run --exclude=./logs -c . | gzip -9n > "$here/$name.tar.gz"
+tar -C "$cluster" --format=posix --sort=name --sparse --exclude=./run --exclude=./logs -c . | gzip -9n > "$here/$name.tar.gz"
 ls -l "$here/$name".*

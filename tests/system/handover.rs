@@ -75,17 +75,16 @@ fn programs_run_through(replace: Replace, (mounts, times): (usize, usize)) {
 }
 
 fn what_programs_hold_survives_an_upgrade() {
-    what_programs_hold_survives(Mount::upgrade);
+    what_programs_hold_survives(Cluster::supervised(3, 2, 1), Mount::upgrade);
 }
 
 fn what_programs_hold_survives_a_crash() {
     need_resend();
-    what_programs_hold_survives(Mount::crash);
+    what_programs_hold_survives(Cluster::supervised(3, 2, 1), Mount::crash);
 }
 
-fn what_programs_hold_survives(replace: Replace) {
+pub(crate) fn what_programs_hold_survives(mut cluster: Cluster, replace: impl Fn(&Mount) + Sync) {
     need(&["unshare"]);
-    let mut cluster = Cluster::supervised(3, 2, 1);
     let (mnt, other) = (cluster.mnt(), cluster.add_mount());
     shell(
         &mnt,
@@ -145,17 +144,19 @@ fn what_programs_hold_survives(replace: Replace) {
 }
 
 fn locks_and_their_waiters_survive_an_upgrade() {
-    locks_and_their_waiters_survive(Mount::upgrade);
+    locks_and_their_waiters_survive(Cluster::supervised(3, 2, 1), Mount::upgrade);
 }
 
 fn locks_and_their_waiters_survive_a_crash() {
     need_resend();
-    locks_and_their_waiters_survive(Mount::crash);
+    locks_and_their_waiters_survive(Cluster::supervised(3, 2, 1), Mount::crash);
 }
 
-fn locks_and_their_waiters_survive(replace: Replace) {
+pub(crate) fn locks_and_their_waiters_survive(
+    mut cluster: Cluster,
+    replace: impl Fn(&Mount) + Sync,
+) {
     need(&["flock"]);
-    let mut cluster = Cluster::supervised(3, 2, 1);
     let (mnt, other) = (cluster.mnt(), cluster.add_mount());
     let [mut held, ranged] =
         ["held", "ranged"].map(|name| File::create(mnt.join(name)).expect("made"));
@@ -184,8 +185,13 @@ fn locks_and_their_waiters_survive(replace: Replace) {
                     .expect_err("it is held");
             }
         });
-        let replaced =
-            scope.spawn(|| [replace, replace, Mount::upgrade].map(|step| step(&mount))).join();
+        let replaced = scope
+            .spawn(|| {
+                replace(&mount);
+                replace(&mount);
+                mount.upgrade();
+            })
+            .join();
         is_over.store(true, Ordering::Relaxed);
         replaced.expect("the daemon is replaced");
     });

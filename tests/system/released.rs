@@ -6,18 +6,23 @@
 //! certificates in these directories have expired or soon will, so the tests also show that a
 //! cluster renews them when it starts after a long time.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, success, text};
-use crate::common::daemons::Mount;
+use crate::common::cluster::{Cluster, OKAPIFS, install, success, text};
+use crate::common::daemons::{Mount, need_resend};
 use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
+use crate::common::mounts::{finish, read_line, shell, spawn};
 use crate::common::runner::{only_if_long, skip, tests};
 use crate::common::tools::need;
-use crate::common::wait_for;
+use crate::common::{wait_for, wait_until};
+use crate::handover::{locks_and_their_waiters_survive, what_programs_hold_survives};
 use crate::upgrade::restart;
 
 /// Today's level.
@@ -30,8 +35,13 @@ const A_WHILE: u64 = 100;
 tests![
     data_stored_at_level_2_opens_whole,
     data_stored_at_level_3_opens_whole,
+    data_stored_at_level_4_opens_whole_and_is_recovered,
     release_e122bc5_works_beside_this_one,
-    release_fd52118_works_beside_this_one
+    release_fd52118_works_beside_this_one,
+    release_9dd2eb13_works_beside_this_one,
+    release_9dd2eb13_hands_over_open_files_and_bind_mounts,
+    release_9dd2eb13_hands_over_locks_and_their_waiters,
+    release_9dd2eb13_hands_over_unsaved_writes,
 ];
 
 fn release_e122bc5_works_beside_this_one() {
@@ -42,33 +52,162 @@ fn release_fd52118_works_beside_this_one() {
     two_releases_work_in_one_cluster("fd52118", 3);
 }
 
-/// Starts the cluster in that archive, and compares its files and the snapshots of `volumes` with
-/// the archive's list: at once, and again after the level has risen and the power was cut.
-fn open_whole(name: &str, volumes: &[&str]) -> Cluster {
-    need(&["getfattr"]);
-    let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let expected = fs::read(archives.join(format!("{name}.list"))).expect("read");
-    let expected = String::from_utf8_lossy(&expected);
-    let cluster = Cluster::unpacked(&archives.join(format!("{name}.tar.gz")));
-    let assert_whole = |when: &str| {
-        let found =
-            success(Command::new(archives.join("list.sh")).arg(cluster.mnt()).args(volumes));
-        let differs =
-            found.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
-        assert!(differs.is_none(), "{when}, found and expected: {differs:?}");
-        assert_eq!(found.len(), expected.len(), "{when}");
+fn release_9dd2eb13_works_beside_this_one() {
+    two_releases_work_in_one_cluster("9dd2eb13", 4);
+}
+
+fn release_9dd2eb13_hands_over_open_files_and_bind_mounts() {
+    let (cluster, upgrade) = before_an_upgrade("9dd2eb13");
+    what_programs_hold_survives(cluster, upgrade);
+}
+
+fn release_9dd2eb13_hands_over_locks_and_their_waiters() {
+    let (cluster, upgrade) = before_an_upgrade("9dd2eb13");
+    locks_and_their_waiters_survive(cluster, upgrade);
+}
+
+/// One file stays open and locked through the upgrade of the whole machine, and a crash after it.
+fn release_9dd2eb13_hands_over_unsaved_writes() {
+    need_resend();
+    let (mut cluster, upgrade) = before_an_upgrade("9dd2eb13");
+    let (mount, other) = (Mount::of(&cluster, &cluster.mnt()), cluster.add_mount());
+    let mut file = File::create(mount.at.join("log")).expect("created");
+    file.lock().expect("free");
+    let mut written = String::new();
+    let mut write_during = |step: &(dyn Fn() + Sync)| {
+        thread::scope(|scope| {
+            let step = scope.spawn(step);
+            wait_for("the step ends", Duration::from_secs(300), || {
+                let line = format!("{}\n", written.len());
+                file.write_all(line.as_bytes()).expect("written");
+                written += &line;
+                step.is_finished().then_some(())
+            });
+        });
     };
-    assert_whole("opened");
-    cluster.wait_healthy();
+    write_during(&|| upgrade(&mount));
+    write_during(&|| {
+        success(Command::new(cluster.scratch().join("okapifs")).arg("upgrade").arg(cluster.root()));
+        wait_for_level(&cluster);
+    });
+    write_during(&|| mount.crash());
+    let seen = File::open(other.join("log")).expect("opened");
+    assert!(seen.try_lock().is_err(), "the lock was lost");
+    assert_eq!(std::io::read_to_string(seen).expect("read"), written);
+    file.sync_all().expect("no write has failed");
+    cluster.assert_clean();
+}
+
+/// Returns a cluster of a release, and a function that upgrades one of its mounts to this program.
+/// [`Mount::upgrade`] asserts that the old daemon exits and that `st_dev` stays.
+fn before_an_upgrade(commit: &str) -> (Cluster, impl Fn(&Mount) + Sync) {
+    let cluster = Cluster::of_release(&released_program(commit));
+    let scratch = cluster.scratch().to_owned();
+    (cluster, move |mount: &Mount| {
+        let installed = install(&scratch, |path| fs::copy(OKAPIFS, path).map(drop));
+        mount.upgrade();
+        assert_eq!(
+            fs::read_link(format!("/proc/{}/exe", mount.daemon())).expect("it runs"),
+            installed
+        );
+    })
+}
+
+fn wait_for_level(cluster: &Cluster) {
     wait_for("the level has risen", Duration::from_secs(30), || {
         (cluster.status()["level"] == LEVEL).then_some(())
     });
+}
+
+fn fixture(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(file)
+}
+
+/// Compares the files and the snapshots of `volumes` with an archive's list.
+fn assert_whole(cluster: &Cluster, name: &str, volumes: &[&str], when: &str) {
+    let expected = fs::read(fixture(&format!("{name}.list"))).expect("read");
+    let expected = String::from_utf8_lossy(&expected);
+    let found = success(Command::new(fixture("list.sh")).arg(cluster.mnt()).args(volumes));
+    let differs = found.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
+    assert!(differs.is_none(), "{when}, found and expected: {differs:?}");
+    assert_eq!(found.len(), expected.len(), "{when}");
+}
+
+/// Starts the cluster in an archive, and compares it with its list: at once, and again after the
+/// level has risen and the power was cut.
+fn open_whole(name: &str, volumes: &[&str]) -> Cluster {
+    need(&["getfattr"]);
+    let cluster = Cluster::unpacked(&fixture(&format!("{name}.tar.gz")), |_| {});
+    let assert_whole = |when| assert_whole(&cluster, name, volumes, when);
+    assert_whole("opened");
+    cluster.wait_healthy();
+    wait_for_level(&cluster);
     let volumes = text(&cluster.okapifs(&["volume", "list", "--json"]));
     assert!(volumes.contains("/volume") && volumes.contains("1073741824"), "{volumes}");
     cluster.kill_everything();
     cluster.up();
     assert_whole("after a power cut");
     cluster
+}
+
+/// This is one test, because two copies of a cluster would use the same ports and certificates.
+fn data_stored_at_level_4_opens_whole_and_is_recovered() {
+    let volumes = [".", "encrypted", "hidden", "protected"];
+    let cluster = open_whole("level-4", &volumes);
+    assert_volumes_keep_their_settings(&cluster);
+    let (source, mirror) = (cluster.mnt().join("protected"), cluster.root().join("mirror"));
+    let said =
+        text(&cluster.okapifs(&["mirror", &source.to_string_lossy(), &mirror.to_string_lossy()]));
+    assert!(said.contains("checked 3 paths: 1 copied (6 bytes), 1 renamed, 1 removed"), "{said}");
+    success(Command::new("diff").args(["-r", "--exclude=.okapifs-mirror"]).args([source, mirror]));
+    cluster.assert_clean();
+    drop(cluster);
+
+    // No process of this release has rewritten the metadata backups of a fresh copy.
+    let cluster = Cluster::unpacked(&fixture("level-4.tar.gz"), |root| {
+        fs::remove_dir_all(root.join("monitor-1")).expect("removed");
+        success(Command::new(OKAPIFS).args(["recover", "--yes"]).arg(root));
+    });
+    cluster.have_done(&["key", "load", &cluster.root().join("master.key").to_string_lossy()]);
+    assert_whole(&cluster, "level-4", &volumes, "recovered");
+    assert_volumes_keep_their_settings(&cluster);
+    fs::write(cluster.mnt().join("hidden/new"), "new").expect("written");
+    cluster.sync();
+    cluster.assert_clean();
+}
+
+fn assert_volumes_keep_their_settings(cluster: &Cluster) {
+    let protected = cluster.mnt().join("protected");
+    let snapshot = shell(&protected, "ls .snapshot");
+    let refused =
+        cluster.okapifs(&["snapshot", "delete", snapshot.trim(), &protected.to_string_lossy()]);
+    assert!(
+        !refused.status.success() && text(&refused).contains("is protected"),
+        "{}",
+        text(&refused)
+    );
+    let volumes = container_volumes(cluster);
+    assert!(volumes.contains(r#""Name":"database""#), "{volumes}");
+}
+
+/// Returns the volume plugin's answer when Docker lists the volumes.
+fn container_volumes(cluster: &Cluster) -> String {
+    // The plugin uses fixed paths. It ends with the namespace when the script's input is closed.
+    let script = r#"mount -t tmpfs none /run; mount -t tmpfs none /var/lib; echo; /proc/self/fd/3 plugin --cluster "$PWD" & cat"#;
+    let mut plugin = spawn(
+        &cluster.root(),
+        &format!("exec unshare --pid --fork --mount-proc sh -ec '{script}' 3< '{OKAPIFS}'"),
+    );
+    assert_eq!(read_line(&mut plugin), "\n", "the plugin has no /run of its own");
+    let path = format!("/proc/{}/root/run/docker/plugins/okapifs.sock", plugin.id());
+    let mut socket =
+        wait_until("the plugin listens", Duration::from_secs(30), || UnixStream::connect(&path));
+    socket
+        .write_all(b"POST /VolumeDriver.List HTTP/1.0\r\nContent-Length: 0\r\n\r\n")
+        .expect("sent");
+    let answer = std::io::read_to_string(socket).expect("read");
+    finish(plugin);
+    answer
 }
 
 fn data_stored_at_level_3_opens_whole() {
@@ -103,7 +242,6 @@ fn data_stored_at_level_2_opens_whole() {
 /// Processes of the released program are replaced by today's one after another, and back, while programs work on mounts of
 /// both.
 fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
-    only_if_long("building the released program takes minutes");
     let released = released_program(commit);
     let mut cluster = Cluster::of_release(&released);
     let source = cluster.scratch().join("source");
@@ -136,37 +274,41 @@ fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
         restart(&cluster, name);
     }
     success(Command::new("umount").arg(&old_mount));
-    wait_for("the level has risen", Duration::from_secs(60), || {
-        (cluster.status()["level"] == LEVEL).then_some(())
-    });
+    wait_for_level(&cluster);
     assert_same(&source, &copy);
     Mount::of(&cluster, &cluster.mnt()).upgrade();
     cluster.assert_clean();
 }
 
-/// The program as it was released, built from this repository's history; kept beside what cargo builds.
+/// Builds a released program from this repository's history, once, and keeps it in the target
+/// directory.
 fn released_program(commit: &str) -> PathBuf {
-    let repository = env!("CARGO_MANIFEST_DIR");
-    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("released").join(commit);
-    let source = root.join("source");
-    if !source.exists() {
-        let unpacked = root.join("unpacked");
-        fs::create_dir_all(&unpacked).expect("made");
-        let archive = root.join("source.tar");
-        let mut git = Command::new("git");
-        git.args(["-C", repository, "archive", commit, "-o"]).arg(&archive);
-        let output = git.output().expect("git can be run");
-        if !output.status.success() {
-            skip(&format!("{commit} is not in this repository: {}", text(&output)));
-        }
-        success(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&unpacked));
-        fs::rename(unpacked, &source).expect("renamed");
+    only_if_long("building the released program takes minutes");
+    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("released");
+    fs::create_dir_all(&root).expect("made");
+    // The releases share one target directory, because they have most dependencies in common.
+    let lock = File::create(root.join("lock")).expect("made");
+    lock.lock().expect("locked");
+    let program = root.join(format!("okapifs-{commit}"));
+    if program.exists() {
+        return program;
     }
+    let source = tempfile::tempdir().expect("made");
+    let mut git = Command::new("git");
+    git.args(["-C", env!("CARGO_MANIFEST_DIR"), "archive", commit, "-o"]);
+    let output = git.arg(source.path().join("source.tar")).output().expect("git can be run");
+    if !output.status.success() {
+        skip(&format!("{commit} is not in this repository: {}", text(&output)));
+    }
+    // With the commit's old times, Cargo would take another release's build for this one's.
+    shell(source.path(), "tar --touch -xf source.tar");
     println!("building {commit}");
-    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    let target = root.join("target");
-    let mut build = Command::new(cargo);
-    build.args(["build", "--locked"]).current_dir(&source).env("CARGO_TARGET_DIR", &target);
+    let mut build = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
+    build
+        .args(["build", "--locked"])
+        .current_dir(&source)
+        .env("CARGO_TARGET_DIR", root.join("target"));
     success(&mut build);
-    target.join("debug/okapifs")
+    fs::rename(root.join("target/debug/okapifs"), &program).expect("renamed");
+    program
 }

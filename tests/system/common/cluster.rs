@@ -40,6 +40,9 @@ pub(crate) struct Cluster {
     killer: Mutex<Option<Killer>>,
 }
 
+/// Changes the directory of a cluster that has not started yet.
+pub(crate) type Prepare = fn(&Path);
+
 /// What a cluster is made of, if not by the program under test from nothing.
 #[derive(Default)]
 struct Origin<'a> {
@@ -47,8 +50,8 @@ struct Origin<'a> {
     installed: Option<&'a Path>,
     /// The level at which its monitors stay.
     held_at: Option<u32>,
-    /// What its directory has to begin with.
-    archive: Option<&'a Path>,
+    /// The first contents of its directory, and a function that changes them before the start.
+    archive: Option<(&'a Path, Prepare)>,
 }
 
 impl Cluster {
@@ -97,8 +100,8 @@ impl Cluster {
     }
 
     /// One whose directory was packed by tar(1).
-    pub(crate) fn unpacked(archive: &Path) -> Self {
-        Self::start(&[], true, Origin { archive: Some(archive), ..Origin::default() })
+    pub(crate) fn unpacked(archive: &Path, prepare: Prepare) -> Self {
+        Self::start(&[], true, Origin { archive: Some((archive, prepare)), ..Origin::default() })
     }
 
     /// What is started from now on is of this release; what runs goes on, but for mounts, which give way.
@@ -141,10 +144,11 @@ impl Cluster {
             Some(program) => install(dir.path(), |path| fs::copy(program, path).map(drop)),
             None => OKAPIFS.into(),
         };
-        if let Some(archive) = origin.archive {
+        if let Some((archive, prepare)) = origin.archive {
             let root = dir.path().join("cluster");
             fs::create_dir(&root).expect("made");
-            success(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(root));
+            success(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&root));
+            prepare(&root);
         }
         let mut cluster = Self {
             dir,
@@ -158,7 +162,7 @@ impl Cluster {
             killer: Mutex::default(),
         };
         cluster.up();
-        if encrypted() && origin.installed.or(origin.archive).is_none() && origin.held_at.is_none()
+        if encrypted() && matches!(origin, Origin { installed: None, archive: None, held_at: None })
         {
             cluster.encrypt();
         }
@@ -520,7 +524,7 @@ impl Drop for Cluster {
 }
 
 /// Puts what `write` writes in the place of the program that is installed in that directory.
-fn install(dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<()>) -> PathBuf {
+pub(crate) fn install(dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<()>) -> PathBuf {
     let (written, unfinished) = (dir.join("okapifs.written"), dir.join("okapifs.new"));
     let program = dir.join("okapifs");
     write(&written).expect("written");
