@@ -16,9 +16,9 @@ const SOON: Duration = Duration::from_secs(4);
 const HUNG: Duration = Duration::from_secs(40);
 
 tests![
-    a_killed_server_serves_again_within_two_seconds,
+    a_killed_server_serves_again_within_two_seconds: Quick,
     a_server_that_hangs_is_replaced,
-    a_killed_monitor_is_back_and_the_mount_goes_on,
+    a_killed_monitor_is_back_and_the_mount_goes_on: Quick,
     a_mount_that_hangs_or_dies_is_mounted_again,
     nothing_is_written_beneath_a_mount_that_died,
     what_lies_beneath_a_mount_does_not_keep_it_away,
@@ -26,7 +26,7 @@ tests![
     what_fails_again_and_again_is_tried_slowly_and_reported,
     a_typing_mistake_stops_only_what_it_is_in,
     one_agent_a_directory_and_nothing_after_down,
-    in_the_foreground_it_ends_with_its_command
+    in_the_foreground_it_ends_with_its_command,
 ];
 
 /// Waits until a unit works under that start.

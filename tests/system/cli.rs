@@ -18,14 +18,14 @@ tests![
     a_cluster_is_made_by_hand,
     a_running_cluster_is_not_harmed,
     a_monitor_that_could_break_its_word_is_refused,
-    machines_join_with_tokens,
+    machines_join_with_tokens: Quick,
     a_client_is_kept_to_what_it_may_do,
     who_names_no_cluster_gets_the_only_one,
     machines_are_known_by_their_names,
     a_dead_mount_is_cleared_by_its_owner_alone,
     what_is_in_force_is_shown,
     setup_installs_and_removes,
-    manual_pages_are_written
+    manual_pages_are_written,
 ];
 
 fn okapifs(arguments: &[&str]) -> Output {

@@ -21,11 +21,11 @@ const FAILOVER: Duration = Duration::from_secs(6);
 const A_WHILE: u64 = 100;
 
 tests![
-    programs_go_on_while_leaders_are_killed,
-    programs_go_on_while_leaders_hang,
+    programs_go_on_while_leaders_are_killed: QuietIfLong,
+    programs_go_on_while_leaders_hang: QuietIfLong,
     whatever_is_killed_comes_back,
     a_mount_goes_on_with_monitors_that_came_later,
-    monitors_whose_disks_are_full_end_nobody
+    monitors_whose_disks_are_full_end_nobody,
 ];
 
 fn programs_go_on_while_leaders_are_killed() {

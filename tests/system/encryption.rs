@@ -27,9 +27,9 @@ tests![
     a_single_monitor_gives_up_the_whole_key,
     two_of_three_open_the_key_two_months_later,
     disks_give_away_nothing_without_the_key,
-    sealed_names_are_names_like_others,
+    sealed_names_are_names_like_others: Quick,
     nobody_takes_an_encrypted_volume_for_plain,
-    keys_go_to_whom_they_concern
+    keys_go_to_whom_they_concern,
 ];
 
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -25,8 +25,8 @@ use crate::upgrade::ends;
 tests![
     programs_run_through_upgrades,
     programs_run_through_crashes,
-    what_programs_hold_survives_an_upgrade,
-    what_programs_hold_survives_a_crash,
+    what_programs_hold_survives_an_upgrade: Quick,
+    what_programs_hold_survives_a_crash: Quick,
     locks_and_their_waiters_survive_an_upgrade,
     locks_and_their_waiters_survive_a_crash,
     a_failed_upgrade_leaves_the_mount_as_it_was,

@@ -19,7 +19,7 @@ const BLOCK: usize = 4096;
 /// How long tidying up a few stripes may take on a slow machine.
 const SOON: Duration = Duration::from_secs(300);
 
-tests![random_overwrites_take_bounded_room_and_are_read_fast];
+tests![random_overwrites_take_bounded_room_and_are_read_fast: QuietIfLong];
 
 /// How many extents a file has.
 fn extents(file: &Path) -> usize {

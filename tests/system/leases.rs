@@ -32,7 +32,7 @@ tests![
     attributes_and_maps_are_fetched_ahead,
     the_next_files_of_a_listing_are_fetched_ahead,
     a_long_read_fetches_each_byte_once,
-    what_one_changes_the_other_sees_at_once,
+    what_one_changes_the_other_sees_at_once: Quick,
     a_mapping_shows_what_was_written_elsewhere,
     who_removes_a_file_may_go_on_to_read_it,
     a_removed_file_lives_on_where_it_is_open,
@@ -44,7 +44,7 @@ tests![
     whoever_reads_a_growing_file_sees_its_end,
     leases_outlive_no_leader,
     a_stopped_reader_keeps_its_session_and_shows_no_old_data,
-    a_mount_that_was_stopped_overwrites_nothing
+    a_mount_that_was_stopped_overwrites_nothing,
 ];
 
 fn a_second_look_asks_nobody() {

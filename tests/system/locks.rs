@@ -20,10 +20,10 @@ use crate::common::{stays, wait_for};
 const SOON: Duration = Duration::from_secs(10);
 
 tests![
-    locks_of_one_mount_hold_on_the_other,
+    locks_of_one_mount_hold_on_the_other: Quick,
     locks_outlive_leaders_and_end_with_their_mount,
     who_has_closed_a_file_has_no_lock_on_it,
-    a_program_that_waits_can_be_killed_while_nobody_answers
+    a_program_that_waits_can_be_killed_while_nobody_answers,
 ];
 
 fn locks_of_one_mount_hold_on_the_other() {

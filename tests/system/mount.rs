@@ -23,11 +23,11 @@ tests![
     a_copy_goes_on_when_a_server_is_killed,
     a_copy_goes_on_when_a_server_hangs,
     three_ways_to_an_md5_agree,
-    one_flipped_bit_is_found_and_mended,
+    one_flipped_bit_is_found_and_mended: Quick,
     a_server_starts_from_its_shards_alone,
     small_files_are_packed_and_seen_elsewhere_at_once,
     space_comes_back,
-    mount_and_fstab_work,
+    mount_and_fstab_work: Quick,
     a_mount_without_an_agent_is_back_when_it_was_killed,
     bg_keeps_the_place_until_the_cluster_is_back,
     what_up_has_mounted_is_seen,
@@ -36,7 +36,7 @@ tests![
     a_mount_that_is_cut_off_the_kernel_is_back,
     nothing_dead_is_left_when_all_is_stopped,
     a_client_learns_where_the_monitors_are,
-    a_cluster_that_is_back_is_used_again
+    a_cluster_that_is_back_is_used_again,
 ];
 
 fn a_tree_survives_everything() {

@@ -1,8 +1,7 @@
 //! A test of network failures under load, with real TCP: links between hosts are cut or lose
 //! packets. No acknowledged write may be lost, and the cluster must recover automatically.
 //!
-//! `src/sim/scenarios/cluster/network.rs` has the other network failures. It also checks how long a
-//! failover takes, which here depends on the other tests that use the same disk.
+//! `src/sim/scenarios/cluster/network.rs` has the other network failures.
 
 use std::time::Duration;
 
@@ -10,14 +9,12 @@ use crate::common::hosts::{CLIENT, Hosts, MONITORS};
 use crate::common::ledger;
 use crate::common::runner::{long, tests};
 
-/// The longest wait with `--long`, on a machine that has little else to do.
+/// The longest wait, on a machine that has nothing else to do.
 const FAILOVER: Duration = Duration::from_secs(6);
-/// A call that waits this long has run into a timeout, because nothing noticed the failure.
-const UNNOTICED: Duration = Duration::from_secs(20);
 /// Rounds of the programs that are at work: about a second's, when nothing is wrong.
 const A_WHILE: u64 = 100;
 
-tests![members_are_parted];
+tests![members_are_parted: Quiet];
 
 /// Breaks the network for at least `seconds`. Every program must continue before it is repaired.
 fn disturbs_nobody(hosts: &Hosts, what: &str, seconds: u64, break_it: impl FnOnce(&Hosts)) {
@@ -31,7 +28,7 @@ fn disturbs_nobody(hosts: &Hosts, what: &str, seconds: u64, break_it: impl FnOnc
     programs.work_on(A_WHILE);
     let waits = programs.finish();
     println!("{what}, {seconds} s, well again after {healed:?}: {waits}");
-    assert!(waits.longest() < if long() { FAILOVER } else { UNNOTICED }, "{what}: {waits}");
+    assert!(waits.longest() < FAILOVER, "{what}: {waits}");
 }
 
 /// A host with a monitor that does not lead.

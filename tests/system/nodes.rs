@@ -16,13 +16,13 @@ use crate::common::runner::tests;
 use crate::common::{stays, wait_for, wait_until};
 
 tests![
-    three_commands_make_a_cluster_that_survives_any_machine,
+    three_commands_make_a_cluster_that_survives_any_machine: Quick,
     a_lost_monitor_is_replaced_by_one_spare,
     a_node_gets_a_monitor_later,
     a_dead_machine_is_retired_and_its_namesake_kept,
     a_machine_is_removed_in_one_step,
     a_stolen_machine_is_locked_out,
-    a_program_is_told_when_the_health_changes
+    a_program_is_told_when_the_health_changes,
 ];
 
 fn read(path: &Path) -> String {

@@ -15,7 +15,10 @@ use serde_json::Value;
 /// How long healing may take on a machine that is busy with other things. A server counts as gone after 15 s.
 const HEALED: Duration = Duration::from_secs(300);
 
-tests![two_of_six_are_lost_while_files_are_copied, a_server_is_emptied_and_removed];
+tests![
+    two_of_six_are_lost_while_files_are_copied,
+    a_server_is_emptied_and_removed: Quick,
+];
 
 /// Servers are lost with their disks in the middle of `cp -a`, and as many new ones are added.
 fn two_of_six_are_lost_while_files_are_copied() {

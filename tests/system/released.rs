@@ -33,9 +33,9 @@ const WITH_SNAPSHOTS: [&str; 3] = [".", "encrypted", "hidden"];
 const A_WHILE: u64 = 100;
 
 tests![
-    data_stored_at_level_2_opens_whole,
-    data_stored_at_level_3_opens_whole,
-    data_stored_at_level_4_opens_whole_and_is_recovered,
+    data_stored_at_level_2_opens_whole: Quick,
+    data_stored_at_level_3_opens_whole: Quick,
+    data_stored_at_level_4_opens_whole_and_is_recovered: Quick,
     release_e122bc5_works_beside_this_one,
     release_fd52118_works_beside_this_one,
     release_9dd2eb13_works_beside_this_one,

@@ -15,7 +15,7 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 /// The metadata on the servers is never older.
 const BACKED_UP: Duration = Duration::from_secs(60);
 
-tests![a_tree_comes_back_from_two_of_three_servers];
+tests![a_tree_comes_back_from_two_of_three_servers: Quick];
 
 fn a_tree_comes_back_from_two_of_three_servers() {
     let cluster = Cluster::new(3, 2, 1);

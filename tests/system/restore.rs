@@ -16,11 +16,11 @@ use crate::common::wait_for;
 tests![
     the_version_before_is_the_last_real_change,
     a_user_rolls_back_to_a_time_and_undoes_it,
-    a_rollback_reverses_every_kind_of_change,
+    a_rollback_reverses_every_kind_of_change: Quick,
     a_rollback_leaves_hard_links_outside_alone,
     a_failure_stops_nothing_else_and_is_listed,
     nested_volumes_are_included_or_reported,
-    a_restore_that_fits_works_under_a_full_quota
+    a_restore_that_fits_works_under_a_full_quota,
 ];
 
 const ALICE: u32 = 1501;

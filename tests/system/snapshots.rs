@@ -20,7 +20,7 @@ use crate::common::wait_for;
 const SOON: Duration = Duration::from_secs(30);
 
 tests![
-    files_are_had_back_as_they_were,
+    files_are_had_back_as_they_were: Quick,
     what_a_snapshot_alone_has_kept_is_freed,
     what_was_removed_by_mistake_is_had_back,
     what_is_replaced_and_no_snapshot_has_stays,
@@ -36,7 +36,7 @@ tests![
     a_restore_opens_nothing_that_was_closed_since,
     a_change_that_kept_size_and_mtime_is_not_lost,
     a_look_at_the_past_leaves_the_present_as_it_is,
-    a_real_tree_is_had_back
+    a_real_tree_is_had_back,
 ];
 
 fn snapshot(command: &str, name: &str, path: &Path) {

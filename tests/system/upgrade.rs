@@ -33,10 +33,10 @@ const A_WHILE: u64 = 100;
 const MONITORS: [&str; 3] = ["monitor-3", "monitor-1", "monitor-2"];
 
 tests![
-    monitors_are_upgraded_one_by_one,
+    monitors_are_upgraded_one_by_one: QuietIfLong,
     mounts_are_replaced_while_in_use,
     one_command_upgrades_a_machine,
-    a_mount_without_agent_is_replaced
+    a_mount_without_agent_is_replaced,
 ];
 
 fn monitors_are_upgraded_one_by_one() {

@@ -23,13 +23,13 @@ tests![
     each_volume_has_its_width,
     data_lie_on_servers_of_the_volume_s_class,
     nothing_crosses_the_border,
-    write_says_that_the_quota_is_used_up,
+    write_says_that_the_quota_is_used_up: Quick,
     two_mounts_share_a_quota,
     a_write_that_fails_takes_nothing_from_another_mount,
     other_mounts_see_a_new_volume_at_once,
     files_are_counted,
     a_volume_is_deleted_with_its_snapshots,
-    writes_wait_for_copies_and_health_says_so
+    writes_wait_for_copies_and_health_says_so,
 ];
 
 /// A volume on the first mount.

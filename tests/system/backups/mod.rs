@@ -17,7 +17,7 @@ use crate::common::wait_for;
 
 tests![
     model::killed_runs_lose_nothing_and_the_next_run_repairs_them,
-    mirror::a_run_copies_only_what_changed_and_keeps_what_it_replaces,
+    mirror::a_run_copies_only_what_changed_and_keeps_what_it_replaces: Quick,
     mirror::renames_are_finished_after_a_kill_even_without_the_source,
     mirror::a_lost_base_or_verify_finds_every_difference,
     mirror::wrong_places_are_refused,

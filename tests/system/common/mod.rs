@@ -1,6 +1,6 @@
 //! Shared infrastructure for the system tests.
 //!
-//! * [`runner`] runs the tests.
+//! * [`runner`] runs the tests, and [`schedule`] decides when.
 //! * [`cluster`] starts clusters in temporary directories and always shuts them down.
 //! * [`net`] simulates several hosts, and [`hosts`] runs a cluster on them.
 //! * [`nodes`] runs a cluster of several machines with their agents.
@@ -26,6 +26,7 @@ pub(crate) mod net;
 pub(crate) mod nodes;
 pub(crate) mod programs;
 pub(crate) mod runner;
+mod schedule;
 pub(crate) mod shadow;
 pub(crate) mod tools;
 pub(crate) mod workloads;

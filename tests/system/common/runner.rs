@@ -4,8 +4,11 @@
 //! cannot run. `cargo test --test system -- --help` lists the flags. A test's name begins with the
 //! name of its file, as in `network::members_are_parted`.
 //!
+//! Without a filter, `--long` or [`ALL`], only the tests that are marked [`Mark::Quick`] run.
+//!
 //! A test that cannot run on this machine calls [`skip`], and is reported as ignored. If
-//! [`NO_SKIPS`] is set, as it is in `.ci/run`, the test fails instead.
+//! [`NO_SKIPS`] is set, as it is in `.ci/run`, the test fails instead, and so does a filter that
+//! matches no test.
 //!
 //! A test that hangs fails: after [`TEST_TIMEOUT`] its clusters are shut down, which ends any call
 //! that the test is blocked in.
@@ -14,7 +17,7 @@ use std::collections::HashMap;
 use std::panic::{catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
@@ -23,6 +26,7 @@ use libtest_mimic::{Arguments, Completion, Trial};
 
 use super::cluster::pids_in;
 use super::daemons::{abort_mounts_in, kill_all};
+use super::schedule::Schedule;
 
 /// The longest a test may take, and the longest with `--long`.
 const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -31,13 +35,46 @@ const LONG_TEST_TIMEOUT: Duration = Duration::from_secs(90 * 60);
 /// The environment variable that turns skips into failures.
 const NO_SKIPS: &str = "OKAPIFS_TEST_NO_SKIPS";
 
-/// A test function and its path, relative to the file that registers it.
-pub(crate) type Test = (&'static str, fn());
+/// The environment variable that selects all tests instead of the quick ones.
+const ALL: &str = "OKAPIFS_TEST_ALL";
 
-/// Defines a file's `TESTS`. They start in this order, and are named after their functions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mark {
+    /// A plain `cargo test` runs the test. It must be short, and download nothing.
+    Quick,
+    /// The test checks a bound in seconds, so no other test runs beside it.
+    Quiet,
+    /// The test checks such a bound only with `--long`.
+    QuietIfLong,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Test {
+    /// The function's path, relative to the file that registers it.
+    pub(crate) path: &'static str,
+    pub(crate) function: fn(),
+    pub(crate) marks: &'static [Mark],
+}
+
+impl Test {
+    fn name(&self, file: &str) -> String {
+        format!("{file}::{}", self.path.rsplit([':', ' ']).next().unwrap_or(self.path))
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.marks.contains(&Mark::Quiet) || (self.marks.contains(&Mark::QuietIfLong) && long())
+    }
+}
+
+/// Defines a file's `TESTS`. They start in this order, and are named after their functions. A test
+/// may have [`Mark`]s, as in `leaders_are_killed: Quick + QuietIfLong`.
 macro_rules! tests {
-    ($($test:path),+ $(,)?) => {
-        pub(crate) const TESTS: &[$crate::common::runner::Test] = &[$((stringify!($test), $test)),+];
+    ($($test:path $(: $first:ident $(+ $more:ident)*)?),+ $(,)?) => {
+        pub(crate) const TESTS: &[$crate::common::runner::Test] = &[$($crate::common::runner::Test {
+            path: stringify!($test),
+            function: $test,
+            marks: &[$($crate::common::runner::Mark::$first $(, $crate::common::runner::Mark::$more)*)?],
+        }),+];
     };
 }
 pub(crate) use tests;
@@ -123,39 +160,73 @@ pub(crate) fn runs_in(dir: &Path) {
 
 /// Runs the selected tests of these files, and starts them in the given order.
 pub(crate) fn run(files: &[(&str, &[Test])]) -> ExitCode {
-    let all = files.iter().flat_map(|(file, tests)| tests.iter().map(|test| trial(file, *test)));
-    let selected = all.filter(|trial| is_selected(trial.name())).collect();
-    let test_threads = Some(OPTIONS.standard.test_threads.unwrap_or_else(usual_threads).max(1));
+    let named =
+        files.iter().flat_map(|(file, tests)| tests.iter().map(|test| (test.name(file), *test)));
+    let mut tests: Vec<(String, Test)> = named.collect();
+    let unmatched = filters().find(|filter| !tests.iter().any(|(name, _)| matches(name, filter)));
+    if let (Some(filter), Some(_)) = (unmatched, std::env::var_os(NO_SKIPS)) {
+        eprintln!("no system test matches {filter:?}: --list shows their names");
+        return ExitCode::FAILURE;
+    }
+    tests.retain(|(name, _)| is_selected(name));
+    let left_out = tests.extract_if(.., |(_, test)| !is_in_tier(test)).count();
+    tests.sort_by_key(|(_, test)| test.is_quiet());
+    let schedule = Arc::new(Schedule::new(tests.iter().map(|(name, _)| name.clone()).collect()));
+    // Unless the user sets a limit, each test has a thread on which it waits for its turn.
+    let told = std::env::var("RUST_TEST_THREADS").ok().and_then(|number| number.parse().ok());
+    let test_threads = Some(OPTIONS.standard.test_threads.or(told).unwrap_or(tests.len()).max(1));
     let arguments = Arguments { filter: None, test_threads, ..OPTIONS.standard.clone() };
     usual_signals();
-    thread::spawn(|| {
+    let ticking = Arc::clone(&schedule);
+    thread::spawn(move || {
         loop {
             thread::sleep(Duration::from_secs(1));
+            ticking.tick();
             end_hanging();
         }
     });
-    libtest_mimic::run(&arguments, selected).exit_code()
+    let trials = tests.into_iter().map(|(name, test)| trial(name, test, Arc::clone(&schedule)));
+    let conclusion = libtest_mimic::run(&arguments, trials.collect());
+    if left_out > 0 {
+        println!(
+            "Left out: {left_out} more system tests, among them the POSIX suites, browsers and containers.\n\
+             `{ALL}=1 cargo test` runs them too, and `.ci/run` installs their tools first.\n"
+        );
+    }
+    conclusion.exit_code()
 }
 
-/// Applies the filters here, because `libtest-mimic` accepts only one.
+/// Returns the filters. They are applied here, because `libtest-mimic` accepts only one.
+fn filters() -> impl Iterator<Item = &'static String> {
+    OPTIONS.standard.filter.iter().chain(&OPTIONS.more_filters)
+}
+
+fn matches(name: &str, filter: &str) -> bool {
+    if OPTIONS.standard.exact { name == filter } else { name.contains(filter) }
+}
+
 fn is_selected(name: &str) -> bool {
-    let Options { standard, more_filters, .. } = &*OPTIONS;
-    let matches =
-        |filter: &String| if standard.exact { name == filter } else { name.contains(filter) };
-    standard.filter.as_ref().is_none_or(matches) || more_filters.iter().any(matches)
+    (filters().next().is_none() || filters().any(|filter| matches(name, filter)))
+        && !OPTIONS.standard.skip.iter().any(|filter| matches(name, filter))
 }
 
-fn trial(file: &str, (path, test): Test) -> Trial {
-    let function = path.rsplit([':', ' ']).next().unwrap_or(path);
-    let name = format!("{file}::{function}");
+fn is_in_tier(test: &Test) -> bool {
+    let wants_all = long() || OPTIONS.standard.list || std::env::var_os(ALL).is_some();
+    wants_all || filters().next().is_some() || test.marks.contains(&Mark::Quick)
+}
+
+fn trial(name: String, test: Test, schedule: Arc<Schedule>) -> Trial {
     Trial::ignorable_test(name.clone(), move || {
-        let (this, since) = (thread::current().id(), Instant::now());
-        let running = Running { name: name.clone(), since, dirs: Vec::new() };
-        RUNNING.lock().expect("no panic while noting").insert(this, running);
-        let result = catch_unwind(test);
-        RUNNING.lock().expect("no panic while noting").remove(&this);
+        let (result, took) = schedule.run(&name, test.is_quiet(), || {
+            let (this, since) = (thread::current().id(), Instant::now());
+            let running = Running { name: name.clone(), since, dirs: Vec::new() };
+            RUNNING.lock().expect("no panic while noting").insert(this, running);
+            let result = catch_unwind(test.function);
+            RUNNING.lock().expect("no panic while noting").remove(&this);
+            (result, since.elapsed())
+        });
         if !OPTIONS.standard.quiet {
-            eprintln!("{name} took {:.1} s", since.elapsed().as_secs_f32());
+            eprintln!("{name} took {:.1} s", took.as_secs_f32());
         }
         match result.map_err(|panic| panic.downcast::<Ignored>()) {
             Ok(()) => Ok(Completion::Completed),
@@ -163,12 +234,6 @@ fn trial(file: &str, (path, test): Test) -> Trial {
             Err(Err(panic)) => resume_unwind(panic),
         }
     })
-}
-
-/// `RUST_TEST_THREADS`, or two threads per processor, because many tests mostly wait.
-fn usual_threads() -> usize {
-    let told = std::env::var("RUST_TEST_THREADS").ok().and_then(|number| number.parse().ok());
-    told.unwrap_or_else(|| 2 * thread::available_parallelism().map_or(2, usize::from))
 }
 
 /// A shell without job control has what it puts into the background ignore SIGINT and SIGQUIT, nohup(1) SIGHUP, and

@@ -21,11 +21,11 @@ tests![
     one_file::one_file_on_one_mount,
     one_file::one_file_on_two_mounts,
     content::content,
-    content::synced_writes_survive_a_power_cut,
+    content::synced_writes_survive_a_power_cut: Quick,
     names::names,
     names::a_big_directory,
     rights::rights,
     hosting::a_file_handle_works_on_every_mount,
     hosting::overlayfs_has_its_upper_directory_on_a_mount,
-    hosting::an_idmapped_mount_shifts_owners
+    hosting::an_idmapped_mount_shifts_owners,
 ];
