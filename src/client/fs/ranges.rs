@@ -75,7 +75,10 @@ impl Fs {
         if !matches!(what, Allocate::Punch) {
             self.check_room(file, &range).await?;
         }
-        if matches!(what, Allocate::Punch | Allocate::Zero { .. }) && !is_done(Step::Content) {
+        // If the call only appends zeros, setting the size does all the work.
+        let appends = !what.keeps_size() && range.start >= file.state.lock().granted_size()?;
+        let clears = matches!(what, Allocate::Punch | Allocate::Zero { .. }) && !appends;
+        if clears && !is_done(Step::Content) {
             self.punch(session, file, range.clone()).await?;
         }
         if !what.keeps_size() && range.end > file.state.lock().granted_size()? {
@@ -327,7 +330,11 @@ impl Fs {
         let size = file.state.lock().granted_size()?;
         let end = range.end.min(size);
         if range.start >= end {
-            return Ok(());
+            // An evicted mount may have unsaved data in this range. Punching one block beyond the
+            // end raises the data version, which stops that mount from replaying the data.
+            let first = size.next_multiple_of(BLOCK64);
+            self.settle(file).await;
+            return self.punch_blocks(session, file, first..first + BLOCK64).await;
         }
         let first = range.start.next_multiple_of(BLOCK64);
         // The last block of the file counts as a whole block, however short it is.
@@ -363,15 +370,26 @@ impl Fs {
             let resized = |state: &mut FileState, attr: Attr| state.map.advance(attr.dv);
             self.content_op(session, file, op, resized).await.inspect_err(not_done)?;
         }
+        self.punch_blocks(session, file, first..last).await.inspect_err(not_done)
+    }
+
+    /// Makes the monitors remove whole blocks from a file that has no commits in flight.
+    async fn punch_blocks(
+        &self,
+        session: SessionId,
+        file: &File,
+        blocks: Range<u64>,
+    ) -> Result<(), Errno> {
         let mtime = self.session.now();
         let punched = |state: &mut FileState, attr: Attr| {
-            state.map.punch(&(first..last));
+            state.map.punch(&blocks);
             state.map.advance(attr.dv);
             state.set_mtime(Some(mtime));
             state.rebase(attr);
         };
-        let op = Op::Punch { ino: file.ino, offset: first, length: last - first, mtime };
-        self.content_op(session, file, op, punched).await.inspect_err(not_done).map(drop)
+        let (offset, length) = (blocks.start, blocks.end - blocks.start);
+        let op = Op::Punch { ino: file.ino, offset, length, mtime };
+        self.content_op(session, file, op, punched).await.map(drop)
     }
 
     /// Waits until every command about the file was answered.

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::harness::{Client, SERVERS, content, soon, waits};
 use super::tap::{Stage, ops};
-use crate::client::fs::{Allocate, Place, SetAttr};
+use crate::client::fs::{Allocate, Handle, Place, SetAttr};
 use crate::client::write::core::replay::{DIRTY, Replay};
 use crate::env::task;
 use crate::monitor::namespace::query;
@@ -41,6 +41,14 @@ stories! { unsaved_data_is_replayed_or_parked:
     a_waiting_truncation_fails_when_earlier_data_is_lost,
 }
 
+stories! { a_replay_undoes_no_call_that_changed_no_bytes:
+    a_truncation_to_the_same_size_prevents_a_replay,
+    cloning_a_hole_over_a_hole_prevents_a_replay,
+    clearing_a_hole_or_a_range_beyond_the_end_prevents_a_replay,
+    reserving_space_does_not_prevent_a_replay,
+    a_punch_beyond_the_end_keeps_buffered_data,
+}
+
 fn is_truncation(request: &Request) -> bool {
     ops(request).any(|op| matches!(op, Op::Truncate { .. }))
 }
@@ -54,6 +62,32 @@ impl Client<'_> {
         let Response::Session(opened) = self.tap.link().call(&open).await else { panic!() };
         let closed = self.tap.link().call(&Request::CloseSession(opened.session)).await;
         assert_eq!(closed, Response::Done);
+    }
+
+    /// Buffers three blocks over a file that is a hole of `size` bytes, and loses the session.
+    /// Another mount then makes `call` on the file. Returns true if the blocks are replayed, and
+    /// false if they are parked.
+    async fn replays_after(&self, size: u64, call: impl AsyncFnOnce(&Self, Ino, Handle)) -> bool {
+        let ((ino, handle), other, data) = (self.create().await, self.other(), content(12_288));
+        self.truncate(ino, size).await.unwrap();
+        self.write(handle, 0, &data).await;
+        let meanwhile = async {
+            let handle = other.open(ino).await;
+            call(&other, ino, handle).await;
+            other.fs.release(handle).await;
+        };
+        self.evict_and(meanwhile).await;
+        let is_replayed = self.fs.fsync(handle).await.is_ok();
+        let found = self.read(handle, 0, 12_288).await;
+        if is_replayed {
+            assert!(found == data);
+        } else {
+            assert!(found.iter().all(|byte| *byte == 0) && self.parked(ino) == data);
+        }
+        // The mount refuses changes for a second after a loss.
+        sleep(Duration::from_millis(1500)).await;
+        self.close(ino, handle).await;
+        is_replayed
     }
 }
 
@@ -301,4 +335,53 @@ async fn a_waiting_truncation_fails_when_earlier_data_is_lost(client: &Client<'_
     assert_eq!(client.truncate(log, 0).await, Err(Errno::Io));
     client.check(log, b"lines").await;
     assert_eq!(client.truncate(log, 0).await, Ok(0), "the program insists");
+}
+
+/// O_TRUNC of an empty file reaches the client as a truncation to size 0.
+async fn a_truncation_to_the_same_size_prevents_a_replay(client: &Client<'_>) {
+    for size in [0, 5000] {
+        let is_replayed = client.replays_after(size, async |other, ino, _| {
+            assert_eq!(other.truncate(ino, size).await, Ok(size));
+        });
+        assert!(!is_replayed.await, "size {size}");
+    }
+}
+
+async fn cloning_a_hole_over_a_hole_prevents_a_replay(client: &Client<'_>) {
+    let is_replayed = client.replays_after(8192, async |other, _, handle| {
+        assert_eq!(other.fs.copy_range(handle, 0, handle, 4096, 4096).await, Ok(4096));
+    });
+    assert!(!is_replayed.await);
+}
+
+async fn clearing_a_hole_or_a_range_beyond_the_end_prevents_a_replay(client: &Client<'_>) {
+    let zero = |keep_size| Allocate::Zero { keep_size };
+    let in_a_hole = [(8192, 0, 4096), (8192, 10, 20), (100, 50, 8192)];
+    let beyond_the_end = [(0, 0, 4096), (100, 100, 20), (100, 8192, 4096)];
+    for (size, offset, length) in [in_a_hole, beyond_the_end].concat() {
+        for what in [Allocate::Punch, zero(true), zero(false)] {
+            let is_replayed = client.replays_after(size, async |other, _, handle| {
+                other.fs.fallocate(handle, offset, length, what).await.unwrap();
+            });
+            assert!(!is_replayed.await, "{what:?} of {length} bytes at {offset}, size {size}");
+        }
+    }
+}
+
+/// The result is the same whether the write or the reservation comes first.
+async fn reserving_space_does_not_prevent_a_replay(client: &Client<'_>) {
+    let is_replayed = client.replays_after(0, async |other, _, handle| {
+        other.fs.fallocate(handle, 0, 4096, Allocate::Reserve { keep_size: true }).await.unwrap();
+    });
+    assert!(is_replayed.await);
+}
+
+async fn a_punch_beyond_the_end_keeps_buffered_data(client: &Client<'_>) {
+    let (ino, handle) = client.synced(b"old").await;
+    client.write(handle, 3, b" unsaved").await;
+    client.fs.fallocate(handle, 11, 8192, Allocate::Punch).await.unwrap();
+    assert_eq!((client.fs.getattr(ino).await.unwrap().size, client.saved(ino).size), (11, 3));
+    client.evict().await;
+    client.fs.fsync(handle).await.unwrap();
+    client.other().check(ino, b"old unsaved").await;
 }
