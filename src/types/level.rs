@@ -59,6 +59,9 @@ pub(crate) const SURVEY_LEVEL: u32 = 4;
 /// The cluster has container volumes and reusable tokens.
 pub(crate) const CONTAINERS_LEVEL: u32 = 4;
 
+/// A new leader counts its grace period from the last time that a majority supported an earlier one.
+pub(crate) const LAST_SUPPORT_LEVEL: u32 = 5;
+
 /// The levels that a program knows, both ends included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Levels {

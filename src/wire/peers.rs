@@ -193,6 +193,9 @@ pub(crate) enum Ask {
     Heartbeat(Heartbeat),
     /// A part of the leader's whole state. Answered by [`Answer::Spooled`].
     Chunk(Chunk),
+    /// Asks when the member last counted towards a majority for a leader of a term below `term`.
+    /// Answered by [`Answer::LastSupport`]. Level 5.
+    LastSupport { term: u64 },
 }
 
 /// A leader's sign of life.
@@ -266,6 +269,10 @@ pub(crate) enum Answer {
     Spooled(Spooled),
     /// This member cannot answer; the text says why.
     Unable(String),
+    /// Level 5.
+    LastSupport {
+        ago_ms: u64,
+    },
 }
 
 /// What became of an [`Ask::Append`].

@@ -19,6 +19,7 @@ impl Raft {
         match ask {
             Ask::Append { vote, previous, entries, committed } => {
                 check_gapless(previous, &entries)?;
+                self.record_support(vote.term);
                 let entries = entries.into_iter().map(types::received_entry);
                 let request = AppendEntriesRequest {
                     vote: types::openraft_vote(vote),
@@ -43,6 +44,10 @@ impl Raft {
             }
             Ask::Heartbeat(heartbeat) => Ok(self.inner.heartbeats.on_heartbeat(&heartbeat)),
             Ask::Chunk(chunk) => Ok(self.inner.receiver.take(&self.inner.core, chunk).await),
+            Ask::LastSupport { term } => {
+                let ago = self.since_support_before(term).ok_or("it is in an earlier term")?;
+                Ok(Answer::LastSupport { ago_ms: ago.as_millis().try_into().unwrap_or(u64::MAX) })
+            }
         }
     }
 

@@ -311,7 +311,7 @@ impl Heartbeats {
         }
     }
 
-    async fn ask(&self, to: u64, ask: Ask, timeout: Duration) -> Option<Answer> {
+    pub(super) async fn ask(&self, to: u64, ask: Ask, timeout: Duration) -> Option<Answer> {
         let hint = {
             let metrics = self.core.metrics();
             let metrics = metrics.borrow();

@@ -39,6 +39,7 @@ mod snapshot;
 mod state;
 mod status;
 mod storage;
+mod support;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -55,6 +56,7 @@ use openraft::error::{
 use openraft::{LogId, RaftMetrics, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 pub(crate) use batch::Batcher;
 use confirm::Confirm;
@@ -75,6 +77,7 @@ use state::StateMachine;
 pub(crate) use state::certain_voters;
 pub(crate) use status::RaftStatus;
 use storage::LogStorage;
+use support::Support;
 pub(crate) use transport::{Transport, Unreached};
 use types::{Peer, Proposal, TypeConfig};
 
@@ -207,6 +210,7 @@ struct Inner {
     confirm_current: Confirm,
     confirm_leading: Confirm,
     heartbeats: Arc<Heartbeats>,
+    support: Mutex<Support>,
     receiver: Receiver,
     transfers: Arc<Transfers>,
     apply: Mutex<Option<(oneshot::Receiver<()>, Thread)>>,
@@ -281,6 +285,7 @@ impl Raft {
             confirm_current: Confirm::start(core.clone(), Proof::Current),
             confirm_leading: Confirm::start(core.clone(), Proof::Leading),
             heartbeats: Arc::clone(&heartbeats),
+            support: Mutex::new(Support::new(Instant::now())),
             receiver,
             transfers,
             apply: Mutex::new(Some((apply_ended, thread))),
@@ -337,6 +342,7 @@ impl Raft {
         self.check_level(command)?;
         let mut leadership = self.status();
         let term = leadership.borrow().term;
+        self.record_support(term);
         let answer = self.inner.core.client_write_ff(Proposal::new(command));
         let answer = answer.await.map_err(stopped_proposal)?;
         let mut metrics = self.inner.metrics.clone();
@@ -385,6 +391,8 @@ impl Raft {
     ///
     /// When this monitor does not lead, cannot reach a majority, or has stopped.
     pub(crate) async fn confirm_leadership(&self, proof: Proof) -> Result<u64, ProposeError> {
+        let term = self.inner.leadership.borrow().term;
+        self.record_support(term);
         match (self.leads_alone(), proof) {
             (Some(term), _) => Ok(term),
             (None, Proof::Current) => self.inner.confirm_current.confirm().await,

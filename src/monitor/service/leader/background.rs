@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::join;
 use tokio::time::MissedTickBehavior;
 
 use super::state::evicted;
@@ -39,7 +40,7 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
     tokio::select! {
         () = leader.ended() => {}
         () = close_halves(&leader) => {}
-        () = keep_time(&leader) => {}
+        _ = join(keep_time(&leader), leader.shorten_grace()) => {}
         () = free_orphans(&leader) => {}
         () = forget_evicted(&leader) => {}
         () = standby::run(&leader) => {}

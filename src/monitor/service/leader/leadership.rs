@@ -137,6 +137,14 @@ impl Leadership {
         (confirmed == self.term).then_some(()).ok_or(Refusal::NoLeader)
     }
 
+    /// Deducts from the grace period the time for which no earlier leader has extended a lease.
+    pub(crate) async fn shorten_grace(&self) {
+        if let Some(age) = self.consensus.raft.age_of_earlier_leases(self.term).await {
+            log::debug!("the leases from earlier leaders are at least {age:?} old");
+            self.state.lock().sessions.shorten_grace(self.clock.monotonic(), age);
+        }
+    }
+
     /// Waits until `ready` gives something; it is asked again whenever anything has [`Self::changed`], and
     /// now and then to be safe.
     pub(crate) async fn wait_until<T>(

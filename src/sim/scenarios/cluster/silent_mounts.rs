@@ -7,6 +7,7 @@ use tokio::join;
 use tokio::time::{Instant, sleep};
 
 use super::files::Files;
+use super::wait_until_all_vote;
 use crate::client::fs::{OpenMode, Place};
 use crate::env::sim::marks::LEADS;
 use crate::env::sim::world;
@@ -62,6 +63,63 @@ fn a_silent_reader_delays_a_change_briefly_and_never_sees_old_data() {
             assert_eq!(reader.0.session(), session);
             sleep(3 * SECOND).await;
         }
+    });
+}
+
+/// Returns the names of the three monitors, the leader's first.
+async fn leader_and_followers(cluster: &Cluster) -> [&'static str; 3] {
+    wait_until_all_vote(cluster).await;
+    wait_for_newest_level(cluster).await;
+    let leader = world::get().marks.last(LEADS).unwrap();
+    let mut monitors = ["monitor-1", "monitor-2", "monitor-3"];
+    monitors.sort_by_key(|name| *name != leader);
+    monitors
+}
+
+/// Cuts off the leader and the reader, which has just renewed its leases, and changes the file.
+/// Checks that the change takes no longer than promised, and that the reader has stopped using its
+/// cache by then. `meanwhile` begins together with the cut.
+async fn change_without_leader_and_reader(
+    cluster: &Cluster,
+    leader: &str,
+    (writer, reader): &(Files, Files),
+    meanwhile: impl Future,
+) {
+    reader.stat("file").await.unwrap();
+    reader.0.call(|fs| async move { fs.session.renew().await }).await;
+    let change = async {
+        let waited = timed(writer.write_synced("file", b"new")).await;
+        assert!(waited <= Duration::from_millis(DEAD_LEADER_BOUND_MS), "the write took {waited:?}");
+        assert!(tokio::time::timeout(SECOND, reader.stat("file")).await.is_err(), "it must wait");
+    };
+    let cut = Fault::new(Kind::Cut, &["mount-2", leader]);
+    cut.during(cluster, async { join!(change, meanwhile) }).await;
+}
+
+#[test]
+fn a_slow_election_does_not_prolong_the_wait_for_a_silent_reader() {
+    scenario(SHAPE, async |cluster| {
+        let [leader, one, other] = leader_and_followers(cluster).await;
+        let mounts = writer_and_reader(cluster).await;
+        let cut = Fault::new(Kind::Cut, &[one]).from(&[other]);
+        let first_poll_fails = cut.during(cluster, async { sleep(SECOND * 3 / 2).await });
+        change_without_leader_and_reader(cluster, leader, &mounts, first_poll_fails).await;
+    });
+}
+
+/// One follower has not heard from the leader for seconds, but the other has confirmed renewals.
+#[test]
+fn a_new_leader_waits_for_leases_that_were_renewed_without_it() {
+    scenario(SHAPE, async |cluster| {
+        let [leader, isolated, _] = leader_and_followers(cluster).await;
+        let mounts = writer_and_reader(cluster).await;
+        // The isolated follower can win only if the log has stopped growing.
+        sleep(15 * SECOND).await;
+        let failover = async {
+            sleep(3 * SECOND).await;
+            change_without_leader_and_reader(cluster, leader, &mounts, async {}).await;
+        };
+        Fault::new(Kind::Cut, &[isolated]).from(&[leader]).during(cluster, failover).await;
     });
 }
 

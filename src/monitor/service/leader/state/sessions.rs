@@ -19,6 +19,8 @@
 //! A new leader knows the sessions from the replicated state, but not their leases and open files.
 //! It is in a **grace** period, and holds back changes, until every session has attached again, is
 //! detached or was evicted. Grace does not wait for janitors, because they open and cache nothing.
+//! Its 3 s count from the last moment at which an earlier leader can have extended a lease, or from
+//! the start of this leadership if that moment is unknown.
 //!
 //! ```text
 //!    a new leader ──▶ awaited ──── attach ────▶ attached
@@ -33,6 +35,9 @@ use std::time::Duration;
 
 use crate::types::timing::{RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT};
 use crate::types::{Ino, LeaseStamp, SessionId};
+
+/// A new leader gives live mounts at least this long to attach, even if all leases have lapsed.
+const GRACE_MIN: Duration = Duration::from_secs(1);
 
 /// How often a holder is told that an inode is recalled: each time somebody looks would be too much.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
@@ -67,6 +72,8 @@ struct Live {
     recalled: BTreeMap<Ino, Recall>,
     /// Whether the grace period is waiting for it.
     is_awaited: bool,
+    /// The part of the grace period that had passed before this leadership began.
+    grace_passed: Duration,
     /// Whether it is being ended: nothing brings it back, or its client would trust its cache again, for a whole
     /// lease, while others are given what it held.
     condemned: bool,
@@ -100,6 +107,15 @@ impl Sessions {
     pub(crate) fn recover(ids: impl IntoIterator<Item = SessionId>, now: Duration) -> Self {
         let awaited = |id| (id, Live { is_awaited: true, ..Live::new(now) });
         Self { live: ids.into_iter().map(awaited).collect(), detached: BTreeMap::new() }
+    }
+
+    /// Records that all leases from earlier leaders are at least `age` old. Evictions still count
+    /// from the start of this leadership, because no mount could renew before it.
+    pub(crate) fn shorten_grace(&mut self, now: Duration, age: Duration) {
+        for live in self.live.values_mut().filter(|live| live.is_awaited) {
+            let passed = age.saturating_sub(now.saturating_sub(live.renewed));
+            live.grace_passed = passed.min(SHARED_TIMEOUT - GRACE_MIN);
+        }
     }
 
     /// Whether it was there when this leadership began, or was opened since, and has not ended.
@@ -311,14 +327,25 @@ impl Sessions {
 
 impl Live {
     fn new(now: Duration) -> Self {
-        let (recalled, is_awaited, condemned) = Default::default();
-        Self { renewed: now, heard: now, progressed: now, recalled, is_awaited, condemned }
+        let (recalled, is_awaited, grace_passed, condemned) = Default::default();
+        Self {
+            renewed: now,
+            heard: now,
+            progressed: now,
+            recalled,
+            is_awaited,
+            grace_passed,
+            condemned,
+        }
     }
 
     /// Returns the time at which its shared leases are certain to have lapsed, if a change is
     /// waiting for them.
     fn lapse(&self) -> Option<Duration> {
-        let is_needed = self.is_awaited || self.recalled.values().any(|recall| recall.is_for_lease);
+        if self.is_awaited {
+            return Some(self.renewed + SHARED_TIMEOUT - self.grace_passed);
+        }
+        let is_needed = self.recalled.values().any(|recall| recall.is_for_lease);
         is_needed.then_some(self.renewed + SHARED_TIMEOUT)
     }
 
@@ -375,6 +402,20 @@ mod tests {
         assert_eq!(sessions.detach_lapsed(at(13), LeaseStamp(5)), [TWO]);
         assert!(!sessions.in_grace() && sessions.next_lapse().is_none());
         assert_eq!(sessions.expired(at(26)), [ONE, TWO], "it keeps its grants until then");
+    }
+
+    #[test]
+    fn grace_counts_from_the_last_lease_of_an_earlier_leader() {
+        for (age, lapse) in [(0, 13), (1, 13), (2, 12), (60, 11)] {
+            let mut sessions = Sessions::recover([ONE], at(10));
+            sessions.shorten_grace(at(11), at(age));
+            assert_eq!(sessions.next_lapse(), Some(at(lapse)));
+            assert_eq!(sessions.expired(at(25)), []);
+            sessions.attached(ONE, at(11));
+            sessions.recalled(ONE, FILE, at(11));
+            sessions.needs_lease(ONE, FILE, true);
+            assert_eq!(sessions.next_lapse(), Some(at(14)), "a new lease has its full term");
+        }
     }
 
     #[test]
