@@ -15,7 +15,7 @@ use crate::common::cluster::{Cluster, OKAPIFS, send, status_of, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
 use crate::common::mounts::{shell, two_mounts, xattr};
 use crate::common::runner::{long, tests};
-use crate::common::tools::with_fake_clock;
+use crate::common::tools::{need, with_fake_clock};
 use crate::common::{load, shadow, stays, wait_for};
 use crate::rescue::{lose_all_but_two_servers, rescue};
 
@@ -28,7 +28,7 @@ tests![
     two_of_three_open_the_key_two_months_later,
     disks_give_away_nothing_without_the_key,
     sealed_names_are_names_like_others: Quick,
-    nobody_takes_an_encrypted_volume_for_plain,
+    nobody_takes_an_encrypted_volume_for_plain: Quick,
     keys_go_to_whom_they_concern,
 ];
 
@@ -137,6 +137,7 @@ fn disks_give_away_nothing_without_the_key() {
 }
 
 fn sealed_names_are_names_like_others() {
+    need(&["getfattr"]);
     let (cluster, _, two) = two_mounts();
     cluster.save_key();
     let [here, there] = [volume(&cluster, "v", "--encrypt-names"), two.join("v")];

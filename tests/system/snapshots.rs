@@ -22,7 +22,7 @@ const SOON: Duration = Duration::from_secs(30);
 tests![
     files_are_had_back_as_they_were: Quick,
     what_a_snapshot_alone_has_kept_is_freed,
-    what_was_removed_by_mistake_is_had_back,
+    what_was_removed_by_mistake_is_had_back: Quick,
     what_is_replaced_and_no_snapshot_has_stays,
     a_snapshot_shows_the_same_whatever_happens,
     a_volume_is_had_back_from_its_own_snapshots,
