@@ -51,14 +51,15 @@ impl LostAttrs {
     /// clients have set in the meantime are newer, and are kept.
     pub(crate) fn replayed_over(&self, is: &Attr) -> HeldAttrs {
         let (ours, was) = (self.set.changes, &self.base);
-        // If the ctime has changed, another client may have set the mode to its existing value, so
-        // our mode must not add permissions.
-        let open = if is.ctime == was.ctime { !0 } else { is.mode };
-        let is_plain = is.mode & SPECIAL_BITS == 0;
+        // If the ctime has changed, another client may have set the mode or the owner to its
+        // existing value, so the replay must not give anyone more access.
+        let is_untouched = is.ctime == was.ctime;
+        let open = if is_untouched { !0 } else { is.mode };
+        let may_give_away = is_untouched && is.mode & SPECIAL_BITS == 0;
         let changes = AttrChanges {
             mode: ours.mode.filter(|_| was.mode == is.mode).map(|mode| mode & open),
-            uid: ours.uid.filter(|_| was.uid == is.uid && is_plain),
-            gid: ours.gid.filter(|_| was.gid == is.gid && is_plain),
+            uid: ours.uid.filter(|_| was.uid == is.uid && may_give_away),
+            gid: ours.gid.filter(|_| was.gid == is.gid && may_give_away),
             atime: ours.atime.filter(|_| was.atime == is.atime),
             mtime: ours.mtime.filter(|_| was.mtime == is.mtime),
         };

@@ -81,7 +81,10 @@ impl Recovery {
             replay.attrs.iter_mut().for_each(|attrs| attrs.base = attr.clone());
         }
         state.grant.replay().filter(|replay| replay.is_based_on(attr.dv))?;
-        let replay = self.flusher.take_replay(&mut state)?;
+        let mut replay = self.flusher.take_replay(&mut state)?;
+        if let Some(base) = &state.base {
+            replay.yield_mtime(base, &attr);
+        }
         let overtaken = replay.attrs.as_ref().filter(|attrs| !attrs.survive_over(&attr));
         sometimes!("data is replayed");
         if replay.held_by != Some(session) {

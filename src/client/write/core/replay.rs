@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use super::commit_queue::FreezeSeq;
 use crate::client::core::dirty_attrs::LostAttrs;
-use crate::types::{DataVersion, SessionId, Timestamp};
+use crate::types::{Attr, DataVersion, SessionId, Timestamp};
 
 /// The sequence number for data that was not frozen yet, which is newer than all frozen data.
 pub(crate) const DIRTY: FreezeSeq = FreezeSeq::MAX;
@@ -72,6 +72,13 @@ impl Replay {
     /// has changed the file.
     pub(crate) fn is_based_on(&self, version: DataVersion) -> bool {
         self.based_on == version
+    }
+
+    /// Drops the time of the writes if another client has set the mtime after them. `was` is this
+    /// client's last view of the monitors' attributes.
+    pub(crate) fn yield_mtime(&mut self, was: &Attr, is: &Attr) {
+        // The ctime excludes an earlier change of our own whose reply was lost.
+        self.mtime.take_if(|written| is.mtime != was.mtime && is.ctime > *written);
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -20,7 +20,7 @@ const UNPACKED: (u16, u32, Timestamp) = (0o400, 7, LONG_AGO);
 stories! { dirty_attributes_reach_the_monitors_in_order:
     attributes_survive_any_outcome_of_the_first_commit,
     a_replay_keeps_the_owner_that_another_mount_has_set,
-    a_replay_widens_no_mode_and_gives_no_setuid_file_away,
+    a_replay_widens_no_mode_and_gives_no_file_away,
     fsync_or_the_release_saves_the_attributes_of_lost_data,
     an_mtime_that_is_set_during_a_replay_stays,
     attributes_survive_the_truncation_of_their_data,
@@ -31,6 +31,11 @@ stories! { dirty_attributes_reach_the_monitors_in_order:
     a_chmod_that_keeps_a_new_files_mode_is_sent_later,
     the_holder_looks_up_a_committed_file_without_asking,
     a_lookup_finds_the_file_that_replaced_the_one_in_its_outdated_reply,
+}
+
+stories! { a_replayed_write_respects_later_times:
+    a_replayed_write_keeps_the_mtime_that_another_mount_has_set,
+    a_replayed_write_sets_the_mtime_after_another_mounts_chmod,
 }
 
 /// Creates a file as tar does.
@@ -72,21 +77,50 @@ async fn attributes_survive_any_outcome_of_the_first_commit(client: &Client<'_>)
 }
 
 async fn a_replay_keeps_the_owner_that_another_mount_has_set(client: &Client<'_>) {
-    let (ino, handle) = unpack(client).await;
-    let chown = SetAttr { uid: Some(8), ..SetAttr::default() };
-    client.evict_and(client.other().fs.setattr(ino, chown)).await;
-    assert_eq!(client.fs.fsync(handle).await, Err(Errno::Io), "our owner is lost");
-    assert_eq!(fields(&client.saved(ino)), (0o400, 8, LONG_AGO));
+    for keeps_owner in [false, true] {
+        let (ino, handle) = unpack(client).await;
+        let owner = if keeps_owner { client.saved(ino).uid } else { 8 };
+        let chown = SetAttr { uid: Some(owner), ..SetAttr::default() };
+        client.evict_and(client.other().fs.setattr(ino, chown)).await;
+        assert_eq!(client.fs.fsync(handle).await, Err(Errno::Io), "our owner is lost");
+        assert_eq!(fields(&client.saved(ino)), (0o400, owner, LONG_AGO));
+    }
 }
 
-async fn a_replay_widens_no_mode_and_gives_no_setuid_file_away(client: &Client<'_>) {
+/// Replays a write after another mount has made `change`. Returns the time of the write, and the
+/// mtime that the monitors have in the end.
+async fn mtimes_of_replay(client: &Client<'_>, change: SetAttr) -> (Timestamp, Timestamp) {
+    let (ino, handle) = client.synced(b"old").await;
+    client.write(handle, 0, b"new").await;
+    let written = client.fs.getattr(ino).await.unwrap().mtime;
+    assert_ne!(written, client.saved(ino).mtime);
+    client.evict_and(client.other().fs.setattr(ino, change)).await;
+    client.fs.fsync(handle).await.unwrap();
+    client.other().check(ino, b"new").await;
+    let saved = client.saved(ino).mtime;
+    assert_eq!(client.fs.getattr(ino).await.unwrap().mtime, saved);
+    (written, saved)
+}
+
+async fn a_replayed_write_keeps_the_mtime_that_another_mount_has_set(client: &Client<'_>) {
+    let utimes = SetAttr { mtime: Some(LONG_AGO), ..SetAttr::default() };
+    assert_eq!(mtimes_of_replay(client, utimes).await.1, LONG_AGO);
+}
+
+async fn a_replayed_write_sets_the_mtime_after_another_mounts_chmod(client: &Client<'_>) {
+    let (written, saved) = mtimes_of_replay(client, chmod(0o600)).await;
+    assert_eq!(saved, written);
+}
+
+async fn a_replay_widens_no_mode_and_gives_no_file_away(client: &Client<'_>) {
     for mode in [0o644, 0o4755] {
         let (ino, handle) = unpack(client).await;
+        let owner = client.saved(ino).uid;
         client.fs.setattr(ino, chmod(0o666)).await.unwrap();
         client.evict_and(client.other().fs.setattr(ino, chmod(mode))).await;
         assert_eq!(client.fs.fsync(handle).await, Err(Errno::Io), "our mode is lost");
         let saved = client.saved(ino);
-        assert_eq!((saved.mode, saved.uid == 7), (mode, mode == 0o644));
+        assert_eq!((saved.mode, saved.uid), (mode, owner));
     }
 }
 
