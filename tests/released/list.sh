@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Lists everything that is visible below a directory, and in the snapshots of the given volumes in it:
 #     list.sh DIR [VOLUME]...
-# Access times are omitted, because listing changes them.
+# Access times are omitted, because listing changes them. Extended attributes need getfattr.
 set -euo pipefail
 export LC_ALL=C TZ=UTC
 
@@ -10,6 +10,7 @@ list() {
     find . -printf "$1 %y %m %U:%G %n %s %T+ %C+ %l %p\\0" | sort -z -k 10 | tr '\n\0' '?\n'
     find . -type f -print0 | sort -z | xargs -0r sha256sum
     find . -type f -size +1M -printf '%p: %k KiB\n' | sort
+    command -v getfattr > /dev/null || return 0
     find . -print0 | sort -z | xargs -0 getfattr -h -d -m '^(user|trusted|security|system)' -e hex
 }
 

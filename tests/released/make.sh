@@ -12,6 +12,7 @@ fi
 mount -t tmpfs none /run
 mount -t tmpfs none /var/lib
 [ ! -e /etc/machine-id ] || mount --bind /dev/null /etc/machine-id
+hash getfattr # Without it, the list would lack the extended attributes.
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 program=$(readlink -f "$1") name=$2
 scratch=$(mktemp -d)

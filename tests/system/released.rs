@@ -20,7 +20,7 @@ use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
 use crate::common::mounts::{finish, read_line, shell, spawn};
 use crate::common::runner::{only_if_long, skip, tests};
-use crate::common::tools::need;
+use crate::common::tools::is_installed;
 use crate::common::{wait_for, wait_until};
 use crate::handover::{locks_and_their_waiters_survive, what_programs_hold_survives};
 use crate::upgrade::restart;
@@ -126,7 +126,13 @@ fn fixture(file: &str) -> PathBuf {
 /// Compares the files and the snapshots of `volumes` with an archive's list.
 fn assert_whole(cluster: &Cluster, name: &str, volumes: &[&str], when: &str) {
     let expected = fs::read(fixture(&format!("{name}.list"))).expect("read");
-    let expected = String::from_utf8_lossy(&expected);
+    let mut expected = String::from_utf8_lossy(&expected).into_owned();
+    if !is_installed("getfattr") {
+        println!("extended attributes are not compared, because getfattr is not installed");
+        let is_of_getfattr =
+            |line: &str| line == "\n" || line.starts_with("# file: ") || line.contains("=0x");
+        expected = expected.split_inclusive('\n').filter(|line| !is_of_getfattr(line)).collect();
+    }
     let found = success(Command::new(fixture("list.sh")).arg(cluster.mnt()).args(volumes));
     let differs = found.lines().zip(expected.lines()).find(|(found, expected)| found != expected);
     assert!(differs.is_none(), "{when}, found and expected: {differs:?}");
@@ -136,7 +142,6 @@ fn assert_whole(cluster: &Cluster, name: &str, volumes: &[&str], when: &str) {
 /// Starts the cluster in an archive, and compares it with its list: at once, and again after the
 /// level has risen and the power was cut.
 fn open_whole(name: &str, volumes: &[&str]) -> Cluster {
-    need(&["getfattr"]);
     let cluster = Cluster::unpacked(&fixture(&format!("{name}.tar.gz")), |_| {});
     let assert_whole = |when| assert_whole(&cluster, name, volumes, when);
     assert_whole("opened");

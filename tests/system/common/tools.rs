@@ -8,11 +8,15 @@ use std::process::Command;
 use super::cluster::text;
 use super::runner::skip;
 
+pub(crate) fn is_installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|dir| dir.join(program).exists())
+}
+
 /// Skips the test where one of these is not installed.
 pub(crate) fn need(programs: &[&str]) {
-    let path = std::env::var_os("PATH").unwrap_or_default();
     for program in programs {
-        if !std::env::split_paths(&path).any(|dir| dir.join(program).exists()) {
+        if !is_installed(program) {
             skip(&format!("{program} is not installed"));
         }
     }
