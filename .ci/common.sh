@@ -23,7 +23,8 @@ build_suites() {
         root=${CARGO_TARGET_DIR:-target}/tools/$suite
         mkdir -p "$root"
         CARGO_PROFILE_DEV_DEBUG=false flock "$root/lock" nice -n 19 \
-            cargo install --quiet --locked --debug --root "$root" "${suite/-/@=}" || true
+            cargo install --quiet --locked --debug --root "$root" "${suite/-/@=}" \
+            "--config=profile.dev.package.${suite%-*}.opt-level=2" || true
     done
 }
 # The job gets its own process group, so that a failed run can stop all of it.

@@ -57,11 +57,12 @@ fn build(name: &str, version: &str, root: &Path) {
     println!("building {name} {version}, once");
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let mut install = Command::new(cargo);
-    // They wait for the mount, not for the processor: what an optimized one takes longer to build it never makes up for.
+    // Only the suite's own code is optimized: fsx generates its data one byte at a time.
     install
         .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .args(["install", "--locked", "--debug", "--root"])
         .arg(root)
+        .arg(format!("--config=profile.dev.package.{name}.opt-level=2"))
         .arg(format!("{name}@={version}"));
     match install.output() {
         Ok(output) if output.status.success() => {}
