@@ -121,12 +121,19 @@ pub(crate) fn in_child(test: &str, input: &str) -> Outcome {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    let output = fs::read_to_string(path).expect("it is text").replace("\nrunning 1 test\n", "");
+    let output = without_runner_lines(&fs::read_to_string(path).expect("it is text"), test);
     let word_after =
         |mark: &str| output.lines().find_map(|line| line.strip_prefix(mark)?.split(' ').next());
     let broken =
         word_after(PASSED).is_none().then(|| word_after(BROKEN).unwrap_or("Watchdog").to_owned());
     Outcome { output, broken }
+}
+
+/// Removes what the test runner has printed. Two runs of a seed must have the same output, even if
+/// one of them was slow.
+fn without_runner_lines(output: &str, test: &str) -> String {
+    let warning = format!("test {test} has been running for over 60 seconds\n");
+    output.replace("\nrunning 1 test\n", "").replace(&warning, "")
 }
 
 /// Creates the world, runs `main` on the machine [`HOME`], and exits. No destructors run, because
@@ -179,4 +186,11 @@ fn report_panics_and_logs() {
             writeln!(out, "{:>8} {:<9} {}", now(), machine.unwrap_or_default(), record.args())
         })
         .init();
+}
+
+#[test]
+fn a_slow_run_has_the_same_output_as_a_quick_one() {
+    let quick = "\nrunning 1 test\n\nPASSED 1\n";
+    let slow = "\nrunning 1 test\ntest a::b has been running for over 60 seconds\n\nPASSED 1\n";
+    assert_eq!([quick, slow].map(|it| without_runner_lines(it, "a::b")), ["\nPASSED 1\n"; 2]);
 }
