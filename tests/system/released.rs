@@ -19,7 +19,7 @@ use crate::common::daemons::{Mount, need_resend};
 use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
 use crate::common::mounts::{finish, read_line, shell, spawn};
-use crate::common::runner::{only_if_long, skip, tests};
+use crate::common::runner::{assert_may_skip, only_if_long, skip, tests};
 use crate::common::tools::is_installed;
 use crate::common::{wait_for, wait_until};
 use crate::handover::{locks_and_their_waiters_survive, what_programs_hold_survives};
@@ -128,6 +128,7 @@ fn assert_whole(cluster: &Cluster, name: &str, volumes: &[&str], when: &str) {
     let expected = fs::read(fixture(&format!("{name}.list"))).expect("read");
     let mut expected = String::from_utf8_lossy(&expected).into_owned();
     if !is_installed("getfattr") {
+        assert_may_skip("getfattr is not installed");
         println!("extended attributes are not compared, because getfattr is not installed");
         let is_of_getfattr =
             |line: &str| line == "\n" || line.starts_with("# file: ") || line.contains("=0x");

@@ -76,3 +76,21 @@ impl LostAttrs {
             && (wanted.mtime == replayed.mtime || is.kind == FileKind::Directory)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::core::metadata_cache::tests::attr;
+    use crate::types::Ino;
+
+    #[test]
+    fn a_replay_gives_no_setuid_file_away_even_if_the_ctime_is_unchanged() {
+        let base = attr(Ino(7), 1);
+        let changes = AttrChanges { uid: Some(8), gid: Some(8), ..AttrChanges::default() };
+        let lost = LostAttrs { set: HeldAttrs { ino: base.ino, changes, ctime: base.ctime }, base };
+        for (mode, owner) in [(0o755, Some(8)), (0o4755, None), (0o2755, None)] {
+            let replayed = lost.replayed_over(&Attr { mode, ..lost.base.clone() }).changes;
+            assert_eq!((replayed.uid, replayed.gid), (owner, owner));
+        }
+    }
+}

@@ -139,8 +139,13 @@ pub(crate) fn encrypted() -> bool {
 
 /// Ends the running test, because this machine lacks a tool or a privilege.
 pub(crate) fn skip(why: &str) -> ! {
-    assert!(std::env::var_os(NO_SKIPS).is_none(), "{why}, and {NO_SKIPS} forbids skipping");
+    assert_may_skip(why);
     resume_unwind(Box::new(Ignored(why.to_owned())))
+}
+
+/// Fails the running test if it may not leave anything out.
+pub(crate) fn assert_may_skip(why: &str) {
+    assert!(std::env::var_os(NO_SKIPS).is_none(), "{why}, and {NO_SKIPS} forbids skipping");
 }
 
 /// Ends the running test unless `--long` was given. This does not count as a skip.
