@@ -171,12 +171,12 @@ fn states_agree(cluster: &Cluster) -> anyhow::Result<()> {
 async fn remove_all(cluster: &Cluster) -> anyhow::Result<()> {
     let admin = &cluster.admin;
     for volume in payload!(admin.ask(&Request::Volumes).await?, Response::Volumes)? {
-        admin.have_done(&Request::SetHistory { directory: volume.id.directory(), days: 0 }).await?;
-    }
-    for snapshot in payload!(admin.ask(&Request::Snapshots).await?, Response::Snapshots)? {
-        admin
-            .have_done(&Request::DeleteSnapshot { directory: Ino::ROOT, name: snapshot.name })
-            .await?;
+        let directory = volume.id.directory();
+        admin.have_done(&Request::SetHistory { directory, days: 0 }).await?;
+        let snapshots = payload!(admin.ask(&Request::Snapshots).await?, Response::Snapshots)?;
+        for snapshot in snapshots.into_iter().filter(|snapshot| snapshot.volume == volume.path) {
+            admin.have_done(&Request::DeleteSnapshot { directory, name: snapshot.name }).await?;
+        }
     }
     let remove = |fs: Arc<Fs>| async move {
         let mut dirs = vec![(Ino::ROOT, 0)];

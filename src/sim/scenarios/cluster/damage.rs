@@ -15,7 +15,7 @@ use crate::sim::checks::{check_at_rest, check_leaks, eventually, wait_until_heal
 use crate::sim::cluster::Shape;
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
-use crate::types::{Errno, Ino};
+use crate::types::{Errno, Ino, VolumeChanges};
 use crate::wire::admin::{Request, Status};
 
 /// No shard of the stripe is intact, but each has lost a different block.
@@ -54,6 +54,18 @@ fn a_damaged_shard_that_was_never_committed_is_deleted() {
         };
         Fault::new(Kind::Cut, &["monitor-1"]).during(cluster, outage).await;
         eventually(Checker::Liveness, async || cluster.are_mounted()).await;
+        check_leaks(cluster).await;
+    });
+}
+
+#[test]
+fn a_snapshot_of_an_inner_volume_leaks_nothing() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (writer, admin) = (Files::on(cluster, 1), &cluster.admin);
+        let (directory, changes) = (writer.mkdir("inner").await.unwrap(), VolumeChanges::default());
+        admin.have_done(&Request::CreateVolume { directory, changes }).await.unwrap();
+        writer.fill("inner/file", 1).await;
+        admin.change(Request::CreateSnapshot { directory, name: "s".to_owned() }).await.unwrap();
         check_leaks(cluster).await;
     });
 }
