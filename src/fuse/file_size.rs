@@ -13,6 +13,13 @@
 //! differs from the last one sent. It cannot report that a file has shrunk. In that case a read
 //! beyond the end returns no data, from which the kernel learns the size.
 //!
+//! The same notification precedes other replies that show an open file to have grown, such as those
+//! to `stat`. If the kernel takes a new size from a reply, the calling thread zeroes the cached data
+//! beyond that size, and then drops the pages. It holds no lock, so the file may have grown again by
+//! then, and another program reads zeros in place of the newer data. The notification zeroes nothing.
+//! But it makes the kernel discard the reply, with any new permissions, and a late one would undo a
+//! local truncation. So these replies get it only for [steady](super::inode_table) files.
+//!
 //! The notification is skipped if pages could not be dropped in time ([`forget`](super::forget)).
 //! The kernel then has to detect from the attributes that the pages are stale, and it would not if
 //! it already had the new size.
@@ -55,6 +62,24 @@ impl Shared {
         }
     }
 
+    /// Notifies the kernel if another mount has extended an open file, before `attr` is sent in reply
+    /// to a request that does not depend on the size.
+    pub(super) async fn tell_growth(&self, attr: &Attr) {
+        if self.has_untold_growth(attr) {
+            self.tell_end(attr).await;
+        }
+    }
+
+    /// Returns true if [`Self::tell_growth`] would notify the kernel.
+    pub(super) fn has_untold_growth(&self, attr: &Attr) -> bool {
+        if !self.open_files.lock().is_news(attr.ino, attr.size, Instant::now()) {
+            return false;
+        }
+        let told = self.nodes.attr(attr);
+        let has_grown = self.known.ends(told.ino).is_some_and(|(lowest, _)| lowest < attr.size);
+        has_grown && self.known.is_steady(&told)
+    }
+
     /// Notifies the kernel of the size in `attr`, before `attr` is sent in reply to a request that
     /// depends on the size. The kernel has the size when this returns.
     pub(super) async fn tell_end(&self, attr: &Attr) {
@@ -64,7 +89,10 @@ impl Shared {
         }
         // The notification may block on a page that is being read.
         let (notifier, node) = (Arc::clone(&self.notifier), self.nodes.node(ino));
+        self.known.may_end(node, end);
         let told = task::blocking(move || notifier.reaches(node, end)).await;
+        // A local truncation may have overtaken the notification, and reset the bounds.
+        self.known.may_end(node, end);
         match told.map_err(io::Error::other).and_then(|told| told) {
             Ok(()) => self.open_files.lock().knows(ino, end),
             Err(error) => {

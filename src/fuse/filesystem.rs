@@ -66,8 +66,9 @@ impl Filesystem for Adapter {
         self.inspect(node, by, reply, move |my, reply| async move {
             answer!(reply, my.fs.getattr(ino).await, |attr| {
                 // The kernel passes a handle for a `read` or a seek, which use its cached size.
-                if handle.is_some() {
-                    my.tell_end(&attr).await;
+                match handle {
+                    Some(_) => my.tell_end(&attr).await,
+                    None => my.tell_growth(&attr).await,
                 }
                 my.send_attr(reply, &attr);
             });
@@ -86,8 +87,9 @@ impl Filesystem for Adapter {
         let ino = self.ino(node);
         self.inspect(node, by, reply, move |my, reply| async move {
             answer!(reply, my.fs.getattr(ino).await, |attr| {
-                my.known.may_end(node, attr.size);
+                my.tell_growth(&attr).await;
                 let told = my.nodes.attr(&attr);
+                my.known.may_have(&told);
                 let told = StatxAttr { btime: Some(told.crtime), ..told.into() };
                 reply.send(|reply| reply.statx(&my.fs.tell_attr(&attr), &told));
             });
@@ -133,7 +135,10 @@ impl Filesystem for Adapter {
             };
             answer!(reply, changed.await, |attr| match changes.size {
                 Some(_) => my.send_resized(reply, &attr),
-                None => my.send_attr(reply, &attr),
+                None => {
+                    my.tell_growth(&attr).await;
+                    my.send_attr(reply, &attr);
+                }
             });
         });
     }
@@ -231,7 +236,10 @@ impl Filesystem for Adapter {
         self.change(Kind::Change, by, reply, changed, move |my, reply| async move {
             let linked = my.fs.link(ino, dir, &name).await;
             let linked = my.unless_removed(&[dir], linked).await;
-            answer!(reply, linked, |attr| my.send_entry(reply, &my.named((dir, &name), &attr)));
+            answer!(reply, linked, |attr| {
+                my.tell_growth(&attr).await;
+                my.send_entry(reply, &my.named((dir, &name), &attr));
+            });
         });
     }
 

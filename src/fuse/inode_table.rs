@@ -13,8 +13,12 @@
 //! because it discards replies that were overtaken. So this module keeps a lower and an upper
 //! bound, which are equal unless another machine extends the file. A local write is authoritative,
 //! because the kernel has no other write in flight that would change the file's size.
+//!
+//! **Whether a file is steady**: every reply has had the same [`Permissions`], and this mount has not
+//! truncated the file. [`file_size`](super::file_size) needs that. The journal does not have it, so
+//! no inherited file is steady.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
@@ -33,6 +37,7 @@ const FORGOTTEN_WITHIN: Duration = Duration::from_millis(20);
 /// The inodes that the kernel knows.
 pub(super) struct Known {
     inodes: Mutex<JournaledMap<Inode>>,
+    steady: Mutex<HashMap<INodeNo, Permissions>>,
     /// The files whose counts come from an earlier process, and may be too high.
     inherited: Mutex<HashSet<INodeNo>>,
     /// The files to ask the kernel about: see [`leftovers`](super::leftovers).
@@ -41,6 +46,16 @@ pub(super) struct Known {
     renaming: Mutex<Vec<NameKey>>,
     /// Wakes [`Self::refers_to`].
     forgotten: Notify,
+}
+
+/// The attributes by which the kernel allows a call: mode, owner, group and link count.
+#[derive(PartialEq)]
+struct Permissions(u16, u32, u32, u32);
+
+impl Permissions {
+    fn of(attr: &FileAttr) -> Self {
+        Self(attr.perm, attr.uid, attr.gid, attr.nlink)
+    }
 }
 
 /// A rename that the kernel is waiting for: see [`Known::renaming`].
@@ -95,9 +110,10 @@ impl NameKey {
 
 impl Known {
     pub(super) fn new(journal: &Journal) -> Self {
-        let (inherited, doubted, renaming, forgotten) = Default::default();
+        let (steady, inherited, doubted, renaming, forgotten) = Default::default();
         Self {
             inodes: Mutex::new(JournaledMap::new(journal)),
+            steady,
             inherited,
             doubted,
             renaming,
@@ -106,11 +122,8 @@ impl Known {
     }
 
     /// Counts a lookup whose result is about to be sent to the kernel.
-    pub(super) fn looked_up(
-        &self,
-        &FileAttr { ino: node, kind, size, .. }: &FileAttr,
-        name: NameKey,
-    ) {
+    pub(super) fn looked_up(&self, attr: &FileAttr, name: NameKey) {
+        let &FileAttr { ino: node, kind, size, .. } = attr;
         let is_file = kind == FileType::RegularFile;
         let mut inodes = self.inodes.lock();
         let new = Inode {
@@ -121,6 +134,11 @@ impl Known {
             names: [name; 2],
         };
         let mut inode = inodes.get(&node).copied().unwrap_or(new);
+        if is_file && inode.lookups == 0 {
+            self.steady.lock().insert(node, Permissions::of(attr));
+        } else if !self.is_steady(attr) {
+            self.mark_unsteady(node);
+        }
         inode.lookups += 1;
         inode.may_end(size);
         if inode.names[0] != name {
@@ -166,6 +184,7 @@ impl Known {
         let is_gone = inodes.get(&node).is_none_or(|inode| inode.lookups <= lookups);
         if is_gone {
             inodes.remove(node);
+            self.mark_unsteady(node);
         } else {
             inodes.change(node, |inode| inode.lookups -= lookups);
         }
@@ -246,6 +265,24 @@ impl Known {
         self.inodes.lock().get(&node).map(|inode| inode.ends)
     }
 
+    /// Returns true if the file is steady, and these attributes keep it so.
+    pub(super) fn is_steady(&self, attr: &FileAttr) -> bool {
+        self.steady.lock().get(&attr.ino) == Some(&Permissions::of(attr))
+    }
+
+    /// The mark lasts until the kernel forgets the file.
+    pub(super) fn mark_unsteady(&self, node: INodeNo) {
+        self.steady.lock().remove(&node);
+    }
+
+    /// Records attributes that are about to be sent, and that the kernel may or may not apply.
+    pub(super) fn may_have(&self, attr: &FileAttr) {
+        self.may_end(attr.ino, attr.size);
+        if !self.is_steady(attr) {
+            self.mark_unsteady(attr.ino);
+        }
+    }
+
     /// Records a size that is about to be sent, and that the kernel may or may not apply.
     pub(super) fn may_end(&self, node: INodeNo, end: u64) {
         self.change(node, |inode| inode.may_end(end));
@@ -309,6 +346,23 @@ mod tests {
         known.looked_up(&bare(FILE, FileKind::Regular), c);
         assert_eq!(known.other_names(FILE, c), [b]);
         assert!(known.is_latest_name(FILE, c) && !known.is_latest_name(FILE, b));
+    }
+
+    #[test]
+    fn a_file_whose_mode_has_changed_is_unsteady_until_it_is_forgotten() {
+        let known = Known::new(&Journal::default());
+        let old = bare(FILE, FileKind::Regular);
+        let new = FileAttr { perm: old.perm ^ 0o4, ..old };
+        for send in
+            [Known::may_have, |known: &Known, attr: &FileAttr| known.looked_up(attr, NameKey(0))]
+        {
+            look_up(&known, 0);
+            assert!(known.is_steady(&FileAttr { size: 1, ..old }) && !known.is_steady(&new));
+            send(&known, &new);
+            send(&known, &old);
+            assert!(!known.is_steady(&old) && !known.is_steady(&new));
+            known.forgets(FILE, u64::MAX);
+        }
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub(super) fn read_plus(
     reply: ReplyDirectoryPlus,
 ) {
     on.begin(Kind::List, by, reply, move |my, reply| async move {
-        let mut told = Vec::new();
+        let (mut told, mut grown) = (Vec::new(), Vec::new());
         let mut is_first = true;
         let read = my.directories.read(&my.fs, handle, offset, true, |row| {
             // New attributes would make the kernel drop the ACLs that it has cached with the old
@@ -58,11 +58,17 @@ pub(super) fn read_plus(
                     my.looked_up(&entry);
                     told.push(attr.ino);
                 }
+                grown.extend(row.attr.filter(|attr| my.has_untold_growth(attr)).cloned());
             }
             is_full
         });
         let delivery = match read.await {
-            Ok(()) => reply.send(ReplyDirectoryPlus::ok),
+            Ok(()) => {
+                for attr in &grown {
+                    my.tell_growth(attr).await;
+                }
+                reply.send(ReplyDirectoryPlus::ok)
+            }
             Err(errno) => {
                 reply.error(errno);
                 Delivery::Abandoned

@@ -222,8 +222,9 @@ impl Shared {
 
     /// Sends attributes.
     pub(super) fn send_attr(&self, reply: Reply<ReplyAttr>, attr: &Attr) {
-        self.known.may_end(self.nodes.node(attr.ino), attr.size);
-        reply.send(|reply| reply.attr(&self.fs.tell_attr(attr), &self.nodes.attr(attr)));
+        let told = self.nodes.attr(attr);
+        self.known.may_have(&told);
+        reply.send(|reply| reply.attr(&self.fs.tell_attr(attr), &told));
     }
 
     /// Sends the attributes of a file whose size was set. The kernel applies the size unless the
@@ -254,6 +255,9 @@ impl Shared {
     ) -> Result<Attr, Errno> {
         if translate::is_nothing(&changes) {
             return self.fs.getattr(ino).await;
+        }
+        if changes.size.is_some() {
+            self.known.mark_unsteady(self.nodes.node(ino));
         }
         if changes.uid.is_some() || changes.gid.is_some() {
             privileges::take_from_owner(&self.fs, ino, by).await?;
@@ -286,6 +290,7 @@ impl Shared {
         (handle, mode): (Handle, OpenMode),
         reply: Reply<ReplyCreate>,
     ) {
+        self.tell_growth(attr).await;
         let opened = self.opened(attr.ino, handle, mode);
         let name_for =
             name.map_or(NOT_BELIEVED, |(dir, name)| self.fs.tell_name(dir, name, Some(attr.ino)));

@@ -42,6 +42,9 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
         {
             return reply.error(errno);
         }
+        if let Ok(attr) = &found {
+            my.tell_growth(attr).await;
+        }
         answer!(reply, my.found((dir, &name), found), |entry| my.send_entry(reply, &entry));
     });
 }

@@ -5,6 +5,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::ptr;
@@ -12,6 +13,8 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, fstat, open, statx};
 
 use crate::common::cluster::{Cluster, is_stopped, send};
 use crate::common::files::{Random, copy, make_tree};
@@ -42,6 +45,8 @@ tests![
     two_mounts_begin_in_new_directories,
     nobody_reads_what_was_overwritten,
     whoever_reads_a_growing_file_sees_its_end,
+    the_kernel_is_notified_when_an_open_file_has_grown,
+    a_chmod_applies_at_once_to_an_open_file_that_has_grown,
     leases_outlive_no_leader,
     a_stopped_reader_keeps_its_session_and_shows_no_old_data,
     a_mount_that_was_stopped_overwrites_nothing,
@@ -552,6 +557,53 @@ fn whoever_reads_a_growing_file_sees_its_end() {
         println!("    {all} looks at {} records", appended.load(Ordering::SeqCst));
     });
     assert!(appended.into_inner() > 10, "the writer was starved");
+}
+
+/// If the kernel takes a larger size from a reply, it may zero data that another program is reading.
+/// The test above rarely hits that race, so this one checks the cause: a kernel that was notified of
+/// the size discards the reply, and keeps the old mtime.
+fn the_kernel_is_notified_when_an_open_file_has_grown() {
+    let (_cluster, one, two) = two_mounts();
+    shell(&one, "mkdir d; echo > f; ln f g; ln f d/f");
+    let file = File::open(two.join("f")).expect("opened");
+    let cached = || {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let is = statx(&file, "", flags, StatxFlags::BASIC_STATS).expect("open");
+        (is.stx_size, (is.stx_mtime.tv_sec, is.stx_mtime.tv_nsec))
+    };
+    let calls: [(&str, &dyn Fn() -> bool); 4] = [
+        ("getattr", &|| fstat(&file).is_ok()),
+        ("statx", &|| file.metadata().is_ok()),
+        ("lookup", &|| open(two.join("g"), OFlags::PATH, Mode::empty()).is_ok()),
+        ("readdirplus", &|| fs::read_dir(two.join("d")).is_ok_and(|names| names.count() == 1)),
+    ];
+    for (request, call) in calls {
+        let (size, mtime) = cached();
+        shell(&one, "echo >> f");
+        assert!(call(), "{request}");
+        assert_eq!(cached(), (size + 1, mtime), "{request}");
+    }
+    let modified = |mount: &Path| mount.join("f").metadata()?.modified();
+    assert_eq!(modified(&two).expect("found"), modified(&one).expect("found"));
+    // A late notification would undo a local truncation, so none is sent after one.
+    shell(&two, "truncate -s 0 f");
+    shell(&one, "echo >> f");
+    let is = file.metadata().expect("open");
+    assert_eq!(cached(), (1, (is.mtime(), is.mtime_nsec() as u32)));
+}
+
+/// The kernel discards a reply if it was notified of the size first, and would keep the old mode.
+fn a_chmod_applies_at_once_to_an_open_file_that_has_grown() {
+    let (_cluster, one, two) = two_mounts();
+    shell(&one, "chmod 755 .; echo > f; chmod 600 f");
+    let file = File::open(two.join("f")).expect("opened");
+    for mode in ["644", "600", "644", "600"] {
+        shell(&one, &format!("echo >> f; chmod {mode} f"));
+        // This path needs no lookup, so the permission check is the kernel's only request.
+        let mut cat = Command::new("cat");
+        cat.arg("/proc/self/fd/0").stdin(file.try_clone().expect("cloned")).uid(1234).gid(1234);
+        assert_eq!(cat.output().expect("run").status.success(), mode == "644", "mode {mode}");
+    }
 }
 
 fn leases_outlive_no_leader() {
