@@ -18,9 +18,10 @@ use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, fstat, open, statx};
 
 use crate::common::cluster::{Cluster, is_stopped, send};
 use crate::common::files::{Random, copy, make_tree};
-use crate::common::mounts::{count, messages, shell, two_mounts};
+use crate::common::mounts::{count, messages, shell, two_mounts, xattr};
 use crate::common::runner::{long, tests};
-use crate::common::wait_for;
+use crate::common::{wait_for, wait_until};
+use crate::posix::calls::Mapping;
 
 /// A change that waits for another client's kernel waits for its second at most; beyond this something hangs.
 const HANGS: Duration = Duration::from_secs(10);
@@ -71,17 +72,38 @@ fn a_second_look_asks_nobody() {
     ];
     for mount in [one, two] {
         let told: Vec<String> = looks.iter().map(|look| shell(&mount, look)).collect();
-        // Not before the pages are here that reading ahead has asked for, and the room is given back that the writer has reserved:
-        // it does so when it has not written for a second or two. And a machine that is short of memory takes pages away.
-        wait_for("for three seconds nobody is asked", 6 * HANGS, || {
+        // The long run's tree exceeds the mount's own cache, and some machines evict pages even
+        // though memory is free.
+        let _locked = long().then(|| lock_in_memory(&mount));
+        // Readahead may still be running, and the writer returns its reserved space after a second
+        // or two.
+        wait_until("for three seconds nobody is asked", 6 * HANGS, || {
+            let stats = xattr(&mount, "user.okapifs.stats");
             let (before, since) = (messages(&mount), Instant::now());
             while since.elapsed() < Duration::from_secs(3) {
                 let again: Vec<String> = looks.iter().map(|look| shell(&mount, look)).collect();
                 assert_eq!(told, again);
             }
-            (messages(&mount) == before).then_some(())
+            let changes = || format!("from\n{stats}to\n{}", xattr(&mount, "user.okapifs.stats"));
+            (messages(&mount) == before).then_some(()).ok_or_else(changes)
         });
     }
+}
+
+/// Keeps the content of all files below `dir` in the page cache.
+fn lock_in_memory(dir: &Path) -> Vec<Mapping> {
+    let mut locked = Vec::new();
+    for entry in fs::read_dir(dir).expect("opened") {
+        let path = entry.expect("listed").path();
+        let is = path.symlink_metadata().expect("found");
+        if is.is_dir() {
+            locked.extend(lock_in_memory(&path));
+        } else if is.is_file() && is.len() > 0 {
+            let file = File::open(path).expect("opened");
+            locked.push(Mapping::locked(&file, is.len() as usize).expect("mapped"));
+        }
+    }
+    locked
 }
 
 /// Also of a file that is larger than what the mount caches.

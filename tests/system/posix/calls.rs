@@ -276,19 +276,25 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
+    const WRITABLE: i32 = libc::PROT_READ | libc::PROT_WRITE;
+
     /// Maps the beginning of a file, for reading and writing.
     pub(crate) fn of(file: &File, length: usize, flags: i32) -> io::Result<Self> {
-        Self::new(file.as_raw_fd(), length, flags)
+        Self::new(file.as_raw_fd(), length, Self::WRITABLE, flags)
+    }
+
+    /// Maps the beginning of a file only to keep it in the page cache.
+    pub(crate) fn locked(file: &File, length: usize) -> io::Result<Self> {
+        Self::new(file.as_raw_fd(), length, libc::PROT_READ, libc::MAP_SHARED | libc::MAP_LOCKED)
     }
 
     /// Zeros that O_DIRECT can read into and write from.
     pub(crate) fn anonymous(length: usize) -> Self {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        Self::new(-1, length, flags).expect("there is memory")
+        Self::new(-1, length, Self::WRITABLE, flags).expect("there is memory")
     }
 
-    fn new(descriptor: i32, length: usize, flags: i32) -> io::Result<Self> {
-        let protection = libc::PROT_READ | libc::PROT_WRITE;
+    fn new(descriptor: i32, length: usize, protection: i32, flags: i32) -> io::Result<Self> {
         // SAFETY: a new mapping, at a place that the kernel chooses, touches no memory that is used.
         let start =
             unsafe { libc::mmap(ptr::null_mut(), length, protection, flags, descriptor, 0) };
