@@ -12,6 +12,7 @@
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -55,8 +56,12 @@ fn main() -> anyhow::Result<()> {
         output(Command::new("sh").arg("-ec").arg(line).current_dir(mount))?;
         fs::File::open(mount)?.sync_all()?;
         let after = counts(mount, &pids)?;
-        let [messages, switches, cpu] =
-            [0, 1, 2].map(|at| after[at].saturating_sub(before[at]) as f64 / 1024.0);
+        // Idle threads exit, so a difference of totals would subtract all their earlier work.
+        let [messages, switches, cpu] = [0, 1, 2].map(|at| {
+            let earlier = |source: &PathBuf| before.get(source).map_or(0, |counts| counts[at]);
+            let added = after.iter().map(|(source, counts)| counts[at] - earlier(source));
+            added.sum::<u64>() as f64 / 1024.0
+        });
         println!("{what:<28} {messages:>9.2} {switches:>9.1} {:>9.0}", cpu / 1e3);
     }
     Ok(fs::remove_dir_all(arguments.mounts[0].join("costs"))?)
@@ -77,23 +82,24 @@ fn pids(cluster: &Path) -> anyhow::Result<Vec<u64>> {
     Ok(units.iter().filter_map(|unit| unit["pid"].as_u64()).collect())
 }
 
-/// Messages of the mount, switches, and nanoseconds on a processor, so far.
-fn counts(mount: &Path, pids: &[u64]) -> anyhow::Result<[u64; 3]> {
+/// Returns the messages, context switches and CPU nanoseconds so far, for the mount and each thread.
+fn counts(mount: &Path, pids: &[u64]) -> anyhow::Result<HashMap<PathBuf, [u64; 3]>> {
     let mut stats = [0; 1024];
     let length = rustix::fs::getxattr(mount, "user.okapifs.stats", &mut stats)?;
-    let mut counts = [0; 3];
+    let mut messages = 0;
     for (_, calls) in
         str::from_utf8(&stats[..length])?.lines().filter_map(|line| line.split_once("_calls "))
     {
-        counts[0] += calls.parse::<u64>()?;
+        messages += calls.parse::<u64>()?;
     }
+    let mut counts = HashMap::from([(mount.to_owned(), [messages, 0, 0])]);
     for pid in pids {
         for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+            let thread = thread?.path();
             // It may just have ended.
-            let told = fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
+            let told = fs::read_to_string(thread.join("schedstat")).unwrap_or_default();
             if let [running, _, turns] = told.split_whitespace().collect::<Vec<_>>()[..] {
-                counts[1] += turns.parse::<u64>()?;
-                counts[2] += running.parse::<u64>()?;
+                counts.insert(thread, [0, turns.parse()?, running.parse()?]);
             }
         }
     }
