@@ -13,8 +13,8 @@
 //! differs from the last one sent. It cannot report that a file has shrunk. In that case a read
 //! beyond the end returns no data, from which the kernel learns the size.
 //!
-//! The same notification precedes other replies that show an open file to have grown, such as those
-//! to `stat`. If the kernel takes a new size from a reply, the calling thread zeroes the cached data
+//! The same notification precedes the replies to `stat`, lookups and listings if an open file has
+//! grown. If the kernel takes a new size from a reply, the calling thread zeroes the cached data
 //! beyond that size, and then drops the pages. It holds no lock, so the file may have grown again by
 //! then, and another program reads zeros in place of the newer data. The notification zeroes nothing.
 //! But it makes the kernel discard the reply, with any new permissions, and a late one would undo a

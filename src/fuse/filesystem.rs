@@ -135,10 +135,7 @@ impl Filesystem for Adapter {
             };
             answer!(reply, changed.await, |attr| match changes.size {
                 Some(_) => my.send_resized(reply, &attr),
-                None => {
-                    my.tell_growth(&attr).await;
-                    my.send_attr(reply, &attr);
-                }
+                None => my.send_attr(reply, &attr),
             });
         });
     }
@@ -236,10 +233,7 @@ impl Filesystem for Adapter {
         self.change(Kind::Change, by, reply, changed, move |my, reply| async move {
             let linked = my.fs.link(ino, dir, &name).await;
             let linked = my.unless_removed(&[dir], linked).await;
-            answer!(reply, linked, |attr| {
-                my.tell_growth(&attr).await;
-                my.send_entry(reply, &my.named((dir, &name), &attr));
-            });
+            answer!(reply, linked, |attr| my.send_entry(reply, &my.named((dir, &name), &attr)));
         });
     }
 

@@ -290,7 +290,6 @@ impl Shared {
         (handle, mode): (Handle, OpenMode),
         reply: Reply<ReplyCreate>,
     ) {
-        self.tell_growth(attr).await;
         let opened = self.opened(attr.ino, handle, mode);
         let name_for =
             name.map_or(NOT_BELIEVED, |(dir, name)| self.fs.tell_name(dir, name, Some(attr.ino)));
