@@ -80,7 +80,12 @@ impl Notifier {
                 Err(io::Error::other("the kernel accepted a notification from an unmapped address"))
             }
             // ENOENT means that the kernel does not have the inode cached.
-            error if matches!(error.raw_os_error(), Some(libc::EFAULT | libc::ENOENT)) => Ok(()),
+            error if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
+            // The failed copy leaves an empty page behind. A reader that fills such a page does not
+            // notice if it is invalidated meanwhile, and returns zeros for newly appended data.
+            error if error.raw_os_error() == Some(libc::EFAULT) => {
+                self.inval_inode(node, last.cast_signed(), 1)
+            }
             error => Err(error),
         }
     }

@@ -19,7 +19,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, fstat, open, statx};
 use crate::common::cluster::{Cluster, is_stopped, send};
 use crate::common::files::{Random, copy, make_tree};
 use crate::common::mounts::{count, messages, shell, two_mounts, xattr};
-use crate::common::runner::{long, tests};
+use crate::common::runner::{long, skip, tests};
 use crate::common::{wait_for, wait_until};
 use crate::posix::calls::Mapping;
 
@@ -48,6 +48,7 @@ tests![
     whoever_reads_a_growing_file_sees_its_end,
     the_kernel_is_notified_when_an_open_file_has_grown,
     a_chmod_applies_at_once_to_an_open_file_that_has_grown,
+    a_size_notification_leaves_no_empty_page,
     leases_outlive_no_leader,
     a_stopped_reader_keeps_its_session_and_shows_no_old_data,
     a_mount_that_was_stopped_overwrites_nothing,
@@ -626,6 +627,25 @@ fn a_chmod_applies_at_once_to_an_open_file_that_has_grown() {
         cat.arg("/proc/self/fd/0").stdin(file.try_clone().expect("cloned")).uid(1234).gid(1234);
         assert_eq!(cat.output().expect("run").status.success(), mode == "644", "mode {mode}");
     }
+}
+
+/// With such a page, `tail -f` sometimes showed zeros in place of a new line.
+fn a_size_notification_leaves_no_empty_page() {
+    const SYS_CACHESTAT: libc::c_long = 451;
+    let (_cluster, one, two) = two_mounts();
+    shell(&one, "echo > f");
+    let mut file = File::open(two.join("f")).expect("opened");
+    shell(&one, "echo >> f");
+    assert_eq!(file.seek(SeekFrom::End(0)).expect("sought"), 2);
+    let (range, mut pages) = ([0_u64; 2], [0_u64; 5]);
+    // SAFETY: the arrays have the layouts of `cachestat_range` and `cachestat`.
+    let result = unsafe {
+        libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), pages.as_mut_ptr(), 0)
+    };
+    if result != 0 {
+        skip(&format!("cachestat(2) needs Linux 6.5: {}", std::io::Error::last_os_error()));
+    }
+    assert_eq!(pages[0], 0, "cached pages");
 }
 
 fn leases_outlive_no_leader() {
