@@ -78,7 +78,7 @@ fn a_second_look_asks_nobody() {
         let _locked = long().then(|| lock_in_memory(&mount));
         // Readahead may still be running, and the writer returns its reserved space after a second
         // or two.
-        wait_until("for three seconds nobody is asked", 6 * HANGS, || {
+        wait_until("the mount sends no request for three seconds", 6 * HANGS, || {
             let stats = xattr(&mount, "user.okapifs.stats");
             let (before, since) = (messages(&mount), Instant::now());
             while since.elapsed() < Duration::from_secs(3) {
@@ -629,7 +629,7 @@ fn a_chmod_applies_at_once_to_an_open_file_that_has_grown() {
     }
 }
 
-/// With such a page, `tail -f` sometimes showed zeros in place of a new line.
+/// An empty page in the cache can make `tail -f` show zeros in place of a new line.
 fn a_size_notification_leaves_no_empty_page() {
     const SYS_CACHESTAT: libc::c_long = 451;
     let (_cluster, one, two) = two_mounts();
