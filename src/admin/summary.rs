@@ -9,6 +9,7 @@ use crate::wire::admin::{
 };
 use crate::wire::lending::Away;
 use crate::wire::machines::{Machine, host};
+use crate::wire::scan::ScanProgress;
 
 /// Says how many more failures the cluster survives, counting data and monitors. Without an outlook
 /// it falls back on the stripe counts. `unprotected` lists the volumes without parity.
@@ -109,8 +110,19 @@ pub(crate) fn work(status: &Status, outlook: Option<&Outlook>) -> Vec<String> {
     {
         lines.push("writes to some volumes wait until more servers are back".to_owned());
     }
+    lines.extend(scans(status));
     lines.extend(status.rebuild.iter().map(rebuilding).chain(status.balance.iter().map(balancing)));
     lines
+}
+
+/// Describes the progress of each server that is scanning its disk, one line each.
+pub(crate) fn scans(status: &Status) -> impl Iterator<Item = String> {
+    status.servers.iter().filter_map(|server| {
+        let ScanProgress { stage, done, total, seconds_left } = server.scan()?;
+        let left = seconds_left.map(|left| format!(", {} left for these", print::seconds(left)));
+        let (name, unit, left) = (&server.name, stage.unit(), left.unwrap_or_default());
+        Some(format!("{name} is scanning its disk: {done} of {total} {unit}{left}"))
+    })
 }
 
 /// Says how long a lent server has been away, and when its shards will be rebuilt elsewhere.

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use super::options::Restarts;
 use crate::admin::agent_link::AgentLink;
 use crate::admin::quorum::LocalMonitors;
-use crate::admin::{self, Admin, tokens};
+use crate::admin::{self, Admin, summary, tokens};
 use crate::agent::daemon::asked_to_end;
 use crate::agent::stages::{Role, Unit};
 use crate::config::find;
@@ -278,6 +278,7 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     for reason in &status.reasons {
         print::line(format_args!("Health: {reason}"));
     }
+    summary::scans(&status).for_each(print::line);
     match dir.mounts().unwrap_or_default().first() {
         Some(mount) => {
             print::line(format_args!("Try: cp -a /usr/share/doc {}", mount.at.display()));

@@ -5,21 +5,26 @@ use std::path::PathBuf;
 
 use crate::config::find;
 use crate::config::node_dir::NodeDir;
-use crate::node::upgrade;
+use crate::node::upgrade::{self, OnScan};
 
 /// Restart this machine's processes with the newly installed okapifs.
 ///
 /// Run this after you install a new okapifs in place of the old one. It restarts the processes that
 /// run an older version: first the agent, then each monitor and server when the cluster can spare
 /// it, and then the mounts, which stay in use. The Debian package runs this command automatically.
-/// It is safe to repeat at any time.
+/// It waits while a restarted server scans its disk, and is safe to repeat at any time.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// The node's directory, if this machine is a node.
     #[arg(default_value = find::NODE_DIR)]
     dir: PathBuf,
+
+    /// Continue in the background if a server needs a long time to scan its disk.
+    #[arg(long)]
+    detach: bool,
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    upgrade::run(&NodeDir::new(&arguments.dir)?)
+    let on_scan = if arguments.detach { OnScan::Detach } else { OnScan::Wait };
+    upgrade::run(&NodeDir::new(&arguments.dir)?, on_scan)
 }

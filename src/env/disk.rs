@@ -59,6 +59,9 @@ pub trait DiskFile: Send + Sync {
     /// Its length in bytes.
     fn length(&self) -> io::Result<u64>;
 
+    /// Its inode number.
+    fn inode(&self) -> io::Result<u64>;
+
     /// Exactly `length` bytes from `offset`.
     ///
     /// # Errors
@@ -144,6 +147,8 @@ pub struct DirItem {
     pub name: String,
     /// Whether it is a directory itself.
     pub is_dir: bool,
+    /// The inode number that the directory stores with the name.
+    pub(crate) inode: u64,
 }
 
 /// How much a disk can hold.

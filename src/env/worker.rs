@@ -50,7 +50,7 @@ pub(crate) fn start<J: Send + 'static>(
 ) -> io::Result<(Queue<J>, Thread)> {
     let (jobs, waiting) = mpsc::channel();
     simulated!(process => {
-        let bell = Some(process.worker(waiting, first, step));
+        let bell = Some(process.worker(name, waiting, first, step));
         Ok((Queue { jobs, bell }, Thread(None)))
     });
     let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {

@@ -1,33 +1,61 @@
 //! Restarts this machine's processes one at a time after a new binary was installed.
+//!
+//! A restarted server scans its disk, which can take hours, and the cluster can spare no other member
+//! until then. An upgrade waits for as long as a scan advances. A server whose scan stalls is
+//! declared down, so that wait is bounded too.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-use super::systemd;
+use super::{systemd, units};
 use crate::admin::agent_link::AgentLink;
-use crate::admin::{Admin, block_on};
-use crate::agent::processes::Running;
+use crate::admin::{Admin, block_on, summary};
+use crate::agent::processes::{Running, in_own_session};
 use crate::agent::stages::Role;
 use crate::config::node_dir::{AGENT, NodeDir};
 use crate::env::task;
 use crate::text::print;
-use crate::types::ServerState;
+use crate::types::{Program, ServerState};
+use crate::wire::admin::Status;
 
 /// How long a process may take to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait until the cluster can tolerate the next restart.
 const WELL_TIMEOUT: Duration = Duration::from_secs(300);
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// A shorter wait for a scan is not worth a message or a background process.
+const SHORT_SCAN: Duration = Duration::from_secs(10);
+/// The upgrades of several machines may wait for the same scan. They go on this far apart, so that
+/// each sees the restart of the one before it.
+const TURN: Duration = Duration::from_secs(10);
+
+/// What an upgrade does when it has to wait for a long scan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnScan {
+    Wait,
+    Detach,
+}
+
+/// The outcome of a look at the cluster.
+enum Cluster {
+    /// It can spare a member. This many outdated servers are ahead of the unit in the queue.
+    Well { ahead: u32 },
+    /// It describes the scans in progress.
+    Scanning(String),
+}
 
 /// Restarts the outdated processes of the node in `dir`, and replaces all outdated mounts.
-pub(crate) fn run(dir: &NodeDir) -> anyhow::Result<()> {
+pub(crate) fn run(dir: &NodeDir, on_scan: OnScan) -> anyhow::Result<()> {
     if let Some(agent) = dir.process(AGENT) {
         restart_agent(dir, &agent)?;
-        block_on(restart_units(dir))?;
+        if !block_on(restart_units(dir, on_scan))? {
+            return detach(dir);
+        }
     }
     let processes = fs::read_dir("/proc").context("/proc is not mounted")?.flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -38,6 +66,25 @@ pub(crate) fn run(dir: &NodeDir) -> anyhow::Result<()> {
     if systemd::restart_plugin(is_outdated)? {
         print::line("restarted the volume plugin");
     }
+    Ok(())
+}
+
+/// Leaves the rest of the upgrade to a new process.
+fn detach(dir: &NodeDir) -> anyhow::Result<()> {
+    let path = dir.log_file("upgrade");
+    let start = || {
+        let log = fs::File::options().create(true).append(true).open(&path)?;
+        let mut command = Command::new(units::program()?);
+        command.arg("upgrade").arg(dir.root()).current_dir("/");
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        in_own_session(&mut command);
+        anyhow::Ok(command.spawn()?)
+    };
+    start().context("the upgrade cannot continue in the background: run `okapifs upgrade`")?;
+    print::line(format_args!(
+        "a server is scanning its disk, so the upgrade continues in the background: see `okapifs status` and {}",
+        path.display()
+    ));
     Ok(())
 }
 
@@ -57,14 +104,16 @@ fn restart_agent(dir: &NodeDir, agent: &Running) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn restart_units(dir: &NodeDir) -> anyhow::Result<()> {
-    let mut units = dir.running();
+/// Returns false if it has stopped at a long scan, so that the caller can detach.
+async fn restart_units(dir: &NodeDir, on_scan: OnScan) -> anyhow::Result<bool> {
+    let (mut units, mut is_queued) = (dir.running(), false);
     units.retain(|(unit, process)| unit.role != Role::Mount && is_outdated(process.pid));
     units.sort_by_key(|(unit, _)| unit.role);
     for (unit, process) in units {
-        if matches!(unit.role, Role::Monitor | Role::Server) {
-            until(&format!("the cluster can spare {}", unit.name), async || is_well(dir).await)
-                .await?;
+        if matches!(unit.role, Role::Monitor | Role::Server)
+            && !wait_until_spared(dir, &unit.name, on_scan, &mut is_queued).await?
+        {
+            return Ok(false);
         }
         print::line(format_args!("restarting {}", unit.name));
         let old = process.pid;
@@ -74,28 +123,76 @@ async fn restart_units(dir: &NodeDir) -> anyhow::Result<()> {
         }
         let is_new = |new: Running| new.pid != old && !new.address.is_empty();
         until(&format!("{} is back", unit.name), async || {
-            Ok(dir.process(&unit.name).is_some_and(is_new))
+            Ok(dir.process(&unit.name).is_some_and(is_new).then_some(()))
         })
         .await?;
     }
-    Ok(())
+    Ok(true)
 }
 
-/// Returns true if the cluster is healthy enough to lose one more member. Another machine may be
-/// upgrading at the same time.
-async fn is_well(dir: &NodeDir) -> anyhow::Result<bool> {
+/// Waits until the cluster can spare a unit. Returns false if the caller should detach instead.
+/// `is_queued` says that this upgrade has met a long scan, at which others may have lined up.
+async fn wait_until_spared(
+    dir: &NodeDir,
+    name: &str,
+    on_scan: OnScan,
+    is_queued: &mut bool,
+) -> anyhow::Result<bool> {
+    let (what, line) = (format!("the cluster can spare {name}"), print::Status::new());
+    let mut scans_since: Option<Instant> = None;
+    loop {
+        match until(&what, async || look(dir).await).await? {
+            Cluster::Well { ahead } if *is_queued => {
+                tokio::time::sleep(TURN * ahead).await;
+                if let Ok(Some(Cluster::Well { .. })) = look(dir).await {
+                    return Ok(true);
+                }
+            }
+            Cluster::Well { .. } => return Ok(true),
+            Cluster::Scanning(scans) => {
+                if scans_since.get_or_insert_with(Instant::now).elapsed() > SHORT_SCAN {
+                    if on_scan == OnScan::Detach {
+                        return Ok(false);
+                    }
+                    *is_queued = true;
+                    line.show(format_args!("waiting until {what}: {scans}"));
+                }
+                tokio::time::sleep(4 * LOOK_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Returns `None` if the cluster cannot lose one more member for another reason than a scan.
+/// Another machine may be upgrading at the same time.
+async fn look(dir: &NodeDir) -> anyhow::Result<Option<Cluster>> {
     let admin = Admin::of_node(dir).await?;
-    let (status, losses) = (admin.status().await?, admin.losses(&[]).await?);
+    let status = admin.status().await?;
+    let scans = Vec::from_iter(summary::scans(&status));
+    if !scans.is_empty() {
+        return Ok(Some(Cluster::Scanning(scans.join("; "))));
+    }
+    let losses = admin.losses(&[]).await?;
     let are_all_up = status.monitors.iter().all(|monitor| monitor.state == ServerState::Up);
-    Ok(are_all_up && losses.at_risk + losses.unreadable == 0 && losses.unsure.is_empty())
+    let is_well = are_all_up && losses.at_risk + losses.unreadable == 0 && losses.unsure.is_empty();
+    Ok(is_well.then(|| Cluster::Well { ahead: outdated_ahead(&status) }))
 }
 
-async fn until(what: &str, is_so: impl AsyncFn() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+/// Counts the outdated servers of other machines that precede the first one of this machine.
+fn outdated_ahead(status: &Status) -> u32 {
+    let outdated = status.servers.iter().filter(|server| server.program != Program::this());
+    outdated.take_while(|server| server.pid.is_none()).count() as u32
+}
+
+async fn until<T>(
+    what: &str,
+    is_so: impl AsyncFn() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
     let (since, mut is_said) = (Instant::now(), false);
     loop {
         let why = match is_so().await {
-            Ok(true) => return Ok(()),
-            Ok(false) => String::new(),
+            Ok(Some(found)) => return Ok(found),
+            Ok(None) => String::new(),
             Err(error) => format!(" ({error:#})"),
         };
         if since.elapsed() > WELL_TIMEOUT {

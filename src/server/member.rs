@@ -9,12 +9,13 @@ use tokio::sync::watch;
 use super::membership::{Member, Membership, Step};
 use super::reaper::Reaper;
 use super::restorer::Restorer;
+use super::scanner::Scanning;
 use super::shared::Shared;
 use super::store::Identity;
 use super::witness::{self, Witness};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::rpc::ConnectError;
-use crate::env::task;
+use crate::env::{sometimes, task};
 use crate::types::level::DESCRIPTION_LEVEL;
 use crate::types::{OpSeq, Program, ServerId};
 use crate::wire::lending::Lending;
@@ -75,6 +76,7 @@ pub(super) struct MemberTask {
     pub(super) shared: Arc<Shared>,
     pub(super) reaper: Reaper,
     pub(super) restorer: Restorer,
+    pub(super) scanning: watch::Receiver<Option<Scanning>>,
 }
 
 /// The way to the monitors.
@@ -106,7 +108,7 @@ impl MemberTask {
         complain_about(true, membership.deletes());
         let mut link = Link { monitors, is_complaining: false, described: None };
         let mut ready = Some(ready);
-        let (mut noted_at, mut settling) = (None, None);
+        let (mut noted_at, mut settling, mut had_stalled) = (None, None, false);
         let mut recoveries = self.shared.credentials.watch_recovery();
         self.follow(&mut membership).await;
         loop {
@@ -115,6 +117,13 @@ impl MemberTask {
             let (restored, unrestored) = self.restorer.take_done();
             membership.report_restores(restored, unrestored);
             let now = self.shared.clock.monotonic();
+            membership.scanned(self.scanning.borrow().map(|scan| scan.advanced_at));
+            if !std::mem::replace(&mut had_stalled, membership.has_scan_stalled(now)) && had_stalled
+            {
+                log::error!(
+                    "the scan has made no progress for a minute, so this server counts as down until it does: check the disk"
+                );
+            }
             membership.list_if_idle(now, || self.shared.unlisted.lock().due(now));
             let step = membership.next(now);
             let done = tokio::select! {
@@ -167,7 +176,8 @@ impl MemberTask {
         self.shared.admission.reset();
         self.reaper.cancel();
         self.restorer.order(servers::Restores::default());
-        if membership.seen() == OpSeq(0) && self.shared.store.count() == 0 {
+        let store = &self.shared.store;
+        if membership.seen() == OpSeq(0) && store.scan_stage().is_none() && store.count() == 0 {
             // A new server has nothing from before the recovery.
             self.testify(|witness| witness.released = notice.incarnation).await;
         }
@@ -219,8 +229,11 @@ impl MemberTask {
     ) -> Result<(), CallFailure> {
         match step {
             Step::Wait(time) => {
+                let mut scanning = self.scanning.clone();
+                let has_scan_ended = async { scanning.wait_for(Option::is_none).await.is_ok() };
                 tokio::select! {
                     () = tokio::time::sleep(time) => {}
+                    true = has_scan_ended, if membership.is_scanning() => {}
                     () = self.restorer.has_news() => membership.report_soon(),
                 }
                 Ok(())
@@ -262,12 +275,16 @@ impl MemberTask {
             state: membership.seen(),
             stripe: self.shared.store.latest_stripe().unwrap_or_default(),
         };
+        if membership.is_scanning() {
+            sometimes!("a server registers while it scans");
+        }
         let request = Request::Register(servers::Register {
             address: self.register.address.clone(),
             domain: self.register.domain.clone(),
             node: self.register.node.clone(),
             pid: std::process::id(),
-            instance: self.register.instance,
+            // The scan's end raises the epoch, so that clients stop avoiding this server.
+            instance: self.register.instance.wrapping_add((!membership.is_scanning()).into()),
             dir: self.register.dir.clone(),
             usage: self.usage().await?,
             program: Program::this(),
@@ -313,7 +330,7 @@ impl MemberTask {
         let mut answer = match self.call(link, Request::Heartbeat(heartbeat)).await? {
             Response::HeartbeatReply(answer) => answer,
             Response::DeletionOrders(answer, ordered) => {
-                if membership.deletes() {
+                if membership.deletes() && !membership.is_scanning() {
                     self.testify(|witness| witness.obeyed = witness.obeyed.max(ordered)).await;
                 }
                 answer
@@ -324,7 +341,9 @@ impl MemberTask {
             other => return Err(unexpected(&other)),
         };
         link.monitors.learn(&answer.monitors);
-        self.restorer.order(std::mem::take(&mut answer.restore));
+        if !membership.is_scanning() {
+            self.restorer.order(std::mem::take(&mut answer.restore));
+        }
         let was = membership.deletes();
         let spared = self.shared.followed().filter(|_| membership.spares());
         let garbage = membership.heartbeat_answered(sent, self.shared.clock.monotonic(), answer);
@@ -377,6 +396,9 @@ impl MemberTask {
     }
 
     async fn trouble(&self) -> Option<String> {
+        if let Some(scan) = *self.scanning.borrow() {
+            return Some(scan.progress.to_trouble());
+        }
         let shared = Arc::clone(&self.shared);
         let asked = task::blocking(move || shared.store.trouble()).await;
         asked.unwrap_or_else(|panic| Some(panic.to_string()))

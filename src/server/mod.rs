@@ -7,7 +7,7 @@
 //! back one that it has reported as deleted, or return damaged data as intact.
 //!
 //! * [`store`] keeps the shards in a directory, on top of the [`Disk`](crate::env::disk::Disk)
-//!   trait.
+//!   trait. `scanner` finds them after a start, while the server already serves reads.
 //! * [`membership`] is the pure logic that decides what to send to the monitors and when, and
 //!   `member` sends it. `unlisted` tracks the new shards that the server has not listed yet.
 //! * `service` answers calls on thread pools (`workers`), for callers that have tickets
@@ -30,6 +30,7 @@ pub(crate) mod metrics;
 mod reaper;
 mod restorer;
 mod run;
+mod scanner;
 mod scheduler;
 mod scrub;
 mod served;

@@ -179,7 +179,7 @@ impl Inner {
         let (shard, at) = (wanted.shard(), usize::from(wanted.index.0));
         let hash = wanted.stripe.shards.get(at).ok_or("the stripe has no such shard")?.hash;
         let store = Arc::clone(&self.shared);
-        let verdict = blocking(move || store.store.verify(shard, false)).await?;
+        let verdict = blocking(move || store.store.verify(shard, true)).await?;
         if verdict == (Verdict::Present { hash }) {
             return Ok(());
         }

@@ -1,5 +1,5 @@
-//! The server's entry point: locks and scans the directory, serves requests, and stays registered
-//! with the cluster.
+//! The server's entry point: locks the directory, starts its scan, serves requests, and stays
+//! registered with the cluster.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,10 +14,11 @@ use super::backup::{self, survey::Surveyor};
 use super::member::{self, MemberTask};
 use super::reaper::Reaper;
 use super::restorer::Restorer;
+use super::scanner::Scanner;
 use super::scrub::Scrubber;
 use super::service::Service;
 use super::shared::{Shared, Sharers};
-use super::store::{OpenError, Store};
+use super::store::{OpenError, Scan, Store};
 use super::throttle::Throttle;
 use super::witness::Witness;
 use crate::crypto::Credentials;
@@ -83,8 +84,8 @@ pub(crate) enum RunError {
     System(#[from] io::Error),
 }
 
-/// Runs a server until `shutdown` becomes true. `ready` is called once, when it serves and is registered with the
-/// monitors; it waits for them as long as it takes.
+/// Runs a server until `shutdown` becomes true. `ready` is called once, when it serves reads and is registered
+/// with the monitors. It waits for the monitors as long as it takes, but not for the scan.
 pub(crate) async fn run(
     config: Config,
     ready: impl FnOnce(SocketAddr, ServerId) + Send,
@@ -100,7 +101,7 @@ pub(crate) async fn run(
     let clock = Arc::new(SystemClock::new()) as Arc<dyn Clock>;
     let turns = Turns::on_filesystem_of(&config.dir)?;
     let throttle = Throttle::new(Arc::clone(&clock), config.rebuild_share, Some(turns));
-    let (store, disk) = (open_store(&config).await?, disk::at(&config.dir));
+    let ((store, scan), disk) = (open_store(&config).await?, disk::at(&config.dir));
     let shared = Arc::new(Shared {
         store,
         credentials: config.credentials.clone(),
@@ -115,6 +116,8 @@ pub(crate) async fn run(
         unlisted: Default::default(),
         sharers: Arc::clone(&config.sharers),
     });
+    let mut scanner = Scanner::start(Arc::clone(&shared), scan)?;
+    scanner.give_head_start().await;
     let dir = config.dir.display().to_string();
     let _scrubber = Scrubber::start(Arc::clone(&shared), dir.clone(), config.scrub)?;
     let service = Arc::new(Service::new(Arc::clone(&shared))?);
@@ -133,6 +136,7 @@ pub(crate) async fn run(
         description: config.description,
         reaper: Reaper::start(Arc::clone(&shared))?,
         restorer: Restorer::start(Arc::clone(&shared), config.credentials.clone()),
+        scanning: scanner.scanning.clone(),
         shared,
     };
     let incarnation = task.shared.store.identity().incarnation;
@@ -149,7 +153,11 @@ pub(crate) async fn run(
             ended?;
             serving.await?;
         }
+        error = scanner.failure() => {
+            return Err(RunError::Store { dir: config.dir, error: error.into() });
+        }
     }
+    scanner.stop().await;
     Ok(())
 }
 
@@ -179,11 +187,11 @@ async fn stay_member(
     }
 }
 
-/// Reads the directory, which may take a while, on a thread that may wait.
-async fn open_store(config: &Config) -> Result<Store, RunError> {
+/// Opens the store on a thread that may wait for the disk.
+async fn open_store(config: &Config) -> Result<(Store, Option<Scan>), RunError> {
     let disk = disk::at(&config.dir);
     let (cluster, capacity) = (config.credentials.identity().cluster, config.capacity);
-    let opening = task::blocking(move || Store::open(disk, cluster, capacity));
+    let opening = task::blocking(move || Store::start(disk, cluster, capacity));
     let opened = opening.await.map_err(io::Error::other)?;
     opened.map_err(|error| RunError::Store { dir: config.dir.clone(), error })
 }

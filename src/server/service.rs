@@ -126,7 +126,8 @@ impl Service {
                 )
             }
             Request::Ping => {
-                let standing = *self.shared.standing.read();
+                // A client avoids a server that has refused a put until it answers a ping.
+                let standing = self.shared.standing.read().filter(|it| !it.is_scanning);
                 let member = standing.ok_or(Refusal::NoLeader)?.member;
                 Response::Alive { server: member.server, epoch: member.epoch }
             }
@@ -361,6 +362,7 @@ mod tests {
             member: Member { server: ServerId(7), epoch: Epoch(3) },
             heard: Duration::ZERO,
             deletes: true,
+            is_scanning: false,
         }
     }
 

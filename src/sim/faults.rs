@@ -12,14 +12,18 @@ use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::{Cluster, Host, Mount};
 use crate::admin::duties;
+use crate::env::disk::{Access, Disk};
 use crate::env::random::Random;
+use crate::env::sim::disk::SimDisk;
 use crate::env::sim::process::Process;
 use crate::env::sim::run::HOME;
 use crate::env::sim::world;
+use crate::server::store::HEADS;
 use crate::types::ServerDuty;
 
 /// The longest delay that a slow disk adds to a job.
 const SLOW_DISK_MS: u64 = 400;
+const SLOW_SCAN_STEP: Duration = Duration::from_millis(700);
 /// Less than the cluster tolerates between two clocks.
 const CLOCK_AHEAD: Duration = Duration::from_secs(20);
 /// How long a disk that fails in a job stays powered.
@@ -58,6 +62,10 @@ pub(super) enum Kind {
     /// Connections keep breaking while messages are sent, so requests and replies get lost.
     Flaky,
     SlowDisk,
+    /// A server restarts, and its scan is slow until the fault ends.
+    SlowScan,
+    /// A server is killed, and its cache of heads is removed or damaged. Other kills leave it stale.
+    SpoilCache,
     /// One sync fails and loses its pages. The process is restarted when the fault ends.
     FailedSync,
     /// The clock is ahead by less than the cluster tolerates.
@@ -100,6 +108,9 @@ impl Fault {
         }
         links.iter().for_each(|&(from, to)| network.lock().cut(from, to));
         let struck = Vec::from_iter(hosts.iter().map(|host| strike(host, self.kind)));
+        if self.kind == Kind::SlowScan {
+            join_all(hosts.iter().map(|host| host.restart())).await;
+        }
         self.assign(cluster, ServerDuty::Drain).await;
         let done = script.await;
         self.assign(cluster, ServerDuty::Serve).await;
@@ -168,6 +179,18 @@ fn fail_in_job(host: &Host) {
     host.machine.hardware.lock().disks.values().for_each(|disk| disk.fail_after(steps()));
 }
 
+fn spoil_cache(disk: &SimDisk) {
+    let random = &world::get().disks;
+    let Ok(length) = disk.open(HEADS, Access::Cached).and_then(|file| file.length()) else {
+        return;
+    };
+    match random.below(2) {
+        0 => disk.flip(HEADS, random.below(length) as usize, random.below(8) as u32),
+        // The disk of a server that is already dead refuses this.
+        _ => log::info!("removing the cache: {:?}", disk.remove(HEADS)),
+    }
+}
+
 /// Begins the part of a fault that concerns one machine. Returns the processes that it has met.
 fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
     let (network, hardware) = (&world::get().network, &host.machine.hardware);
@@ -199,6 +222,11 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
         Kind::Reset => network.lock().reset(host.machine.ip),
         Kind::Flaky => network.lock().flaky.push(host.machine.ip),
         Kind::SlowDisk => hardware.lock().disk_delay_ms += SLOW_DISK_MS,
+        Kind::SlowScan => hardware.lock().scan_delay += SLOW_SCAN_STEP,
+        Kind::SpoilCache => {
+            hardware.lock().disks.values().for_each(spoil_cache);
+            host.begin_outage();
+        }
         Kind::FailedSync => {
             host.state.lock().has_disk_failed = true;
             hardware.lock().disks.values().for_each(|disk| disk.lose_next_sync());
@@ -221,7 +249,9 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
 async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
     let hardware = &host.machine.hardware;
     match kind {
-        Kind::Kill | Kind::PowerCut | Kind::PowerCutInJob | Kind::Upgrade => host.end_outage(),
+        Kind::Kill | Kind::PowerCut | Kind::PowerCutInJob | Kind::Upgrade | Kind::SpoilCache => {
+            host.end_outage()
+        }
         Kind::Wipe => {
             hardware.lock().disks.clear();
             host.end_outage();
@@ -232,6 +262,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
             flaky.remove(flaky.iter().position(|ip| *ip == host.machine.ip).expect("it was added"));
         }
         Kind::SlowDisk => hardware.lock().disk_delay_ms -= SLOW_DISK_MS,
+        Kind::SlowScan => hardware.lock().scan_delay -= SLOW_SCAN_STEP,
         Kind::FailedSync => host.restart().await,
         Kind::Crash => host.state.lock().mount.iter().for_each(|it| it.daemon().kill_after(None)),
         Kind::ClockAhead => hardware.lock().clock_ahead = Duration::ZERO,

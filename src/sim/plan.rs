@@ -96,6 +96,9 @@ impl Plan {
         if bound_ms.is_none() && random.below(8) == 0 {
             faults.extend(weather.torn_logs());
         }
+        if bound_ms.is_none() && random.below(3) == 0 {
+            faults.extend(weather.scans());
+        }
         faults.sort_by_key(|fault| fault.at_ms);
         Self { seed, shape, has_small_sizes, bound_ms, programs, faults }
     }
@@ -264,6 +267,19 @@ impl Weather<'_> {
             fault: Fault::new(Kind::Crash, &[MARKED]),
         };
         (0..2 + self.random.below(10)).map(crash).collect()
+    }
+
+    /// One server or all of them restart with a slow scan, or without a usable cache of heads.
+    fn scans(&self) -> Vec<Timed> {
+        let restart = |_| {
+            let mut timed =
+                self.on_a_server(pick(self.random, &[Kind::SlowScan, Kind::SpoilCache]));
+            if self.random.below(4) == 0 {
+                timed.fault.machines = self.all("server");
+            }
+            timed
+        };
+        (0..1 + self.random.below(3)).map(restart).collect()
     }
 
     /// All monitors lose power while they log a change. Few power cuts tear an entry, because it

@@ -14,6 +14,7 @@ use super::lending::Away;
 use super::mirrors::{self, Mirror};
 use super::queries::MapSlice;
 use super::retention::Protection;
+use super::scan::{ScanProgress, TroubleJson};
 use super::servers::{Description, Scrubbed};
 use super::shards::ShardId;
 use super::trust;
@@ -474,7 +475,13 @@ pub struct ServerStatus {
     pub used_bytes: u64,
     /// Bytes of shards that it could hold.
     pub capacity_bytes: u64,
-    /// What its disk says, if it does not take writes (for another reason than being full).
+    /// Why it accepts no writes, unless it is merely full: its disk's error, or the progress of its
+    /// scan. JSON has the latter in a separate field, `scan`.
+    #[serde(
+        flatten,
+        serialize_with = "TroubleJson::serialize_from",
+        deserialize_with = "TroubleJson::deserialize_into"
+    )]
     pub trouble: Option<String>,
     /// Whether it deletes what it is told to. Not when it has seen a later state of the metadata than the monitors have, or
     /// was told to delete a good part of what it has.
@@ -487,6 +494,12 @@ impl ServerStatus {
     /// Its class, as a value.
     pub fn storage_class(&self) -> StorageClass {
         self.class.as_ref().and_then(|name| name.parse().ok()).unwrap_or_default()
+    }
+
+    /// Returns the progress of its scan, if it is up and has not finished that.
+    pub(crate) fn scan(&self) -> Option<ScanProgress> {
+        let trouble = self.trouble.as_deref().filter(|_| self.state == ServerState::Up);
+        ScanProgress::from_trouble(trouble?)
     }
 
     /// Returns true if it is up, and neither being drained nor in maintenance.

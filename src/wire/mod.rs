@@ -44,6 +44,7 @@ pub(crate) mod peers;
 pub mod queries;
 pub(crate) mod recovery;
 pub(crate) mod retention;
+pub(crate) mod scan;
 pub mod servers;
 pub mod shards;
 pub(crate) mod survey;

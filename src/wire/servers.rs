@@ -33,7 +33,7 @@ pub struct Register {
     /// Its process on that node.
     pub pid: u32,
     /// Drawn at the start of its process: what is sent again, because its answer was lost, is known by it and raises
-    /// no epoch.
+    /// no epoch. A server that has registered during its scan adds one when the scan ends.
     pub instance: u64,
     /// Its directory on that node.
     pub dir: String,
@@ -138,7 +138,8 @@ pub struct Heartbeat {
     pub epoch: Epoch,
     /// How full it is.
     pub usage: Usage,
-    /// What its disk says, if it does not take writes (for another reason than being full).
+    /// Why it accepts no writes, unless it is merely full: its disk's error, or the progress of its
+    /// scan (`wire::scan`).
     pub trouble: Option<String>,
     /// Shards that it was told to delete and that are gone for good.
     pub reaped: Vec<ShardId>,

@@ -108,8 +108,8 @@ pub enum Refusal {
     #[error("the server's disk failed")]
     Disk,
     /// The server has not heard of a leader for ~10 s, and only reads; or it is not registered yet, and cannot
-    /// tell good tickets from bad ones.
-    #[error("the server has lost touch with the monitors and takes no writes")]
+    /// tell good tickets from bad ones; or it is still scanning its disk. The caller should ask again.
+    #[error("the server is still starting, or has lost touch with the monitors")]
     NoLeader,
     /// The caller has shown no ticket for that, or one that the monitors have not made for it: it is to ask them
     /// for new ones.

@@ -47,6 +47,7 @@ mod released;
 mod rescue;
 mod restore;
 mod retention;
+mod scans;
 mod snapshot_readers;
 mod snapshots;
 mod threads;
@@ -81,6 +82,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("grow", grow::TESTS),
     ("threads", threads::TESTS),
     ("upgrade", upgrade::TESTS),
+    ("scans", scans::TESTS),
     ("released", released::TESTS),
     ("races", races::TESTS),
     ("mounting", mounting::TESTS),

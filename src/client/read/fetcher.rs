@@ -20,7 +20,7 @@ use crate::client::net::in_flight::InFlight;
 use crate::client::net::link::{ShardError, Shards};
 use crate::client::session::Session;
 use crate::codec::{checksum, erasure};
-use crate::types::{ServerId, ServerState, ShardIndex, StripeId, StripeRecord};
+use crate::types::{ServerEntry, ServerId, ServerState, ShardIndex, StripeId, StripeRecord};
 use crate::wire::shards::{Refusal, ShardId};
 
 /// How long reads avoid waiting for a server that was silent.
@@ -52,6 +52,8 @@ pub(crate) struct Fetcher {
     late: Mutex<HashMap<ServerId, Duration>>,
     /// Stripes with a shard that has moved since the extent map was fetched.
     outdated: Mutex<HashSet<StripeId>>,
+    /// When a server last answered that it was still starting.
+    postponed_at: Mutex<Option<Duration>>,
 }
 
 impl Fetcher {
@@ -60,8 +62,14 @@ impl Fetcher {
         shards: Arc<dyn Shards>,
         avoided: Arc<Avoided>,
     ) -> Self {
-        let (latency, in_flight, damaged, late, outdated) = Default::default();
-        Self { session, shards, avoided, latency, in_flight, damaged, late, outdated }
+        let (latency, in_flight, damaged, late, outdated, postponed_at) = Default::default();
+        Self { session, shards, avoided, latency, in_flight, damaged, late, outdated, postponed_at }
+    }
+
+    /// Returns true if a server has postponed a read within this time, because it is still scanning
+    /// its packs. A server whose scan stalls is declared down, and no longer counts.
+    pub(crate) fn was_postponed_within(&self, time: Duration) -> bool {
+        self.postponed_at.lock().is_some_and(|at| self.session.monotonic() < at + time)
     }
 
     /// Returns true if one of these stripes was found to have moved since the last call. The caller
@@ -218,6 +226,12 @@ impl Fetcher {
         }
         if got == Err(ShardError::Refused(Refusal::Damaged)) {
             self.damaged.lock().insert(shard);
+        }
+        let is_up = |entry: &ServerEntry| entry.id == server && entry.state == ServerState::Up;
+        if got == Err(ShardError::Refused(Refusal::NoLeader))
+            && self.session.placement().servers.iter().any(is_up)
+        {
+            *self.postponed_at.lock() = Some(now);
         }
         let (checksums, blocks) = got?;
         self.latency.lock().record(now.saturating_sub(since));

@@ -95,7 +95,9 @@ impl Reader {
                 Err(Unreadable(stripe)) => {
                     // Clear the flag, because the stripe's location is queried again anyway.
                     self.blocks.fetcher.have_moved(&stripes);
-                    if since.elapsed() > READ_TIMEOUT {
+                    if since.elapsed() > READ_TIMEOUT
+                        && !self.blocks.fetcher.was_postponed_within(READ_TIMEOUT)
+                    {
                         log::error!(
                             "inode {}: stripe {stripe} cannot be read: too few of its shards answer",
                             file.ino

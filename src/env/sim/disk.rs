@@ -42,6 +42,7 @@ struct State {
     steps_left: Option<u64>,
     steps: u64,
     syncs: u64,
+    opens: u64,
     is_sync_lost: bool,
     /// Directories that cannot be read, and what the filesystem says.
     bad_dirs: BTreeMap<String, i32>,
@@ -91,6 +92,7 @@ impl SimDisk {
                 steps_left: None,
                 steps: 0,
                 syncs: 0,
+                opens: 0,
                 is_sync_lost: false,
                 bad_dirs: BTreeMap::new(),
                 capacity,
@@ -138,6 +140,12 @@ impl SimDisk {
     #[cfg(test)]
     pub(crate) fn syncs(&self) -> u64 {
         self.state.lock().syncs
+    }
+
+    /// How many attempts to open a file there were since the disk was made.
+    #[cfg(test)]
+    pub(crate) fn opens(&self) -> u64 {
+        self.state.lock().opens
     }
 
     /// Returns an independent disk with the same contents and unsynced changes, which does not fail.
@@ -399,6 +407,7 @@ impl Disk for SimDisk {
             .map(|(path, file)| DirItem {
                 name: path.rsplit('/').next().unwrap_or(path).to_owned(),
                 is_dir: file.is_none(),
+                inode: file.unwrap_or(0),
             })
             .collect())
     }
@@ -428,7 +437,8 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        state.opens += 1;
         Ok(Arc::new(Handle {
             disk: self.clone(),
             file: state.file(path)?,
@@ -518,6 +528,10 @@ impl Handle {
 impl DiskFile for Handle {
     fn length(&self) -> io::Result<u64> {
         self.with(false, |file, _| Ok(file.seen.len() as u64))
+    }
+
+    fn inode(&self) -> io::Result<u64> {
+        Ok(self.file)
     }
 
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes> {

@@ -53,6 +53,11 @@ pub(crate) const MARKS: &[&str] = &[
     "a server is full",
     "a shard is rebuilt",
     "a torn shard is dropped",
+    "a server registers while it scans",
+    "a scanning server opens a shard by name",
+    "cached heads are loaded",
+    "a cache of heads is unusable",
+    "a scan reads heads",
     "the janitor rewrites data",
 ];
 

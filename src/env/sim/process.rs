@@ -73,6 +73,8 @@ pub(crate) struct Hardware {
     pub(crate) boots: u64,
     /// The longest time that a slow disk adds to a job.
     pub(crate) disk_delay_ms: u64,
+    /// The time that each step of a server's scan takes in addition, as it does on a large disk.
+    pub(crate) scan_delay: Duration,
     pub(crate) clock_ahead: Duration,
     pub(crate) work: Option<Work>,
 }
@@ -165,11 +167,13 @@ impl Process {
     /// Runs a worker as a task. The result must be sent a message with each job.
     pub(crate) fn worker<J: Send + 'static>(
         self: &Arc<Self>,
+        name: &str,
         waiting: Receiver<J>,
         first: Next,
         mut step: impl Step<J>,
     ) -> UnboundedSender<()> {
         let (machine, (bell, mut rung)) = (Arc::clone(&self.machine), unbounded_channel());
+        let is_scanner = name == "scanner";
         self.spawn(async move {
             let mut next = first;
             loop {
@@ -193,6 +197,10 @@ impl Process {
                     }
                 };
                 machine.wait_for_disk().await;
+                let scan_delay = machine.hardware.lock().scan_delay;
+                if is_scanner && !scan_delay.is_zero() {
+                    tokio::time::sleep(scan_delay).await;
+                }
                 next = worker::dispatch(&mut step, received, &waiting);
             }
         });

@@ -12,7 +12,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -79,7 +79,7 @@ impl Disk for SystemDisk {
             if let Ok(name) = entry.file_name().into_string() {
                 // Where the directory does not say, the inode is asked, which may be damaged: that costs this one only.
                 let is_dir = entry.file_type().is_ok_and(|of| of.is_dir());
-                items.push(DirItem { name, is_dir });
+                items.push(DirItem { name, is_dir, inode: entry.ino() });
             }
         }
         items.sort();
@@ -134,6 +134,10 @@ struct Opened {
 impl DiskFile for Opened {
     fn length(&self) -> io::Result<u64> {
         Ok(self.cached.metadata()?.len())
+    }
+
+    fn inode(&self) -> io::Result<u64> {
+        Ok(self.cached.metadata()?.ino())
     }
 
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes> {

@@ -13,8 +13,12 @@
 //! kept until that heartbeat is answered, so no report is lost when the leader changes. Reporting
 //! twice is harmless.
 //!
-//! Four safety rules restrict a server:
+//! Five safety rules restrict a server:
 //!
+//! * *Scanning.* A server that is still scanning its disk registers and serves reads, but it accepts
+//!   no puts, deletes nothing and lists nothing. It registers again when the scan ends, because only
+//!   then does it know its highest stripe ID, which may expose restored monitors. If the scan stalls
+//!   for a minute, the server falls silent, so that its shards are rebuilt elsewhere.
 //! * *Silence.* A server that has not reached the monitors for ten seconds may have been replaced,
 //!   so it accepts no puts and deletes nothing. The time counts from the sending of the last call
 //!   that was answered.
@@ -45,6 +49,8 @@ use crate::wire::shards::ShardId;
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How soon a call that failed is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A server whose scan does not advance for this long sends no heartbeats.
+const SCAN_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Within this time ...
 const GARBAGE_PERIOD: Duration = Duration::from_secs(60 * 60);
 /// ... one part in so many of all shards may turn out to be garbage ...
@@ -100,6 +106,8 @@ pub(crate) struct Standing {
     pub heard: Duration,
     /// Whether the monitors' word to delete is followed.
     pub deletes: bool,
+    /// The server registered before its scan had ended.
+    pub is_scanning: bool,
 }
 
 /// A server's membership. Times are those of a monotonic clock.
@@ -110,6 +118,8 @@ pub(crate) struct Membership {
     next_call: Duration,
     /// The last call brought no answer: nothing but a heartbeat is tried until one is answered.
     is_unheard: bool,
+    /// When the scan last advanced; `None` once it has ended.
+    scan_advanced_at: Option<Duration>,
     /// What is still to be listed: from there, up to there.
     listing: Option<(ShardId, ShardId)>,
     /// What the monitors have told at most.
@@ -140,7 +150,7 @@ struct Reports {
 impl Standing {
     /// Whether shards may be put.
     pub(crate) fn may_put(&self, now: Duration) -> bool {
-        now.saturating_sub(self.heard) < MONITORS_TIMEOUT
+        !self.is_scanning && now.saturating_sub(self.heard) < MONITORS_TIMEOUT
     }
 
     /// Whether shards may be deleted.
@@ -162,6 +172,7 @@ impl Membership {
         let is_held = self.is_held && self.seen >= notice.first_state();
         *self = Self {
             followed: Some(notice.incarnation),
+            scan_advanced_at: self.scan_advanced_at,
             spared: spares.then(|| notice.first_stripe()),
             lost: Reports { sent: 0, ..std::mem::take(&mut self.lost) },
             ..Self::new(self.seen, is_held)
@@ -173,8 +184,27 @@ impl Membership {
         self.spared.is_some()
     }
 
+    /// Records when the scan last advanced, or `None` if it has ended.
+    pub(crate) fn scanned(&mut self, advanced_at: Option<Duration>) {
+        if self.is_scanning() && advanced_at.is_none() {
+            (self.member, self.next_call) = (None, Duration::ZERO);
+        }
+        self.scan_advanced_at = advanced_at;
+    }
+
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.scan_advanced_at.is_some()
+    }
+
+    pub(crate) fn has_scan_stalled(&self, now: Duration) -> bool {
+        self.scan_advanced_at.is_some_and(|at| now.saturating_sub(at) >= SCAN_STALL_TIMEOUT)
+    }
+
     /// What to say now. Unless it is [`Step::Wait`], the outcome must be told before the next call of this.
     pub(crate) fn next(&mut self, now: Duration) -> Step {
+        if self.has_scan_stalled(now) {
+            return Step::Wait(HEARTBEAT_INTERVAL);
+        }
         let Some(member) = self.member else {
             return match self.next_call.checked_sub(now) {
                 Some(rest) if !rest.is_zero() => Step::Wait(rest),
@@ -192,7 +222,7 @@ impl Membership {
             };
         }
         // Who is too busy to compare what is here has to hear all the same that this server lives.
-        match self.listing.filter(|_| !self.is_unheard) {
+        match self.listing.filter(|_| !self.is_unheard && !self.is_scanning()) {
             Some((from, end)) => Step::List { member, from, end },
             None => Step::Wait(self.next_call - now),
         }
@@ -314,7 +344,8 @@ impl Membership {
 
     /// Who this server is and what it may do; `None` before it is registered.
     pub(crate) fn standing(&self) -> Option<Standing> {
-        self.member.map(|member| Standing { member, heard: self.heard, deletes: self.deletes() })
+        let (heard, deletes, is_scanning) = (self.heard, self.deletes(), self.is_scanning());
+        self.member.map(|member| Standing { member, heard, deletes, is_scanning })
     }
 
     /// The monitors have answered, and are at that state.
@@ -329,7 +360,7 @@ impl Membership {
     /// What of these is to be deleted. Not what is deleted already and only not yet acknowledged: once it is, the
     /// monitors may have the same shard put here again, and a second deletion, late, would take that one.
     fn if_allowed(&self, mut shards: Vec<ShardId>) -> Vec<ShardId> {
-        if self.is_held {
+        if self.is_held || self.is_scanning() {
             return Vec::new();
         }
         let gone: HashSet<&ShardId> = self.reaped.waiting.iter().collect();

@@ -234,3 +234,22 @@ fn what_was_made_anew_is_told_soon_and_until_it_is_heard() {
     membership.heartbeat_answered(ms(6000), ms(6010), reply(5));
     assert_eq!(membership.next(ms(9000)), heartbeat(&[], &[]));
 }
+
+#[test]
+fn a_scanning_server_changes_nothing_and_registers_again_at_the_end() {
+    let mut membership = registered(0, 5);
+    membership.scanned(Some(ms(0)));
+    assert_eq!(membership.next(ms(10)), heartbeat(&[], &[]));
+    let orders = HeartbeatReply { reap: vec![shard(1)], list: Some(Listing::ALL), ..reply(6) };
+    assert_eq!(membership.heartbeat_answered(ms(10), ms(20), orders), []);
+    assert_eq!(membership.next(ms(20)), Step::Wait(ms(990)), "it does not list");
+    let standing = membership.standing().unwrap();
+    assert!(!standing.may_put(ms(20)) && !standing.may_delete(ms(20)));
+
+    assert_eq!(membership.next(ms(60_000)), Step::Wait(ms(1000)), "a stalled scan is silent");
+    membership.scanned(None);
+    assert_eq!(membership.standing(), None, "no put precedes the second registration");
+    assert_eq!(membership.next(ms(60_000)), Step::Register);
+    membership.registered(ms(60_000), ms(60_010), &answer_at(7));
+    assert!(membership.standing().unwrap().may_delete(ms(60_010)));
+}

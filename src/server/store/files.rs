@@ -70,30 +70,30 @@ impl Files {
         }
     }
 
-    /// Stores an image; it is durable on return. `preallocate` takes room for it, or refuses.
+    /// Stores an image durably, and returns its inode number. `preallocate` takes space for it, or
+    /// refuses.
     pub(super) fn write(
         &self,
         id: ShardId,
         image: &[u8],
         preallocate: impl FnOnce(&dyn DiskFile) -> io::Result<()>,
-    ) -> Result<(), WriteFailed> {
+    ) -> Result<u64, WriteFailed> {
         let (temporary, path) = (path(id, TEMPORARY), path(id, SUFFIX));
         let written = self.disk.create(&temporary, Access::Direct).and_then(|file| {
             preallocate(&*file)?;
             file.write(0, image)?;
-            metrics::SYNCS.time(|| file.sync())
+            metrics::SYNCS.time(|| file.sync())?;
+            file.inode()
         });
-        let renamed = match written {
-            Ok(()) => self.disk.rename(&temporary, &path),
-            Err(error) => return Err(self.discard(&temporary, error)),
-        };
-        let named = match renamed {
+        let inode = written.map_err(|error| self.discard(&temporary, error))?;
+        let named = match self.disk.rename(&temporary, &path) {
             // A damaged file has the name, and keeps it.
             Err(error) if is_damage(&error) => return Err(self.discard(&temporary, error)),
             renamed => renamed.and_then(|()| self.sync_directory(directory_of(id))),
         };
         self.open.remove(&id);
-        named.map_err(|error| WriteFailed { error, is_undone: self.remove(&[id]) == [id] })
+        named.map_err(|error| WriteFailed { error, is_undone: self.remove(&[id]) == [id] })?;
+        Ok(inode)
     }
 
     /// Removes a file that did not get its name.
@@ -186,10 +186,17 @@ fn path(id: ShardId, suffix: &str) -> String {
     format!("{}/{}", directory(directory_of(id)), name(id, suffix))
 }
 
-fn directory(number: usize) -> String {
+pub(super) fn directory(number: usize) -> String {
     format!("{SHARDS}/{number:02x}")
 }
 
-fn directory_of(id: ShardId) -> usize {
+pub(super) fn directory_of(id: ShardId) -> usize {
     (id.stripe.0 >> 8) as usize % DIRECTORIES
+}
+
+/// Returns the first ID after `id` that belongs in another directory: the one with that number.
+pub(super) fn next_in_directory(id: ShardId, number: usize) -> Option<ShardId> {
+    let ahead = (number + DIRECTORIES - directory_of(id)) % DIRECTORIES;
+    let stripe = (id.stripe.0 & !0xff).checked_add((ahead as u64) << 8)?;
+    Some(ShardId { stripe: StripeId(stripe), index: ShardIndex(0) })
 }

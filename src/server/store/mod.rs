@@ -10,13 +10,17 @@
 //!
 //! Each large shard has its own file (`files`). Small shards share files (`packs`, `segment`), and
 //! so do large shards whose own file cannot be created. The list of shards is kept in memory
-//! (`index`), and is built from the directory alone (`scan`; [`survey`] reads it without changing
-//! anything). All I/O goes through the [`Disk`] trait, so that tests can crash the store at each
-//! step. All calls block, and any number of threads may make them.
+//! (`index`), and is built from the directory (`scan`, with the help of `heads`; [`survey`] reads
+//! it without changing anything). All I/O goes through the [`Disk`] trait, so that tests can crash
+//! the store at each step. All calls block, and any number of threads may make them.
+//!
+//! Until the scan ends, the store only serves reads. It does not know yet which shards it has, so it
+//! accepts no put, deletes nothing, and reports no shard as missing or lost.
 
 mod claims;
 mod files;
 mod group;
+mod heads;
 mod identity;
 mod index;
 pub(super) mod notes;
@@ -24,6 +28,7 @@ pub(crate) mod opened;
 mod packs;
 mod scan;
 pub(super) mod segment;
+mod sorted;
 mod space;
 pub(crate) mod survey;
 #[cfg(test)]
@@ -40,16 +45,21 @@ use quick_cache::sync::Cache;
 
 use self::claims::Claims;
 use self::files::Files;
+#[cfg(test)]
+pub(crate) use self::heads::PATH as HEADS;
 pub use self::identity::Identity;
 use self::index::{Condition, Entry, Index, Place, Record};
 use self::packs::{PACKS, Packs};
+pub(crate) use self::scan::Scan;
 use self::space::{Capacity, Purpose};
 use crate::codec::checksum;
 use crate::codec::shard::Head;
 use crate::env::disk::{Disk, DiskFile, is_damage, is_full};
+use crate::env::{knob, sometimes};
 use crate::server::metrics;
 use crate::types::limits::BLOCK;
 use crate::types::{ClusterId, ShardHash, StripeId};
+use crate::wire::scan::ScanStage;
 use crate::wire::servers::Usage;
 use crate::wire::shards::{Refusal, ShardId, Verdict};
 
@@ -94,6 +104,8 @@ pub struct Store {
     files: Files,
     packs: Packs,
     index: RwLock<Index>,
+    /// `None` once the scan has ended.
+    scan_stage: RwLock<Option<ScanStage>>,
     claims: Claims,
     capacity: Capacity,
     tables: Cache<ShardId, Arc<Vec<u32>>>,
@@ -106,7 +118,7 @@ pub struct Store {
     identity: Mutex<Identity>,
     /// Held while it is written.
     writing_identity: Mutex<()>,
-    /// At most [`KNOWN_DAMAGE_MAX`].
+    /// At most [`KNOWN_DAMAGE_MAX`]. During the scan, these are only suspected by a read.
     known_damage: Mutex<BTreeSet<ShardId>>,
     /// What the disk said when it last failed to take a write, until it takes one again.
     trouble: Mutex<Option<String>>,
@@ -124,11 +136,20 @@ impl Store {
         cluster: ClusterId,
         capacity: Option<u64>,
     ) -> Result<Self, OpenError> {
+        let (store, scan) = Self::start(disk, cluster, capacity)?;
+        scan.map_or(Ok(()), |scan| scan.finish(&store))?;
+        Ok(store)
+    }
+
+    /// Like [`Self::open`], but returns the rest of the scan for the caller to run.
+    pub(crate) fn start(
+        disk: Arc<dyn Disk>,
+        cluster: ClusterId,
+        capacity: Option<u64>,
+    ) -> Result<(Self, Option<Scan>), OpenError> {
         let identity = Identity::read(&*disk)?;
         check_owner(&*disk, cluster, identity)?;
         disk.make_dir(PACKS)?;
-        scan::if_possible(files::make_directories(&*disk))?;
-        scan::if_possible(disk.sync_dir(""))?;
         let identity = match identity {
             // Not written again: a server whose disk is full can start and give out what it has.
             Some(identity) => identity,
@@ -146,30 +167,80 @@ impl Store {
                 new
             }
         };
-        let found = scan::scan(&disk, cluster)?;
-        log::info!(
-            "{} shards in {} bytes, {} damaged",
-            found.index.len(),
-            found.index.used_bytes(),
-            found.lost.len()
-        );
-        Ok(Self {
+        let store = Self {
             files: Files::new(Arc::clone(&disk)),
-            packs: Packs::new(Arc::clone(&disk), cluster, &found.segments),
+            packs: Packs::new(Arc::clone(&disk), cluster),
             disk,
             cluster,
-            index: RwLock::new(found.index),
+            index: RwLock::default(),
+            scan_stage: RwLock::new(Some(ScanStage::Packs)),
             claims: Claims::default(),
             capacity: Capacity::new(capacity),
             tables: Cache::new(TABLES_MAX),
-            lost: Mutex::new(found.lost),
-            damaged: AtomicU64::new(found.quarantined),
+            lost: Mutex::default(),
+            damaged: AtomicU64::new(0),
             unsure: Mutex::default(),
             identity: Mutex::new(identity),
             writing_identity: Mutex::default(),
             known_damage: Mutex::default(),
             trouble: Mutex::default(),
-        })
+        };
+        let scan = Scan::begin(&store)?;
+        Ok((store, scan))
+    }
+
+    /// Returns the stage of the scan, or `None` once it has ended.
+    pub(crate) fn scan_stage(&self) -> Option<ScanStage> {
+        *self.scan_stage.read()
+    }
+
+    /// Takes over the scan's results, and starts to accept changes.
+    fn end_scan(&self, scan::Found { segments, mut lost, quarantined }: scan::Found) {
+        self.packs.adopt(&segments);
+        let index = self.index.read();
+        // A damaged image is no loss if the shard was put again elsewhere.
+        lost.retain(|id| index.get(*id).is_none());
+        log::info!(
+            "{} shards in {} bytes, {} damaged",
+            index.len(),
+            index.used_bytes(),
+            lost.len()
+        );
+        let is_marked = |(_, entry): &(ShardId, Entry)| entry.condition == Condition::Damaged;
+        let marked = index.iter_from(ShardId::default()).filter(is_marked);
+        let marked = marked.map(|(id, _)| id).take(KNOWN_DAMAGE_MAX).collect();
+        drop(index);
+        *self.lost.lock() = lost;
+        self.damaged.store(quarantined, Ordering::Relaxed);
+        let suspects = std::mem::replace(&mut *self.known_damage.lock(), marked);
+        *self.scan_stage.write() = None;
+        for id in suspects {
+            self.verify(id, true);
+        }
+    }
+
+    /// Returns a shard's entry. During the scan, a large shard is described by its own file.
+    fn find(&self, id: ShardId) -> Result<Entry, Refusal> {
+        let stage = self.scan_stage();
+        let entry = self.index.read().get(id);
+        let Some(stage) = stage else { return entry.ok_or(Refusal::NotFound) };
+        if let Some(packed) = entry.filter(|entry| !entry.is_file()) {
+            return Ok(packed);
+        }
+        match scan::open_by_name(self, id) {
+            Ok(Ok(entry)) => {
+                sometimes!("a scanning server opens a shard by name");
+                Ok(entry)
+            }
+            // The shard may be in a later pack, so the reader should ask again.
+            _ if stage == ScanStage::Packs => Err(Refusal::NoLeader),
+            _ => {
+                if entry.is_some() {
+                    self.remember_damage(id);
+                }
+                Err(Refusal::Disk)
+            }
+        }
     }
 
     /// Stores a shard; it is durable on return. `image` is the whole image, and is checked: its head, its
@@ -192,12 +263,21 @@ impl Store {
     }
 
     fn put_for(&self, purpose: Purpose, id: ShardId, image: &Bytes) -> Result<ShardHash, Refusal> {
+        if self.scan_stage().is_some() {
+            return Err(Refusal::NoLeader);
+        }
         let head = check_image(id, self.cluster, image)?;
         let hash = head.header.hash;
         let _claim = self.claims.take(vec![id]);
-        match self.index.read().get_any(id) {
+        let known = self.index.read().get_any(id);
+        match known {
             Some(entry) if entry.hash != hash => return Err(Refusal::OtherContent),
-            Some(entry) if entry.condition == Condition::Whole => return Ok(hash),
+            // The entry may come from the cache, so only the file proves that the shard is here.
+            Some(entry) if entry.condition == Condition::Whole => match self.verify(id, true) {
+                Verdict::Present { .. } => return Ok(hash),
+                Verdict::Unknown => return Err(Refusal::Disk),
+                Verdict::Missing | Verdict::Damaged { .. } => {}
+            },
             // Its deletion did not get through to the disk: the disk is not well.
             Some(entry) if entry.condition == Condition::Deleting => return Err(Refusal::Disk),
             _ => {}
@@ -230,7 +310,7 @@ impl Store {
     /// do not agree with theirs are given out all the same (the reader checks too, and decodes around them), and
     /// the shard is noted as damaged.
     pub fn get(&self, id: ShardId, first: u32, count: u32) -> Result<(Vec<u32>, Bytes), Refusal> {
-        let entry = self.index.read().get(id).ok_or(Refusal::NotFound)?;
+        let entry = self.find(id)?;
         let blocks = first..first.checked_add(count).ok_or(Refusal::Malformed)?;
         if blocks.is_empty() || blocks.end > entry.blocks() {
             return Err(Refusal::Malformed);
@@ -259,7 +339,7 @@ impl Store {
         let blocks = first as usize..first.checked_add(count).filter(|_| count > 0)? as usize;
         let checksums = self.tables.get(&id)?.get(blocks)?.to_vec();
         let (file, start) = match entry.place {
-            Place::File => (self.files.opened(id)?, 0),
+            Place::File { .. } => (self.files.opened(id)?, 0),
             Place::Pack(record) => (self.packs.opened(record.segment)?, record.offset),
         };
         let offset = start + entry.head_bytes + first * BLOCK;
@@ -270,7 +350,7 @@ impl Store {
 
     /// A shard as it was put, head and all.
     pub fn image(&self, id: ShardId) -> Result<Bytes, Refusal> {
-        let entry = self.index.read().get(id).ok_or(Refusal::NotFound)?;
+        let entry = self.find(id)?;
         let image = self.read(id, &entry, 0, entry.image_bytes)?;
         let is_whole = |head: Head| {
             let data = &image[entry.head_bytes as usize..];
@@ -294,7 +374,7 @@ impl Store {
             Err(Refusal::Damaged) => {}
             image => return image,
         }
-        let entry = self.index.read().get(id).ok_or(Refusal::NotFound)?;
+        let entry = self.find(id)?;
         self.head(id, &entry)?;
         if let Ok(image) = self.read(id, &entry, 0, entry.image_bytes) {
             return Ok(image);
@@ -317,8 +397,10 @@ impl Store {
 
     /// Says how a shard is; `deep` reads all of it.
     pub fn verify(&self, id: ShardId, deep: bool) -> Verdict {
-        let Some(entry) = self.index.read().get(id) else {
-            return Verdict::Missing;
+        let entry = match self.find(id) {
+            Ok(entry) => entry,
+            Err(Refusal::NotFound) => return Verdict::Missing,
+            Err(_) => return Verdict::Unknown,
         };
         if !deep && entry.condition == Condition::Whole {
             return Verdict::Present { hash: entry.hash };
@@ -346,8 +428,10 @@ impl Store {
 
     /// Says how a shard is as far as its head and its length tell.
     pub fn look(&self, id: ShardId) -> Verdict {
-        let Some(entry) = self.index.read().get(id) else {
-            return Verdict::Missing;
+        let entry = match self.find(id) {
+            Ok(entry) => entry,
+            Err(Refusal::NotFound) => return Verdict::Missing,
+            Err(_) => return Verdict::Unknown,
         };
         self.forget_descriptor(id, &entry);
         let looked = self.head(id, &entry).and_then(|_| self.check_length(id, &entry));
@@ -357,6 +441,35 @@ impl Store {
             Err(Refusal::Disk) => Verdict::Unknown,
             Err(_) => Verdict::Damaged { blocks: Vec::new() },
         }
+    }
+
+    /// Compares the names in one directory of large shards with the index, and reports the shards
+    /// whose files are gone. This costs far fewer reads than opening each file.
+    pub(crate) fn compare_names(&self, directory: u8) -> io::Result<()> {
+        let number = usize::from(directory);
+        let items = match scan::list(&*self.disk, &files::directory(number)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            items => items?,
+        };
+        let listed: HashSet<ShardId> =
+            items.iter().filter_map(|item| files::parse_name(&item.name)).collect();
+        let (mut next, mut unlisted) = (Some(ShardId::default()), Vec::new());
+        while let Some(from) = next.take() {
+            for (id, entry) in self.index.read().iter_from(from) {
+                if files::directory_of(id) != number {
+                    next = files::next_in_directory(id, number);
+                    break;
+                }
+                if entry.is_file() && entry.condition == Condition::Whole && !listed.contains(&id) {
+                    unlisted.push(id);
+                }
+            }
+        }
+        // A shard may have been put since the listing, so only its file can show that it is gone.
+        for id in unlisted {
+            self.look(id);
+        }
+        Ok(())
     }
 
     /// Shards that are damaged now, as far as is known: some of them, if they are many.
@@ -403,6 +516,9 @@ impl Store {
     /// Deletes shards. Those returned are durably gone (or were never here); for others it is to be tried
     /// again, perhaps after a restart.
     pub fn delete(&self, ids: &[ShardId]) -> Vec<ShardId> {
+        if self.scan_stage().is_some() {
+            return Vec::new();
+        }
         let _claim = self.claims.take(ids.to_vec());
         let (mut files, mut packed, mut gone) = (Vec::new(), Vec::new(), Vec::new());
         for &id in ids {
@@ -413,7 +529,7 @@ impl Store {
             };
             index.mark(id, entry, Condition::Deleting);
             match entry.place {
-                Place::File => files.push(id),
+                Place::File { .. } => files.push(id),
                 Place::Pack(record) => packed.push((id, record)),
             }
         }
@@ -504,7 +620,7 @@ impl Store {
     }
 
     fn write(&self, id: ShardId, image: &[u8]) -> Result<Place, Refusal> {
-        let written = if image.len() <= PACKED_BYTES_MAX {
+        let written = if image.len() <= knob(PACKED_BYTES_MAX, 12 << 10) {
             self.packs.append(image).map(Place::Pack)
         } else {
             let preallocate = |file: &dyn DiskFile| {
@@ -516,7 +632,7 @@ impl Store {
                 Err(failure) if failure.is_undone && is_damage(&failure.error) => {
                     self.packs.append(image).map(Place::Pack)
                 }
-                written => written.map(|()| Place::File),
+                written => written.map(|inode| Place::File { inode }),
             }
         };
         written.map_err(|failure| {
@@ -556,7 +672,9 @@ impl Store {
     fn read(&self, id: ShardId, entry: &Entry, offset: u32, length: u32) -> Result<Bytes, Refusal> {
         let length = length as usize;
         let read = match entry.place {
-            Place::File => self.files.open(id).and_then(|file| file.read(offset.into(), length)),
+            Place::File { .. } => {
+                self.files.open(id).and_then(|file| file.read(offset.into(), length))
+            }
             Place::Pack(record) => self.packs.read(record, offset, length),
         };
         read.map_err(|error| self.unreadable(id, entry, &error))
@@ -565,7 +683,7 @@ impl Store {
     /// Whether what holds a shard is as long as it has to be.
     fn check_length(&self, id: ShardId, entry: &Entry) -> Result<(), Refusal> {
         let (file, end) = match entry.place {
-            Place::File => (self.files.open(id), entry.image_bytes),
+            Place::File { .. } => (self.files.open(id), entry.image_bytes),
             Place::Pack(record) => (self.packs.file(record.segment), record.offset + record.length),
         };
         match file.and_then(|file| file.length()) {
@@ -585,13 +703,17 @@ impl Store {
 
     fn forget_descriptor(&self, id: ShardId, entry: &Entry) {
         match entry.place {
-            Place::File => self.files.forget(id),
+            Place::File { .. } => self.files.forget(id),
             Place::Pack(record) => self.packs.forget(record.segment),
         }
     }
 
     /// Notes that a shard is damaged, to be reported once; says what the reader is to be told.
     fn note_damage(&self, id: ShardId, seen: &Entry) -> Refusal {
+        if self.scan_stage().is_some() {
+            self.remember_damage(id);
+            return Refusal::Damaged;
+        }
         let before = self.index.write().mark(id, *seen, Condition::Damaged);
         match before {
             None => return Refusal::NotFound,
@@ -600,16 +722,20 @@ impl Store {
                 let ShardId { stripe, index } = id;
                 log::error!("shard {index} of stripe {stripe} is damaged, or some of it is gone");
                 self.lost.lock().push(id);
-                let mut known = self.known_damage.lock();
-                if known.len() < KNOWN_DAMAGE_MAX {
-                    known.insert(id);
-                }
+                self.remember_damage(id);
                 self.damaged.fetch_add(1, Ordering::Relaxed);
                 metrics::DAMAGED.add(1);
             }
             Some(_) => {}
         }
         Refusal::Damaged
+    }
+
+    fn remember_damage(&self, id: ShardId) {
+        let mut known = self.known_damage.lock();
+        if known.len() < KNOWN_DAMAGE_MAX {
+            known.insert(id);
+        }
     }
 }
 

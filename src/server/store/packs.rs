@@ -92,19 +92,20 @@ struct Tally {
 }
 
 impl Packs {
-    /// Knows the segments that a scan found: their numbers, and how many images are alive in each.
-    pub(super) fn new(disk: Arc<dyn Disk>, cluster: ClusterId, found: &[(u32, u32)]) -> Self {
+    /// Returns packs that can only be read until [`Self::adopt`] is called.
+    pub(super) fn new(disk: Arc<dyn Disk>, cluster: ClusterId) -> Self {
+        Self { disk, cluster, state: Mutex::default(), open: keep_open(OPEN_MAX) }
+    }
+
+    /// Takes over the segments that the scan found: their numbers, and how many images are alive in
+    /// each.
+    pub(super) fn adopt(&self, found: &[(u32, u32)]) {
         let next_number = found.iter().map(|(number, _)| number + 1).max().unwrap_or(0);
         let tallies = found.iter().map(|&(number, alive)| {
             let tally = Tally { alive, ..Tally::default() };
             (number, tally)
         });
-        Self {
-            disk,
-            cluster,
-            state: Mutex::new(State { current: None, tallies: tallies.collect(), next_number }),
-            open: keep_open(OPEN_MAX),
-        }
+        *self.state.lock() = State { current: None, tallies: tallies.collect(), next_number };
     }
 
     /// Stores an image; it is durable on return.
@@ -351,7 +352,7 @@ mod tests {
     fn fill(length: u32) -> (Arc<dyn DiskFile>, usize) {
         let disk = SimDisk::new(4 << 20);
         disk.make_dir(PACKS).unwrap();
-        let packs = Packs::new(Arc::new(disk), ClusterId(1), &[]);
+        let packs = Packs::new(Arc::new(disk), ClusterId(1));
         let image = |number: usize| vec![number as u8 + 1; length as usize];
         let (mut records, mut lengths) = (Vec::new(), Vec::new());
         while let record @ Record { segment: 0, .. } = packs.append(&image(records.len())).unwrap()
@@ -384,7 +385,7 @@ mod tests {
     fn a_sync_after_one_that_failed_proves_nothing() {
         let disk = SimDisk::new(1 << 20);
         disk.make_dir(PACKS).unwrap();
-        let packs = Packs::new(Arc::new(disk.clone()), ClusterId(1), &[]);
+        let packs = Packs::new(Arc::new(disk.clone()), ClusterId(1));
         let (writing, offset) = packs.reserve(BLOCK).unwrap();
         writing.file.write(offset.into(), &[7; BLOCK as usize]).unwrap();
         // Somebody else's sync fails, and with it these bytes are gone.

@@ -12,55 +12,55 @@ use crate::env::fixtures::ident;
 use crate::env::sim::disk::SimDisk;
 use crate::env::system::disk::SystemDisk;
 use crate::types::{Codec, ServerId, ShardIndex, StripeId};
-use crate::wire::formats::{Format, check};
+use crate::wire::formats::{Format, check, fingerprint};
 
-const CLUSTER: ClusterId = ClusterId(0xc1);
-const SMALL: usize = 30_000;
-const LARGE: usize = 300_000;
+pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
+pub(super) const SMALL: usize = 30_000;
+pub(super) const LARGE: usize = 300_000;
 /// A small and a large length, each with the file that holds stripe 1's shard of that length.
-const PLACES: [(usize, &str); 2] =
+pub(super) const PLACES: [(usize, &str); 2] =
     [(SMALL, "packs/00000000.pack"), (LARGE, "shards/00/0000000000000001-01.shard")];
 
-fn id(stripe: u64) -> ShardId {
+pub(super) fn id(stripe: u64) -> ShardId {
     ShardId { stripe: StripeId(stripe), index: ShardIndex(1) }
 }
 
 /// The mirror shard of a stripe with that many random bytes, drawn from `seed`.
-fn image_of(stripe: u64, length: usize, seed: u64) -> Bytes {
+pub(super) fn image_of(stripe: u64, length: usize, seed: u64) -> Bytes {
     let payload = Bytes::from(Random(seed).bytes(length));
     build(ident(CLUSTER, stripe, 1, 1), Codec::ReedSolomon, &payload, &[])[1].bytes()
 }
 
-fn image(stripe: u64, length: usize) -> Bytes {
+pub(super) fn image(stripe: u64, length: usize) -> Bytes {
     image_of(stripe, length, stripe)
 }
 
-fn hash_of(image: &Bytes) -> ShardHash {
+pub(super) fn hash_of(image: &Bytes) -> ShardHash {
     Head::parse(image).unwrap().header.hash
 }
 
-fn open(disk: &SimDisk) -> Store {
+pub(super) fn open(disk: &SimDisk) -> Store {
     Store::open(Arc::new(disk.clone()), CLUSTER, None).unwrap()
 }
 
-fn empty_store() -> (SimDisk, Store) {
+pub(super) fn empty_store() -> (SimDisk, Store) {
     let disk = SimDisk::new(1 << 30);
     (disk.clone(), open(&disk))
 }
 
-fn put_all(store: &Store, stripes: impl IntoIterator<Item = u64>, length: usize) {
+pub(super) fn put_all(store: &Store, stripes: impl IntoIterator<Item = u64>, length: usize) {
     for stripe in stripes {
         store.put(id(stripe), &image(stripe, length)).unwrap();
     }
 }
 
-fn listed(store: &Store) -> Vec<u64> {
+pub(super) fn listed(store: &Store) -> Vec<u64> {
     let (shards, rest) = store.list(ShardId::default(), usize::MAX);
     assert_eq!(rest, None);
     shards.iter().map(|(id, _)| id.stripe.0).collect()
 }
 
-fn assert_whole(store: &Store, id: ShardId, image: &Bytes) {
+pub(super) fn assert_whole(store: &Store, id: ShardId, image: &Bytes) {
     let hash = hash_of(image);
     assert_eq!(store.verify(id, true), Verdict::Present { hash }, "{id:?}");
     let head = Head::parse(image).unwrap();
@@ -604,8 +604,8 @@ fn what_is_found_after_a_kill_is_durable() {
 
 #[test]
 fn promises_hold_when_the_disk_dies_while_it_starts() {
-    // Between the first steps and those that look through the segments, each directory of large shards is synced.
-    for step in (0..4).chain(256..268) {
+    // The first steps repair the segments. The others sync one directory of large shards each.
+    for step in (0..14).chain([256, 268]) {
         for seed in 0..6 {
             let (disk, store) = empty_store();
             disk.fail_after(40);
@@ -678,6 +678,8 @@ fn formats_of_a_servers_files_are_those_of_their_level() {
         ("a shard", Format::Bytes(image(7, 5000).to_vec())),
         ("the header of a segment", Format::Bytes(segment::header(ClusterId(1), 2).to_vec())),
         ("the seal of a segment", Format::Bytes(segment::seal(ClusterId(1), 2).to_vec())),
+        ("a piece of the cache of heads", Format::Bytes(heads::framed(b"body"))),
+        ("the body of such a piece", Format::Type(fingerprint::<heads::Piece>)),
     ];
     check("server/store/formats.table", &found);
 }

@@ -11,6 +11,7 @@ mod network;
 mod races;
 mod rebuild;
 mod recovery;
+mod scans;
 mod silent_mounts;
 mod surveys;
 mod workload;

@@ -35,6 +35,9 @@ impl Leadership {
             register.witnessed = Witnessed::default();
         }
         log::info!("server {name} registers at {}", register.address);
+        let earlier = query::servers(&*self.store)?.into_iter().find(|(_, it)| it.name == name);
+        let has_scanned =
+            earlier.is_some_and(|(_, it)| it.info.instance.wrapping_add(1) == register.instance);
         let key = TicketKey::generate();
         let action = Action::RegisterServer { name: name.clone(), register, key };
         let before = query::op_seq(&*self.store)?;
@@ -49,8 +52,10 @@ impl Leadership {
         if let Some(record) = query::server(&*self.store, server)? {
             let now = self.clock.monotonic();
             let mut state = self.state.lock();
-            let text = format!("it serves at {}", record.info.address);
-            state.event_log.note(EventKind::ServerStarted, &name, text);
+            if !has_scanned {
+                let text = format!("it serves at {}", record.info.address);
+                state.event_log.note(EventKind::ServerStarted, &name, text);
+            }
             state.servers.registered(server, &record, now);
             state.ticket_keys.insert(server, key);
             state.registered_on(caller, (server, epoch));

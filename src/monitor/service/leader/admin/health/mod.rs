@@ -199,6 +199,8 @@ struct Domains {
     up: usize,
     /// ... and with them those that are away.
     expected: usize,
+    /// Those that take data now, or will when their servers have scanned their disks.
+    after_scans: usize,
     all: usize,
 }
 
@@ -214,6 +216,9 @@ impl Domains {
             class,
             up: count(&|server| takes_data(&server.status)),
             expected: count(&|server| server.is_away || takes_data(&server.status)),
+            after_scans: count(&|server| {
+                takes_data(&server.status) || server.status.scan().is_some()
+            }),
             all: count(&|_| true),
         }
     }
@@ -230,6 +235,7 @@ impl Domains {
     /// Says how to get `needed` domains.
     fn remedy(&self, needed: usize) -> &'static str {
         match self.class {
+            _ if self.after_scans >= needed => "wait until the servers have scanned their disks",
             _ if self.all >= needed => "bring the other servers back into service",
             StorageClass::LENT => "lend space on more computers (okapifs lend SIZE)",
             StorageClass::NONE => "add a machine (okapifs join)",
@@ -268,7 +274,15 @@ fn waits(path: &str, entry: &VolumeEntry, domains: &Domains) -> String {
 fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
     let StripesStatus { total, at_risk, missing_shards, unreadable } = snapshot.stripes;
     let mut reasons = Vec::new();
-    if unreadable > 0 {
+    let servers = || snapshot.servers.iter().filter(|it| !it.is_away).map(|it| &it.status);
+    let are_all_up = servers().all(|server| server.state == ServerState::Up);
+    if unreadable > 0 && are_all_up && servers().any(|server| server.scan().is_some()) {
+        let why = format!(
+            "the shards of {} are not confirmed until the servers have scanned their disks",
+            counted(unreadable, "stripe")
+        );
+        reasons.push((Health::Warn, why));
+    } else if unreadable > 0 {
         let why = format!(
             "{} may not be readable, because too many shards are missing or damaged: start the servers that are down; if they are gone for good, `okapifs check` lists the lost files: remove them, or restore them from a backup",
             counted(unreadable, "stripe")

@@ -19,7 +19,11 @@ pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason>
                 "server {name} deletes nothing, because the monitors' metadata has gone back in time, or marks too many of its shards as unused: it may hold the only copy of files that they forgot. Only if no file is missing, run `okapifs server allow-deleting {name}`"
             ));
         }
-        if is_up && let Some(trouble) = trouble {
+        if server.status.scan().is_some() {
+            reasons.push(format!(
+                "server {name} is still scanning its disk: it serves reads, and accepts writes when the scan has ended"
+            ));
+        } else if is_up && let Some(trouble) = trouble {
             reasons.push(format!("server {name} cannot write to its disk ({dir}): {trouble}"));
         }
         let Scrubbed { damaged_lately, damaged_days, .. } = server.status.scrub;

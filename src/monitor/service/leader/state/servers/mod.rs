@@ -27,6 +27,7 @@ use crate::types::{
     StorageClass, StripeId, StripeRecord, Timestamp, VolumeEntry, VolumeId,
 };
 use crate::wire::metadata::Absence;
+use crate::wire::scan::ScanProgress;
 use crate::wire::servers::{Listing, Scrubbed, Usage};
 use crate::wire::shards::ShardId;
 
@@ -149,7 +150,7 @@ struct Server {
     missing: BTreeSet<ShardId>,
     /// Orders to delete up to there are held back (see [`copies`]).
     held_up_to: Option<ShardId>,
-    /// What its disk says, if it does not take writes.
+    /// Why it accepts no writes: its disk's error, or the progress of its scan.
     trouble: Option<String>,
     contact: Contact,
     /// An administrator has allowed it to delete, and it has not yet confirmed that it does.
@@ -426,12 +427,10 @@ impl Servers {
     /// Clients find out by themselves that it takes nothing, and when it does again.)
     pub(crate) fn troubled(&mut self, id: ServerId, trouble: Option<String>) {
         let Some(server) = self.servers.get_mut(&id) else { return };
-        if server.trouble.is_none()
-            && let Some(why) = &trouble
-        {
+        let is_news = std::mem::replace(&mut server.trouble, trouble).is_none();
+        if let Some(why) = server.trouble.as_ref().filter(|_| is_news && !server.is_scanning()) {
             log::error!("server {id} cannot write to its disk: {why}");
         }
-        server.trouble = trouble;
     }
 
     /// What is wrong with a server's disk.
@@ -530,7 +529,9 @@ impl Servers {
 
     /// The servers that are up and delete what they are told to.
     pub(crate) fn deleting(&self) -> Vec<ServerId> {
-        let deletes = |server: &&Server| server.is_up_and_heard() && server.is_deleting();
+        let deletes = |server: &&Server| {
+            server.is_up_and_heard() && server.is_deleting() && !server.is_scanning()
+        };
         self.servers.values().filter(deletes).map(|server| server.entry.id).collect()
     }
 
@@ -654,6 +655,11 @@ impl Server {
             let is_suspect = state == ServerState::Suspect;
             revisions.bump(if is_suspect { Outdated::Map } else { Outdated::Both });
         }
+    }
+
+    /// Returns true if its last heartbeat reported a scan in progress.
+    fn is_scanning(&self) -> bool {
+        self.trouble.as_deref().and_then(ScanProgress::from_trouble).is_some()
     }
 
     fn is_up_and_heard(&self) -> bool {

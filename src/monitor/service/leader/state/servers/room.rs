@@ -108,7 +108,9 @@ impl Servers {
     fn rooms_for(&self, kind: RoomKind, without: &[ServerId]) -> Vec<u64> {
         let is_taken = |server: &Server| kind.class.takes(server.entry.class);
         let is_present = |server: &Server| {
-            let is_well = server.entry.state != ServerState::Down && server.trouble.is_none();
+            // Writers wait for a scan to end, so they must not be told that there is no space.
+            let will_write = server.trouble.is_none() || server.is_scanning();
+            let is_well = server.entry.state != ServerState::Down && will_write;
             is_well && !without.contains(&server.entry.id)
         };
         let mut rooms =

@@ -1,0 +1,150 @@
+//! The scanner, which runs the store's scan in the background and then keeps its cache of heads
+//! fresh.
+//!
+//! One thread does both, so the cache is never written twice at once. The thread publishes the
+//! scan's progress, which [`member`](super::member) sends with each heartbeat.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
+
+use super::shared::Shared;
+use super::store::Scan;
+use crate::env::knob;
+use crate::env::worker::{self, Event, Next, Queue};
+use crate::wire::scan::{ScanProgress, ScanStage};
+
+/// How long the registration waits for the packs and the directories. A server with little data
+/// then never appears as scanning.
+const HEAD_START: Duration = Duration::from_secs(3);
+/// How often the cache is saved at most. New damage must be in it within a minute.
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a server that stops waits for its cache to be saved.
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The state of a scan that has not ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scanning {
+    pub(super) progress: ScanProgress,
+    /// When the latest step ended.
+    pub(super) advanced_at: Duration,
+    stage_began_at: Duration,
+}
+
+pub(super) struct Scanner {
+    /// A job asks the thread to save the cache and stop.
+    stops: Queue<oneshot::Sender<()>>,
+    /// `None` once the scan has ended.
+    pub(super) scanning: watch::Receiver<Option<Scanning>>,
+    failure: oneshot::Receiver<io::Error>,
+}
+
+impl Scanner {
+    pub(super) fn start(shared: Arc<Shared>, mut scan: Option<Scan>) -> io::Result<Self> {
+        let mut checked_at = shared.clock.monotonic();
+        let first = scan.as_ref().map(|scan| Scanning::at(scan.position(), None, checked_at));
+        let (publisher, scanning) = watch::channel(first);
+        let (report, failure) = oneshot::channel();
+        let (mut report, interval) = (Some(report), knob(SAVE_INTERVAL, Duration::from_secs(2)));
+        let at_once = Next::JobOrAfter(Duration::ZERO);
+        let step = move |event: Event<oneshot::Sender<()>>, _: &_| {
+            match event {
+                Event::Timeout => {}
+                Event::Closed => return Next::Stop,
+                Event::Job(stopped) => {
+                    save_heads(&shared);
+                    stopped.send(()).unwrap_or(());
+                    return Next::Stop;
+                }
+            }
+            if let Some(rest) = scan.take() {
+                match rest.step(&shared.store) {
+                    Ok(rest) => scan = rest,
+                    Err(error) => {
+                        drop(report.take().map(|report| report.send(error)));
+                        return Next::Stop;
+                    }
+                }
+                let (before, now) = (*publisher.borrow(), shared.clock.monotonic());
+                publisher
+                    .send_replace(scan.as_ref().map(|it| Scanning::at(it.position(), before, now)));
+            }
+            if shared.clock.monotonic() >= checked_at + interval {
+                if shared.store.are_heads_due() {
+                    save_heads(&shared);
+                }
+                checked_at = shared.clock.monotonic();
+            }
+            let rest = (checked_at + interval).saturating_sub(shared.clock.monotonic());
+            if scan.is_some() { at_once } else { Next::JobOrAfter(rest) }
+        };
+        let (stops, _) = worker::start("scanner", at_once, step)?;
+        Ok(Self { stops, scanning, failure })
+    }
+
+    /// Waits briefly until only large shards are left to scan. The registration never waits for
+    /// those.
+    pub(super) async fn give_head_start(&mut self) {
+        let is_listed = |scanning: &Option<Scanning>| {
+            scanning.is_none_or(|it| it.progress.stage > ScanStage::Directories)
+        };
+        drop(timeout(HEAD_START, self.scanning.wait_for(is_listed)).await);
+    }
+
+    /// Resolves if the scan fails.
+    pub(super) async fn failure(&mut self) -> io::Error {
+        (&mut self.failure).await.unwrap_or_else(|_| io::Error::other("the scan has panicked"))
+    }
+
+    /// Ends the scan, and saves the heads that are known so far.
+    pub(super) async fn stop(self) {
+        let (stopped, has_stopped) = oneshot::channel();
+        if self.stops.send(stopped).is_ok() && timeout(STOP_TIMEOUT, has_stopped).await.is_err() {
+            log::warn!("the cache of heads was not saved in time, so the next start takes longer");
+        }
+    }
+}
+
+fn save_heads(shared: &Shared) {
+    if let Err(error) = shared.store.save_heads() {
+        log::warn!("the cache of heads cannot be saved, so the next start takes longer: {error}");
+    }
+}
+
+impl Scanning {
+    /// Returns the state at this position, with the time left at the stage's pace so far.
+    fn at(
+        (stage, done, total): (ScanStage, u64, u64),
+        before: Option<Self>,
+        now: Duration,
+    ) -> Self {
+        let same_stage = before.filter(|before| before.progress.stage == stage);
+        let stage_began_at = same_stage.map_or(now, |before| before.stage_began_at);
+        let seconds = (now - stage_began_at).as_secs_f64();
+        let seconds_left =
+            (done > 0).then(|| (seconds * (total - done) as f64 / done as f64).ceil() as u64);
+        let progress = ScanProgress { stage, done, total, seconds_left };
+        Self { progress, advanced_at: now, stage_began_at }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_left_follows_the_pace_of_the_present_stage() {
+        let mut state = None;
+        let mut left = |stage, done, second| {
+            let now = Scanning::at((stage, done, 100), state, Duration::from_secs(second));
+            state.insert(now).progress.seconds_left
+        };
+        assert_eq!(left(ScanStage::Packs, 0, 5), None);
+        assert_eq!(left(ScanStage::Packs, 25, 15), Some(30));
+        assert_eq!(left(ScanStage::Heads, 0, 50), None);
+        assert_eq!(left(ScanStage::Heads, 1, 52), Some(198));
+    }
+}

@@ -1,0 +1,127 @@
+//! The scan of the large shards, which have a file each.
+//!
+//! Files with temporary names come from puts that were never acknowledged, and are removed. A file
+//! that is truncated, damaged or foreign is quarantined.
+
+use std::io;
+
+use super::{entry, id_of, if_possible, list};
+use crate::codec::shard::BadShard;
+use crate::env::disk::{Access, Disk, is_damage};
+use crate::server::store::Store;
+use crate::server::store::files::{self, QUARANTINE, SHARDS, TEMPORARY};
+use crate::server::store::index::{Entry, Place};
+use crate::types::ClusterId;
+use crate::wire::shards::ShardId;
+
+pub(super) fn directories(disk: &dyn Disk) -> io::Result<Vec<String>> {
+    let items = disk.list(SHARDS)?.into_iter().filter(|item| item.is_dir);
+    Ok(items.map(|item| format!("{SHARDS}/{}", item.name)).collect())
+}
+
+/// Moves intact files back from the quarantine. A bad cable may have made them look unreadable.
+pub(super) fn take_back(disk: &dyn Disk, cluster: ClusterId) -> io::Result<()> {
+    for item in list(disk, QUARANTINE)? {
+        let Some(id) = files::parse_name(&item.name) else { continue };
+        let (aside, path) = (files::quarantined_path_of(id), files::path_of(id));
+        let is_whole = matches!(examine(disk, cluster, &aside, id), Ok(Ok(_)));
+        // The shard may have been rebuilt meanwhile.
+        let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+        if is_whole && disk.open(&path, Access::Cached).is_err_and(is_missing) {
+            log::info!("{aside} is whole: it is {path} again");
+            if_possible(disk.rename(&aside, &path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds a directory's shards to the index as unread, and syncs the directory.
+pub(super) fn list_directory(store: &Store, dir: &str) -> io::Result<()> {
+    for item in list(&*store.disk, dir)? {
+        let path = format!("{dir}/{}", item.name);
+        if item.name.ends_with(TEMPORARY) {
+            if_possible(store.disk.remove(&path))?;
+            continue;
+        }
+        let Some(id) = files::parse_name(&item.name).filter(|id| files::path_of(*id) == path)
+        else {
+            log::warn!("{path} is not a shard, or not in its directory; it is left alone");
+            continue;
+        };
+        if store.index.read().get_any(id).is_some() {
+            // The shard was put into a pack while the filesystem had damaged this file.
+            store.files.forget(id);
+            if_possible(store.disk.remove(&path))?;
+        } else {
+            store.index.write().insert(id, Entry::unread(Place::File { inode: item.inode }));
+        }
+    }
+    if_possible(store.disk.sync_dir(dir))
+}
+
+/// Reads an unread shard's head into the index. Returns false if the file was quarantined instead.
+pub(super) fn read_head(store: &Store, id: ShardId, place: Place) -> io::Result<bool> {
+    let why = match open_by_name(store, id)? {
+        Ok(entry) => {
+            // The next scan compares the number that the directory lists. On some filesystems, it
+            // differs from the number that the file reports.
+            store.index.write().insert(id, Entry { place, ..entry });
+            return Ok(true);
+        }
+        Err(why) => why,
+    };
+    let (disk, path) = (&store.disk, files::path_of(id));
+    log::error!("{path} goes into {QUARANTINE}: {why}");
+    store.index.write().remove(id);
+    store.files.forget(id);
+    match disk.rename(&path, &files::quarantined_path_of(id)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        renamed => if_possible(renamed)?,
+    }
+    if_possible(disk.sync_dir(QUARANTINE))?;
+    if_possible(disk.sync_dir(&files::directory(files::directory_of(id))))?;
+    Ok(false)
+}
+
+/// Describes a large shard from its file alone. The inner error says why the file is unusable.
+pub(in crate::server::store) fn open_by_name(
+    store: &Store,
+    id: ShardId,
+) -> io::Result<Result<Entry, String>> {
+    match examine(&*store.disk, store.cluster, &files::path_of(id), id) {
+        Err(error) if is_damage(&error) || error.kind() == io::ErrorKind::NotFound => {
+            Ok(Err(format!("{} ({error})", BadShard::Unreadable)))
+        }
+        examined => examined,
+    }
+}
+
+/// Reads the head of a large shard. The inner error says why the file is not that shard.
+fn examine(
+    disk: &dyn Disk,
+    cluster: ClusterId,
+    path: &str,
+    id: ShardId,
+) -> io::Result<Result<Entry, String>> {
+    let file = disk.open(path, Access::Cached)?;
+    let length = file.length()?;
+    let head = match files::read_head(&*file, 0)? {
+        Ok(head) => head,
+        // Written by a later okapifs: it is not damaged, and nothing of ours to put aside.
+        Err(error @ BadShard::Version(_)) => {
+            return Err(io::Error::other(format!("{path}: {error}")));
+        }
+        Err(error) => return Ok(Err(error.to_string())),
+    };
+    let header = head.header;
+    let need = u64::from(header.image_bytes());
+    Ok(if header.ident.cluster != cluster {
+        Err(format!("it belongs to cluster {}", header.ident.cluster))
+    } else if id_of(&header) != id {
+        Err("its name is another shard's".into())
+    } else if length != need {
+        Err(BadShard::CutOff { have: length, need }.to_string())
+    } else {
+        Ok(entry(&header, Place::File { inode: file.inode()? }))
+    })
+}

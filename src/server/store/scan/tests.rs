@@ -1,0 +1,272 @@
+//! Tests of a store that is still scanning, and of its cache of heads.
+
+use std::sync::Arc;
+
+use super::super::tests::*;
+use super::*;
+use crate::env::sim::disk::SimDisk;
+use crate::server::store::Identity;
+use crate::types::ServerId;
+use crate::wire::shards::{Refusal, Verdict};
+
+/// More shards than the sample has, in several pieces of the cache.
+const SHARDS: u64 = 20;
+
+/// Returns the disk of a registered server with large shards, which are all in its cache.
+fn cached_disk() -> SimDisk {
+    let (disk, store) = empty_store();
+    store.set_identity(Identity { server: Some(ServerId(1)), ..store.identity() }).unwrap();
+    put_all(&store, 0..SHARDS, LARGE);
+    store.save_heads().unwrap();
+    disk
+}
+
+fn start(disk: &SimDisk) -> (Store, Option<Scan>) {
+    Store::start(Arc::new(disk.clone()), CLUSTER, None).unwrap()
+}
+
+/// Runs the scan until it has reached a stage.
+fn reach(stage: ScanStage, store: &Store, scan: Option<Scan>) -> Scan {
+    let mut scan = scan.expect("a registered server scans in the background");
+    while scan.position().0 < stage {
+        scan = scan.step(store).unwrap().expect("the scan has that stage");
+    }
+    scan
+}
+
+/// Opens the store, and counts the large shards that were opened for that.
+fn open_counting(disk: &SimDisk) -> (Store, u64) {
+    let (store, scan) = start(disk);
+    let scan = reach(ScanStage::Cache, &store, scan);
+    let before = disk.opens();
+    scan.finish(&store).unwrap();
+    (store, disk.opens() - before)
+}
+
+fn path(stripe: u64) -> String {
+    files::path_of(id(stripe))
+}
+
+fn all() -> Vec<u64> {
+    (0..SHARDS).collect()
+}
+
+#[test]
+fn a_scanning_store_serves_reads_and_changes_nothing() {
+    let disk = cached_disk();
+    put_all(&open(&disk), [30], SMALL);
+    disk.flip(&path(3), 50, 1);
+    disk.remove(heads::PATH).unwrap();
+    let before = disk.opens();
+    let (store, mut scan) = start(&disk);
+    assert_eq!(disk.opens() - before, 2, "only the identity and the note of a failure");
+    assert_eq!(store.get(id(30), 0, 1), Err(Refusal::NoLeader), "it may be in a later pack");
+    scan = scan.unwrap().step(&store).unwrap();
+    while let Some(rest) = scan {
+        assert!(store.get(id(19), 0, 1).is_ok() && store.get(id(30), 0, 1).is_ok());
+        assert_eq!(store.get(id(99), 0, 1), Err(Refusal::Disk));
+        assert_eq!(store.verify(id(99), true), Verdict::Unknown);
+        assert_eq!(store.put(id(99), &Bytes::new()), Err(Refusal::NoLeader));
+        assert_eq!((store.delete(&[id(1), id(99)]), store.take_lost()), (vec![], vec![]));
+        scan = rest.step(&store).unwrap();
+    }
+    assert_eq!(store.take_lost(), [id(3)]);
+    assert_eq!(store.get(id(99), 0, 1), Err(Refusal::NotFound));
+    assert_eq!(store.latest_stripe(), Some(id(30).stripe));
+}
+
+#[test]
+fn a_start_with_a_cache_opens_only_the_sample_and_the_unsaved_shards() {
+    let disk = cached_disk();
+    let (store, opened) = open_counting(&disk);
+    assert_eq!((opened, listed(&store)), (SAMPLE_SHARDS as u64, all()));
+    put_all(&store, [30, 0x1234], LARGE);
+    assert_eq!(store.delete(&[id(0)]), [id(0)]);
+    let expected = (store.list(ShardId::default(), 99), store.usage(1).unwrap());
+    disk.crash(1);
+    let (store, opened) = open_counting(&disk);
+    assert_eq!(opened, SAMPLE_SHARDS as u64 + 2);
+    assert_eq!((store.list(ShardId::default(), 99), store.usage(1).unwrap()), expected);
+}
+
+#[test]
+fn only_the_directory_says_which_shards_exist() {
+    let disk = cached_disk();
+    disk.remove(&path(4)).unwrap();
+    disk.remove(&path(5)).unwrap();
+    let other = image_of(5, 2 * LARGE, 99);
+    disk.create(&path(5), Access::Cached).unwrap().write(0, &other).unwrap();
+    let (store, opened) = open_counting(&disk);
+    assert_eq!(opened, SAMPLE_SHARDS as u64 + 1);
+    assert_eq!(store.verify(id(4), false), Verdict::Missing);
+    assert_eq!(store.verify(id(5), false), Verdict::Present { hash: hash_of(&other) });
+}
+
+#[test]
+fn a_difference_in_the_sample_discards_the_whole_cache() {
+    let disk = cached_disk();
+    // Too few shards are intact to fill the sample.
+    let intact = SAMPLE_SHARDS as u64 - 1;
+    for stripe in intact..SHARDS {
+        disk.open(&path(stripe), Access::Cached).unwrap().set_length(8192).unwrap();
+    }
+    let store = open(&disk);
+    assert_eq!(listed(&store), Vec::from_iter(0..intact));
+    assert_eq!(store.take_lost(), Vec::from_iter((intact..SHARDS).map(id)));
+    assert!(!disk.files().contains(&heads::PATH.to_owned()));
+}
+
+#[test]
+fn a_damaged_cache_costs_only_time() {
+    let intact = cached_disk();
+    let length = intact.open(heads::PATH, Access::Cached).unwrap().length().unwrap() as usize;
+    let spoilers: [&dyn Fn(&SimDisk); 7] = [
+        &|disk| disk.flip(heads::PATH, 0, 0),
+        &|disk| disk.flip(heads::PATH, 11, 7),
+        &|disk| disk.flip(heads::PATH, length / 2, 3),
+        &|disk| disk.break_sector(heads::PATH, length - 1),
+        &|disk| disk.break_inode(heads::PATH, libc::EUCLEAN),
+        &|disk| disk.open(heads::PATH, Access::Cached).unwrap().set_length(100).unwrap(),
+        &|disk| disk.open(heads::PATH, Access::Cached).unwrap().set_length(0).unwrap(),
+    ];
+    let expected = open(&intact).list(ShardId::default(), 99);
+    for spoil in spoilers {
+        let disk = intact.copy();
+        spoil(&disk);
+        assert_eq!(open(&disk).list(ShardId::default(), 99), expected);
+    }
+    let foreign = heads::Reader::open(&intact, ClusterId(7)).unwrap().read().unwrap_err();
+    assert!(foreign.to_string().contains("another cluster"), "{foreign}");
+}
+
+#[test]
+fn packed_shards_are_never_cached() {
+    let (disk, store) = empty_store();
+    put_all(&store, [1], SMALL);
+    put_all(&store, [2], LARGE);
+    store.save_heads().unwrap();
+    let cached = heads::Reader::open(&disk, CLUSTER).unwrap().read().unwrap();
+    assert_eq!(Vec::from_iter(cached.iter().map(|(id, _)| *id)), [id(2)]);
+}
+
+#[test]
+fn a_crash_at_any_step_of_a_save_leaves_a_usable_cache() {
+    let intact = cached_disk();
+    for step in 0.. {
+        let disk = intact.copy();
+        let store = open(&disk);
+        put_all(&store, [30], LARGE);
+        disk.fail_after(step);
+        let saved = store.save_heads();
+        disk.crash(step);
+        let (store, opened) = open_counting(&disk);
+        assert!(opened <= SAMPLE_SHARDS as u64 + u64::from(saved.is_err()), "step {step}");
+        assert_eq!(store.count() as u64, SHARDS + 1);
+        if saved.is_ok() {
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_stop_during_the_scan_keeps_the_cache_and_the_heads_read_so_far() {
+    let disk = cached_disk();
+    let (store, scan) = start(&disk);
+    let scan = reach(ScanStage::Cache, &store, scan).step(&store).unwrap();
+    store.index.write().unsaved.shards += 1;
+    store.save_heads().unwrap();
+    drop(scan);
+    assert_eq!(open_counting(&disk).1, SAMPLE_SHARDS as u64, "a partly loaded cache is not saved");
+
+    disk.remove(heads::PATH).unwrap();
+    let (store, scan) = start(&disk);
+    drop(reach(ScanStage::Heads, &store, scan));
+    for stripe in 0..SHARDS - 3 {
+        let place = store.index.read().get_any(id(stripe)).unwrap().place;
+        assert!(large::read_head(&store, id(stripe), place).unwrap());
+    }
+    store.save_heads().unwrap();
+    assert_eq!(open_counting(&disk).1, SAMPLE_SHARDS as u64 + 3);
+}
+
+#[test]
+fn damage_is_due_at_once_and_is_remembered_across_starts() {
+    let disk = cached_disk();
+    let store = open(&disk);
+    put_all(&store, [30], LARGE);
+    assert!(!store.are_heads_due());
+    disk.flip(&path(2), LARGE / 2, 1);
+    assert!(matches!(store.verify(id(2), true), Verdict::Damaged { .. }));
+    disk.fill(true);
+    store.save_heads().unwrap_err();
+    assert!(store.are_heads_due(), "a failed save is repeated");
+    disk.fill(false);
+    store.save_heads().unwrap();
+    assert!(!store.are_heads_due());
+    let store = open(&disk);
+    assert!(!listed(&store).contains(&2));
+    assert_eq!((store.known_damage(), store.damaged()), (BTreeSet::from([id(2)]), 0));
+    put_all(&store, [2], LARGE);
+    assert!(store.are_heads_due(), "a stale mark would have the shard rebuilt again");
+}
+
+#[test]
+fn damage_that_a_read_finds_during_the_scan_is_reported_at_its_end() {
+    let disk = cached_disk();
+    disk.flip(&path(2), LARGE / 2, 1);
+    let (store, scan) = start(&disk);
+    assert_eq!(store.image(id(2)), Err(Refusal::Damaged));
+    assert_eq!(store.take_lost(), []);
+    scan.unwrap().finish(&store).unwrap();
+    assert_eq!(store.take_lost(), [id(2)]);
+}
+
+#[test]
+fn a_repeated_put_repairs_a_shard_that_only_seems_to_be_here() {
+    for (length, path) in PLACES {
+        let (disk, store) = empty_store();
+        put_all(&store, [1], length);
+        disk.flip(path, 20_000, 1);
+        put_all(&store, [1], length);
+        assert_whole(&open(&disk), id(1), &image(1, length));
+    }
+}
+
+#[test]
+fn comparing_names_finds_removed_files_and_opens_no_others() {
+    let (disk, store) = empty_store();
+    let (here, gone) = ([0x0105, 0x0200, 0x1_0300], [0x0106, 0x2_01ff, u64::MAX >> 1]);
+    put_all(&store, here.into_iter().chain(gone), LARGE);
+    put_all(&store, [0x0107], SMALL);
+    gone.into_iter().for_each(|stripe| disk.remove(&path(stripe)).unwrap());
+    let before = disk.opens();
+    store.compare_names(1).unwrap();
+    assert_eq!(store.take_lost(), [id(gone[0]), id(gone[1])]);
+    (0..=u8::MAX).for_each(|directory| store.compare_names(directory).unwrap());
+    assert_eq!((store.take_lost(), disk.opens() - before), (vec![id(gone[2])], 3));
+}
+
+/// Restored monitors are recognized by the highest stripe ID alone if the identity is lost.
+#[test]
+fn a_server_without_an_identity_knows_all_names_before_it_registers() {
+    let disk = cached_disk();
+    disk.remove("identity").unwrap();
+    let (store, scan) = start(&disk);
+    assert_eq!(store.latest_stripe(), Some(id(SHARDS - 1).stripe));
+    assert_eq!(scan.unwrap().position().0, ScanStage::Cache);
+    assert!(start(&SimDisk::new(1 << 30)).1.is_none(), "a new server has nothing to scan");
+}
+
+/// Otherwise each restart would register, and the monitors would never give the server up.
+#[test]
+fn after_a_failed_scan_a_start_waits_for_the_whole_scan() {
+    let disk = cached_disk();
+    disk.remove(heads::PATH).unwrap();
+    disk.break_inode(&path(7), libc::EACCES);
+    let (store, scan) = start(&disk);
+    scan.unwrap().finish(&store).unwrap_err();
+    assert!(Store::start(Arc::new(disk.clone()), CLUSTER, None).is_err());
+    disk.mend();
+    assert!(start(&disk).1.is_none());
+    assert!(start(&disk).1.is_some(), "the failure is forgotten");
+}

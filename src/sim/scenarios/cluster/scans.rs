@@ -1,0 +1,103 @@
+//! Servers that need a long time to scan their disks after a start.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use super::files::Files;
+use super::{MIB, assert_stays, server, wait_for_status};
+use crate::sim::checks::{check_at_rest, check_leaks};
+use crate::sim::cluster::{Cluster, Shape};
+use crate::sim::run::scenario;
+use crate::types::{Health, ServerState};
+use crate::wire::admin::{Request, Response, Status};
+use crate::wire::events::EventKind;
+
+const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
+
+/// Makes each step of these servers' scans take this long.
+fn pace_scans(cluster: &Cluster, names: &[&str], seconds: u64) {
+    for name in names {
+        cluster.host(name).machine.hardware.lock().scan_delay = Duration::from_secs(seconds);
+    }
+}
+
+async fn restart(cluster: &Cluster, names: &[&str]) {
+    join_all(names.iter().map(|name| cluster.host(name).restart())).await;
+}
+
+fn scanning(status: &Status) -> usize {
+    status.servers.iter().filter(|server| server.scan().is_some()).count()
+}
+
+#[test]
+fn while_all_servers_scan_reads_work_and_writes_wait() {
+    const PACKED: usize = 200_000;
+    scenario(Shape::SMALL, async |cluster| {
+        let (writer, reader) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        writer.fill("large", MIB).await;
+        for number in 0..12 {
+            writer.fill(&number.to_string(), PACKED).await;
+        }
+        pace_scans(cluster, &SERVERS, 25);
+        restart(cluster, &SERVERS).await;
+        let since = Instant::now();
+        reader.assert_filled("large", MIB).await;
+        assert!(since.elapsed() < Duration::from_secs(10), "{:?}", since.elapsed());
+        reader.assert_filled("11", PACKED).await;
+        assert!(since.elapsed() > Duration::from_secs(60), "the last pack is scanned last");
+
+        let status = cluster.admin.status().await.unwrap();
+        let reasons = status.reasons.join("\n");
+        assert_eq!((scanning(&status), status.health), (3, Health::Error), "writes wait");
+        assert!(reasons.contains("wait until the servers have scanned their disks"), "{reasons}");
+        assert!(!reasons.contains("cannot write") && !reasons.contains("lost files"), "{reasons}");
+        let mut write = Box::pin(writer.fill("new", MIB));
+        assert!(timeout(Duration::from_secs(120), &mut write).await.is_err());
+        pace_scans(cluster, &SERVERS, 0);
+        write.await;
+        reader.assert_filled("new", MIB).await;
+        check_at_rest(cluster).await;
+    });
+}
+
+#[test]
+fn beside_a_scanning_server_writes_go_on_and_deletions_wait() {
+    scenario(Shape::SMALL, async |cluster| {
+        let files = Files::on(cluster, 1);
+        files.fill("old", MIB).await;
+        pace_scans(cluster, &["server-1"], 5);
+        restart(cluster, &["server-1"]).await;
+        wait_for_status(cluster, "server-1 scans", |status| scanning(status) == 1).await;
+        timeout(Duration::from_secs(2), files.fill("new", MIB)).await.unwrap();
+        files.unlink("old").await.unwrap();
+        assert_stays(cluster, 30, |status| status.health == Health::Warn && scanning(status) == 1)
+            .await;
+        let losses = cluster.admin.losses(&["server-2".to_owned()]).await.unwrap();
+        assert_eq!(losses.unsure, ["server-1"], "no other server may be stopped yet");
+        pace_scans(cluster, &["server-1"], 0);
+        check_at_rest(cluster).await;
+        let events = cluster.admin.ask(&Request::Events { after: 0 }).await.unwrap();
+        let Response::Events(events) = events else { panic!("{events:?}") };
+        let starts = events.iter().filter(|event| event.kind == EventKind::ServerStarted);
+        assert_eq!(starts.count(), SERVERS.len() + 1, "the scan's end is not another start");
+        check_leaks(cluster).await;
+    });
+}
+
+#[test]
+fn a_server_whose_scan_stalls_counts_as_down_until_it_advances() {
+    scenario(Shape::SMALL, async |cluster| {
+        Files::on(cluster, 1).fill("file", MIB).await;
+        pace_scans(cluster, &["server-1"], 100);
+        restart(cluster, &["server-1"]).await;
+        wait_for_status(cluster, "server-1 scans", |status| scanning(status) == 1).await;
+        pace_scans(cluster, &["server-1"], 0);
+        wait_for_status(cluster, "server-1 is down", |status| {
+            server(status, "server-1").unwrap().state == ServerState::Down
+        })
+        .await;
+        check_at_rest(cluster).await;
+    });
+}
