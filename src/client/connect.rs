@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::config::{Config, ConnectError, Remember, View};
+use super::core::memory::MemoryBudget;
 use super::deferred_ops::sender;
 use super::files::Files;
 use super::fs::{Fs, KERNEL_EXPIRY, keep_snapshots, park};
@@ -21,7 +22,7 @@ use super::net::counts::{Counted, Counts};
 use super::net::link::{Monitors, Shards};
 use super::net::monitors::MonitorLink;
 use super::net::servers::ServerLinks;
-use super::read::blocks::{Blocks, CACHE_BYTES};
+use super::read::blocks::Blocks;
 use super::read::reader::Reader;
 use super::recovery::{self, Recovery};
 use super::session::Session;
@@ -59,21 +60,23 @@ impl Fs {
     ///
     /// Returns a [`ConnectError`], whose message says what to do.
     pub async fn connect(config: Config) -> Result<Arc<Self>, ConnectError> {
-        Self::connect_with(config, &View::default()).await
+        Self::connect_with(config, &View::default(), MemoryBudget::default()).await
     }
 
-    /// Like [`Self::connect`], but with a given view of the snapshots.
+    /// Like [`Self::connect`], but with a given view of the snapshots and memory budget.
     pub(crate) async fn connect_with(
         config: Config,
         view: &View,
+        memory: MemoryBudget,
     ) -> Result<Arc<Self>, ConnectError> {
-        Self::connect_through(config, view, |link| link).await
+        Self::connect_through(config, view, memory, |link| link).await
     }
 
     /// Like [`Self::connect_with`], but lets a test `wrap` the link to the monitors.
     pub(crate) async fn connect_through(
         config: Config,
         view: &View,
+        memory: MemoryBudget,
         wrap: impl FnOnce(Arc<dyn Monitors>) -> Arc<dyn Monitors>,
     ) -> Result<Arc<Self>, ConnectError> {
         let Reached { link, notices, client, run_lock } = reach(&config).await?;
@@ -84,7 +87,7 @@ impl Fs {
         let clock: Arc<dyn Clock> = Arc::new(SleeplessClock);
         let (session, lost) =
             Session::open(Arc::clone(&monitors), clock, client, Journal::create()).await?;
-        let fs = Self::assemble(config, session, (monitors, counts), notices, lost);
+        let fs = Self::assemble(config, memory, session, (monitors, counts), notices, lost);
         fs.attach_through(&link, None);
         match fs.start(view, run_lock).await {
             Ok(()) => Ok(fs),
@@ -100,6 +103,7 @@ impl Fs {
     pub(crate) fn restart(
         config: Config,
         view: &View,
+        memory: MemoryBudget,
         journal: Journal,
         run_lock: OwnedFd,
     ) -> Result<Arc<Self>, ConnectError> {
@@ -112,7 +116,7 @@ impl Fs {
             Counted::<dyn Monitors>::new(Arc::clone(&link) as _, &counts);
         let (session, lost) =
             Session::from_journal(Arc::clone(&monitors), Arc::new(SleeplessClock), client, journal);
-        let fs = Self::assemble(config, session, (monitors, counts), notices, lost);
+        let fs = Self::assemble(config, memory, session, (monitors, counts), notices, lost);
         fs.start_again(view, run_lock);
         fs.attach_through(&link, Some(Instant::now() + KERNEL_EXPIRY));
         Ok(fs)
@@ -246,6 +250,7 @@ impl Fs {
     /// Builds the client from its parts and starts the background tasks.
     fn assemble(
         config: Config,
+        memory: MemoryBudget,
         session: Arc<Session>,
         (monitors, counts): (Arc<dyn Monitors>, Arc<Counts>),
         notices: mpsc::UnboundedReceiver<Notice>,
@@ -261,13 +266,15 @@ impl Fs {
             Arc::clone(&session),
             placer,
             LostFound::new(&config.run_dir, &config.mountpoint),
+            memory.unsaved_bytes(),
         );
         vital::spawn(pipeline::run_all(Arc::clone(&flusher), lanes));
         let grants = Grants::new(Arc::clone(&session), Arc::clone(&flusher));
-        let blocks = Blocks::new(Arc::clone(&session), Arc::clone(&shards), avoided, CACHE_BYTES);
+        let cache_bytes = memory.block_cache_bytes();
+        let blocks = Blocks::new(Arc::clone(&session), Arc::clone(&shards), avoided, cache_bytes);
         vital::spawn(Arc::clone(&blocks).give_back_idle());
-        let reader = Reader::new(Arc::clone(&session), blocks);
-        let (files, unpinned) = Files::new(&session.journal);
+        let (files, unpinned) = Files::new(&session.journal, memory.extents());
+        let reader = Reader::new(Arc::clone(&session), blocks, Arc::clone(&files));
         vital::spawn(session.journal.clone().trim());
         vital::spawn(Arc::clone(&session).keep_alive());
         vital::spawn(follow_placement(Arc::clone(&session), shards));
@@ -278,6 +285,7 @@ impl Fs {
         vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
         vital::spawn(sender::release_idle(Arc::clone(&session)));
         let leases = &session.leases;
+        leases.cache.lock().limit_to(memory.cached_inodes());
         vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
         vital::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
         let locks = Locks::new(Arc::clone(&session), Arc::clone(&files));
@@ -287,7 +295,7 @@ impl Fs {
             Arc::new(Recovery { session, files, flusher, grants, locks, inheritance, is_loading });
         vital::spawn(handle_notices(notices, Arc::clone(&recovery)));
         vital::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
-        let fs = Self::new(config, &recovery, reader, counts);
+        let fs = Self::new(config, memory, &recovery, reader, counts);
         vital::spawn(sender::run(recovery));
         Arc::new(fs)
     }

@@ -66,6 +66,7 @@ mod vital;
 mod wait;
 pub(crate) mod write;
 
+pub(crate) use self::core::memory::MemoryBudget;
 pub use self::core::metadata_cache::{FillToken, Invalidation, MetadataCache};
 pub use config::{Config, ConnectError, Remember};
 pub(crate) use config::{Snapdir, View};

@@ -11,9 +11,10 @@
 //!
 //! [`Past::ask`] translates these numbers in queries and [`Past::answer`] in answers; the rest of
 //! the client treats them like any others. Attributes in a snapshot never change, so they are kept
-//! for as long as the kernel refers to them.
+//! for as long as the kernel refers to them. The latest ones are kept in any case, because the kernel
+//! may be about to get them in a reply.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
@@ -27,6 +28,8 @@ use crate::wire::queries::{Answer, Query, SnapshotEntry, SnapshotId};
 
 /// For a file with several names, this many of the directories that it was found in are remembered.
 const FOUND_IN_MAX: usize = 16;
+/// A generation of recent inodes ends once it has this many.
+const GENERATION_INODES: usize = 8192;
 
 /// An inode as a snapshot shows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
@@ -61,9 +64,19 @@ pub struct SnapshotHold {
 /// The table of synthetic inode numbers and of snapshots in use.
 pub(crate) struct Past {
     nodes: Mutex<JournaledMap<(Node, Attr)>>,
+    /// Its lock is taken before the lock of `nodes`.
+    recent: Mutex<Recent>,
     /// One inode of each snapshot that is held, or has been held since the last reminder to the
     /// monitors.
     held: Mutex<HashMap<SnapshotId, Arc<Shown>>>,
+}
+
+/// The inodes that the monitors have described in this generation and in the one before.
+#[derive(Default)]
+struct Recent {
+    generation: u64,
+    young: HashSet<Ino>,
+    old: HashSet<Ino>,
 }
 
 fn number(parts: &[u64]) -> Ino {
@@ -108,7 +121,8 @@ impl Shown {
 
 impl Past {
     pub(crate) fn new(journal: &Journal) -> Self {
-        Self { nodes: Mutex::new(JournaledMap::new(journal)), held: Mutex::default() }
+        let (recent, held) = Default::default();
+        Self { nodes: Mutex::new(JournaledMap::new(journal)), recent, held }
     }
 
     /// Returns the attributes of the `.snapshot` directory of `dir`.
@@ -131,6 +145,7 @@ impl Past {
             dv: DataVersion::default(),
             ..dir.clone()
         };
+        self.recent.lock().young.insert(ino);
         self.nodes.lock().insert(ino, (Node::List(dir.ino), attr.clone()));
         attr
     }
@@ -205,9 +220,28 @@ impl Past {
         self.nodes.lock().inherit();
     }
 
-    /// Forgets an inode number that the kernel no longer refers to.
+    /// Forgets an inode number that the kernel does not refer to, unless it is recent.
     pub(crate) fn forget(&self, ino: Ino) {
-        self.nodes.lock().remove(ino);
+        let recent = self.recent.lock();
+        if !recent.young.contains(&ino) && !recent.old.contains(&ino) {
+            self.nodes.lock().remove(ino);
+        }
+    }
+
+    /// Begins a new generation if this one is full. Returns the inodes of the previous one, which
+    /// the caller must [forget](Self::forget) unless the kernel refers to them.
+    pub(crate) fn age(&self) -> HashSet<Ino> {
+        let recent = &mut *self.recent.lock();
+        if recent.young.len() < GENERATION_INODES {
+            return HashSet::new();
+        }
+        recent.generation += 1;
+        std::mem::replace(&mut recent.old, std::mem::take(&mut recent.young))
+    }
+
+    /// Returns the present generation. The inodes in a reply stay known until the next one ends.
+    pub(crate) fn generation(&self) -> u64 {
+        self.recent.lock().generation
     }
 
     /// Rewrites a query about a synthetic inode number into the query to send to the monitors.
@@ -278,6 +312,7 @@ impl Past {
     pub(crate) fn told(&self, of: Shown, attr: &mut Attr) {
         let shown = of.other(attr.ino);
         attr.ino = shown.number();
+        self.recent.lock().young.insert(attr.ino);
         let mut nodes = self.nodes.lock();
         let new = || (Node::Shown(shown, Vec::new()), attr.clone());
         let mut node = nodes.get(&attr.ino).cloned().unwrap_or_else(new);
@@ -352,6 +387,24 @@ mod tests {
         different.sort_unstable();
         different.dedup();
         assert_eq!(different.len(), numbers.len());
+    }
+
+    #[test]
+    fn an_inode_that_may_be_in_a_reply_outlives_one_generation() {
+        let (past, root) = (Past::new(&Journal::default()), Shown::root(Ino(7), &snapshot(1)));
+        let tell = |number: u64| {
+            let mut attr = attr(Ino(number), 1);
+            past.told(root, &mut attr);
+            attr.ino
+        };
+        let (first, again) = (tell(8), tell(9));
+        for generation in 0..2 {
+            past.forget(first);
+            assert!(past.attr(first).is_some() && past.generation() == generation);
+            (0..GENERATION_INODES as u64).for_each(|number| _ = tell(9 + number));
+            past.age().into_iter().for_each(|ino| past.forget(ino));
+        }
+        assert!(past.attr(first).is_none() && past.attr(again).is_some());
     }
 
     #[test]

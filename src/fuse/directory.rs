@@ -182,6 +182,8 @@ struct Portion {
     after: u64,
     /// Whether the entries have their attributes.
     with_attrs: bool,
+    /// See [`Fs::listing_generation`].
+    generation: u64,
     listing: Listing,
 }
 
@@ -217,9 +219,11 @@ impl Directory {
     /// fetches a new batch.
     async fn fetch(&mut self, fs: &Fs, offset: u64, with_attrs: bool) -> Result<(), Errno> {
         let after = portion_offset(offset);
+        let generation = fs.listing_generation(self.ino);
+        self.portion.take_if(|portion| portion.generation != generation);
         if offset == BEGINNING || !self.has(after, with_attrs) {
             let listing = fs.readdir(self.ino, after, PORTION, with_attrs).await?;
-            self.portion = Some(Portion { after, with_attrs, listing });
+            self.portion = Some(Portion { after, with_attrs, generation, listing });
         }
         Ok(())
     }
@@ -312,7 +316,7 @@ mod tests {
             end: range.end == count,
             entries: range.map(entry).collect(),
         };
-        let portion = Some(Portion { after, with_attrs: false, listing });
+        let portion = Some(Portion { after, with_attrs: false, generation: 0, listing });
         Directory { ino: Ino(5), portion, places: Places::Whole, _snapshot: None }
     }
 

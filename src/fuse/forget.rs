@@ -23,6 +23,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -35,6 +36,7 @@ use tokio::time::timeout;
 
 use super::invalidate::clamp;
 use super::listening::Listening;
+use super::metrics;
 use super::mount_state::Shared;
 use crate::client::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
 use crate::env::task;
@@ -153,6 +155,29 @@ async fn forget_entirely(mine: Arc<Shared>, closed: Vec<Ino>) {
         // that is mounted on them.
         Ok(false) => known.iter().for_each(|ino| mine.fs.forget(*ino)),
         Err(error) => log::debug!("what the kernel refers to is not known: {error}"),
+    }
+}
+
+/// Makes the kernel drop its least recently used inodes whenever there are more than the memory
+/// budget allows, until the mount ends.
+///
+/// The kernel keeps those that are open, watched or mounted on. A kernel before Linux 6.18 keeps all.
+/// Invalidating their names would work there too, but it would unmount anything that is mounted on
+/// them.
+pub(super) async fn limit_inodes(mine: Weak<Shared>) {
+    let Some(crowded) = mine.upgrade().map(|mine| Arc::clone(&mine.known.crowded)) else { return };
+    loop {
+        timeout(RELEASE_INTERVAL, crowded.notified()).await.ok();
+        let Some(mine) = mine.upgrade() else { return };
+        let pruning = task::blocking(move || {
+            mine.fs.forget_old_snapshot_inodes(|ino| mine.known.knows(mine.nodes.node(ino)));
+            metrics::KERNEL_INODES.store(mine.known.count(), Ordering::Relaxed);
+            let surplus = mine.known.take_surplus();
+            surplus.chunks(PRUNED_MAX).try_for_each(|nodes| mine.notifier.prune(nodes).map(drop))
+        });
+        if let Err(error) = pruning.await.map_err(io::Error::other).flatten() {
+            log::debug!("the kernel's cache was not pruned: {error}");
+        }
     }
 }
 

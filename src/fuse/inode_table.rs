@@ -17,9 +17,14 @@
 //! **Whether a file is steady**: every reply has had the same [`Permissions`], and this mount has not
 //! truncated the file. [`file_size`](super::file_size) needs that. The journal does not have it, so
 //! no inherited file is steady.
+//!
+//! **The order of the latest lookups.** The kernel keeps inodes until the machine runs short of
+//! memory, and this table must keep them as long. So above a limit, [`forget`](super::forget) asks the
+//! kernel to drop the least recently used ones.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
@@ -33,11 +38,18 @@ use crate::types::Ino;
 
 /// The time within which the kernel reports a forgotten inode and a FUSE thread reads the report.
 const FORGOTTEN_WITHIN: Duration = Duration::from_millis(20);
+/// Pruning frees 1/`PRUNED_PART` of the limit at once, because finding the oldest inodes is slow.
+const PRUNED_PART: usize = 8;
 
 /// The inodes that the kernel knows.
 pub(super) struct Known {
     inodes: Mutex<JournaledMap<Inode>>,
-    steady: Mutex<HashMap<INodeNo, Permissions>>,
+    /// Its lock is taken after the lock of `inodes`.
+    hints: Mutex<Hints>,
+    /// The number of inodes above which the kernel is asked to drop some.
+    limit: usize,
+    /// Rings when [`Self::take_surplus`] has something to return.
+    pub(super) crowded: Arc<Notify>,
     /// The files whose counts come from an earlier process, and may be too high.
     inherited: Mutex<HashSet<INodeNo>>,
     /// The files to ask the kernel about: see [`leftovers`](super::leftovers).
@@ -46,6 +58,25 @@ pub(super) struct Known {
     renaming: Mutex<Vec<NameKey>>,
     /// Wakes [`Self::refers_to`].
     forgotten: Notify,
+}
+
+/// The state that the journal does not have, because a new process can do without it.
+#[derive(Default)]
+struct Hints {
+    inodes: HashMap<INodeNo, Hint>,
+    /// A counter that increases with each lookup.
+    clock: u64,
+    /// The number of inodes that must be added before the next pruning. Without it, inodes that the
+    /// kernel cannot drop would be tried again and again.
+    additions_due: usize,
+}
+
+#[derive(Default)]
+struct Hint {
+    /// The clock at the latest lookup, or at the latest attempt to prune the inode.
+    used: u64,
+    /// The permissions of a steady file.
+    steady: Option<Permissions>,
 }
 
 /// The attributes by which the kernel allows a call: mode, owner, group and link count.
@@ -109,11 +140,13 @@ impl NameKey {
 }
 
 impl Known {
-    pub(super) fn new(journal: &Journal) -> Self {
-        let (steady, inherited, doubted, renaming, forgotten) = Default::default();
+    pub(super) fn new(journal: &Journal, limit: usize) -> Self {
+        let (hints, crowded, inherited, doubted, renaming, forgotten) = Default::default();
         Self {
             inodes: Mutex::new(JournaledMap::new(journal)),
-            steady,
+            hints,
+            limit,
+            crowded,
             inherited,
             doubted,
             renaming,
@@ -134,10 +167,18 @@ impl Known {
             names: [name; 2],
         };
         let mut inode = inodes.get(&node).copied().unwrap_or(new);
-        if is_file && inode.lookups == 0 {
-            self.steady.lock().insert(node, Permissions::of(attr));
-        } else if !self.is_steady(attr) {
-            self.mark_unsteady(node);
+        let (hints, permissions) = (&mut *self.hints.lock(), Permissions::of(attr));
+        let hint = hints.inodes.entry(node).or_default();
+        hints.clock += 1;
+        hint.used = hints.clock;
+        if inode.lookups > 0 {
+            hint.steady.take_if(|steady| *steady != permissions);
+        } else {
+            hint.steady = is_file.then_some(permissions);
+            hints.additions_due = hints.additions_due.saturating_sub(1);
+            if hints.additions_due == 0 && inodes.len() >= self.limit {
+                self.crowded.notify_one();
+            }
         }
         inode.lookups += 1;
         inode.may_end(size);
@@ -145,6 +186,26 @@ impl Known {
             inode.names = [name, inode.names[0]];
         }
         inodes.insert(node, inode);
+    }
+
+    /// Returns the least recently used inodes if there are too many. They stay
+    /// in the table until the kernel forgets them, and count as used in case it does not.
+    pub(super) fn take_surplus(&self) -> Vec<INodeNo> {
+        let (inodes, hints) = (self.inodes.lock(), &mut *self.hints.lock());
+        if inodes.len() <= self.limit || hints.additions_due > 0 {
+            return Vec::new();
+        }
+        hints.additions_due = self.limit / PRUNED_PART;
+        let used = |node: &INodeNo| (hints.inodes.get(node).map_or(0, |hint| hint.used), node.0);
+        let mut oldest = Vec::from_iter(inodes.keys().map(used));
+        let surplus = inodes.len() - (self.limit - self.limit / PRUNED_PART);
+        oldest.select_nth_unstable(surplus - 1);
+        oldest.truncate(surplus);
+        oldest.sort_unstable();
+        // A directory is looked up before its entries, but can be dropped only after them.
+        let nodes = Vec::from_iter(oldest.into_iter().rev().map(|(_, node)| INodeNo(node)));
+        nodes.iter().for_each(|node| hints.inodes.entry(*node).or_default().used = hints.clock);
+        nodes
     }
 
     /// Notes that the kernel holds the inode named `source` until a rename is answered. Another
@@ -184,7 +245,7 @@ impl Known {
         let is_gone = inodes.get(&node).is_none_or(|inode| inode.lookups <= lookups);
         if is_gone {
             inodes.remove(node);
-            self.mark_unsteady(node);
+            self.hints.lock().inodes.remove(&node);
         } else {
             inodes.change(node, |inode| inode.lookups -= lookups);
         }
@@ -246,6 +307,10 @@ impl Known {
         std::mem::take(&mut self.doubted.lock())
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.inodes.lock().len()
+    }
+
     pub(super) fn lookups(&self, node: INodeNo) -> u64 {
         self.inodes.lock().get(&node).map_or(0, |inode| inode.lookups)
     }
@@ -267,12 +332,13 @@ impl Known {
 
     /// Returns true if the file is steady, and these attributes keep it so.
     pub(super) fn is_steady(&self, attr: &FileAttr) -> bool {
-        self.steady.lock().get(&attr.ino) == Some(&Permissions::of(attr))
+        let is_steady = |hint: &Hint| hint.steady == Some(Permissions::of(attr));
+        self.hints.lock().inodes.get(&attr.ino).is_some_and(is_steady)
     }
 
     /// The mark lasts until the kernel forgets the file.
     pub(super) fn mark_unsteady(&self, node: INodeNo) {
-        self.steady.lock().remove(&node);
+        self.hints.lock().inodes.entry(node).and_modify(|hint| hint.steady = None);
     }
 
     /// Records attributes that are about to be sent, and that the kernel may or may not apply.
@@ -331,6 +397,7 @@ mod tests {
     use crate::types::FileKind;
 
     const FILE: INodeNo = INodeNo(7);
+    const LIMIT: usize = 16;
 
     fn look_up(known: &Known, size: u64) {
         known.looked_up(&FileAttr { size, ..bare(FILE, FileKind::Regular) }, NameKey::default());
@@ -338,7 +405,7 @@ mod tests {
 
     #[test]
     fn a_lookup_adds_a_name_and_a_local_rename_replaces_it() {
-        let known = Known::new(&Journal::default());
+        let known = Known::new(&Journal::default(), LIMIT);
         let [a, b, c] = [b"a", b"b", b"c"].map(|name| NameKey::of(Ino(1), name));
         known.looked_up(&bare(FILE, FileKind::Regular), a);
         known.renamed(FILE, b);
@@ -350,7 +417,7 @@ mod tests {
 
     #[test]
     fn a_file_whose_mode_has_changed_is_unsteady_until_it_is_forgotten() {
-        let known = Known::new(&Journal::default());
+        let known = Known::new(&Journal::default(), LIMIT);
         let old = bare(FILE, FileKind::Regular);
         let new = FileAttr { perm: old.perm ^ 0o4, ..old };
         for send in
@@ -366,8 +433,25 @@ mod tests {
     }
 
     #[test]
+    fn the_least_recently_used_inodes_are_surplus_and_each_gets_its_turn() {
+        let known = Known::new(&Journal::default(), LIMIT);
+        let look_up =
+            |number| known.looked_up(&bare(INodeNo(number), FileKind::Regular), NameKey(0));
+        let surplus = || Vec::from_iter(known.take_surplus().into_iter().map(|node| node.0));
+        (1..=16).chain([1]).for_each(look_up);
+        assert_eq!(surplus(), [0; 0]);
+        look_up(17);
+        assert_eq!(surplus(), [4, 3, 2]);
+        assert!(known.knows(INodeNo(2)), "only the kernel removes an inode from the table");
+        assert_eq!(surplus(), [0; 0], "inodes that are in use are not tried again at once");
+        known.forgets(INodeNo(4), 1);
+        (18..=19).for_each(look_up);
+        assert_eq!(surplus(), [8, 7, 6, 5]);
+    }
+
+    #[test]
     fn an_inode_is_forgotten_with_its_last_lookup() {
-        let known = Known::new(&Journal::default());
+        let known = Known::new(&Journal::default(), LIMIT);
         (0..3).for_each(|_| look_up(&known, 0));
         assert!(!known.forgets(FILE, 2));
         assert!(known.forgets(FILE, 1) && known.inodes.lock().is_empty());
@@ -375,7 +459,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_referred_to_is_not_forgotten() {
-        let known = Known::new(&Journal::default());
+        let known = Known::new(&Journal::default(), LIMIT);
         (0..2).for_each(|_| look_up(&known, 0));
         assert!(known.refers_to(FILE, 1).await);
         let forgets = async {
@@ -389,7 +473,7 @@ mod tests {
     #[tokio::test]
     async fn the_source_of_a_rename_is_referred_to_without_a_wait() {
         use futures::FutureExt;
-        let known = Known::new(&Journal::default());
+        let known = Known::new(&Journal::default(), LIMIT);
         look_up(&known, 0);
         let renaming = known.renaming(NameKey::default());
         assert_eq!(known.refers_to(FILE, 0).now_or_never(), Some(true));
@@ -399,7 +483,7 @@ mod tests {
 
     #[test]
     fn a_write_is_the_last_word_on_where_a_file_ends() {
-        let known = Known::new(&Journal::default());
+        let known = Known::new(&Journal::default(), LIMIT);
         assert_eq!(known.ends(FILE), None);
         look_up(&known, 10);
         known.wrote_up_to(FILE, 15);

@@ -1,5 +1,6 @@
 //! Metrics for a mount: request counts, latencies, errors, and bytes read and written.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use crate::env::metrics::{Counter, Durations, Page};
@@ -38,6 +39,8 @@ static REQUESTS: [Requests; Kind::NAMES.len()] =
 pub(super) static READ: Counter = Counter::new();
 /// Bytes that programs have written.
 pub(super) static WRITTEN: Counter = Counter::new();
+/// The number of inodes that the kernel knows.
+pub(super) static KERNEL_INODES: AtomicUsize = AtomicUsize::new(0);
 
 /// Measures the latency of one request.
 #[derive(Clone, Copy, Debug)]
@@ -84,4 +87,10 @@ pub(crate) fn page(page: &mut Page, unsaved: u64) {
         [(None, WRITTEN.get())],
     );
     page.gauges("dirty_bytes", "Written bytes that are not in the cluster yet.", [(None, unsaved)]);
+    let inodes = [(None, KERNEL_INODES.load(Ordering::Relaxed))];
+    page.gauges(
+        "kernel_inodes",
+        "Inodes that the kernel has cached, and the mount must keep.",
+        inodes,
+    );
 }

@@ -36,7 +36,7 @@ use tokio::runtime::Handle;
 use super::adapter::Adapter;
 use super::capabilities::REQUEST_BYTES_MAX;
 use super::connection::Connection;
-use super::forget::{Caches, release_unused};
+use super::forget::{Caches, limit_inodes, release_unused};
 use super::handover::{Resumption, Terms};
 use super::listening::Listening;
 use super::mount_state::Shared;
@@ -439,6 +439,7 @@ pub(super) fn begin<T>(
     notifier.begin(session.notifier());
     invalidate::start(notifier, queue)?;
     task::spawn_on(&runtime, release_unused(Arc::downgrade(&shared)));
+    task::spawn_on(&runtime, limit_inodes(Arc::downgrade(&shared)));
     fs.kernel_is(Arc::new(Caches::new(listening, &shared, runtime)));
     Ok((Parts { session, shared, fuse_device, connection, threads }, outcome))
 }

@@ -126,10 +126,10 @@ impl Shared {
         Self {
             device,
             nodes: Nodes::new(fs.root(), numbers, journal),
+            known: Known::new(journal, fs.memory.kernel_inodes()),
             fs,
             open_files: Mutex::new(OpenFiles::new(journal)),
             directories: Directories::new(numbers, journal),
-            known: Known::new(journal),
             removals: Removals::new(journal),
             lost_renames: LostRenames::new(journal),
             failed_blindly: Mutex::default(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 
 use super::lifeline::State;
+use super::options::Options;
 use super::request::Request;
 use crate::client::journal::Journal;
 use crate::client::{self, ConnectError, Fs};
@@ -55,13 +56,13 @@ pub(super) async fn connect(
     let mut config = config(request, cluster, at)?;
     let cannot = || format!("{} cannot be mounted", source.text);
     if request.is_supervised() {
-        return connect_when_possible(&config, &options.view).await.with_context(cannot);
+        return connect_when_possible(&config, options).await.with_context(cannot);
     }
     let connecting = async {
         if !others.is_empty() && are_unreachable(&config).await {
             config.monitors.extend(others);
         }
-        Fs::connect_with(config, &options.view).await
+        Fs::connect_with(config, &options.view, options.memory()).await
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.with_context(cannot),
@@ -80,7 +81,8 @@ pub(super) fn restart(
     let config = config(request, cluster, request.mountpoint)?;
     let journal =
         Journal::open(state.journal.try_clone()?).context("the journal cannot be read")?;
-    Ok(Fs::restart(config, &request.options.view, journal, state.run_lock.try_clone()?)?)
+    let options = &request.options;
+    Ok(Fs::restart(config, &options.view, options.memory(), journal, state.run_lock.try_clone()?)?)
 }
 
 fn config(request: &Request<'_>, cluster: Cluster, at: &Path) -> anyhow::Result<client::Config> {
@@ -127,11 +129,11 @@ fn remember_monitors(file: PathBuf) -> client::Remember {
 /// Waits for the monitors indefinitely, because the machines of a cluster boot in any order.
 async fn connect_when_possible(
     config: &client::Config,
-    view: &client::View,
+    options: &Options,
 ) -> Result<Arc<Fs>, ConnectError> {
     let mut is_complaining = false;
     loop {
-        let error = match Fs::connect_with(config.clone(), view).await {
+        let error = match Fs::connect_with(config.clone(), &options.view, options.memory()).await {
             Err(error) if may_pass(&error) => error,
             connected => return connected,
         };

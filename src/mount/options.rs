@@ -7,11 +7,13 @@
 
 use std::path::PathBuf;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 
-use crate::client::{Snapdir, View};
+use crate::client::{MemoryBudget, Snapdir, View};
 use crate::config::find;
+use crate::env::system::memory;
 use crate::fuse::MountFlags;
+use crate::text::{print, size};
 use crate::types::limits::NAME_MAX;
 
 /// `HOST[:PORT][,HOST…]:/[SUBDIR]`.
@@ -58,6 +60,8 @@ pub(crate) struct Options {
     pub(crate) inode32: bool,
     /// `snapshot=` and `snapdir=`.
     pub(crate) view: View,
+    /// `memory=`.
+    memory: Option<MemoryBudget>,
     /// The client configuration directory.
     pub(crate) config: Option<PathBuf>,
     /// The log file of a mount that runs in the background.
@@ -113,6 +117,11 @@ impl Options {
         Ok(options)
     }
 
+    /// Returns the budget of `memory=`, or else the one that suits this machine and cgroup.
+    pub(crate) fn memory(&self) -> MemoryBudget {
+        self.memory.unwrap_or_else(|| MemoryBudget::within(memory::available_bytes()))
+    }
+
     /// Applies one option. Returns false if it is unknown.
     fn take(&mut self, word: &str) -> anyhow::Result<bool> {
         if self.flags.set(word) || ACCEPTED.contains(&word) {
@@ -130,6 +139,7 @@ impl Options {
             ("snapshot", value) => self.view.snapshot = Some(file_name(name, value)?),
             ("snapdir", Some("off")) => self.view.snapdir = Snapdir::Off,
             ("snapdir", value) => self.view.snapdir = Snapdir::Named(file_name(name, value)?),
+            ("memory", value) => self.memory = Some(budget(value.unwrap_or_default())?),
             ("config", Some(path)) => self.config = Some(absolute(path)?),
             ("log", Some(path)) => self.log = Some(absolute(path)?),
             ("run_dir", Some(path)) => self.run_dir = Some(absolute(path)?),
@@ -164,6 +174,15 @@ fn file_name(option: &str, value: Option<&str>) -> anyhow::Result<String> {
         bail!("write {option}=NAME, with a name of 1 to {NAME_MAX} bytes and without a slash");
     }
     Ok(name.to_owned())
+}
+
+fn budget(value: &str) -> anyhow::Result<MemoryBudget> {
+    let bytes =
+        size::parse(value.trim_matches('"')).map_err(|why| anyhow!("memory={value}: {why}"))?;
+    MemoryBudget::new(bytes).ok_or_else(|| {
+        let least = print::bytes(MemoryBudget::MIN.bytes());
+        anyhow!("memory={value} is too little: give a mount at least {least}, as in memory=512M")
+    })
 }
 
 fn absolute(path: &str) -> anyhow::Result<PathBuf> {
@@ -204,6 +223,16 @@ mod tests {
         let ours = accepted("ro,config=/etc/c,,nonempty,sync_on_close");
         assert!(ours.flags.is_read_only() && ours.nonempty && ours.sync_on_close);
         assert_eq!(ours.config, Some(PathBuf::from("/etc/c")));
+    }
+
+    #[test]
+    fn the_memory_option_takes_a_size_that_is_large_enough() {
+        let parse = |text: &str| Options::parse(&[text.to_owned()], true);
+        assert_eq!(parse("memory=4G").unwrap().memory().bytes(), 4 << 30);
+        for (text, advice) in [("memory=512", "at least 128"), ("memory", "not a size")] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.contains(advice), "{error}");
+        }
     }
 
     /// The list is that of mount(8), "filesystem-independent mount options".

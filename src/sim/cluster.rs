@@ -412,6 +412,7 @@ impl Host {
                 Fs::restart(
                     self.client_config("/mnt")?,
                     &client::View::default(),
+                    client::MemoryBudget::default(),
                     journal,
                     run_lock,
                 )?

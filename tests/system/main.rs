@@ -33,6 +33,7 @@ mod leases;
 mod lending;
 mod locks;
 mod machines;
+mod memory;
 mod mount;
 mod mounting;
 mod network;
@@ -78,6 +79,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("lending", lending::TESTS),
     ("janitor", janitor::TESTS),
     ("encryption", encryption::TESTS),
+    ("memory", memory::TESTS),
     ("nodes", nodes::TESTS),
     ("grow", grow::TESTS),
     ("threads", threads::TESTS),

@@ -52,6 +52,10 @@ impl FileMap {
         self.dv = self.dv.max(dv);
     }
 
+    pub(crate) fn extent_count(&self) -> usize {
+        self.extents.len()
+    }
+
     pub(crate) fn is_hole(&self) -> bool {
         self.extents.is_empty() && self.knows(&(0..u64::MAX))
     }

@@ -31,6 +31,7 @@ pub(crate) mod layers;
 pub(crate) mod lock_history;
 pub(crate) mod locks;
 pub(crate) mod losses;
+pub(crate) mod memory;
 pub(crate) mod metadata_cache;
 pub(crate) mod pace;
 pub(crate) mod page_lease;

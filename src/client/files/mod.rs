@@ -6,7 +6,7 @@ mod rows;
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -22,6 +22,7 @@ use super::prefetch::readahead::ReadAhead;
 use super::session::Session;
 use super::snapshot_dir::SnapshotHold;
 use super::wait;
+use crate::env::sometimes;
 use crate::types::{Errno, Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::metadata::{Attach, MUTATIONS_MAX, PINS_MAX, Request};
@@ -111,7 +112,9 @@ pub(crate) struct Files {
     journal: Journal,
     next_generation: AtomicU64,
     unpinned: mpsc::UnboundedSender<(Ino, u64)>,
-
+    /// The limit on the extents in all maps, and the number that were loaded since it was enforced.
+    extents_max: usize,
+    extents_loaded: AtomicUsize,
     /// Inodes that are losing a name on this mount. `None` stands for an unknown inode.
     unlinking: Mutex<Vec<Option<Ino>>>,
 }
@@ -133,7 +136,10 @@ impl Drop for Unlinking<'_> {
 
 impl Files {
     /// Creates an empty table. The receiver gets the pins that are no longer needed.
-    pub(crate) fn new(journal: &Journal) -> (Arc<Self>, mpsc::UnboundedReceiver<(Ino, u64)>) {
+    pub(crate) fn new(
+        journal: &Journal,
+        extents_max: usize,
+    ) -> (Arc<Self>, mpsc::UnboundedReceiver<(Ino, u64)>) {
         let (unpinned, pins) = mpsc::unbounded_channel();
         let files = Self {
             table: Mutex::default(),
@@ -141,7 +147,8 @@ impl Files {
             journal: journal.clone(),
             next_generation: AtomicU64::new(CREATION + 1),
             unpinned,
-
+            extents_max,
+            extents_loaded: AtomicUsize::new(0),
             unlinking: Mutex::default(),
         };
         (Arc::new(files), pins)
@@ -355,11 +362,38 @@ impl Files {
         }
     }
 
-    /// Periodically forgets files that are no longer needed. Never returns.
+    /// Makes room for extents that are about to be added to a map. The caller must hold no file's
+    /// lock.
+    pub(crate) fn make_room_for(&self, extents: usize) {
+        if self.extents_loaded.fetch_add(extents, Ordering::Relaxed) + extents
+            > self.extents_max / 4
+        {
+            self.trim_maps();
+        }
+    }
+
+    /// Empties the largest maps until a quarter of the limit is free. Their ranges become unknown,
+    /// so a read fetches them again.
+    fn trim_maps(&self) {
+        self.extents_loaded.store(0, Ordering::Relaxed);
+        let counted = |file: Arc<File>| (file.state.lock().map.extent_count(), Arc::clone(&file));
+        let mut maps = Vec::from_iter(self.all().into_iter().map(counted));
+        let mut total: usize = maps.iter().map(|(count, _)| count).sum();
+        maps.sort_unstable_by_key(|(count, file)| (*count, file.ino));
+        while let Some((count, file)) = maps.pop_if(|_| total > self.extents_max / 4 * 3) {
+            sometimes!("an extent map is evicted");
+            file.state.lock().map.forget();
+            total -= count;
+        }
+    }
+
+    /// Periodically forgets files that are no longer needed, and maps that writes have grown beyond
+    /// the limit. Never returns.
     pub(crate) async fn sweep(self: Arc<Self>, session: Arc<Session>) {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT / 2).await;
             self.forget_idle(session.monotonic(), |ino| session.leases.cache.lock().contains(ino));
+            self.trim_maps();
         }
     }
 
@@ -430,11 +464,13 @@ fn in_parts(session: SessionId, pins: &[(Ino, u64)]) -> Vec<Attach> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::core::extent_map::FileMap;
+    use crate::types::{Codec, DataVersion, StripeId, StripePiece, StripeRecord, Width};
     use crate::wire;
 
     #[test]
     fn what_is_known_of_a_file_is_kept_as_long_as_it_stays_true() {
-        let (files, _unpinned) = Files::new(&Journal::default());
+        let (files, _unpinned) = Files::new(&Journal::default(), 100);
         let at = Duration::from_secs;
         let (leased, other, open) = (Ino(1), Ino(2), Ino(3));
         for ino in [leased, other, open] {
@@ -455,6 +491,27 @@ mod tests {
         files.forget_idle(at(18), |_| true);
         assert!(files.find(leased).is_none(), "of too many the longest unused goes");
         assert!(files.find(open).is_some());
+    }
+
+    #[test]
+    fn the_largest_maps_are_evicted_and_become_unknown() {
+        let (files, _unpinned) = Files::new(&Journal::default(), 100);
+        let (width, codec) = (Width { data: 1, parity: 0 }, Codec::ReedSolomon);
+        let stripe =
+            Arc::new(StripeRecord { id: StripeId(1), width, codec, length: 1, shards: vec![] });
+        for (ino, extents) in [(1, 10), (2, 60), (3, 30)] {
+            let mut map = FileMap::empty(DataVersion(1));
+            for file_offset in 0..extents {
+                let piece = StripePiece { ino: Ino(ino), file_offset, stripe_offset: 0, length: 1 };
+                map.commit(&piece, &stripe);
+            }
+            files.get(Ino(ino)).state.lock().map = map;
+        }
+        let known = || [1, 2, 3].map(|ino| files.get(Ino(ino)).state.lock().map.knows(&(0..1)));
+        files.make_room_for(25);
+        assert_eq!(known(), [true; 3], "the maps are not counted for each load");
+        files.make_room_for(1);
+        assert_eq!(known(), [true, false, true]);
     }
 
     #[test]

@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use self::accessed::Accesses;
 use self::removed::Removed;
 use super::config::{Config, ConnectError, Snapdir, View};
+use super::core::memory::MemoryBudget;
 use super::files::Files;
 use super::grants::Grants;
 use super::journal::{JournaledMap, tables};
@@ -60,6 +61,7 @@ pub use super::snapshot_dir::SnapshotHold;
 /// A mounted filesystem.
 pub struct Fs {
     pub(super) config: Config,
+    pub(crate) memory: MemoryBudget,
     pub(crate) session: Arc<Session>,
     pub(crate) flusher: Arc<Flusher>,
     pub(super) grants: Arc<Grants>,
@@ -127,6 +129,7 @@ impl Fs {
 
     pub(super) fn new(
         config: Config,
+        memory: MemoryBudget,
         parts: &Arc<Recovery>,
         reader: Reader,
         counts: Arc<Counts>,
@@ -135,6 +138,7 @@ impl Fs {
         let is_atime_off = config.no_atime || config.read_only;
         Self {
             config,
+            memory,
             session: Arc::clone(&parts.session),
             flusher: Arc::clone(&parts.flusher),
             grants: Arc::clone(&parts.grants),

@@ -105,9 +105,9 @@ impl Fs {
         let mut at = offset;
         let mut window = SEEK_WINDOW;
         loop {
-            let view = self.reader.view(&file, at..at.saturating_add(window)).await?;
+            let view = self.reader.view_start(&file, at..at.saturating_add(window)).await?;
             // A file may be one hole of many tebibytes.
-            window *= 2;
+            window = window.saturating_mul(2);
             if offset >= view.size {
                 return Err(Errno::NoSuchOffset);
             }

@@ -63,6 +63,18 @@ impl Fs {
         Ok(Shown::root(dir, &snapshot.ok_or(Errno::NotFound)?))
     }
 
+    /// Returns a number that changes when a listing of this directory must be fetched again, because
+    /// the mount may soon forget its inodes. That happens only in snapshots.
+    pub(crate) fn listing_generation(&self, dir: Ino) -> u64 {
+        if dir.is_past() { self.session.past.generation() } else { 0 }
+    }
+
+    /// Forgets the inodes in snapshots that are no longer recent, and that the kernel does not know.
+    pub(crate) fn forget_old_snapshot_inodes(&self, is_in_kernel: impl Fn(Ino) -> bool) {
+        let past = &self.session.past;
+        past.age().into_iter().filter(|ino| !is_in_kernel(*ino)).for_each(|ino| past.forget(ino));
+    }
+
     /// Returns true if this is a `.snapshot` directory.
     pub(crate) fn lists_snapshots(&self, dir: Ino) -> bool {
         self.session.past.listed(dir).is_some()

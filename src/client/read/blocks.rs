@@ -24,7 +24,6 @@ use crate::client::{vital, wait};
 use crate::types::StripeRecord;
 use crate::types::limits::BLOCK;
 
-pub(crate) const CACHE_BYTES: u64 = 96 << 20;
 /// Authentication tags may use an additional 1/`TAGS_PART` of the cache size, which covers 4 GiB of
 /// data.
 const TAGS_PART: u64 = 6;

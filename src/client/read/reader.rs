@@ -26,6 +26,7 @@ use super::fetcher::Unreadable;
 use crate::client::core::contact::Lease;
 use crate::client::core::layers::{Segment, Source};
 use crate::client::file::{File, FileState};
+use crate::client::files::Files;
 use crate::client::prefetch::neighbours::{Neighbours, SMALL_FILE_MAX};
 use crate::client::prefetch::readahead::ReadAhead;
 use crate::client::session::{Session, unpack, wrong_reply};
@@ -46,6 +47,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub(crate) struct Reader {
     session: Arc<Session>,
     blocks: Arc<Blocks>,
+    files: Arc<Files>,
     neighbours: Mutex<Neighbours<StripeId, 8>>,
 }
 
@@ -58,8 +60,8 @@ pub(crate) struct View {
 }
 
 impl Reader {
-    pub(crate) fn new(session: Arc<Session>, blocks: Arc<Blocks>) -> Self {
-        Self { session, blocks, neighbours: Mutex::default() }
+    pub(crate) fn new(session: Arc<Session>, blocks: Arc<Blocks>, files: Arc<Files>) -> Self {
+        Self { session, blocks, files, neighbours: Mutex::default() }
     }
 
     pub(crate) async fn read(
@@ -186,9 +188,32 @@ impl Reader {
 
     /// Returns a view of the range that was current at some moment after the call began.
     pub(crate) async fn view(&self, file: &Arc<File>, range: Range<u64>) -> Result<View, Errno> {
+        self.view_of(file, range, false).await
+    }
+
+    /// Like [`Self::view`], but may cover only the start of the range. Use this for long ranges,
+    /// because their whole map may not fit into the memory budget.
+    pub(crate) async fn view_start(
+        &self,
+        file: &Arc<File>,
+        range: Range<u64>,
+    ) -> Result<View, Errno> {
+        self.view_of(file, range, true).await
+    }
+
+    async fn view_of(
+        &self,
+        file: &Arc<File>,
+        mut range: Range<u64>,
+        may_end_early: bool,
+    ) -> Result<View, Errno> {
         // This clock counts only the time in which the machine is awake.
         let since = Instant::now();
         loop {
+            if may_end_early {
+                let unknown = file.state.lock().map.first_unknown(&range);
+                range.end = unknown.filter(|at| *at > range.start).unwrap_or(range.end);
+            }
             match file
                 .if_granted(&self.session, |state, lease| granted_view(state, &range, lease))
                 .await
@@ -305,10 +330,10 @@ impl Reader {
         length: u64,
         known: Option<DataVersion>,
     ) -> Result<MapSlice, Errno> {
-        unpack!(
-            Answer::Map,
-            self.session.query(Query::Map { ino: file.ino, offset, length, known }).await
-        )
+        let answer = self.session.query(Query::Map { ino: file.ino, offset, length, known }).await;
+        let slice = unpack!(Answer::Map, answer)?;
+        self.files.make_room_for(slice.extents.as_ref().map_or(0, |told| told.extents.len()));
+        Ok(slice)
     }
 
     /// Fetches all segments that are stored in stripes, concurrently.

@@ -23,7 +23,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::core::budget::{Budgets, Reservation};
-use super::flusher::{DIRTY_BYTES_MAX, Flusher};
+use super::flusher::Flusher;
 use crate::client::file::FileState;
 use crate::client::session::wrong_reply;
 use crate::types::{Errno, RoomKind, VolumeEntry, VolumeId};
@@ -31,9 +31,9 @@ use crate::wire::mutations::{Op, Reply, Reserve};
 
 /// The number of bytes to reserve in advance while there is plenty of quota left.
 const RESERVE_AHEAD: u64 = 64 << 20;
-/// Memory beyond [`DIRTY_BYTES_MAX`] for files with little unsaved data, so that a database can
-/// write while a copy fills the buffer.
-const SMALL_WRITERS_BYTES: u64 = 16 << 20;
+/// Files with little unsaved data may exceed the buffer's limit by one part in this many, so that a
+/// database can write while a copy fills the buffer.
+const SMALL_WRITERS_PART: u64 = 16;
 /// How often a writer that waits for a commit checks again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A volume's unused reservation is returned after this long without a write.
@@ -72,16 +72,16 @@ impl Drop for Claim {
 pub(crate) struct Demand {
     volume: VolumeId,
     bytes: u64,
-    /// The limit on buffered bytes that applies to this write.
-    memory: u64,
+    /// The file has little unsaved data, including this write.
+    is_small: bool,
     needs_quota: bool,
 }
 
 impl Demand {
     /// Describes a write of `bytes` to a file.
     pub(crate) fn of(state: &FileState, bytes: u64) -> Self {
-        let extra = if state.has_little_unsaved(bytes) { SMALL_WRITERS_BYTES } else { 0 };
-        Self { volume: state.volume(), bytes, memory: DIRTY_BYTES_MAX + extra, needs_quota: true }
+        let is_small = state.has_little_unsaved(bytes);
+        Self { volume: state.volume(), bytes, is_small, needs_quota: true }
     }
 
     /// Describes the same write if it only overwrites existing data.
@@ -92,7 +92,7 @@ impl Demand {
 
 impl Flusher {
     pub(crate) fn admit(&self, demand: Demand) -> Admission {
-        let Demand { volume, bytes, memory, needs_quota } = demand;
+        let Demand { volume, bytes, is_small, needs_quota } = demand;
         let map = self.session.placement();
         let Some(entry) = map.volume(volume) else { return Admission::Reserve };
         let raw = bytes.saturating_mul(1 + u64::from(entry.width.parity));
@@ -102,7 +102,8 @@ impl Flusher {
         if taken.saturating_add(raw) > self.session.credit(kind) {
             return if taken == 0 { Admission::NoSpace } else { Admission::Scarce(kind) };
         }
-        if !budgets.has_memory(volume, bytes, memory) {
+        let extra = if is_small { self.unsaved_bytes_max / SMALL_WRITERS_PART } else { 0 };
+        if !budgets.has_memory(volume, bytes, self.unsaved_bytes_max + extra) {
             return Admission::Busy;
         }
         if !entry.is_limited || !needs_quota {

@@ -35,10 +35,6 @@ use crate::types::limits::STRIPE_BYTES_MAX;
 
 /// A stripe's worth of bytes.
 pub(super) const STRIPE: u64 = STRIPE_BYTES_MAX as u64;
-/// The limit on bytes that are dirty or in flight. A volume may use as much as it leaves free for
-/// the others. A single active volume thus gets half, and a stuck volume leaves as much as it uses
-/// to the next (dynamic thresholds, Choudhury & Hahne 1998).
-pub(super) const DIRTY_BYTES_MAX: u64 = 256 << 20;
 /// How often a waiting caller repeats its flush request.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -46,6 +42,10 @@ pub(crate) struct Flusher {
     pub(crate) session: Arc<Session>,
     pub(crate) placer: Placer,
     pub(crate) lost_found: LostFound,
+    /// The limit on bytes that are dirty or in flight. A volume may use as much as it leaves free
+    /// for the others. A single active volume thus gets half, and a stuck volume leaves as much as
+    /// it uses to the next (dynamic thresholds, Choudhury & Hahne 1998).
+    pub(super) unsaved_bytes_max: u64,
     lanes: Mutex<BTreeMap<VolumeId, Arc<Lane>>>,
     new_lanes: mpsc::UnboundedSender<Arc<Lane>>,
     /// The number of files that have data to replay.
@@ -95,6 +95,7 @@ impl Flusher {
         session: Arc<Session>,
         placer: Placer,
         lost_found: LostFound,
+        unsaved_bytes_max: u64,
     ) -> (Arc<Self>, UnboundedReceiver<Arc<Lane>>, UnboundedReceiver<Arc<File>>) {
         let (clean_files, became_clean) = mpsc::unbounded_channel();
         let (new_lanes, lanes) = mpsc::unbounded_channel();
@@ -102,6 +103,7 @@ impl Flusher {
             session,
             placer,
             lost_found,
+            unsaved_bytes_max,
             lanes: Mutex::default(),
             new_lanes,
             replays: AtomicU64::new(0),
@@ -184,7 +186,7 @@ impl Flusher {
     /// Returns true if the volume has so much dirty data that all of it should be frozen as fast as
     /// it can be placed.
     pub(super) fn is_under_pressure(&self, lane: &Lane) -> bool {
-        let share = self.budgets.lock().share(lane.volume, DIRTY_BYTES_MAX);
+        let share = self.budgets.lock().share(lane.volume, self.unsaved_bytes_max);
         lane.dirty.load(Ordering::Relaxed) > share / 2
     }
 

@@ -49,6 +49,7 @@ pub(crate) const MARKS: &[&str] = &[
     "a commit overtakes an earlier stripe",
     "a large put waits for small ones",
     "a snapshot is opened",
+    "an extent map is evicted",
     "a spare server takes a shard",
     "a server is full",
     "a shard is rebuilt",

@@ -9,6 +9,7 @@ mod descriptors;
 pub(crate) mod disk;
 pub(crate) mod files;
 pub(crate) mod lock;
+pub(crate) mod memory;
 pub(crate) mod monitors;
 #[cfg(target_env = "gnu")]
 pub(crate) mod name_service;

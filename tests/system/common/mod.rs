@@ -64,3 +64,10 @@ pub(crate) fn stays(what: &str, so_long: Duration, mut is_so: impl FnMut() -> bo
         std::thread::sleep(Duration::from_millis(50));
     }
 }
+
+/// Returns true if the kernel has at least this version.
+pub(crate) fn has_linux(version: [u32; 2]) -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("Linux");
+    let numbers = release.split('.').map_while(|number| number.parse().ok());
+    numbers.collect::<Vec<u32>>().as_slice() >= version.as_slice()
+}

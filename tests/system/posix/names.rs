@@ -302,9 +302,7 @@ fn referred_to_without_a_handle(cluster: &mut Cluster) {
 
     let mut removers = vec![here.clone()];
     // What another machine removes needs Linux 6.18.
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("Linux");
-    let version = release.split('.').map_while(|number| number.parse().ok());
-    if version.collect::<Vec<u32>>().as_slice() >= [6, 18].as_slice() {
+    if crate::common::has_linux([6, 18]) {
         removers.push(elsewhere);
     }
     for (remover, replace) in

@@ -30,7 +30,7 @@
 //! other clients also know ([`leases`](crate::wire::leases)) stay in the kernel only briefly
 //! ([`SHARED_DIR_TIMEOUT`]).
 //!
-//! Above [`WEIGHT_MAX`], the least recently used inodes are evicted.
+//! Above [`WEIGHT_MAX`] or [`INODES_MAX`], which a small memory budget scales down, the least recently used inodes are evicted.
 
 mod deferred_ops;
 pub(crate) mod footprint;
@@ -79,6 +79,8 @@ pub struct MetadataCache {
     /// A counter that increases with each use.
     uses: u64,
     weight: usize,
+    /// Replaces [`INODES_MAX`].
+    inodes_max: Option<usize>,
 }
 
 /// A token taken before a call to the monitors. The reply does not fill any inode that was
@@ -124,6 +126,11 @@ struct InvalidationLog {
 }
 
 impl MetadataCache {
+    /// Lowers the limit on inodes, and the limit on the weight in proportion.
+    pub(crate) fn limit_to(&mut self, inodes: usize) {
+        self.inodes_max = Some(inodes);
+    }
+
     /// Starts a call to the monitors. [`Self::fill`] or [`Self::end_fill`] must follow.
     pub fn begin_fill(&mut self) -> FillToken {
         self.invalidations.begin_fill()
@@ -348,7 +355,9 @@ impl MetadataCache {
     /// Evicts the least recently used inodes, except those that are needed or that the kernel
     /// caches. The caller should return their leases.
     pub fn evict(&mut self, now: Duration, is_needed: impl Fn(Ino) -> bool) -> Vec<Invalidation> {
-        if self.weight <= WEIGHT_MAX && self.inodes.len() <= INODES_MAX {
+        let inodes_max = self.inodes_max.unwrap_or(INODES_MAX);
+        let weight_max = (WEIGHT_MAX as u64 * inodes_max as u64 / INODES_MAX as u64) as usize;
+        if self.weight <= weight_max && self.inodes.len() <= inodes_max {
             return Vec::new();
         }
         let idle = self.inodes.iter().filter(|(_, inode)| !inode.is_in_kernel(now));
@@ -357,7 +366,7 @@ impl MetadataCache {
         let mut given_up = Vec::new();
         for (_, ino) in oldest {
             let enough = |is: usize, most: usize| is <= most - most / EVICTED_PART;
-            if enough(self.weight, WEIGHT_MAX) && enough(self.inodes.len(), INODES_MAX) {
+            if enough(self.weight, weight_max) && enough(self.inodes.len(), inodes_max) {
                 break;
             }
             if is_needed(ino) {

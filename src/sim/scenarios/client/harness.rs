@@ -16,7 +16,7 @@ use crate::client::fs::{Caller, Fs, Handle, NewInode, OpenMode, Place, SetAttr};
 use crate::client::net::link::Shards;
 use crate::client::net::servers::ServerLinks;
 use crate::client::net::tickets::Tickets;
-use crate::client::{Kernel, Stale, View};
+use crate::client::{Kernel, MemoryBudget, Stale, View};
 use crate::codec::shard::{HEADER_BYTES, Header};
 use crate::env::disk::{Access, Disk};
 use crate::env::random::Random;
@@ -70,7 +70,9 @@ impl<'a> Client<'a> {
     ) {
         let (process, tap) = (Process::new(&Machine::new(node, HOME)), Arc::new(Tap::default()));
         let (config, view) = (cluster.hosts[0].client_config("/mnt").unwrap(), View::default());
-        let fs = process.run(Fs::connect_through(config, &view, |link| tap.wrap(link))).await;
+        let fs = process
+            .run(Fs::connect_through(config, &view, MemoryBudget::default(), |link| tap.wrap(link)))
+            .await;
         let client = Self { cluster, fs: fs.unwrap(), tap, node, has_handed_over: false.into() };
         story(&client).await;
         // A client that has handed its session over is muted for good.
@@ -87,7 +89,9 @@ impl<'a> Client<'a> {
             (Process::new(&Machine::new(self.node, HOME)), Arc::new(Tap::default()));
         let (config, view) =
             (self.cluster.hosts[0].client_config("/mnt").unwrap(), View::default());
-        let fs = process.run(Fs::connect_through(config, &view, |link| tap.wrap(link))).await;
+        let fs = process
+            .run(Fs::connect_through(config, &view, MemoryBudget::default(), |link| tap.wrap(link)))
+            .await;
         Self {
             cluster: self.cluster,
             fs: fs.unwrap(),
