@@ -6,6 +6,10 @@
 //! `scrub_days` days. These are two walks over all shards in ID order, on one thread, at a [`pace`]
 //! that spreads each walk over its period and yields to clients.
 //!
+//! Each header costs a seek, and a daily walk over a full 20 TB disk would take half of the disk's
+//! time. So that walk is limited to two headers a second, and takes 28 days on such a disk. A bad
+//! header suggests that the filesystem has lost more, and lifts the limit for one walk.
+//!
 //! A damaged or missing shard is reported in the next heartbeat, just like one that a read finds,
 //! and the monitors have it rebuilt from the other shards. The amount of damage, however it was
 //! found, and the positions of the walks are saved ([`state`]). So a disk that keeps failing can be
@@ -13,6 +17,8 @@
 
 mod pace;
 mod state;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,6 +35,8 @@ use crate::wire::shards::{ShardId, Verdict};
 
 /// Heads are looked at once in so long, or as often as blocks are read if that is more often.
 const HEADS_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+/// The shortest time between two heads, while none is bad.
+const HEAD_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// How often it looks at least what others have found, and whether clients are served still.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long it rests after a panic.
@@ -93,7 +101,9 @@ impl Scrub {
         let state = text.and_then(|text| ScrubState::parse(&text)).unwrap_or_default();
         let now = shared.clock.monotonic();
         let pace = |period| Pace::new(period, now);
-        let paces = period.map(|period| (pace(period.min(HEADS_PERIOD)), pace(period)));
+        let paces = period.map(|period| {
+            (pace(period.min(HEADS_PERIOD)).limited(HEAD_INTERVAL_MIN), pace(period))
+        });
         let (gone, suspects): (BTreeSet<ShardId>, _) = state
             .unmended
             .iter()
@@ -106,13 +116,12 @@ impl Scrub {
     /// Does what is due; how long there is nothing more to do.
     fn go_on(&mut self) -> Duration {
         if let Some(id) = self.suspects.pop_first() {
-            let store = &self.shared.store;
-            let before = store.damaged();
-            if let Verdict::Damaged { blocks } = store.verify(id, true) {
-                self.tell(id, &blocks);
+            let before = self.shared.store.damaged();
+            if let Verdict::Damaged { blocks } = self.shared.store.verify(id, true) {
+                self.found(id, &blocks);
             }
             // It was counted when it was found first.
-            self.counted += store.damaged() - before;
+            self.counted += self.shared.store.damaged() - before;
             return Duration::ZERO;
         }
         let wait = self.walk(Depth::Heads).min(self.walk(Depth::Blocks));
@@ -153,12 +162,16 @@ impl Scrub {
             }
         };
         if let Verdict::Damaged { blocks } = verdict {
-            self.tell(id, &blocks);
+            self.found(id, &blocks);
         }
         Duration::ZERO
     }
 
-    fn tell(&self, ShardId { stripe, index }: ShardId, blocks: &[u32]) {
+    /// Logs a damaged shard. Without `blocks`, its head or its length is wrong.
+    fn found(&mut self, ShardId { stripe, index }: ShardId, blocks: &[u32]) {
+        if blocks.is_empty() {
+            self.hurry();
+        }
         let server = self.shared.store.identity().server.unwrap_or_default();
         let what = match blocks {
             [] => "its head is damaged, or some or all of it is gone".to_owned(),
@@ -170,8 +183,23 @@ impl Scrub {
         );
     }
 
+    /// Lets the walk over the heads visit every shard once without its speed limit.
+    fn hurry(&mut self) {
+        if let Some((heads, _)) = &mut self.paces {
+            heads.lift_limit(self.shared.store.amount().0);
+        }
+    }
+
     /// Counts what was found; the next heartbeat reports it.
     fn count(&mut self) {
+        // The walks skip damaged shards, so they would miss a bad head that a read has found.
+        let (store, unmended) = (&self.shared.store, self.shared.store.known_damage());
+        let has_bad_head = |id: &ShardId| matches!(store.look(*id), Verdict::Damaged { .. });
+        if unmended.difference(&self.state.unmended).any(has_bad_head) {
+            self.hurry();
+        }
+        self.state.unmended = unmended;
+
         let Shared { store, clock, scrubbed, .. } = &*self.shared;
         let (now, damaged) = (clock.now(), store.damaged());
         let is_worse = damaged > self.counted;
@@ -179,7 +207,6 @@ impl Scrub {
             self.state.found(damaged - self.counted, now);
             self.counted = damaged;
         }
-        self.state.unmended = store.known_damage();
         *scrubbed.lock() = self.state.summary(now);
         if is_worse || clock.monotonic() >= self.noted.1 + SAVE_INTERVAL {
             self.note();

@@ -13,6 +13,9 @@
 //!
 //! So on an idle disk the walk is faster than necessary, and it gives up that margin when clients
 //! are active.
+//!
+//! A walk can also have a speed limit, and then takes longer than its period if there are many
+//! shards.
 
 use std::time::Duration;
 
@@ -28,26 +31,42 @@ pub(super) struct Pace {
     since: Duration,
     /// How much that was.
     amount: u64,
+    /// The speed limit: the shortest time between two shards.
+    interval_min: Duration,
+    /// The amount that may still be checked without the speed limit.
+    exempt: u64,
 }
 
 impl Pace {
     /// The pace of a walk that goes on soon.
     pub(super) fn new(period: Duration, now: Duration) -> Self {
-        Self { period, since: now, amount: 0 }
+        Self { period, since: now, amount: 0, interval_min: Duration::ZERO, exempt: 0 }
+    }
+
+    /// Limits the walk to one shard per `interval_min`.
+    pub(super) fn limited(self, interval_min: Duration) -> Self {
+        Self { interval_min, ..self }
+    }
+
+    /// Lifts the speed limit for the next `amount` that is checked.
+    pub(super) fn lift_limit(&mut self, amount: u64) {
+        self.exempt = amount;
     }
 
     /// How long the next shard is to wait; nothing when it is due. `total` is the amount of all that is there now, `is_busy`
     /// whether clients are being served.
     pub(super) fn wait(&self, now: Duration, total: u64, is_busy: bool) -> Duration {
         let share = self.share(total);
-        let due = self.since + if is_busy { share * 9 / 10 } else { share * 2 / 3 };
-        due.saturating_sub(now)
+        let interval = if is_busy { share * 9 / 10 } else { share * 2 / 3 };
+        let interval_min = if self.exempt == 0 { self.interval_min } else { Duration::ZERO };
+        (self.since + interval.max(interval_min)).saturating_sub(now)
     }
 
     /// So much is being looked at, from now on; nothing when the walk has ended.
     pub(super) fn began(&mut self, amount: u64, now: Duration) {
         self.amount = amount;
         self.since = now;
+        self.exempt = self.exempt.saturating_sub(amount);
     }
 
     fn share(&self, total: u64) -> Duration {

@@ -1,0 +1,105 @@
+//! Tests of the scrubber's speed limit. A short period stands in for a large disk.
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+
+use super::*;
+use crate::codec::shard::build;
+use crate::crypto::{Authority, Role};
+use crate::env::clock::Clock;
+use crate::env::fixtures::{at, ident, issue, ms, shard};
+use crate::env::sim::ManualClock;
+use crate::env::sim::disk::SimDisk;
+use crate::server::admission::Admission;
+use crate::server::backup::survey::Surveyor;
+use crate::server::store::Store;
+use crate::server::throttle::Throttle;
+use crate::types::{ClusterId, Codec, Timestamp};
+
+const CLUSTER: ClusterId = ClusterId(1);
+const SHARDS: u64 = 20;
+/// The time that one walk over the heads takes without the limit, and a little more.
+const PERIOD: Duration = Duration::from_secs(1);
+
+struct Server {
+    clock: ManualClock,
+    disk: SimDisk,
+    scrub: Scrub,
+}
+
+impl Server {
+    /// Stores the shards of stripes 1 to [`SHARDS`], each in its own file.
+    fn new() -> Self {
+        let (clock, disk) = (ManualClock::new(Timestamp::default()), SimDisk::new(1 << 30));
+        let store = Store::open(Arc::new(disk.clone()), CLUSTER, None).unwrap();
+        let payload = Bytes::from(vec![9; 260 << 10]);
+        for stripe in 1..=SHARDS {
+            let images = build(ident(CLUSTER, stripe, 1, 0), Codec::ReedSolomon, &payload, &[]);
+            store.put(shard(stripe), &images[0].bytes()).unwrap();
+        }
+        let authority = Authority::create(CLUSTER, Timestamp::default()).unwrap();
+        let shared = Shared {
+            store,
+            surveyor: Surveyor::new(Arc::new(disk.clone()), CLUSTER),
+            credentials: issue(&authority, Role::Server, "s", Timestamp::default()),
+            witness: Mutex::default(),
+            set_aside: Mutex::default(),
+            throttle: Arc::new(Throttle::new(Arc::new(clock.clone()), 10, None)),
+            clock: Arc::new(clock.clone()),
+            standing: RwLock::default(),
+            admission: Admission::default(),
+            scrubbed: Mutex::default(),
+            unlisted: Mutex::default(),
+            sharers: Arc::new(|| 1),
+        };
+        Self { clock, disk, scrub: Scrub::new(Arc::new(shared), String::new(), Some(PERIOD)) }
+    }
+
+    fn flip(&self, stripe: u64, byte: usize) {
+        let name = format!("{stripe:016x}-00.shard");
+        let path = self.disk.files().into_iter().find(|path| path.ends_with(&name)).unwrap();
+        self.disk.flip(&path, byte, 0);
+    }
+
+    /// Runs only the walk over the heads, and returns how many it checks in that time.
+    fn heads_in(&mut self, time: Duration) -> u64 {
+        let (end, mut heads) = (self.clock.monotonic() + time, 0);
+        while self.clock.monotonic() < end {
+            let wait = self.scrub.walk(Depth::Heads);
+            self.scrub.count();
+            heads += u64::from(wait.is_zero() && self.scrub.state.heads != ShardId::default());
+            self.clock.advance(wait.min(ms(100)));
+        }
+        heads
+    }
+}
+
+#[test]
+fn a_healthy_server_checks_two_heads_a_second() {
+    let heads = Server::new().heads_in(at(60));
+    assert!((100..=120).contains(&heads), "{heads}");
+}
+
+#[test]
+fn a_bad_head_lifts_the_limit_for_one_walk() {
+    let mut server = Server::new();
+    assert_eq!(server.heads_in(at(2)), 3);
+    server.flip(4, 20);
+    server.flip(3, 20);
+    // The walk passes the first shards again before it finds the second one.
+    server.heads_in(2 * PERIOD);
+    assert_eq!(server.scrub.shared.store.damaged(), 2);
+    server.heads_in(2 * PERIOD);
+    assert!(server.heads_in(at(10)) <= 20);
+}
+
+#[test]
+fn a_read_lifts_the_limit_if_it_finds_a_bad_head_but_not_for_a_bad_block() {
+    for (byte, is_lifted) in [(20, true), (100_000, false)] {
+        let mut server = Server::new();
+        server.flip(7, byte);
+        server.scrub.shared.store.image(shard(7)).unwrap_err();
+        let heads = server.heads_in(at(2));
+        assert_eq!(heads > 4, is_lifted, "{heads}");
+    }
+}
