@@ -12,8 +12,9 @@
 //!   data is at risk         urgent pieces start as they arrive, even while clients are served
 //! ```
 //!
-//! The rest after each piece is long enough to limit background work to a **share** of the time.
-//! Background work also always gets that share, however long clients stay active.
+//! Under full [load](super::served), the rest after each piece is long enough to limit background
+//! work to a **share** of the time. Background work always gets that share, however long clients
+//! stay active. The rest shrinks with the load, so a trickle of calls hardly slows a drain.
 //!
 //! Servers whose directories are on one filesystem, as with `okapifs up`, share one disk. They run
 //! only one piece at a time between them, and rest together.
@@ -37,7 +38,7 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Throttle {
     clock: Arc<dyn Clock>,
     served: Served,
-    /// The share of the time that background work gets while clients are served, in per cent, 1 to 100.
+    /// The share of the time that background work gets under full load, in per cent, 1 to 100.
     share: u32,
     /// Who is under way, or rests, while clients are served. The others wait in the order in which they came.
     queue: Arc<Mutex<()>>,
@@ -76,8 +77,9 @@ impl Throttle {
 
     /// How long to rest after work in the background that took so long; not at all when no client is served.
     pub(super) fn rest_after(&self, worked: Duration) -> Duration {
-        match self.serves_clients() {
-            true => worked * (100 - self.share) / self.share,
+        let now = self.clock.monotonic();
+        match self.served.is_busy(now) {
+            true => (worked * (100 - self.share) / self.share).mul_f64(self.served.load(now)),
             false => Duration::ZERO,
         }
     }
@@ -131,9 +133,14 @@ impl Throttle {
         told: oneshot::Receiver<Duration>,
     ) {
         let Ok(ended) = told.await else { return };
-        let until = ended + self.rest_after(ended.saturating_sub(began));
-        while self.clock.monotonic() < until && self.serves_clients() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        // The load changes during the rest.
+        let until = || ended + self.rest_after(ended.saturating_sub(began));
+        loop {
+            let left = until().saturating_sub(self.clock.monotonic());
+            if left.is_zero() {
+                return;
+            }
+            tokio::time::sleep(left.min(POLL_INTERVAL)).await;
         }
     }
 }
@@ -196,6 +203,7 @@ mod tests {
         assert_eq!(throttle.rest_after(SECOND), Duration::ZERO);
         // Clients come, and go while a piece rests.
         let call = throttle.serve();
+        clock.advance(SECOND * 60);
         assert_eq!(throttle.rest_after(SECOND), SECOND * 9);
         let piece = async { clock.advance(SECOND * 60) };
         throttle.run(false, piece).await;
@@ -204,6 +212,20 @@ mod tests {
         drop(call);
         clock.advance(SECOND * 2);
         next.await;
+    }
+
+    #[test]
+    fn one_call_a_second_leaves_most_of_the_time_to_background_work() {
+        let (clock, throttle) = throttle(None);
+        for _ in 0..10 {
+            let call = throttle.serve();
+            clock.advance(SECOND / 100);
+            drop(call);
+            for _ in 0..9 {
+                clock.advance(SECOND * 11 / 100);
+                assert!(throttle.serves_clients() && throttle.rest_after(SECOND) < SECOND / 2);
+            }
+        }
     }
 
     #[tokio::test]
