@@ -54,7 +54,7 @@ pub use lacking::{Lost, still_lost};
 pub(crate) use map::has_piece;
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
-pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe, ordered_by};
+pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe, ordered_by, shard_bytes};
 pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };

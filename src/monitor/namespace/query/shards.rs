@@ -76,13 +76,16 @@ pub(crate) fn bytes_to_delete(
     for &server in servers {
         for found in scan(read, &keys::dead_shards(server)).take(COMPARED_MAX) {
             let ((_, shard), _) = found?;
-            if let Some(dead) = get(read, &keys::stripe(shard.stripe))? {
-                let shard_bytes = dead.record.width.shard_bytes(dead.record.length);
-                *bytes.entry(server).or_default() += u64::from(shard_bytes);
-            }
+            *bytes.entry(server).or_default() += shard_bytes(read, shard.stripe)?;
         }
     }
     Ok(bytes)
+}
+
+/// Returns the size of each shard of a live or dead stripe, or 0 if the stripe has no record.
+pub(crate) fn shard_bytes(read: &dyn Read, stripe: StripeId) -> Result<u64, StoreError> {
+    let record = get(read, &keys::stripe(stripe))?.map(|stripe| stripe.record);
+    Ok(record.map_or(0, |record| record.width.shard_bytes(record.length).into()))
 }
 
 /// Returns true if no session can commit a stripe with that id any more. An id that was never

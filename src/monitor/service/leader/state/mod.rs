@@ -5,6 +5,7 @@ pub(crate) mod backups;
 pub(crate) mod compaction;
 pub(crate) mod contended;
 pub(crate) mod credits;
+pub(crate) mod deletions;
 pub(crate) mod events;
 pub(crate) mod evicted;
 pub(crate) mod giving_way;
@@ -30,6 +31,7 @@ use self::backups::Backups;
 use self::compaction::Compaction;
 use self::contended::Contended;
 use self::credits::Room;
+use self::deletions::Deletions;
 use self::events::EventLog;
 use self::grant_queues::GrantQueues;
 use self::last_lockers::LastLockers;
@@ -67,6 +69,7 @@ pub(crate) struct State {
     pub(crate) replacements: Replacements,
     pub(crate) agents: Agents,
     pub(crate) backups: Backups,
+    pub(crate) deletions: Deletions,
     pub(crate) compaction: Compaction,
     pub(crate) snapshot_reads: SnapshotReads,
     pub(crate) event_log: EventLog,
@@ -121,6 +124,7 @@ impl State {
             replacements: Replacements::default(),
             agents: Agents::new(now),
             backups: Backups::new(now),
+            deletions: Deletions::default(),
             compaction: Compaction::default(),
             snapshot_reads: SnapshotReads::new(now),
             event_log: EventLog::recover(&query::events(store, 0)?),

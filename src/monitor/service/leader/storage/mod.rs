@@ -2,6 +2,7 @@
 
 mod backups;
 mod compaction;
+mod deletions;
 mod lending;
 pub(crate) mod rebuild;
 mod servers;

@@ -4,19 +4,16 @@ use std::sync::atomic::Ordering;
 
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
-use crate::monitor::service::leader::admin::health;
-use crate::monitor::service::leader::state::servers::ORDERS_MAX;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::Read;
-use crate::types::level::RECOVERY_LEVEL;
-use crate::types::{Epoch, OpSeq, ServerId, ShardHash, ShardIndex, StripeId, TicketKey};
+use crate::types::{Epoch, ServerId, ShardHash, TicketKey};
 use crate::wire::events::EventKind;
 use crate::wire::lending;
 use crate::wire::metadata::{Refusal, Response};
 use crate::wire::servers::{
     Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered, Restores,
-    Usage, Witnessed,
+    Witnessed,
 };
 use crate::wire::shards::ShardId;
 
@@ -111,8 +108,7 @@ impl Leadership {
         if known.is_some() {
             self.heard_of_restores((server, epoch), restored, &unrestored).await?;
             self.list_unwanted(server, &stored)?;
-            reap = self.to_delete(server, heartbeat.deletes)?;
-            ordered = self.keep_backed_up(server, usage, &mut reap)?;
+            (reap, ordered) = self.to_delete(server, usage, heartbeat.deletes)?;
             restore = self.restores_for(caller, server);
         }
         let reply = HeartbeatReply {
@@ -161,40 +157,6 @@ impl Leadership {
             }
         }
         Ok(())
-    }
-
-    /// What a server is told to delete now.
-    fn to_delete(&self, server: ServerId, deletes_all: bool) -> Result<Vec<ShardId>, Refusal> {
-        let mut after = self.state.lock().servers.held_up_to(server);
-        // The orders for shards that the server spares must not hold up those for newer shards.
-        if !deletes_all && let Some(recovery) = query::recovery(&*self.store)? {
-            let stripe = StripeId(recovery.signed.notice.first_stripe().0 - 1);
-            after = after.max(Some(ShardId { stripe, index: ShardIndex(u8::MAX) }));
-        }
-        let orders = query::reap_list(&*self.store, server, after, ORDERS_MAX)?;
-        Ok(self.state.lock().servers.may_delete(server, &orders))
-    }
-
-    /// Drops the deletions that must wait for the backups. Returns the latest command that ordered
-    /// one of the others.
-    fn keep_backed_up(
-        &self,
-        server: ServerId,
-        usage: Usage,
-        shards: &mut Vec<ShardId>,
-    ) -> Result<Option<OpSeq>, Refusal> {
-        if shards.is_empty() || query::level(&*self.store)? < RECOVERY_LEVEL {
-            return Ok(None);
-        }
-        let mut orders = Vec::new();
-        for shard in shards.drain(..) {
-            orders.extend(query::ordered_by(&*self.store, server, shard)?.map(|by| (shard, by)));
-        }
-        let (is_short, now) = (health::is_nearly_full(usage), self.clock.monotonic());
-        let backups = &mut self.state.lock().backups;
-        orders.retain(|(_, by)| backups.may_delete(*by, is_short, now));
-        shards.extend(orders.iter().map(|(shard, _)| *shard));
-        Ok(orders.iter().map(|(_, by)| *by).max())
     }
 
     /// Compares a portion of what a server has with what it should have.

@@ -1,0 +1,88 @@
+//! Selects the deletion orders that go into the reply to a server's heartbeat.
+//!
+//! An order passes three gates. A surplus copy must not be the only one (`state::servers`). The
+//! order must be released (`state::deletions`), unless it is urgent. And the metadata backups must
+//! have the command that gave it (`state::backups`).
+
+use std::sync::atomic::Ordering;
+
+use crate::monitor::namespace::query;
+use crate::monitor::service::leader::Leadership;
+use crate::monitor::service::leader::admin::health;
+use crate::monitor::service::leader::state::deletions::Order;
+use crate::monitor::service::leader::state::servers::ORDERS_MAX;
+use crate::types::level::RECOVERY_LEVEL;
+use crate::types::{OpSeq, ServerId, ShardIndex, StripeId};
+use crate::wire::metadata::Refusal;
+use crate::wire::servers::Usage;
+use crate::wire::shards::ShardId;
+
+/// A shard that a server is ordered to delete.
+struct Doomed {
+    shard: ShardId,
+    /// The command that gave the order.
+    by: OpSeq,
+    /// Its stripe is live. The order may block a move, or its space may be what a move was for.
+    is_copy: bool,
+}
+
+impl Leadership {
+    /// Returns the shards that a server must delete now. From the level on at which servers record
+    /// it, also returns the latest command that ordered one of these deletions.
+    pub(super) fn to_delete(
+        &self,
+        server: ServerId,
+        usage: Usage,
+        deletes_all: bool,
+    ) -> Result<(Vec<ShardId>, Option<OpSeq>), Refusal> {
+        let mut doomed = self.doomed_on(server, deletes_all)?;
+        let is_short = health::is_nearly_full(usage);
+        if !is_short && !self.deletes.load(Ordering::Relaxed) {
+            let released = self.release(server, &doomed)?;
+            doomed.retain(|one| one.is_copy || one.by <= released);
+        }
+        let mut latest = None;
+        if !doomed.is_empty() && query::level(&*self.store)? >= RECOVERY_LEVEL {
+            let (now, backups) = (self.clock.monotonic(), &mut self.state.lock().backups);
+            doomed.retain(|one| backups.may_delete(one.by, is_short, now));
+            latest = doomed.iter().map(|one| one.by).max();
+        }
+        Ok((doomed.iter().map(|one| one.shard).collect(), latest))
+    }
+
+    /// Reads a server's next orders, without those for copies that may still be needed.
+    fn doomed_on(&self, server: ServerId, deletes_all: bool) -> Result<Vec<Doomed>, Refusal> {
+        let mut after = self.state.lock().servers.held_up_to(server);
+        // The orders for shards that the server spares must not hold up those for newer shards.
+        if !deletes_all && let Some(recovery) = query::recovery(&*self.store)? {
+            let stripe = StripeId(recovery.signed.notice.first_stripe().0 - 1);
+            after = after.max(Some(ShardId { stripe, index: ShardIndex(u8::MAX) }));
+        }
+        let orders = query::reap_list(&*self.store, server, after, ORDERS_MAX)?;
+        let unneeded = self.state.lock().servers.may_delete(server, &orders);
+        let mut doomed = Vec::new();
+        for (shard, live) in orders {
+            if unneeded.binary_search(&shard).is_ok()
+                && let Some(by) = query::ordered_by(&*self.store, server, shard)?
+            {
+                doomed.push(Doomed { shard, by, is_copy: live.is_some() });
+            }
+        }
+        Ok(doomed)
+    }
+
+    /// Releases the waiting orders if that is due. Returns the latest command whose orders are
+    /// released.
+    fn release(&self, server: ServerId, doomed: &[Doomed]) -> Result<OpSeq, Refusal> {
+        let released = self.state.lock().deletions.released();
+        let mut waiting = Vec::new();
+        for one in doomed.iter().filter(|one| !one.is_copy && one.by > released) {
+            let bytes = query::shard_bytes(&*self.store, one.shard.stripe)?;
+            waiting.push(Order { by: one.by, bytes });
+        }
+        let (state, now) = (query::op_seq(&*self.store)?, self.clock.monotonic());
+        let deletions = &mut self.state.lock().deletions;
+        deletions.note(server, &waiting, state, now);
+        Ok(deletions.released())
+    }
+}
