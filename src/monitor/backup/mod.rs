@@ -10,13 +10,16 @@
 //! copy is complete, only changes follow.
 //!
 //! The monitors keep nothing for backups except the latest changes ([`ring`]). Every monitor keeps
-//! them, because any of them may become the next leader. A server reports its backup's progress
-//! with each request. A backup starts over if it lags behind the oldest change that is kept. So
-//! does a backup from an earlier [incarnation](crate::types::Incarnation), because it may belong to
-//! a diverged history, and one from a level that backs up fewer records.
+//! them, because any of them may become the next leader, and [saves](saved) them across a clean
+//! restart. A server reports its backup's progress with each request. A backup starts over if it
+//! lags behind the oldest change that is kept. So does a backup from an earlier
+//! [incarnation](crate::types::Incarnation), because it may belong to a diverged history, and one
+//! from a level that backs up fewer records.
 
 mod ring;
+mod saved;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -27,7 +30,7 @@ use self::ring::Ring;
 use crate::env::clock::Clock;
 use crate::monitor::namespace::{backup, query};
 use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError};
-use crate::types::OpSeq;
+use crate::types::{ClusterId, OpSeq};
 use crate::wire::backup::{Change, Mark, Part, Progress, Turn};
 
 /// Changes wait for company this long at most ...
@@ -44,14 +47,44 @@ pub(crate) struct Recorder {
     ring: Mutex<Ring>,
     /// The cluster's level, which determines the records that are backed up.
     level: AtomicU32,
+    /// The state when this process started. Earlier changes have waited long enough.
+    started: OpSeq,
 }
 
 impl Recorder {
     /// Remembers what changes from now on.
     pub(super) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
-        let ring = Mutex::new(Ring::new(query::op_seq(&*store)?));
+        let started = query::op_seq(&*store)?;
         let level = AtomicU32::new(query::level(&*store)?);
-        Ok(Self { store, clock, ring, level })
+        Ok(Self { store, clock, ring: Mutex::new(Ring::new(started)), level, started })
+    }
+
+    /// Takes over the changes that the previous process saved in `dir`, if they lead to the store's
+    /// state. Must be called before the first write.
+    pub(super) fn resume(&self, dir: &Path, cluster: ClusterId) {
+        match saved::take(dir, cluster) {
+            Ok(Some(contents)) if contents.latest == self.started => {
+                *self.ring.lock() = Ring::from_contents(contents, self.clock.monotonic());
+            }
+            Ok(_) => {}
+            Err(error) => log::warn!(
+                "the servers may copy their metadata backups again, because {} in {} cannot be used: {error}",
+                saved::NAME,
+                dir.display()
+            ),
+        }
+    }
+
+    /// Saves the latest changes in `dir` for the next process. Must be called after the last write.
+    pub(super) fn save(&self, dir: &Path, cluster: ClusterId) {
+        let contents = self.ring.lock().contents();
+        if let Err(error) = saved::write(dir, cluster, &contents) {
+            log::warn!(
+                "the servers may copy their metadata backups again, because {} in {} cannot be written: {error}",
+                saved::NAME,
+                dir.display()
+            );
+        }
     }
 
     /// Since when a backup is not up to date any more: now, if it is; `None` if that is not remembered, or it is not
@@ -70,6 +103,7 @@ impl Recorder {
         wanted: OpSeq,
     ) -> Result<Turn, StoreError> {
         let Some(progress) = progress else { return self.first() };
+        let wanted = wanted.max(self.started);
         // Read first: whatever has led to this state is remembered by now.
         let state = Mark::whole(query::op_seq(&*self.store)?);
         let waiting = self.ring.lock().waiting(progress.at);
@@ -151,8 +185,9 @@ impl Store for Recorder {
         // Before it is written: what can be read is remembered.
         if let Some(state) = backup::state_after(batch)? {
             let level = self.level.load(Ordering::Relaxed);
-            if let Some(raised) = backup::level_after(batch)?.filter(|raised| *raised != level) {
-                self.level.store(raised, Ordering::Relaxed);
+            let raised = backup::level_after(batch)?.unwrap_or(level);
+            self.level.store(raised, Ordering::Relaxed);
+            if !backup::is_same_at(level, raised) {
                 *self.ring.lock() = Ring::new(state);
                 return self.store.write(batch);
             }

@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bincode::{Decode, Encode};
+
 use crate::types::OpSeq;
 use crate::wire::backup::{Change, Mark};
 use crate::wire::{decode, encode};
@@ -34,6 +36,16 @@ struct Entry {
     bytes_before: u64,
 }
 
+/// A ring without its times, which mean nothing to another process.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub(super) struct Contents {
+    forgotten: Mark,
+    pub(super) latest: OpSeq,
+    /// Each entry's mark, changes and `bytes_before`.
+    entries: Vec<(Mark, Box<[u8]>, u64)>,
+    bytes: u64,
+}
+
 /// What a backup lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Waiting {
@@ -52,6 +64,19 @@ impl Ring {
     /// Remembers what comes after that state.
     pub(super) fn new(state: OpSeq) -> Self {
         Self { forgotten: Mark::whole(state), latest: state, entries: VecDeque::new(), bytes: 0 }
+    }
+
+    /// Rebuilds a ring whose changes all count as made now.
+    pub(super) fn from_contents(contents: Contents, now: Duration) -> Self {
+        let Contents { forgotten, latest, entries, bytes } = contents;
+        let entry = |(mark, changes, bytes_before)| Entry { mark, at: now, changes, bytes_before };
+        Self { forgotten, latest, entries: entries.into_iter().map(entry).collect(), bytes }
+    }
+
+    pub(super) fn contents(&self) -> Contents {
+        let entry = |entry: &Entry| (entry.mark, entry.changes.clone(), entry.bytes_before);
+        let entries = self.entries.iter().map(entry).collect();
+        Contents { forgotten: self.forgotten, latest: self.latest, entries, bytes: self.bytes }
     }
 
     /// These changes have led to that state. With a new incarnation everything before it is forgotten: a mark from

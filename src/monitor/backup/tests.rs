@@ -7,7 +7,10 @@ use crate::env::random::Random;
 use crate::env::sim::{ManualClock, SeededRandom};
 use crate::monitor::store::memory::MemoryStore;
 use crate::monitor::store::prefix_end;
+use crate::types::level::RECOVERY_LEVEL;
 use crate::types::{Incarnation, OpSeq, Timestamp};
+
+const CLUSTER: ClusterId = ClusterId(7);
 
 /// A monitor's store, and the backup of one server.
 struct World {
@@ -43,6 +46,17 @@ impl World {
             batch.insert(key.into(), value.map(Into::into));
         }
         self.recorder.write(&batch).unwrap();
+    }
+
+    /// Starts a new process on the same store and directory.
+    fn restart(&mut self, dir: &Path) {
+        let (store, clock) = (Arc::clone(&self.recorder.store), Arc::new(self.clock.clone()));
+        self.recorder = Recorder::new(store, clock).unwrap();
+        self.recorder.resume(dir, CLUSTER);
+    }
+
+    fn turn(&self) -> Turn {
+        self.recorder.next(self.progress.as_ref(), OpSeq(u64::MAX)).unwrap()
     }
 
     /// One question of the server; whether there was something to add.
@@ -185,4 +199,44 @@ fn a_backup_of_another_past_begins_anew() {
     assert!(matches!(world.recorder.next(Some(&progress), OpSeq(0)).unwrap(), Turn::First(_)));
     world.progress = Some(progress);
     world.finish();
+}
+
+#[test]
+fn a_lagging_backup_continues_at_once_after_clean_restarts() {
+    let (mut world, dir) = (World::new(13), tempfile::tempdir().unwrap());
+    world.change(300, 100);
+    world.finish();
+    for _ in 0..2 {
+        world.change(5, 100);
+        world.recorder.save(dir.path(), CLUSTER);
+        world.restart(dir.path());
+    }
+    assert!(matches!(world.turn(), Turn::Next(_)));
+    assert!(world.step(), "the changes have waited before the restart");
+    assert_eq!(world.finish(), 0);
+    assert!(!dir.path().join(saved::NAME).exists());
+}
+
+/// An older release has run in between, and has left the file alone.
+#[test]
+fn saved_changes_that_lead_to_another_state_are_ignored() {
+    let (mut world, dir) = (World::new(14), tempfile::tempdir().unwrap());
+    world.change(300, 100);
+    world.finish();
+    world.recorder.save(dir.path(), CLUSTER);
+    world.change(5, 100);
+    world.restart(dir.path());
+    assert!(matches!(world.turn(), Turn::First(_)));
+    world.finish();
+}
+
+#[test]
+fn raising_the_level_restarts_a_backup_only_if_it_lacks_records() {
+    let mut world = World::new(15);
+    for (level, restarts) in [(3, true), (RECOVERY_LEVEL, true), (RECOVERY_LEVEL + 1, false)] {
+        world.state += 1;
+        world.recorder.write(&backup::batch_of_level(OpSeq(world.state), level)).unwrap();
+        assert_eq!(matches!(world.turn(), Turn::First(_)), restarts, "level {level}");
+        while world.step() {}
+    }
 }

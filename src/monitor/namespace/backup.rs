@@ -35,6 +35,11 @@ pub(crate) fn is_backed_up(key: &[u8], level: u32) -> bool {
     if level >= RECOVERY_LEVEL { !is_among(&LEFT_OUT) } else { is_among(&FILES_ONLY) }
 }
 
+/// Returns true if backups hold the same records at both levels.
+pub(crate) fn is_same_at(one: u32, other: u32) -> bool {
+    (one >= RECOVERY_LEVEL) == (other >= RECOVERY_LEVEL)
+}
+
 /// Returns a record as a backup holds it.
 pub(crate) fn without_secrets(key: &[u8], value: &Slice) -> Result<Slice, StoreError> {
     if !key.starts_with(Server::TAG.as_bytes()) {
@@ -68,6 +73,14 @@ pub(crate) fn state_after(batch: &Batch) -> Result<Option<OpSeq>, StoreError> {
 pub(crate) fn batch_of(state: OpSeq) -> Batch {
     let counter = Counter { value: state.0 }.to_bytes();
     Batch::from([(keys::op_seq().stored(), Some(counter))])
+}
+
+/// Returns a batch that advances the state to that `OpSeq` and sets the level.
+#[cfg(test)]
+pub(crate) fn batch_of_level(state: OpSeq, level: u32) -> Batch {
+    let mut batch = batch_of(state);
+    batch.insert(keys::feature_level().stored(), Some(Counter { value: level.into() }.to_bytes()));
+    batch
 }
 
 /// Returns the backed-up pairs in ascending order, starting at that key.

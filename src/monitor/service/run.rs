@@ -97,6 +97,8 @@ async fn serve(
     }
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let recorder = Arc::new(Recorder::new(open_store()?, Arc::clone(&clock))?);
+    let expected = config.credentials.identity().cluster;
+    recorder.resume(&config.dir, expected);
     let store: Arc<dyn Store> = Arc::clone(&recorder) as Arc<dyn Store>;
     join::check_level(&config, &*store)?;
     let program = Program::this().held_at(config.hold_level.unwrap_or(u32::MAX));
@@ -120,7 +122,7 @@ async fn serve(
         vault: Arc::default(),
     });
     let begun = tokio::select! {
-        begun = begin(&config, listener, &peers, gauge, shutdown.clone()) => begun?,
+        begun = begin(&config, listener, &peers, Arc::clone(&gauge), shutdown.clone()) => begun?,
         _ = shutdown.wait_for(|stop| *stop) => return Ok(()),
     };
     let Begun { id, raft, dispatcher, mut serving, company } = begun;
@@ -128,7 +130,6 @@ async fn serve(
     let log = Batcher::start(raft.clone(), move || stamp.now());
 
     let identity = query::cluster(&*store)?.expect("it was waited for");
-    let expected = config.credentials.identity().cluster;
     if identity.id != expected {
         return Err(RunError::OtherCluster { found: identity.id, expected });
     }
@@ -173,6 +174,9 @@ async fn serve(
     monitor.end_leadership();
     raft.shutdown().await?;
     store.persist()?;
+    if is_asked && gauge.look() == DiskRoom::Enough {
+        monitor.recorder.save(&config.dir, expected);
+    }
     ended
 }
 

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 mod administration;
 mod attachments;
+mod backups;
 mod cluster;
 mod consensus;
 mod crowds;
