@@ -5,6 +5,9 @@
 //! batches and queries each server for the shards that it should have. With `--data`, the server
 //! also reads every block of those shards. Each suspected problem is checked again before it is
 //! reported, so a stripe that is deleted during the scan causes no false alarm.
+//!
+//! An unreachable server affects millions of stripes in the same way. The first of them are listed,
+//! and the rest are only counted, unless they are unreadable or have another problem too.
 
 use std::collections::{BTreeMap, HashMap};
 use std::process::ExitCode;
@@ -27,8 +30,12 @@ use crate::wire::admin::{Request, Response, counted};
 use crate::wire::shards::{self, ShardId, Verdict};
 use crate::wire::{self};
 
-/// The number of stripes per batch: small enough that a deep verification stays below its limit.
-const PORTION_STRIPES: u32 = 64;
+/// The number of stripes per batch: the most that the leader returns ...
+const PORTION_STRIPES: u32 = 1024;
+/// ... and with `--data`, the most that a server reads in one call.
+const DEEP_PORTION_STRIPES: u32 = 64;
+/// How many stripes are listed whose only problem is an unreachable server.
+const UNREACHABLE_LISTED_MAX: u64 = 100;
 /// How long a server may take to verify a batch.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for connecting to a server.
@@ -46,6 +53,10 @@ pub(crate) struct Check {
     records: u64,
     stripes: u64,
     problems: u64,
+    /// The number of listed stripes whose only problem is an unreachable server.
+    unreachable_listed: u64,
+    /// The number of shards on each unreachable server that were only counted.
+    unlisted: BTreeMap<ServerId, u64>,
 }
 
 /// A shard that does not match its stripe's record.
@@ -56,6 +67,8 @@ struct Wrong {
     what: String,
     /// True if the disk returned different data than was written.
     is_damaged: bool,
+    /// True if the server gave no verdict.
+    is_unanswered: bool,
 }
 
 impl Check {
@@ -84,8 +97,18 @@ impl Check {
                 )),
             }
         }
-        let admitted = None;
-        Ok(Self { admin, placement, servers, admitted, deep, records: 0, stripes: 0, problems: 0 })
+        Ok(Self {
+            admin,
+            placement,
+            servers,
+            admitted: None,
+            deep,
+            records: 0,
+            stripes: 0,
+            problems: 0,
+            unreachable_listed: 0,
+            unlisted: BTreeMap::new(),
+        })
     }
 
     /// Sends the servers the tickets that let this command read, and renews them before they
@@ -111,16 +134,21 @@ impl Check {
 
     /// Checks the monitors' own records.
     pub(crate) async fn records(&mut self) -> anyhow::Result<()> {
-        let mut cursor = Some(Vec::new());
+        let (mut cursor, mut status) = (Some(Vec::new()), print::Status::new());
         while let Some(at) = cursor {
             let answer = self.admin.ask(&Request::Check { cursor: at }).await?;
             let Response::Checked { records, problems, cursor: next } = answer else {
                 return Err(unexpected());
             };
             self.records += records;
+            if !problems.is_empty() {
+                // This clears the progress line, which the problems would overwrite.
+                status = print::Status::new();
+            }
             for problem in problems {
                 self.problem(problem);
             }
+            status.show(format_args!("checked {}", counted(self.records, "record")));
             cursor = next;
         }
         Ok(())
@@ -130,9 +158,10 @@ impl Check {
     pub(crate) async fn stripes(&mut self) -> anyhow::Result<()> {
         let total = self.admin.status().await?.stripes.total;
         let bar = print::progress(total, "stripes");
+        let limit = if self.deep { DEEP_PORTION_STRIPES } else { PORTION_STRIPES };
         let mut after = StripeId(0);
         loop {
-            let (portion, end) = self.portion(after, PORTION_STRIPES).await?;
+            let (portion, end) = self.portion(after, limit).await?;
             if let Some((last, _)) = portion.last() {
                 after = last.id;
             }
@@ -142,6 +171,7 @@ impl Check {
             bar.inc(portion.len() as u64);
             if end {
                 bar.finish_and_clear();
+                self.tell_unlisted();
                 return Ok(());
             }
         }
@@ -169,6 +199,14 @@ impl Check {
             if seen.is_empty() {
                 continue;
             }
+            if self.unreachable_listed >= UNREACHABLE_LISTED_MAX
+                && self.only_lacks_servers(stripe, &seen)
+            {
+                seen.iter().for_each(|one| *self.unlisted.entry(one.server).or_default() += 1);
+                continue;
+            }
+            let silent =
+                Vec::from_iter(seen.iter().filter(|one| one.is_unanswered).map(|one| one.server));
             let (stripe, wrong) = match self.look_again(stripe.id).await? {
                 Some(still) => still,
                 None => (stripe.clone(), healed(seen)),
@@ -176,10 +214,23 @@ impl Check {
             if wrong.is_empty() {
                 continue;
             }
+            // A server that hangs would otherwise cost a timeout for each of its stripes.
+            let failed_before = |one: &&Wrong| silent.contains(&one.server);
+            for one in wrong.iter().filter(|one| one.is_unanswered).filter(failed_before) {
+                self.servers.remove(&one.server);
+            }
+            self.unreachable_listed += u64::from(self.only_lacks_servers(&stripe, &wrong));
             let names = self.names(files).await?;
             bar.suspend(|| self.tell(&stripe, &wrong, &names));
         }
         Ok(())
+    }
+
+    /// Returns true if all bad shards are on unreachable servers, and parity makes up for them.
+    fn only_lacks_servers(&self, stripe: &StripeRecord, wrong: &[Wrong]) -> bool {
+        let is_unreachable =
+            |one: &Wrong| one.is_unanswered && !self.servers.contains_key(&one.server);
+        wrong.len() <= usize::from(stripe.width.parity) && wrong.iter().all(is_unreachable)
     }
 
     /// Checks a stripe again. Returns `None` if it has since been deleted or repaired.
@@ -258,6 +309,17 @@ impl Check {
         }
     }
 
+    fn tell_unlisted(&mut self) {
+        for (server, shards) in &self.unlisted {
+            self.problems += shards;
+            print::line(format_args!(
+                "{} on {} could not be checked, because the server does not answer: start it, and check again. Their stripes are readable",
+                counted(*shards, "more shard"),
+                server_text(&self.placement, *server)
+            ));
+        }
+    }
+
     fn problem(&mut self, text: String) {
         self.problems += 1;
         print::line(text);
@@ -319,7 +381,8 @@ fn wrong_shards(
             let verdict = verdicts.get(&(place.server, shard));
             let what = wrong(verdict, place.hash)?;
             let is_damaged = matches!(verdict, Some(Verdict::Damaged { .. }));
-            Some(Wrong { index, server: place.server, what, is_damaged })
+            let is_unanswered = verdict.is_none();
+            Some(Wrong { index, server: place.server, what, is_damaged, is_unanswered })
         })
         .collect()
 }

@@ -1,6 +1,7 @@
 //! Scenarios in which machines fail, join and leave.
 
 mod containers;
+mod costs;
 mod crashes;
 mod damage;
 mod files;
