@@ -44,7 +44,7 @@ pub(super) fn restore(
     out: &Path,
     output: &mut Output<'_>,
 ) -> Result<(), RescueError> {
-    let files = files(stripes.pieces());
+    let files = files(stripes.pieces(|_| true));
     output.begins(files.values().flatten().map(|run| u64::from(run.length)).sum());
     for (ino, newest) in files {
         let name = format!("inode-{ino}");
@@ -64,8 +64,7 @@ pub(super) fn whole_files(
     stripes: &Stripes,
     backed_up: &BTreeSet<StripeId>,
 ) -> BTreeMap<Ino, Vec<Run>> {
-    let is_unknown = |stripe: &StripeId| !backed_up.contains(stripe);
-    files(stripes.pieces().filter(|(stripe, _)| is_unknown(stripe) && stripes.has(*stripe)))
+    files(stripes.pieces(|stripe| !backed_up.contains(&stripe) && stripes.has(stripe)))
 }
 
 /// Where the bytes of runs are whose stripes are gone, or so much of them that the rest does not do: what was written anew
@@ -166,6 +165,25 @@ mod tests {
         assert_eq!(found, [run(0, 3 << 20, 5, 0)]);
         // Unless the backup has that one too: then something else of it is still in use, and this was overwritten.
         assert_eq!(whole_files(&stripes, &BTreeSet::from([StripeId(5)])).get(&Ino(11)), None);
+    }
+
+    #[test]
+    fn the_heads_of_backed_up_stripes_are_not_read() {
+        let reads = || -> u64 {
+            let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+            counts.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse().ok()).unwrap()
+        };
+        let servers = super::super::tests::Servers::new();
+        let backed_up = BTreeSet::from_iter((1..=4).map(StripeId));
+        for stripe in &backed_up {
+            servers.put(super::super::tests::CLUSTER, stripe.0, &[(11, &[1; 8192])]);
+        }
+        let told = super::super::tests::Told::default();
+        let stripes = Stripes::survey(&servers.dirs(), None, &told).unwrap();
+        // Counting takes reads too.
+        let (first, second) = (reads(), reads());
+        assert!(whole_files(&stripes, &backed_up).is_empty());
+        assert!(reads() - second < second - first + backed_up.len() as u64);
     }
 
     #[test]

@@ -75,11 +75,15 @@ impl Stripes {
         self.stripe(id).is_there()
     }
 
-    /// What the shards say that their stripes hold, by stripe. Stripes of which no shard can be read are left out.
-    pub(super) fn pieces(&self) -> impl Iterator<Item = (StripeId, Vec<StripePiece>)> {
+    /// Returns the pieces of each wanted stripe, which costs the read of a head. Stripes without a
+    /// readable shard are left out.
+    pub(super) fn pieces(
+        &self,
+        is_wanted: impl Fn(StripeId) -> bool,
+    ) -> impl Iterator<Item = (StripeId, Vec<StripePiece>)> {
         let stripes =
             self.seen.chunk_by(|(one, _), (next, _)| one.shard.stripe == next.shard.stripe);
-        stripes.filter_map(|shards| {
+        stripes.filter(move |shards| is_wanted(shards[0].0.shard.stripe)).filter_map(|shards| {
             let first = shards.iter().find_map(|seen| self.open_shard(seen))?;
             Some((first.head.header.ident.stripe, first.head.pieces))
         })
