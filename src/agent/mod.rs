@@ -23,6 +23,7 @@
 //!   checks that they respond, and answers those checks for a mount.
 //! * [`daemon`] and [`metrics`] are the supervised side: how a process reports that it is ready,
 //!   serves its metrics and shuts down.
+//! * [`logs`] rotates the log files.
 //! * [`starts`] stores the start numbers on disk. They are the agent's only persistent state.
 //! * `heartbeats` tells the monitors that the node is up, and creates a monitor when one is lost
 //!   elsewhere.
@@ -34,6 +35,7 @@
 pub(crate) mod backoff;
 pub(crate) mod daemon;
 mod heartbeats;
+pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod notify;
 mod pidfd;

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use super::logs::last_line;
 use crate::env::system::files::remove_if_exists;
 use crate::env::system::lock::{BirthLock, LockError, RunLock};
 
@@ -508,13 +509,6 @@ pub(crate) fn in_own_session(command: &mut Command) {
 /// Starts a new session for this process, unless it is already a process group leader.
 pub(crate) fn leave_session() {
     rustix::process::setsid().ok();
-}
-
-/// Returns the last non-empty line of a log, without the `okapifs: ` prefix.
-pub(crate) fn last_line(log: &Path) -> Option<String> {
-    let text = String::from_utf8_lossy(&fs::read(log).ok()?).into_owned();
-    let line = text.lines().rev().find(|line| !line.trim().is_empty())?;
-    Some(line.strip_prefix("okapifs: ").unwrap_or(line).to_owned())
 }
 
 /// Returns the start time of a live process, in clock ticks since boot.

@@ -2,7 +2,7 @@
 
 use std::cell::OnceCell;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ fn detach(request: &Request<'_>) -> anyhow::Result<()> {
     }
     let log_path = match &request.options.log {
         Some(path) => path.clone(),
-        None => request.run_dir()?.join(format!("{}.log", mount_unit(&at).name)),
+        None => default_log(&request.run_dir()?, &at),
     };
     let log = File::options()
         .create(true)
@@ -67,6 +67,10 @@ fn detach(request: &Request<'_>) -> anyhow::Result<()> {
         Some(background::NoStatus) => error.context(format!("see {}", log_path.display())),
         None => error,
     })
+}
+
+fn default_log(run_dir: &Path, at: &Path) -> PathBuf {
+    run_dir.join(format!("{}.log", mount_unit(at).name))
 }
 
 /// Mounts, and serves until the filesystem is unmounted.
@@ -82,6 +86,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let runtime = serving_runtime()?;
     let inside = runtime.enter();
     let _answering = request.is_supervised().then(|| agent::answer(&run_dir)).transpose()?;
+    task::spawn_on(runtime.handle(), agent::logs::rotate_one(default_log(&run_dir, &at)));
     let program = request.program()?;
     let this =
         Predecessor::this_process(program.clone(), request.arguments(&at)?, request.daemon.clone());

@@ -62,6 +62,7 @@ pub(crate) async fn serve(
         }
         company.spawn(notify::keep(dir.clone()));
         company.spawn(mirrors::keep(dir.clone()));
+        company.spawn(agent::logs::rotate_all(dir.logs()));
         daemon.announce(address);
     };
     agent::run(config, is_ready, shutdown)
