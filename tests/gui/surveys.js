@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { spawnSync } from 'node:child_process';
 import fs from 'node:fs';
 import { browse, follow, inspect, press, row, sees, shows } from './browser.js';
-import { MNT, OKAPIFS, SCRATCH, okapifs, run } from './common.js';
+import { MNT, OKAPIFS, SCRATCH, okapifs, run, until } from './common.js';
 
 const MARKUP = '<img src=x onerror=alert(1)>';
 const write = (path, kib) => fs.writeFileSync(`${MNT}/${path}`, Buffer.alloc(kib << 10, 7));
@@ -30,6 +30,21 @@ await browse(0, async (page) => {
   await press(page, 'Move here');
   await sees(row(page, 'medium'), '550.0 KiB');
   await shows(page, ['medium', 'large', MARKUP]);
+
+  // A measurement that takes long is stopped. One that the user asks for is not.
+  write('large/three', 100);
+  okapifs('sync', MNT);
+  const held = [];
+  await page.route('**/sizes?*', (route) => held.push(route));
+  await page.clock.install();
+  await page.reload();
+  await until('the page measures', () => held.length === 1);
+  await Promise.all([page.waitForEvent('requestfailed', (request) => request === held[0].request()), page.clock.fastForward(10_000)]);
+  await press(page, 'Measure folders');
+  await until('the page measures again', () => held.length === 2);
+  await page.clock.fastForward(60_000);
+  await held[1].continue();
+  await sees(row(page, 'large'), '400.0 KiB');
 
   const disk = `${SCRATCH}/disk`;
   const mirror = [`${MNT}/${MARKUP}`, `${disk}/copy`];

@@ -9,6 +9,7 @@ const TYPING_MS = 200;
 // Measuring a large tree keeps the monitors busy, so the pause after it is a multiple of the time that it took.
 const SIZES_REST_FACTOR = 20;
 const SIZES_REST_MIN_MS = 30_000;
+const SIZES_LIMIT_MS = 10_000;
 
 // The order is kept when the user opens another folder.
 let order = { sort: 'name', descending: false };
@@ -39,22 +40,29 @@ function headings({ gone }, checkbox, changed) {
   return [el('div.headings', { role: 'row' }, ...cells.map(([, cell]) => cell)), Object.fromEntries(cells).size];
 }
 
-/** Has the server measure the subfolders, whose sizes then arrive with the listing. If it cannot, the heading's tooltip says why. */
+/**
+ * Has the server measure the subfolders, whose sizes then arrive with the listing. If it cannot, the heading's tooltip says why.
+ * A measurement that the user did not ask for is stopped if it takes long, and `offer` appears instead.
+ */
 function folderSizes({ path, signal: ended }, heading, measured) {
   let [due, turn] = [0];
-  async function measureIfDue() {
-    const begun = performance.now();
-    if (begun < due) return;
-    [due, turn] = [Infinity, new AbortController()];
-    const signal = AbortSignal.any([ended, turn.signal]);
+  const offer = button('Measure folders', () => measure());
+  offer.hidden = true;
+  async function measure(limitMs) {
+    const [begun, own] = [performance.now(), new AbortController()];
+    [due, turn, offer.hidden] = [Infinity, own, true];
+    const timer = limitMs && setTimeout(() => (own.abort(), (offer.hidden = false)), limitMs);
+    const signal = AbortSignal.any([ended, own.signal]);
     const trouble = await get('sizes', { path }, signal).then(() => '', (error) => `No folder sizes: ${error.message}`);
+    clearTimeout(timer);
     if (signal.aborted) return;
     const now = performance.now();
     due = now + Math.max(SIZES_REST_MIN_MS, (now - begun) * SIZES_REST_FACTOR);
     heading.title = trouble;
     if (!trouble) measured();
   }
-  return { measureIfDue, expire: () => (turn?.abort(), (due = 0)) };
+  const measureIfDue = () => performance.now() >= due && measure(SIZES_LIMIT_MS);
+  return { offer, measureIfDue, expire: () => (turn?.abort(), (due = 0)) };
 }
 
 export function listing(view, folder) {
@@ -102,5 +110,5 @@ export function listing(view, folder) {
   state.soon('waiting for the mount…');
   const reload = poll(folder.signal, look, (error) => (show([]), state.fail(error)));
   const refresh = () => (sizes.expire(), reload());
-  return { filter, refresh, list: el('div.card', state.element, table, el('div.buttons.pager', count, previous, next), chosen?.bar) };
+  return { filter, refresh, list: el('div.card', state.element, table, el('div.buttons.pager', count, sizes.offer, previous, next), chosen?.bar) };
 }
