@@ -40,6 +40,7 @@ use crate::env::clock::SystemClock;
 use crate::env::sometimes;
 use crate::env::system::lock::RunLock;
 use crate::env::task::JoinSet;
+use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{Errno, StripeId, StripePiece, StripeRecord, VolumeId, Width};
 use crate::wire::compaction::{Portion, Relocate};
 use crate::wire::metadata::{Attach, ClientInfo, Refusal, Request, Response};
@@ -252,6 +253,8 @@ impl Rewriter {
             portion.stripes.into_iter().map(|stripe| (stripe.id, stripe)).collect();
         let shards = old.iter().map(|(id, stripe)| (*id, stripe.shards.len())).collect();
         let mut loads = VecDeque::from(repack::pack(portion.extents, &shards));
+        let possible =
+            self.placer.width(volume, STRIPE_BYTES_MAX).map_or(u8::MAX, |width| width.parity);
         let mut outcome = Ok(());
         while let Some(load) = loads.pop_front() {
             if !self.improves(volume, &load, &old) {
@@ -259,7 +262,12 @@ impl Rewriter {
                 continue;
             }
             match self.gather(&load, &old).await {
-                Ok(payload) => self.replace(volume, load, payload).await?,
+                Ok(payload) => {
+                    // Only urgent work may cost parity when a server fails in the middle of it.
+                    let kept =
+                        if portion.is_urgent { 0 } else { parity(&load, &old).min(possible) };
+                    self.replace(volume, load, payload, kept).await?;
+                }
                 Err(unreadable) => {
                     // Repack the readable extents, so that they need not wait for the unreadable
                     // ones.
@@ -327,12 +335,13 @@ impl Rewriter {
         if unreadable.is_empty() { Ok(payload.into()) } else { Err(unreadable) }
     }
 
-    /// Stores a new stripe and moves the source extents to it.
+    /// Stores a new stripe, and moves the source extents to it if it has at least `parity_min`.
     async fn replace(
         &self,
         volume: VolumeId,
         load: Load,
         payload: Bytes,
+        parity_min: u8,
     ) -> Result<(), RewriteError> {
         let Load { pieces, .. } = load;
         let hints: Vec<StripePiece> = pieces.iter().map(|moved| moved.piece).collect();
@@ -341,6 +350,11 @@ impl Rewriter {
         let placed = placing.await.unwrap_or(Err(Errno::Io)).map_err(RewriteError::NotTaken)?;
         let stripe = StripeRecord::clone(&placed.record);
         let id = stripe.id;
+        if stripe.width.parity < parity_min {
+            self.session.ids.mark_garbage(id);
+            self.session.ids.stripe_done(id);
+            return Err(RewriteError::Stalled);
+        }
         let moves = Relocate { stripe, epochs: placed.epochs, pieces };
         let moved = self.session.mutate(self.session.id(), Op::Relocate(moves)).await;
         self.session.ids.stripe_done(id);
@@ -350,6 +364,12 @@ impl Rewriter {
         log::debug!("stripe {id} has taken over {pieces} of {} pieces", hints.len());
         Ok(())
     }
+}
+
+/// Returns the highest parity among the source stripes of a load.
+fn parity(load: &Load, old: &BTreeMap<StripeId, StripeRecord>) -> u8 {
+    let stripes = load.copies.iter().filter_map(|copied| old.get(&copied.stripe));
+    stripes.map(|stripe| stripe.width.parity).max().unwrap_or(0)
 }
 
 /// Returns the pause after a portion, as a multiple of the time spent on it.
