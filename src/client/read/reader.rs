@@ -22,6 +22,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use super::blocks::{Blocks, Unit};
+use super::core::runs;
 use super::fetcher::Unreadable;
 use crate::client::core::contact::Lease;
 use crate::client::core::layers::{Segment, Source};
@@ -54,7 +55,7 @@ pub(crate) struct Reader {
 /// The content of a file range at one moment.
 #[derive(Debug)]
 pub(crate) struct View {
-    /// The segments of the range, up to the end of the file.
+    /// The segments of the range, up to the end of the file. Each [run](runs) is one segment.
     pub(crate) segments: Vec<Segment>,
     pub(crate) size: u64,
 }
@@ -377,7 +378,9 @@ impl Reader {
             let end = state.map.first_unknown(&fetch).unwrap_or(fetch.end);
             state.compose(fetch.start..end).map_or_else(|_| Vec::new(), |layers| layers.finish())
         };
-        self.prefetch(&segments, Unit::Chunk);
+        let runs = runs::join(segments);
+        // Next to the runs of a fragmented file lie bytes that this stream will not read soon.
+        self.prefetch(&runs, if runs.len() == 1 { Unit::Chunk } else { Unit::Block });
     }
 
     /// Starts prefetching a file if it is small and its extent map is cached.
@@ -389,11 +392,9 @@ impl Reader {
         }
     }
 
-    fn prefetch(&self, segments: &[Segment], unit: Unit) {
-        for segment in segments {
-            if let Source::Stripe(stripe, offset) = &segment.source {
-                self.blocks.prefetch(stripe, *offset, length(&segment.range), unit);
-            }
+    fn prefetch(&self, runs: &[Segment], unit: Unit) {
+        for (stripe, range) in runs::cover(runs) {
+            self.blocks.prefetch(stripe, range.start, range.end - range.start, unit);
         }
     }
 }
@@ -418,7 +419,7 @@ fn ungranted_view(state: &FileState, range: &Range<u64>) -> Option<View> {
 
 fn compose(state: &FileState, range: &Range<u64>, size: u64) -> Result<View, u64> {
     let range = range.start..range.end.min(size).max(range.start);
-    Ok(View { segments: state.compose(range)?.finish(), size })
+    Ok(View { segments: runs::join(state.compose(range)?.finish()), size })
 }
 
 fn zeros(range: &Range<u64>) -> impl Iterator<Item = Bytes> + use<> {

@@ -2,3 +2,4 @@
 
 pub(in crate::client) mod cache;
 pub(in crate::client) mod plan;
+pub(in crate::client) mod runs;

@@ -1,6 +1,7 @@
 //! Scenarios of the janitor's rewriter, with portions that the story chooses.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -8,9 +9,10 @@ use tokio::time::timeout;
 use super::harness::{Client, SERVERS, content, until};
 use crate::client::janitor::{RewriteError, Rewriter};
 use crate::client::net::avoided::Avoided;
+use crate::env::sim::process::Work;
 use crate::monitor::namespace::query;
 use crate::sim::faults::{Fault, Kind};
-use crate::types::{Errno, Ino, VolumeId};
+use crate::types::{Errno, Ino, VolumeChanges, VolumeId};
 use crate::wire::admin::Request;
 use crate::wire::compaction::Portion;
 use crate::wire::queries::{Answer, Extents, Query};
@@ -22,6 +24,8 @@ stories! { rewritten_data_stays_readable:
     an_unreadable_stripe_does_not_keep_its_neighbours_from_being_rewritten,
     a_read_of_rewritten_data_does_not_wait_for_a_hung_server,
     every_version_in_a_snapshot_is_rewritten,
+    a_server_that_hangs_during_a_rewrite_costs_no_parity,
+    a_fragmented_image_is_read_with_little_waste_and_a_gathered_one_in_few_requests,
 }
 
 impl Client<'_> {
@@ -32,11 +36,17 @@ impl Client<'_> {
         Rewriter::new(session, Arc::clone(&links), Avoided::new(links))
     }
 
+    /// Returns all extents of a file.
+    fn live_portion(&self, volume: VolumeId, ino: Ino) -> Portion {
+        let Extents { extents, stripes, .. } = self.extents(ino);
+        let extents = extents.into_iter().map(|extent| (ino, extent)).collect();
+        Portion { volume, extents, stripes, is_urgent: false, is_busy: false }
+    }
+
     /// Returns all extents of a file, and those that only snapshots show.
     fn portion(&self, ino: Ino) -> Portion {
-        let Extents { extents, mut stripes, .. } = self.extents(ino);
-        let mut extents = Vec::from_iter(extents.into_iter().map(|extent| (ino, extent)));
-        let volume = VolumeId::ROOT;
+        let Portion { volume, mut extents, mut stripes, .. } =
+            self.live_portion(VolumeId::ROOT, ino);
         for snapshot in self.cluster.newest(|state| query::snapshots(state, volume)).unwrap() {
             let query = Box::new(Query::Map { ino, offset: 0, length: u64::MAX, known: None });
             let query = Query::AsOf { snapshot: snapshot.id, query };
@@ -163,4 +173,73 @@ async fn every_version_in_a_snapshot_is_rewritten(client: &Client<'_>) {
         }
         client.check(old, &version(number)).await;
     }
+}
+
+async fn a_server_that_hangs_during_a_rewrite_costs_no_parity(client: &Client<'_>) {
+    let changes = VolumeChanges { data: Some(1), parity: Some(2), ..VolumeChanges::default() };
+    let directory = client.volume(changes).await;
+    let (ino, handle) = client.create_in(directory, "file").await;
+    client.write(handle, 0, &content(100_000)).await;
+    client.close(ino, handle).await;
+    let portion = client.live_portion(VolumeId::of(directory), ino);
+    let rewriter = client.rewriter();
+    // The first server answers the read, so only the put finds that this one hangs.
+    let hung = &client.host(portion.stripes[0].shards[2].server).machine.name[..];
+    let pause = Fault::new(Kind::Pause, &[hung]);
+    let outcome = pause.during(client.cluster, rewriter.rewrite(portion)).await;
+    assert_eq!(client.widths(ino), [(1, 2)]);
+    assert!(matches!(outcome, Err(RewriteError::Stalled)), "{outcome:?}");
+}
+
+async fn a_fragmented_image_is_read_with_little_waste_and_a_gathered_one_in_few_requests(
+    client: &Client<'_>,
+) {
+    const BLOCKS: usize = 256;
+    let mut data = content(BLOCKS * 4096);
+    let (ino, handle) = client.synced(&data).await;
+    let snapshot = Request::CreateSnapshot { directory: Ino::ROOT, name: "image".to_owned() };
+    client.administer(snapshot).await;
+    // Each stripe gets a few blocks of the image, and more of another file.
+    let (other, of_other) = client.create().await;
+    for round in 0..8 {
+        for block in (2 * round..BLOCKS).step_by(16) {
+            client.write(handle, block as u64 * 4096, &[9; 4096]).await;
+            data[block * 4096..][..4096].fill(9);
+        }
+        client.write(of_other, (round as u64) << 18, &content(1 << 18)).await;
+        client.fs.sync_all().await.unwrap();
+    }
+    client.close(other, of_other).await;
+    client.close(ino, handle).await;
+    let (_, bytes) = cost_of_reading(client, ino, &data).await;
+    assert!(bytes <= 3 * data.len() as u64 / 2, "{bytes} bytes were fetched");
+
+    client.rewriter().rewrite(client.live_portion(VolumeId::ROOT, ino)).await.unwrap();
+    assert_eq!(client.extents(ino).extents.len(), BLOCKS, "the snapshot keeps them apart");
+    let (requests, _) = cost_of_reading(client, ino, &data).await;
+    assert!(requests <= 8, "{requests} requests");
+    // A read that begins no stream gets no readahead.
+    Client::with(client.cluster, "seeker", async |reader| {
+        let read = reader.read(reader.open(ino).await, 4096, 64 << 10).await;
+        assert!(read == data[4096..][..64 << 10]);
+        assert!(reader.fs.counts.servers.load(Ordering::Relaxed) <= 2);
+    })
+    .await;
+}
+
+/// Returns the requests that a new client makes to read a file, and the bytes that servers send.
+async fn cost_of_reading(client: &Client<'_>, ino: Ino, data: &[u8]) -> (u64, u64) {
+    let hardware = || client.cluster.of_role("server").map(|host| &host.machine.hardware);
+    let mut cost = (0, 0);
+    Client::with(client.cluster, "reader", async |reader| {
+        hardware().for_each(|hardware| hardware.lock().work = Some(Work::default()));
+        let handle = reader.open(ino).await;
+        for (at, part) in (0..).step_by(32 << 10).zip(data.chunks(32 << 10)) {
+            assert!(reader.read(handle, at, 32 << 10).await == part);
+        }
+        let sent = hardware().map(|hardware| hardware.lock().work.take().unwrap().bytes_sent);
+        cost = (reader.fs.counts.servers.load(Ordering::Relaxed), sent.sum());
+    })
+    .await;
+    cost
 }
