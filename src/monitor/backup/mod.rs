@@ -49,6 +49,8 @@ pub(crate) struct Recorder {
     level: AtomicU32,
     /// The state when this process started. Earlier changes have waited long enough.
     started: OpSeq,
+    /// The stripes that have changed since the janitor's search last took them.
+    pub(crate) changed_stripes: Mutex<query::ChangedStripes>,
 }
 
 impl Recorder {
@@ -56,7 +58,8 @@ impl Recorder {
     pub(super) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
         let started = query::op_seq(&*store)?;
         let level = AtomicU32::new(query::level(&*store)?);
-        Ok(Self { store, clock, ring: Mutex::new(Ring::new(started)), level, started })
+        let ring = Mutex::new(Ring::new(started));
+        Ok(Self { store, clock, ring, level, started, changed_stripes: Mutex::default() })
     }
 
     /// Takes over the changes that the previous process saved in `dir`, if they lead to the store's
@@ -182,6 +185,7 @@ impl Read for Recorder {
 
 impl Store for Recorder {
     fn write(&self, batch: &Batch) -> Result<(), StoreError> {
+        self.changed_stripes.lock().note(batch)?;
         // Before it is written: what can be read is remembered.
         if let Some(state) = backup::state_after(batch)? {
             let level = self.level.load(Ordering::Relaxed);

@@ -40,7 +40,7 @@ impl World {
         self.state += 1 + self.below(3);
         let mut batch = backup::batch_of(OpSeq(self.state));
         for _ in 0..pairs {
-            let family = ["D/", "I/", "P/", "X/", "S/"][self.below(5) as usize];
+            let family = ["D/", "I/", "P/", "X/", "R/"][self.below(5) as usize];
             let key = [family.as_bytes(), &self.below(300).to_be_bytes()].concat();
             let value = (self.below(3) > 0).then(|| vec![self.below(256) as u8; bytes]);
             batch.insert(key.into(), value.map(Into::into));

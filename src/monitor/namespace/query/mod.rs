@@ -49,6 +49,7 @@ pub(crate) use cluster::{
     cluster, description, descriptions, events, evicted, evicted_mounts, goodbye, is_orphan,
     monitors, old_replies, op_seq, orphans, server, servers, session, sessions,
 };
+pub(crate) use compaction::{ChangedStripes, Scope, find_compaction_in};
 pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub use lacking::{Lost, still_lost};
 pub(crate) use map::has_piece;

@@ -75,7 +75,7 @@ pub(super) fn relocate(
 }
 
 /// So many of any class.
-fn domains(up: usize) -> BTreeMap<StorageClass, usize> {
+pub(super) fn domains(up: usize) -> BTreeMap<StorageClass, usize> {
     [(StorageClass::NONE, up)].into()
 }
 

@@ -6,6 +6,7 @@ mod compaction;
 mod containers;
 mod content;
 mod deferred_ops;
+mod defragmentation;
 mod encryption;
 mod fences;
 mod formats;

@@ -1,19 +1,25 @@
-//! The janitor re-encodes stripes whose width differs from that of their volume.
+//! The janitor re-encodes stripes whose width differs from that of their volume, and defragments
+//! files.
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::ensure;
+use tokio::time::sleep;
 
-use super::files::Files;
+use super::files::{Files, content};
 use super::{MIB, server, wait_for_status};
 use crate::admin::extents;
+use crate::client::Fs;
+use crate::monitor::namespace::query;
 use crate::sim::checker::Checker;
 use crate::sim::checks::{check_at_rest, eventually};
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
-use crate::types::{Ino, ServerState, VolumeChanges};
+use crate::types::{Ino, Limit, ServerState, StripeId, VolumeChanges};
 use crate::wire::admin::Request;
 
 /// More than one stripe.
@@ -56,6 +62,67 @@ fn existing_data_is_re_encoded_when_the_width_changes() {
         Files::on(cluster, 2).assert_filled("large", LARGE).await;
         check_at_rest(cluster).await;
     });
+}
+
+#[test]
+fn a_protected_image_and_its_clone_are_gathered_once() {
+    scenario(Shape { is_encrypted: true, ..Shape::SMALL }, async |cluster| {
+        let (files, mut data) = (Files::on(cluster, 1), content("image", MIB / 2));
+        files.write_synced("image", &data).await.unwrap();
+        cluster.admin.change(Request::Protect { directory: Ino::ROOT, days: 1 }).await.unwrap();
+        let (image, clone) =
+            (files.open("image").await.unwrap(), files.open("clone").await.unwrap());
+        for at in (0..data.len()).step_by(4 * 4096) {
+            files.write_at(image, at, &[9; 4096]).await.unwrap();
+            data[at..][..4096].fill(9);
+        }
+        let length = data.len() as u64;
+        let cloned =
+            move |fs: Arc<Fs>| async move { fs.copy_range(image, 0, clone, 0, length).await };
+        assert_eq!(files.call(cloned).await, Ok(length));
+        // The janitor needs no quota.
+        let changes =
+            VolumeChanges { bytes_max: Some(Limit::AtMost(length)), ..Default::default() };
+        cluster.admin.change(Request::SetVolume { directory: Ino::ROOT, changes }).await.unwrap();
+        for path in ["image", "clone"] {
+            eventually(Checker::Liveness, async || is_in_one_stripe(cluster, path).await).await;
+        }
+        // The old stripe now holds only the snapshot's blocks, and is emptied next.
+        let all = || cluster.newest(|state| query::live_stripes(state, StripeId(0), 99)).unwrap();
+        sleep(Duration::from_secs(15)).await;
+        let settled = all();
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(all(), settled);
+        for path in ["image", "clone"] {
+            assert!(Files::on(cluster, 2).read(path).await.unwrap() == data);
+        }
+        check_at_rest(cluster).await;
+    });
+}
+
+/// Only the search among changed stripes finds this work, because no stripe's sums reveal it.
+#[test]
+fn a_log_that_was_written_beside_a_large_file_is_gathered() {
+    scenario(Shape::SMALL, async |cluster| {
+        // The leader follows changes from the janitor's first request on.
+        sleep(Duration::from_secs(3)).await;
+        let files = Files::on(cluster, 1);
+        let (log, large) = (files.open("log").await.unwrap(), files.open("large").await.unwrap());
+        for number in 0..13 {
+            files.write_at(log, number * 4096, &[1; 4096]).await.unwrap();
+            files.write_at(large, number * MIB, &content("large", MIB / 8)).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+        }
+        eventually(Checker::Liveness, async || is_in_one_stripe(cluster, "log").await).await;
+    });
+}
+
+async fn is_in_one_stripe(cluster: &Cluster, path: &str) -> anyhow::Result<()> {
+    let ino = Files::on(cluster, 1).stat(path).await?.ino;
+    let map = cluster.newest(|state| query::map_of(state, ino, 0))?.and_then(|map| map.extents);
+    let stripes = map.map_or(0, |map| map.stripes.len());
+    ensure!(stripes == 1, "{path} is in {stripes} stripes");
+    Ok(())
 }
 
 /// Fails unless all stripes of the file have this width.

@@ -8,23 +8,64 @@
 //! continues as long as new stripes would get the same widths.) If a pass finds nothing, and
 //! nothing has changed since a while before it, the search stops until the next change.
 //!
+//! A pass can take hours, so it takes turns with a second walk, over the stripes that have changed
+//! recently. That walk is only a shortcut: the pass finds whatever an election or an overflow makes
+//! it miss. Most of a pass's cost can be in reading the maps of fragmented files that it cannot
+//! improve. After a *thorough* pass has read them, passes skip the unchanged ones for a while.
+//!
 //! Every node with a monitor has a janitor. The janitor that receives a portion is the only worker
 //! until it goes away or has not asked for [`JANITOR_TIMEOUT`]. If two ever work at once, the log
 //! lets only one of them move each extent.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use crate::env::knob;
-use crate::monitor::namespace::query::{Item, Looked, Outlook};
+use crate::monitor::namespace::query::{ChangedStripes, Item, Looked, Outlook, Scope};
 use crate::monitor::service::origin::OriginId;
 use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::{OpSeq, StorageClass, StripeId, VolumeEntry, Width};
+use crate::types::{OpSeq, StorageClass, StripeId, VolumeEntry, VolumeId, Width};
 
 /// How long a janitor may be at work on a portion before another is asked.
 const JANITOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// What nobody has written to for so long is quiet.
 const QUIET_TIME: Duration = Duration::from_secs(5);
+/// Each search of a thorough pass that finds nothing delays the next thorough pass by this long.
+/// An idle janitor asks once a second, so thorough passes take a tenth of the time.
+const REST_PER_SEARCH: Duration = Duration::from_secs(9);
+/// A walk forgets the windows that it has opened when it remembers more items than this.
+const REMEMBERED_MAX: usize = 1 << 16;
+
+/// The stripes that a search continues with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Walk {
+    Pass,
+    Changed,
+}
+
+/// The facts about the servers that decide which work is possible.
+#[derive(Debug, Default)]
+pub(crate) struct Conditions {
+    /// The width of each volume's new stripes.
+    pub(crate) widths: Vec<Option<Width>>,
+    /// The volumes that have too little free space for defragmentation.
+    pub(crate) cramped: BTreeSet<VolumeId>,
+}
+
+/// Whether a pass opens the windows of all stripes.
+#[derive(Clone, Copy, Debug)]
+enum Depth {
+    /// It does. When it began, data up to `quiet` was idle. It has earned this much `rest` so far.
+    Thorough { quiet: OpSeq, rest: Duration },
+    /// It skips the stripes that the last thorough pass saw, as do all that begin before `until`.
+    Light { seen: OpSeq, until: Duration },
+}
+
+impl Default for Depth {
+    fn default() -> Self {
+        Self::Light { seen: OpSeq(0), until: Duration::ZERO }
+    }
+}
 
 /// Times are the leader's monotonic clock.
 #[derive(Debug, Default)]
@@ -33,11 +74,18 @@ pub(crate) struct Compaction {
     worker: Option<(OriginId, Duration)>,
     /// When which action was the latest, for as long as [`QUIET_TIME`] reaches back.
     moments: VecDeque<(Duration, OpSeq)>,
-    /// How wide new stripes of each volume were when the pass began.
-    widths: Vec<Option<Width>>,
+    conditions: Conditions,
     /// How far the pass has come; the rest of it is told anew each time.
     pass: Outlook,
-    /// The latest action when the pass began, if nothing was found since.
+    depth: Depth,
+    /// The stripes of the second walk, or `None` before a janitor has asked this leader.
+    changed: Option<ChangedStripes>,
+    /// How far the second walk has come.
+    among_changed: Outlook,
+    /// The walk that found the last portion. The other one searches first.
+    last_found: Option<Walk>,
+    /// The latest action, if the pass can prove that there is no work: it is thorough, all data was
+    /// idle when it began, and it has found nothing.
     nothing_since: Option<OpSeq>,
     /// At that action there was nothing to do.
     tidy_at: Option<OpSeq>,
@@ -54,51 +102,104 @@ impl Compaction {
         self.worker.take_if(|(worker, _)| *worker == who);
     }
 
-    /// A janitor asks, when `latest` is the latest action: where to look on, if anywhere.
+    /// Takes the stripes for the next walk over changes, if the last one has ended.
+    pub(crate) fn take_changes(&mut self, changes: &mut ChangedStripes) {
+        match &mut self.changed {
+            Some(changed) if changed.actions().is_some() => {}
+            Some(changed) => *changed = std::mem::take(changes),
+            // These changes may be as old as the monitor's process.
+            None => {
+                (self.changed, *changes) = (Some(ChangedStripes::default()), Default::default())
+            }
+        }
+    }
+
+    /// Handles a janitor's request for work, when `latest` is the latest action. Returns the walks
+    /// to continue in turn, until one finds a portion.
     pub(crate) fn begin(
         &mut self,
         who: OriginId,
         now: Duration,
         latest: OpSeq,
-        widths: Vec<Option<Width>>,
-    ) -> Option<Outlook> {
+        conditions: Conditions,
+    ) -> Vec<Walk> {
         self.note(now, latest);
         if self.worker.is_some_and(|(worker, until)| worker != who && now < until) {
-            return None;
+            return Vec::new();
         }
         self.worker = Some((who, now + JANITOR_TIMEOUT));
-        if widths != self.widths {
-            self.widths = widths;
-            self.begin_pass(latest, true);
-        } else if self.tidy_at == Some(latest) {
-            return None;
-        } else if self.pass.from == StripeId(0) {
-            self.begin_pass(latest, self.pass.only_at_risk);
+        let before = std::mem::replace(&mut self.conditions, conditions);
+        if !before.cramped.is_subset(&self.conditions.cramped) {
+            // Windows were skipped that can now be defragmented.
+            (self.depth, self.nothing_since, self.tidy_at) = (Depth::default(), None, None);
         }
-        Some(Outlook { quiet: self.quiet(now), ..std::mem::take(&mut self.pass) })
+        if before.widths != self.conditions.widths {
+            self.pass = Outlook { only_at_risk: true, ..Outlook::default() };
+            (self.depth, self.nothing_since, self.tidy_at) = (Depth::default(), None, None);
+        }
+        if self.pass.only_at_risk {
+            return vec![Walk::Pass];
+        }
+        if self.tidy_at == Some(latest) {
+            return Vec::new();
+        }
+        if self.pass.from == StripeId(0) {
+            self.begin_pass(now, latest);
+        }
+        let changes = self.changed.as_ref().and_then(ChangedStripes::actions);
+        let are_idle = changes.is_some_and(|actions| *actions.end() <= self.quiet(now));
+        match (are_idle, self.last_found) {
+            (false, _) => vec![Walk::Pass],
+            (true, Some(Walk::Changed)) => vec![Walk::Pass, Walk::Changed],
+            (true, _) => vec![Walk::Changed, Walk::Pass],
+        }
     }
 
-    /// What came of that look.
-    pub(crate) fn looked(&mut self, mut outlook: Outlook, looked: &Looked, latest: OpSeq) {
-        if looked.portion.is_some() {
-            self.nothing_since = None;
-        }
-        let Some(next) = looked.next else {
-            // What is young now may be worth something later.
-            let is_final = !outlook.only_at_risk && outlook.quiet >= latest;
-            self.tidy_at = self.nothing_since.filter(|began| is_final && *began == latest);
-            self.pass = Outlook::default();
-            return;
+    /// Returns the position and the limits of a walk's next search.
+    pub(crate) fn resume(&mut self, walk: Walk, now: Duration) -> (Outlook, Scope) {
+        let changed = self.changed.as_ref().filter(|_| walk == Walk::Changed).cloned();
+        let open_from = match (changed.as_ref().and_then(ChangedStripes::actions), self.depth) {
+            (Some(actions), _) => *actions.start(),
+            (None, Depth::Light { seen, .. }) => seen,
+            (None, Depth::Thorough { .. }) => OpSeq(0),
         };
-        // The pass does not come back to what lies before.
-        let handed = outlook.handed.split_off(&Item::Stripe(next));
-        self.pass = Outlook { from: next, handed, ..outlook };
+        let outlook = Outlook { quiet: self.quiet(now), ..std::mem::take(self.position(walk)) };
+        (outlook, Scope { changed, open_from, cramped: self.conditions.cramped.clone() })
     }
 
-    fn begin_pass(&mut self, latest: OpSeq, only_at_risk: bool) {
-        self.pass = Outlook { only_at_risk, ..Outlook::default() };
-        self.nothing_since = Some(latest);
-        self.tidy_at = None;
+    /// Records the result of a search.
+    pub(crate) fn looked(&mut self, walk: Walk, outlook: Outlook, looked: &Looked, now: Duration) {
+        let is_full_pass = walk == Walk::Pass && !outlook.only_at_risk;
+        *self.position(walk) = looked.next.map(|next| advance(outlook, next)).unwrap_or_default();
+        if looked.portion.is_some() {
+            (self.nothing_since, self.last_found) = (None, Some(walk));
+        } else if walk == Walk::Changed && looked.next.is_none() {
+            self.changed = Some(ChangedStripes::default());
+        } else if is_full_pass && let Depth::Thorough { quiet, rest } = self.depth {
+            if looked.next.is_some() {
+                self.depth = Depth::Thorough { quiet, rest: rest + REST_PER_SEARCH };
+            } else {
+                self.depth = Depth::Light { seen: quiet, until: now + rest };
+                self.tidy_at = self.nothing_since;
+            }
+        }
+    }
+
+    fn position(&mut self, walk: Walk) -> &mut Outlook {
+        match walk {
+            Walk::Pass => &mut self.pass,
+            Walk::Changed => &mut self.among_changed,
+        }
+    }
+
+    fn begin_pass(&mut self, now: Duration, latest: OpSeq) {
+        (self.nothing_since, self.tidy_at) = (None, None);
+        if !matches!(self.depth, Depth::Light { until, .. } if now < until) {
+            let quiet = self.quiet(now);
+            self.depth = Depth::Thorough { quiet, rest: Duration::ZERO };
+            // Data that is too young now may need work later.
+            self.nothing_since = (quiet >= latest).then_some(latest);
+        }
     }
 
     fn note(&mut self, now: Duration, latest: OpSeq) {
@@ -114,6 +215,17 @@ impl Compaction {
         let first = self.moments.front().filter(|(then, _)| *then + QUIET_TIME <= now);
         first.map_or(OpSeq(0), |(_, latest)| *latest)
     }
+}
+
+/// Moves a walk on to the stripe `next`.
+fn advance(mut outlook: Outlook, next: StripeId) -> Outlook {
+    // The walk does not come back to earlier stripes.
+    let mut handed = outlook.handed.split_off(&Item::Stripe(next));
+    // While the walk stays at one stripe, the windows that it has opened are its only progress.
+    if next > outlook.from && handed.len() > REMEMBERED_MAX {
+        handed.retain(|item| matches!(item, Item::Stripe(_)));
+    }
+    Outlook { from: next, handed, ..outlook }
 }
 
 /// How wide the stripes of each volume are when so many domains of its class have room. (Short ones follow from that.)
@@ -132,16 +244,18 @@ pub(crate) fn widths(
 mod tests {
     use super::*;
     use crate::env::fixtures::at;
-    use crate::types::{VolumeId, VolumePolicy};
+    use crate::types::VolumePolicy;
+    use crate::wire::compaction::Portion;
 
     const ONE: OriginId = OriginId::Direct(1);
     const TWO: OriginId = OriginId::Direct(2);
 
     /// Of a volume that is 2+1 where it can be, with so many domains.
-    fn with(domains: usize) -> Vec<Option<Width>> {
+    fn with(domains: usize) -> Conditions {
         let policy = VolumePolicy::of_width(Width { data: 2, parity: 1 });
         let domains = BTreeMap::from([(StorageClass::default(), domains)]);
-        widths(&[VolumeEntry::new(VolumeId::ROOT, &policy)], &domains)
+        let widths = widths(&[VolumeEntry::new(VolumeId::ROOT, &policy)], &domains);
+        Conditions { widths, cramped: BTreeSet::new() }
     }
 
     /// Nothing was found, to the end or up to that stripe.
@@ -149,31 +263,68 @@ mod tests {
         Looked { portion: None, next: next.map(StripeId) }
     }
 
+    fn work(next: u64) -> Looked {
+        let (volume, extents, stripes) = (VolumeId::ROOT, Vec::new(), Vec::new());
+        let portion = Portion { volume, extents, stripes, is_urgent: false, is_busy: false };
+        Looked { portion: Some(portion), next: Some(StripeId(next)) }
+    }
+
+    /// The inputs of a search.
+    struct Search {
+        walk: Walk,
+        only_at_risk: bool,
+        from: u64,
+        quiet: u64,
+        scope: Scope,
+    }
+
+    impl Compaction {
+        /// Runs the first search for a janitor's request, with this result.
+        fn search(
+            &mut self,
+            (seconds, latest): (u64, u64),
+            conditions: Conditions,
+            looked: &Looked,
+        ) -> Option<Search> {
+            let walk = *self.begin(ONE, at(seconds), OpSeq(latest), conditions).first()?;
+            let (outlook, scope) = self.resume(walk, at(seconds));
+            let Outlook { only_at_risk, from, quiet, .. } = outlook;
+            self.looked(walk, outlook, looked, at(seconds));
+            Some(Search { walk, only_at_risk, from: from.0, quiet: quiet.0, scope })
+        }
+
+        /// Returns a leader that has searched for stripes at risk at second 0 and action 5.
+        fn started() -> Self {
+            let mut compaction = Self::default();
+            compaction.take_changes(&mut ChangedStripes::default());
+            compaction.search((0, 5), with(3), &nothing(None));
+            compaction
+        }
+    }
+
     #[test]
     fn one_janitor_is_at_work_at_a_time() {
         let mut compaction = Compaction::default();
-        assert!(compaction.begin(ONE, at(0), OpSeq(5), with(3)).is_some());
-        assert!(compaction.begin(TWO, at(1), OpSeq(5), with(3)).is_none());
+        let may_work = |compaction: &mut Compaction, who, seconds| {
+            !compaction.begin(who, at(seconds), OpSeq(5), with(3)).is_empty()
+        };
+        assert!(may_work(&mut compaction, ONE, 0));
+        assert!(!may_work(&mut compaction, TWO, 1));
         assert!(compaction.is_worker(ONE) && !compaction.is_worker(TWO));
         compaction.gone(TWO);
-        assert!(compaction.begin(TWO, at(2), OpSeq(5), with(3)).is_none());
+        assert!(!may_work(&mut compaction, TWO, 2));
         compaction.gone(ONE);
-        assert!(compaction.begin(TWO, at(3), OpSeq(5), with(3)).is_some());
-        assert!(compaction.begin(ONE, at(62), OpSeq(5), with(3)).is_none());
-        assert!(
-            compaction.begin(ONE, at(64), OpSeq(5), with(3)).is_some(),
-            "it does not come back"
-        );
+        assert!(may_work(&mut compaction, TWO, 3));
+        assert!(!may_work(&mut compaction, ONE, 62));
+        assert!(may_work(&mut compaction, ONE, 64), "it does not come back");
     }
 
     #[test]
     fn what_is_tidy_is_not_looked_at_until_something_changes() {
         let mut compaction = Compaction::default();
         let mut look = |seconds, latest, domains, next| {
-            let outlook = compaction.begin(ONE, at(seconds), OpSeq(latest), with(domains))?;
-            let told = (outlook.only_at_risk, outlook.from.0, outlook.quiet.0);
-            compaction.looked(outlook, &nothing(next), OpSeq(latest));
-            Some(told)
+            let search = compaction.search((seconds, latest), with(domains), &nothing(next))?;
+            Some((search.only_at_risk, search.from, search.quiet))
         };
         assert_eq!(look(0, 5, 3, Some(100)), Some((true, 0, 0)), "first what could be safer");
         assert_eq!(look(1, 5, 3, None), Some((true, 100, 0)));
@@ -193,14 +344,62 @@ mod tests {
     fn a_pass_goes_on_though_servers_come_and_go_that_are_not_needed() {
         let mut compaction = Compaction::default();
         let mut look = |seconds, domains, next| {
-            let outlook = compaction.begin(ONE, at(seconds), OpSeq(5), with(domains)).unwrap();
-            let from = outlook.from.0;
-            compaction.looked(outlook, &nothing(Some(next)), OpSeq(5));
-            from
+            compaction.search((seconds, 5), with(domains), &nothing(Some(next))).unwrap().from
         };
         assert_eq!(look(0, 5, 100), 0);
         assert_eq!(look(1, 4, 200), 100);
         assert_eq!(look(2, 5, 300), 200);
         assert_eq!(look(3, 2, 400), 0, "now stripes become narrower");
+    }
+
+    #[test]
+    fn a_pass_that_began_while_data_was_young_is_repeated() {
+        let mut compaction = Compaction::started();
+        compaction.search((1, 5), with(3), &nothing(Some(100)));
+        compaction.search((9, 5), with(3), &nothing(None));
+        assert!(compaction.search((10, 5), with(3), &nothing(None)).is_some());
+    }
+
+    #[test]
+    fn the_search_resumes_when_space_becomes_free() {
+        let mut compaction = Compaction::started();
+        let cramped = || Conditions { cramped: [VolumeId::ROOT].into(), ..with(3) };
+        let search = compaction.search((6, 5), cramped(), &nothing(None)).unwrap();
+        assert_eq!(search.scope.cramped, cramped().cramped);
+        assert!(compaction.search((7, 5), cramped(), &nothing(None)).is_none());
+        assert!(compaction.search((8, 5), with(3), &nothing(None)).is_some());
+    }
+
+    #[test]
+    fn unchanged_maps_are_not_read_in_every_pass() {
+        let mut compaction = Compaction::started();
+        let mut open_from = |seconds, next| {
+            let search = compaction.search((seconds, seconds), with(3), &nothing(next));
+            search.unwrap().scope.open_from.0
+        };
+        assert_eq!([open_from(6, Some(100)), open_from(7, Some(200)), open_from(8, None)], [0; 3]);
+        assert_eq!([open_from(9, None), open_from(25, None)], [5; 2]);
+        assert_eq!(open_from(26, None), 0);
+    }
+
+    #[test]
+    fn changed_stripes_take_turns_with_the_pass_once_they_are_idle() {
+        let mut compaction = Compaction::started();
+        let mut changes = ChangedStripes::default();
+        changes.insert(StripeId(9_000_000), OpSeq(5));
+        compaction.take_changes(&mut changes);
+        let mut look = |seconds, domains, looked: Looked| {
+            let search = compaction.search((seconds, 5), with(domains), &looked).unwrap();
+            assert_eq!(search.scope.changed.is_some(), search.walk == Walk::Changed);
+            (search.walk, search.from)
+        };
+        assert_eq!(look(1, 3, work(100)), (Walk::Pass, 0));
+        assert_eq!(look(2, 3, work(200)), (Walk::Pass, 100), "the change is too young");
+        assert_eq!(look(6, 3, work(9_000_000)), (Walk::Changed, 0));
+        assert_eq!(look(7, 3, work(300)), (Walk::Pass, 200));
+        assert_eq!(look(8, 2, work(100)), (Walk::Pass, 0), "stripes at risk come first");
+        assert_eq!(look(9, 2, nothing(None)), (Walk::Pass, 100));
+        assert_eq!(look(10, 2, nothing(None)), (Walk::Changed, 9_000_000));
+        assert_eq!(look(11, 2, nothing(None)), (Walk::Pass, 0));
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::monitor::namespace::query::{self, Outlook};
-use crate::monitor::service::leader::state::compaction::widths;
+use crate::monitor::namespace::query::{self, Outlook, Scope};
+use crate::monitor::service::leader::state::compaction::{Conditions, Walk, widths};
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::types::OpSeq;
@@ -21,34 +21,46 @@ impl Leadership {
             return Ok(Response::Compaction(None));
         }
         let latest = query::op_seq(&*self.store)?;
-        let Some(outlook) = self.state.lock().next_search(caller, latest, self.clock.monotonic())
-        else {
-            return Ok(Response::Compaction(None));
+        let now = self.clock.monotonic();
+        let walks = {
+            let mut state = self.state.lock();
+            state.compaction.take_changes(&mut self.recorder.changed_stripes.lock());
+            state.walks_for(caller, latest, now)
         };
-        let (outlook, looked) = self
-            .on_snapshot(move |read| {
-                let mut outlook = outlook;
-                let looked = query::find_compaction(read, &mut outlook)?;
-                Ok((outlook, looked))
-            })
-            .await?;
-        self.state.lock().compaction.looked(outlook, &looked, latest);
-        Ok(Response::Compaction(looked.portion.map(Box::new)))
+        for walk in walks {
+            let (mut outlook, scope) = self.state.lock().next_search(walk, now);
+            let (outlook, looked) = self
+                .on_snapshot(move |read| {
+                    let looked = query::find_compaction_in(read, &mut outlook, &scope)?;
+                    Ok((outlook, looked))
+                })
+                .await?;
+            self.state.lock().compaction.looked(walk, outlook, &looked, now);
+            if let Some(portion) = looked.portion {
+                return Ok(Response::Compaction(Some(Box::new(portion))));
+            }
+        }
+        Ok(Response::Compaction(None))
     }
 }
 
 impl State {
-    fn next_search(&mut self, caller: &Origin, latest: OpSeq, now: Duration) -> Option<Outlook> {
-        // Of a caller that is gone nobody would hear that it is.
+    fn walks_for(&mut self, caller: &Origin, latest: OpSeq, now: Duration) -> Vec<Walk> {
+        // A caller that is already gone would stay the worker until its time is up.
         if caller.is_closed() {
-            return None;
+            return Vec::new();
         }
-        let domains = self.servers.domains_with_room();
-        let volumes = self.servers.volumes().to_vec();
-        let outlook =
-            self.compaction.begin(caller.id(), now, latest, widths(&volumes, &domains))?;
+        let widths = widths(self.servers.volumes(), &self.servers.domains_with_room());
+        let conditions = Conditions { widths, cramped: self.servers.cramped_volumes() };
+        self.compaction.begin(caller.id(), now, latest, conditions)
+    }
+
+    fn next_search(&mut self, walk: Walk, now: Duration) -> (Outlook, Scope) {
+        let (outlook, scope) = self.compaction.resume(walk, now);
+        let (volumes, domains) =
+            (self.servers.volumes().to_vec(), self.servers.domains_with_room());
         let (is_short, is_busy) = (self.servers.is_short(), self.servers.are_busy());
         let (classes, lenders) = (self.servers.classes(), self.servers.lenders());
-        Some(Outlook { volumes, classes, lenders, domains, is_short, is_busy, ..outlook })
+        (Outlook { volumes, classes, lenders, domains, is_short, is_busy, ..outlook }, scope)
     }
 }

@@ -18,6 +18,8 @@ const LOW_PART: u64 = 8;
 /// ... nearly none when less than this is, or room for a few stripes only.
 const SEVERE_PART: u64 = 32;
 const SEVERE_BYTES: u64 = 16 * STRIPE_BYTES_MAX as u64;
+/// Files are defragmented only while one part in this many is free.
+const CRAMPED_PART: u64 = 4;
 
 impl Servers {
     /// The kinds of room that volumes need.
@@ -77,6 +79,19 @@ impl Servers {
     /// Whether there is little room for new data of any kind.
     pub(crate) fn is_short(&self) -> bool {
         !self.shortages(&BTreeMap::new()).is_empty()
+    }
+
+    /// Returns the volumes whose servers have too little free space for defragmentation.
+    pub(crate) fn cramped_volumes(&self) -> BTreeSet<VolumeId> {
+        let mut cramped = self.room_kinds();
+        cramped.retain(|RoomKind { class, copies }| {
+            let counts =
+                |server: &Server| class.takes(server.entry.class) && server.is_up_and_heard();
+            let of = |bytes| raw_room(self.rooms(counts, bytes), usize::from(*copies));
+            of(Usage::room_bytes) <= of(|usage| usage.capacity_bytes) / CRAMPED_PART
+        });
+        let volumes = self.volumes.iter().filter(|volume| cramped.contains(&volume.room_kind()));
+        volumes.map(|volume| volume.id).collect()
     }
 
     /// Returns the shortages on the servers. Each comes with the raw bytes that will still be

@@ -299,6 +299,18 @@ fn what_was_committed_since_a_heartbeat_takes_room() {
 }
 
 #[test]
+fn a_volume_is_cramped_unless_a_quarter_of_its_space_is_free() {
+    let mut servers = one_server();
+    servers.says_deletes(ONE, true);
+    for (free, is_cramped) in [(26, false), (24, true)] {
+        let usage = Usage { used_bytes: 0, capacity_bytes: 100 << 30 };
+        let usage = Usage { used_bytes: usage.open_bytes() - (free << 30), ..usage };
+        servers.heartbeat(ONE, EPOCH, usage, &[], at(1));
+        assert_eq!(servers.cramped_volumes().contains(&VolumeId::ROOT), is_cramped);
+    }
+}
+
+#[test]
 fn a_listing_replaces_what_was_missing_in_its_range() {
     let mut servers = one_server();
     servers.heartbeat(ONE, EPOCH, Usage::default(), &[shard(5), shard(50)], at(1));

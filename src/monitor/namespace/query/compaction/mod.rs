@@ -8,30 +8,31 @@
 //! * has a different width or different servers than it would get now, because a server was away or
 //!   the volume's policy has changed;
 //! * is encrypted with a key that has been replaced;
-//! * is small, as happens when small writes are synced one by one;
+//! * is small, because its writer was slow or synced often;
 //! * holds parts of fragmented files, in which each window is spread over many stripes.
 //!
 //! The stripe's `S` record shows all of this. The search ([`find_compaction`]) therefore scans
 //! those records, a bounded number at a time, and reads file maps only where there is a reason to.
 //! Stripes are emptied as they are, and small ones only in groups. Fragmented files are
-//! defragmented window by window, once a window has not been written for a while. Each of these
-//! actions reduces the remaining work, whatever the sizes, so none of them creates more work for
+//! defragmented [window by window](windows), once a window has not been written for a while. Each of
+//! these actions reduces the remaining work, whatever the sizes, so none of them creates more work for
 //! itself.
 //!
 //! Data that only snapshots show is moved together with the rest of its stripe, under the
 //! [marked](Ino::snapshot_view) number of its file. It is not defragmented, because it is read only through
 //! snapshots and eventually expires.
 
-use std::collections::btree_map::Entry;
+mod changed;
+mod windows;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::encryption;
-use super::super::extents::overlapping;
-use super::super::history;
+pub(crate) use self::changed::ChangedStripes;
+use self::windows::{Opened, Windows, beginning_in, may_be_fragmented};
 use super::super::keys::{self, WINDOW_BYTES};
 use super::super::records::{Stripe, StripeState};
-use super::super::stripes::windows;
 use super::super::txn::{get, scan};
+use super::super::{encryption, history, stripes};
 use crate::env::knob;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::limits::BLOCK;
@@ -50,19 +51,14 @@ const PORTION_BYTES: u64 = 16 << 20;
 const PORTION_STRIPES: usize = 256;
 const PORTION_EXTENTS: usize = 4096;
 
-/// A stripe shorter than this is small.
-const SMALL: u32 = 256 << 10;
+/// A stripe shorter than this is never worn, because emptying it alone would free too little.
+const WORN_MIN: u32 = 256 << 10;
+/// A stripe is small if it is shorter than this ...
+const SMALL: u64 = 2 << 20;
+/// ... and has data from at most this many windows. To empty it, the leader reads the map of each.
+const SMALL_REFERENCES: u32 = 64;
 /// Small stripes of similar length are merged once there are this many.
 const COMPANY: usize = 16;
-
-/// A window is worth defragmenting if its extents are shorter than this on average ...
-const SCATTERED: u64 = 64 << 10;
-/// ... and their number would shrink by this factor.
-const FEWER: usize = 4;
-/// Each call examines the windows of this many stripes, and this many windows per stripe: those
-/// with the most parts.
-const STRIPES_OPENED: usize = 32;
-const WINDOWS_OPENED: usize = 4;
 
 type Extents = Vec<(Ino, Extent)>;
 
@@ -88,8 +84,21 @@ pub struct Outlook {
     pub is_short: bool,
     /// Whether programs are reading or writing.
     pub is_busy: bool,
-    /// The work already handed out in this pass. Each item is handed out once, whatever the result.
+    /// The stripes that this pass has handed out, and the windows that it has opened. Each item gets
+    /// one turn, whatever the result.
     pub handed: BTreeSet<Item>,
+}
+
+/// Limits on a search. The default has none.
+#[derive(Debug, Default)]
+pub(crate) struct Scope {
+    /// The only ranges of stripes to examine.
+    pub(crate) changed: Option<ChangedStripes>,
+    /// The windows of a stripe are opened only if it has changed at or after this action.
+    pub(crate) open_from: OpSeq,
+    /// The volumes that have too little free space for defragmentation. It gives a clone its own
+    /// copy of the data, and snapshots may keep the old stripes.
+    pub(crate) cramped: BTreeSet<VolumeId>,
 }
 
 /// A unit of work that was handed out.
@@ -130,36 +139,63 @@ struct Bad {
     length: u32,
     bytes: u64,
     references: u32,
+    /// Whether to open its windows.
     is_scattered: bool,
+    /// The parity of the volume's new stripes, if missing servers reduce it.
+    reduced_parity: Option<u8>,
+}
+
+/// The extents to rewrite next.
+struct Work {
+    volume: VolumeId,
+    extents: Extents,
+    is_urgent: bool,
 }
 
 /// Searches the next stripes for work, and records the work that it finds as handed out.
 pub fn find_compaction(read: &dyn Read, outlook: &mut Outlook) -> Result<Looked, StoreError> {
-    let (bad, next) = survey(read, outlook)?;
-    let Some((volume, extents)) = choose(read, outlook, &bad)? else {
+    find_compaction_in(read, outlook, &Scope::default())
+}
+
+/// Like [`find_compaction`], within these limits.
+pub(crate) fn find_compaction_in(
+    read: &dyn Read,
+    outlook: &mut Outlook,
+    scope: &Scope,
+) -> Result<Looked, StoreError> {
+    let (bad, unexamined) = survey(read, outlook, scope)?;
+    let (work, unfinished) = choose(read, outlook, &bad)?;
+    let next = unfinished.or(unexamined);
+    let Some(Work { volume, extents, is_urgent }) = work.filter(|work| !work.extents.is_empty())
+    else {
         return Ok(Looked { portion: None, next });
     };
-    let next = bad.first().map(|first| first.id);
-    if extents.is_empty() {
-        return Ok(Looked { portion: None, next });
-    }
     let ids: BTreeSet<StripeId> = extents.iter().map(|(_, extent)| extent.stripe).collect();
     let mut stripes = Vec::with_capacity(ids.len());
     for id in ids {
         stripes.extend(get(read, &keys::stripe(id))?.map(|stripe| stripe.record));
     }
-    let is_urgent = outlook.only_at_risk || outlook.is_short;
     let portion = Portion { volume, extents, stripes, is_urgent, is_busy: outlook.is_busy };
     Ok(Looked { portion: Some(portion), next })
 }
 
 /// Returns the next stripes that need rewriting, and the first stripe that was not examined.
-fn survey(read: &dyn Read, outlook: &Outlook) -> Result<(Vec<Bad>, Option<StripeId>), StoreError> {
+fn survey(
+    read: &dyn Read,
+    outlook: &Outlook,
+    scope: &Scope,
+) -> Result<(Vec<Bad>, Option<StripeId>), StoreError> {
     let most = if outlook.only_at_risk { LOOK_FOR_RISK } else { LOOK };
     let encrypted = BTreeMap::from_iter(encryption::all(read)?);
+    let spans = match &scope.changed {
+        Some(changed) => {
+            changed.ranges(outlook.from).map(|ids| keys::stripes(ids.start, ids.end)).collect()
+        }
+        None => vec![keys::stripes_from(outlook.from)],
+    };
     let mut bad: Vec<Bad> = Vec::new();
     let mut bytes = 0;
-    for (count, found) in scan(read, &keys::stripes_from(outlook.from)).enumerate() {
+    for (count, found) in spans.iter().flat_map(|span| scan(read, span)).enumerate() {
         let (id, stripe) = found?;
         // All stripes at risk are equally urgent, so one portion of them is enough.
         if count == most || (outlook.only_at_risk && bytes >= PORTION_BYTES) {
@@ -168,9 +204,8 @@ fn survey(read: &dyn Read, outlook: &Outlook) -> Result<(Vec<Bad>, Option<Stripe
         if outlook.handed.contains(&Item::Stripe(id)) {
             continue;
         }
-        if let Some(one) =
-            examine(id, &stripe, outlook, encrypted.get(&stripe.volume).map(|is| is.newest))
-        {
+        let key = encrypted.get(&stripe.volume).map(|is| is.newest);
+        if let Some(one) = examine(&stripe, outlook, scope, key) {
             let is_in_portion = bad.first().is_none_or(|first| first.volume == one.volume);
             bytes += if is_in_portion { one.bytes } else { 0 };
             bad.push(one);
@@ -179,7 +214,7 @@ fn survey(read: &dyn Read, outlook: &Outlook) -> Result<(Vec<Bad>, Option<Stripe
     Ok((bad, None))
 }
 
-fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook, key: Option<OpSeq>) -> Option<Bad> {
+fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>) -> Option<Bad> {
     let StripeState::Live { parts, bytes, references } = stripe.state else { return None };
     let found = outlook.volumes.binary_search_by_key(&stripe.volume, |volume| volume.id).ok()?;
     let (volume, length) = (&outlook.volumes[found], stripe.record.content_bytes());
@@ -200,7 +235,16 @@ fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook, key: Option<OpSeq>)
         }
     };
     let is_misplaced = keeps_parity && stripe.record.shards.iter().any(is_foreign);
-    let is_scattered = u64::from(parts) * SCATTERED > bytes;
+    // Long extents of other files can hide short ones in a stripe's sums. There are few changed
+    // stripes, so their references are read in any case.
+    let is_scattered = (may_be_fragmented(parts, bytes) || (scope.changed.is_some() && parts > 0))
+        && stripe.birth >= scope.open_from
+        && !scope.cramped.contains(&stripe.volume);
+    // Clones count in full, as they do in a portion. Otherwise a portion might hold only one small
+    // stripe, which would be rewritten forever.
+    let weight = bytes.max(u64::from(parts) * u64::from(BLOCK)).max(length.into());
+    let is_small = weight < SMALL && references <= SMALL_REFERENCES;
+    let keeps_width = now.parity >= is.parity && now.data >= is.data;
     let why = if now.parity > is.parity {
         Why::AtRisk
     } else if outlook.only_at_risk || (is_lent && !keeps_parity) {
@@ -209,54 +253,66 @@ fn examine(id: StripeId, stripe: &Stripe, outlook: &Outlook, key: Option<OpSeq>)
         Why::Misshapen
     } else if keeps_parity && stripe.record.codec.seal().map(|seal| seal.key.birth) != key {
         Why::OldKey
-    } else if length >= SMALL
+    } else if length >= WORN_MIN
         && 2 * bytes.max(u64::from(references) * u64::from(BLOCK)) < u64::from(length)
     {
         Why::Worn
-    } else if length < SMALL && stripe.birth <= outlook.quiet {
+    } else if is_small && keeps_width && stripe.birth <= outlook.quiet {
         Why::Small
     } else if is_scattered {
         Why::Scattered
     } else {
         return None;
     };
-    Some(Bad { id, why, volume: stripe.volume, length, bytes, references, is_scattered })
+    Some(Bad {
+        id: stripe.record.id,
+        why,
+        volume: stripe.volume,
+        length,
+        bytes,
+        references,
+        is_scattered,
+        reduced_parity: (now.parity < at_best.parity).then_some(now.parity),
+    })
 }
 
-/// Chooses the extents to rewrite first, and returns them with their volume.
+/// Chooses the extents to rewrite first. Also returns the first of these stripes that may need more
+/// work afterwards.
 fn choose(
     read: &dyn Read,
     outlook: &mut Outlook,
     bad: &[Bad],
-) -> Result<Option<(VolumeId, Extents)>, StoreError> {
-    let mut windows = Windows::default();
-    let mut batch = Vec::new();
-    for one in bad.iter().filter(|one| !matches!(one.why, Why::Small | Why::Scattered)) {
-        // Defragmenting its windows also empties the stripe, and avoids moving the same data twice.
-        if one.why == Why::Worn
-            && one.is_scattered
-            && let Some(window) = windows.worth_gathering(read, outlook, one.id)?
-        {
-            if batch.is_empty() {
-                return Ok(Some((one.volume, windows.hand_out(outlook, window))));
-            }
-            continue;
-        }
-        batch.push(one);
-    }
+) -> Result<(Option<Work>, Option<StripeId>), StoreError> {
+    let start = bad.first().map(|first| first.id);
+    let gather = |one: &Bad, extents| Some(Work { volume: one.volume, extents, is_urgent: false });
+    let mut windows = Windows::new(read);
+    let mut batch =
+        Vec::from_iter(bad.iter().filter(|one| !matches!(one.why, Why::Small | Why::Scattered)));
     if batch.is_empty() {
         batch = company(bad);
     }
-    if let Some(first) = batch.first() {
-        let volume = first.volume;
-        return Ok(Some((volume, empty(read, outlook, volume, &batch)?)));
-    }
-    for one in bad.iter().filter(|one| one.why == Why::Scattered) {
-        if let Some(window) = windows.worth_gathering(read, outlook, one.id)? {
-            return Ok(Some((one.volume, windows.hand_out(outlook, window))));
+    if batch.iter().all(|one| one.why != Why::AtRisk) {
+        // Defragmenting its windows may also empty a stripe, and avoids moving the same data twice.
+        let is_to_be_emptied = |one: &Bad| matches!(one.why, Why::Worn | Why::Small);
+        for one in batch.iter().filter(|one| one.is_scattered && is_to_be_emptied(one)) {
+            if let Opened::Fragmented(extents) = windows.open(outlook, one)? {
+                return Ok((gather(one, extents), start));
+            }
         }
     }
-    Ok(None)
+    if let Some(first) = batch.first() {
+        let (volume, is_urgent) = (first.volume, outlook.only_at_risk || outlook.is_short);
+        let extents = empty(read, outlook, volume, &batch)?;
+        return Ok((Some(Work { volume, extents, is_urgent }), start));
+    }
+    for one in bad.iter().filter(|one| one.is_scattered) {
+        match windows.open(outlook, one)? {
+            Opened::Fragmented(extents) => return Ok((gather(one, extents), Some(one.id))),
+            Opened::Unfinished => return Ok((None, Some(one.id))),
+            Opened::Tidy => {}
+        }
+    }
+    Ok((None, None))
 }
 
 /// Returns small stripes of one volume and of similar length, if there are enough. The merged
@@ -309,7 +365,7 @@ fn empty(
         {
             let extent = extent?;
             if stripes.contains(&extent.stripe) {
-                for (window, bytes) in windows(&extent) {
+                for (window, bytes) in stripes::windows(&extent) {
                     *left.entry((ino, window)).or_default() -= bytes;
                 }
                 extents.push((named, extent));
@@ -329,93 +385,4 @@ fn empty(
         }
     }
     Ok(extents)
-}
-
-/// The windows that have been examined.
-#[derive(Default)]
-struct Windows {
-    stripes: usize,
-    worth: BTreeMap<(Ino, u64), Option<Extents>>,
-}
-
-impl Windows {
-    /// Returns a window that has data in that stripe and is worth defragmenting.
-    fn worth_gathering(
-        &mut self,
-        read: &dyn Read,
-        outlook: &Outlook,
-        stripe: StripeId,
-    ) -> Result<Option<(Ino, u64)>, StoreError> {
-        self.stripes += 1;
-        if self.stripes > STRIPES_OPENED {
-            return Ok(None);
-        }
-        let mut windows = Vec::new();
-        for found in scan(read, &keys::references(stripe)) {
-            let ((_, ino, window), reference) = found?;
-            windows.push((reference.parts, ino, window));
-        }
-        windows.sort_unstable_by(|one, other| other.cmp(one));
-        for (_, ino, window) in windows.into_iter().take(WINDOWS_OPENED) {
-            let place = (ino, window);
-            if outlook.handed.contains(&Item::Window(ino, window)) {
-                continue;
-            }
-            let worth = match self.worth.entry(place) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(unknown) => unknown.insert(scattered(read, place, outlook.quiet)?),
-            };
-            if worth.is_some() {
-                return Ok(Some(place));
-            }
-        }
-        Ok(None)
-    }
-
-    fn hand_out(&mut self, outlook: &mut Outlook, (ino, window): (Ino, u64)) -> Extents {
-        outlook.handed.insert(Item::Window(ino, window));
-        self.worth.remove(&(ino, window)).flatten().unwrap_or_default()
-    }
-}
-
-/// Returns the extents that begin in a window, if there are many, they could be merged into few,
-/// and all are idle.
-fn scattered(
-    read: &dyn Read,
-    (ino, window): (Ino, u64),
-    quiet: OpSeq,
-) -> Result<Option<Extents>, StoreError> {
-    let Some(inode) = get(read, &keys::inode(ino))? else { return Ok(None) };
-    let ages = history::ages(read, inode.volume.present())?;
-    let (mut extents, mut bytes) = (Vec::new(), 0);
-    let (mut runs, mut last) = (0, None);
-    for extent in beginning_in(read, ino, window)? {
-        let extent = extent?;
-        if extent.birth > quiet {
-            return Ok(None);
-        }
-        // Extents with a snapshot between their births cannot be merged.
-        let age = ages.age(extent.birth);
-        runs += usize::from(last != Some((extent.offset, age)));
-        last = Some((extent.end(), age));
-        bytes += u64::from(extent.length);
-        extents.push((ino, extent));
-    }
-    // A run may end in one stripe and continue in the next.
-    let is_worth = extents.len() >= FEWER * (runs + 2) && extents.len() as u64 * SCATTERED > bytes;
-    Ok(is_worth.then_some(extents))
-}
-
-/// Returns the extents that begin in that window of a file.
-fn beginning_in<'a>(
-    read: &'a dyn Read,
-    ino: Ino,
-    window: u64,
-) -> Result<impl Iterator<Item = Result<Extent, StoreError>> + use<'a>, StoreError> {
-    let from = window * WINDOW_BYTES;
-    let touching = overlapping(read, ino, from, from + WINDOW_BYTES)?;
-    let begins = move |extent: &Result<Extent, StoreError>| {
-        extent.as_ref().map_or(true, |extent| extent.offset >= from)
-    };
-    Ok(touching.filter(begins))
 }
