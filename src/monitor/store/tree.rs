@@ -41,6 +41,7 @@ use super::lookup_cache::Known;
 use super::resident_tables::Small;
 use super::write_buffer::{self, Recent};
 use super::{Batch, Incoming, Pair, Pairs, Read, Slice, StoreError, io_failed, journal};
+use crate::monitor::metrics::RECORDS_READ;
 
 /// Blocks read from disk that are kept in memory, in bytes. The kernel keeps more of them.
 const CACHE_BYTES: u64 = 16 << 20;
@@ -171,6 +172,7 @@ impl Tree {
 
     /// See [`Read::get`].
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Slice>, StoreError> {
+        RECORDS_READ.add(1);
         let shared = &self.shared;
         if let Some(value) = shared.changes.read().get(key) {
             return Ok(value);
@@ -185,7 +187,7 @@ impl Tree {
     /// See [`Read::scan`].
     pub(super) fn scan(&self, from: &[u8], to: &[u8]) -> Pairs<'static> {
         let small = self.shared.changes.read().small.scan(from, to);
-        small.unwrap_or_else(|| self.snapshot().pairs(from, to))
+        counted(small.unwrap_or_else(|| self.snapshot().pairs(from, to)))
     }
 
     /// See [`Store::write`](super::Store::write).
@@ -353,6 +355,7 @@ impl DoubleEndedIterator for Noting {
 
 impl Read for Frozen {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>, StoreError> {
+        RECORDS_READ.add(1);
         if let Some(value) = self.changes.get(key) {
             return Ok(value);
         }
@@ -360,8 +363,13 @@ impl Read for Frozen {
     }
 
     fn scan<'a>(&'a self, from: &[u8], to: &[u8]) -> Pairs<'a> {
-        self.pairs(from, to)
+        counted(self.pairs(from, to))
     }
+}
+
+/// Counts the pairs of a scan as they are consumed.
+fn counted(pairs: Pairs<'_>) -> Pairs<'_> {
+    Box::new(pairs.inspect(|_| RECORDS_READ.add(1)))
 }
 
 impl Shared {
