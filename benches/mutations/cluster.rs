@@ -10,9 +10,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use super::process;
+use crate::common::processes::{leader_of_whole_group, pid, processes, signal};
 
 /// Between two operations.
 const PACE: Duration = Duration::from_millis(10);
@@ -21,8 +23,6 @@ const LOOK: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How long operations go on before and after a leader is killed.
 const CALM: Duration = Duration::from_secs(1);
-/// A monitor that lags by no more entries has caught up.
-const LAG: u64 = 100;
 
 /// A directory of `okapifs up`, and where its filesystem is mounted.
 pub(crate) struct Cluster<'a> {
@@ -40,34 +40,6 @@ pub(crate) fn monitors(dir: &Path) -> anyhow::Result<Vec<u32>> {
         .collect())
 }
 
-/// All processes of the cluster, by name.
-fn processes(dir: &Path) -> anyhow::Result<Vec<(String, u32)>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir.join("run"))? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|end| end == "json") {
-            let name = path.file_stem().context("a name")?.to_string_lossy().into_owned();
-            found.push((name, pid(&path)?));
-        }
-    }
-    found.sort();
-    Ok(found)
-}
-
-fn pid(path: &Path) -> anyhow::Result<u32> {
-    let process: Value = serde_json::from_slice(&fs::read(path)?)?;
-    let pid = process["pid"].as_u64().context("a process has a pid")?;
-    Ok(u32::try_from(pid)?)
-}
-
-fn sigkill(pid: u32) -> anyhow::Result<()> {
-    // SAFETY: only sends a signal.
-    if unsafe { libc::kill(i32::try_from(pid)?, libc::SIGKILL) } != 0 {
-        bail!("process {pid} could not be killed");
-    }
-    Ok(())
-}
-
 impl Cluster<'_> {
     /// Kills the leader so many times while a program renames a file every 10 ms. Gives the longest rename of each
     /// time.
@@ -77,7 +49,7 @@ impl Cluster<'_> {
                 let leader = self.wait_until_whole()?;
                 let renames = Renames::start(self.mount)?;
                 std::thread::sleep(CALM);
-                sigkill(pid(&self.dir.join("run").join(format!("{leader}.json")))?)?;
+                signal(pid(&self.dir.join("run").join(format!("{leader}.json")))?, Signal::KILL)?;
                 std::thread::sleep(CALM);
                 self.wait_until_whole()?;
                 renames.stop()
@@ -94,7 +66,7 @@ impl Cluster<'_> {
         let (agent, others): (Vec<_>, Vec<_>) =
             processes.into_iter().partition(|(name, _)| name == "agent");
         for (_, pid) in agent.into_iter().chain(others) {
-            sigkill(pid)?;
+            signal(pid, Signal::KILL)?;
         }
         for entry in fs::read_dir(self.dir)? {
             let path = entry?.path();
@@ -123,22 +95,14 @@ impl Cluster<'_> {
             status.args(["status", "--json", "--cluster"]).arg(self.dir).stderr(Stdio::null());
             let said = status.output()?.stdout;
             if let Ok(said) = serde_json::from_slice::<Value>(&said)
-                && let Some(monitors) = said["monitors"].as_array()
-                && monitors.iter().all(is_whole)
-                && let Some(leader) = monitors.iter().find(|one| one["role"] == "leader")
+                && let Some(leader) = leader_of_whole_group(&said)
             {
-                return Ok(leader["name"].as_str().context("a monitor has a name")?.to_owned());
+                return Ok(leader.to_owned());
             }
             std::thread::sleep(LOOK);
         }
         bail!("the monitors are not whole after {} s", PATIENCE.as_secs());
     }
-}
-
-fn is_whole(monitor: &Value) -> bool {
-    monitor["state"] == "up"
-        && monitor["role"] != "learner"
-        && monitor["lag"].as_u64().is_some_and(|lag| lag <= LAG)
 }
 
 /// A file that is renamed back and forth. (A rename may remove a name: it waits for everything that a new leader

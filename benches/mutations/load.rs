@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use okapifs::types::limits::SESSION_SLOTS;
-use okapifs::types::{Errno, FileKind, Ino, SessionId, Slot, SlotSeq, Timestamp};
-use okapifs::wire::mutations::{AttrChanges, Create, Mutation, Op, Reply};
+use okapifs::types::{Errno, FileKind, Ino, SessionId, Timestamp};
+use okapifs::wire::mutations::{AttrChanges, Op};
 use okapifs::wire::queries::{Answer, Query};
 
-use super::client::Client;
+use crate::common::client::Client;
+use crate::common::lane::{Lane, create, only};
 
 /// Files in a directory.
 const IN_DIRECTORY: usize = 1000;
@@ -192,14 +193,6 @@ struct Work {
     next: AtomicUsize,
 }
 
-/// Slots that one request at a time uses, and unused inode numbers.
-struct Lane {
-    first_slot: usize,
-    /// By slot.
-    done: Vec<u64>,
-    numbers: Vec<Ino>,
-}
-
 /// What a lane has done.
 struct Done {
     lane: Lane,
@@ -209,10 +202,6 @@ struct Done {
 }
 
 impl Lane {
-    fn new(first_slot: usize) -> Self {
-        Self { first_slot, done: Vec::new(), numbers: Vec::new() }
-    }
-
     async fn work(
         mut self,
         client: Client,
@@ -260,40 +249,6 @@ impl Lane {
         }
         Ok(Done { lane: self, latencies, changed })
     }
-
-    /// Leases inode numbers until there are so many.
-    async fn lease(&mut self, client: &Client, count: usize) -> anyhow::Result<()> {
-        while self.numbers.len() < count {
-            let answer = self.send(client, vec![Op::LeaseInodes]).await?.pop();
-            self.take_numbers(answer.context("one answer")?)?;
-        }
-        Ok(())
-    }
-
-    fn take_numbers(&mut self, answer: Result<Reply, Errno>) -> anyhow::Result<()> {
-        match answer {
-            Ok(Reply::Range { first, count }) => {
-                self.numbers.extend((first..first + count).map(Ino));
-                Ok(())
-            }
-            other => bail!("inode numbers were asked for and answered with {other:?}"),
-        }
-    }
-
-    async fn send(
-        &mut self,
-        client: &Client,
-        ops: Vec<Op>,
-    ) -> anyhow::Result<Vec<Result<Reply, Errno>>> {
-        self.done.resize(self.done.len().max(ops.len()), 0);
-        let mut mutations = Vec::with_capacity(ops.len());
-        for (at, op) in ops.into_iter().enumerate() {
-            self.done[at] += 1;
-            let slot = Slot(u16::try_from(self.first_slot + at).expect("below 256"));
-            mutations.push(Mutation { slot, seq: SlotSeq(self.done[at]), op });
-        }
-        client.mutate(mutations).await
-    }
 }
 
 fn operation(step: Step, parent: Ino, file: usize, ino: Ino) -> Op {
@@ -302,22 +257,6 @@ fn operation(step: Step, parent: Ino, file: usize, ino: Ino) -> Op {
         Step::Unlink => Op::Unlink { parent, name: name(file) },
         Step::Create => create(parent, name(file), ino, FileKind::Regular),
     }
-}
-
-fn create(parent: Ino, name: Vec<u8>, ino: Ino, kind: FileKind) -> Op {
-    Op::Create(Create {
-        parent,
-        name,
-        ino,
-        kind,
-        mode: 0o644,
-        uid: 1000,
-        gid: 1000,
-        umask: 0,
-        rdev: 0,
-        target: Vec::new(),
-        open: false,
-    })
 }
 
 fn changes(file: usize) -> AttrChanges {
@@ -331,9 +270,4 @@ fn name(file: usize) -> Vec<u8> {
 
 fn number(name: &[u8]) -> Option<usize> {
     std::str::from_utf8(name.strip_prefix(b"file-")?).ok()?.parse().ok()
-}
-
-fn only(mut answers: Vec<Result<Reply, Errno>>) -> anyhow::Result<Reply> {
-    let answer = answers.pop().context("no answer")?;
-    answer.map_err(|error| anyhow!("refused: {error}"))
 }

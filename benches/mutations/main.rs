@@ -21,8 +21,9 @@
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-mod client;
 mod cluster;
+#[path = "../common/mod.rs"]
+mod common;
 mod load;
 mod process;
 
@@ -32,10 +33,11 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Parser;
 
-use client::Client;
 use cluster::Cluster;
+use common::client::Client;
+use common::processes::{Cpu, memory};
 use load::{Load, Step};
-use process::{Cpu, Monitor};
+use process::Monitor;
 
 #[derive(Parser, Debug)]
 struct Arguments {
@@ -197,7 +199,7 @@ async fn measure(arguments: &Arguments, mut load: Load, pids: &[u32]) -> anyhow:
         );
     }
     for pid in pids {
-        let memory = process::memory(*pid)?;
+        let memory = memory(*pid)?;
         println!("monitor {pid}: {} MiB resident, {} MiB at most", memory.now_mib, memory.peak_mib);
     }
     Ok(load)
@@ -216,7 +218,7 @@ async fn restart(program: &Path, dir: &Path, monitor: Monitor, load: Load) -> an
         "after SIGKILL, nothing cached: ready in {:.2} s, a change is answered in {:.2} s, {} MiB resident",
         monitor.started_in.as_secs_f64(),
         since.elapsed().as_secs_f64(),
-        process::memory(monitor.pid())?.now_mib
+        memory(monitor.pid())?.now_mib
     );
     client.close().await?;
     monitor.end()

@@ -1,4 +1,4 @@
-//! Starts and kills a monitor process, and reads its statistics from the kernel.
+//! Starts and kills a monitor process, and drops its files from the page cache.
 
 use std::fs;
 use std::net::TcpListener;
@@ -7,12 +7,13 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::bail;
+use rustix::process::Signal;
+
+use crate::common::processes::signal;
 
 /// How long a monitor may take to be ready.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The unit of `/proc/PID/stat`, the same on all of Linux's architectures.
-const TICKS_PER_SECOND: u64 = 100;
 
 /// A monitor; it ends with this value.
 pub(crate) struct Monitor {
@@ -69,11 +70,7 @@ impl Monitor {
 
     /// SIGTERM, and waits.
     pub(crate) fn end(mut self) -> anyhow::Result<()> {
-        let pid = i32::try_from(self.child.id())?;
-        // SAFETY: sends a signal to our own child, which was not waited for yet.
-        if unsafe { libc::kill(pid, libc::SIGTERM) } != 0 {
-            bail!("the monitor could not be asked to end");
-        }
+        signal(self.pid(), Signal::TERM)?;
         self.child.wait()?;
         Ok(())
     }
@@ -85,48 +82,6 @@ impl Drop for Monitor {
         self.child.kill().ok();
         self.child.wait().ok();
     }
-}
-
-/// CPU that processes have used.
-pub(crate) struct Cpu(Duration);
-
-impl Cpu {
-    /// User and system, of all of them.
-    pub(crate) fn of(pids: &[u32]) -> anyhow::Result<Self> {
-        let mut ticks = 0;
-        for pid in pids {
-            let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-            // The name, in parentheses, may contain anything.
-            let (_, fields) = stat.rsplit_once(')').context("a stat file")?;
-            for field in fields.split_whitespace().skip(11).take(2) {
-                ticks += field.parse::<u64>()?;
-            }
-        }
-        Ok(Self(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)))
-    }
-
-    /// What they have used since.
-    pub(crate) fn since(&self, pids: &[u32]) -> anyhow::Result<Duration> {
-        Ok(Self::of(pids)?.0.saturating_sub(self.0))
-    }
-}
-
-/// Memory of a process.
-pub(crate) struct Memory {
-    pub(crate) now_mib: u64,
-    pub(crate) peak_mib: u64,
-}
-
-/// What a process has in memory, and the most it has had.
-pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let mib = |name: &str| -> anyhow::Result<u64> {
-        let line =
-            status.lines().find_map(|line| line.strip_prefix(name)).context("a status file")?;
-        let kib: u64 = line.trim().trim_end_matches(" kB").parse()?;
-        Ok(kib / 1024)
-    };
-    Ok(Memory { now_mib: mib("VmRSS:")?, peak_mib: mib("VmHWM:")? })
 }
 
 /// Asks the kernel to drop what it has cached of the files below `dir`, as if the machine had just started.

@@ -49,14 +49,8 @@ impl Client {
     }
 
     async fn begin(dir: &Path, request: Request) -> anyhow::Result<Self> {
-        let config = std::fs::read_to_string(dir.join("client/okapifs.toml"))?;
-        let config: toml::Table = config.parse()?;
-        let monitors = config["monitors"].as_array().context("no monitors are configured")?;
-        let credentials = load_credentials(&dir.join("client"))?;
-        for address in monitors.iter().filter_map(|address| address.as_str()) {
-            let opened =
-                Connection::open(address, &credentials, Role::Monitor, Incarnation(0), TIMEOUT);
-            let (connection, _) = opened.await?;
+        for address in monitors(dir)? {
+            let connection = connect(&address, &dir.join("client")).await?;
             if let Response::Session(opened) = call(&connection, &request).await? {
                 let client = Self { connection, session: opened.session };
                 drop(tokio::spawn(client.clone().keep_alive()));
@@ -72,7 +66,8 @@ impl Client {
             let (session, stalled) = (self.session, Vec::new());
             let renew = Renew { session, placement_version: 0, stalled, tickets: false };
             // A connection that is gone shows where changes are sent.
-            if call(&self.connection, &Request::Renew(renew)).await.is_err() {
+            let renewed = call(&self.connection, &Request::Renew(renew)).await;
+            if matches!(renewed, Err(_) | Ok(Response::Refused(Refusal::SessionClosed))) {
                 return;
             }
         }
@@ -101,11 +96,18 @@ impl Client {
         }
     }
 
+    /// Sends an administrative request.
+    pub(crate) async fn admin(&self, request: admin::Request) -> anyhow::Result<admin::Response> {
+        match call(&self.connection, &Request::Admin(request)).await? {
+            Response::Admin(response) => Ok(response),
+            other => bail!("an administrative request was answered with {other:?}"),
+        }
+    }
+
     /// Has nothing kept of what is changed and removed.
     pub(crate) async fn end_history(&self) -> anyhow::Result<()> {
-        let off = admin::Request::SetHistory { directory: Ino::ROOT, days: 0 };
-        match call(&self.connection, &Request::Admin(off)).await? {
-            Response::Admin(admin::Response::Done) => Ok(()),
+        match self.admin(admin::Request::SetHistory { directory: Ino::ROOT, days: 0 }).await? {
+            admin::Response::Done => Ok(()),
             other => bail!("the end of the history was answered with {other:?}"),
         }
     }
@@ -119,8 +121,20 @@ impl Client {
     }
 }
 
+/// Returns the addresses of the monitors of the cluster in `dir`.
+pub(crate) fn monitors(dir: &Path) -> anyhow::Result<Vec<String>> {
+    let config: toml::Table = std::fs::read_to_string(dir.join("client/okapifs.toml"))?.parse()?;
+    Ok(config.get("monitors").context("no monitors are configured")?.clone().try_into()?)
+}
+
+/// Connects to a monitor as the member whose directory is `home`.
+pub(crate) async fn connect(address: &str, home: &Path) -> anyhow::Result<Connection> {
+    let credentials = load_credentials(home)?;
+    Ok(Connection::open(address, &credentials, Role::Monitor, Incarnation(0), TIMEOUT).await?.0)
+}
+
 /// Calls, again and again while there is no leader.
-async fn call(connection: &Connection, request: &Request) -> anyhow::Result<Response> {
+pub(crate) async fn call(connection: &Connection, request: &Request) -> anyhow::Result<Response> {
     let header = wire::encode(request);
     loop {
         let (answer, _) = connection.call(header.clone(), Vec::new(), TIMEOUT).await?;

@@ -1,0 +1,7 @@
+//! Code that several benchmarks share.
+
+#![allow(dead_code, reason = "each benchmark uses only a part of this module")]
+
+pub(crate) mod client;
+pub(crate) mod lane;
+pub(crate) mod processes;
