@@ -15,6 +15,7 @@ use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::{ConnectError, Connection};
 use crate::env::task;
+use crate::text::print;
 use crate::types::level::{
     CONTAINERS_LEVEL, DESCRIPTION_LEVEL, ONCE_LEVEL, OUTLOOK_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL,
 };
@@ -211,7 +212,13 @@ impl Admin {
     /// Returns the data that would be lost if these servers or machines were down too.
     pub(crate) async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
         let servers = self.meant(names).await?;
-        payload!(self.ask(&Request::Losses { servers }).await?, Response::Losses)
+        let question = Request::Losses { servers };
+        loop {
+            let answer = self.ask(&question).await;
+            if !report_counting(&answer) {
+                return payload!(answer?, Response::Losses);
+            }
+        }
     }
 
     /// Resolves the names of servers and machines to server names.
@@ -329,9 +336,12 @@ impl Admin {
 
     /// Makes a change whose only reply is `Done`.
     pub(crate) async fn have_done(&self, request: &Request) -> anyhow::Result<()> {
-        match self.change(request.clone()).await? {
-            Response::Done => Ok(()),
-            _ => Err(unexpected()),
+        loop {
+            match self.change(request.clone()).await {
+                answer if report_counting(&answer) => {}
+                Ok(Response::Done) => return Ok(()),
+                answer => return Err(answer.err().unwrap_or_else(unexpected)),
+            }
         }
     }
 
@@ -349,6 +359,17 @@ impl Admin {
     /// Returns the placement map, which lists the servers and their addresses.
     pub(crate) async fn placement(&self) -> anyhow::Result<PlacementMap> {
         payload!(self.ask(&Request::Placement).await?, Response::Placement)
+    }
+}
+
+/// Prints the progress and returns true if the leader needs more time for an exact answer.
+fn report_counting(answer: &anyhow::Result<Response>) -> bool {
+    match answer.as_ref().err().and_then(anyhow::Error::downcast_ref) {
+        Some(metadata::Refusal::Malformed(why)) if why.starts_with(admin::STILL_COUNTING) => {
+            print::note(why.split_once(';').map_or(why.as_str(), |(progress, _)| progress));
+            true
+        }
+        _ => false,
     }
 }
 

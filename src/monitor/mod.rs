@@ -1,6 +1,7 @@
 //! The monitor: the replicated metadata service that owns the namespace.
 
 mod backup;
+pub(crate) mod counted;
 pub(crate) mod founding;
 pub mod leases;
 pub(crate) mod metrics;

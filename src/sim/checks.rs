@@ -1,6 +1,7 @@
 //! Checks of the cluster as a whole: what `status` claims during the faults, and everything else
 //! once the faults are healed and the programs have ended.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,10 +14,14 @@ use crate::admin::payload;
 use crate::client::Fs;
 use crate::env::random::Random;
 use crate::env::sim::world;
-use crate::monitor::namespace::{check, query};
+use crate::monitor::counted::View;
+use crate::monitor::namespace::check;
+use crate::monitor::namespace::query::{self, Exposure, Figures, Outage, ShardCounts};
+use crate::monitor::store::Read;
 use crate::server::store::Store;
 use crate::types::{
-    Errno, FileKind, Ino, Levels, ServerState, ShardIndex, ShardPlace, StripeId, StripeRecord,
+    Errno, FileKind, Ino, Levels, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
+    StripeRecord,
 };
 use crate::wire::admin::{Request, Response};
 use crate::wire::shards::{ShardId, Verdict};
@@ -80,6 +85,7 @@ pub(super) async fn watch_status(cluster: &Cluster) -> ! {
     };
     loop {
         sleep(2 * POLL_INTERVAL).await;
+        check_counts(cluster);
         let before = stripes();
         let Ok(status) = cluster.admin.status().await else { continue };
         let is_down = |place: &ShardPlace| {
@@ -106,6 +112,55 @@ pub(super) async fn check_at_rest(cluster: &Cluster) {
         Checker::Redundancy.fail(format_args!("status reports full redundancy, but {error:#}"));
     }
     eventually(Checker::State, async || states_agree(cluster)).await;
+    eventually(Checker::Liveness, async || {
+        ensure!(check_counts(cluster), "a monitor has not counted its shards");
+        Ok(())
+    })
+    .await;
+}
+
+/// Compares each running monitor's counts with walks over its state. Returns false if a monitor has
+/// no counts yet.
+fn check_counts(cluster: &Cluster) -> bool {
+    let mut have_all_counted = true;
+    for host in cluster.of_role("monitor") {
+        let Some(store) = host.state.lock().counted.clone() else { continue };
+        let View { state, counts } = store.view().expect("it is in memory");
+        have_all_counted &= counts.is_some();
+        if let Some(Err(error)) = counts.map(|counts| counts_agree(&*state, &counts)) {
+            Checker::Redundancy.fail(format_args!("{} miscounts: {error:#}", host.machine.name));
+        }
+    }
+    have_all_counted
+}
+
+fn counts_agree(state: &dyn Read, counts: &ShardCounts) -> anyhow::Result<()> {
+    let (mut fresh, mut next) = (ShardCounts::empty(state)?, Some(StripeId(0)));
+    while let Some(from) = next {
+        next = fresh.scan(state, from)?;
+    }
+    ensure!(*counts == fresh, "it has {counts:?}, but a scan finds {fresh:?}");
+
+    let mut domains: BTreeMap<String, BTreeSet<ServerId>> = BTreeMap::new();
+    for (id, server) in query::servers(state)? {
+        domains.entry(server.info.domain).or_default().insert(id);
+    }
+    // One domain each time keeps the check cheap.
+    let chosen = query::op_seq(state)?.0 as usize % domains.len().max(1);
+    let servers = domains.into_values().nth(chosen).unwrap_or_default();
+    let nothing = BTreeSet::new();
+    let walked = Figures {
+        stripes: query::stripes_status(state, &servers, &nothing)?,
+        to_spare: query::to_spare(state, &servers, &nothing)?,
+    };
+    let outage = Outage { servers, ..Outage::default() };
+    let counted = Exposure::from_counts(state, Some(counts), &outage)?.map(|one| one.figures());
+    ensure!(
+        counted.map_or(counts.has_crowds(), |counted| counted == walked),
+        "without {:?}, the counts give {counted:?}, but a walk finds {walked:?}",
+        outage.servers
+    );
+    Ok(())
 }
 
 /// Removes everything and unmounts, and checks that nothing is left.

@@ -32,6 +32,7 @@ use crate::env::sim::process::{Machine, Process};
 use crate::env::sim::world;
 use crate::env::sometimes;
 use crate::monitor::RunError;
+use crate::monitor::counted::CountedStore;
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store};
 use crate::node::{create, run_monitor, run_server};
@@ -86,6 +87,8 @@ pub(super) struct HostState {
     pub(super) has_disk_failed: bool,
     pub(super) has_rotted: bool,
     pub(super) store: Arc<SimStore>,
+    /// The same store as the running monitor sees it, with its counts.
+    pub(super) counted: Option<Arc<CountedStore>>,
     /// The newest state that a crash took from the store.
     lost_state: Option<Box<dyn Read + Send>>,
     pub(super) mount: Option<Mount>,
@@ -253,6 +256,7 @@ impl HostState {
         machine.hardware.lock().disks.values().for_each(|disk| disk.fail_after(0));
         self.processes.drain(..).for_each(|process| process.kill());
         self.mount.take().inspect(|mount| *mount.serving.kept.lock() = None);
+        self.counted = None;
         let lost = self.store.snapshot();
         if age(&*lost) >= age(self.newest()) {
             self.lost_state = Some(lost);
@@ -358,7 +362,13 @@ impl Host {
         let config = run_monitor::config(&home, &MonitorFile::load(&home)?, &daemon)?;
         let store: Arc<dyn Store> = self.state.lock().store.clone();
         let (_never, shutdown) = watch::channel(false);
-        Ok(monitor::run_with(config, || Ok(store), |_| {}, shutdown).await?)
+        let ended = monitor::run_with(
+            config,
+            || Ok(store),
+            |(_, monitor)| self.state.lock().counted = Some(Arc::clone(&monitor.member.counted)),
+            shutdown,
+        );
+        Ok(ended.await?)
     }
 
     async fn run_server(self: Arc<Self>) -> anyhow::Result<()> {

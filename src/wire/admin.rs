@@ -251,6 +251,10 @@ pub struct VolumeOutlook {
     pub old_key_stripes: u64,
 }
 
+/// Begins the refusal of a request whose answer needs more time. The progress follows, up to a
+/// semicolon. The leader resumes the work if the request is repeated on the same connection.
+pub(crate) const STILL_COUNTING: &str = "the monitors are still counting the affected stripes";
+
 /// What would be lost without some servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct Losses {

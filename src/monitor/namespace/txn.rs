@@ -151,13 +151,14 @@ pub(super) fn take<R: Keyed>(
 
 /// Decodes a stored key and value.
 pub(super) fn parse<R: Keyed>((key, value): &Pair) -> Result<(R::Id, R), StoreError> {
+    Ok((parse_key::<R>(key)?, R::from_bytes(value)?))
+}
+
+/// Decodes a stored key.
+pub(super) fn parse_key<R: Keyed>(key: &[u8]) -> Result<R::Id, StoreError> {
     let malformed = || StoreError(format!("malformed key {}", key.escape_ascii()));
     let mut fields = Fields::of::<R>(key).ok_or_else(malformed)?;
-    let id = R::id(&mut fields).ok_or_else(malformed)?;
-    if !fields.is_empty() {
-        return Err(malformed());
-    }
-    Ok((id, R::from_bytes(value)?))
+    R::id(&mut fields).filter(|_| fields.is_empty()).ok_or_else(malformed)
 }
 
 impl Read for Txn<'_> {

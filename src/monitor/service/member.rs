@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::issuer::Issuer;
 use super::vault::Vault;
 use crate::env::steady::Steadiness;
+use crate::monitor::counted::CountedStore;
 use crate::types::{ClusterId, MonitorId};
 
 /// Which monitor this is.
@@ -17,6 +18,8 @@ pub(crate) struct Member {
     pub(crate) cluster: ClusterId,
     pub(crate) issuer: Arc<Issuer>,
     pub(crate) vault: Arc<Vault>,
+    /// Its store, with the counts of the shards on each server.
+    pub(crate) counted: Arc<CountedStore>,
     /// For how long a monitor is missed before another takes its place.
     pub(crate) replace_after: Option<Duration>,
     /// For how long a server is missed before what it had is made anew elsewhere.

@@ -30,6 +30,7 @@ use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::Listener;
 use crate::env::task::{self, JoinSet};
 use crate::monitor::backup::Recorder;
+use crate::monitor::counted::CountedStore;
 use crate::monitor::namespace::{self, query};
 use crate::monitor::raft::batch::Batcher;
 use crate::monitor::raft::{self, Gauge, Raft, RaftConfig};
@@ -96,7 +97,8 @@ async fn serve(
         _ = shutdown.wait_for(|stop| *stop) => return Ok(()),
     }
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let recorder = Arc::new(Recorder::new(open_store()?, Arc::clone(&clock))?);
+    let counted = Arc::new(CountedStore::new(open_store()?));
+    let recorder = Arc::new(Recorder::new(Arc::clone(&counted) as _, Arc::clone(&clock))?);
     let expected = config.credentials.identity().cluster;
     recorder.resume(&config.dir, expected);
     let store: Arc<dyn Store> = Arc::clone(&recorder) as Arc<dyn Store>;
@@ -104,8 +106,9 @@ async fn serve(
     let program = Program::this().held_at(config.hold_level.unwrap_or(u32::MAX));
     let issuer = Arc::new(Issuer::new(&config.dir, config.credentials.clone()));
     issuer.renew_own(&*store);
-    let mut renewing = JoinSet::new();
-    renewing.spawn({
+    let mut upkeep = JoinSet::new();
+    upkeep.spawn(Arc::clone(&counted).keep_counted());
+    upkeep.spawn({
         let (issuer, store) = (Arc::clone(&issuer), Arc::clone(&store));
         async move { issuer.keep_renewed(&*store).await }
     });
@@ -138,6 +141,7 @@ async fn serve(
         cluster: identity.id,
         issuer,
         vault: Arc::clone(&peers.vault),
+        counted,
         short_of_room: AtomicBool::new(false),
         steadiness: Mutex::default(),
         replace_after: config.replace_after,
@@ -169,7 +173,7 @@ async fn serve(
     drop(company);
     serving.abort();
     following.abort();
-    renewing.shutdown().await;
+    upkeep.shutdown().await;
     introducing.abort();
     monitor.end_leadership();
     raft.shutdown().await?;

@@ -2,15 +2,18 @@
 //!
 //! [`answer`] serves clients. It recalls nothing: the caller must already have made exclusive
 //! holders commit their changes (see [`grants`](super::grants)). The rest serves the service. `cluster`
-//! reads the member tables and counters, `risk` reports the redundancy of stripes, `rebuild` finds
+//! reads the member tables and counters, `exposure` reports the redundancy of stripes, `rebuild` finds
 //! shards to rebuild, `compaction` finds stripes to rewrite, and `shards` compares a server's
 //! shards with those that it should have. `survey` serves `okapifs diff`, `mirror` and `du`.
 
 mod cluster;
 mod compaction;
+mod counts;
+mod exposure;
 mod lacking;
 mod listing;
 mod map;
+mod outage;
 mod rebuild;
 mod risk;
 mod shards;
@@ -51,8 +54,11 @@ pub(crate) use cluster::{
 };
 pub(crate) use compaction::{ChangedStripes, Scope, find_compaction_in};
 pub use compaction::{Item, Looked, Outlook, find_compaction};
+pub(crate) use counts::{CountChanges, ShardCounts, shards_on};
+pub(crate) use exposure::{Exposure, Figures, StripeWalk};
 pub use lacking::{Lost, still_lost};
 pub(crate) use map::has_piece;
+pub(crate) use outage::{LostShards, Outage, ShardSet};
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
 pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe, ordered_by, shard_bytes};

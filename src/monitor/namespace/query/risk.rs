@@ -2,6 +2,8 @@
 //!
 //! In a healthy cluster this reads two counters per volume, however many stripes there are.
 //! Otherwise it examines only the stripes with missing shards ([`lacking`](super::lacking)).
+//! There can be millions of those, so the leader uses [`exposure`](super::exposure) for outages,
+//! and the simulator checks its results against this module.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ use crate::wire::admin::{Losses, StripesStatus};
 use crate::wire::shards::ShardId;
 
 /// Maximum number of files that are listed in each category.
-const NAMED_MAX: usize = 20;
+pub(super) const NAMED_MAX: usize = 20;
 
 /// Returns the health of the live stripes, given the servers that are not up and the shards that
 /// are known to be lost.
@@ -115,7 +117,7 @@ pub(super) fn missing<'a>(
     shards.filter(|place| away.contains(&place.1) || lost.contains(place)).map(|(shard, _)| shard)
 }
 
-fn add_new(named: &mut Vec<Ino>, owners: Vec<Ino>) {
+pub(super) fn add_new(named: &mut Vec<Ino>, owners: Vec<Ino>) {
     for ino in owners {
         if named.len() < NAMED_MAX && !named.contains(&ino) {
             named.push(ino);

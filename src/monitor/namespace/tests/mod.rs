@@ -8,6 +8,7 @@ mod content;
 mod deferred_ops;
 mod defragmentation;
 mod encryption;
+mod exposure;
 mod fences;
 mod formats;
 mod history;

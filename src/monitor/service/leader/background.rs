@@ -45,6 +45,7 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
         () = forget_evicted(&leader) => {}
         () = standby::run(&leader) => {}
         () = rebuild::run(&leader) => {}
+        () = leader.walk_stripes() => {}
         () = list_closed(&leader) => {}
         () = events::run(&leader) => {}
         () = leader.thin_history() => {}

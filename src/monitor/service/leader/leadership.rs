@@ -57,6 +57,10 @@ pub(crate) struct Leadership {
     pub(crate) removed_at: Mutex<Duration>,
     /// Notified when sessions may be closing that nobody has asked to.
     pub(crate) closing: Notify,
+    /// Notified when a caller needs a walk over the stripes.
+    pub(crate) walk_wanted: Notify,
+    /// Wakes those callers when a walk has ended.
+    pub(crate) walk_ended: Notify,
     /// Logs callers that name what is not their own.
     pub(crate) refusals: LimitedLog,
     /// Held while the duty of a server changes, so that each change is judged with the one before.
@@ -92,6 +96,8 @@ impl Leadership {
             is_read_only: AtomicBool::new(is_read_only),
             removed_at: Mutex::default(),
             closing: Notify::new(),
+            walk_wanted: Notify::new(),
+            walk_ended: Notify::new(),
             refusals: LimitedLog::default(),
             duties: tokio::sync::Mutex::default(),
             new_volume: tokio::sync::RwLock::default(),

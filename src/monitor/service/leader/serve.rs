@@ -111,10 +111,10 @@ impl Leadership {
             Request::Inventory(inventory) => self.inventory(caller, inventory).await,
             Request::Backup(ask) => self.back_up(caller, ask).await,
             Request::Admin(request) => {
-                self.administer(caller.identity(), None, request).await.map(Response::Admin)
+                self.administer(caller, None, request).await.map(Response::Admin)
             }
             Request::AdminOnce { id, request } => {
-                self.administer(caller.identity(), Some(id), request).await.map(Response::Admin)
+                self.administer(caller, Some(id), request).await.map(Response::Admin)
             }
             // Answered by every monitor for itself, before it comes here.
             Request::Ping => Ok(Response::Alive(self.group().room)),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::metered::{Metered, Reads};
 use super::*;
 use crate::crypto::seal::SealKey;
 use crate::env::sim::disk::SimDisk;
@@ -31,6 +32,7 @@ pub(super) struct Host {
     pub(super) machine: Arc<Machine>,
     pub(super) dir: PathBuf,
     pub(super) store: Arc<MemoryStore>,
+    pub(super) reads: Arc<Reads>,
     saved: Arc<Mutex<Saved>>,
 }
 
@@ -140,7 +142,7 @@ impl Host {
         // The simulation's own temporary directory is removed as a whole.
         let dir = tempfile::tempdir().unwrap().keep();
         std::fs::create_dir(dir.join("tls")).unwrap();
-        Self { machine, dir, store: Arc::default(), saved: Arc::default() }
+        Self { machine, dir, store: Arc::default(), reads: Arc::default(), saved: Arc::default() }
     }
 
     pub(super) fn address(&self, port: u16) -> SocketAddr {
@@ -169,7 +171,8 @@ impl Host {
     /// Starts a monitor and waits until it serves. Returns its error if it exits instead.
     pub(super) async fn start(&self, config: Config) -> Result<Running, String> {
         self.log_disk().outlive();
-        let (process, store) = (Process::new(&self.machine), Arc::clone(&self.store));
+        let process = Process::new(&self.machine);
+        let store = Arc::new(Metered(Arc::clone(&self.store), Arc::clone(&self.reads)));
         let ((tell, told), (shutdown, stop)) = (oneshot::channel(), watch::channel(false));
         let ((exited, mut exit), itself) = (watch::channel(None), Arc::clone(&process));
         process.spawn(async move {

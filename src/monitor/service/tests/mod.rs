@@ -23,8 +23,10 @@ mod leaderships;
 mod locks;
 mod losses;
 mod membership;
+mod metered;
 mod owners;
 mod restored;
+mod size;
 mod tickets;
 mod trust;
 

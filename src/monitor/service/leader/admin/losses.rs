@@ -11,10 +11,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::exposure::REQUEST_PATIENCE;
 use super::health;
 use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query::{self, Lost};
+use crate::monitor::namespace::query::{self, Outage};
 use crate::monitor::service::leader::Leadership;
+use crate::monitor::service::leader::state::servers::Servers;
+use crate::monitor::service::leader::state::walks::STATUS_PATIENCE;
+use crate::monitor::service::origin::OriginId;
 use crate::types::{ServerChanges, ServerDuty, ServerId, StorageClass, VolumeId};
 use crate::wire::admin::{Losses, Outlook, VolumeOutlook};
 use crate::wire::lending;
@@ -25,10 +29,17 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Leadership {
     /// What would be lost if these servers were away, too.
-    pub(crate) async fn losses(&self, names: &[String]) -> Result<Losses, Refusal> {
+    pub(crate) async fn losses(
+        &self,
+        origin: OriginId,
+        names: &[String],
+    ) -> Result<Losses, Refusal> {
+        let deadline = self.clock.monotonic() + REQUEST_PATIENCE;
         let named = self.servers_named(names)?;
+        let mut waiter = self.state.lock().walks.waiter(origin, &named);
         self.wait_for_reports().await?;
-        self.losses_without(&named).await
+        let losses = self.exact_losses(&named, &mut waiter, deadline).await?;
+        self.with_writes(&named, losses)
     }
 
     fn servers_named(&self, names: &[String]) -> Result<Vec<ServerId>, Refusal> {
@@ -42,19 +53,31 @@ impl Leadership {
         tokio::time::timeout(REPORT_TIMEOUT, reported).await.unwrap_or(Ok(()))
     }
 
-    /// Names of servers that answer and have yet to say what they have.
-    fn unsure(&self) -> Result<Vec<String>, Refusal> {
-        let unsure: Vec<ServerId> = self.state.lock().servers.unlisted().collect();
-        let servers = query::servers(&*self.store)?;
-        let unsure = servers.into_iter().filter(|(id, _)| unsure.contains(id));
-        Ok(unsure.map(|(_, record)| record.name).collect())
+    fn names_of(&self, ids: &[ServerId]) -> Result<Vec<String>, Refusal> {
+        let servers = query::servers(&*self.store)?.into_iter();
+        Ok(servers.filter(|(id, _)| ids.contains(id)).map(|(_, record)| record.name).collect())
     }
 
-    async fn losses_without(&self, named: &[ServerId]) -> Result<Losses, Refusal> {
-        let (mut away, lost) = self.not_counted_on(named);
+    /// Returns the outage that a command must expect if it stops the named servers. Also returns the
+    /// names of the servers in it that have yet to list their shards.
+    pub(super) fn assumed_outage(
+        &self,
+        named: &[ServerId],
+    ) -> Result<(Outage, Vec<String>), Refusal> {
+        let (outage, unlisted) = {
+            let servers = &self.state.lock().servers;
+            let (mut away, unlisted) =
+                (not_counted_on(servers, named), Vec::from_iter(servers.unlisted()));
+            away.extend(&unlisted);
+            (servers.outage(away), unlisted)
+        };
+        Ok((outage, self.names_of(&unlisted)?))
+    }
+
+    /// Adds the volumes that would accept no writes without the named servers.
+    fn with_writes(&self, named: &[ServerId], losses: Losses) -> Result<Losses, Refusal> {
         let (waiting, full) = {
             let state = self.state.lock();
-            away.extend(state.servers.unlisted());
             let mut waiting: Vec<VolumeId> = state.servers.volumes_waiting(named).collect();
             if !named.is_empty() && !state.servers.any_is_lent(named) {
                 let volumes = state.servers.volumes().iter();
@@ -64,22 +87,20 @@ impl Leadership {
             let full: Vec<VolumeId> = state.servers.volumes_full(named).collect();
             (waiting, full)
         };
-        away.extend(named);
-        let losses = self.on_snapshot(move |read| query::losses(read, &away, &lost)).await?;
         let paths = |volumes: Vec<VolumeId>| -> Result<Vec<String>, Refusal> {
             volumes.into_iter().filter_map(|id| self.volume_path(id).transpose()).collect()
         };
         let (volumes_waiting, volumes_full) = (paths(waiting)?, paths(full)?);
-        Ok(Losses { unsure: self.unsure()?, volumes_waiting, volumes_full, ..losses })
+        Ok(Losses { volumes_waiting, volumes_full, ..losses })
     }
 
     /// What can be spared besides these servers.
     pub(crate) async fn outlook(&self, names: &[String]) -> Result<Outlook, Refusal> {
         let named = self.servers_named(names)?;
-        let (mut away, lost) = self.not_counted_on(&named);
-        away.extend(named);
+        let away = not_counted_on(&self.state.lock().servers, &named);
+        let estimate = self.estimate(away, self.clock.monotonic() + STATUS_PATIENCE).await?;
         let snapshot = self.snapshot("").await?;
-        let spare = self.on_snapshot(move |read| query::to_spare(read, &away, &lost));
+        let unlisted = Vec::from_iter(self.state.lock().servers.unlisted());
         let is_crowded = self.state.lock().rebuild.has_crowds();
         let volume = |volume: &health::Volume| {
             let space = self.space(volume.entry.id.directory())?;
@@ -103,29 +124,21 @@ impl Leadership {
             snapshot.volumes.iter().map(volume).collect();
         Ok(Outlook {
             // Where two shards of a stripe are in one domain, they are lost together.
-            domains_to_spare: spare.await?.saturating_sub(is_crowded.into()),
+            domains_to_spare: estimate.figures.to_spare.saturating_sub(is_crowded.into()),
             monitors_to_spare: u8::try_from(health::to_spare(&snapshot.monitors))
                 .unwrap_or(u8::MAX),
             monitors_beside: health::needed_beside(&snapshot, names),
             volumes: volumes?.into_iter().flatten().collect(),
-            unsure: self.unsure()?,
+            unsure: self.names_of(&unlisted)?,
             away: self.away()?,
         })
     }
 
-    /// Servers and shards that are missing, or may be at any moment, as far as that is of interest beside these.
-    pub(super) fn not_counted_on(&self, named: &[ServerId]) -> (BTreeSet<ServerId>, Lost) {
-        let servers = &self.state.lock().servers;
-        let mut missing = servers.not_counted_on();
-        if !servers.any_is_lent(named) {
-            missing = &missing - &servers.away();
-        }
-        (missing, servers.lost())
-    }
-
-    /// Says what a server is there for, unless too much would be missed then.
+    /// Changes a server's duty, weight or class, unless the cluster cannot spare it. `origin` is the
+    /// administrator's connection, which a request for maintenance needs.
     pub(crate) async fn set_server(
         &self,
+        origin: Option<OriginId>,
         id: Option<u128>,
         name: String,
         changes: ServerChanges,
@@ -145,7 +158,7 @@ impl Leadership {
                 "{name} keeps its class: only `okapifs lend` adds and removes servers of the class lent"
             )));
         }
-        if let Some(why) = self.objection_to(server, &name, changes).await? {
+        if let Some(why) = self.objection_to(origin, server, &name, changes).await? {
             return Err(Refusal::Malformed(why));
         }
         self.submit_about(action).await?;
@@ -166,7 +179,7 @@ impl Leadership {
         }
         let server = self.server_named(&name)?;
         let gone = ServerChanges { duty: Some(ServerDuty::Drain), ..ServerChanges::default() };
-        if let Some(why) = self.objection_to(server, &name, gone).await? {
+        if let Some(why) = self.objection_to(None, server, &name, gone).await? {
             return Err(Refusal::Malformed(why));
         }
         self.submit_about(action).await?;
@@ -178,6 +191,7 @@ impl Leadership {
 
     async fn objection_to(
         &self,
+        origin: Option<OriginId>,
         server: ServerId,
         name: &str,
         changes: ServerChanges,
@@ -185,9 +199,27 @@ impl Leadership {
         if !changes.takes_less() {
             return Ok(None);
         }
+        let deadline = self.clock.monotonic() + REQUEST_PATIENCE;
         self.wait_for_reports().await?;
-        let now = self.losses_without(&[]).await?;
-        let without = self.losses_without(&[server]).await?;
+        let (mut now, mut without) = (Losses::default(), Losses::default());
+        // With any other change, the server's shards stay readable.
+        if changes.duty == Some(ServerDuty::Maintenance) {
+            let origin = origin.ok_or(Refusal::Forbidden)?;
+            let mut waiter = self.state.lock().walks.waiter(origin, &[server]);
+            now = self.exact_losses(&[], &mut waiter, deadline).await?;
+            without = self.exact_losses(&[server], &mut waiter, deadline).await?;
+        }
+        let (now, without) = (self.with_writes(&[], now)?, self.with_writes(&[server], without)?);
         Ok(without.objection_to(name, changes, &now))
     }
+}
+
+/// Returns the named servers, and the others that are absent or may be stopped at any moment.
+pub(super) fn not_counted_on(servers: &Servers, named: &[ServerId]) -> BTreeSet<ServerId> {
+    let mut missing = servers.not_counted_on();
+    if !servers.any_is_lent(named) {
+        missing = &missing - &servers.away();
+    }
+    missing.extend(named);
+    missing
 }

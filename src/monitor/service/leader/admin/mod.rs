@@ -1,6 +1,7 @@
 //! The leader's handling of administrative commands, status and health.
 
 mod containers;
+mod exposure;
 pub(crate) mod health;
 mod losses;
 mod mirrors;

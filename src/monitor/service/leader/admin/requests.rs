@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::crypto::Identity;
 use crate::crypto::volume::MasterKey;
 use crate::env::system::panics;
 use crate::env::task;
@@ -11,6 +10,7 @@ use crate::monitor::namespace::check::{self, Checked};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
+use crate::monitor::service::origin::Origin;
 use crate::monitor::store::{Read, Store, StoreError};
 use crate::types::{FileKind, Ino, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
@@ -27,10 +27,11 @@ impl Leadership {
     /// that follows the change is repeated, because the first leader may not have finished it.
     pub(crate) async fn administer(
         self: &Arc<Self>,
-        by: &Identity,
+        caller: &Origin,
         id: Option<u128>,
         request: Request,
     ) -> Result<Response, Refusal> {
+        let by = caller.identity();
         let is_status = match &request {
             Request::Status { .. } | Request::Mirror(mirrors::Request::List) => true,
             Request::Outlook { without } => without.is_empty(),
@@ -80,7 +81,7 @@ impl Leadership {
                 }
             }
             Request::SetServer { name, changes } => {
-                self.set_server(id, name, changes).await.map(|()| Response::Done)
+                self.set_server(Some(caller.id()), id, name, changes).await.map(|()| Response::Done)
             }
             Request::RemoveServer { name } => {
                 self.remove_server(id, name).await?;
@@ -88,12 +89,15 @@ impl Leadership {
             }
             Request::AllowDeleting { name } => self.allow_deleting(&name).await,
             Request::Lost(stripes) => {
-                let mut lost = self.state.lock().servers.lost();
-                lost.retain(|(shard, _)| stripes.contains(&shard.stripe));
-                query::still_lost(&*self.store, &lost).map(Response::Lost).map_err(Refusal::from)
+                let all = self.state.lock().servers.lost();
+                self.on_snapshot(move |read| query::still_lost(read, &all.of_stripes(&stripes)))
+                    .await
+                    .map(Response::Lost)
             }
             Request::Outlook { without } => self.outlook(&without).await.map(Response::Outlook),
-            Request::Losses { servers } => self.losses(&servers).await.map(Response::Losses),
+            Request::Losses { servers } => {
+                self.losses(caller.id(), &servers).await.map(Response::Losses)
+            }
             Request::CreateVolume { directory, changes } => {
                 self.begin_volume(directory, Action::CreateVolume { directory, changes }.once(id))
                     .await

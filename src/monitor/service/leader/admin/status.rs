@@ -5,16 +5,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::health::{self, Snapshot};
+use super::losses::not_counted_on;
+use crate::monitor::counted::View;
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::{self, MonitorState};
 use crate::monitor::raft;
 use crate::monitor::service::leader::Leadership;
-use crate::monitor::store::StoreError;
+use crate::monitor::service::leader::state::walks::STATUS_PATIENCE;
 use crate::types::{
     DiskRoom, MonitorId, MonitorRole, Program, ServerDuty, ServerId, ServerState, VolumeEntry,
 };
 use crate::wire::admin::{
-    ClientStatus, MonitorStatus, RiseStatus, ServerStatus, Status, StatusWidth, StripesStatus,
+    ClientStatus, MonitorStatus, RiseStatus, ServerStatus, Status, StatusWidth,
 };
 use crate::wire::metadata::Refusal;
 use crate::wire::servers::Usage;
@@ -26,12 +28,13 @@ pub(crate) const MONITOR_DOWN: Duration = Duration::from_secs(5);
 
 impl Leadership {
     pub(crate) async fn status(&self, node: &str) -> Result<Status, Refusal> {
-        let snapshot = self.snapshot(node).await?;
+        let deadline = self.clock.monotonic() + STATUS_PATIENCE;
+        let snapshot = self.with_stripes(self.snapshot(node).await?, deadline).await?;
         let (health, reasons) = health::judge(&snapshot);
         let Snapshot { servers, monitors, mut stripes, rebuild, .. } = snapshot;
         if servers.iter().any(|server| server.is_away) {
             let absent = self.state.lock().servers.absent();
-            stripes = self.stripes_without(absent).await?;
+            stripes = self.estimate(absent, deadline).await?.figures.stripes;
         }
         let root = self.state.lock().servers.volumes().first().map(|root| root.width);
         Ok(Status {
@@ -50,23 +53,10 @@ impl Leadership {
         })
     }
 
-    /// All that is known now.
+    /// All that is known now, except for the stripes.
     pub(crate) async fn snapshot(&self, node: &str) -> Result<Snapshot, Refusal> {
         let servers = self.server_status(node).await?;
         let monitors = self.monitor_status(node)?;
-        let missed = {
-            let now = &self.state.lock().servers;
-            // A server that has come back since it was listed above still counts as absent.
-            let listed = servers.iter().filter(|one| one.status.state != ServerState::Up);
-            let absent = BTreeSet::from_iter(listed.map(|one| one.status.id).chain(now.absent()));
-            &absent - &now.away()
-        };
-        let stripes = self.stripes_without(missed).await?;
-        let is_announced = |server: &health::Server| server.status.duty == ServerDuty::Maintenance;
-        let unreadable_in_maintenance = match servers.iter().any(is_announced) {
-            true => self.stripes_without(self.not_counted_on(&[]).0).await?.unreadable,
-            false => stripes.unreadable,
-        };
         let backups = match servers.is_empty() {
             true => None,
             false => self.state.lock().backups.complaint(self.clock.monotonic()),
@@ -77,9 +67,6 @@ impl Leadership {
             volumes: self.volumes_status(!servers.is_empty())?,
             servers,
             monitors,
-            stripes,
-            unreadable_in_maintenance,
-            rebuild: self.rebuild_status().await?,
             monitors_lack_key: self.lacks_master_key(),
             monitors_lack_room: self.member.short_of_room.load(Ordering::Relaxed),
             backups,
@@ -87,6 +74,35 @@ impl Leadership {
             protections: query::protections(&*self.store)?,
             overdue_mirrors: mirrors.filter(|it| it.is_overdue(self.clock.now().seconds)).collect(),
             recovery: query::recovery(&*self.store)?,
+            ..Snapshot::default()
+        })
+    }
+
+    /// Adds the figures about the stripes. They are estimates if counting lasts until `deadline`.
+    async fn with_stripes(
+        &self,
+        snapshot: Snapshot,
+        deadline: Duration,
+    ) -> Result<Snapshot, Refusal> {
+        let (missed, in_maintenance) = {
+            let now = &self.state.lock().servers;
+            // A server that has come back since the snapshot was taken still counts as absent.
+            let listed = snapshot.servers.iter().filter(|one| one.status.state != ServerState::Up);
+            let absent = BTreeSet::from_iter(listed.map(|one| one.status.id).chain(now.absent()));
+            (&absent - &now.away(), not_counted_on(now, &[]))
+        };
+        let estimate = self.estimate(missed, deadline).await?;
+        let is_announced = |server: &health::Server| server.status.duty == ServerDuty::Maintenance;
+        let in_maintenance = match snapshot.servers.iter().any(is_announced) {
+            true => self.estimate(in_maintenance, deadline).await?.figures,
+            false => estimate.figures,
+        };
+        Ok(Snapshot {
+            stripes: estimate.figures.stripes,
+            is_estimate: !estimate.is_exact,
+            unreadable_in_maintenance: in_maintenance.stripes.unreadable,
+            rebuild: self.rebuild_status().await?,
+            ..snapshot
         })
     }
 
@@ -162,13 +178,8 @@ impl Leadership {
     }
 
     async fn server_status(&self, node: &str) -> Result<Vec<health::Server>, Refusal> {
-        let leaving = self.state.lock().servers.absences().leaving;
-        let held = self
-            .in_background(move |store| {
-                let held = |id: ServerId| Ok((id, query::held_by(store, &[id].into())?));
-                leaving.into_iter().map(held).collect::<Result<BTreeMap<_, _>, StoreError>>()
-            })
-            .await?;
+        let leaving = self.state.lock().servers.absent_servers().leaving;
+        let held = self.shards_on(leaving).await?;
         let servers = query::servers(&*self.store)?;
         let descriptions = BTreeMap::from_iter(query::descriptions(&*self.store)?);
         let awaited = query::recovery(&*self.store)?.map(|one| one.awaited).unwrap_or_default();
@@ -227,10 +238,16 @@ impl Leadership {
             .collect())
     }
 
-    /// How the stripes are without these servers, and the shards that are lost.
-    async fn stripes_without(&self, absent: BTreeSet<ServerId>) -> Result<StripesStatus, Refusal> {
-        let lost = self.state.lock().servers.lost();
-        self.on_snapshot(move |read| query::stripes_status(read, &absent, &lost)).await
+    /// Returns the number of shards on each of these servers.
+    pub(crate) async fn shards_on(
+        &self,
+        servers: BTreeSet<ServerId>,
+    ) -> Result<BTreeMap<ServerId, u64>, Refusal> {
+        self.on_view(move |View { state, counts }| {
+            let held = |id| Ok((id, query::shards_on(&*state, counts.as_deref(), id)?));
+            servers.into_iter().map(held).collect()
+        })
+        .await
     }
 }
 

@@ -21,6 +21,7 @@ pub(crate) mod sessions;
 pub(crate) mod snapshot_reads;
 pub(crate) mod standby;
 pub(crate) mod stopwatches;
+pub(crate) mod walks;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -44,6 +45,7 @@ use self::servers::Servers;
 use self::sessions::Sessions;
 use self::snapshot_reads::SnapshotReads;
 use self::standby::Replacements;
+use self::walks::Walks;
 use crate::monitor::leases::Leases;
 use crate::monitor::namespace::query;
 use crate::monitor::service::origin::{Origin, OriginId};
@@ -66,6 +68,7 @@ pub(crate) struct State {
     /// The last result of [`Self::room`].
     room: Option<Room>,
     pub(crate) rebuild: Plan,
+    pub(crate) walks: Walks,
     pub(crate) replacements: Replacements,
     pub(crate) agents: Agents,
     pub(crate) backups: Backups,
@@ -121,6 +124,7 @@ impl State {
             servers,
             room: None,
             rebuild: Plan::default(),
+            walks: Walks::default(),
             replacements: Replacements::default(),
             agents: Agents::new(now),
             backups: Backups::new(now),

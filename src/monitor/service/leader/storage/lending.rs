@@ -44,7 +44,7 @@ impl Leadership {
         }
         let assign = async |duty| {
             let changes = ServerChanges { duty: Some(duty), ..ServerChanges::default() };
-            self.set_server(None, by.name.clone(), changes).await
+            self.set_server(None, None, by.name.clone(), changes).await
         };
         match (said, record.duty == ServerDuty::Drain) {
             (Lending::Goodbye(epoch), _) => {
@@ -61,10 +61,7 @@ impl Leadership {
                 if !is_draining {
                     assign(ServerDuty::Drain).await?;
                 }
-                match self
-                    .in_background(move |store| query::held_by(store, &[server].into()))
-                    .await?
-                {
+                match self.shards_on([server].into()).await?[&server] {
                     0 => self.remove_server(None, record.name).await?,
                     left => return Ok(Response::ShardsLeft(left)),
                 }

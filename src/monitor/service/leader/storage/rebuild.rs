@@ -18,10 +18,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::monitor::counted::View;
 use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query;
-use crate::monitor::service::leader::Leadership;
+use crate::monitor::namespace::query::{self, Absences};
 use crate::monitor::service::leader::state::rebuild::Look;
+use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::types::{Epoch, ServerId};
 use crate::wire::admin::RebuildStatus;
@@ -65,23 +66,21 @@ impl Leadership {
     /// One step: looks for more to do where there is room for it, and orders it.
     async fn rebuild(&self) -> Result<(), Refusal> {
         self.give_up_silent().await?;
-        let (look, abandoned) = {
-            let mut state = self.state.lock();
-            let hosts = state.servers.hosts();
-            let abandoned = state.rebuild.abandon(&hosts);
-            let now = self.clock.monotonic();
-            let (losses, state) = (state.servers.losses(), &mut *state);
-            let look = state.rebuild.next(now, &hosts, losses, || state.servers.absences());
-            (look, abandoned)
+        let abandoned = {
+            let state = &mut *self.state.lock();
+            state.rebuild.abandon(&state.servers.hosts())
         };
         self.end_moves(abandoned).await?;
-        let Some(look) = look else { return Ok(()) };
+        let Some(look) = self.next_look().await? else { return Ok(()) };
         let walk = look.clone();
         let found = self
-            .on_snapshot(move |read| match walk {
-                Look::For(walk, absences) => query::impaired(read, &absences, walk),
+            .on_view(move |View { state, counts }| match walk {
+                Look::For(walk, absences) => query::impaired(&*state, &absences, walk),
+                Look::Crowds { .. } if counts.is_some_and(|counts| !counts.has_crowds()) => {
+                    Ok((Vec::new(), None))
+                }
                 Look::Crowds { domains, from, found_max, looked_at_max } => {
-                    query::crowded(read, &domains, from, looked_at_max, found_max)
+                    query::crowded(&*state, &domains, from, looked_at_max, found_max)
                 }
             })
             .await?;
@@ -100,6 +99,22 @@ impl Leadership {
         let not_begun: Vec<ShardId> = wanted.difference(&begun).map(|(shard, _)| *shard).collect();
         self.state.lock().rebuild.not_begun(&not_begun, self.clock.monotonic());
         Ok(())
+    }
+
+    /// Returns what the plan wants to look for. A new pass needs its own copy of the lost shards. If
+    /// there are many, that copy is made without holding the lock.
+    async fn next_look(&self) -> Result<Option<Look>, Refusal> {
+        let now = self.clock.monotonic();
+        let (hosts, losses, absent, lost) = {
+            let State { servers, rebuild, .. } = &mut *self.state.lock();
+            let (hosts, losses, lost) = (servers.hosts(), servers.losses(), servers.to_restore());
+            if !lost.are_many() || !rebuild.begins_pass(now, &hosts, losses) {
+                return Ok(rebuild.next(now, &hosts, losses, || servers.absences()));
+            }
+            (hosts, losses, servers.absent_servers(), lost)
+        };
+        let lost = self.in_background(move |_| Ok(lost.to_set())).await?;
+        Ok(self.state.lock().rebuild.next(now, &hosts, losses, || Absences { lost, ..absent }))
     }
 
     /// Servers that have been away for too long, or whose directory is gone, are not waited for any more.
@@ -178,17 +193,18 @@ impl Leadership {
 
     /// How far rebuilding is; `None` when there is nothing to do.
     pub(crate) async fn rebuild_status(&self) -> Result<Option<RebuildStatus>, Refusal> {
-        let (progress, absences, under_way) = {
-            let mut state = self.state.lock();
-            let progress = state.rebuild.progress(self.clock.monotonic());
-            (progress, state.servers.absences(), state.rebuild.under_way())
+        let (progress, leaving, lost, under_way) = {
+            let State { servers, rebuild, .. } = &mut *self.state.lock();
+            let progress = rebuild.progress(self.clock.monotonic());
+            (progress, servers.absent_servers().leaving, servers.to_restore(), rebuild.under_way())
         };
-        let (held, lost) = self
-            .on_snapshot(move |read| {
-                let lost = query::still_lost(read, &absences.lost)?;
-                Ok((query::held_by(read, &absences.leaving)?, lost.len() as u64))
-            })
-            .await?;
+        let held: u64 = self.shards_on(leaving).await?.values().sum();
+        let lost = match lost.are_many() {
+            true => lost.count(),
+            false => {
+                self.on_snapshot(move |read| query::still_lost(read, &lost.to_set())).await?.len()
+            }
+        } as u64;
         let (count, bytes) = under_way;
         let pace = progress.bytes_per_second;
         let shards_left = (held + lost).max(count).max(progress.shards_without_place);

@@ -102,6 +102,7 @@ impl Leadership {
             self.note_damage(server, lost.len())?;
         }
         if known.is_some() && !reaped.is_empty() {
+            self.forget_unneeded((server, epoch), &reaped)?;
             self.submit(Action::Reaped { server, shards: reaped }).await?;
         }
         let (mut reap, mut ordered, mut restore) = (Vec::new(), None, Restores::default());
@@ -146,6 +147,22 @@ impl Leadership {
             self.is_read_only.store(false, Ordering::Relaxed);
         }
         Ok(Response::Done)
+    }
+
+    /// Stops counting lost shards that a server no longer needs, because their stripes have died or
+    /// have moved them. Otherwise they would inflate the estimates of `status` until its next listing.
+    fn forget_unneeded(
+        &self,
+        (server, epoch): (ServerId, Epoch),
+        deleted: &[ShardId],
+    ) -> Result<(), Refusal> {
+        let lost = self.state.lock().servers.lost_among(server, deleted);
+        for shard in lost {
+            if !query::is_placed_on(&*self.store, server, shard)? {
+                self.state.lock().servers.restored(server, epoch, &[shard]);
+            }
+        }
+        Ok(())
     }
 
     /// Has a server list the stripes of rebuilt shards that no record places there. It may have

@@ -47,6 +47,8 @@ pub(crate) struct Snapshot {
     pub(crate) volumes: Vec<Volume>,
     /// As they would be if the lent servers that are away were back.
     pub(crate) stripes: StripesStatus,
+    /// Whether the stripes at risk and the missing shards are only upper bounds.
+    pub(crate) is_estimate: bool,
     /// Stripes that could not be read if all servers in maintenance were stopped now.
     pub(crate) unreadable_in_maintenance: u64,
     pub(crate) rebuild: Option<RebuildStatus>,
@@ -300,6 +302,10 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
         let are = if at_risk == 1 { "is" } else { "are" };
         let why = format!("{at_risk} of {} {are} at risk: {cause}", counted(total, "stripe"));
         reasons.push((Health::Warn, why));
+        if snapshot.is_estimate {
+            let why = "these figures are upper bounds, and unreadable stripes may not be reported yet, because an exact count takes longer: run `okapifs status` again later";
+            reasons.push((Health::Warn, why.to_owned()));
+        }
     }
     let presumed = snapshot.servers.iter().filter(|server| server.is_presumed);
     let presumed: Vec<String> = presumed.map(|server| server.status.name.clone()).collect();

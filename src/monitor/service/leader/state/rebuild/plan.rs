@@ -206,6 +206,18 @@ pub(crate) struct Progress {
 }
 
 impl Plan {
+    /// Returns true if [`Self::next`] would begin a pass, and so ask for the absences.
+    pub(crate) fn begins_pass(&self, now: Duration, hosts: &[Host], losses: u64) -> bool {
+        let is_more = self.losses != Some(losses);
+        match self.pass {
+            Pass::Over { next } => is_more || now >= next,
+            Pass::Urgent(_) | Pass::Rest(_) => {
+                is_more && (self.turns.may_begin(now) || self.misses_another(hosts))
+            }
+            Pass::Crowded(_) | Pass::Uneven(_) => is_more,
+        }
+    }
+
     /// What to look for now, if anything. `losses` is the number of what is missing now, which `absences` tells.
     pub(crate) fn next(
         &mut self,
@@ -214,16 +226,8 @@ impl Plan {
         losses: u64,
         absences: impl FnOnce() -> Absences,
     ) -> Option<Look> {
-        let is_over = matches!(self.pass, Pass::Over { next } if now < next);
-        let is_more = self.losses != Some(losses);
-        if !is_more && is_over {
-            return None;
-        }
-        let may_begin = !matches!(self.pass, Pass::Urgent(_) | Pass::Rest(_))
-            || self.turns.may_begin(now)
-            || self.misses_another(hosts);
-        if (is_more && may_begin) || matches!(self.pass, Pass::Over { .. }) {
-            if is_more {
+        if self.begins_pass(now, hosts, losses) {
+            if self.losses != Some(losses) {
                 self.balance.interrupt();
             }
             self.turns.begin();

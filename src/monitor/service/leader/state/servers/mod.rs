@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(crate) use copies::ORDERS_MAX;
 
 use self::closed::ClosedRanges;
-use crate::monitor::namespace::query::{Absences, Lost};
+use crate::monitor::namespace::query::{Absences, LostShards, Outage, ShardSet};
 use crate::monitor::namespace::records;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::timing::{DOWN_TIMEOUT, SUSPECT_TIMEOUT};
@@ -147,7 +147,9 @@ struct Server {
     heartbeat: Duration,
     inventory: Inventory,
     closed: ClosedRanges,
-    missing: BTreeSet<ShardId>,
+    missing: ShardSet,
+    /// The value of [`Revisions::losses`] when `missing` last grew.
+    last_loss: u64,
     /// Orders to delete up to there are held back (see [`copies`]).
     held_up_to: Option<ShardId>,
     /// Why it accepts no writes: its disk's error, or the progress of its scan.
@@ -215,7 +217,8 @@ impl Servers {
             heartbeat: now,
             inventory: Inventory::start(cause),
             closed: ClosedRanges::default(),
-            missing: BTreeSet::new(),
+            missing: ShardSet::default(),
+            last_loss: 0,
             held_up_to: None,
             trouble: None,
             contact: Contact::Unheard,
@@ -273,8 +276,18 @@ impl Servers {
         silent.map(|(id, server)| (*id, server.entry.epoch)).collect()
     }
 
-    /// What is missing, and what is to leave. Of a server that is in maintenance or away nothing is missed.
+    /// Returns [`Self::absent_servers`] with a copy of [`Self::to_restore`].
     pub(crate) fn absences(&self) -> Absences {
+        Absences { lost: self.to_restore().to_set(), ..self.absent_servers() }
+    }
+
+    /// Returns the shards that are missing from servers that are not down.
+    pub(crate) fn to_restore(&self) -> LostShards {
+        self.lost_by(|server| server.entry.state != ServerState::Down)
+    }
+
+    /// Returns the servers that are missing or leaving. A server in maintenance or away is not missed.
+    pub(crate) fn absent_servers(&self) -> Absences {
         let mut absences = Absences::default();
         for (&id, server) in &self.servers {
             let is_down = server.entry.state == ServerState::Down;
@@ -290,9 +303,6 @@ impl Servers {
             }
             if server.given_up || server.entry.duty == ServerDuty::Drain {
                 absences.leaving.insert(id);
-            }
-            if !is_down {
-                absences.lost.extend(server.missing.iter().map(|shard| (*shard, id)));
             }
         }
         absences
@@ -415,9 +425,13 @@ impl Servers {
             server.told_room = usage.room_bytes();
             self.revisions.bump(Outdated::Map);
         }
-        server.missing.extend(lost);
         if !lost.is_empty() {
             self.revisions.bump(Outdated::Losses);
+        }
+        for shard in lost {
+            if server.missing.insert(*shard) {
+                server.last_loss = self.revisions.losses;
+            }
         }
         server.set_state(ServerState::Up, &mut self.revisions);
         Some(server.next_listing(now))
@@ -463,12 +477,16 @@ impl Servers {
     ) {
         let known = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch);
         let Some(server) = known else { return };
-        let known: BTreeSet<ShardId> = server.missing.extract_if(from..to, |_| true).collect();
-        let missing: Vec<ShardId> = missing.into_iter().collect();
-        if missing.iter().any(|shard| !known.contains(shard)) {
+        let known = server.missing.starting_at(from).take_while(|shard| *shard < to);
+        let (known, missing) = (BTreeSet::from_iter(known), BTreeSet::from_iter(missing));
+        known.difference(&missing).for_each(|found| server.missing.remove(found));
+        if !missing.is_subset(&known) {
             self.revisions.bump(Outdated::Losses);
+            server.last_loss = self.revisions.losses;
         }
-        server.missing.extend(missing);
+        for shard in missing {
+            server.missing.insert(shard);
+        }
         server.note_listed(from, to, now);
     }
 
@@ -578,9 +596,29 @@ impl Servers {
     }
 
     /// Shards that are not where they should be.
-    pub(crate) fn lost(&self) -> Lost {
-        let servers = self.servers.iter();
-        servers.flat_map(|(id, server)| server.missing.iter().map(|shard| (*shard, *id))).collect()
+    pub(crate) fn lost(&self) -> LostShards {
+        self.lost_by(|_| true)
+    }
+
+    fn lost_by(&self, counts: impl Fn(&Server) -> bool) -> LostShards {
+        let servers = self.servers.values().filter(|server| counts(server));
+        servers.map(|server| (server.entry.id, server.missing.clone())).collect()
+    }
+
+    /// Returns the outage that consists of these servers and the shards that the others have lost.
+    pub(crate) fn outage(&self, servers: BTreeSet<ServerId>) -> Outage {
+        let is_other = |server: &Server| !servers.contains(&server.entry.id);
+        let others = self.servers.values().filter(|server| is_other(server));
+        let last_loss = others.map(|server| server.last_loss).max().unwrap_or(0);
+        Outage { lost: self.lost_by(is_other), last_loss, servers }
+    }
+
+    /// Returns those of these shards that a server has lost.
+    pub(crate) fn lost_among(&self, id: ServerId, shards: &[ShardId]) -> Vec<ShardId> {
+        let is_lost = |shard: &ShardId| {
+            self.servers.get(&id).is_some_and(|server| server.missing.contains(shard))
+        };
+        shards.iter().copied().filter(is_lost).collect()
     }
 
     /// Whether any server has lost that shard.

@@ -314,15 +314,15 @@ fn a_volume_is_cramped_unless_a_quarter_of_its_space_is_free() {
 fn a_listing_replaces_what_was_missing_in_its_range() {
     let mut servers = one_server();
     servers.heartbeat(ONE, EPOCH, Usage::default(), &[shard(5), shard(50)], at(1));
-    assert_eq!(servers.lost(), BTreeSet::from([(shard(5), ONE), (shard(50), ONE)]));
+    assert_eq!(servers.lost().to_set(), BTreeSet::from([(shard(5), ONE), (shard(50), ONE)]));
     servers.listed(ONE, EPOCH, shard(0), shard(10), [shard(7)], at(1));
-    assert_eq!(servers.lost(), BTreeSet::from([(shard(7), ONE), (shard(50), ONE)]));
+    assert_eq!(servers.lost().to_set(), BTreeSet::from([(shard(7), ONE), (shard(50), ONE)]));
     assert_eq!(
         servers.heartbeat(ONE, EPOCH, Usage::default(), &[], at(1)),
         Some(Some(Listing::ALL))
     );
     servers.listed(ONE, EPOCH, shard(10), END, [], at(1));
-    assert_eq!(servers.lost(), BTreeSet::from([(shard(7), ONE)]));
+    assert_eq!(servers.lost().to_set(), BTreeSet::from([(shard(7), ONE)]));
     assert_eq!(servers.heartbeat(ONE, EPOCH, Usage::default(), &[], at(1)), Some(None));
 }
 
@@ -339,7 +339,7 @@ fn what_was_listed_to_the_leader_before_is_listed_again() {
     assert_eq!(heartbeat(&mut servers), Some(Listing::ALL));
     servers.listed(ONE, EPOCH, shard(10), END, [], at(1));
     assert_eq!(heartbeat(&mut servers), None);
-    assert_eq!(servers.lost(), BTreeSet::from([(shard(7), ONE)]));
+    assert_eq!(servers.lost().to_set(), BTreeSet::from([(shard(7), ONE)]));
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn a_list_from_before_a_registration_says_nothing() {
     servers.known(ONE, &record(Epoch(2)), at(1));
     servers.known(ONE, &record(EPOCH), at(1));
     servers.listed(ONE, EPOCH, shard(0), END, [shard(7)], at(1));
-    assert_eq!(servers.lost(), BTreeSet::new());
+    assert_eq!(servers.lost().to_set(), BTreeSet::new());
     assert_eq!(
         servers.heartbeat(ONE, Epoch(2), Usage::default(), &[], at(1)),
         Some(Some(Listing::ALL))

@@ -1,0 +1,251 @@
+//! Computes what an [`Outage`] means for the stripes, without making a request read all of them.
+//!
+//! There are three ways, from the cheapest to the most general:
+//!
+//! * [`Exposure::from_counts`] is exact if no stripe can have two shards on the absent servers, and
+//!   few shards are lost. That covers the absence of any one failure domain.
+//! * [`Figures::bounds`] is never optimistic, and always available.
+//! * A [`StripeWalk`] reads every stripe, in steps. It is always exact.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::keys;
+use super::super::records::{Stripe, Volume};
+use super::super::stripes::shards;
+use super::super::txn::{get, scan};
+use super::counts::{Kind, ShardCounts, scan_step};
+use super::lacking::{AllLacking, Lost};
+use super::outage::Outage;
+use super::risk::{NAMED_MAX, add_new};
+use super::{op_seq, owners, stripes_status, to_spare};
+use crate::monitor::store::{Read, StoreError};
+use crate::types::{Ino, OpSeq, StripeId, VolumeId};
+use crate::wire::admin::{Losses, StripesStatus};
+
+/// The most stripes in which example files are searched.
+const EXAMPLES_MAX: usize = 1000;
+
+/// The figures that `status` reports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Figures {
+    pub(crate) stripes: StripesStatus,
+    /// See [`to_spare`].
+    pub(crate) to_spare: u8,
+}
+
+impl Figures {
+    /// Returns upper bounds for the stripes at risk and the missing shards, and a lower bound for
+    /// the domains to spare. No stripe is reported as unreadable.
+    pub(crate) fn bounds(
+        read: &dyn Read,
+        counts: Option<&ShardCounts>,
+        outage: &Outage,
+    ) -> Result<Self, StoreError> {
+        let healthy = Exposure::healthy(read)?;
+        let Self { mut stripes, mut to_spare } = healthy.figures;
+        let lost = outage.lost.count() as u64;
+        stripes.missing_shards += lost;
+        stripes.at_risk += lost;
+        if let Some(counts) = counts {
+            for (kind, count) in outage.servers.iter().flat_map(|server| counts.on(*server)) {
+                stripes.missing_shards += count;
+                stripes.at_risk += if kind.thin { 0 } else { count };
+            }
+            let involved = outage.servers.iter().copied().chain(outage.lost.servers()).collect();
+            let left = counts.overlap(&involved).into_iter();
+            let left = left.filter_map(|(kind, missing)| healthy.parity_left(kind, missing));
+            to_spare = left.fold(to_spare, u8::min);
+        } else {
+            let held = stripes.total * outage.servers.len() as u64;
+            stripes.missing_shards += held;
+            stripes.at_risk += held;
+            to_spare = 0;
+        }
+        stripes.at_risk = stripes.at_risk.min(stripes.total);
+        Ok(Self { stripes, to_spare })
+    }
+}
+
+/// The exact effect of an outage on one state.
+#[derive(Clone, Debug)]
+pub(crate) struct Exposure {
+    /// The state that it describes.
+    pub(crate) state: OpSeq,
+    /// The figures without the outage.
+    figures: Figures,
+    /// Volumes without parity, which are not meant to survive a loss.
+    unprotected: BTreeSet<VolumeId>,
+    /// The number of affected stripes, by kind and number of missing shards.
+    affected: BTreeMap<(Kind, usize), u64>,
+    /// Some of the stripes that cannot be read.
+    unreadable: BTreeSet<StripeId>,
+    /// Some of the stripes that cannot lose another shard.
+    at_risk: BTreeSet<StripeId>,
+}
+
+impl Exposure {
+    fn healthy(read: &dyn Read) -> Result<Self, StoreError> {
+        let (nobody, nothing) = (BTreeSet::new(), Lost::new());
+        let stripes = stripes_status(read, &nobody, &nothing)?;
+        let mut unprotected = BTreeSet::new();
+        for found in scan(read, &keys::all::<Volume>()) {
+            let (id, volume) = found?;
+            unprotected.extend((volume.policy.width.parity == 0).then_some(id));
+        }
+        Ok(Self {
+            state: op_seq(read)?,
+            figures: Figures { stripes, to_spare: to_spare(read, &nobody, &nothing)? },
+            unprotected,
+            affected: BTreeMap::new(),
+            unreadable: BTreeSet::new(),
+            at_risk: BTreeSet::new(),
+        })
+    }
+
+    /// Computes the effect from the counts for this state. Returns `None` if that takes a walk.
+    pub(crate) fn from_counts(
+        read: &dyn Read,
+        counts: Option<&ShardCounts>,
+        outage: &Outage,
+    ) -> Result<Option<Self>, StoreError> {
+        let are_exact = counts.map_or(outage.servers.is_empty(), |counts| {
+            counts.overlap(&outage.servers).values().all(|shards| *shards == 1)
+        });
+        if !are_exact || outage.lost.are_many() {
+            return Ok(None);
+        }
+        let mut exposure = Self::healthy(read)?;
+        for &server in &outage.servers {
+            for (kind, count) in counts.into_iter().flat_map(|counts| counts.on(server)) {
+                *exposure.affected.entry((kind, 1)).or_default() += count;
+            }
+        }
+        for id in BTreeSet::from_iter(outage.lost.to_set().iter().map(|(shard, _)| shard.stripe)) {
+            let Some(stripe) = get(read, &keys::stripe(id))?.filter(Stripe::is_live) else {
+                continue;
+            };
+            if shards(&stripe.record).any(|(_, server)| outage.servers.contains(&server)) {
+                // It was counted above, with one missing shard.
+                exposure.affected.entry((Kind::of(&stripe), 1)).and_modify(|count| *count -= 1);
+            }
+            exposure.add(&stripe, outage);
+        }
+        exposure.affected.retain(|_, count| *count > 0);
+        Ok(Some(exposure))
+    }
+
+    /// Finds the examples that the counts cannot supply, among the first stripes on the absent
+    /// servers.
+    pub(crate) fn find_examples(
+        &mut self,
+        read: &dyn Read,
+        outage: &Outage,
+    ) -> Result<(), StoreError> {
+        if self.affected.keys().all(|(kind, missing)| *missing < kind.parity.into()) {
+            return Ok(());
+        }
+        let nothing = Lost::new();
+        let affected = AllLacking::new(read, &outage.servers, &nothing, StripeId(0))?;
+        for lacking in affected.take(EXAMPLES_MAX) {
+            if let Some(stripe) = get(read, &keys::stripe(lacking?.stripe))? {
+                self.add_example(&stripe, missing(&stripe, outage));
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, stripe: &Stripe, outage: &Outage) {
+        let missing = missing(stripe, outage);
+        if missing > 0 {
+            *self.affected.entry((Kind::of(stripe), missing)).or_default() += 1;
+            self.add_example(stripe, missing);
+        }
+    }
+
+    fn add_example(&mut self, stripe: &Stripe, missing: usize) {
+        let examples = match missing.cmp(&stripe.record.width.parity.into()) {
+            Ordering::Less => return,
+            Ordering::Equal => &mut self.at_risk,
+            Ordering::Greater => &mut self.unreadable,
+        };
+        if examples.len() < EXAMPLES_MAX / 2 {
+            examples.insert(stripe.record.id);
+        }
+    }
+
+    /// Returns how many more shards a stripe can lose, unless its volume is unprotected.
+    fn parity_left(&self, kind: Kind, missing: usize) -> Option<u8> {
+        let left = kind.parity.saturating_sub(u8::try_from(missing).unwrap_or(u8::MAX));
+        (!self.unprotected.contains(&kind.volume)).then_some(left)
+    }
+
+    pub(crate) fn figures(&self) -> Figures {
+        let Figures { mut stripes, mut to_spare } = self.figures;
+        for (&(kind, missing), &count) in &self.affected {
+            stripes.missing_shards += count * missing as u64;
+            stripes.at_risk += if kind.thin { 0 } else { count };
+            stripes.unreadable += if missing > kind.parity.into() { count } else { 0 };
+            to_spare = self.parity_left(kind, missing).map_or(to_spare, |left| left.min(to_spare));
+        }
+        Figures { stripes, to_spare }
+    }
+
+    /// Returns the stripes that are unreadable or cannot lose another shard, with example files.
+    pub(crate) fn losses(&self, read: &dyn Read) -> Result<Losses, StoreError> {
+        let affected = self.affected.iter();
+        let at_risk = affected.filter(|((kind, missing), _)| *missing == usize::from(kind.parity));
+        Ok(Losses {
+            unreadable: self.figures().stripes.unreadable,
+            at_risk: at_risk.map(|(_, count)| count).sum(),
+            files_unreadable: files_in(read, &self.unreadable)?,
+            files_at_risk: files_in(read, &self.at_risk)?,
+            ..Losses::default()
+        })
+    }
+}
+
+fn missing(stripe: &Stripe, outage: &Outage) -> usize {
+    shards(&stripe.record).filter(|(shard, server)| outage.affects(*shard, *server)).count()
+}
+
+fn files_in(read: &dyn Read, stripes: &BTreeSet<StripeId>) -> Result<Vec<Ino>, StoreError> {
+    let mut files = Vec::new();
+    for &stripe in stripes {
+        if files.len() < NAMED_MAX {
+            add_new(&mut files, owners(read, stripe)?);
+        }
+    }
+    Ok(files)
+}
+
+/// A walk over all stripes of a snapshot.
+pub(crate) struct StripeWalk {
+    snapshot: Box<dyn Read + Send>,
+    outage: Outage,
+    next: StripeId,
+    walked: u64,
+    exposure: Exposure,
+}
+
+impl StripeWalk {
+    pub(crate) fn new(snapshot: Box<dyn Read + Send>, outage: Outage) -> Result<Self, StoreError> {
+        let exposure = Exposure::healthy(&*snapshot)?;
+        Ok(Self { snapshot, outage, next: StripeId(0), walked: 0, exposure })
+    }
+
+    /// Reads some more stripes. Returns the result after the last one.
+    pub(crate) fn step(&mut self) -> Result<Option<Exposure>, StoreError> {
+        let next = scan_step(&*self.snapshot, self.next, |stripe| {
+            self.walked += 1;
+            self.exposure.add(stripe, &self.outage);
+        })?;
+        self.next = next.unwrap_or(StripeId(u64::MAX));
+        Ok(next.is_none().then(|| self.exposure.clone()))
+    }
+
+    /// Returns the share of the stripes that it has read, from 0 to 1.
+    pub(crate) fn progress(&self) -> f64 {
+        self.walked as f64 / self.exposure.figures.stripes.total.max(1) as f64
+    }
+}
