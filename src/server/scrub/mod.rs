@@ -8,7 +8,8 @@
 //!
 //! Each header costs a seek, and a daily walk over a full 20 TB disk would take half of the disk's
 //! time. So that walk is limited to two headers a second, and takes 28 days on such a disk. A bad
-//! header suggests that the filesystem has lost more, and lifts the limit for one walk.
+//! header suggests that the filesystem has lost more, and lifts the limit for one walk. A removed
+//! file is found sooner, because the names in each directory are compared with the index once a day.
 //!
 //! A damaged or missing shard is reported in the next heartbeat, just like one that a read finds,
 //! and the monitors have it rebuilt from the other shards. The amount of damage, however it was
@@ -37,6 +38,8 @@ use crate::wire::shards::{ShardId, Verdict};
 const HEADS_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 /// The shortest time between two heads, while none is bad.
 const HEAD_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// Each of the 256 directories has its names compared once a day.
+const DIRECTORY_SECONDS: i64 = 24 * 60 * 60 / 256;
 /// How often it looks at least what others have found, and whether clients are served still.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long it rests after a panic.
@@ -67,8 +70,11 @@ struct Scrub {
     noted: (ScrubState, Duration),
     /// How much of the damage that the store knows of is in the state.
     counted: u64,
-    /// What was damaged before this process began, and is looked at first.
-    suspects: BTreeSet<ShardId>,
+    /// The shards that were damaged before this process began, and are looked at first. `None` until
+    /// the store's scan has ended.
+    suspects: Option<BTreeSet<ShardId>>,
+    /// The latest period of [`DIRECTORY_SECONDS`] since 1970 in which a directory was compared.
+    compared: i64,
 }
 
 impl Scrubber {
@@ -104,18 +110,26 @@ impl Scrub {
         let paces = period.map(|period| {
             (pace(period.min(HEADS_PERIOD)).limited(HEAD_INTERVAL_MIN), pace(period))
         });
-        let (gone, suspects): (BTreeSet<ShardId>, _) = state
-            .unmended
-            .iter()
-            .partition(|id| shared.store.verify(**id, false) == Verdict::Missing);
-        // Those were seen again when the store was opened, and put aside.
-        let counted = shared.store.damaged().min(gone.len() as u64);
-        Self { shared, dir, paces, noted: (state.clone(), now), state, counted, suspects }
+        *shared.scrubbed.lock() = state.summary(shared.clock.now());
+        let (noted, compared) =
+            ((state.clone(), now), shared.clock.now().seconds / DIRECTORY_SECONDS);
+        Self { shared, dir, paces, noted, state, counted: 0, suspects: None, compared }
     }
 
     /// Does what is due; how long there is nothing more to do.
     fn go_on(&mut self) -> Duration {
-        if let Some(id) = self.suspects.pop_first() {
+        let store = &self.shared.store;
+        if store.scan_stage().is_some() {
+            return POLL_INTERVAL;
+        }
+        let suspects = self.suspects.get_or_insert_with(|| {
+            let is_gone = |id: &&ShardId| !store.contains(**id);
+            // The scan has found those again, and has quarantined them.
+            let gone = self.state.unmended.iter().filter(is_gone).count();
+            self.counted = store.damaged().min(gone as u64);
+            self.state.unmended.iter().filter(|id| !is_gone(id)).copied().collect()
+        });
+        if let Some(id) = suspects.pop_first() {
             let before = self.shared.store.damaged();
             if let Verdict::Damaged { blocks } = self.shared.store.verify(id, true) {
                 self.found(id, &blocks);
@@ -125,8 +139,20 @@ impl Scrub {
             return Duration::ZERO;
         }
         let wait = self.walk(Depth::Heads).min(self.walk(Depth::Blocks));
+        self.compare_names();
         self.count();
         wait.min(POLL_INTERVAL)
+    }
+
+    /// The time of day selects the directory, so a server that restarts often still visits them all.
+    fn compare_names(&mut self) {
+        let period = self.shared.clock.now().seconds / DIRECTORY_SECONDS;
+        if self.paces.is_some()
+            && std::mem::replace(&mut self.compared, period) != period
+            && let Err(error) = self.shared.store.compare_names(period as u8)
+        {
+            log::warn!("a directory of shards in {} cannot be listed: {error}", self.dir);
+        }
     }
 
     /// Looks at the next shard of a walk if it is due, else says how long it is until then.

@@ -7,6 +7,7 @@ use super::*;
 use crate::codec::shard::build;
 use crate::crypto::{Authority, Role};
 use crate::env::clock::Clock;
+use crate::env::disk::Disk;
 use crate::env::fixtures::{at, ident, issue, ms, shard};
 use crate::env::sim::ManualClock;
 use crate::env::sim::disk::SimDisk;
@@ -102,4 +103,16 @@ fn a_read_lifts_the_limit_if_it_finds_a_bad_head_but_not_for_a_bad_block() {
         let heads = server.heads_in(at(2));
         assert_eq!(heads > 4, is_lifted, "{heads}");
     }
+}
+
+#[test]
+fn a_removed_file_is_found_within_a_day_without_the_walks() {
+    let mut server = Server::new();
+    let path = server.disk.files().into_iter().rfind(|path| path.ends_with(".shard")).unwrap();
+    server.disk.remove(&path).unwrap();
+    for _ in 0..256 {
+        server.clock.advance(Duration::from_secs(DIRECTORY_SECONDS as u64));
+        server.scrub.compare_names();
+    }
+    assert_eq!(server.scrub.shared.store.take_lost(), [shard(SHARDS)]);
 }

@@ -208,8 +208,10 @@ impl Store {
         );
         let is_marked = |(_, entry): &(ShardId, Entry)| entry.condition == Condition::Damaged;
         let marked = index.iter_from(ShardId::default()).filter(is_marked);
-        let marked = marked.map(|(id, _)| id).take(KNOWN_DAMAGE_MAX).collect();
+        let marked: BTreeSet<ShardId> = marked.map(|(id, _)| id).take(KNOWN_DAMAGE_MAX).collect();
         drop(index);
+        // The monitors learn of any further ones from the listing.
+        lost.extend(&marked);
         *self.lost.lock() = lost;
         self.damaged.store(quarantined, Ordering::Relaxed);
         let suspects = std::mem::replace(&mut *self.known_damage.lock(), marked);
@@ -388,6 +390,10 @@ impl Store {
             }
         }
         Ok(image.into())
+    }
+
+    pub(crate) fn contains(&self, id: ShardId) -> bool {
+        self.index.read().get(id).is_some()
     }
 
     /// How many shards are here.

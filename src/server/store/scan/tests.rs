@@ -204,7 +204,7 @@ fn damage_is_due_at_once_and_is_remembered_across_starts() {
     store.save_heads().unwrap();
     assert!(!store.are_heads_due());
     let store = open(&disk);
-    assert!(!listed(&store).contains(&2));
+    assert!(!listed(&store).contains(&2) && store.take_lost() == [id(2)]);
     assert_eq!((store.known_damage(), store.damaged()), (BTreeSet::from([id(2)]), 0));
     put_all(&store, [2], LARGE);
     assert!(store.are_heads_due(), "a stale mark would have the shard rebuilt again");
