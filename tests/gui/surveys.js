@@ -35,7 +35,7 @@ await browse(0, async (page) => {
   write('large/three', 100);
   okapifs('sync', MNT);
   const held = [];
-  await page.route('**/sizes?*', (route) => held.push(route));
+  await page.route(({ pathname }) => pathname.endsWith('/sizes'), (route) => held.push(route));
   await page.clock.install();
   await page.reload();
   await until('the page measures', () => held.length === 1);
