@@ -1,0 +1,96 @@
+//! A server's disk: an ext4 filesystem on a sparse loop device.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Context;
+
+use crate::command::output;
+use crate::sandbox;
+
+/// A smaller disk would look full, and the cluster would drop its history.
+const BYTES: u64 = 2 << 40;
+const INODES_MIN: u64 = 1_000_000;
+/// The last two options keep ext4 from using the device in the background.
+const MOUNT_OPTIONS: &str = "loop,noinit_itable,no_prefetch_block_bitmaps";
+const SECTOR_BYTES: u64 = 512;
+
+pub(crate) struct Disk {
+    image: PathBuf,
+    /// The server's directory, on which the disk is mounted.
+    pub(crate) home: PathBuf,
+}
+
+/// A device's counters.
+pub(crate) struct Traffic {
+    pub(crate) reads: u64,
+    pub(crate) written_bytes: u64,
+    pub(crate) flushes: u64,
+}
+
+impl Disk {
+    /// Copies `home` to a new disk with space for this many shards, and mounts the disk there.
+    pub(crate) fn create(image: PathBuf, home: PathBuf, shards: u64) -> anyhow::Result<Self> {
+        fs::File::create(&image)?.set_len(BYTES)?;
+        let inodes = INODES_MIN.max(shards + shards / 4).to_string();
+        let mut mkfs = Command::new("mkfs.ext4");
+        mkfs.args(["-q", "-b", "4096", "-J", "size=64", "-N", &inodes, "-d"]);
+        output(mkfs.arg(&home).arg(&image))?;
+        let disk = Self { image, home };
+        disk.mount()?;
+        Ok(disk)
+    }
+
+    /// Mounts the disk again, so that the kernel has cached none of it.
+    pub(crate) fn make_cold(&self) -> anyhow::Result<()> {
+        self.unmount()?;
+        self.mount()
+    }
+
+    fn mount(&self) -> anyhow::Result<()> {
+        output(Command::new("mount").args(["-o", MOUNT_OPTIONS]).args([&self.image, &self.home]))?;
+        Ok(())
+    }
+
+    /// Unmounts the disk, which also frees its loop device.
+    pub(crate) fn unmount(&self) -> anyhow::Result<()> {
+        output(Command::new("umount").arg(&self.home)).map(drop)
+    }
+
+    /// Limits reads and writes to this many a second each. 0 lifts the limit.
+    pub(crate) fn throttle(&self, per_second: u32) -> anyhow::Result<()> {
+        for kind in ["read", "write"] {
+            let limit = sandbox::cgroup()?.join(format!("blkio.throttle.{kind}_iops_device"));
+            fs::write(limit, format!("{} {per_second}", self.device()?))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn traffic(&self) -> anyhow::Result<Traffic> {
+        let stat = fs::read_to_string(format!("/sys/dev/block/{}/stat", self.device()?))?;
+        let field = |at| -> anyhow::Result<u64> {
+            Ok(stat.split_whitespace().nth(at).context("the kernel counts no flushes")?.parse()?)
+        };
+        let written_bytes = field(6)? * SECTOR_BYTES;
+        Ok(Traffic { reads: field(0)?, written_bytes, flushes: field(15)? })
+    }
+
+    /// Returns the paths of some large shards, relative to the server's directory.
+    pub(crate) fn shards(&self, count: usize) -> anyhow::Result<Vec<PathBuf>> {
+        let mut found = Vec::new();
+        for directory in fs::read_dir(self.home.join("shards"))? {
+            let directory = directory?;
+            for file in fs::read_dir(directory.path())?.take(count - found.len()) {
+                found.push(Path::new("shards").join(directory.file_name()).join(file?.file_name()));
+            }
+        }
+        Ok(found)
+    }
+
+    fn device(&self) -> anyhow::Result<String> {
+        let device = fs::metadata(&self.home)?.dev();
+        Ok(format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
+    }
+}

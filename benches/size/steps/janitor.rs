@@ -1,0 +1,87 @@
+//! Lets the janitor defragment the disk image, and then deletes the snapshots.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use rustix::process::Signal;
+
+use super::workloads::read_image;
+use crate::bench::Bench;
+use crate::cluster::Cluster;
+use crate::command::{COPY_BYTES, MIB};
+use crate::fill::{SNAPSHOTS, image_bytes};
+use crate::report::Growth;
+use crate::{costs, waits};
+
+/// A run consists of extents that are adjacent in both the file and a stripe.
+const RUNS_PER_MIB_MAX: f64 = 16.0;
+/// The janitor may rewrite the image this many times: to merge its stripes, to gather its extents,
+/// and to compact the stripes that only snapshots still use. More means that it never finishes.
+const REWRITES_MAX: u64 = 4;
+/// An allowance for the packed stripes, the log, and the filesystems' own journals.
+const OTHER_BYTES: u64 = 256 << 20;
+/// The janitor waits for files to become idle, and rests between portions.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+const STRIPES_SEARCHED_PER_SECOND: u64 = 5000;
+
+pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
+    defragment(bench)?;
+    read_image(bench, "after the janitor")?;
+    bench.measure("delete the snapshots", Growth::Linear, |cluster, _| {
+        cluster.run("okapifs volume set mnt --history off")?;
+        for number in 0..SNAPSHOTS {
+            cluster.run(&format!("okapifs snapshot delete old-{number} mnt"))?;
+        }
+        waits::until("the history is freed", || cluster.is_quiet(Duration::from_secs(3)))
+    })?;
+    Ok(())
+}
+
+/// Runs the janitor until a whole pass has moved nothing, or until it has moved 1 GiB.
+fn defragment(bench: &mut Bench<'_>) -> anyhow::Result<()> {
+    let pass = PAUSE_MAX + Duration::from_secs(bench.stripes / STRIPES_SEARCHED_PER_SECOND);
+    let allowed = REWRITES_MAX * image_bytes(bench.stripes) + OTHER_BYTES;
+    let measured = bench.measure("janitor", Growth::Unchecked, |cluster, figures| {
+        let (before, mut puts) = (bytes_stored(cluster)?, costs::puts(cluster)?);
+        let (mut last_put, mut moved) = (Instant::now(), 0);
+        cluster.start("janitor")?;
+        waits::until("the janitor is idle", || {
+            if std::mem::replace(&mut puts, costs::puts(cluster)?) != puts {
+                last_put = Instant::now();
+            }
+            moved = bytes_stored(cluster)? - before;
+            figures.is_cut_short = moved > allowed.min(COPY_BYTES);
+            Ok(figures.is_cut_short || last_put.elapsed() > pass)
+        })?;
+        figures.add("MiB moved", moved as f64 / MIB);
+        Ok(())
+    });
+    bench.cluster.stop("janitor", Signal::TERM)?;
+    let figures = measured?;
+    bench.require("janitor: MiB moved", figures.get("MiB moved"), allowed as f64 / MIB);
+    if !figures.is_cut_short {
+        let per_mib = runs(&bench.cluster)? as f64 * MIB / image_bytes(bench.stripes) as f64;
+        bench.require("janitor: runs per MiB of the idle image", per_mib, RUNS_PER_MIB_MAX);
+    }
+    Ok(())
+}
+
+/// Returns the bytes that were written to the servers' disks, without the parity of 2+1.
+fn bytes_stored(cluster: &Cluster) -> anyhow::Result<u64> {
+    cluster.disks.iter().map(|disk| Ok(disk.traffic()?.written_bytes * 2 / 3)).sum()
+}
+
+/// Counts the runs of the image.
+fn runs(cluster: &Cluster) -> anyhow::Result<u64> {
+    let map = cluster.run("okapifs where mnt/vm/image")?;
+    let (mut runs, mut continuation) = (0, None);
+    for line in map.lines().filter_map(|line| line.strip_prefix("  bytes ")) {
+        let words = Vec::from_iter(line.split(' '));
+        let [range, "at", offset, "of", "stripe", stripe] = words[..] else { continue };
+        let (from, to) = range.split_once("..").context("`where` printed no range")?;
+        let (from, to, offset): (u64, u64, u64) = (from.parse()?, to.parse()?, offset.parse()?);
+        runs += u64::from(continuation != Some((from, stripe, offset)));
+        continuation = Some((to, stripe, offset + to - from));
+    }
+    (runs > 0).then_some(runs).context("the output of `where` has changed: adapt janitor.rs")
+}

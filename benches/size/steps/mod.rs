@@ -1,0 +1,142 @@
+//! The steps, and the order in which they run.
+
+mod build;
+mod commands;
+mod coverage;
+mod degraded;
+mod drain;
+mod janitor;
+mod monitors;
+mod node;
+mod starts;
+mod web;
+mod workloads;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+
+use crate::bench::Bench;
+use crate::cluster::Cluster;
+use crate::report::Report;
+
+/// The steps in the order in which they run. Those that start an agent come after `Janitor`,
+/// because an agent always starts the janitor, which changes the data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub(crate) enum Step {
+    /// Start a server without a cache, after a clean stop, and after SIGKILL.
+    Starts,
+    /// Restart a monitor, force an election, and add a monitor.
+    Monitors,
+    /// Run every operator command on a healthy cluster.
+    Commands,
+    /// Send every query of the web UI.
+    Web,
+    /// Assess the health with one server down, two down, and one wiped.
+    Degraded,
+    /// Do nothing for a minute.
+    Idle,
+    /// Append to a log, run `find`, and read the disk image.
+    Workloads,
+    /// Drain a server, alone and beside a log.
+    Drain,
+    /// Repeat the clean start and the drain at 150 operations a second.
+    Throttled,
+    /// Let the janitor defragment the disk image, and delete the snapshots.
+    Janitor,
+    /// Run `up` and `down`.
+    Up,
+    /// Run `rescue` and `recover`.
+    Recover,
+    /// Upgrade a cluster that the last release has built.
+    Upgrade,
+}
+
+pub(crate) struct Plan {
+    pub(crate) dir: PathBuf,
+    pub(crate) program: PathBuf,
+    pub(crate) released: Option<PathBuf>,
+    pub(crate) steps: Vec<Step>,
+}
+
+type Run = fn(&mut Bench<'_>) -> anyhow::Result<()>;
+
+impl Step {
+    /// Returns the step's function, unless it builds a cluster of its own.
+    fn on_main_cluster(self) -> Option<Run> {
+        Some(match self {
+            Self::Starts => starts::run,
+            Self::Monitors => monitors::run,
+            Self::Commands => commands::run,
+            Self::Web => web::run,
+            Self::Degraded => degraded::run,
+            Self::Idle => workloads::idle,
+            Self::Workloads => workloads::run,
+            Self::Drain => drain::run,
+            Self::Throttled => drain::throttled,
+            Self::Janitor => janitor::run,
+            Self::Up => node::up_and_down,
+            Self::Recover => node::rescue_and_recover,
+            Self::Upgrade => return None,
+        })
+    }
+}
+
+impl Plan {
+    /// Runs the steps at one size. Failures go into the report.
+    pub(crate) fn run(&self, stripes: u64, report: &mut Report) {
+        let main = Vec::from_iter(self.steps.iter().filter_map(|step| step.on_main_cluster()));
+        if !main.is_empty() {
+            self.with_cluster("main", stripes, build::SERVERS, report, |bench| {
+                build::run(bench)?;
+                for run in main {
+                    let outcome = run(bench);
+                    bench.note(outcome);
+                    build::restore_and_compare(&mut bench.cluster)?;
+                }
+                Ok(())
+            });
+        }
+        if let Some(released) = &self.released
+            && self.steps.contains(&Step::Upgrade)
+        {
+            self.with_cluster("upgrade", stripes, build::SERVERS, report, |bench| {
+                bench.cluster.program = bench.cluster.dir.join("okapifs");
+                install(released, &bench.cluster)?;
+                build::run(bench)?;
+                node::upgrade(bench, &self.program)
+            });
+        }
+    }
+
+    /// Runs `work` in a new directory, and then removes the cluster that it has built there.
+    fn with_cluster(
+        &self,
+        name: &str,
+        stripes: u64,
+        servers: usize,
+        report: &mut Report,
+        work: impl FnOnce(&mut Bench<'_>) -> anyhow::Result<()>,
+    ) {
+        println!("{stripes:>9} building the {name} cluster");
+        let dir = self.dir.join(format!("{name}-{stripes}"));
+        let outcome = Cluster::new(dir, &self.program, servers).and_then(|cluster| {
+            let mut bench = Bench { cluster, stripes, report };
+            let outcome =
+                work(&mut bench).with_context(|| format!("the {name} cluster is given up"));
+            bench.note(outcome);
+            bench.cluster.remove()
+        });
+        if let Err(error) = outcome {
+            report.fail(stripes, format_args!("{error:#}"));
+        }
+    }
+}
+
+/// Replaces a cluster's program as a package manager does.
+fn install(program: &Path, cluster: &Cluster) -> anyhow::Result<()> {
+    let new = cluster.program.with_extension("new");
+    fs::copy(program, &new)?;
+    Ok(fs::rename(new, &cluster.program)?)
+}

@@ -1,0 +1,94 @@
+//! Waits for conditions. A question to the leader costs records itself, so these functions watch
+//! counters for as long as they can, and ask for the status as rarely as possible.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{anyhow, ensure};
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::common::processes::leader_of_whole_group;
+use crate::costs;
+
+/// The longest wait for a condition.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(600);
+/// The longest wait for the monitors to become quiet. A rebuild keeps them busy for much longer.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
+/// A server's work can pause for this long, because it waits for its next heartbeat.
+const HEARTBEAT_GAP: Duration = Duration::from_millis(1200);
+
+/// Waits until `is_so`, with pauses that grow with the time spent waiting.
+pub(crate) fn until(what: &str, is_so: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    poll(what, |waited| (waited / 10).max(Duration::from_millis(200)), is_so)
+}
+
+/// Waits until `is_so`, which must be cheap enough to be checked very often.
+pub(crate) fn closely(
+    what: &str,
+    is_so: impl FnMut() -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
+    poll(what, |_| Duration::from_millis(10), is_so)
+}
+
+fn poll(
+    what: &str,
+    pause: impl Fn(Duration) -> Duration,
+    mut is_so: impl FnMut() -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
+    let began = Instant::now();
+    while !is_so()? {
+        ensure!(began.elapsed() < TIMEOUT, "gave up waiting until {what}");
+        sleep(pause(began.elapsed()));
+    }
+    Ok(())
+}
+
+impl Cluster {
+    /// Returns true if the monitors read no more records during `window` than idle ones do.
+    pub(crate) fn is_quiet(&self, window: Duration) -> anyhow::Result<bool> {
+        let before = costs::records_read(self)?;
+        sleep(window);
+        Ok(costs::records_read(self)?.saturating_sub(before) as f64 <= self.idle_records(window))
+    }
+
+    /// Gives the monitors time to finish their background work.
+    pub(crate) fn settle(&self, window: Duration) -> anyhow::Result<()> {
+        let began = Instant::now();
+        while !self.is_quiet(window)? && began.elapsed() < QUIET_TIMEOUT {}
+        Ok(())
+    }
+
+    /// Waits until the status satisfies `is_so`, and returns it. `status` may fail meanwhile.
+    pub(crate) fn wait_for_status(
+        &self,
+        what: &str,
+        is_so: impl Fn(&Value) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<Value> {
+        let mut latest = Err(anyhow!("no status"));
+        let waited = until(what, || {
+            latest = self.status();
+            latest.as_ref().map_or(Ok(false), &is_so)
+        });
+        let status = latest?;
+        waited.map_err(|error| anyhow!("{error:#}; the status says {}", status["reasons"]))?;
+        Ok(status)
+    }
+
+    /// Waits until all members are up and all shards are listed. Returns the leader's name.
+    pub(crate) fn wait_until_whole(&self) -> anyhow::Result<String> {
+        self.settle(HEARTBEAT_GAP)?;
+        let status = self.wait_for_status("the cluster is whole", |status| {
+            let mut servers = status["servers"].as_array().into_iter().flatten();
+            let is_whole = leader_of_whole_group(status).is_some()
+                && servers.all(|server| server["state"] == "up" && server["scan"].is_null())
+                && status["outlook"]["unsure"].as_array().is_some_and(Vec::is_empty)
+                && status["stripes"]["missing_shards"] == 0;
+            if !is_whole {
+                self.settle(HEARTBEAT_GAP)?;
+            }
+            Ok(is_whole)
+        })?;
+        Ok(leader_of_whole_group(&status).expect("it was just checked").to_owned())
+    }
+}
