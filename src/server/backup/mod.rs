@@ -117,11 +117,10 @@ impl Keeper {
     }
 
     fn request(&self, backup: &Mutex<Backup>) -> Option<Request> {
-        if !self.shared.may_delete() {
-            return None;
-        }
-        let standing = *self.shared.standing.read();
-        Some(Request::Backup(backup.lock().ask(standing?.member.server)))
+        let (standing, now) = ((*self.shared.standing.read())?, self.shared.clock.monotonic());
+        standing
+            .may_back_up(now)
+            .then(|| Request::Backup(backup.lock().ask(standing.member.server)))
     }
 }
 

@@ -150,7 +150,17 @@ struct Reports {
 impl Standing {
     /// Whether shards may be put.
     pub(crate) fn may_put(&self, now: Duration) -> bool {
-        !self.is_scanning && now.saturating_sub(self.heard) < MONITORS_TIMEOUT
+        !self.is_scanning && self.is_in_touch(now)
+    }
+
+    /// Whether the metadata backup may follow these monitors. It must not wait for a scan, because
+    /// the deletions of all servers wait for the backups.
+    pub(crate) fn may_back_up(&self, now: Duration) -> bool {
+        self.is_in_touch(now) && self.deletes
+    }
+
+    fn is_in_touch(&self, now: Duration) -> bool {
+        now.saturating_sub(self.heard) < MONITORS_TIMEOUT
     }
 
     /// Whether shards may be deleted.

@@ -245,6 +245,7 @@ fn a_scanning_server_changes_nothing_and_registers_again_at_the_end() {
     assert_eq!(membership.next(ms(20)), Step::Wait(ms(990)), "it does not list");
     let standing = membership.standing().unwrap();
     assert!(!standing.may_put(ms(20)) && !standing.may_delete(ms(20)));
+    assert!(standing.may_back_up(ms(20)));
 
     assert_eq!(membership.next(ms(60_000)), Step::Wait(ms(1000)), "a stalled scan is silent");
     membership.scanned(None);
