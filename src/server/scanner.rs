@@ -18,8 +18,12 @@ use crate::env::worker::{self, Event, Next, Queue};
 use crate::wire::scan::{ScanProgress, ScanStage};
 
 /// How long the registration waits for the packs and the directories. A server with little data
-/// then never appears as scanning.
+/// then appears as scanning for only a moment.
 const HEAD_START: Duration = Duration::from_secs(3);
+/// How long the large shards wait for the registration, which needs the same disk. The monitors may
+/// be down, and then the time is better spent on the scan.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the cache is saved at most. New damage must be in it within a minute.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a server that stops waits for its cache to be saved.
@@ -49,6 +53,7 @@ impl Scanner {
         let (publisher, scanning) = watch::channel(first);
         let (report, failure) = oneshot::channel();
         let (mut report, interval) = (Some(report), knob(SAVE_INTERVAL, Duration::from_secs(2)));
+        let mut yields_until = Some(checked_at + HEAD_START + REGISTRATION_TIMEOUT);
         let at_once = Next::JobOrAfter(Duration::ZERO);
         let step = move |event: Event<oneshot::Sender<()>>, _: &_| {
             match event {
@@ -59,6 +64,11 @@ impl Scanner {
                     stopped.send(()).unwrap_or(());
                     return Next::Stop;
                 }
+            }
+            let is_registered = shared.standing.read().is_some();
+            yields_until.take_if(|until| is_registered || shared.clock.monotonic() >= *until);
+            if yields_until.is_some() && shared.store.scan_stage() > Some(ScanStage::Directories) {
+                return Next::JobOrAfter(REGISTRATION_POLL_INTERVAL);
             }
             if let Some(rest) = scan.take() {
                 match rest.step(&shared.store) {
