@@ -17,6 +17,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use super::ring::Contents;
+use crate::env::disk::Disk;
+use crate::env::system::disk::SystemDisk;
 use crate::env::system::files::{SECRET, remove_if_exists};
 use crate::types::ClusterId;
 use crate::wire::{decode_unbounded, encode_unbounded};
@@ -26,9 +28,14 @@ pub(super) const NAME: &str = "recent-changes";
 
 const MAGIC: [u8; 8] = *b"OKAPICHG";
 const VERSION: u32 = 1;
+/// With less free space, the file could take what the monitor needs to start and to compact.
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// Writes the file. A failed write leaves nothing behind, because the disk may be full.
+/// Writes the file, unless the disk is nearly full. A failed write leaves nothing behind.
 pub(super) fn write(dir: &Path, cluster: ClusterId, contents: &Contents) -> io::Result<()> {
+    if SystemDisk::new(dir).space()?.free_bytes < FREE_BYTES_MIN {
+        return Err(io::Error::other("less than 1 GiB of its disk is free"));
+    }
     let path = dir.join(NAME);
     let mut file =
         File::options().write(true).create(true).truncate(true).mode(SECRET).open(&path)?;
