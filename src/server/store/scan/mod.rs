@@ -47,7 +47,8 @@ const FAILED: &str = "scan-failed";
 /// A disk answers this many concurrent small reads faster than one after another.
 const THREADS: usize = 8;
 /// A step takes a few seconds at most on a full hard disk.
-const DIRECTORIES_PER_STEP: usize = 4;
+const NAMES_PER_STEP: usize = 80_000;
+const DIRECTORIES_PER_THREAD_MAX: usize = 8;
 const HEADS_PER_STEP: usize = 128;
 /// How many entries of the cache are compared with their files. (Tests have more shards than that.)
 const SAMPLE_SHARDS: usize = if cfg!(test) { 8 } else { 1000 };
@@ -162,7 +163,10 @@ impl Scan {
                 self.done += 1;
             }
             Work::Directories(all) => {
-                let some = &all[done..all.len().min(done + DIRECTORIES_PER_STEP)];
+                // The directories that are listed already tell how large the next ones are.
+                let most = DIRECTORIES_PER_THREAD_MAX * task::threads(THREADS);
+                let count = (NAMES_PER_STEP * done / store.count().max(1)).clamp(1, most);
+                let some = &all[done..all.len().min(done + count)];
                 in_parallel(some, |dir| large::list_directory(store, dir))?;
                 self.done += some.len() as u64;
             }
