@@ -250,7 +250,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
     let hardware = &host.machine.hardware;
     match kind {
         Kind::Kill | Kind::PowerCut | Kind::PowerCutInJob | Kind::Upgrade | Kind::SpoilCache => {
-            host.end_outage()
+            host.end_outage();
         }
         Kind::Wipe => {
             hardware.lock().disks.clear();

@@ -34,7 +34,9 @@ fn a_walk_leaves_few_inodes_and_keeps_those_in_use() {
         skip("pruning needs Linux 6.18");
     }
     let mut cluster = Cluster::new(3, 2, 1);
-    let at = cluster.mount_root_with("memory=128M");
+    // `okapifs metrics` finds the mounts in the cluster's run directory.
+    let run_dir = cluster.root().join("run");
+    let at = cluster.mount_root_with(&format!("memory=128M,run_dir={}", run_dir.display()));
     let large = Random::new(1).bytes(40 << 20);
     fs::write(at.join("large"), &large).expect("more than the buffer holds is written");
     for dir in ["tree", "watched", "covered"] {

@@ -326,7 +326,7 @@ impl Cluster {
         let mountpoint = self.dir.path().join(format!("other{}", self.others.len() + 1));
         fs::create_dir(&mountpoint).expect("made");
         self.others.push(mountpoint.clone());
-        let options = format!("{options},run_dir={}", self.dir.path().display());
+        let options = format!("run_dir={},{options}", self.dir.path().display());
         // Where the run files of all others are: it ends with them.
         let run_file = self.root().join(format!("run/mount-other{}.json", self.others.len()));
         let mut command = Command::new(&self.program);

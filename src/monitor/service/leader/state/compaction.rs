@@ -109,7 +109,7 @@ impl Compaction {
             Some(changed) => *changed = std::mem::take(changes),
             // These changes may be as old as the monitor's process.
             None => {
-                (self.changed, *changes) = (Some(ChangedStripes::default()), Default::default())
+                (self.changed, *changes) = (Some(ChangedStripes::default()), Default::default());
             }
         }
     }
