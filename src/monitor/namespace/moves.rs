@@ -130,8 +130,17 @@ pub(super) fn is_surplus(
     };
     let place = stripe.record.shards.get(usize::from(shard.index.0));
     let is_named = place.is_some_and(|place| place.server == server);
+    Ok(!is_named && is_unclaimed(read, server, shard)?)
+}
+
+/// Returns true if the shard is neither being moved to the server nor about to be deleted there.
+pub(super) fn is_unclaimed(
+    read: &dyn Read,
+    server: ServerId,
+    shard: ShardId,
+) -> Result<bool, StoreError> {
     let comes = get(read, &keys::shard_move(shard))?.is_some_and(|is| is.to == server);
-    Ok(!is_named && !comes && !exists(read, &keys::dead_shard(server, shard))?)
+    Ok(!comes && !exists(read, &keys::dead_shard(server, shard))?)
 }
 
 fn delete_copy(txn: &mut Txn<'_>, at: At, server: ServerId, shard: ShardId) {

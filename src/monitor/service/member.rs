@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::issuer::Issuer;
+use super::machine::TimedMachine;
 use super::vault::Vault;
 use crate::env::steady::Steadiness;
 use crate::monitor::counted::CountedStore;
@@ -20,6 +21,7 @@ pub(crate) struct Member {
     pub(crate) vault: Arc<Vault>,
     /// Its store, with the counts of the shards on each server.
     pub(crate) counted: Arc<CountedStore>,
+    pub(crate) machine: Arc<TimedMachine>,
     /// For how long a monitor is missed before another takes its place.
     pub(crate) replace_after: Option<Duration>,
     /// For how long a server is missed before what it had is made anew elsewhere.

@@ -13,7 +13,7 @@
 //! | [`leader`] | everything that only a leader does, and its in-memory state |
 //! | [`group`] | the other monitors: links, membership, forwarding |
 //! | [`connections`], [`origin`] | callers that are connected directly or through another monitor |
-//! | [`consensus`] | the interface to Raft |
+//! | [`consensus`], [`machine`] | the interface to Raft, and the state machine that it runs |
 //! | [`member`], [`issuer`] | this monitor's identity, and its authority to issue certificates |
 //!
 //! **Example: a recall.** Client B asks for the attributes of a file that client A is writing. The
@@ -31,6 +31,7 @@ mod dispatch;
 mod group;
 mod issuer;
 mod leader;
+mod machine;
 mod member;
 mod monitor;
 mod origin;

@@ -20,6 +20,7 @@ use super::group::part_files;
 use super::group::peers::{self, Peers};
 use super::group::{join, members, restart, retirement};
 use super::issuer::Issuer;
+use super::machine::TimedMachine;
 use super::member::Member;
 use super::monitor::{self, Monitor};
 use crate::env::clock::{Clock, SystemClock};
@@ -128,7 +129,7 @@ async fn serve(
         begun = begin(&config, listener, &peers, Arc::clone(&gauge), shutdown.clone()) => begun?,
         _ = shutdown.wait_for(|stop| *stop) => return Ok(()),
     };
-    let Begun { id, raft, dispatcher, mut serving, company } = begun;
+    let Begun { id, raft, machine, dispatcher, mut serving, company } = begun;
     let stamp = Arc::clone(&clock);
     let log = Batcher::start(raft.clone(), move || stamp.now());
 
@@ -142,6 +143,7 @@ async fn serve(
         issuer,
         vault: Arc::clone(&peers.vault),
         counted,
+        machine,
         short_of_room: AtomicBool::new(false),
         steadiness: Mutex::default(),
         replace_after: config.replace_after,
@@ -188,6 +190,7 @@ async fn serve(
 struct Begun {
     id: MonitorId,
     raft: Raft,
+    machine: Arc<TimedMachine>,
     dispatcher: Arc<Dispatcher>,
     serving: JoinHandle<io::Result<()>>,
     /// What looks after its place in the group; ends with it.
@@ -219,7 +222,8 @@ async fn begin(
     let address = peers.profile.address.clone();
     let raft_config = RaftConfig { dir: log_dir, id, address, gauge };
     let (store, transport) = (Arc::clone(&peers.store), Arc::new(peers.links.clone()));
-    let raft = Raft::start(raft_config, store, Arc::new(namespace::apply), transport).await?;
+    let machine = Arc::new(TimedMachine::new(Arc::clone(&peers.clock)));
+    let raft = Raft::start(raft_config, store, Arc::clone(&machine) as _, transport).await?;
     // Nobody else sets it.
     drop(peers.member.set((id, raft.clone())));
     if let Some(bootstrap) = config.bootstrap {
@@ -240,7 +244,7 @@ async fn begin(
         why = expelled(peers, config) => return Err(why),
         why = stopped(&raft) => return Err(RunError::Stopped(why)),
     }
-    Ok(Begun { id, raft, dispatcher, serving, company })
+    Ok(Begun { id, raft, machine, dispatcher, serving, company })
 }
 
 /// Waits until this monitor has a state, and knows a leader or has given one its time.

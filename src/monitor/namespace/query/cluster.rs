@@ -129,3 +129,9 @@ pub fn doomed(read: &dyn Read, limit: usize) -> Result<Vec<Ino>, StoreError> {
     let found = take(read, &keys::orphans(NOBODY), limit)?;
     Ok(found.into_iter().map(|((_, ino), _)| ino).collect())
 }
+
+/// Returns true if an inode has so little data that freeing it changes few records.
+pub(crate) fn is_quick_to_free(read: &dyn Read, ino: Ino) -> Result<bool, StoreError> {
+    const BYTES_MAX: u64 = 256 << 10;
+    Ok(get(read, &keys::inode(ino))?.is_none_or(|inode| inode.stored <= BYTES_MAX))
+}

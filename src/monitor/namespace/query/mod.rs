@@ -50,7 +50,7 @@ pub(crate) use super::sweep::to_sweep;
 pub use cluster::doomed;
 pub(crate) use cluster::{
     cluster, description, descriptions, events, evicted, evicted_mounts, goodbye, is_orphan,
-    monitors, old_replies, op_seq, orphans, server, servers, session, sessions,
+    is_quick_to_free, monitors, old_replies, op_seq, orphans, server, servers, session, sessions,
 };
 pub(crate) use compaction::{ChangedStripes, Scope, find_compaction_in};
 pub use compaction::{Item, Looked, Outlook, find_compaction};
@@ -61,7 +61,9 @@ pub(crate) use map::has_piece;
 pub(crate) use outage::{LostShards, Outage, ShardSet};
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
-pub(crate) use shards::{bytes_to_delete, is_placed_on, next_stripe, ordered_by, shard_bytes};
+pub(crate) use shards::{
+    Comparison, bytes_to_delete, compare, is_placed_on, next_stripe, ordered_by, shard_bytes,
+};
 pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };

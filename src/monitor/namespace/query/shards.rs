@@ -6,14 +6,14 @@
 //! that shard. The copy becomes garbage only once the monitors have ordered its deletion, because
 //! until then a move could make it the needed copy (see [`moves`](super::super::moves)).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::keys::{self, IdKind};
-use super::super::moves::is_surplus;
-use super::super::records::Range;
+use super::super::moves::{is_surplus, is_unclaimed};
+use super::super::records::{Range, Stripe};
 use super::super::stripes::{open_range, ranges_of};
 use super::super::txn::{exists, get, scan};
-use super::stripe;
+use super::{op_seq, stripe};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{OpSeq, ServerId, SessionId, ShardHash, StripeId, StripeRecord};
 use crate::wire::shards::ShardId;
@@ -134,16 +134,25 @@ pub fn garbage(
 ) -> Result<Vec<ShardId>, StoreError> {
     let mut garbage = Vec::new();
     for &(shard, _) in present {
-        // A dead stripe has orders only for the places that it named, not for stray copies.
-        let is_unneeded = match get(read, &keys::stripe(shard.stripe))? {
-            Some(stripe) => !stripe.is_live(),
-            None => range_closed(read, shard.stripe)?,
-        };
-        if is_unneeded && !exists(read, &keys::dead_shard(server, shard))? {
+        if is_garbage(read, server, shard, get(read, &keys::stripe(shard.stripe))?.as_ref())? {
             garbage.push(shard);
         }
     }
     Ok(garbage)
+}
+
+fn is_garbage(
+    read: &dyn Read,
+    server: ServerId,
+    shard: ShardId,
+    stripe: Option<&Stripe>,
+) -> Result<bool, StoreError> {
+    // A dead stripe has orders only for the places that it named, not for stray copies.
+    let is_unneeded = match stripe {
+        Some(stripe) => !stripe.is_live(),
+        None => range_closed(read, shard.stripe)?,
+    };
+    Ok(is_unneeded && !exists(read, &keys::dead_shard(server, shard))?)
 }
 
 /// Returns true if a live stripe has this shard on that server.
@@ -182,38 +191,68 @@ pub fn missing(
     as_of: OpSeq,
     present: &[(ShardId, ShardHash)],
 ) -> Result<(Vec<ShardId>, ShardId), StoreError> {
-    let present: BTreeMap<ShardId, ShardHash> = present.iter().copied().collect();
-    let mut missing = Vec::new();
-    for (count, found) in scan(read, &keys::shards_from(server, from.stripe)).enumerate() {
-        let ((_, stripe), record) = found?;
-        let index = record.index;
-        let shard = ShardId { stripe, index };
-        if shard >= to {
-            break;
-        }
-        if count >= COMPARED_MAX {
-            return Ok((missing, shard));
-        }
-        if shard >= from
-            && record.birth <= as_of
-            && !is_as_committed(read, shard, present.get(&shard))?
-        {
-            missing.push(shard);
-        }
-    }
+    let Comparison { missing, to, .. } = compare(read, server, (from, to), as_of, present)?;
     Ok((missing, to))
 }
 
-fn is_as_committed(
+/// The differences between a portion of a server's listing and the state.
+#[derive(Debug)]
+pub(crate) struct Comparison {
+    /// How far the comparison got.
+    pub(crate) to: ShardId,
+    pub(crate) missing: Vec<ShardId>,
+    pub(crate) garbage: Vec<ShardId>,
+    pub(crate) surplus: Vec<ShardId>,
+}
+
+/// Finds the shards that are [`missing`], [`garbage`] or [`surplus`] together, with one read of a
+/// stripe for each shard that is present.
+pub(crate) fn compare(
     read: &dyn Read,
-    shard: ShardId,
-    hash: Option<&ShardHash>,
-) -> Result<bool, StoreError> {
-    let Some(hash) = hash else {
-        return Ok(false);
-    };
-    let stripe = get(read, &keys::stripe(shard.stripe))?;
-    let index = usize::from(shard.index.0);
-    let place = stripe.and_then(|stripe| stripe.record.shards.get(index).copied());
-    Ok(place.is_some_and(|place| place.hash == *hash))
+    server: ServerId,
+    (from, to): (ShardId, ShardId),
+    as_of: OpSeq,
+    present: &[(ShardId, ShardHash)],
+) -> Result<Comparison, StoreError> {
+    let (mut missing, to) = expected(read, server, (from, to), as_of)?;
+    let (mut garbage, mut surplus) = (Vec::new(), Vec::new());
+    // A state that is older than one that the server has seen may have forgotten live stripes.
+    let may_delete = op_seq(read)? >= as_of;
+    for &(shard, hash) in present.iter().filter(|(shard, _)| *shard < to) {
+        let stripe = get(read, &keys::stripe(shard.stripe))?;
+        let live = stripe.as_ref().filter(|stripe| stripe.is_live());
+        let place = live.and_then(|live| live.record.shards.get(usize::from(shard.index.0)));
+        if let Some(place) = place.filter(|place| place.server == server) {
+            if place.hash == hash {
+                missing.remove(&shard);
+            }
+        } else if may_delete && live.is_some() {
+            surplus.extend(is_unclaimed(read, server, shard)?.then_some(shard));
+        } else if may_delete && is_garbage(read, server, shard, stripe.as_ref())? {
+            garbage.push(shard);
+        }
+    }
+    Ok(Comparison { to, missing: missing.into_iter().collect(), garbage, surplus })
+}
+
+/// Returns the shards in `from..to` that a server has had to hold since `as_of`, and the end of the
+/// range that they cover.
+fn expected(
+    read: &dyn Read,
+    server: ServerId,
+    (from, to): (ShardId, ShardId),
+    as_of: OpSeq,
+) -> Result<(BTreeSet<ShardId>, ShardId), StoreError> {
+    let mut expected = BTreeSet::new();
+    for (count, found) in scan(read, &keys::shards_from(server, from.stripe)).enumerate() {
+        let ((_, stripe), record) = found?;
+        let shard = ShardId { stripe, index: record.index };
+        if shard >= to || count >= COMPARED_MAX {
+            return Ok((expected, shard.min(to)));
+        }
+        if shard >= from && record.birth <= as_of {
+            expected.insert(shard);
+        }
+    }
+    Ok((expected, to))
 }

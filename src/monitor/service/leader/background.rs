@@ -15,7 +15,7 @@ use super::state::evicted;
 use super::storage::rebuild;
 use super::{Leadership, events, room, standby};
 use crate::env::sometimes;
-use crate::monitor::namespace::command::{Action, Outcome};
+use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{SessionId, StripeId, limits};
@@ -234,6 +234,7 @@ async fn let_go_of_closed(leader: &Leadership, session: SessionId) -> Result<(),
 
 async fn free_all(leader: &Leadership) -> Result<(), Refusal> {
     const PORTION: usize = 256;
+    let mut swept = None;
     loop {
         let reattached = std::mem::take(&mut leader.state.lock().reattached);
         for session in reattached {
@@ -241,12 +242,13 @@ async fn free_all(leader: &Leadership) -> Result<(), Refusal> {
         }
         let orphans = query::doomed(&*leader.store, PORTION)?;
         // What was removed is not to wait for what snapshots have kept, of which there may be much more.
-        if orphans.is_empty() && !leader.sweep_snapshots().await? {
-            return Ok(());
+        if orphans.is_empty() {
+            swept = leader.sweep_snapshots(swept).await?;
+            if swept.is_none() {
+                return Ok(());
+            }
         }
-        for ino in orphans {
-            while leader.submit(Action::Free { ino }).await? == Outcome::Partly {}
-        }
+        leader.free_inodes(orphans).await?;
     }
 }
 

@@ -14,7 +14,8 @@
 //! | [`background`] | periodic tasks: evictions, freeing |
 //! | [`agents`], [`standby`] | nodes, and replacing lost monitors |
 //! | [`events`] | the event log |
-//! | [`snapshots`] | creating snapshots of volumes, and freeing their data |
+//! | [`snapshots`] | creating and deleting snapshots of volumes |
+//! | [`freeing`] | freeing removed files and the data of deleted snapshots |
 //! | [`history`], [`protection`] | thinning and dropping automatic snapshots, and protecting some |
 //! | [`wait_queues`] | queues on which calls wait for a change |
 //! | [`room`] | refusing changes that grow the metadata when the monitors' disks are nearly full |
@@ -25,6 +26,7 @@ mod agents;
 pub(crate) mod background;
 pub(crate) mod clients;
 mod events;
+mod freeing;
 mod history;
 mod leadership;
 mod protection;

@@ -17,9 +17,6 @@ use crate::monitor::namespace::records::Evicted;
 use crate::types::{FileKind, Ino, SessionId, VolumeId};
 use crate::wire::metadata::Refusal;
 
-/// After each step of freeing, others have so many times as long.
-const REST: u32 = 4;
-
 impl Leadership {
     /// Makes a snapshot of the volume with that directory. Returns the mounts whose unsaved writes it
     /// may lack, as `host:mountpoint`.
@@ -84,18 +81,5 @@ impl Leadership {
     ) -> Result<(), Refusal> {
         self.submit_about(Action::SetHistory { directory, days }.once(id)).await?;
         self.thin().await
-    }
-
-    /// Frees what only deleted snapshots have shown by a step, after which others have their turn. Says whether
-    /// there was any.
-    pub(super) async fn sweep_snapshots(&self) -> Result<bool, Refusal> {
-        let Some(volume) = query::to_sweep(&*self.store)?.into_iter().next() else {
-            return Ok(false);
-        };
-        let begun = self.clock.monotonic();
-        self.submit(Action::Sweep { volume }).await?;
-        let took = self.clock.monotonic().saturating_sub(begun);
-        tokio::time::sleep(REST * took).await;
-        Ok(true)
     }
 }

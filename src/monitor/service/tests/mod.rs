@@ -205,6 +205,9 @@ impl Client {
     }
 
     async fn create(&mut self, name: &[u8]) -> Ino {
+        if self.inodes.is_empty() {
+            self.inodes = self.lease(Op::LeaseInodes).await;
+        }
         let ino = Ino(self.inodes.next().unwrap());
         self.mutate(create(ino, Ino::ROOT, name)).await.unwrap();
         ino

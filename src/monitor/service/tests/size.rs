@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::*;
+use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
-use crate::types::{Health, ServerChanges, ServerDuty, ShardIndex};
+use crate::monitor::store::Read;
+use crate::types::{Health, ServerChanges, ServerDuty, ShardIndex, VolumeChanges, VolumeId};
 use crate::wire::servers::{Inventory, Listing};
 use crate::wire::shards::ShardId;
 
@@ -281,5 +283,141 @@ fn a_new_server_causes_no_scan_for_crowded_stripes() {
         // A pass of the planner takes a few of its ticks.
         sleep(Duration::from_secs(3)).await;
         assert_eq!(filled.reads(PER_STRIPE), 0);
+    });
+}
+
+#[test]
+fn a_listing_reads_one_stripe_for_each_shard_and_compares_its_hash() {
+    simulate(async || {
+        let filled = Filled::with(50).await;
+        let shards = filled.shards_of_a();
+        filled.reads(b"S");
+        filled.list(0, &shards).await;
+        assert_eq!(filled.reads(b"SZG"), 50);
+
+        let (store, server) = (&*filled.monitors.cluster.hosts[0].store, filled.servers[0].1);
+        let (all, as_of) =
+            ((Listing::ALL.first(), Listing::ALL.end()), query::op_seq(store).unwrap());
+        let mut present = Vec::from_iter(shards.iter().map(|shard| (*shard, ShardHash::default())));
+        present[7].1 = ShardHash([1; 16]);
+        assert_eq!(
+            query::compare(store, server, all, as_of, &present).unwrap().missing,
+            [shards[7]]
+        );
+    });
+}
+
+impl Filled {
+    /// Writes every other block of a file, so that each is an extent of its own.
+    async fn scatter(&mut self, ino: Ino, blocks: u32) {
+        for first in (0..blocks).step_by(250) {
+            let id = StripeId(self.client.stripes.next().unwrap());
+            let Op::Commit(mut many) = commit(&self.servers[..2], id, ino) else {
+                panic!("a commit")
+            };
+            let one = many.pieces[0];
+            let piece = |at: u32| {
+                let (file_offset, stripe_offset) = (u64::from(first + at) * 8192, at * 4096);
+                CommitPiece {
+                    piece: StripePiece { file_offset, stripe_offset, ..one.piece },
+                    ..one
+                }
+            };
+            (many.pieces, many.stripe.length) = ((0..250).map(piece).collect(), 250 * 4096);
+            self.client.mutate(Op::Commit(many)).await.unwrap();
+        }
+    }
+
+    /// Applies an action without waking the leader's background tasks.
+    async fn apply(&self, action: Action) {
+        assert_eq!(self.monitors.running[0].submit(action).await.unwrap(), Outcome::Done);
+    }
+
+    /// Leaves this many blocks in a volume that only a deleted snapshot has kept.
+    async fn leave_history(&mut self, directory: Ino, blocks: u32) {
+        let ino = Ino(self.client.inodes.next().unwrap());
+        self.client.mutate(create(ino, directory, b"image")).await.unwrap();
+        self.scatter(ino, blocks).await;
+        self.apply(Action::CreateSnapshot { directory, name: "old".to_owned() }).await;
+        self.scatter(ino, blocks).await;
+    }
+
+    /// Wakes the freeing task, and returns the number of log entries until the condition holds.
+    async fn entries_until(&self, condition: impl Fn(&dyn Read) -> bool) -> u64 {
+        let leader = self.leader();
+        let before = leader.group().applied;
+        leader.orphaned.notify_one();
+        until("it is freed", || condition(&*leader.store)).await;
+        leader.group().applied - before
+    }
+}
+
+fn delete_old(directory: Ino) -> Action {
+    Action::DeleteSnapshot { directory, name: "old".to_owned() }
+}
+
+#[test]
+fn one_log_entry_frees_hundreds_of_blocks_of_history() {
+    simulate(async || {
+        let mut filled = Filled::with(0).await;
+        filled.monitors.wait_until_idle().await;
+        filled.leave_history(Ino::ROOT, 1500).await;
+        filled.apply(delete_old(Ino::ROOT)).await;
+        let entries = filled.entries_until(|read| query::to_sweep(read).unwrap().is_empty()).await;
+        assert!((1..=1500 / 300).contains(&entries), "{entries}");
+    });
+}
+
+#[test]
+fn a_large_history_does_not_hold_up_that_of_another_volume() {
+    simulate(async || {
+        let mut filled = Filled::with(0).await;
+        let directory = Ino(filled.client.inodes.next().unwrap());
+        let Op::Create(file) = create(directory, Ino::ROOT, b"volume") else { panic!("a create") };
+        let new = Create { kind: FileKind::Directory, open: false, ..file };
+        filled.client.mutate(Op::Create(new)).await.unwrap();
+        filled.client.mutate(Op::Release { ino: directory }).await.unwrap();
+        filled.apply(Action::CreateVolume { directory, changes: VolumeChanges::default() }).await;
+        filled.monitors.wait_until_idle().await;
+        filled.leave_history(Ino::ROOT, 1500).await;
+        filled.leave_history(directory, 250).await;
+        filled.apply(delete_old(Ino::ROOT)).await;
+        filled.apply(delete_old(directory)).await;
+
+        let leader = filled.leader();
+        let last = leader.sweep_snapshots(None).await.unwrap();
+        leader.sweep_snapshots(last).await.unwrap();
+        assert_eq!(query::to_sweep(&*leader.store).unwrap(), [VolumeId::ROOT]);
+    });
+}
+
+#[test]
+fn small_files_that_only_a_snapshot_has_kept_share_log_entries() {
+    simulate(async || {
+        let mut filled = Filled::with(0).await;
+        let names = Vec::from_iter((0..100).map(|number: u8| number.to_string()));
+        for name in &names {
+            filled.client.create(name.as_bytes()).await;
+        }
+        filled.monitors.wait_until_idle().await;
+        filled.apply(Action::CreateSnapshot { directory: Ino::ROOT, name: "old".to_owned() }).await;
+        let inos = filled
+            .client
+            .mutate_all(names.iter().map(|name| unlink(name.as_bytes())).collect())
+            .await;
+        let pin = |reply| match reply {
+            Ok(Reply::Removed(Removed { attr, .. })) => (attr.ino, 1),
+            other => panic!("{other:?}"),
+        };
+        let (session, pins) = (filled.client.session, inos.into_iter().map(pin).collect());
+        filled.client.peer.call(&Request::Unpin { session, pins }).await;
+        let kept = |read: &dyn Read| query::usage(read, VolumeId::ROOT.past()).unwrap().inodes;
+        filled
+            .entries_until(|read| kept(read) == 100 && query::doomed(read, 1).unwrap().is_empty())
+            .await;
+
+        filled.apply(delete_old(Ino::ROOT)).await;
+        let entries = filled.entries_until(|read| kept(read) == 0).await;
+        assert!(entries < 20, "{entries}");
     });
 }

@@ -6,7 +6,6 @@ use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
-use crate::monitor::store::Read;
 use crate::types::{Epoch, ServerId, ShardHash, TicketKey};
 use crate::wire::events::EventKind;
 use crate::wire::lending;
@@ -185,17 +184,9 @@ impl Leadership {
         self.confirm_leadership().await?;
         let Inventory { server, epoch, from, to, shards, as_of } = inventory;
         self.check_server(caller, server)?;
-        let compared = move |read: &dyn Read| {
-            // What was committed after the server began to list may be there and not on the list.
-            let (missing, to) = query::missing(read, server, (from, to), as_of, &shards)?;
-            let compared = shards.partition_point(|(shard, _)| *shard < to);
-            // A state that is older than one that the server was told before may have forgotten what is no garbage.
-            let is_behind = query::op_seq(read)? < as_of;
-            let present = if is_behind { &[][..] } else { &shards[..compared] };
-            let garbage = query::garbage(read, server, present)?;
-            Ok((to, missing, garbage, query::surplus(read, server, present)?))
-        };
-        let (to, missing, mut garbage, mut surplus) = self.on_snapshot(compared).await?;
+        let compared =
+            self.on_snapshot(move |read| query::compare(read, server, (from, to), as_of, &shards));
+        let query::Comparison { to, missing, mut garbage, mut surplus } = compared.await?;
         if !missing.is_empty() {
             log::error!("server {server} is missing {} shards that it should have", missing.len());
             self.note_damage(server, missing.len())?;

@@ -11,6 +11,7 @@ mod away;
 mod closed;
 mod copies;
 mod room;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -100,8 +101,8 @@ enum Inventory {
     Complete { at: Duration },
 }
 
-/// Why a server must list all its shards.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// Why a server must list all its shards, from the most urgent cause to the least.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Cause {
     /// It has just registered, perhaps with an empty disk. Its shards do not count yet.
     Registered,
@@ -146,6 +147,8 @@ struct Server {
     told_room: u64,
     heartbeat: Duration,
     inventory: Inventory,
+    /// When its unfinished listing last got a turn or advanced (see [`turns`]).
+    advanced: Option<Duration>,
     closed: ClosedRanges,
     missing: ShardSet,
     /// The value of [`Revisions::losses`] when `missing` last grew.
@@ -216,6 +219,7 @@ impl Servers {
             given_up: record.given_up,
             heartbeat: now,
             inventory: Inventory::start(cause),
+            advanced: None,
             closed: ClosedRanges::default(),
             missing: ShardSet::default(),
             last_loss: 0,
@@ -434,7 +438,7 @@ impl Servers {
             }
         }
         server.set_state(ServerState::Up, &mut self.revisions);
-        Some(server.next_listing(now))
+        Some(self.next_listing(id, now))
     }
 
     /// What is wrong with a server's disk now, as its heartbeat says. (Its state stays as it is: it can be read.
@@ -613,7 +617,7 @@ impl Servers {
         Outage { lost: self.lost_by(is_other), last_loss, servers }
     }
 
-    /// Returns those of these shards that a server has lost.
+    /// Returns the shards in `shards` that a server has lost.
     pub(crate) fn lost_among(&self, id: ServerId, shards: &[ShardId]) -> Vec<ShardId> {
         let is_lost = |shard: &ShardId| {
             self.servers.get(&id).is_some_and(|server| server.missing.contains(shard))
@@ -725,19 +729,6 @@ impl Server {
         is_up && self.entry.duty == ServerDuty::Serve
     }
 
-    /// The range that it must list next, if any.
-    fn next_listing(&mut self, now: Duration) -> Option<Listing> {
-        match self.inventory {
-            Inventory::Partial { .. } => Some(Listing::ALL),
-            Inventory::Complete { at } if now.saturating_sub(at) >= LIST_INTERVAL => {
-                self.inventory = Inventory::start(Cause::Routine);
-                self.closed = ClosedRanges::default();
-                Some(Listing::ALL)
-            }
-            Inventory::Complete { .. } => self.closed.ask(),
-        }
-    }
-
     /// It has listed the shards in `from..to`. The last stripe may be incomplete.
     fn note_listed(&mut self, from: ShardId, to: ShardId, now: Duration) {
         match &mut self.inventory {
@@ -746,6 +737,7 @@ impl Server {
             Inventory::Partial { .. } => self.inventory = Inventory::Complete { at: now },
             Inventory::Complete { .. } => self.closed.listed(from.stripe, to.stripe),
         }
+        self.advanced = self.inventory.cause().map(|_| now);
     }
 
     #[cfg(debug_assertions)]

@@ -8,6 +8,7 @@ use crate::types::{
     Codec, OpSeq, Program, RoomKind, ShardHash, ShardIndex, ShardPlace, StripeId, TicketKey,
     VolumePolicy, Width,
 };
+use crate::wire::scan::ScanStage;
 use crate::wire::servers::{Register, Witnessed};
 
 const ONE: ServerId = ServerId(1);
@@ -434,4 +435,54 @@ fn who_has_said_goodbye_is_down_and_not_missed_until_it_is_given_up() {
     servers.given_up(ONE, EPOCH);
     let Absences { missed, leaving, .. } = servers.absences();
     assert_eq!((missed, leaving, servers.away()), ([ONE].into(), [ONE].into(), [].into()));
+}
+
+/// Returns servers that a new leader knows, numbered from 1.
+fn many_servers(count: u64) -> Servers {
+    let mut servers = Servers::new(volumes(), 1);
+    (1..=count).for_each(|id| servers.known(ServerId(id), &record(EPOCH), at(0)));
+    servers
+}
+
+/// Sends a heartbeat for each server, and returns those that are told to list all their shards.
+fn told_to_list(servers: &mut Servers, used_bytes: u64, now: Duration) -> Vec<u64> {
+    let usage = Usage { used_bytes, capacity_bytes: 1 << 40 };
+    let all = 1..=servers.count() as u64;
+    all.filter(|&id| {
+        servers.says_deletes(ServerId(id), true);
+        servers.heartbeat(ServerId(id), EPOCH, usage, &[], now) == Some(Some(Listing::ALL))
+    })
+    .collect()
+}
+
+#[test]
+fn four_servers_list_at_a_time_and_restarted_ones_come_first() {
+    let mut servers = many_servers(8);
+    servers.registered(ServerId(8), &record(EPOCH), at(0));
+    assert_eq!(told_to_list(&mut servers, 1 << 30, at(0)), [1, 2, 3, 4]);
+    servers.listed(ServerId(2), EPOCH, shard(0), END, [], at(1));
+    servers.listed(ServerId(3), EPOCH, shard(0), END, [], at(1));
+    assert_eq!(told_to_list(&mut servers, 1 << 30, at(1)), [1, 4, 5, 8]);
+
+    // Only the first one advances, so the others lose their turns to the servers that wait.
+    servers.listed(ONE, EPOCH, shard(0), shard(10), [], at(5));
+    assert_eq!(told_to_list(&mut servers, 1 << 30, at(6)), [1, 4, 6, 7]);
+}
+
+#[test]
+fn daily_listings_take_turns_too_but_nearly_empty_servers_need_not_wait() {
+    let mut servers = many_servers(8);
+    assert_eq!(told_to_list(&mut servers, 1 << 20, at(0)).len(), 8);
+    (1..=8).for_each(|id| servers.listed(ServerId(id), EPOCH, shard(0), END, [], at(0)));
+    assert_eq!(told_to_list(&mut servers, 1 << 30, at(1)), [0; 0]);
+    assert_eq!(told_to_list(&mut servers, 1 << 30, LIST_INTERVAL), [1, 2, 3, 4]);
+}
+
+#[test]
+fn scanning_servers_leave_their_turns_to_the_others() {
+    let mut servers = many_servers(8);
+    assert_eq!(told_to_list(&mut servers, 1 << 30, at(0)), [1, 2, 3, 4]);
+    let scan = ScanProgress { stage: ScanStage::Heads, done: 1, total: 9, seconds_left: None };
+    (1..=3).for_each(|id| servers.troubled(ServerId(id), Some(scan.to_trouble())));
+    assert_eq!(told_to_list(&mut servers, 1 << 30, at(1)), [4, 5, 6, 7]);
 }
