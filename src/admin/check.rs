@@ -18,7 +18,7 @@ use futures::future::join_all;
 use indicatif::ProgressBar;
 
 use super::extents::server_text;
-use super::{Admin, payload, unexpected};
+use super::{Admin, payload, summary, unexpected};
 use crate::config::find;
 use crate::crypto::Role;
 use crate::env::system::rpc::Connection;
@@ -26,7 +26,7 @@ use crate::text::print;
 use crate::types::{
     Ino, PlacementMap, ServerId, ShardHash, ShardIndex, StripeId, StripeRecord, TICKET_LIFE,
 };
-use crate::wire::admin::{Request, Response, counted};
+use crate::wire::admin::{Request, Response, Status, counted};
 use crate::wire::shards::{self, ShardId, Verdict};
 use crate::wire::{self};
 
@@ -40,6 +40,8 @@ const UNREACHABLE_LISTED_MAX: u64 = 100;
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for connecting to a server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the command asks whether the scans have ended.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running check.
 pub(crate) struct Check {
@@ -156,7 +158,7 @@ impl Check {
 
     /// Checks the shards of all stripes.
     pub(crate) async fn stripes(&mut self) -> anyhow::Result<()> {
-        let total = self.admin.status().await?.stripes.total;
+        let total = self.wait_for_scans().await?.stripes.total;
         let bar = print::progress(total, "stripes");
         let limit = if self.deep { DEEP_PORTION_STRIPES } else { PORTION_STRIPES };
         let mut after = StripeId(0);
@@ -174,6 +176,21 @@ impl Check {
                 self.tell_unlisted();
                 return Ok(());
             }
+        }
+    }
+
+    /// Returns the status once no server is scanning its disk. Until then, a server cannot tell a
+    /// missing shard from one that it has yet to find.
+    async fn wait_for_scans(&self) -> anyhow::Result<Status> {
+        let (line, mut has_waited) = (print::Status::new(), false);
+        loop {
+            let status = self.admin.status().await?;
+            let Some(scan) = summary::scans(&status).next() else { return Ok(status) };
+            if !std::mem::replace(&mut has_waited, true) {
+                print::note("the shards are checked when all servers have scanned their disks");
+            }
+            line.show(scan);
+            tokio::time::sleep(SCAN_INTERVAL).await;
         }
     }
 

@@ -1,8 +1,8 @@
 //! Restarts this machine's processes one at a time after a new binary was installed.
 //!
 //! A restarted server scans its disk, which can take hours, and the cluster can spare no other member
-//! until then. An upgrade waits for as long as a scan advances. A server whose scan stalls is
-//! declared down, so that wait is bounded too.
+//! until then. After an election, all servers list their shards, which takes minutes. An upgrade
+//! waits for as long as this work advances.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow};
 
 use super::{systemd, units};
 use crate::admin::agent_link::AgentLink;
@@ -21,11 +21,11 @@ use crate::config::node_dir::{AGENT, NodeDir};
 use crate::env::task;
 use crate::text::print;
 use crate::types::{Program, ServerState};
-use crate::wire::admin::Status;
+use crate::wire::admin::{Status, counted};
 
 /// How long a process may take to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait until the cluster can tolerate the next restart.
+/// How long to wait for the cluster if it does not advance.
 const WELL_TIMEOUT: Duration = Duration::from_secs(300);
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// A shorter wait for a scan is not worth a message or a background process.
@@ -45,8 +45,8 @@ pub(crate) enum OnScan {
 enum Cluster {
     /// It can spare a member. This many outdated servers are ahead of the unit in the queue.
     Well { ahead: u32 },
-    /// It describes the scans in progress.
-    Scanning(String),
+    /// Servers are scanning or listing their shards. The description changes as they advance.
+    Busy(String),
 }
 
 /// Restarts the outdated processes of the node in `dir`, and replaces all outdated mounts.
@@ -139,7 +139,8 @@ async fn wait_until_spared(
     is_queued: &mut bool,
 ) -> anyhow::Result<bool> {
     let (what, line) = (format!("the cluster can spare {name}"), print::Status::new());
-    let mut scans_since: Option<Instant> = None;
+    let mut busy_since: Option<Instant> = None;
+    let mut latest: (String, Instant) = (String::new(), Instant::now());
     loop {
         match until(&what, async || look(dir).await).await? {
             Cluster::Well { ahead } if *is_queued => {
@@ -149,13 +150,18 @@ async fn wait_until_spared(
                 }
             }
             Cluster::Well { .. } => return Ok(true),
-            Cluster::Scanning(scans) => {
-                if scans_since.get_or_insert_with(Instant::now).elapsed() > SHORT_SCAN {
+            Cluster::Busy(work) => {
+                if work != latest.0 {
+                    latest = (work.clone(), Instant::now());
+                } else if latest.1.elapsed() > WELL_TIMEOUT {
+                    return Err(gave_up(&what, &format!(" ({work})")));
+                }
+                if busy_since.get_or_insert_with(Instant::now).elapsed() > SHORT_SCAN {
                     if on_scan == OnScan::Detach {
                         return Ok(false);
                     }
                     *is_queued = true;
-                    line.show(format_args!("waiting until {what}: {scans}"));
+                    line.show(format_args!("waiting until {what}: {work}"));
                 }
                 tokio::time::sleep(4 * LOOK_INTERVAL).await;
             }
@@ -163,18 +169,22 @@ async fn wait_until_spared(
     }
 }
 
-/// Returns `None` if the cluster cannot lose one more member for another reason than a scan.
+/// Returns `None` if the cluster cannot lose one more member, and no scan or listing explains that.
 /// Another machine may be upgrading at the same time.
 async fn look(dir: &NodeDir) -> anyhow::Result<Option<Cluster>> {
     let admin = Admin::of_node(dir).await?;
     let status = admin.status().await?;
     let scans = Vec::from_iter(summary::scans(&status));
     if !scans.is_empty() {
-        return Ok(Some(Cluster::Scanning(scans.join("; "))));
+        return Ok(Some(Cluster::Busy(scans.join("; "))));
     }
     let losses = admin.losses(&[]).await?;
+    if !losses.unsure.is_empty() {
+        let servers = counted(losses.unsure.len() as u64, "server");
+        return Ok(Some(Cluster::Busy(format!("the shards of {servers} are being listed"))));
+    }
     let are_all_up = status.monitors.iter().all(|monitor| monitor.state == ServerState::Up);
-    let is_well = are_all_up && losses.at_risk + losses.unreadable == 0 && losses.unsure.is_empty();
+    let is_well = are_all_up && losses.at_risk + losses.unreadable == 0;
     Ok(is_well.then(|| Cluster::Well { ahead: outdated_ahead(&status) }))
 }
 
@@ -196,15 +206,19 @@ async fn until<T>(
             Err(error) => format!(" ({error:#})"),
         };
         if since.elapsed() > WELL_TIMEOUT {
-            bail!(
-                "gave up waiting until {what}{why}: see `okapifs status`, then run `okapifs upgrade` again"
-            );
+            return Err(gave_up(what, &why));
         }
         if since.elapsed() > STOP_TIMEOUT / 3 && !std::mem::replace(&mut is_said, true) {
             print::line(format_args!("waiting until {what}{why}"));
         }
         tokio::time::sleep(LOOK_INTERVAL).await;
     }
+}
+
+fn gave_up(what: &str, why: &str) -> anyhow::Error {
+    anyhow!(
+        "gave up waiting until {what}{why}: see `okapifs status`, then run `okapifs upgrade` again"
+    )
 }
 
 /// Returns true if this binary has replaced the one that the process runs.

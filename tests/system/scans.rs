@@ -1,11 +1,11 @@
-//! Tests of `up` and `upgrade` while servers scan their disks.
+//! Tests of `up`, `check` and `upgrade` while servers scan their disks.
 //!
 //! `src/sim/scenarios/cluster/scans.rs` covers scans that take hours.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsRawFd;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::common::runner::tests;
 use crate::common::wait_for;
 
 tests![
-    up_does_not_wait_for_scans: Quick,
+    up_does_not_wait_for_scans_but_check_does: Quick,
     a_detached_upgrade_continues_when_the_scan_ends,
 ];
 
@@ -38,7 +38,7 @@ fn hold_scan(cluster: &Cluster, server: &str) -> File {
     file
 }
 
-fn up_does_not_wait_for_scans() {
+fn up_does_not_wait_for_scans_but_check_does() {
     let cluster = Cluster::new(3, 2, 1);
     let content = Random::new(1).bytes(3 << 20);
     fs::write(cluster.mnt().join("large"), &content).expect("written");
@@ -54,6 +54,12 @@ fn up_does_not_wait_for_scans() {
     }
     let said = text(&cluster.okapifs(&["status"]));
     assert!(said.contains("server-2 is scanning its disk: "), "{said}");
+    let mut check = Command::new(OKAPIFS);
+    check.arg("check").env("OKAPIFS_CLUSTER", cluster.root());
+    let mut check = check.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("started");
+    let mut notes = BufReader::new(check.stderr.take().expect("piped")).lines();
+    let note = notes.next().expect("a note").expect("read");
+    assert!(note.contains("when all servers have scanned"), "{note}");
     thread::scope(|scope| {
         let mut file = File::create(cluster.mnt().join("new")).expect("created");
         file.write_all(&content).expect("buffered");
@@ -61,6 +67,7 @@ fn up_does_not_wait_for_scans() {
         drop(held);
         sync.join().expect("no panic").expect("synced once the scans have ended");
     });
+    assert!(check.wait().expect("ended").success(), "{:?}", Vec::from_iter(notes));
     cluster.wait_redundant(SOON);
     cluster.assert_clean();
 }
