@@ -19,7 +19,7 @@ impl Lane {
         Self { first_slot, done: Vec::new(), numbers: Vec::new() }
     }
 
-    /// Leases inode numbers until there are so many.
+    /// Leases inode numbers until the lane has `count` of them.
     pub(crate) async fn lease(&mut self, client: &Client, count: usize) -> anyhow::Result<()> {
         while self.numbers.len() < count {
             let answer = self.send(client, vec![Op::LeaseInodes]).await?.pop();

@@ -81,7 +81,7 @@ pub(crate) struct Memory {
     pub(crate) peak_mib: u64,
 }
 
-/// What a process has in memory, and the most it has had.
+/// Returns a process's current and peak resident memory.
 pub(crate) fn memory(pid: u32) -> anyhow::Result<Memory> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let mib = |name: &str| -> anyhow::Result<u64> {

@@ -86,8 +86,8 @@ pub(crate) struct Exposure {
 
 impl Exposure {
     fn healthy(read: &dyn Read) -> Result<Self, StoreError> {
-        let (nobody, nothing) = (BTreeSet::new(), Lost::new());
-        let stripes = stripes_status(read, &nobody, &nothing)?;
+        let (no_servers, no_shards) = (BTreeSet::new(), Lost::new());
+        let stripes = stripes_status(read, &no_servers, &no_shards)?;
         let mut unprotected = BTreeSet::new();
         for found in scan(read, &keys::all::<Volume>()) {
             let (id, volume) = found?;
@@ -95,7 +95,7 @@ impl Exposure {
         }
         Ok(Self {
             state: op_seq(read)?,
-            figures: Figures { stripes, to_spare: to_spare(read, &nobody, &nothing)? },
+            figures: Figures { stripes, to_spare: to_spare(read, &no_servers, &no_shards)? },
             unprotected,
             affected: BTreeMap::new(),
             unreadable: BTreeSet::new(),
@@ -145,8 +145,8 @@ impl Exposure {
         if self.affected.keys().all(|(kind, missing)| *missing < kind.parity.into()) {
             return Ok(());
         }
-        let nothing = Lost::new();
-        let affected = AllLacking::new(read, &outage.servers, &nothing, StripeId(0))?;
+        let no_shards = Lost::new();
+        let affected = AllLacking::new(read, &outage.servers, &no_shards, StripeId(0))?;
         for lacking in affected.take(EXAMPLES_MAX) {
             if let Some(stripe) = get(read, &keys::stripe(lacking?.stripe))? {
                 self.add_example(&stripe, missing(&stripe, outage));

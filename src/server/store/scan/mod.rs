@@ -309,7 +309,7 @@ pub(super) fn peek_cluster(disk: &dyn Disk) -> io::Result<Option<ClusterId>> {
     Ok(None)
 }
 
-/// What a file begins with; nothing, where it is damaged.
+/// Returns the first bytes of a file, or no bytes if it is damaged.
 fn read_first(disk: &dyn Disk, path: &str, bytes_max: u64) -> io::Result<Bytes> {
     let file = disk.open(path, Access::Cached);
     let first = file.and_then(|file| file.read(0, file.length()?.min(bytes_max) as usize));

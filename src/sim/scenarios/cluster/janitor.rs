@@ -1,4 +1,4 @@
-//! The janitor re-encodes stripes whose width differs from that of their volume, and defragments
+//! The janitor re-encodes stripes whose width differs from their volume's, and defragments
 //! files.
 
 use std::collections::BTreeSet;
