@@ -7,6 +7,7 @@
 //! directory, the usage of a volume) are compared only if no command was applied in between. On a
 //! busy cluster they are skipped, to avoid false reports.
 
+mod references;
 mod rules;
 mod sums;
 
@@ -18,6 +19,7 @@ use super::query::op_seq;
 use crate::monitor::store::{Pair, Read, StoreError, prefix_end};
 use crate::types::OpSeq;
 use crate::wire::{decode, encode};
+use rules::Look;
 use sums::Sums;
 
 /// The result of one portion of the check.
@@ -70,19 +72,20 @@ pub fn check(read: &dyn Read, cursor: &[u8], budget: u64) -> Result<Checked, Sto
 }
 
 fn walk(read: &dyn Read, mut at: Cursor, budget: u64) -> Result<Checked, StoreError> {
-    let mut checked = Checked::default();
+    let (mut look, mut records) = (Look::new(read, &mut at.sums)?, 0);
     for pair in read.scan(&at.key, &keys::end()) {
         let pair = pair?;
-        if checked.records >= budget.max(1) || checked.problems.len() >= PROBLEMS_MAX {
+        if records >= budget.max(1) || look.problems.len() >= PROBLEMS_MAX {
+            let problems = look.problems;
             at.key = pair.0.to_vec();
-            checked.cursor = Some(encode(&at));
-            return Ok(checked);
+            return Ok(Checked { records, problems, cursor: Some(encode(&at)) });
         }
-        checked.records += 1;
-        rules::look(read, &pair, &mut at.sums, &mut checked.problems)?;
+        records += 1;
+        look.check(&pair)?;
     }
-    at.sums.finish(read, &mut checked.problems)?;
-    Ok(checked)
+    let mut problems = look.problems;
+    at.sums.finish(read, &mut problems)?;
+    Ok(Checked { records, problems, cursor: None })
 }
 
 /// Returns a hash of the whole replicated state. It is equal on all monitors that have applied the

@@ -2,56 +2,57 @@
 
 use std::collections::BTreeSet;
 
-use super::super::extents::{clip, overlapping};
-use super::super::keys::{self, Fields, IdKind, Keyed, WINDOW_BYTES};
+use super::super::extents::overlapping;
+use super::super::keys::{self, Fields, IdKind, Keyed};
 use super::super::orphans::NOBODY;
 use super::super::records::{
     ContainerVolume, Dead, DeadShard, EarlyDrop, Entry, Grant, Guard, Holding, Inode, LinkName,
     Locks, Move, Old, Orphan, Piece, Protection, Range, Reference, Reservation, Session, Shard,
     SlotReply, Snapshot, Stripe, StripeState, Xattr,
 };
-use super::super::stripes::{is_part, shards, windows};
+use super::super::stripes::shards;
 use super::super::txn::{exists, get, parse, scan};
 use super::super::{gates, history, holdings, protection};
+use super::references::{self, Windows};
 use super::sums::Sums;
 use crate::monitor::store::{Pair, Read, StoreError};
-use crate::types::{Extent, FileKind, Ino, ServerId, SessionId, limits};
+use crate::types::{Extent, FileKind, Ino, OpSeq, ServerId, SessionId, VolumeId, limits};
 use crate::wire::shards::ShardId;
 
 type Checked = Result<(), StoreError>;
 
-/// The state being checked, and the list that collects its problems.
-struct Look<'a> {
+/// Checks the records of one portion, in the order of their keys.
+pub(super) struct Look<'a> {
     read: &'a dyn Read,
     sums: &'a mut Sums,
-    problems: &'a mut Vec<String>,
-}
-
-/// Checks one record.
-pub(super) fn look(
-    read: &dyn Read,
-    pair: &Pair,
-    sums: &mut Sums,
-    problems: &mut Vec<String>,
-) -> Checked {
-    let key = pair.0.as_slice();
-    if !is::<Entry>(key) && !is::<Piece>(key) {
-        sums.close(read, problems)?;
-    }
-    let mut look = Look { read, sums, problems };
-    look.dispatch(pair)
+    pub(super) problems: Vec<String>,
+    snapshots: Vec<(VolumeId, OpSeq)>,
+    windows: Windows,
 }
 
 fn is<R: Keyed>(key: &[u8]) -> bool {
     Fields::of::<R>(key).is_some()
 }
 
-impl Look<'_> {
-    fn dispatch(&mut self, pair: &Pair) -> Checked {
-        match pair.0.as_slice() {
+impl<'a> Look<'a> {
+    pub(super) fn new(read: &'a dyn Read, sums: &'a mut Sums) -> Result<Self, StoreError> {
+        let snapshots = scan(read, &keys::all::<Snapshot>()).map(|found| found.map(|(id, _)| id));
+        let snapshots = snapshots.collect::<Result<_, _>>()?;
+        Ok(Self { read, sums, problems: Vec::new(), snapshots, windows: Windows::default() })
+    }
+
+    /// Checks one record.
+    pub(super) fn check(&mut self, pair: &Pair) -> Checked {
+        let key = pair.0.as_slice();
+        if !is::<Entry>(key) && !is::<Piece>(key) {
+            self.sums.close(self.read, &mut self.problems)?;
+        }
+        match key {
             key if is::<Range>(key) => self.range(parse(pair)?),
             key if is::<Entry>(key) => self.entry(parse(pair)?),
-            key if is::<Reference>(key) => self.reference(parse(pair)?),
+            key if is::<Reference>(key) => {
+                references::check_use(self.read, parse(pair)?, &mut self.problems)
+            }
             key if is::<DeadShard>(key) => self.dead_shard(parse(pair)?),
             key if is::<Move>(key) => self.shard_move(parse(pair)?),
             key if is::<Old>(key) => self.old(parse(pair)?),
@@ -142,7 +143,7 @@ impl Look<'_> {
         let ino = entry.ino;
         let path = || format!("entry {} of directory {parent}", name.escape_ascii());
         self.demand(hash == keys::name_hash(&name), || format!("{} is in the wrong place", path()));
-        self.sums.count_entry(self.read, parent, &entry, self.problems)?;
+        self.sums.count_entry(self.read, parent, &entry, &mut self.problems)?;
         let Some(inode) = get(self.read, &keys::inode(ino))? else {
             self.problems.push(format!("{} leads to inode {ino}, which does not exist", path()));
             return Ok(());
@@ -286,7 +287,7 @@ impl Look<'_> {
             self.problems.push(format!("an extent of inode {ino}, which does not exist"));
             return Ok(());
         };
-        self.sums.count_extent(self.read, (ino, inode.volume), &extent, self.problems)?;
+        self.sums.count_extent(self.read, (ino, inode.volume), &extent, &mut self.problems)?;
         let block = limits::BLOCK;
         let is_aligned = offset % u64::from(block) == 0 && extent.stripe_offset % block == 0;
         self.demand(is_aligned && extent.length > 0 && extent.end() <= inode.size, || {
@@ -304,42 +305,7 @@ impl Look<'_> {
         self.demand(is_inside, || {
             format!("inode {ino}: the extent at {} is not in stripe {id}", extent.offset)
         });
-        for (window, _) in windows(extent) {
-            let is_counted = exists(self.read, &keys::reference(id, ino, window))?;
-            self.demand(is_counted, || {
-                format!("stripe {id} does not know of its bytes of inode {ino}")
-            });
-        }
-        Ok(())
-    }
-
-    fn reference(
-        &mut self,
-        ((stripe, ino, window), reference): <Reference as Pairs>::Parsed,
-    ) -> Checked {
-        let from = window * WINDOW_BYTES;
-        let to = from + WINDOW_BYTES;
-        let (mut parts, mut bytes) = (0, 0);
-        for extent in overlapping(self.read, ino, from, to)? {
-            let extent = extent?;
-            if extent.stripe == stripe {
-                parts += u32::from(is_part(&extent));
-                bytes += clip(&extent, from, to).map_or(0, |part| u64::from(part.length));
-            }
-        }
-        for extent in history::kept_extents(self.read, ino, 0, u64::MAX) {
-            let extent = extent?;
-            if extent.stripe == stripe {
-                bytes += clip(&extent, from, to).map_or(0, |part| u64::from(part.length));
-            }
-        }
-        let (is, says) = ((parts, bytes), (reference.parts, reference.bytes));
-        self.demand(is == says && bytes > 0, || {
-            format!(
-                "stripe {stripe} has (parts, bytes) {is:?} of inode {ino} from {from} on and says {says:?}"
-            )
-        });
-        Ok(())
+        self.windows.check(self.read, ino, extent, &mut self.problems)
     }
 
     fn stripe(&mut self, (id, stripe): <Stripe as Pairs>::Parsed) -> Checked {
@@ -378,20 +344,16 @@ impl Look<'_> {
     }
 
     fn old(&mut self, ((key, birth), old): <Old as Pairs>::Parsed) -> Checked {
-        let mut holders = BTreeSet::new();
-        for found in scan(self.read, &keys::all::<Snapshot>()) {
-            let ((volume, op), _) = found?;
-            let shows = birth <= op && op < old.died;
-            if shows && exists(self.read, &keys::dead(volume, old.died, &key, birth))? {
-                holders.insert(volume);
-            }
+        let showing = self.snapshots.iter().filter(|(_, op)| (birth..old.died).contains(op));
+        let mut holders = 0;
+        for volume in BTreeSet::from_iter(showing.map(|(volume, _)| *volume)) {
+            holders += usize::from(exists(self.read, &keys::dead(volume, old.died, &key, birth))?);
         }
-        self.demand(holders.len() == usize::from(old.holders), || {
+        self.demand(holders == usize::from(old.holders), || {
             format!(
-                "{} of {birth} is kept for {} volumes, and {} have a snapshot of it",
+                "{} of {birth} is kept for {} volumes, and {holders} have a snapshot of it",
                 key.escape_ascii(),
-                old.holders,
-                holders.len()
+                old.holders
             )
         });
         match history::extent_of(&key, &old)? {

@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 
+use super::super::keys;
 use super::*;
 use crate::monitor::namespace::trust::TrustAction;
 use crate::monitor::store::{Pairs, StoreError};
@@ -124,4 +125,36 @@ fn a_name_is_found_among_many_that_are_taken() {
     let first = join(0);
     let last = (1..MACHINES).map(&mut join).last().unwrap();
     assert_eq!(last, first, "each member is looked at, however many are called so before");
+}
+
+/// Returns a world with an image, every other block of which was overwritten after a snapshot.
+fn with_worn_image(overwrites: u64) -> (World, Ino) {
+    let mut world = World::new(1);
+    let image = world.file(0, "image");
+    for first in (0..2 * overwrites).step_by(200) {
+        world.write(0, &[piece(image, first * BLOCK, 200 * BLOCK, 0)]);
+    }
+    world.snapshot(Ino::ROOT, "old");
+    for number in 0..overwrites {
+        world.write(0, &[piece(image, 2 * number * BLOCK, BLOCK, 0)]);
+    }
+    (world, image)
+}
+
+#[test]
+fn the_check_of_a_worn_image_is_linear_and_finds_a_wrong_reference() {
+    let reads = |world: &World| {
+        let counting = Counting::new(&world.store);
+        assert_eq!(check_in_portions(&counting, 5000), Vec::<String>::new());
+        counting.found.get()
+    };
+    let ((small, _), (large, image)) = (with_worn_image(100), with_worn_image(1000));
+    assert!(reads(&large) < 15 * reads(&small), "{} and {}", reads(&small), reads(&large));
+
+    let (offset, _, stripe, _) = large.map(image)[1500];
+    let key = keys::piece(image, offset);
+    large.store.write(&[(key.bytes().into(), None)].into()).unwrap();
+    let expected = format!("stripe {stripe} has (parts, bytes)");
+    let problems = check_in_portions(&large.store, 5000);
+    assert!(problems.iter().any(|problem| problem.starts_with(&expected)), "{problems:?}");
 }
