@@ -28,7 +28,7 @@ pub(crate) const MONITOR_COUNTS: [&str; 3] = ["1", "3", "5"];
 
 /// Waits until the agent reports that all units work, and the monitors report that all servers are
 /// up. A cluster survives the loss of some processes, so failed units do not prolong the wait.
-/// Returns a sentence for each failed unit.
+/// Returns a sentence for each failed unit, and for each server that is still starting.
 pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<String>> {
     let since = Instant::now();
     let agent = agent(dir, since).await?;
@@ -39,11 +39,19 @@ pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<St
             unit.state != UnitState::Retired
                 && !matches!(role(unit), Some(Role::Janitor | Role::Gui))
         });
-        let (failed, others): (Vec<_>, Vec<_>) = units.iter().partition(|unit| has_failed(unit));
+        let is_overdue = since.elapsed() > READY_TIMEOUT;
+        // If the monitors answer, a late server is busy with its own disk.
+        let are_servers_slow = is_overdue && ask_status(dir).await.is_ok();
+        let is_slow = |unit: &UnitStatus| {
+            are_servers_slow && role(unit) == Some(Role::Server) && unit.state != UnitState::Up
+        };
+        let (failed, others): (Vec<_>, Vec<_>) =
+            units.iter().partition(|unit| has_failed(unit) || is_slow(unit));
         let broken: Vec<String> = failed
             .iter()
-            .map(|unit| {
-                format!("{} does not work, and is being retried: {}", unit.name, unit.trouble)
+            .map(|unit @ UnitStatus { name, trouble, .. }| match has_failed(unit) {
+                true => format!("{name} does not work, and is being retried: {trouble}"),
+                false => format!("{name} is still starting: see {}", dir.log_file(name).display()),
             })
             .collect();
         let lost = failed.iter().find(|unit| role(unit) == Some(Role::Monitor));
@@ -59,7 +67,7 @@ pub(crate) async fn wait_until_all_works(dir: &NodeDir) -> anyhow::Result<Vec<St
                 (waited, _) => waited.map(|()| broken),
             };
         };
-        if since.elapsed() > READY_TIMEOUT {
+        if is_overdue {
             let (name, log) = (&late.name, dir.log_file(&late.name));
             let late = format!(
                 "{name} is not ready after {} s; see {}",

@@ -60,7 +60,7 @@ impl Scanner {
                 Event::Timeout => {}
                 Event::Closed => return Next::Stop,
                 Event::Job(stopped) => {
-                    save_heads(&shared);
+                    shared.store.try_saving_heads();
                     stopped.send(()).unwrap_or(());
                     return Next::Stop;
                 }
@@ -84,7 +84,7 @@ impl Scanner {
             }
             if shared.clock.monotonic() >= checked_at + interval {
                 if shared.store.are_heads_due() {
-                    save_heads(&shared);
+                    shared.store.try_saving_heads();
                 }
                 checked_at = shared.clock.monotonic();
             }
@@ -115,12 +115,6 @@ impl Scanner {
         if self.stops.send(stopped).is_ok() && timeout(STOP_TIMEOUT, has_stopped).await.is_err() {
             log::warn!("the cache of heads was not saved in time, so the next start takes longer");
         }
-    }
-}
-
-fn save_heads(shared: &Shared) {
-    if let Err(error) = shared.store.save_heads() {
-        log::warn!("the cache of heads cannot be saved, so the next start takes longer: {error}");
     }
 }
 

@@ -17,6 +17,8 @@ use crate::common::wait_for;
 tests![
     up_does_not_wait_for_scans_but_check_does: Quick,
     a_detached_upgrade_continues_when_the_scan_ends,
+    a_scan_does_not_hide_lost_data,
+    up_continues_without_a_server_that_repeats_a_failed_scan,
 ];
 
 const SOON: Duration = Duration::from_secs(90);
@@ -25,8 +27,13 @@ const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 /// Holds up a server's next scan until the result is dropped. The scan must open this file, and the
 /// kernel lets it wait 45 s for a lease.
 fn hold_scan(cluster: &Cluster, server: &str) -> File {
+    hold_shard(cluster, server, 0)
+}
+
+fn hold_shard(cluster: &Cluster, server: &str, index: u8) -> File {
     const F_SETSIG: libc::c_int = 10;
-    let path = cluster.root().join(server).join("shards/00/0000000000000000-00.shard");
+    let name = format!("shards/00/0000000000000000-{index:02x}.shard");
+    let path = cluster.root().join(server).join(name);
     fs::write(&path, "").expect("written");
     let file = File::open(path).expect("opened");
     // SAFETY: the descriptor is open, and the calls take only numbers. SIGURG is ignored by default.
@@ -90,4 +97,41 @@ fn a_detached_upgrade_continues_when_the_scan_ends() {
     });
     assert!(SERVERS.iter().all(|server| !old.contains(&cluster.unit_pid(server))));
     assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("read"), "content");
+}
+
+fn a_scan_does_not_hide_lost_data() {
+    let cluster = Cluster::new(4, 2, 1);
+    fs::write(cluster.mnt().join("lost"), Random::new(1).bytes(2 << 20)).expect("written");
+    cluster.sync();
+    cluster.down();
+    let found = success(Command::new("find").arg(cluster.root()).args(["-name", "*.shard"]));
+    let shards = Vec::from_iter(found.lines());
+    assert_eq!(shards.len(), 3);
+    shards[..2].iter().for_each(|shard| fs::remove_file(shard).expect("removed"));
+    let mut names = (1..=4).map(|number| format!("server-{number}"));
+    let other = names.find(|name| !found.contains(name)).expect("one server has no shard");
+    let _held = hold_scan(&cluster, &other);
+    cluster.up();
+    wait_for("the loss is reported during the scan", SOON, || {
+        let status = cluster.status();
+        let reasons = status["reasons"].to_string();
+        let is_whole = |one: &serde_json::Value| one["scan"].is_null() == (one["name"] != *other);
+        let has_settled = status["servers"].as_array().expect("a list").iter().all(is_whole);
+        (has_settled && reasons.contains("1 stripe may not be readable")).then_some(())
+    });
+}
+
+fn up_continues_without_a_server_that_repeats_a_failed_scan() {
+    let cluster = Cluster::new(3, 2, 1);
+    fs::write(cluster.mnt().join("file"), "content").expect("written");
+    cluster.sync();
+    cluster.down();
+    fs::write(cluster.root().join("server-1/scan-failed"), "an error\n").expect("written");
+    // Each of the scan's eight threads meets two of these.
+    let held = Vec::from_iter((0..16).map(|index| hold_shard(&cluster, "server-1", index)));
+    let said = text(&cluster.okapifs(&["up", &cluster.root().to_string_lossy(), "--detach"]));
+    assert!(said.contains("server-1 is still starting"), "{said}");
+    assert_eq!(fs::read_to_string(cluster.mnt().join("file")).expect("read"), "content");
+    drop(held);
+    cluster.wait_redundant(SOON);
 }

@@ -104,14 +104,23 @@ impl Store {
         index.unsaved.has_damage || index.unsaved.shards >= limit
     }
 
+    /// Like [`Self::save_heads`], but only logs a failure.
+    pub(crate) fn try_saving_heads(&self) {
+        if let Err(error) = self.save_heads() {
+            log::warn!(
+                "the cache of heads cannot be saved, so the next start takes longer: {error}"
+            );
+        }
+    }
+
     /// Replaces the cache, unless it is up to date or the scan has not checked it yet. Only one
     /// thread may call this.
-    pub(crate) fn save_heads(&self) -> io::Result<()> {
+    pub(super) fn save_heads(&self) -> io::Result<()> {
         if self.scan_stage().is_some_and(|stage| stage < ScanStage::Heads) {
             return Ok(());
         }
         let unsaved = std::mem::take(&mut self.index.write().unsaved);
-        if unsaved == Unsaved::default() {
+        if unsaved == Unsaved::default() && !self.lacks_heads() {
             return Ok(());
         }
         self.write_heads().inspect_err(|_| {
@@ -122,6 +131,12 @@ impl Store {
             newer.shards += unsaved.shards;
             newer.has_damage |= unsaved.has_damage;
         })
+    }
+
+    /// Returns true if the cache was deleted although there are large shards.
+    fn lacks_heads(&self) -> bool {
+        self.disk.open(PATH, Access::Cached).is_err()
+            && self.index.read().iter_from(ShardId::default()).any(|(_, entry)| entry.is_file())
     }
 
     fn write_heads(&self) -> io::Result<()> {

@@ -206,19 +206,38 @@ impl Store {
             index.used_bytes(),
             lost.len()
         );
-        let is_marked = |(_, entry): &(ShardId, Entry)| entry.condition == Condition::Damaged;
-        let marked = index.iter_from(ShardId::default()).filter(is_marked);
-        let marked: BTreeSet<ShardId> = marked.map(|(id, _)| id).take(KNOWN_DAMAGE_MAX).collect();
         drop(index);
-        // The monitors learn of any further ones from the listing.
-        lost.extend(&marked);
-        *self.lost.lock() = lost;
         self.damaged.store(quarantined, Ordering::Relaxed);
-        let suspects = std::mem::replace(&mut *self.known_damage.lock(), marked);
+        let suspects = std::mem::take(&mut *self.known_damage.lock());
         *self.scan_stage.write() = None;
+        // The monitors learn of any further marks from the listing.
+        let marked = self.confirm_marks();
+        self.lost.lock().extend(lost.iter().chain(&marked));
+        self.known_damage.lock().extend(marked);
         for id in suspects {
             self.verify(id, true);
         }
+    }
+
+    /// Reads the first shards that the cache marks as damaged, and returns those that still are. If
+    /// none is, all marks are removed, because the cause was a passing one such as a loose cable.
+    fn confirm_marks(&self) -> Vec<ShardId> {
+        let marked = |most: usize| {
+            let index = self.index.read();
+            let all = index.iter_from(ShardId::default());
+            Vec::from_iter(all.filter(|(_, it)| it.condition == Condition::Damaged).take(most))
+        };
+        let mut damaged = Vec::from_iter(marked(KNOWN_DAMAGE_MAX).into_iter().map(|(id, _)| id));
+        if damaged.is_empty() {
+            return damaged;
+        }
+        damaged.retain(|id| !matches!(self.verify(*id, true), Verdict::Present { .. }));
+        if damaged.is_empty() {
+            for (id, entry) in marked(usize::MAX) {
+                self.index.write().mark(id, entry, Condition::Whole);
+            }
+        }
+        damaged
     }
 
     /// Returns a shard's entry. During the scan, a large shard is described by its own file.

@@ -90,8 +90,10 @@ impl Scan {
         let scan = Self { work: Work::Packs(segments), done: 0, total, found: Found::default() };
         if store.note(FAILED)?.is_some() {
             // The monitors never give up a server that registers between its failures.
-            log::warn!("the last scan failed, so this server registers only after a complete one");
-            scan.finish(store)?;
+            log::warn!(
+                "the last scan failed, so this server registers only after a complete one; if you have fixed the cause, delete the file {FAILED} in its directory and restart it"
+            );
+            scan.finish_and_save(store)?;
             return if_possible(store.disk.remove(FAILED)).map(|()| None);
         }
         // Without an identity, only the names show whether the server is new, and whether it has
@@ -115,6 +117,18 @@ impl Scan {
     /// Runs all remaining steps.
     pub(super) fn finish(self, store: &Store) -> io::Result<()> {
         self.run_through(Some(ScanStage::Heads), store).map(drop)
+    }
+
+    /// Like [`Self::finish`], but keeps the cache fresh, so that another attempt need not start over.
+    fn finish_and_save(self, store: &Store) -> io::Result<()> {
+        let mut rest = Some(self);
+        while let Some(scan) = rest {
+            rest = scan.step(store)?;
+            if store.are_heads_due() {
+                store.try_saving_heads();
+            }
+        }
+        Ok(())
     }
 
     fn run_through(self, last: Option<ScanStage>, store: &Store) -> io::Result<Option<Self>> {

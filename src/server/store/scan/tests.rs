@@ -211,6 +211,30 @@ fn damage_is_due_at_once_and_is_remembered_across_starts() {
 }
 
 #[test]
+fn marks_on_shards_that_are_intact_again_are_removed() {
+    let (disk, store) = empty_store();
+    let stripes = 0..super::super::KNOWN_DAMAGE_MAX as u64 + 2;
+    put_all(&store, stripes.clone(), LARGE);
+    for stripe in stripes.clone() {
+        disk.flip(&path(stripe), LARGE / 2, 1);
+        assert!(matches!(store.verify(id(stripe), true), Verdict::Damaged { .. }));
+        disk.flip(&path(stripe), LARGE / 2, 1);
+    }
+    store.save_heads().unwrap();
+    let store = open(&disk);
+    assert_eq!((listed(&store), store.take_lost()), (stripes.collect(), vec![]));
+}
+
+#[test]
+fn a_deleted_cache_is_written_again() {
+    let disk = cached_disk();
+    let store = open(&disk);
+    disk.remove(heads::PATH).unwrap();
+    store.save_heads().unwrap();
+    assert_eq!(open_counting(&disk).1, SAMPLE_SHARDS as u64);
+}
+
+#[test]
 fn damage_that_a_read_finds_during_the_scan_is_reported_at_its_end() {
     let disk = cached_disk();
     disk.flip(&path(2), LARGE / 2, 1);
