@@ -61,7 +61,7 @@ impl LossReport {
     pub(crate) fn explain(&self) {
         for name in &self.losses.unsure {
             print::line(format_args!(
-                "({name} has not reported its shards yet, so it was not counted: try again in a moment)"
+                "({name} has not reported its shards yet, so it was not counted: try again later)"
             ));
         }
         list("could not be read, among others", &self.unreadable);

@@ -13,7 +13,7 @@ use anyhow::{Context, bail, ensure};
 
 use super::fleet::Host;
 use super::volumes::Volume;
-use super::{Admin, duties, machines};
+use super::{Admin, duties, machines, summary};
 use crate::agent::ADMINISTRATOR;
 use crate::config::node_dir::AGENT;
 use crate::text::print;
@@ -226,7 +226,9 @@ impl<'a> Retirement<'a> {
             if left == 0 {
                 return Ok(());
             }
-            if left < fewest {
+            // A scanning server takes no shards yet. If its scan stalls, it counts as down.
+            let scan = summary::scans(&status).next();
+            if left < fewest || scan.is_some() {
                 (fewest, since) = (left, Instant::now());
             }
             let shards = counted(left, "shard");
@@ -242,7 +244,8 @@ impl<'a> Retirement<'a> {
                 since.elapsed() < STALL_TIMEOUT,
                 "{shards} cannot be moved at the moment: see `okapifs status`, then run this command again"
             );
-            progress.show(format_args!("moving data to the other machines: {shards} left"));
+            let scan = scan.map(|scan| format!("; {scan}")).unwrap_or_default();
+            progress.show(format_args!("moving data to the other machines: {shards} left{scan}"));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -15,6 +15,8 @@ pub(crate) struct Safety {
     spare: Option<i32>,
     /// The servers that are down or in maintenance, each with the number of affected stripes.
     pub(crate) away: BTreeMap<ServerId, u64>,
+    /// The servers that are still scanning their disks, each with the number of affected stripes.
+    scanning: BTreeMap<ServerId, u64>,
     /// The number of shards that are damaged or missing on a running server.
     damaged: u64,
     /// The number of parity shards that the volume requires.
@@ -29,6 +31,7 @@ impl Safety {
         parity: u8,
         placement: &PlacementMap,
         lost: &BTreeSet<ShardId>,
+        scanning: &BTreeSet<ServerId>,
     ) -> Self {
         let entry = |id: ServerId| placement.servers.iter().find(|server| server.id == id);
         let is_up = |id: ServerId| entry(id).is_some_and(|server| server.state == ServerState::Up);
@@ -36,7 +39,7 @@ impl Safety {
             |id: ServerId| entry(id).is_some_and(|server| server.duty == ServerDuty::Maintenance);
         let mut safety = Self { parity, ..Self::default() };
         for stripe in stripes {
-            let (mut missing, mut announced) = (0, 0);
+            let (mut missing, mut uncertain) = (0, 0);
             for (index, place) in (0..=u8::MAX).zip(&stripe.shards) {
                 let index = crate::types::ShardIndex(index);
                 let is_damaged = lost.contains(&ShardId { stripe: stripe.id, index });
@@ -47,15 +50,19 @@ impl Safety {
                 } else {
                     if is_announced(place.server) {
                         *safety.away.entry(place.server).or_default() += 1;
-                        announced += 1;
+                        uncertain += 1;
+                    } else if scanning.contains(&place.server) {
+                        *safety.scanning.entry(place.server).or_default() += 1;
+                        uncertain += 1;
                     }
                     continue;
                 }
                 missing += 1;
             }
-            // A server in maintenance is still readable, but may be stopped at any moment.
+            // A server in maintenance is still readable, but may be stopped at any moment. A scanning
+            // server may turn out to lack its shard.
             let now = i32::from(stripe.width.parity) - missing;
-            let spare = (now - announced).max(now.min(0));
+            let spare = (now - uncertain).max(now.min(0));
             safety.stripes += 1;
             safety.narrow += u64::from(stripe.width.parity < parity);
             safety.spare = Some(safety.spare.map_or(spare, |worst| worst.min(spare)));
@@ -88,6 +95,13 @@ impl Safety {
                 }
             };
             reasons.push(format!("{} {waits} ({stripes})", server_text(placement, id)));
+        }
+        for (&id, &stripes) in &self.scanning {
+            reasons.push(format!(
+                "{} is scanning its disk: its shards count when the scan has ended ({})",
+                server_text(placement, id),
+                counted(stripes, "stripe")
+            ));
         }
         if self.damaged > 0 {
             reasons.push(format!("{} damaged, and being rebuilt", counted(self.damaged, "shard")));
@@ -146,23 +160,27 @@ mod tests {
     fn the_worst_stripe_counts() {
         let stripes = [stripe(1, [1, 2, 3, 4]), stripe(2, [1, 2, 3, 4])];
         let none = BTreeSet::new();
-        let all_well = Safety::of(stripes.iter(), 2, &placement(0), &none);
+        let all_well = Safety::of(stripes.iter(), 2, &placement(0), &none, &[].into());
         assert_eq!(all_well.spare, Some(2));
         assert!(all_well.reasons(&placement(0)).is_empty());
         let damaged = BTreeSet::from([ShardId { stripe: StripeId(2), index: ShardIndex(0) }]);
-        let worse = Safety::of(stripes.iter(), 2, &placement(4), &damaged);
+        let worse = Safety::of(stripes.iter(), 2, &placement(4), &damaged, &[].into());
         assert_eq!((worse.spare, worse.damaged), (Some(0), 1));
         assert_eq!(worse.reasons(&placement(4)).len(), 2);
         assert!(worse.sentence().starts_with("it cannot lose another server"));
         let mut announced = placement(4);
         announced.servers[0].duty = ServerDuty::Maintenance;
-        let spare = |map: &PlacementMap| Safety::of(stripes.iter(), 2, map, &none).spare;
+        let spare =
+            |map: &PlacementMap| Safety::of(stripes.iter(), 2, map, &none, &[].into()).spare;
         assert_eq!(spare(&announced), Some(0), "one is away, and another may be at any moment");
         announced.servers[1].duty = ServerDuty::Maintenance;
         assert_eq!(spare(&announced), Some(0), "all of it can be read still");
-        let narrow = Safety::of(stripes.iter(), 3, &placement(0), &none);
+        let scanned = Safety::of(stripes.iter(), 2, &placement(0), &none, &[ServerId(4)].into());
+        assert_eq!(scanned.spare, all_well.spare.map(|spare| spare - 1));
+        assert!(scanned.reasons(&placement(0))[0].contains("is scanning its disk"));
+        let narrow = Safety::of(stripes.iter(), 3, &placement(0), &none, &[].into());
         assert!(narrow.reasons(&placement(0))[0].starts_with("2 stripes with less parity"));
-        let bare = Safety::of(stripes.iter(), 0, &placement(0), &none);
+        let bare = Safety::of(stripes.iter(), 0, &placement(0), &none, &[].into());
         assert!(bare.reasons(&placement(0))[0].starts_with("its volume asks for no parity"));
     }
 }

@@ -55,7 +55,10 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     let asked = Request::Lost(stripes.keys().copied().collect());
     let lost = payload!(admin.ask(&asked).await?, Response::Lost)?;
     let lost: BTreeSet<ShardId> = lost.into_iter().collect();
-    let mut safety = Safety::of(stripes.values(), parity, &placement, &lost);
+    let servers = admin.status().await?.servers;
+    let scanning = servers.iter().filter(|server| server.scan().is_some());
+    let scanning = scanning.map(|server| server.id).collect();
+    let mut safety = Safety::of(stripes.values(), parity, &placement, &lost, &scanning);
     let name = file.display();
     if is_dirty {
         print::line(format_args!(
@@ -67,7 +70,6 @@ async fn explain(cluster: &find::Cluster, file: &Path, ino: Ino) -> anyhow::Resu
     }
     let mut reasons = Vec::new();
     if !safety.away.is_empty() {
-        let servers = admin.status().await?.servers;
         for away in admin.outlook(&[]).await?.unwrap_or_default().away {
             let server = servers.iter().find(|server| server.name == away.name);
             let missed = server.and_then(|server| safety.away.remove(&server.id));

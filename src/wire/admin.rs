@@ -280,7 +280,7 @@ impl Losses {
         let unsure = (self.unreadable > 0 && !self.unsure.is_empty()).then(|| {
             let have = if self.unsure.len() == 1 { "has" } else { "have" };
             format!(
-                "the remaining data is unknown: {} {have} yet to report; try again in a moment",
+                "the remaining data is unknown: {} {have} yet to report; try again later (`okapifs status` shows how long a scan takes)",
                 listed(&self.unsure)
             )
         });
@@ -318,8 +318,12 @@ impl Losses {
 
     fn writes_objection(&self) -> Option<String> {
         let waiting = (!self.volumes_waiting.is_empty()).then(|| {
+            let remedy = match &self.unsure[..] {
+                [] => "add a server, or accept fewer copies, which is less safe (okapifs volume set PATH --min-copies N)".to_owned(),
+                unsure => format!("try again when `okapifs status` shows no scan for {}", listed(unsure)),
+            };
             format!(
-                "writes to {} would wait, because too few failure domains would be left for their copies: add a server, or accept fewer copies, which is less safe (okapifs volume set PATH --min-copies N)",
+                "writes to {} would wait, because too few failure domains would be left for their copies: {remedy}",
                 listed(&self.volumes_waiting)
             )
         });

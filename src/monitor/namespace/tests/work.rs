@@ -151,7 +151,7 @@ fn the_check_of_a_worn_image_is_linear_and_finds_a_wrong_reference() {
     let ((small, _), (large, image)) = (with_worn_image(100), with_worn_image(1000));
     assert!(reads(&large) < 15 * reads(&small), "{} and {}", reads(&small), reads(&large));
 
-    let (offset, _, stripe, _) = large.map(image)[1500];
+    let (offset, _, stripe, _) = large.map(image)[1501];
     let key = keys::piece(image, offset);
     large.store.write(&[(key.bytes().into(), None)].into()).unwrap();
     let expected = format!("stripe {stripe} has (parts, bytes)");

@@ -397,11 +397,13 @@ fn small_files_that_only_a_snapshot_has_kept_share_log_entries() {
         let mut filled = Filled::with(0).await;
         let names = Vec::from_iter((0..100).map(|number: u8| number.to_string()));
         for name in &names {
-            filled.client.create(name.as_bytes()).await;
+            filled.file = filled.client.create(name.as_bytes()).await;
+            filled.add(1).await;
         }
+        filled.apply(Action::SetHistory { directory: Ino::ROOT, days: 0 }).await;
         filled.monitors.wait_until_idle().await;
         filled.apply(Action::CreateSnapshot { directory: Ino::ROOT, name: "old".to_owned() }).await;
-        let inos = filled
+        let replies = filled
             .client
             .mutate_all(names.iter().map(|name| unlink(name.as_bytes())).collect())
             .await;
@@ -409,7 +411,7 @@ fn small_files_that_only_a_snapshot_has_kept_share_log_entries() {
             Ok(Reply::Removed(Removed { attr, .. })) => (attr.ino, 1),
             other => panic!("{other:?}"),
         };
-        let (session, pins) = (filled.client.session, inos.into_iter().map(pin).collect());
+        let (session, pins) = (filled.client.session, replies.into_iter().map(pin).collect());
         filled.client.peer.call(&Request::Unpin { session, pins }).await;
         let kept = |read: &dyn Read| query::usage(read, VolumeId::ROOT.past()).unwrap().inodes;
         filled

@@ -10,7 +10,7 @@ use super::{MIB, assert_stays, server, wait_for_status};
 use crate::sim::checks::{check_at_rest, check_leaks};
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::run::scenario;
-use crate::types::{Health, ServerState};
+use crate::types::{Health, ServerChanges, ServerDuty, ServerState};
 use crate::wire::admin::{Request, Response, Status};
 use crate::wire::events::EventKind;
 
@@ -53,6 +53,11 @@ fn while_all_servers_scan_reads_work_and_writes_wait() {
         assert_eq!((scanning(&status), status.health), (3, Health::Error), "writes wait");
         assert!(reasons.contains("wait until the servers have scanned their disks"), "{reasons}");
         assert!(!reasons.contains("cannot write") && !reasons.contains("lost files"), "{reasons}");
+        let now = cluster.admin.losses(&[]).await.unwrap();
+        let then = cluster.admin.losses(&["server-2".to_owned()]).await.unwrap();
+        let drain = ServerChanges { duty: Some(ServerDuty::Drain), ..ServerChanges::default() };
+        let objection = then.objection_to("server-2", drain, &now).expect("a drain is refused");
+        assert!(objection.contains("try again when"), "{objection}");
         let mut write = Box::pin(writer.fill("new", MIB));
         assert!(timeout(Duration::from_secs(120), &mut write).await.is_err());
         pace_scans(cluster, &SERVERS, 0);

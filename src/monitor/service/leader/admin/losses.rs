@@ -78,7 +78,11 @@ impl Leadership {
     fn with_writes(&self, named: &[ServerId], losses: Losses) -> Result<Losses, Refusal> {
         let (waiting, full) = {
             let state = self.state.lock();
-            let mut waiting: Vec<VolumeId> = state.servers.volumes_waiting(named).collect();
+            // Commands accept a wait that exists already, so one that ends with a scan must not count.
+            let mut waiting: Vec<VolumeId> = match named {
+                [] => state.servers.volumes_waiting_after_scans().collect(),
+                _ => state.servers.volumes_waiting(named).collect(),
+            };
             if !named.is_empty() && !state.servers.any_is_lent(named) {
                 let volumes = state.servers.volumes().iter();
                 let lent = volumes.filter(|volume| volume.class == StorageClass::LENT);

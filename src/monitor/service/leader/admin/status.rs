@@ -91,7 +91,15 @@ impl Leadership {
             let absent = BTreeSet::from_iter(listed.map(|one| one.status.id).chain(now.absent()));
             (&absent - &now.away(), not_counted_on(now, &[]))
         };
+        let scanning = snapshot.servers.iter().filter(|one| one.status.scan().is_some());
+        let not_scanning = &missed - &scanning.map(|one| one.status.id).collect();
+        let is_any_scanning = not_scanning != missed;
         let estimate = self.estimate(missed, deadline).await?;
+        let unreadable = estimate.figures.stripes.unreadable;
+        let confirmed = match is_any_scanning && unreadable > 0 {
+            true => self.estimate(not_scanning, deadline).await?.figures.stripes.unreadable,
+            false => unreadable,
+        };
         let is_announced = |server: &health::Server| server.status.duty == ServerDuty::Maintenance;
         let in_maintenance = match snapshot.servers.iter().any(is_announced) {
             true => self.estimate(in_maintenance, deadline).await?.figures,
@@ -99,6 +107,7 @@ impl Leadership {
         };
         Ok(Snapshot {
             stripes: estimate.figures.stripes,
+            unconfirmed: unreadable.saturating_sub(confirmed),
             is_estimate: !estimate.is_exact,
             unreadable_in_maintenance: in_maintenance.stripes.unreadable,
             rebuild: self.rebuild_status().await?,

@@ -47,6 +47,8 @@ pub(crate) struct Snapshot {
     pub(crate) volumes: Vec<Volume>,
     /// As they would be if the lent servers that are away were back.
     pub(crate) stripes: StripesStatus,
+    /// How many of the unreadable stripes are readable if the scanning servers have their shards.
+    pub(crate) unconfirmed: u64,
     /// Whether the stripes at risk and the missing shards are only upper bounds.
     pub(crate) is_estimate: bool,
     /// Stripes that could not be read if all servers in maintenance were stopped now.
@@ -276,15 +278,15 @@ fn waits(path: &str, entry: &VolumeEntry, domains: &Domains) -> String {
 fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
     let StripesStatus { total, at_risk, missing_shards, unreadable } = snapshot.stripes;
     let mut reasons = Vec::new();
-    let servers = || snapshot.servers.iter().filter(|it| !it.is_away).map(|it| &it.status);
-    let are_all_up = servers().all(|server| server.state == ServerState::Up);
-    if unreadable > 0 && are_all_up && servers().any(|server| server.scan().is_some()) {
+    let unreadable = unreadable - snapshot.unconfirmed;
+    if snapshot.unconfirmed > 0 {
         let why = format!(
             "the shards of {} are not confirmed until the servers have scanned their disks",
-            counted(unreadable, "stripe")
+            counted(snapshot.unconfirmed, "stripe")
         );
         reasons.push((Health::Warn, why));
-    } else if unreadable > 0 {
+    }
+    if unreadable > 0 {
         let why = format!(
             "{} may not be readable, because too many shards are missing or damaged: start the servers that are down; if they are gone for good, `okapifs check` lists the lost files: remove them, or restore them from a backup",
             counted(unreadable, "stripe")
@@ -319,10 +321,13 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
     }
     let placeless = snapshot.rebuild.map_or(0, |rebuild| rebuild.shards_without_place);
     if placeless > 0 {
-        let why = format!(
-            "{} cannot be rebuilt or moved: every other failure domain has a shard of the same stripe, or no free space; add a server in a new failure domain, usually another machine",
-            counted(placeless, "shard")
-        );
+        let remedy = match snapshot.servers.iter().any(|server| server.status.scan().is_some()) {
+            true => "wait until the servers have scanned their disks",
+            false => {
+                "every other failure domain has a shard of the same stripe, or no free space; add a server in a new failure domain, usually another machine"
+            }
+        };
+        let why = format!("{} cannot be rebuilt or moved: {remedy}", counted(placeless, "shard"));
         reasons.push((Health::Warn, why));
     }
     reasons

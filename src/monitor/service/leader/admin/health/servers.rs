@@ -5,6 +5,7 @@ use crate::types::{Health, ServerDuty, ServerState};
 use crate::wire::admin::{ServerStatus, counted, listed};
 use crate::wire::machines::{Machine, host};
 use crate::wire::metadata::Absence;
+use crate::wire::scan::ScanProgress;
 use crate::wire::servers::{Scrubbed, Usage};
 
 pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason> {
@@ -102,6 +103,18 @@ fn absence(server: &Server) -> Option<String> {
                 }
                 _ if server.status.is_lent() => {
                     "it did not shut down cleanly; mount there again".to_owned()
+                }
+                _ if server
+                    .status
+                    .trouble
+                    .as_deref()
+                    .and_then(ScanProgress::from_trouble)
+                    .is_some() =>
+                {
+                    format!(
+                        "its scan has stopped; check its disk and its log, and start it if it is not running (its directory is {dir} on {})",
+                        host(address)
+                    )
                 }
                 _ => format!("start it again (its directory is {dir} on {})", host(address)),
             };

@@ -3,6 +3,7 @@
 use super::*;
 use crate::types::{MonitorRole, VolumeId, VolumePolicy, Width};
 use crate::wire::machines::samples;
+use crate::wire::scan::{ScanProgress, ScanStage};
 
 /// Machine `a` is number 1, and so on.
 fn number(machine: &str) -> u8 {
@@ -23,6 +24,11 @@ fn server(name: &str) -> Server {
 fn monitor(name: &str, node: &str) -> Monitor {
     let status = samples::monitor(&format!("monitor-{name}"), number(node));
     Monitor { status, node: format!("node-{node}") }
+}
+
+fn start_scan(server: &mut Server) {
+    let scan = ScanProgress { stage: ScanStage::Heads, done: 1, total: 9, seconds_left: None };
+    server.status.trouble = Some(scan.to_trouble());
 }
 
 fn switch_off_b(now: &mut Snapshot) {
@@ -114,6 +120,25 @@ const CASES: &[Case] = &[
             "server a is down",
             "server b is in maintenance",
         ],
+    ),
+    (
+        "a scan has stalled",
+        |now| {
+            start_scan(&mut now.servers[0]);
+            now.servers[0].status.state = ServerState::Down;
+        },
+        Health::Warn,
+        &["server a is down: its scan has stopped; check its disk"],
+    ),
+    (
+        "shards wait for a scanning server",
+        |now| {
+            start_scan(&mut now.servers[0]);
+            now.rebuild =
+                Some(RebuildStatus { shards_without_place: 2, ..RebuildStatus::default() });
+        },
+        Health::Warn,
+        &["2 shards cannot be rebuilt or moved: wait until", "server a is still scanning"],
     ),
     (
         "a disk takes no writes",

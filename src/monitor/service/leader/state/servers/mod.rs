@@ -632,7 +632,19 @@ impl Servers {
 
     /// Volumes for which too few servers take data, or would without these.
     pub(crate) fn volumes_waiting(&self, without: &[ServerId]) -> impl Iterator<Item = VolumeId> {
-        let up = self.domains(|id, server| !without.contains(&id) && server.trouble.is_none());
+        self.volumes_lacking(|id, server| !without.contains(&id) && server.trouble.is_none())
+    }
+
+    /// Returns the volumes for which too few servers will take data even when all scans have ended.
+    pub(crate) fn volumes_waiting_after_scans(&self) -> impl Iterator<Item = VolumeId> {
+        self.volumes_lacking(|_, server| server.trouble.is_none() || server.is_scanning())
+    }
+
+    fn volumes_lacking(
+        &self,
+        takes_data: impl Fn(ServerId, &Server) -> bool,
+    ) -> impl Iterator<Item = VolumeId> {
+        let up = self.domains(takes_data);
         let waits = move |volume: &&VolumeEntry| !volume.takes_writes(up[&volume.class]);
         self.volumes.iter().filter(waits).map(|volume| volume.id)
     }
