@@ -26,7 +26,7 @@ pub(crate) struct Cluster {
     pub(crate) program: PathBuf,
     /// The disk of `server-1` comes first.
     pub(crate) disks: Vec<Disk>,
-    /// The number of servers.
+    /// The number of servers, including mocks.
     pub(crate) servers: usize,
     children: BTreeMap<String, Child>,
 }

@@ -1,15 +1,18 @@
 //! A server's disk: an ext4 filesystem on a sparse loop device.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
 use anyhow::Context;
+use rustix::fs::{Advice, fadvise, syncfs};
 
 use crate::command::output;
 use crate::sandbox;
 
+/// The operations that a hard disk makes in a second.
+pub(crate) const HARD_DISK: u32 = 150;
 /// A smaller disk would look full, and the cluster would drop its history.
 const BYTES: u64 = 2 << 40;
 const INODES_MIN: u64 = 1_000_000;
@@ -36,7 +39,7 @@ impl Disk {
         fs::File::create(&image)?.set_len(BYTES)?;
         let inodes = INODES_MIN.max(shards + shards / 4).to_string();
         let mut mkfs = Command::new("mkfs.ext4");
-        mkfs.args(["-q", "-b", "4096", "-J", "size=64", "-N", &inodes, "-d"]);
+        mkfs.args(["-q", "-b", "4096", "-G", "256", "-J", "size=64", "-N", &inodes, "-d"]);
         output(mkfs.arg(&home).arg(&image))?;
         let disk = Self { image, home };
         disk.mount()?;
@@ -47,6 +50,24 @@ impl Disk {
     pub(crate) fn make_cold(&self) -> anyhow::Result<()> {
         self.unmount()?;
         self.mount()
+    }
+
+    /// Evicts the large shards from the page cache while the disk stays mounted.
+    pub(crate) fn forget_shards(&self) -> anyhow::Result<()> {
+        syncfs(fs::File::open(&self.home)?)?;
+        for shard in self.shards(usize::MAX)? {
+            match fs::File::open(self.home.join(shard)) {
+                // The server has just deleted it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                file => fadvise(file?, 0, None, Advice::DontNeed)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards all writes that were not synced, and fails all I/O until the next mount.
+    pub(crate) fn cut_power(&self) -> anyhow::Result<()> {
+        output(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.home)).map(drop)
     }
 
     fn mount(&self) -> anyhow::Result<()> {

@@ -17,8 +17,8 @@ use okapifs::env::sim::SeededRandom;
 use okapifs::env::system::load_credentials;
 use okapifs::types::limits::{BLOCK, SESSION_SLOTS};
 use okapifs::types::{
-    Codec, FileKind, Incarnation, Ino, ServerEntry, ShardIndex, ShardPlace, StripeId, StripePiece,
-    StripeRecord, Width,
+    Codec, FileKind, Incarnation, Ino, ServerEntry, ShardHash, ShardIndex, ShardPlace, StripeId,
+    StripePiece, StripeRecord, Width,
 };
 use okapifs::wire::admin;
 use okapifs::wire::mutations::{Commit, CommitPiece, Op, PieceOutcome, Reply};
@@ -38,6 +38,7 @@ const BATCH: usize = SESSION_SLOTS as usize;
 pub(crate) struct Shard<'a> {
     pub(crate) server: &'a ServerEntry,
     pub(crate) id: ShardId,
+    pub(crate) hash: ShardHash,
     pub(crate) head: &'a [u8],
     pub(crate) data_bytes: u32,
 }
@@ -194,7 +195,7 @@ impl<'a> Filler<'a> {
             let server = &self.domains[index][pick(self.domains[index].len())];
             let id = ShardId { stripe: id, index: ShardIndex(u8::try_from(index)?) };
             let data_bytes = width.shard_bytes(length);
-            (self.deliver)(Shard { server, id, head: &head, data_bytes })?;
+            (self.deliver)(Shard { server, id, hash, head: &head, data_bytes })?;
             shards.push(ShardPlace { server: server.id, hash });
             epochs.push(server.epoch);
         }

@@ -10,8 +10,8 @@
 //! misses a required bound, or if the records that it reads grow faster than it has declared. Times
 //! never fail it, because loop devices do not seek and the state fits in memory.
 //!
-//! It needs root, loop devices, `/dev/fuse`, mkfs.ext4, ip and curl. The step `throttled` also
-//! needs cgroups v1.
+//! It needs root, loop devices, `/dev/fuse`, mkfs.ext4, ip and curl. The steps `throttled` and
+//! `upgrade` also need cgroups v1, and the latter needs xfs_io.
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
@@ -24,6 +24,7 @@ mod costs;
 mod disk;
 mod fill;
 mod heads;
+mod mocks;
 mod opens;
 mod report;
 mod sandbox;
@@ -41,7 +42,7 @@ use steps::{Plan, Step};
 
 #[derive(Parser, Debug)]
 struct Arguments {
-    /// The smaller of the two sizes. Below 2,000, some linear costs are too small to be noticed.
+    /// The smaller of the two sizes. Below 500, linear costs are too small to be noticed.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(100..))]
     stripes: u64,
 
@@ -87,7 +88,10 @@ impl Arguments {
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     match &arguments.inside {
-        None => sandbox::run(&arguments.dir, arguments.steps().contains(&Step::Throttled)),
+        None => {
+            let is_slow = |step: &Step| matches!(step, Step::Throttled | Step::Upgrade);
+            sandbox::run(&arguments.dir, arguments.steps().iter().any(is_slow))
+        }
         Some(dir) => run(&arguments, dir),
     }
 }

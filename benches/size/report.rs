@@ -6,6 +6,8 @@ pub(crate) const RECORDS: &str = "records read";
 /// With 2+1, these are the shards on a disk of 20 TB and the stripes of 100 TB of files.
 const DISK_SHARDS: f64 = 4.8e6;
 const CLUSTER_STRIPES: f64 = 12e6;
+/// A background task, such as an automatic snapshot, may read this many records during any step.
+const BURST_RECORDS: f64 = 2000.0;
 
 /// How the records that a step reads may grow when the data grows tenfold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,7 +101,7 @@ impl Row {
             Growth::Unchecked => return None,
         };
         let (from, to) = (small.figures.get(RECORDS), large.figures.get(RECORDS));
-        (to > factor * from + large.idle_records).then(|| {
+        (to > factor * from + large.idle_records + BURST_RECORDS).then(|| {
             format!("{}: its records grew from {from} to {to}, more than {factor} times", self.name)
         })
     }

@@ -53,6 +53,14 @@ pub(crate) fn cgroup() -> anyhow::Result<PathBuf> {
     std::env::var_os(CGROUP).map(PathBuf::from).context("the sandbox has no cgroup")
 }
 
+/// Returns all processes that the benchmark has started, including those without a run file.
+pub(crate) fn descendants() -> anyhow::Result<Vec<u32>> {
+    let all = fs::read_to_string(cgroup()?.join("cgroup.procs"))?;
+    let mut pids: Vec<u32> = all.lines().map(str::parse).collect::<Result<_, _>>()?;
+    pids.retain(|pid| *pid > 1 && *pid != std::process::id());
+    Ok(pids)
+}
+
 async fn supervise(mut command: Command) -> anyhow::Result<ExitCode> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -82,7 +90,8 @@ async fn exit_code(child: &mut Child) -> anyhow::Result<ExitCode> {
 fn create_cgroup() -> anyhow::Result<PathBuf> {
     let all = fs::read_to_string("/proc/self/cgroup")?;
     let own = all.lines().find_map(|line| Some(line.split_once(":blkio:")?.1));
-    let own = own.context("there is no blkio controller of cgroups v1: add --skip throttled")?;
+    let own =
+        own.context("there is no blkio controller of cgroups v1: add --skip throttled,upgrade")?;
     let path = format!("/sys/fs/cgroup/blkio{own}/okapifs-size-{}", std::process::id());
     fs::create_dir(&path).with_context(|| format!("{path} cannot be created"))?;
     Ok(path.into())

@@ -1,6 +1,7 @@
 //! Waits for conditions. A question to the leader costs records itself, so these functions watch
 //! counters for as long as they can, and ask for the status as rarely as possible.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -11,12 +12,20 @@ use crate::cluster::Cluster;
 use crate::common::processes::leader_of_whole_group;
 use crate::costs;
 
-/// The longest wait for a condition.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(600);
+/// The longest wait for a condition is the sum of these, because many steps do linear work.
+const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT_PER_STRIPE: Duration = Duration::from_millis(40);
 /// The longest wait for the monitors to become quiet. A rebuild keeps them busy for much longer.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
 /// A server's work can pause for this long, because it waits for its next heartbeat.
 const HEARTBEAT_GAP: Duration = Duration::from_millis(1200);
+
+static STRIPES: AtomicU32 = AtomicU32::new(0);
+
+/// Adapts all later waits to a cluster of this many stripes.
+pub(crate) fn allow_for(stripes: u64) {
+    STRIPES.store(u32::try_from(stripes).unwrap_or(u32::MAX), Ordering::Relaxed);
+}
 
 /// Waits until `is_so`, with pauses that grow with the time spent waiting.
 pub(crate) fn until(what: &str, is_so: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
@@ -37,8 +46,9 @@ fn poll(
     mut is_so: impl FnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
     let began = Instant::now();
+    let timeout = TIMEOUT + TIMEOUT_PER_STRIPE * STRIPES.load(Ordering::Relaxed);
     while !is_so()? {
-        ensure!(began.elapsed() < TIMEOUT, "gave up waiting until {what}");
+        ensure!(began.elapsed() < timeout, "gave up waiting until {what}");
         sleep(pause(began.elapsed()));
     }
     Ok(())

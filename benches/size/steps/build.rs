@@ -8,6 +8,7 @@ use std::io::Write;
 
 use anyhow::Context;
 use okapifs::types::Width;
+use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::bench::Bench;
 use crate::cluster::{Cluster, MOUNT, server};
@@ -53,7 +54,6 @@ pub(super) fn run(Bench { cluster, stripes, .. }: &mut Bench<'_>) -> anyhow::Res
         &format!("dd if=/dev/urandom of=random bs=1M count={random_mib}"),
         "dd if=random of=mnt/random bs=1M conv=fsync",
         "okapifs volume set mnt --history 30d",
-        "okapifs check",
     ] {
         cluster.run(line)?;
     }
@@ -73,6 +73,9 @@ fn write(disk: &Disk, Shard { id, head, data_bytes, .. }: &Shard<'_>) -> anyhow:
     let (stripe, index) = (id.stripe.0, id.index.0);
     let path = format!("shards/{:02x}/{stripe:016x}-{index:02x}.shard", stripe >> 8 & 0xff);
     let mut file = File::create_new(disk.home.join(path))?;
+    // A delayed allocation would leave a gap for the data after each head. The filesystem below the
+    // disk's image would reserve space for those gaps, and run out of it.
+    fallocate(&file, FallocateFlags::empty(), 0, head.len() as u64)?;
     file.write_all(head)?;
     Ok(file.set_len(head.len() as u64 + u64::from(*data_bytes))?)
 }

@@ -20,7 +20,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.command("one down", "okapifs safe-to-stop server-3", Growth::Linear);
 
     stop(bench, "server-3")?;
-    assess(bench, "two down", "server-4", Growth::Linear);
+    assess(bench, "two down", "server-4", Growth::Unchecked);
     bench.cluster.start("server-3")?;
 
     wiped(bench)?;

@@ -11,10 +11,9 @@ use crate::bench::Bench;
 use crate::cluster::server;
 use crate::command::Transfer;
 use crate::costs;
+use crate::disk::HARD_DISK;
 use crate::report::Growth;
 
-/// The operations that a hard disk makes in a second.
-const HARD_DISK: u32 = 150;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {

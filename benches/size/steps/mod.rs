@@ -9,17 +9,19 @@ mod janitor;
 mod monitors;
 mod node;
 mod starts;
+mod upgrade;
 mod web;
+mod wide;
 mod workloads;
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context;
 
 use crate::bench::Bench;
 use crate::cluster::Cluster;
 use crate::report::Report;
+use crate::waits;
 
 /// The steps in the order in which they run. Those that start an agent come after `Janitor`,
 /// because an agent always starts the janitor, which changes the data.
@@ -49,8 +51,11 @@ pub(crate) enum Step {
     Up,
     /// Run `rescue` and `recover`.
     Recover,
-    /// Upgrade a cluster that the last release has built.
+    /// Upgrade a cluster of the last release on slow disks, and cut its power, at a tenth of the
+    /// stripes.
     Upgrade,
+    /// Force an election and assess the health with 400 mock servers, at a tenth of the stripes.
+    Wide,
 }
 
 pub(crate) struct Plan {
@@ -78,7 +83,7 @@ impl Step {
             Self::Janitor => janitor::run,
             Self::Up => node::up_and_down,
             Self::Recover => node::rescue_and_recover,
-            Self::Upgrade => return None,
+            Self::Upgrade | Self::Wide => return None,
         })
     }
 }
@@ -90,6 +95,7 @@ impl Plan {
         if !main.is_empty() {
             self.with_cluster("main", stripes, build::SERVERS, report, |bench| {
                 build::run(bench)?;
+                bench.cluster.run("okapifs check")?;
                 for run in main {
                     let outcome = run(bench);
                     bench.note(outcome);
@@ -101,12 +107,12 @@ impl Plan {
         if let Some(released) = &self.released
             && self.steps.contains(&Step::Upgrade)
         {
-            self.with_cluster("upgrade", stripes, build::SERVERS, report, |bench| {
-                bench.cluster.program = bench.cluster.dir.join("okapifs");
-                install(released, &bench.cluster)?;
-                build::run(bench)?;
-                node::upgrade(bench, &self.program)
+            self.with_cluster("upgrade", stripes / 10, build::SERVERS, report, |bench| {
+                upgrade::run(bench, released, &self.program)
             });
+        }
+        if self.steps.contains(&Step::Wide) {
+            self.with_cluster("wide", stripes / 10, wide::SERVERS, report, wide::run);
         }
     }
 
@@ -120,6 +126,7 @@ impl Plan {
         work: impl FnOnce(&mut Bench<'_>) -> anyhow::Result<()>,
     ) {
         println!("{stripes:>9} building the {name} cluster");
+        waits::allow_for(stripes);
         let dir = self.dir.join(format!("{name}-{stripes}"));
         let outcome = Cluster::new(dir, &self.program, servers).and_then(|cluster| {
             let mut bench = Bench { cluster, stripes, report };
@@ -132,11 +139,4 @@ impl Plan {
             report.fail(stripes, format_args!("{error:#}"));
         }
     }
-}
-
-/// Replaces a cluster's program as a package manager does.
-fn install(program: &Path, cluster: &Cluster) -> anyhow::Result<()> {
-    let new = cluster.program.with_extension("new");
-    fs::copy(program, &new)?;
-    Ok(fs::rename(new, &cluster.program)?)
 }
