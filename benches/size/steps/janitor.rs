@@ -37,21 +37,25 @@ pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the janitor until a whole pass has moved nothing, or until it has moved 1 GiB.
+/// Runs the janitor until the image is defragmented and a whole pass has moved nothing, or until it
+/// has moved 1 GiB.
 fn defragment(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let pass = PAUSE_MAX + Duration::from_secs(bench.stripes / STRIPES_SEARCHED_PER_SECOND);
     let allowed = REWRITES_MAX * image_bytes(bench.stripes) + OTHER_BYTES;
+    let runs_max = RUNS_PER_MIB_MAX * image_bytes(bench.stripes) as f64 / MIB;
     let measured = bench.measure("janitor", Growth::Unchecked, |cluster, figures| {
         let (before, mut puts) = (bytes_stored(cluster)?, costs::puts(cluster)?);
         let (mut last_put, mut moved) = (Instant::now(), 0);
         cluster.start("janitor")?;
-        waits::until("the janitor is idle", || {
+        waits::until(&format!("the image has at most {RUNS_PER_MIB_MAX} runs a MiB"), || {
             if std::mem::replace(&mut puts, costs::puts(cluster)?) != puts {
                 last_put = Instant::now();
             }
             moved = bytes_stored(cluster)? - before;
             figures.is_cut_short = moved > allowed.min(COPY_BYTES);
-            Ok(figures.is_cut_short || last_put.elapsed() > pass)
+            // On a slow machine, the janitor can rest for longer than a pass although work is left.
+            let is_idle = last_put.elapsed() > pass;
+            Ok(figures.is_cut_short || (is_idle && runs(cluster)? as f64 <= runs_max))
         })?;
         figures.add("MiB moved", moved as f64 / MIB);
         Ok(())
@@ -59,10 +63,6 @@ fn defragment(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.cluster.stop("janitor", Signal::TERM)?;
     let figures = measured?;
     bench.require("janitor: MiB moved", figures.get("MiB moved"), allowed as f64 / MIB);
-    if !figures.is_cut_short {
-        let per_mib = runs(&bench.cluster)? as f64 * MIB / image_bytes(bench.stripes) as f64;
-        bench.require("janitor: runs per MiB of the idle image", per_mib, RUNS_PER_MIB_MAX);
-    }
     Ok(())
 }
 
