@@ -38,9 +38,10 @@ trap 'kill -- "-$suites" 2> /dev/null || true' EXIT
 # attributes; ip and nft for hosts in network namespaces; a browser, and npm for its driver;
 # libfaketime for a wrong clock; tools that build and check the package; emulated older CPUs;
 # filesystems for mirrors, and one without permissions; and strace, to kill a process at a chosen
-# call. Every system has coreutils, findutils, util-linux, e2fsprogs and tar.
+# call. The size benchmark needs curl.
+# Every system has coreutils, findutils, util-linux, e2fsprogs and tar.
 missing=()
-for tool in git make rsync sqlite3 chromium npm lintian shellcheck strace; do
+for tool in git make rsync sqlite3 chromium npm lintian shellcheck strace curl; do
     command -v "$tool" > /dev/null || missing+=("$tool")
 done
 command -v getfattr > /dev/null || missing+=(attr)
@@ -89,6 +90,11 @@ unit_tests() {
 # system_tests [FLAG]... [FILTER]...: the runner itself refuses a filter that matches no test.
 system_tests() {
     cargo test "${build[@]}" --test system -- "$@"
+}
+
+# size_benchmark [FLAG]...: `cargo bench` would always make an optimized build.
+size_benchmark() {
+    cargo test "${build[@]}" --bench size -- "$@"
 }
 
 # simulate COUNT: the seeds follow from the commit, so that a failure can be repeated.
