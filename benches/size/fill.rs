@@ -32,6 +32,8 @@ pub(crate) const SNAPSHOTS: u64 = 30;
 const STRIPE_BYTES: u32 = 2 << 20;
 const FILES_PER_DIRECTORY: u64 = 1000;
 const OVERWRITES_PER_STRIPE: usize = 128;
+/// The monitors must apply this many stripes of overwrites within one request's timeout.
+const OVERWRITE_BATCH: usize = 16;
 const BATCH: usize = SESSION_SLOTS as usize;
 
 /// A shard that is about to be committed. Its data consists of zeros.
@@ -127,8 +129,10 @@ impl<'a> Filler<'a> {
             };
             let share = (round..overwrites).step_by(SNAPSHOTS as usize);
             let pieces = Vec::from_iter(share.enumerate().map(piece));
-            self.write(&[ino], pieces.chunks(OVERWRITES_PER_STRIPE).map(Vec::from).collect())
-                .await?;
+            for some in pieces.chunks(OVERWRITE_BATCH * OVERWRITES_PER_STRIPE) {
+                self.write(&[ino], some.chunks(OVERWRITES_PER_STRIPE).map(Vec::from).collect())
+                    .await?;
+            }
         }
         Ok(())
     }

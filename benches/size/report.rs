@@ -107,7 +107,7 @@ impl Row {
     }
 
     fn print(&self) {
-        let [small, large] = &self.sizes[..] else { return };
+        let [small, large] = &self.sizes[..] else { return self.print_only_size() };
         let added = large.stripes - small.stripes;
         let (unit, added, beyond) = match self.growth {
             Growth::LinearOnDisk => {
@@ -131,9 +131,19 @@ impl Row {
             }
         }
     }
+
+    /// Prints the figures of a step that has failed at the other size.
+    fn print_only_size(&self) {
+        for Measurement { stripes, figures, .. } in &self.sizes {
+            println!("{} (only at {stripes} stripes)", self.name);
+            for &(cost, value) in &figures.values {
+                print_line(cost, [number(value)]);
+            }
+        }
+    }
 }
 
-fn print_line(cost: &str, columns: [String; 5]) {
+fn print_line<const N: usize>(cost: &str, columns: [String; N]) {
     println!("  {cost:<28}{}", columns.map(|column| format!("{column:>13}")).concat());
 }
 

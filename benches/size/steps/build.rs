@@ -37,9 +37,10 @@ pub(super) fn run(Bench { cluster, stripes, .. }: &mut Bench<'_>) -> anyhow::Res
     };
     tokio::runtime::Runtime::new()?.block_on(async {
         let mut filler = Filler::open(&cluster.root(), WIDTH, &deliver).await?;
-        filler.add_files(*stripes).await?;
-        filler.add_image(*stripes).await?;
-        filler.close().await
+        filler.add_files(*stripes).await.context("adding the files")?;
+        println!("{stripes:>9} adding the disk image");
+        filler.add_image(*stripes).await.context("adding the disk image")?;
+        filler.close().await.context("closing the session")
     })?;
 
     cluster.start_all("server-")?;
