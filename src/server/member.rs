@@ -144,11 +144,14 @@ impl MemberTask {
                 Err(CallFailure::Later(why)) => self.retry(&mut membership, &mut link, &why),
             }
             let standing = membership.standing();
+            // The scan reads large shards once there is a standing, which must not delay `ready`.
+            if let Some(standing) = standing
+                && let Some(ready) = ready.take()
+            {
+                ready(standing.member.server);
+            }
             *self.shared.standing.write() = standing;
             if let Some(standing) = standing {
-                if let Some(ready) = ready.take() {
-                    ready(standing.member.server);
-                }
                 let now = self.shared.clock.monotonic();
                 self.testify(|witness| {
                     witness.hear(&mut settling, membership.seen(), standing.heard);
