@@ -15,6 +15,7 @@ mod wide;
 mod workloads;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Context;
 
@@ -22,6 +23,9 @@ use crate::bench::Bench;
 use crate::cluster::Cluster;
 use crate::report::Report;
 use crate::waits;
+
+/// Paced background work reads some records within this time.
+const QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// The steps in the order in which they run. Those that start an agent come after `Janitor`,
 /// because an agent always starts the janitor, which changes the data.
@@ -96,6 +100,8 @@ impl Plan {
             self.with_cluster("main", stripes, build::SERVERS, report, |bench| {
                 build::run(bench)?;
                 bench.cluster.run("okapifs check")?;
+                // The servers are still making their first backups of the metadata.
+                waits::until("the monitors are idle", || bench.cluster.is_quiet(QUIET_TIME))?;
                 for run in main {
                     let outcome = run(bench);
                     bench.note(outcome);

@@ -73,7 +73,7 @@ fn check_window(
             Some(reference) if (reference.parts, reference.bytes) == total => {}
             Some(reference) => problems.push(mismatch((stripe, ino, window), total, &reference)),
             None => {
-                problems.push(format!("stripe {stripe} does not know of its bytes of inode {ino}"))
+                problems.push(format!("stripe {stripe} does not know of its bytes of inode {ino}"));
             }
         }
     }
