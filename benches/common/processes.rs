@@ -20,7 +20,11 @@ pub(crate) fn processes(dir: &Path) -> anyhow::Result<Vec<(String, u32)>> {
         let path = entry?.path();
         if path.extension().is_some_and(|end| end == "json") {
             let name = path.file_stem().context("a name")?.to_string_lossy().into_owned();
-            found.push((name, pid(&path)?));
+            match pid(&path) {
+                // The process has just ended.
+                Err(_) if !path.exists() => {}
+                pid => found.push((name, pid?)),
+            }
         }
     }
     found.sort();

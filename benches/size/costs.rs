@@ -50,7 +50,11 @@ impl Sample {
     pub(crate) fn begin(cluster: &Cluster) -> anyhow::Result<Self> {
         let sample = Self::take(cluster)?;
         for pid in sample.processes.keys() {
-            fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
+            match fs::write(format!("/proc/{pid}/clear_refs"), "5") {
+                // The process has just ended.
+                Err(_) if memory(*pid).is_err() => {}
+                written => written?,
+            }
         }
         Ok(sample)
     }
