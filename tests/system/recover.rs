@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
 use crate::common::nodes::{Machines, SLOW};
 use crate::common::runner::tests;
@@ -238,7 +238,20 @@ fn two_of_three_monitors_are_lost() {
 
 fn all_three_monitors_are_lost() {
     let (mut machines, contents) = three_machines();
+    // The recovery uses the first machine's backup, so no other server may see a later state.
+    for number in 2..=3 {
+        for name in ["agent".to_owned(), format!("server-host{number}")] {
+            let file = fs::read(machines.home(number).join(format!("run/{name}.json")));
+            let process: serde_json::Value =
+                serde_json::from_slice(&file.expect("read")).expect("JSON");
+            send(process["pid"].as_u64().expect("a pid") as u32, libc::SIGSTOP);
+        }
+    }
+    let backup = Path::new(&disk(&machines, 1)).join("server-1/backup/metadata");
+    let backup_bytes = || fs::metadata(&backup).expect("it exists").len();
+    let before = backup_bytes();
     let (home, old_token) = (machines.home(1), machines.token(&[]));
+    wait_for("the backup has the token", SLOW, || (backup_bytes() != before).then_some(()));
     for number in 1..=2 {
         lose_boot_disk(&mut machines, number);
     }
