@@ -26,7 +26,7 @@ use crate::text::print;
 use crate::types::{
     Ino, PlacementMap, ServerId, ShardHash, ShardIndex, StripeId, StripeRecord, TICKET_LIFE,
 };
-use crate::wire::admin::{Request, Response, Status, counted};
+use crate::wire::admin::{Request, Response, counted};
 use crate::wire::shards::{self, ShardId, Verdict};
 use crate::wire::{self};
 
@@ -73,9 +73,24 @@ struct Wrong {
     is_unanswered: bool,
 }
 
+/// Waits until no server is scanning its disk. Until then, a server cannot tell a missing shard from
+/// one that it has yet to find.
+async fn wait_for_scans(admin: &Admin) -> anyhow::Result<()> {
+    let (line, mut has_waited) = (print::Status::new(), false);
+    while let Some(scan) = summary::scans(&admin.status().await?).next() {
+        if !std::mem::replace(&mut has_waited, true) {
+            print::note("the check begins when all servers have scanned their disks");
+        }
+        line.show(scan);
+        tokio::time::sleep(SCAN_INTERVAL).await;
+    }
+    Ok(())
+}
+
 impl Check {
     pub(crate) async fn begin(cluster: &find::Cluster, deep: bool) -> anyhow::Result<Self> {
         let admin = Admin::connect(cluster).await?;
+        wait_for_scans(&admin).await?;
         let placement = admin.placement().await?;
         let opening = placement.servers.iter().map(|server| async {
             let opened = Connection::open(
@@ -158,7 +173,7 @@ impl Check {
 
     /// Checks the shards of all stripes.
     pub(crate) async fn stripes(&mut self) -> anyhow::Result<()> {
-        let total = self.wait_for_scans().await?.stripes.total;
+        let total = self.admin.status().await?.stripes.total;
         let bar = print::progress(total, "stripes");
         let limit = if self.deep { DEEP_PORTION_STRIPES } else { PORTION_STRIPES };
         let mut after = StripeId(0);
@@ -176,21 +191,6 @@ impl Check {
                 self.tell_unlisted();
                 return Ok(());
             }
-        }
-    }
-
-    /// Returns the status once no server is scanning its disk. Until then, a server cannot tell a
-    /// missing shard from one that it has yet to find.
-    async fn wait_for_scans(&self) -> anyhow::Result<Status> {
-        let (line, mut has_waited) = (print::Status::new(), false);
-        loop {
-            let status = self.admin.status().await?;
-            let Some(scan) = summary::scans(&status).next() else { return Ok(status) };
-            if !std::mem::replace(&mut has_waited, true) {
-                print::note("the shards are checked when all servers have scanned their disks");
-            }
-            line.show(scan);
-            tokio::time::sleep(SCAN_INTERVAL).await;
         }
     }
 

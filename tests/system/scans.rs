@@ -67,6 +67,10 @@ fn up_does_not_wait_for_scans_but_check_does() {
     let mut notes = BufReader::new(check.stderr.take().expect("piped")).lines();
     let note = notes.next().expect("a note").expect("read");
     assert!(note.contains("when all servers have scanned"), "{note}");
+    // A scan can take hours, so `check` must not rely on a connection from before its wait.
+    cluster.signal_server("server-1", libc::SIGKILL);
+    cluster.wait_server("server-1", false);
+    cluster.up();
     thread::scope(|scope| {
         let mut file = File::create(cluster.mnt().join("new")).expect("created");
         file.write_all(&content).expect("buffered");
