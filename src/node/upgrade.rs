@@ -27,6 +27,9 @@ use crate::wire::admin::{Status, counted};
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the cluster if it does not advance.
 const WELL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The status does not show how far a listing is, so the wait for one grows by this much with each
+/// stripe. A server has at most one shard of a stripe, and lists it in a small part of this time.
+const LISTING_TIME_PER_STRIPE: Duration = Duration::from_millis(1);
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// A shorter wait for a scan is not worth a message or a background process.
 const SHORT_SCAN: Duration = Duration::from_secs(10);
@@ -45,8 +48,8 @@ pub(crate) enum OnScan {
 enum Cluster {
     /// It can spare a member. This many outdated servers are ahead of the unit in the queue.
     Well { ahead: u32 },
-    /// Servers are scanning or listing their shards. The description changes as they advance.
-    Busy(String),
+    /// Servers are scanning or listing their shards. `work` must change within `timeout`.
+    Busy { work: String, timeout: Duration },
 }
 
 /// Restarts the outdated processes of the node in `dir`, and replaces all outdated mounts.
@@ -150,10 +153,10 @@ async fn wait_until_spared(
                 }
             }
             Cluster::Well { .. } => return Ok(true),
-            Cluster::Busy(work) => {
+            Cluster::Busy { work, timeout } => {
                 if work != latest.0 {
                     latest = (work.clone(), Instant::now());
-                } else if latest.1.elapsed() > WELL_TIMEOUT {
+                } else if latest.1.elapsed() > timeout {
                     return Err(gave_up(&what, &format!(" ({work})")));
                 }
                 if busy_since.get_or_insert_with(Instant::now).elapsed() > SHORT_SCAN {
@@ -176,16 +179,21 @@ async fn look(dir: &NodeDir) -> anyhow::Result<Option<Cluster>> {
     let status = admin.status().await?;
     let scans = Vec::from_iter(summary::scans(&status));
     if !scans.is_empty() {
-        return Ok(Some(Cluster::Busy(scans.join("; "))));
+        return Ok(Some(Cluster::Busy { work: scans.join("; "), timeout: WELL_TIMEOUT }));
     }
     let losses = admin.losses(&[]).await?;
     if !losses.unsure.is_empty() {
         let servers = counted(losses.unsure.len() as u64, "server");
-        return Ok(Some(Cluster::Busy(format!("the shards of {servers} are being listed"))));
+        let work = format!("the shards of {servers} are being listed");
+        return Ok(Some(Cluster::Busy { work, timeout: listing_timeout(status.stripes.total) }));
     }
     let are_all_up = status.monitors.iter().all(|monitor| monitor.state == ServerState::Up);
     let is_well = are_all_up && losses.at_risk + losses.unreadable == 0;
     Ok(is_well.then(|| Cluster::Well { ahead: outdated_ahead(&status) }))
+}
+
+fn listing_timeout(stripes: u64) -> Duration {
+    WELL_TIMEOUT + LISTING_TIME_PER_STRIPE * u32::try_from(stripes).unwrap_or(u32::MAX)
 }
 
 /// Counts the outdated servers of other machines that precede the first one of this machine.
