@@ -59,6 +59,7 @@ pub(crate) const MARKS: &[&str] = &[
     "cached heads are loaded",
     "a cache of heads is unusable",
     "a scan reads heads",
+    "a listing waits for its turn",
     "the janitor rewrites data",
 ];
 

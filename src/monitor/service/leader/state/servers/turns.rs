@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use super::closed::ClosedRanges;
 use super::{Cause, Inventory, LIST_INTERVAL, Server, Servers};
+use crate::env::{knob, sometimes};
 use crate::types::{ServerId, limits};
 use crate::wire::servers::Listing;
 
@@ -37,7 +38,10 @@ impl Servers {
         let gets_turn = due.is_some_and(|cause| self.is_next(server, cause, now));
         let server = self.servers.get_mut(&id)?;
         match server.inventory {
-            Inventory::Partial { .. } if !gets_turn => return None,
+            Inventory::Partial { .. } if !gets_turn => {
+                sometimes!("a listing waits for its turn");
+                return None;
+            }
             Inventory::Complete { .. } if !gets_turn => return server.closed.ask(),
             Inventory::Partial { .. } => {}
             Inventory::Complete { .. } => {
@@ -60,7 +64,7 @@ impl Servers {
         };
         let listing = self.servers.values().filter(|other| !other.is_scanning());
         let taken: u64 = listing.filter(comes_first).map(Server::share).sum();
-        server.share() == 0 || taken + server.share() <= TURNS * TURN_BYTES
+        server.share() == 0 || taken + server.share() <= knob(TURNS, 2) * turn_bytes()
     }
 }
 
@@ -71,6 +75,10 @@ impl Server {
 
     /// Returns how much of a turn it needs.
     fn share(&self) -> u64 {
-        self.usage.used_bytes.min(TURN_BYTES)
+        self.usage.used_bytes.min(turn_bytes())
     }
+}
+
+fn turn_bytes() -> u64 {
+    knob(TURN_BYTES, limits::BLOCK.into())
 }
