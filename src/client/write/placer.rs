@@ -360,7 +360,17 @@ impl Placer {
         server: ServerId,
         result: Result<Epoch, ShardError>,
     ) -> Event {
+        let is_outdated = |epoch: Epoch| {
+            let map = self.session.placement();
+            map.servers.iter().any(|entry| entry.id == server && entry.epoch > epoch)
+        };
         match result {
+            // The monitors would refuse every commit until this server has learned its new epoch,
+            // and a stripe is lost after a few refusals.
+            Ok(epoch) if is_outdated(epoch) => {
+                log::debug!("server {server} has stored a shard at its outdated epoch {epoch}");
+                Event::Failed(index, server)
+            }
             Ok(epoch) => Event::Finished(index, server, epoch),
             Err(ShardError::Refused(Refusal::Full)) => {
                 if self.full.lock().note(server, self.session.monotonic()) {

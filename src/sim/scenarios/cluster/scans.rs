@@ -7,12 +7,17 @@ use tokio::time::{Instant, timeout};
 
 use super::files::Files;
 use super::{MIB, assert_stays, server, wait_for_status};
+use crate::config::find;
+use crate::env::system::monitors::MonitorLinks;
+use crate::monitor::namespace::query;
 use crate::sim::checks::{check_at_rest, check_leaks};
 use crate::sim::cluster::{Cluster, Shape};
+use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
-use crate::types::{Health, ServerChanges, ServerDuty, ServerState};
+use crate::types::{Health, Incarnation, ServerChanges, ServerDuty, ServerState};
 use crate::wire::admin::{Request, Response, Status};
 use crate::wire::events::EventKind;
+use crate::wire::metadata;
 
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 
@@ -103,6 +108,33 @@ fn a_server_whose_scan_stalls_counts_as_down_until_it_advances() {
             server(status, "server-1").unwrap().state == ServerState::Down
         })
         .await;
+        check_at_rest(cluster).await;
+    });
+}
+
+/// A server registers during its scan, and again after it. If a monitor forwards the first request
+/// late, the leader raises the epoch once more, and the server learns of that only with its next
+/// heartbeat.
+#[test]
+fn writes_survive_a_registration_that_arrives_late() {
+    const PATIENCE: Duration = Duration::from_secs(1);
+    scenario(Shape::SMALL, async |cluster| {
+        let files = Files::on(cluster, 1);
+        files.fill("old", MIB).await;
+        let id = server(&cluster.admin.status().await.unwrap(), "server-1").unwrap().id;
+        let record = || cluster.newest(|state| query::server(state, id)).unwrap().unwrap();
+        let (epoch, mut late) = (record().epoch, record().info);
+        late.instance = late.instance.wrapping_sub(1);
+        let credentials = find::credentials(&cluster.dir.of("server-1")).unwrap();
+        let monitors = [cluster.host("monitor-1").address()];
+        let (links, _notices) = MonitorLinks::start(&monitors, credentials, Incarnation(0));
+        let write = async {
+            links.ask(&metadata::Request::Register(late), PATIENCE, PATIENCE).await.unwrap();
+            assert!(record().epoch > epoch);
+            files.fill("new", 100_000).await;
+        };
+        Fault::new(Kind::Cut, &["server-1"]).from(&["monitor-1"]).during(cluster, write).await;
+        Files::on(cluster, 2).assert_filled("new", 100_000).await;
         check_at_rest(cluster).await;
     });
 }
