@@ -17,6 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const TIMEOUT_PER_STRIPE: Duration = Duration::from_millis(40);
 /// The longest wait for the monitors to become quiet. A rebuild keeps them busy for much longer.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(60);
+/// Paced background work reads some records within this time.
+const IDLE_WINDOW: Duration = Duration::from_secs(3);
 /// A server's work can pause for this long, because it waits for its next heartbeat.
 const HEARTBEAT_GAP: Duration = Duration::from_millis(1200);
 
@@ -60,6 +62,11 @@ impl Cluster {
         let before = costs::records_read(self)?;
         sleep(window);
         Ok(costs::records_read(self)?.saturating_sub(before) as f64 <= self.idle_records(window))
+    }
+
+    /// Waits until the monitors have finished all their background work.
+    pub(crate) fn wait_until_idle(&self) -> anyhow::Result<()> {
+        until("the monitors are idle", || self.is_quiet(IDLE_WINDOW))
     }
 
     /// Gives the monitors time to finish their background work.

@@ -25,7 +25,11 @@ pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
 
     wiped(bench)?;
     bench.cluster.start("server-4")?;
-    bench.cluster.run("okapifs server maintenance server-4 --end").map(drop)
+    bench.cluster.run("okapifs server maintenance server-4 --end")?;
+    // The leader stays busy for a time that grows with the shards that were missing, and the next
+    // steps would count those records as their own.
+    bench.cluster.wait_until_whole()?;
+    bench.cluster.wait_until_idle()
 }
 
 /// Runs the commands that assess the health. `servers` are the ones that they ask about.

@@ -32,7 +32,7 @@ pub(super) fn run(bench: &mut Bench<'_>) -> anyhow::Result<()> {
         for number in 0..SNAPSHOTS {
             cluster.run(&format!("okapifs snapshot delete old-{number} mnt"))?;
         }
-        waits::until("the history is freed", || cluster.is_quiet(Duration::from_secs(3)))
+        cluster.wait_until_idle()
     })?;
     Ok(())
 }

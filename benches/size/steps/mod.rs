@@ -15,7 +15,6 @@ mod wide;
 mod workloads;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::Context;
 
@@ -23,9 +22,6 @@ use crate::bench::Bench;
 use crate::cluster::Cluster;
 use crate::report::Report;
 use crate::waits;
-
-/// Paced background work reads some records within this time.
-const QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// The steps in the order in which they run. Those that start an agent come after `Janitor`,
 /// because an agent always starts the janitor, which changes the data.
@@ -101,7 +97,7 @@ impl Plan {
                 build::run(bench)?;
                 bench.cluster.run("okapifs check")?;
                 // The servers are still making their first backups of the metadata.
-                waits::until("the monitors are idle", || bench.cluster.is_quiet(QUIET_TIME))?;
+                bench.cluster.wait_until_idle()?;
                 for run in main {
                     let outcome = run(bench);
                     bench.note(outcome);

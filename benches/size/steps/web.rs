@@ -21,7 +21,8 @@ const QUERIES: &[(Growth, &str)] = &[
     (Constant, "traffic"),
     (Constant, "losses?server=server-3"),
     (Constant, "dir?path=MNT/small"),
-    (Linear, "dir?path=MNT/flat"),
+    // No directory is listed twice, because the mount's cache would hold only the smaller one.
+    (Linear, "dir?path=MNT/tree"),
     (Linear, "dir?path=MNT/flat&sort=size"),
     (Linear, "sizes?path=MNT/small"),
     (Constant, "versions?path=MNT/vm/image"),
