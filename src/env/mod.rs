@@ -29,11 +29,15 @@ macro_rules! simulated {
 use simulated;
 
 /// Marks a path that the simulator must reach sometimes, and at which it can inject a fault. The
-/// names are listed in `sim::marks`. Outside `cfg(test)` it expands to nothing.
+/// names are listed in `sim::marks`. A system test can kill a debug build at any mark
+/// (`system::traps`), so a path that only real processes take can have an unlisted mark. In a
+/// release build it expands to nothing.
 macro_rules! sometimes {
     ($name:literal) => {
         #[cfg(test)]
         $crate::env::sim::process::reach($name);
+        #[cfg(debug_assertions)]
+        $crate::env::system::traps::reach($name);
     };
 }
 pub(crate) use sometimes;

@@ -23,6 +23,8 @@ pub mod rpc;
 pub(crate) mod run_socket;
 pub(crate) mod shared_table;
 pub(crate) mod side_by_side;
+#[cfg(debug_assertions)]
+pub(crate) mod traps;
 
 pub(crate) use credentials::LoadError;
 pub use credentials::load_credentials;
