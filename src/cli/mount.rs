@@ -17,6 +17,7 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// Options (-o): config=DIR (the client configuration; otherwise --cluster, OKAPIFS_CLUSTER or
 /// /etc/okapifs), ro, bg (keep trying in the background if the cluster is unreachable), nosuid,
 /// nodev, noexec, noatime, nonempty, sync_on_close (closing a file waits until it is durable),
+/// dirsync (changes of names and attributes wait until they are durable), sync (writes do too),
 /// inode32 (for 32-bit programs), idmap (allow idmapped mounts, for containers),
 /// snapshot=NAME (mount that snapshot read-only), snapdir=NAME or
 /// snapdir=off (rename or hide .snapshot), memory=SIZE (for buffers and caches), log=FILE,

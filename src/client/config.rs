@@ -39,12 +39,14 @@ pub struct Config {
     pub sync_on_close: bool,
 }
 
-/// How a mount presents snapshots.
+/// How a mount presents the filesystem: the mount options that the public [`Config`] lacks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct View {
     /// The snapshot to show instead of the present.
     pub(crate) snapshot: Option<String>,
     pub(crate) snapdir: Snapdir,
+    /// Whether changes of names and attributes are durable when their calls return.
+    pub(crate) dirsync: bool,
 }
 
 /// The name of the directory that lists snapshots.

@@ -10,6 +10,7 @@ use tokio::runtime::Handle as Runtime;
 use super::answer::begin;
 use super::metrics::{Kind, Wait};
 use super::mount_state::Shared;
+use super::nfs::NfsWarning;
 use super::reply::{Answer, Reply};
 use crate::client::journal::requests::Call;
 use crate::types::Ino;
@@ -20,6 +21,7 @@ pub(super) struct Adapter {
     /// Runs the calls that do not complete at once.
     pub(super) runtime: Runtime,
     pub(super) allows_idmap: bool,
+    pub(super) nfs_warning: NfsWarning,
 }
 
 impl Adapter {
@@ -76,6 +78,7 @@ impl Adapter {
         reply: R,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
+        self.nfs_warning.check(by.pid());
         let reply = Reply::new(by, self.arrive(by), reply, &self.mine.watch, Wait::begin(kind));
         let question = reply.question();
         let call = Box::pin(call(Arc::clone(&self.mine), reply));

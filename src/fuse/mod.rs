@@ -93,6 +93,7 @@ mod mount_state;
 mod mountinfo;
 mod mountpoint;
 mod names;
+mod nfs;
 mod notify;
 mod pause;
 mod privileges;

@@ -41,6 +41,7 @@ use super::handover::{Resumption, Terms};
 use super::listening::Listening;
 use super::mount_state::Shared;
 use super::mountpoint::{self, MountError, Place, SUBTYPE, Wanted, c_string, detach, umount2};
+use super::nfs::NfsWarning;
 use super::notify::Notifier;
 use super::translate::Numbers;
 use super::watch::Watch;
@@ -360,6 +361,11 @@ impl MountFlags {
         self.0 & libc::MS_RDONLY != 0
     }
 
+    /// Returns true if a change of a directory must be durable when its call returns.
+    pub(crate) fn syncs_directories(self) -> bool {
+        self.0 & (libc::MS_DIRSYNC | libc::MS_SYNCHRONOUS) != 0
+    }
+
     /// Returns true if reads do not update the access time.
     pub fn is_no_atime(self) -> bool {
         self.0 & libc::MS_NOATIME != 0
@@ -434,7 +440,12 @@ pub(super) fn begin<T>(
     let shared =
         Arc::new(Shared::new(Arc::clone(&fs), numbers, Arc::clone(&notifier), invalidations));
     let (allows_idmap, threads) = (options.flags.0 & IDMAP != 0, threads());
-    let adapter = Adapter { mine: Arc::clone(&shared), runtime: runtime.clone(), allows_idmap };
+    let adapter = Adapter {
+        mine: Arc::clone(&shared),
+        runtime: runtime.clone(),
+        allows_idmap,
+        nfs_warning: NfsWarning::new(),
+    };
     let (session, outcome) = handshake(adapter, &fuse_device, threads)?;
     notifier.begin(session.notifier());
     invalidate::start(notifier, queue)?;

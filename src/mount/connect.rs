@@ -87,7 +87,7 @@ pub(super) fn restart(
 
 fn config(request: &Request<'_>, cluster: Cluster, at: &Path) -> anyhow::Result<client::Config> {
     let Request { options, source, .. } = request;
-    Ok(client::Config {
+    Ok(options.configure(client::Config {
         monitors: cluster.monitors,
         subdir: source.subdir.clone(),
         credentials: cluster.credentials,
@@ -95,10 +95,10 @@ fn config(request: &Request<'_>, cluster: Cluster, at: &Path) -> anyhow::Result<
         run_dir: request.run_dir()?,
         remember: Some(remember_monitors(cluster.config_dir.join(ClientFile::NAME))),
         config_dir: cluster.config_dir,
-        read_only: options.flags.is_read_only(),
-        no_atime: options.flags.is_no_atime(),
-        sync_on_close: options.sync_on_close,
-    })
+        read_only: false,
+        no_atime: false,
+        sync_on_close: false,
+    }))
 }
 
 /// Whether none of the monitors named in the source answers promptly. One that refuses this client

@@ -1,15 +1,15 @@
 //! Parses the arguments of `mount`: the source and the `-o` list.
 //!
-//! mount(8) and fstab pass three kinds of options: OkapiFS's own, the generic ones that the kernel
-//! handles for every filesystem, and options for other programs (`_netdev`, `nofail`, `x-…`), which
-//! only have to be accepted. Any other option is treated as a typo and rejected, unless `mount -s`
-//! is used to ignore it.
+//! [`TABLE`] lists every option with its [`Enforcer`]. Any other option is treated as a typo and
+//! rejected, unless `mount -s` is used to ignore it.
 
 use std::path::PathBuf;
 
 use anyhow::{anyhow, bail};
 
-use crate::client::{MemoryBudget, Snapdir, View};
+use self::Enforcer::{Client, Kernel, Neither};
+use self::Syntax::{Checked, Flag, Prefix, Switch, Value};
+use crate::client::{Config, MemoryBudget, Snapdir, View};
 use crate::config::find;
 use crate::env::system::memory;
 use crate::fuse::MountFlags;
@@ -55,10 +55,10 @@ pub(crate) struct Options {
     /// If the cluster is unreachable, retry in the background until it is back.
     pub(crate) bg: bool,
     /// `close` waits until the file is durable.
-    pub(crate) sync_on_close: bool,
+    sync_on_close: bool,
     /// Programs see inode numbers that fit into 32 bits.
     pub(crate) inode32: bool,
-    /// `snapshot=` and `snapdir=`.
+    /// The client's settings, besides those of [`Self::configure`].
     pub(crate) view: View,
     /// `memory=`.
     memory: Option<MemoryBudget>,
@@ -72,30 +72,109 @@ pub(crate) struct Options {
     pub(crate) contexts: Vec<(String, String)>,
 }
 
-/// Options that are accepted but have no effect, because they are meant for other programs or
-/// describe the existing behaviour.
-const ACCEPTED: &[&str] = &[
-    "_netdev",
-    "_rnetdev",
-    "nofail",
-    "auto",
-    "noauto",
-    "nouser",
-    "nousers",
-    "noowner",
-    "nogroup",
-    "iversion",
-    "noiversion",
-    "mand",
-    "nomand",
-    "strictatime",
-    "nostrictatime",
-    "lazytime",
-    "nolazytime",
-    "loud",
-    "silent",
-    "allow_other",
-    "default_permissions",
+/// The only component that makes an option take effect on a running mount.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Enforcer {
+    /// The daemon must not enforce such an option too, because it never learns of a `remount`.
+    Kernel,
+    /// The client, or its FUSE adapter.
+    Client,
+    Neither,
+}
+
+/// How an option is written, and how it is stored in [`Options`].
+#[derive(Clone, Copy)]
+pub(crate) enum Syntax {
+    /// `NAME` or `NAME=SCOPE`, for one of the [`MountFlags`].
+    Flag,
+    /// `NAME`.
+    Switch(fn(&mut Options)),
+    /// `NAME=VALUE`.
+    Value(fn(&mut Options, &str) -> anyhow::Result<()>),
+    /// Like [`Value`], but a missing value counts as empty, so that even `mount -s` reports it.
+    Checked(fn(&mut Options, &str) -> anyhow::Result<()>),
+    /// Any word that begins with the name.
+    Prefix,
+}
+
+const IGNORED: Syntax = Switch(|_| ());
+const IGNORED_VALUE: Syntax = Value(|_, _| Ok(()));
+
+/// Every option that a mount accepts.
+pub(crate) const TABLE: &[(&str, Enforcer, Syntax)] = &[
+    ("ro", Kernel, Flag),
+    ("rw", Kernel, Flag),
+    ("nosuid", Kernel, Flag),
+    ("suid", Kernel, Flag),
+    ("nodev", Kernel, Flag),
+    ("dev", Kernel, Flag),
+    ("noexec", Kernel, Flag),
+    ("exec", Kernel, Flag),
+    ("nosymfollow", Kernel, Flag),
+    ("symfollow", Kernel, Flag),
+    ("user", Kernel, Flag),
+    ("users", Kernel, Flag),
+    ("owner", Kernel, Flag),
+    ("group", Kernel, Flag),
+    ("idmap", Kernel, Flag),
+    ("context", Kernel, Value(|to, label| to.add_context("context", label))),
+    ("fscontext", Kernel, Value(|to, label| to.add_context("fscontext", label))),
+    ("defcontext", Kernel, Value(|to, label| to.add_context("defcontext", label))),
+    ("rootcontext", Kernel, Value(|to, label| to.add_context("rootcontext", label))),
+    // The kernel shows these flags, but leaves their effect to a FUSE filesystem.
+    ("noatime", Client, Flag),
+    ("atime", Client, Flag),
+    ("sync", Client, Flag),
+    ("async", Client, Flag),
+    ("dirsync", Client, Flag),
+    // OkapiFS's own options.
+    ("sync_on_close", Client, Switch(|to| to.sync_on_close = true)),
+    ("inode32", Client, Switch(|to| to.inode32 = true)),
+    ("snapshot", Client, Checked(Options::set_snapshot)),
+    ("snapdir", Client, Checked(Options::set_snapdir)),
+    ("memory", Client, Checked(Options::set_memory)),
+    // These only affect how the mount is started.
+    ("nonempty", Neither, Switch(|to| to.nonempty = true)),
+    ("bg", Neither, Switch(|to| to.bg = true)),
+    ("fg", Neither, Switch(|to| to.bg = false)),
+    ("config", Neither, Value(|to, path| set_path(&mut to.config, path))),
+    ("log", Neither, Value(|to, path| set_path(&mut to.log, path))),
+    ("run_dir", Neither, Value(|to, path| set_path(&mut to.run_dir, path))),
+    // These describe what every mount does.
+    ("defaults", Neither, Flag),
+    ("relatime", Neither, Flag),
+    ("nodiratime", Neither, Flag),
+    ("nostrictatime", Neither, IGNORED),
+    ("nolazytime", Neither, IGNORED),
+    ("noiversion", Neither, IGNORED),
+    ("nomand", Neither, IGNORED),
+    ("allow_other", Neither, IGNORED),
+    ("default_permissions", Neither, IGNORED),
+    // The manual says that these have no effect.
+    ("norelatime", Neither, Flag),
+    ("diratime", Neither, Flag),
+    ("strictatime", Neither, IGNORED),
+    ("lazytime", Neither, IGNORED),
+    ("iversion", Neither, IGNORED),
+    ("mand", Neither, IGNORED),
+    ("loud", Neither, IGNORED),
+    ("silent", Neither, IGNORED),
+    ("uid", Neither, IGNORED_VALUE),
+    // These are meant for other programs.
+    ("_netdev", Neither, IGNORED),
+    ("_rnetdev", Neither, IGNORED),
+    ("nofail", Neither, IGNORED),
+    ("auto", Neither, IGNORED),
+    ("noauto", Neither, IGNORED),
+    ("nouser", Neither, IGNORED),
+    ("nousers", Neither, IGNORED),
+    ("noowner", Neither, IGNORED),
+    ("nogroup", Neither, IGNORED),
+    ("comment", Neither, IGNORED_VALUE),
+    ("helper", Neither, IGNORED_VALUE),
+    ("uhelper", Neither, IGNORED_VALUE),
+    ("x-", Neither, Prefix),
+    ("X-", Neither, Prefix),
 ];
 
 /// The scopes that a kernel flag may have (`ro=recursive`). They make no difference, because a new
@@ -114,7 +193,19 @@ impl Options {
             // mount(8) adds `rw` by itself, so that is not an error.
             options.flags.set("ro");
         }
+        options.view.dirsync = options.flags.syncs_directories();
         Ok(options)
+    }
+
+    /// Returns `config` with the settings that follow from the options.
+    pub(crate) fn configure(&self, config: Config) -> Config {
+        Config {
+            read_only: self.view.snapshot.is_some(),
+            // Access times are the only changes that the client makes without the kernel.
+            no_atime: self.flags.is_no_atime() || self.flags.is_read_only(),
+            sync_on_close: self.sync_on_close,
+            ..config
+        }
     }
 
     /// Returns the budget of `memory=`, or else the one that suits this machine and cgroup.
@@ -124,37 +215,54 @@ impl Options {
 
     /// Applies one option. Returns false if it is unknown.
     fn take(&mut self, word: &str) -> anyhow::Result<bool> {
-        if self.flags.set(word) || ACCEPTED.contains(&word) {
-            return Ok(true);
+        if word == "remount" {
+            bail!("to change flags of a mount use: mount -o remount,… DIRECTORY");
         }
         let (name, value) = match word.split_once('=') {
             Some((name, value)) => (name, Some(value)),
             None => (word, None),
         };
-        match (name, value) {
-            ("nonempty", None) => self.nonempty = true,
-            ("sync_on_close", None) => self.sync_on_close = true,
-            ("bg" | "fg", None) => self.bg = name == "bg",
-            ("inode32", None) => self.inode32 = true,
-            ("snapshot", value) => self.view.snapshot = Some(file_name(name, value)?),
-            ("snapdir", Some("off")) => self.view.snapdir = Snapdir::Off,
-            ("snapdir", value) => self.view.snapdir = Snapdir::Named(file_name(name, value)?),
-            ("memory", value) => self.memory = Some(budget(value.unwrap_or_default())?),
-            ("config", Some(path)) => self.config = Some(absolute(path)?),
-            ("log", Some(path)) => self.log = Some(absolute(path)?),
-            ("run_dir", Some(path)) => self.run_dir = Some(absolute(path)?),
-            ("context" | "fscontext" | "defcontext" | "rootcontext", Some(context)) => {
-                self.contexts.push((name.to_owned(), context.trim_matches('"').to_owned()));
+        let row = TABLE.iter().find(|(known, _, syntax)| match syntax {
+            Prefix => name.starts_with(known),
+            _ => name == *known,
+        });
+        let Some((_, _, syntax)) = row else { return Ok(false) };
+        match (syntax, value) {
+            // mount(8) uses `user=NAME` to record who has mounted a filesystem.
+            (Flag, Some(_)) if name == "user" => {}
+            (Flag, scope) => {
+                return Ok(scope.is_none_or(|it| SCOPES.contains(&it)) && self.flags.set(name));
             }
-            ("comment" | "user" | "uid" | "helper" | "uhelper", Some(_)) => {}
-            (name, Some(scope)) if SCOPES.contains(&scope) => return Ok(self.flags.set(name)),
-            (name, _) if name.starts_with("x-") || name.starts_with("X-") => {}
-            ("remount", None) => {
-                bail!("to change flags of a mount use: mount -o remount,… DIRECTORY")
-            }
-            _ => return Ok(false),
+            (Switch(set), None) => set(self),
+            (Value(set), Some(value)) => set(self, value)?,
+            (Checked(set), value) => set(self, value.unwrap_or_default())?,
+            (Prefix, _) => {}
+            (Switch(_), Some(_)) | (Value(_), None) => return Ok(false),
         }
         Ok(true)
+    }
+
+    fn add_context(&mut self, name: &str, label: &str) -> anyhow::Result<()> {
+        self.contexts.push((name.to_owned(), label.trim_matches('"').to_owned()));
+        Ok(())
+    }
+
+    fn set_snapshot(&mut self, name: &str) -> anyhow::Result<()> {
+        self.view.snapshot = Some(file_name("snapshot", name)?);
+        Ok(())
+    }
+
+    fn set_snapdir(&mut self, name: &str) -> anyhow::Result<()> {
+        self.view.snapdir = match name {
+            "off" => Snapdir::Off,
+            name => Snapdir::Named(file_name("snapdir", name)?),
+        };
+        Ok(())
+    }
+
+    fn set_memory(&mut self, size: &str) -> anyhow::Result<()> {
+        self.memory = Some(budget(size)?);
+        Ok(())
     }
 }
 
@@ -168,8 +276,8 @@ fn words(list: &str) -> impl Iterator<Item = &str> {
     list.split(ends).filter(|word| !word.is_empty())
 }
 
-fn file_name(option: &str, value: Option<&str>) -> anyhow::Result<String> {
-    let name = value.unwrap_or_default().trim_matches('"');
+fn file_name(option: &str, value: &str) -> anyhow::Result<String> {
+    let name = value.trim_matches('"');
     if matches!(name, "" | "." | "..") || name.contains('/') || name.len() > NAME_MAX {
         bail!("write {option}=NAME, with a name of 1 to {NAME_MAX} bytes and without a slash");
     }
@@ -185,11 +293,12 @@ fn budget(value: &str) -> anyhow::Result<MemoryBudget> {
     })
 }
 
-fn absolute(path: &str) -> anyhow::Result<PathBuf> {
+fn set_path(option: &mut Option<PathBuf>, path: &str) -> anyhow::Result<()> {
     if path.is_empty() {
         bail!("a path in the mount options is empty");
     }
-    Ok(std::path::absolute(path)?)
+    *option = Some(std::path::absolute(path)?);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -226,6 +335,24 @@ mod tests {
     }
 
     #[test]
+    fn every_option_reaches_its_enforcer() {
+        let parse = |list: String| Options::parse(&[list], false).unwrap();
+        let of_client = |it: &Options| {
+            (it.view.clone(), it.memory, it.sync_on_close, it.inode32, it.flags.is_no_atime())
+        };
+        for (name, enforcer, syntax) in TABLE {
+            let value = if matches!(syntax, Value(_) | Checked(_)) { "=1G" } else { "" };
+            let pairs = ["", "ro,user,nosymfollow,noatime,sync"]
+                .map(|before| (parse(before.into()), parse(format!("{before},{name}{value}"))));
+            let reaches_client = pairs.iter().any(|(old, new)| of_client(old) != of_client(new));
+            assert_eq!(reaches_client, *enforcer == Client, "{name}");
+            let reaches_kernel =
+                pairs.iter().any(|(old, new)| old.flags != new.flags || !new.contexts.is_empty());
+            assert!(reaches_kernel || *enforcer != Kernel, "{name}");
+        }
+    }
+
+    #[test]
     fn the_memory_option_takes_a_size_that_is_large_enough() {
         let parse = |text: &str| Options::parse(&[text.to_owned()], true);
         assert_eq!(parse("memory=4G").unwrap().memory().bytes(), 4 << 30);
@@ -258,7 +385,8 @@ mod tests {
     fn a_snapshot_is_mounted_read_only_and_names_are_checked() {
         let parse = |text: &str| Options::parse(&[text.to_owned()], true);
         let options = parse(r#"snapshot="a,b",rw,snapdir=off"#).expect("accepted");
-        assert_eq!(options.view, View { snapshot: Some("a,b".to_owned()), snapdir: Snapdir::Off });
+        assert_eq!(options.view.snapshot.as_deref(), Some("a,b"));
+        assert_eq!(options.view.snapdir, Snapdir::Off);
         assert!(options.flags.is_read_only());
         for text in ["snapshot", "snapshot=", "snapdir=..", "snapdir=a/b"] {
             parse(text).expect_err(text);

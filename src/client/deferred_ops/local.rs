@@ -20,7 +20,7 @@ impl Fs {
     pub(crate) fn make_deferred(&self, create: &Create, session: SessionId) -> Option<Attr> {
         let (queue, now) = (&self.session.deferred, self.session.monotonic());
         let may_defer = create.open || create.kind != FileKind::Directory;
-        if !may_defer || !self.session.may_defer() || self.session.id() != session {
+        if !may_defer || !self.may_defer() || self.session.id() != session {
             return None;
         }
         let mut ops =
@@ -111,8 +111,7 @@ impl Fs {
     ) -> Option<Attr> {
         let (queue, session) = (&self.session.deferred, self.session.id());
         let fit = || {
-            let may =
-                self.session.may_defer() && !self.session.read_only() && !requests::is_resent();
+            let may = self.may_defer() && !self.session.read_only() && !requests::is_resent();
             let attr = self.session.leases.cache.lock().named_once(parent, name);
             attr.filter(|attr| {
                 may && is_fit(attr) && !self.session.losses().protects((parent, name))

@@ -16,7 +16,7 @@ impl Fs {
     /// Sets attributes locally if the monitors can be told later, and returns the updated
     /// attributes.
     pub(super) fn set_locally(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
-        if !self.session.may_defer() || requests::is_resent() {
+        if !self.may_defer() || requests::is_resent() {
             return None;
         }
         let Some(file) = self.files.find(ino) else {

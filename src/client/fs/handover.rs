@@ -177,7 +177,7 @@ impl Fs {
         }
     }
 
-    fn started(&self) -> &Started {
+    pub(super) fn started(&self) -> &Started {
         self.started.get().expect("`connect` has returned")
     }
 }

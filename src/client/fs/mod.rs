@@ -100,6 +100,7 @@ tables! {
 struct Started {
     root: Ino,
     snapdir: String,
+    view: View,
     /// Keeps the snapshot that is mounted, if one is.
     _hold: Option<SnapshotHold>,
     run_lock: Mutex<RunLock>,
@@ -182,6 +183,7 @@ impl Fs {
         self.started.get_or_init(|| Started {
             root,
             snapdir,
+            view: view.clone(),
             _hold,
             run_lock: Mutex::new(run_lock),
         });
@@ -190,6 +192,11 @@ impl Fs {
     /// The name under which every directory lists its snapshots.
     fn snapdir(&self) -> &[u8] {
         self.started.get().map_or(SNAPDIR, |started| &started.snapdir).as_bytes()
+    }
+
+    /// Returns true if a change of names or attributes may return before the monitors have it.
+    pub(super) fn may_defer(&self) -> bool {
+        !self.started().view.dirsync && self.session.allows_deferring()
     }
 
     fn must_be_writable(&self) -> Result<(), Errno> {

@@ -70,7 +70,7 @@ impl Fs {
                 return Ok(attr);
             }
             let ino = self.session.next_inode().await;
-            let delegate = new.kind == FileKind::Directory && self.session.may_defer();
+            let delegate = new.kind == FileKind::Directory && self.may_defer();
             self.new_inode(session, creation(caller, (parent, name), ino, new, delegate)).await
         };
         let made = self.session.change(Effect::Adds(&[(parent, name)]), attempt).await;

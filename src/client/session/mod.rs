@@ -234,7 +234,7 @@ impl Session {
 
     /// Returns true if changes may be deferred. The monitors must accept them exactly as applied
     /// here, so no id mapping or subtree restriction may be in effect.
-    pub(crate) fn may_defer(&self) -> bool {
+    pub(crate) fn allows_deferring(&self) -> bool {
         let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
         is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.is_working()
     }
