@@ -110,7 +110,8 @@ impl Fs {
         let client = describe(&config, Path::new(""))?;
         let (links, notices) =
             MonitorLinks::start(&config.monitors, config.credentials.clone(), Incarnation(0));
-        let (link, counts) = (MonitorLink::over(links), Arc::default());
+        links.learn(&journal.settings().monitors);
+        let (link, counts) = (MonitorLink::over(links, journal.level()), Arc::default());
         maintain(&config, renewal(&config), &link);
         let monitors: Arc<dyn Monitors> =
             Counted::<dyn Monitors>::new(Arc::clone(&link) as _, &counts);
@@ -127,7 +128,7 @@ impl Fs {
     fn attach_through(&self, link: &MonitorLink, expiry: Option<Instant>) {
         let (session, files) = (Arc::clone(&self.session), Arc::clone(&self.files));
         let (locks, told) = (Arc::clone(&self.locks), Arc::clone(&self.session));
-        link.when_attached(Box::new(move |opened| told.set_policy(&opened.policy)));
+        link.when_attached(Box::new(move |opened| told.learn_settings(opened)));
         link.attach_with(Box::new(move || {
             locks.waits.say_again();
             session.doubt_keys();

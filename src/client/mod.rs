@@ -76,6 +76,8 @@ pub use deferred_ops::delegations::DeferredOps;
 pub use deferred_ops::delegations::DeferredOps as Steps;
 pub use fs::Fs;
 pub use leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
+#[cfg(test)]
+pub(crate) use session::SessionRow;
 
 #[cfg(test)]
 mod tests;

@@ -9,14 +9,13 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::handover::Serving;
-use crate::client::Fs;
 use crate::client::fs::{Caller, Handle, OpenMode, Place};
 use crate::client::journal::Journal;
 use crate::client::journal::requests::{Poisonous, RESENT};
+use crate::client::{Fs, SessionRow};
 use crate::env::may_be_killed;
 use crate::env::sim::process::Process;
 use crate::types::{Errno, Ino, SessionId};
-use crate::wire::metadata::SessionOpened;
 
 /// The descriptors that the keeper holds.
 pub(super) struct Kept {
@@ -30,7 +29,7 @@ impl Kept {
     }
 
     pub(super) fn session(&self) -> SessionId {
-        self.journal.get::<SessionOpened>(()).expect("a mount records its session").session
+        self.journal.get::<SessionRow>(()).expect("a mount records its session").session
     }
 
     /// Returns the arguments for [`Fs::restart`], unless the keeper gives up.

@@ -186,6 +186,21 @@ impl Op {
         }
     }
 
+    /// Returns the names that this operation creates, removes or replaces, each with its directory.
+    /// The names in deferred operations are not included.
+    pub(crate) fn names(&self) -> Vec<(Ino, &[u8])> {
+        match self {
+            Self::Create(Create { parent, name, .. })
+            | Self::Link { parent, name, .. }
+            | Self::Unlink { parent, name }
+            | Self::Rmdir { parent, name } => vec![(*parent, name)],
+            Self::Rename(Rename { parent, name, new_parent, new_name, .. }) => {
+                vec![(*parent, name), (*new_parent, new_name)]
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the deferred operations that this operation carries.
     pub fn deferred_ops(&self) -> &[DeferredOp] {
         match self {

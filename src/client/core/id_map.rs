@@ -24,9 +24,15 @@ impl IdMap {
         Self { policy }
     }
 
-    /// Returns the subtree that the client is restricted to.
-    pub(crate) fn subtree(&self) -> &[u8] {
-        &self.policy.subtree
+    pub(crate) fn policy(&self) -> &ClientPolicy {
+        &self.policy
+    }
+
+    /// Returns the same mapping with the permissions of a newer policy. The kernel has cached
+    /// owners, so the mapping lasts as long as the mount.
+    pub(crate) fn with_permissions_of(&self, newer: &ClientPolicy) -> Self {
+        let ClientPolicy { id_map, root_squash, .. } = self.policy.clone();
+        Self::new(ClientPolicy { id_map, root_squash, ..newer.clone() })
     }
 
     /// Translates outgoing operations to cluster IDs.

@@ -3,7 +3,6 @@
 //! The author of a change keeps its leases, and updates its cache only when the reply arrives.
 //! Other mounts can see the change before that, so the cache must not answer in the meantime.
 
-use super::metadata_cache::footprint::names_of;
 use crate::types::{Errno, Ino};
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
@@ -21,7 +20,7 @@ impl Unanswered {
     pub(crate) fn begin(&mut self, ops: &[Op]) -> Vec<Subject> {
         let mut subjects: Vec<Subject> = Vec::new();
         for op in ops {
-            subjects.extend(names_of(op).into_iter().map(|(dir, name)| (dir, Some(name.to_vec()))));
+            subjects.extend(op.names().into_iter().map(|(dir, name)| (dir, Some(name.to_vec()))));
             if let Op::SetAttr { ino, .. }
             | Op::SetXattr { ino, .. }
             | Op::RemoveXattr { ino, .. }

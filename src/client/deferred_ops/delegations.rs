@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
-use crate::client::core::metadata_cache::footprint::{inodes_of, names_of};
+use crate::client::core::metadata_cache::footprint::inodes_of;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp};
 use crate::wire::mutations::{Op, Reply};
@@ -385,7 +385,7 @@ impl DeferredOps {
 }
 
 fn busy_by(op: &Op) -> Vec<Busy> {
-    let dirs = names_of(op).into_iter().map(|(dir, _)| dir);
+    let dirs = op.names().into_iter().map(|(dir, _)| dir);
     let mut busy: Vec<Busy> = dirs.clone().map(Busy::Inode).collect();
     match op {
         Op::Rmdir { .. } | Op::Rename(_) => busy.extend(dirs.map(Busy::SubdirectoriesOf)),

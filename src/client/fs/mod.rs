@@ -118,7 +118,7 @@ impl Fs {
         fn names(path: &[u8]) -> Vec<&[u8]> {
             path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).collect()
         }
-        let only = self.session.subtree();
+        let only = &self.session.subtree();
         let is_shown_alone = names(&self.config.subdir).starts_with(&names(only));
         (!is_shown_alone).then(|| format!("/{}", String::from_utf8_lossy(only)))
     }

@@ -227,6 +227,11 @@ impl Journal {
         self.store(Word::Duty, duty as u64);
     }
 
+    /// Returns the cluster's compatibility level as of the last renewal.
+    pub(super) fn level(&self) -> u32 {
+        self.load(Word::Level) as u32
+    }
+
     pub(super) fn set_level(&self, level: u32) {
         self.store(Word::Level, level.into());
     }
@@ -237,7 +242,7 @@ impl Journal {
         self.store(Word::Deaths, deaths);
         match self.duty() {
             Duty::Standby | Duty::Closing | Duty::Closed => Err(Unusable::NotServing),
-            _ if self.load(Word::Level) < u64::from(TAKE_OVER_LEVEL) => Err(Unusable::LevelTooLow),
+            _ if self.level() < TAKE_OVER_LEVEL => Err(Unusable::LevelTooLow),
             _ if !self.is_complete() => Err(Unusable::Incomplete),
             _ if deaths >= DEATHS_MAX => Err(Unusable::KeepsDying),
             Duty::Serving => Ok(()),

@@ -35,7 +35,7 @@ use crate::crypto::Credentials;
 use crate::env::system::monitors::{MonitorLinks, Pause, Target};
 use crate::env::system::rpc::{CallError, ConnectError};
 use crate::types::timing::{CALL_TIMEOUT, OPERATION_TIMEOUT};
-use crate::types::{Incarnation, LeaseStamp};
+use crate::types::{Incarnation, LeaseStamp, Levels};
 use crate::wire;
 use crate::wire::metadata::{Attach, Notice, Refusal, Request, Response, SessionOpened};
 
@@ -77,17 +77,19 @@ impl MonitorLink {
     ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<Notice>), ConnectError> {
         let (links, told) = MonitorLinks::start(addresses, credentials, Incarnation(0));
         links.connected(timeout).await?;
-        Ok((Self::over(links), told))
+        // The reply that opens the session sets the level, before any caller needs it.
+        Ok((Self::over(links, Levels::OURS.oldest), told))
     }
 
-    /// Uses links that need not be connected yet.
-    pub(crate) fn over(links: MonitorLinks) -> Arc<Self> {
+    /// Uses links that need not be connected yet. `level` is the cluster's level until a leader
+    /// answers.
+    pub(crate) fn over(links: MonitorLinks, level: u32) -> Arc<Self> {
         let link = Arc::new(Self {
             links,
             served: watch::Sender::new(None),
             attach: OnceLock::new(),
             attached: OnceLock::new(),
-            level: AtomicU32::new(0),
+            level: AtomicU32::new(level),
             is_muted: watch::Sender::new(false),
         });
         vital::spawn(Arc::clone(&link).keep());

@@ -49,8 +49,12 @@ impl Session {
             let refuses =
                 |losses: &mut Losses| losses.take_refusal(effect, losses_before, self.monotonic());
             self.report_loss(refuses).map_err(|_| refused_after_loss())?;
+            let generation = self.key_generation();
             let outcome = attempt(session).await;
-            if !self.was_not_applied(session, &outcome) {
+            // The leader refuses a plaintext name in a volume that has begun to encrypt names.
+            let had_old_keys =
+                matches!(outcome, Err(Errno::Stale)) && self.key_generation() != generation;
+            if !had_old_keys && !self.was_not_applied(session, &outcome) {
                 return outcome;
             }
         }
@@ -65,7 +69,7 @@ impl Session {
     /// Returns the inode that an earlier process has changed in this step of the running request.
     pub(crate) fn changed_earlier(&self, step: Step) -> Option<Attr> {
         let Receipt::Inode(attr) = self.journal.receipt(step)? else { return None };
-        self.id_map.attrs(vec![attr]).pop()
+        self.id_map().attrs(vec![attr]).pop()
     }
 
     /// Waits for the end of a recovery, if the mount needs one, and returns the current session.
@@ -126,7 +130,7 @@ impl Session {
         if ops.iter().any(snapshot_dir::is_changed_by) {
             return vec![Err(Errno::ReadOnly); count];
         }
-        self.id_map.outgoing(&mut ops);
+        self.id_map().outgoing(&mut ops);
         let this = Arc::clone(self);
         let work = async move {
             let mut replies = Vec::with_capacity(ops.len());
@@ -135,7 +139,7 @@ impl Session {
                 let portion: Vec<Op> = ops.by_ref().take(slots::BATCH_MAX).collect();
                 replies.extend(this.mutate_portion(session, portion, after).await);
             }
-            this.id_map.replies(replies)
+            this.id_map().replies(replies)
         };
         vital::spawn(requests::for_current(work))
             .await
@@ -213,7 +217,7 @@ impl Session {
             plain.unwrap_or_else(|| mutations.into_iter().map(|mutation| mutation.op).collect());
         let replies = match response {
             Response::CommonMutated(replies, mut after, common) if replies.len() == count => {
-                after.attrs = self.id_map.attrs(after.attrs);
+                after.attrs = self.id_map().attrs(after.attrs);
                 if let Some(asking) = asking {
                     let now = self.clock.monotonic();
                     asking.changed(&ops, &replies, (&after, &common), now);

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::Session;
-use crate::client::core::metadata_cache::footprint::names_of;
+use super::queries::Answered;
 use crate::crypto::random;
 use crate::crypto::volume::names::NameKey;
 use crate::types::limits::NAME_MAX;
@@ -21,7 +21,7 @@ use crate::wire::survey::{Page, Row};
 
 /// The volume and name key of each inode in a request, or `None` if its names are not encrypted.
 #[derive(Default)]
-pub(super) struct NameKeys(HashMap<Ino, Option<(VolumeId, Arc<NameKey>)>>);
+struct NameKeys(HashMap<Ino, Option<(VolumeId, Arc<NameKey>)>>);
 
 impl Session {
     /// Returns the operations with their names encrypted, or `None` if none of them needs
@@ -38,7 +38,7 @@ impl Session {
             for entry in op.deferred_ops().iter().filter_map(DeferredOp::left) {
                 self.find_name_key(&mut keys, entry.parent, None).await?;
             }
-            for (dir, name) in names_of(op) {
+            for (dir, name) in op.names() {
                 if name.len() > NAME_MAX {
                     return Err(Errno::NameTooLong);
                 }
@@ -52,7 +52,21 @@ impl Session {
         Ok(is_any.then(|| ops.iter().map(|op| keys.encrypt_op(op.clone())).collect()))
     }
 
-    pub(super) async fn name_keys_of_queries(&self, queries: &[Query]) -> Result<NameKeys, Errno> {
+    /// Sends queries with their names encrypted, and decrypts the replies. If the keys may have
+    /// changed while a query about names was waiting, it is sent again.
+    pub(super) async fn ask_encrypted(&self, queries: &[Query]) -> Result<Answered, Errno> {
+        loop {
+            let generation = self.key_generation();
+            let keys = self.name_keys_of_queries(queries).await?;
+            let mut answered = self.ask_as_stored(keys.encrypt_queries(queries)).await?;
+            if keys.0.is_empty() || self.key_generation() == generation {
+                keys.decrypt_answers(queries, &mut answered.0);
+                return Ok(answered);
+            }
+        }
+    }
+
+    async fn name_keys_of_queries(&self, queries: &[Query]) -> Result<NameKeys, Errno> {
         let mut keys = NameKeys::default();
         for query in queries {
             let (query, volume) = match query {
@@ -188,7 +202,7 @@ impl NameKeys {
         op
     }
 
-    pub(super) fn encrypt_queries(&self, queries: &[Query]) -> Vec<Query> {
+    fn encrypt_queries(&self, queries: &[Query]) -> Vec<Query> {
         let mut encrypted = queries.to_vec();
         encrypted.iter_mut().for_each(|query| self.encrypt_query(query));
         encrypted
@@ -202,7 +216,7 @@ impl NameKeys {
         }
     }
 
-    pub(super) fn decrypt_answers(&self, queries: &[Query], answers: &mut [Result<Answer, Errno>]) {
+    fn decrypt_answers(&self, queries: &[Query], answers: &mut [Result<Answer, Errno>]) {
         for (query, answer) in queries.iter().zip(answers) {
             if answer.as_mut().is_ok_and(|answer| self.decrypt(query, answer).is_none()) {
                 log::error!(

@@ -40,7 +40,6 @@ pub(crate) struct SessionRow {
 
 tables! {
     Session: () => SessionRow,
-    Settings: () => SessionOpened,
     Losses: () => Losses,
 }
 
@@ -101,8 +100,8 @@ impl Session {
             let old = rows.get::<SessionRow>(());
             let (pins_from, lost) = old.map_or((0, lost), |old| (old.pins_from, old.lost.or(lost)));
             rows.put((), &SessionRow { session, nonce, run_lock, pins_from, lost });
-            rows.put((), &SessionOpened { tickets: Vec::new(), ..opened.clone() });
         });
+        self.learn_settings(opened);
         self.journal.forget_slots_except(session);
     }
 
@@ -129,7 +128,7 @@ impl Session {
         journal: Journal,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<SessionId>) {
         monitors.set_muted(true);
-        let opened: SessionOpened = journal.get(()).expect("a mount records its session");
+        let opened = journal.settings();
         Self::new(monitors, clock, client, journal, &opened)
     }
 
@@ -154,6 +153,7 @@ impl Session {
         if row.lost.is_none() {
             self.losses().recovery_begins();
         }
+        self.inherit_settings();
         self.past.inherit();
         let (mut slots, mut pools) = (self.slots.lock(), self.ids.pools.lock());
         self.contact.send_replace(Contact::inherited(row.session, row.lost.map(|(_, at)| at)));

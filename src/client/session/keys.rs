@@ -42,6 +42,12 @@ impl Session {
         keys.newest.clear();
     }
 
+    /// Returns a number that changes whenever a volume may have begun to encrypt names. A request
+    /// and its reply must both belong to the generation in which their keys were chosen.
+    pub(super) fn key_generation(&self) -> u64 {
+        self.keys.lock().doubts
+    }
+
     pub(crate) async fn encrypted(&self) -> Result<Encrypted, Errno> {
         loop {
             let doubts = match &*self.keys.lock() {

@@ -16,12 +16,12 @@ mod ids;
 mod keys;
 mod queries;
 mod renewals;
+mod settings;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 
 pub(crate) use self::handover::{Frozen, SessionRow};
@@ -43,8 +43,7 @@ use crate::env::random::{Random, SystemRandom};
 use crate::types::level::{GATES_LEVEL, SNAPSHOTS_LEVEL, SURVEY_LEVEL, WHITEOUT_LEVEL};
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{
-    ClientPolicy, ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId,
-    Timestamp, VolumeId,
+    ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId, Timestamp, VolumeId,
 };
 use crate::wire::metadata::{
     ClientInfo, Refusal, Renew, Renewed, Request, Response, SessionOpened,
@@ -75,7 +74,6 @@ pub(crate) struct Session {
 
     // State that is exchanged when the session is opened or renewed.
     lease_length: Mutex<Duration>,
-    is_read_only: AtomicBool,
     placement: watch::Sender<Arc<PlacementMap>>,
     stalled: Mutex<Vec<ServerId>>,
     pub(crate) tickets: Arc<Tickets>,
@@ -85,7 +83,7 @@ pub(crate) struct Session {
     pub(crate) past: Past,
     pub(crate) deferred: DeferredQueue,
     pub(crate) leases: Arc<Leases>,
-    id_map: IdMap,
+    id_map: RwLock<Arc<IdMap>>,
     keys: Mutex<keys::Keys>,
 }
 
@@ -120,7 +118,7 @@ impl Session {
             client: Mutex::new(client),
             requests: Requests::new(&journal),
             cluster: opened.cluster,
-            id_map: IdMap::new(opened.policy.clone()),
+            id_map: RwLock::new(Arc::new(IdMap::new(opened.policy.clone()))),
             leases: Arc::default(),
             slots: Mutex::new(Slots::new(opened.session)),
             ids: Ids::new(opened.session),
@@ -137,7 +135,6 @@ impl Session {
             past: Past::new(&journal),
             deferred: DeferredQueue::default(),
             reopening: tokio::sync::Mutex::default(),
-            is_read_only: AtomicBool::new(opened.policy.read_only),
             lost,
             monitors,
             journal,
@@ -147,23 +144,6 @@ impl Session {
 
     pub(crate) fn id(&self) -> SessionId {
         self.contact.borrow().session()
-    }
-
-    /// Returns true if the cluster allows this client only to read.
-    pub(crate) fn read_only(&self) -> bool {
-        self.is_read_only.load(Ordering::Relaxed)
-    }
-
-    /// Updates the client's permissions, which the monitors send with each attachment. The mapping
-    /// of user ids does not change.
-    pub(crate) fn set_policy(&self, policy: &ClientPolicy) {
-        self.is_read_only.store(policy.read_only, Ordering::Relaxed);
-    }
-
-    /// Returns the path of the subtree that the client is restricted to, or an empty path if it is
-    /// unrestricted.
-    pub(crate) fn subtree(&self) -> &[u8] {
-        self.id_map.subtree()
     }
 
     pub(crate) fn incarnation(&self) -> Incarnation {
@@ -236,7 +216,7 @@ impl Session {
     /// here, so no id mapping or subtree restriction may be in effect.
     pub(crate) fn allows_deferring(&self) -> bool {
         let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
-        is_known && self.id_map.is_plain() && self.subtree().is_empty() && self.is_working()
+        is_known && self.id_map().is_plain() && self.subtree().is_empty() && self.is_working()
     }
 
     pub(crate) fn knows_whiteouts(&self) -> bool {
@@ -320,7 +300,6 @@ impl Session {
 
     fn begin(&self, opened: &SessionOpened, sent: Duration) {
         *self.lease_length.lock() = Duration::from_millis(opened.lease_ms);
-        self.set_policy(&opened.policy);
         self.credits.lock().told(&opened.credits, &Spent::new());
         self.tickets.received(opened.tickets.clone(), sent);
         self.placement.send_replace(Arc::new(opened.placement.clone()));

@@ -18,6 +18,9 @@ use crate::wire::locks::{Awaited, LockWait};
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::queries::{Answer, Query, SnapshotEntry};
 
+/// The replies to queries, their leases, and the directories that the monitors mark as common.
+pub(super) type Answered = (Vec<Result<Answer, Errno>>, Leased, Vec<Ino>);
+
 impl Session {
     /// Returns an inode's attributes if they are cached.
     pub(crate) fn cached_attr(&self, ino: Ino) -> Option<Attr> {
@@ -78,11 +81,8 @@ impl Session {
         asking: Option<Asking<'_>>,
     ) -> Vec<Result<Answer, Errno>> {
         let asked = async {
-            let keys = self.name_keys_of_queries(&queries).await?;
-            let (mut answers, leased, common) =
-                self.ask_as_stored(keys.encrypt_queries(&queries)).await?;
-            keys.decrypt_answers(&queries, &mut answers);
-            let answers = self.id_map.answers(answers);
+            let (answers, leased, common) = self.ask_encrypted(&queries).await?;
+            let answers = self.id_map().answers(answers);
             if let Some(asking) = asking {
                 asking.answered(&queries, &answers, (&leased, &common));
             }
@@ -96,12 +96,8 @@ impl Session {
         self.ask_as_stored(vec![query]).await?.0.pop().unwrap_or(Err(Errno::Io))
     }
 
-    /// Sends queries unchanged. Returns the replies, their leases, and the directories that the
-    /// monitors mark as common.
-    pub(super) async fn ask_as_stored(
-        &self,
-        queries: Vec<Query>,
-    ) -> Result<(Vec<Result<Answer, Errno>>, Leased, Vec<Ino>), Errno> {
+    /// Sends queries unchanged.
+    pub(super) async fn ask_as_stored(&self, queries: Vec<Query>) -> Result<Answered, Errno> {
         let count = queries.len();
         let mut session = self.id();
         let mut request = Request::Query { session, queries };

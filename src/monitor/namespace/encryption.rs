@@ -150,9 +150,18 @@ pub(super) fn check_name(read: &dyn Read, dir: Ino, name: &[u8]) -> Result<(), F
     }
 }
 
-/// Returns true if the operation creates a plaintext name in a volume that has just begun to
-/// encrypt names.
-pub(crate) fn bares_name(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
-    let Op::Create(create) = op else { return Ok(false) };
-    Ok(!sealed::is_name(&create.name) && seals_names(read, VolumeId::of(create.parent))?)
+/// Returns true if the operation has a plaintext name for a directory whose names are encrypted.
+pub(crate) fn has_plaintext_name(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
+    let mut names = op.names();
+    for deferred in op.deferred_ops() {
+        names.extend(deferred.names().filter_map(|name| Some((deferred.parent()?, name))));
+    }
+    names.retain(|(_, name)| !sealed::is_name(name));
+    names.dedup_by_key(|(dir, _)| *dir);
+    for (dir, _) in names {
+        if seals_names_in(read, dir)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

@@ -27,19 +27,6 @@ pub(super) fn subject_of(query: &Query) -> Option<Ino> {
     }
 }
 
-pub(crate) fn names_of(op: &Op) -> Vec<(Ino, &[u8])> {
-    match op {
-        Op::Create(create) => vec![(create.parent, &create.name)],
-        Op::Link { parent, name, .. }
-        | Op::Unlink { parent, name }
-        | Op::Rmdir { parent, name } => vec![(*parent, name)],
-        Op::Rename(rename) => {
-            vec![(rename.parent, &rename.name), (rename.new_parent, &rename.new_name)]
-        }
-        _ => Vec::new(),
-    }
-}
-
 /// Returns each name that a change created, moved or removed, with the inode that it now refers to,
 /// or `None` if the name no longer exists.
 pub(super) fn names_left<'a>(

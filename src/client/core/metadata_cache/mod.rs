@@ -41,7 +41,7 @@ pub(in crate::client) mod tests;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
-use self::footprint::{inodes_of, names_left, names_of, subject_of};
+use self::footprint::{inodes_of, names_left, subject_of};
 use self::inode::CachedInode;
 use crate::types::timing::KERNEL_TIMEOUT;
 use crate::types::{Attr, Errno, Ino, LeaseStamp};
@@ -274,7 +274,7 @@ impl MetadataCache {
         now: Duration,
     ) -> Option<Invalidation> {
         let Ok(reply) = reply else { return None };
-        for (dir, name) in names_of(op) {
+        for (dir, name) in op.names() {
             self.changed_here(dir, |inode| inode.entry_changed(name, now));
         }
         for ino in inodes_of(op, reply) {

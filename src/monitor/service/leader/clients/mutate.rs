@@ -131,9 +131,9 @@ impl Leadership {
         };
         let refused = refused.or_else(|| self.must_wait(session, &mutation.op));
         let refused = refused.or_else(|| self.must_not_hold(session, &mutation.op));
-        // Apply would refuse it, too, but from the log. The kernel asks again.
-        let refused =
-            refused.or(query::bares_name(&*self.store, &mutation.op)?.then_some(Errno::Stale));
+        // Applying it would fail too, but the name would be in the log by then.
+        let refused = refused
+            .or(query::has_plaintext_name(&*self.store, &mutation.op)?.then_some(Errno::Stale));
         let Mutation { slot, seq, .. } = *mutation;
         let action = match self.forbidden(session, &mutation.op)?.or(refused) {
             Some(errno) => Action::Refuse { session, slot, seq, errno },

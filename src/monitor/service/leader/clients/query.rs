@@ -55,8 +55,12 @@ impl Leadership {
             except.extend(unleased);
             common.extend(shared);
         }
-        let stamp = self.state.lock().leases.now();
-        Ok(Response::answers(answers, Leased { stamp, except }, common))
+        let state = self.state.lock();
+        if !state.callers.contains_key(&session) {
+            // A volume may have begun to encrypt names while the queries were waiting.
+            return Err(Refusal::NotAttached);
+        }
+        Ok(Response::answers(answers, Leased { stamp: state.leases.now(), except }, common))
     }
 
     /// Has all given back at once that is held now of what the questions touch, so that they do not wait one after another.
