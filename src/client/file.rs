@@ -26,6 +26,7 @@ use super::session::Session;
 use super::wait;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
+use super::write::core::cut::Cut;
 use crate::env::is_small;
 use crate::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
 use crate::wire::mutations::{HeldAttrs, LastPiece};
@@ -61,6 +62,8 @@ pub(crate) struct FileState {
     pub(crate) emptied: bool,
     pub(crate) map: FileMap,
     pub(crate) buffer: WriteBuffer,
+    /// When a program last wrote, or set attributes that wait for a commit.
+    pub(crate) last_write: Duration,
     /// Frozen data that is not yet committed, oldest first.
     pub(crate) frozen: Vec<FrozenPart>,
     /// The number of commands in flight, other than commits, that change a range of the file.
@@ -78,7 +81,7 @@ pub(crate) struct FileState {
     /// The file's last name was removed, so nothing needs to be committed once it is closed.
     pub(crate) gone: bool,
     pub(crate) failures: Failures,
-    /// How often a replay has lost data, attributes or the name of this file.
+    /// How often data of this file was parked, or a replay has lost its attributes or its name.
     pub(crate) replay_losses: u64,
     /// When its data was last replayed, and the value of `replay_losses` then.
     pub(crate) replayed: Option<(Duration, u64)>,
@@ -195,14 +198,17 @@ impl FileState {
     }
 
     pub(crate) fn is_clean(&self) -> bool {
-        self.buffer.is_empty() && self.frozen.is_empty() && self.grant.replay().is_none()
+        self.buffer.is_empty()
+            && self.frozen.is_empty()
+            && self.grant.replay().is_none()
+            && self.cut().and_then(Cut::oldest).is_none()
     }
 
-    /// Like [`Self::is_clean`], but considers only data written up to `moment`. Data that a cut has
-    /// dropped counts as unsaved until the monitors have applied the cut.
+    /// Like [`Self::is_clean`], but considers only data written up to `moment`. A cut counts as
+    /// unsaved until the monitors have answered it.
     pub(crate) fn is_flushed(&self, moment: Duration) -> bool {
         self.grant.replay().is_none()
-            && self.cutting().is_none()
+            && self.cut().is_none()
             && self.frozen.iter().all(|part| part.born > moment)
             && self.buffer.oldest().is_none_or(|oldest| oldest > moment)
     }
@@ -223,6 +229,7 @@ impl FileState {
         let frozen = self.frozen.iter().map(|part| part.born);
         frozen
             .chain(self.buffer.oldest())
+            .chain(self.cut().and_then(Cut::oldest))
             .chain(self.grant.replay().map(|replay| replay.born))
             .min()
     }
@@ -260,11 +267,6 @@ impl FileState {
             self.base.iter().map(|base| base.size).chain(frozen).max().unwrap_or_default()
         };
         self.granted_size().unwrap_or_else(|_| unheld())
-    }
-
-    /// Returns the size that programs see. A truncation shows only when the monitors have applied it.
-    pub(crate) fn visible_size(&self) -> u64 {
-        self.size().max(self.cutting().map_or(0, |cut| cut.end))
     }
 
     /// Returns the size, including dirty data, or [`Errno::Stale`] if the grant has been lost.
@@ -327,7 +329,7 @@ impl FileState {
         let mut layers = Layers::new(blocks(range));
         self.buffer.lay(&mut layers);
         self.frozen.iter().for_each(|part| part.lay(&mut layers));
-        self.cutting().inspect(|&cut| layers.add(cut.clone(), |_| Source::Zeros));
+        self.cut().inspect(|cut| layers.add(cut.blocks.clone(), |_| Source::Zeros));
         let whole = |gap: &Range<u64>| gap.start.next_multiple_of(BLOCK64)..block_start(gap.end);
         layers.gaps().iter().map(whole).filter(|gap| !gap.is_empty()).collect()
     }
@@ -425,7 +427,7 @@ impl FileState {
     /// seen.
     pub(crate) fn overlay(&self, _: &Lease) -> Option<Attr> {
         let mut attr = self.base_as_set()?;
-        attr.size = self.visible_size();
+        attr.size = self.size();
         let dirty = self.buffer.weight().bytes;
         let frozen: u64 =
             self.frozen.iter().flat_map(FrozenPart::ranges).map(|r| r.end - r.start).sum();
@@ -443,13 +445,13 @@ impl FileState {
         Some(attr)
     }
 
-    fn cutting(&self) -> Option<&Range<u64>> {
-        self.grant.holding()?.cutting.as_ref()
+    fn cut(&self) -> Option<&Cut> {
+        self.grant.holding()?.cut.as_ref()
     }
 
     /// Returns true if a truncation or a hole punch is discarding a part of the range.
     pub(crate) fn is_cutting(&self, range: &Range<u64>) -> bool {
-        self.cutting().is_some_and(|cut| !shared(cut, range).is_empty())
+        self.cut().is_some_and(|cut| !shared(&cut.blocks, range).is_empty())
     }
 
     /// Layers the buffer, the frozen data and the map for a read of `range`. Requires the grant.
@@ -471,8 +473,7 @@ impl FileState {
         Ok(layers)
     }
 
-    /// Truncates the local state to `size`. Frozen data is left alone; readers do not see the
-    /// excess.
+    /// Truncates the local state to `size`, once the monitors have done so.
     pub(crate) fn truncate(&mut self, size: u64) {
         self.buffer.truncate(size);
         self.map.punch(&(size..u64::MAX));

@@ -111,7 +111,10 @@ impl Grants {
     /// Records the grant that came with a newly created file.
     pub(crate) fn created(self: &Arc<Self>, file: &Arc<File>, attr: Attr, creator: SessionId) {
         let mut state = file.state.lock();
-        if !matches!(state.grant, Grant::None) || self.session.id() != creator {
+        if !matches!(state.grant, Grant::None)
+            || self.session.id() != creator
+            || self.session.is_revoked()
+        {
             // Either another program opened the file before the reply to its creation arrived, or
             // the session was lost together with the grant.
             return;
@@ -194,10 +197,10 @@ impl Grants {
             let mut state = file.state.lock();
             let result = match reply {
                 // Whatever the reply says, the grant has ended with its session.
-                _ if grants.session.id() != session => Err(Errno::Stale),
+                _ if grants.session.id() != session || grants.session.is_revoked() => {
+                    Err(Errno::Stale)
+                }
                 Ok(Reply::Inode(attr)) => {
-                    // A failed cut may have left blocks that are based on an older version.
-                    grants.session.journal.drop_saved(file.ino, &state, []);
                     grants.granted(&file, &mut state, attr, session);
                     Ok(begin_use(&file, &mut state))
                 }
@@ -237,13 +240,8 @@ impl Grants {
         if state.gone || state.is_clean() {
             return None;
         }
-        self.flusher.set_aside(file, &mut state);
-        let mut unsaved = self.flusher.take_replay(&mut state)?;
-        // Include the frozen data, because the outcome of its commits will never be known.
-        for part in std::mem::take(&mut state.frozen) {
-            unsaved.add(part.seq, part.pieces);
-        }
-        (!unsaved.is_empty()).then_some(unsaved)
+        self.flusher.set_all_aside(file, &mut state);
+        self.flusher.take_replay(&mut state).filter(|unsaved| !unsaved.is_empty())
     }
 
     fn check_early_recall(self: &Arc<Self>, file: &Arc<File>, state: &mut FileState) {

@@ -4,6 +4,8 @@
 //! [`Request::Mutate`](super::metadata::Request::Mutate). Each occupies a slot of the session, so a
 //! mutation whose reply was lost can be sent again and is still applied only once.
 
+use std::ops::Range;
+
 use bincode::{Decode, Encode};
 
 use super::compaction::Relocate;
@@ -198,6 +200,15 @@ impl Op {
                 vec![(*parent, name), (*new_parent, new_name)]
             }
             _ => Vec::new(),
+        }
+    }
+
+    /// Returns the bytes of its file that a truncation or a hole punch discards.
+    pub(crate) fn discarded_range(&self) -> Option<Range<u64>> {
+        match *self {
+            Self::Truncate { size, .. } => Some(size..u64::MAX),
+            Self::Punch { offset, length, .. } => Some(offset..offset.saturating_add(length)),
+            _ => None,
         }
     }
 
@@ -571,4 +582,11 @@ pub struct Removed {
     pub attr: Attr,
     /// Whether other sessions have it open: what is written to it is not in vain, even if it has no name left.
     pub open_elsewhere: bool,
+}
+
+impl Removed {
+    /// Returns true if no other client can read the file any more.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.attr.nlink == 0 && !self.open_elsewhere
+    }
 }

@@ -16,8 +16,7 @@
 //! client changes the extent map. While a release is in flight, or while there is data to replay,
 //! the client neither holds the file nor knows its state. Callers that need the file wait.
 
-use std::ops::Range;
-
+use crate::client::write::core::cut::Cut;
 use crate::client::write::core::replay::Replay;
 use crate::types::Timestamp;
 use crate::wire::mutations::HeldAttrs;
@@ -42,9 +41,8 @@ pub(crate) struct Holding {
     pub(crate) mtime: Option<Timestamp>,
     /// See [`dirty_attrs`](super::dirty_attrs).
     pub(crate) attrs: Option<Box<HeldAttrs>>,
-    /// The bytes that a truncation or a hole punch is discarding. Their dirty data is gone and the
-    /// monitors have not answered yet, so reads of them and syncs must wait.
-    pub(crate) cutting: Option<Range<u64>>,
+    /// Syncs, and reads of its blocks, wait until it has ended.
+    pub(crate) cut: Option<Cut>,
     /// Bytes committed into holes since the monitors last reported how much of the file is stored.
     pub(crate) grown: u64,
     pub(crate) privileges: Privileges,

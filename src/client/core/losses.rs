@@ -80,6 +80,11 @@ impl Losses {
         self.count_before_recovery
     }
 
+    /// The monitors have gone back to an older state, so any earlier change may be lost.
+    pub(crate) fn note_rollback(&mut self) {
+        self.has_directory_loss = true;
+    }
+
     /// Another machine has taken a lock that this mount held.
     pub(crate) fn note_lock(&mut self) {
         self.count += 1;

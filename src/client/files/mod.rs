@@ -13,6 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use self::rows::FileRow;
+use super::core::failures::Failures;
 use super::core::grant::Grant;
 use super::deferred_ops::delegations::DeferredOps;
 use super::file::{File, FileState};
@@ -77,19 +78,20 @@ impl Drop for Reading {
 }
 
 impl OpenFile {
-    /// Whether a replay has lost something of the file that no write through this handle has reported.
+    /// Whether the file has had a loss that no write through this handle has reported.
     pub(crate) fn has_missed_loss(&self, state: &FileState) -> bool {
         self.replay_losses_seen.load(Ordering::Relaxed) < state.replay_losses
     }
 
     /// Fails once after each such loss, so that a program does not keep writing after a gap.
     pub(crate) fn take_missed_loss(&self, journal: &Journal) -> Result<(), Errno> {
-        let losses = self.file.state.lock().replay_losses;
+        let FileState { replay_losses: losses, failures: Failures { last, .. }, .. } =
+            *self.file.state.lock();
         let seen = self.replay_losses_seen.fetch_max(losses, Ordering::Relaxed);
         if seen >= losses {
             return Ok(());
         }
-        let errno = journal.reports(Errno::Io);
+        let errno = journal.reports(last.map_or(Errno::Io, |failure| failure.errno));
         journal.record_handle(self);
         Err(errno)
     }

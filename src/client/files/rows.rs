@@ -8,12 +8,12 @@ use super::{CREATION, Files, OpenFile};
 use crate::client::core::failures::Failures;
 use crate::client::file::FileState;
 use crate::client::fs::args::{Handle, OpenMode};
-use crate::client::journal::{Journal, tables};
+use crate::client::journal::{Journal, Rows, tables};
 use crate::client::snapshot_dir::Past;
 use crate::types::Ino;
 
 /// The fields of a [`FileState`] that cannot be fetched from the monitors.
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug, Default, Encode, Decode)]
 pub(super) struct FileRow {
     is_referred: bool,
     gone: bool,
@@ -35,7 +35,18 @@ tables! {
     Handles: u64 => HandleRow,
 }
 
+impl Rows {
+    /// Records that a removal has superseded a file's unsaved data.
+    pub(crate) fn mark_gone(&mut self, ino: Ino) {
+        self.put(ino, &FileRow { gone: true, ..self.get(ino).unwrap_or_default() });
+    }
+}
+
 impl Journal {
+    pub(crate) fn is_gone(&self, ino: Ino) -> bool {
+        self.get::<FileRow>(ino).is_some_and(|row| row.gone)
+    }
+
     /// Call this with the state locked, after changing one of the fields of a [`FileRow`].
     pub(crate) fn record_file(&self, ino: Ino, state: &FileState) {
         let FileState { is_referred, gone, replay_losses, ref failures, .. } = *state;

@@ -50,6 +50,7 @@ impl Fs {
         if changes.mtime.is_some() {
             state.forget_write_times();
         }
+        state.last_write = self.session.monotonic();
         self.session.journal.set_attrs(file.ino, &state);
         state.overlay(&lease)
     }

@@ -362,7 +362,7 @@ impl Fs {
     /// Records that a file has lost a name. If it was the last one and the file is open nowhere,
     /// its dirty data is discarded.
     fn unlinked(&self, session: SessionId, removed: Removed) {
-        let Removed { attr, open_elsewhere } = removed;
+        let (is_gone, attr) = (removed.is_gone(), removed.attr);
         self.told(session, &attr, Changed::Names);
         let (ino, has_no_name) = (attr.ino, attr.nlink == 0);
         if has_no_name {
@@ -372,7 +372,7 @@ impl Fs {
             return;
         };
         let mut state = file.state.lock();
-        if has_no_name && !open_elsewhere {
+        if is_gone {
             state.gone = true;
             if !state.is_used() {
                 self.flusher.discard(&file, &mut state);

@@ -12,7 +12,7 @@ use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::journal::requests::{Receipt, Step};
-use crate::client::session::{Session, unpack};
+use crate::client::session::unpack;
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
 use crate::wire::mutations::{CloneRange, Op, Reply};
@@ -37,24 +37,11 @@ impl Fs {
         match what {
             Allocate::Reserve { .. } => self.session.change(Effect::Adds(&[]), attempt).await,
             Allocate::Punch | Allocate::Zero { .. } => {
-                self.cut(&self.file_of(handle)?.0, attempt).await
+                self.session
+                    .change(Effect::Destroys(&[(self.file_of(handle)?.1, b"")]), attempt)
+                    .await
             }
         }
-    }
-
-    /// Runs a change that discards content of a file.
-    async fn cut<T, Attempt: Future<Output = Result<T, Errno>>>(
-        &self,
-        file: &File,
-        attempt: impl Fn(SessionId) -> Attempt,
-    ) -> Result<T, Errno> {
-        let (session, was_dirty) = (self.session.id(), !file.state.lock().is_clean());
-        let outcome = self.session.change(Effect::Destroys(&[(file.ino, b"")]), attempt).await;
-        if outcome.is_err() && was_dirty && self.session.id() != session {
-            // An attempt drops buffered bytes before it asks the monitors, and no later one succeeded.
-            self.flusher.fail(file.ino, &mut file.state.lock(), Errno::Io);
-        }
-        outcome
     }
 
     async fn allocate(
@@ -273,7 +260,7 @@ impl Fs {
             }
             Ok((attr?, session))
         };
-        let (attr, session) = self.cut(file, attempt).await?;
+        let (attr, session) = self.session.change(Effect::Destroys(&[(ino, b"")]), attempt).await?;
         Ok(self.attr_after_change(attr, session).await)
     }
 
@@ -285,22 +272,16 @@ impl Fs {
         size: u64,
         mtime: Option<Timestamp>,
     ) -> Result<Attr, Errno> {
-        let (before, _cutting) = {
-            let mut state = file.state.lock();
-            if !state.is_granted_in(session) {
-                return Err(Errno::Stale);
-            }
-            let (before, size_before) = (state.buffer.weight(), state.size());
-            let cutting = (size < size_before).then(|| {
-                state.truncate(size);
-                Cutting::begin(file, &self.session, &mut state, size..size_before)
-            });
-            self.flusher.note(file, &mut state, before);
-            (size_before, cutting)
-        };
+        let before = file.state.lock().granted_size()?;
+        let blocks = block_start(size)..before.next_multiple_of(BLOCK64);
+        let _cutting =
+            (size < before).then(|| self.begin_cut(session, file, blocks)).transpose()?;
         self.settle(file).await;
         let truncated = |state: &mut FileState, attr: Attr| {
+            self.flusher.end_cut(file, state);
+            let weight = state.buffer.weight();
             state.truncate(size);
+            self.flusher.note(file, state, weight);
             self.session.journal.record_file(file.ino, state);
             state.emptied |= size == 0 && before > 0;
             state.map.advance(attr.dv);
@@ -310,14 +291,7 @@ impl Fs {
             state.rebase(attr);
         };
         let op = Op::Truncate { ino: file.ino, size, mtime };
-        self.content_op(session, file, op, truncated).await.inspect_err(|errno| {
-            let mut state = file.state.lock();
-            if state.is_granted_in(session) {
-                let size = state.size().max(before);
-                state.set_size(size);
-            }
-            self.not_changed(file.ino, &mut state, *errno);
-        })
+        self.content_op(session, file, op, truncated).await
     }
 
     /// Punches a hole. The caller holds the file's `order` lock and grant.
@@ -346,19 +320,9 @@ impl Fs {
         if last < end {
             self.write_zeros(session, file, last..end).await?;
         }
-        let _cutting = {
-            let mut state = file.state.lock();
-            if !state.is_granted_in(session) {
-                return Err(Errno::Stale);
-            }
-            let before = state.buffer.weight();
-            state.buffer.punch(&(first..last));
-            self.flusher.note(file, &mut state, before);
-            Cutting::begin(file, &self.session, &mut state, first..last.min(size))
-        };
+        let _cutting = self.begin_cut(session, file, first..last)?;
         self.settle(file).await;
-        let not_done = |errno: &Errno| self.not_changed(file.ino, &mut file.state.lock(), *errno);
-        // The dropped data may have extended the file, in which case the monitors lack the new
+        // The withheld data may have extended the file, in which case the monitors lack the new
         // size.
         let size = {
             let state = file.state.lock();
@@ -368,20 +332,24 @@ impl Fs {
         if let Some(size) = size {
             let op = Op::Truncate { ino: file.ino, size, mtime: None };
             let resized = |state: &mut FileState, attr: Attr| state.map.advance(attr.dv);
-            self.content_op(session, file, op, resized).await.inspect_err(not_done)?;
+            self.content_op(session, file, op, resized).await?;
         }
-        self.punch_blocks(session, file, first..last).await.inspect_err(not_done)
+        self.punch_blocks(session, file, first..last).await
     }
 
     /// Makes the monitors remove whole blocks from a file that has no commits in flight.
     async fn punch_blocks(
         &self,
         session: SessionId,
-        file: &File,
+        file: &Arc<File>,
         blocks: Range<u64>,
     ) -> Result<(), Errno> {
         let mtime = self.session.now();
         let punched = |state: &mut FileState, attr: Attr| {
+            self.flusher.end_cut(file, state);
+            let weight = state.buffer.weight();
+            state.buffer.punch(&blocks);
+            self.flusher.note(file, state, weight);
             state.map.punch(&blocks);
             state.map.advance(attr.dv);
             state.set_mtime(Some(mtime));
@@ -411,11 +379,19 @@ impl Fs {
         applied: impl FnOnce(&mut FileState, Attr),
     ) -> Result<Attr, Errno> {
         let _changing = file.change();
-        let attr = unpack!(Reply::Inode, self.session.mutate(session, op).await)?;
+        let discarded = op.discarded_range();
+        let reply = unpack!(Reply::Inode, self.session.mutate(session, op).await);
         let mut state = file.state.lock();
+        // A long cut can fail after its first steps.
+        let attr = reply.inspect_err(|_| state.map.forget())?;
         if let Some(replay) = state.grant.replay_mut() {
             // The monitors applied this before the session ended, so the new version is our own.
             replay.committed(attr.dv);
+            if let Some(range) = discarded {
+                replay.cut(&range);
+                replay.size = replay.ranges().last().map_or(0, |last| last.end);
+                replay.mtime.take_if(|written| *written < attr.mtime);
+            }
         } else if state.is_granted_in(session) {
             let newest = state.base_after(&attr).unwrap_or(&attr).clone();
             applied(&mut state, newest);
@@ -423,45 +399,35 @@ impl Fs {
         Ok(attr)
     }
 
-    /// Handles the failure of a change that has already dropped dirty data. If the session has ended,
-    /// the change is retried in the next. Otherwise the next sync of the file reports that the
-    /// dirty data in the range is lost.
-    fn not_changed(&self, ino: Ino, state: &mut FileState, errno: Errno) {
-        state.map.forget();
-        if errno != Errno::Stale {
-            self.flusher.fail(ino, state, errno);
+    fn begin_cut<'a>(
+        &'a self,
+        session: SessionId,
+        file: &'a Arc<File>,
+        blocks: Range<u64>,
+    ) -> Result<Cutting<'a>, Errno> {
+        let mut state = file.state.lock();
+        if !state.is_granted_in(session) {
+            return Err(Errno::Stale);
         }
+        self.flusher.begin_cut(file, &mut state, blocks.clone());
+        Ok(Cutting { fs: self, file, blocks })
     }
 }
 
-/// Makes syncs, and reads of a range, wait until it is dropped. Readers would otherwise see either
-/// the older data beneath the dropped buffer, or a change that the monitors may never apply.
-struct Cutting<'a>(&'a File, &'a Session);
-
-impl<'a> Cutting<'a> {
-    fn begin(
-        file: &'a File,
-        session: &'a Session,
-        state: &mut FileState,
-        range: Range<u64>,
-    ) -> Self {
-        if let Some(holding) = state.grant.holding_mut() {
-            holding.cutting = Some(range);
-        }
-        Self(file, session)
-    }
+/// Ends a [`Cut`](crate::client::write::core::cut::Cut) however its call ends.
+struct Cutting<'a> {
+    fs: &'a Fs,
+    file: &'a Arc<File>,
+    blocks: Range<u64>,
 }
 
 impl Drop for Cutting<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
-        let cut = state.grant.holding_mut().and_then(|holding| holding.cutting.take());
-        // If the session has ended, the dropped bytes are needed until the cut is repeated.
-        if state.is_granted_in(self.1.id()) {
-            self.1.journal.drop_saved(self.0.ino, &state, cut);
-        }
+        let mut state = self.file.state.lock();
+        self.fs.flusher.end_cut(self.file, &mut state);
+        self.fs.journal().drop_saved(self.file.ino, &state, [self.blocks.clone()]);
         drop(state);
-        self.0.changed.notify_waiters();
+        self.file.changed.notify_waiters();
     }
 }
 

@@ -77,7 +77,7 @@ impl Fs {
     ) -> Option<Result<u64, Errno>> {
         let open = self.files.handle(handle).ok()?;
         let OpenFile { file, mode, .. } = &*open;
-        if mode.sync || !mode.write || !self.session.is_working() {
+        if mode.sync || !mode.write || !self.session.is_working() || self.session.read_only() {
             return None;
         }
         let _order = file.order.try_lock().ok()?;
@@ -105,6 +105,8 @@ impl Fs {
         data: &[u8],
         step: Step,
     ) -> Result<u64, Errno> {
+        // The client may have become read-only since the file was opened.
+        self.must_be_writable()?;
         let offset = place.offset(file.state.lock().size());
         let range = range(offset, data)?;
         let _claim = self.claim(file, &range).await?;
@@ -186,7 +188,8 @@ impl Fs {
 
     fn put(&self, file: &Arc<File>, state: &mut FileState, offset: u64, data: &[u8], step: Step) {
         let before = state.buffer.weight();
-        state.buffer.write(offset, data, self.session.monotonic());
+        state.last_write = self.session.monotonic();
+        state.buffer.write(offset, data, state.last_write);
         let size = state.size().max(offset + data.len() as u64);
         state.set_size(size);
         state.set_mtime(Some(self.session.now()));

@@ -33,7 +33,16 @@ pub(super) struct DirtyFile {
     pub(super) mtime: Option<Timestamp>,
     pub(super) attrs: Option<Box<LostAttrs>>,
 }
-tables!(DirtyFiles: Ino => DirtyFile);
+
+/// The value of [`FileState::last_write`]. A replay compares it only with the times of deferred
+/// operations, so it is recorded only while there are some.
+#[derive(Debug, Encode, Decode)]
+struct LastWrite(Duration);
+
+tables! {
+    DirtyFiles: Ino => DirtyFile,
+    LastWrites: Ino => LastWrite,
+}
 
 impl Journal {
     /// Records a write that is now in the file's buffer.
@@ -104,6 +113,11 @@ impl Journal {
         })
     }
 
+    /// Returns zero if all writes to the file precede all deferred operations.
+    pub(crate) fn last_write(&self, ino: Ino) -> Duration {
+        self.get(ino).map_or(Duration::ZERO, |LastWrite(time)| time)
+    }
+
     /// Records that at most `count` files keep their grants.
     pub(crate) fn limit_held(&self, count: usize) {
         for (ino, file) in self.all::<DirtyFile>().into_iter().skip(count) {
@@ -124,10 +138,14 @@ impl Rows {
             attrs: state.lost_attrs(),
         };
         self.put(ino, &file);
+        if self.0.range(groups(Table::DeferredOps, 0..=u64::MAX)).next().is_some() {
+            self.put(ino, &LastWrite(state.last_write));
+        }
     }
 
     pub(super) fn drop_file(&mut self, ino: Ino) {
         self.remove::<DirtyFile>(ino);
+        self.remove::<LastWrite>(ino);
         self.remove_groups(Table::Data, ino.0..=ino.0);
     }
 

@@ -88,6 +88,8 @@ pub(crate) enum Table {
     LostRenames,
     SnapshotNumbers,
     SnapshotGeneration,
+    // Tables that were added after 0.2.0.
+    LastWrites,
 }
 
 /// The numbers beside the rows.

@@ -178,6 +178,11 @@ impl Rows {
                 self.remove::<Reservation>(wanted.volume.0);
             }
             (Op::Reserve(wanted), _) => self.put(wanted.volume.0, &Reservation(wanted.volume)),
+            (_, Reply::Removed(removed) | Reply::Renamed { replaced: Some(removed), .. })
+                if removed.is_gone() && self.get::<DirtyFile>(removed.attr.ino).is_some() =>
+            {
+                self.mark_gone(removed.attr.ino);
+            }
             (op, Reply::Inode(attr)) => self.inode_changed(op, attr),
             _ => {}
         }
@@ -185,16 +190,16 @@ impl Rows {
 
     /// A clone needs no case here, because its files are clean.
     fn inode_changed(&mut self, op: &Op, attr: &Attr) {
-        let (cut, sets_mtime) = match *op {
-            Op::Truncate { size, mtime, .. } => (Some(size..u64::MAX), mtime.is_some()),
-            Op::Punch { offset, length, .. } => (Some(offset..offset + length), true),
-            Op::SetAttr { changes, .. } => (None, changes.mtime.is_some()),
+        let sets_mtime = match *op {
+            Op::Truncate { mtime, .. } => mtime.is_some(),
+            Op::Punch { .. } => true,
+            Op::SetAttr { changes, .. } => changes.mtime.is_some(),
             _ => return,
         };
         if sets_mtime {
             self.change_file(attr.ino, |file| file.mtime = None);
         }
-        if let Some(range) = cut {
+        if let Some(range) = op.discarded_range() {
             self.cut(attr.ino, range);
             self.change_file(attr.ino, |file| file.based_on = file.based_on.max(attr.dv));
         }

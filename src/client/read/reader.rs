@@ -409,7 +409,7 @@ fn stripes_of(segments: &[Segment]) -> Vec<StripeId> {
 
 /// Returns a view of a range of a held file, or the first offset that its map does not cover.
 fn granted_view(state: &FileState, range: &Range<u64>, _: &Lease) -> Result<View, u64> {
-    compose(state, range, state.visible_size())
+    compose(state, range, state.size())
 }
 
 fn ungranted_view(state: &FileState, range: &Range<u64>) -> Option<View> {

@@ -27,7 +27,7 @@ impl Recovery {
         // Commits that were in flight first report whether they were applied.
         file.when_settled().await;
         if file.state.lock().grant.replay().is_none_or(Replay::is_empty) {
-            self.drop_replay(&file);
+            self.flusher.drop_replay(&file);
             return Outcome::Applied;
         }
         let is_held =
@@ -53,6 +53,9 @@ impl Recovery {
                 }
                 self.release(session, ino).await;
                 self.park(&file, CHANGED).await
+            }
+            Err(_) if self.session.is_revoked() => {
+                self.park(&file, "this machine was revoked").await
             }
             Err(Errno::Stale) => {
                 // Only this mount can remove a file while it holds the grant.
@@ -98,35 +101,11 @@ impl Recovery {
         Some(outcome)
     }
 
-    /// Saves the data on this machine, and then reports the loss to the file's programs.
     async fn park(&self, file: &Arc<File>, why: impl Display) -> Outcome {
-        let replay = {
-            let mut state = file.state.lock();
-            // No program can read a closed file that this mount has removed.
-            let is_wanted = !state.gone || state.is_used();
-            state.grant.replay_mut().filter(|_| is_wanted).map(Replay::take)
-        };
-        let outcome = if let Some(replay) = replay {
-            sometimes!("data is parked");
-            self.flusher.lost_found.keep(file.ino, replay, why.to_string()).await;
-            self.flusher.fail_replay(file.ino, &mut file.state.lock(), Errno::Io);
+        if self.flusher.park(file, why.to_string()).await {
             Outcome::Lost
         } else {
             Outcome::Applied
-        };
-        self.drop_replay(file);
-        outcome
-    }
-
-    /// Lets programs use the file again, with the content that the monitors have.
-    fn drop_replay(&self, file: &File) {
-        let mut state = file.state.lock();
-        if self.flusher.take_replay(&mut state).is_some() {
-            state.forget();
-            state.replayed = None;
-            self.session.journal.drop_saved(file.ino, &state, []);
         }
-        drop(state);
-        file.changed.notify_waiters();
     }
 }

@@ -81,7 +81,7 @@ impl Recovery {
                     "the monitors have gone back to an older state, which may lack synced changes: \
                      programs get EIO on the files that they had open, so restart them"
                 );
-                self.files.lose_all();
+                self.note_rollback();
             }
             self.clear_cache().await;
             self.locks.lost(ended);
@@ -98,6 +98,12 @@ impl Recovery {
                 }
             });
         }
+    }
+
+    /// Fails all open handles and the next `okapifs sync`, because synced changes may be lost.
+    fn note_rollback(&self) {
+        self.files.lose_all();
+        self.session.losses().note_rollback();
     }
 
     /// Drops a session's grant and map of a file. Returns the query that pins the file again if it

@@ -51,7 +51,7 @@ impl Recovery {
             .lost
             .is_some_and(|(lost, _)| lost.incarnation() != inherited.session.incarnation())
         {
-            self.files.lose_all();
+            self.note_rollback();
         }
         self.load_deferred_ops();
         let kept_grants = self.load_data(&inherited);
@@ -86,6 +86,9 @@ impl Recovery {
             }
             held.extend((replay.held_by == Some(inherited.session)).then_some(ino));
             state.session = session;
+            // A removal may have been answered since the files were restored.
+            state.gone |= journal.is_gone(ino);
+            state.last_write = journal.last_write(ino);
             self.flusher.add_replay(&mut state, replay);
         }
         held

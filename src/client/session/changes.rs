@@ -46,6 +46,9 @@ impl Session {
         };
         loop {
             let session = self.when_recovered().await;
+            if self.is_revoked() {
+                return Err(Errno::Io);
+            }
             let refuses =
                 |losses: &mut Losses| losses.take_refusal(effect, losses_before, self.monotonic());
             self.report_loss(refuses).map_err(|_| refused_after_loss())?;
@@ -300,7 +303,7 @@ impl Session {
         gives_back: bool,
     ) -> Option<Vec<Taken>> {
         let take = || match &mut *self.slots.lock() {
-            slots if slots.session() != session => Some(None),
+            slots if slots.session() != session || self.is_revoked() => Some(None),
             slots => slots.take(count, gives_back).map(Some),
         };
         wait::until(&self.slots_freed, take).await

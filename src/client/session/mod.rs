@@ -195,8 +195,15 @@ impl Session {
         *self.contact.subscribe().wait_for(condition).await.expect("the sender is in `self`")
     }
 
+    /// Waits for a valid lease, or until a revoked mount has dropped all its grants.
     pub(crate) async fn wait_for_lease(&self) {
-        self.when(|contact| contact.lease(self.clock.monotonic()).is_some()).await;
+        let is_hopeless = |contact: &Contact| contact.is_revoked() && !contact.is_forgetting();
+        self.when(|contact| contact.lease(self.monotonic()).is_some() || is_hopeless(contact))
+            .await;
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.contact.borrow().is_revoked()
     }
 
     /// See [`Contact::forgotten`].
@@ -266,7 +273,9 @@ impl Session {
         let request = Request::Renew(Renew { session, placement_version, stalled, tickets });
         match self.monitors.call(&request).await {
             Response::Renewed(renewed) => self.renewed(session, renewed, sent, &spent),
-            Response::Refused(Refusal::SessionClosed) => self.reopen(session).await,
+            Response::Refused(Refusal::SessionClosed | Refusal::Revoked) => {
+                self.reopen(session).await
+            }
             other => drop(unexpected(&other)),
         }
         self.contact.send_modify(|contact| contact.answered(sent));
@@ -336,6 +345,12 @@ impl Session {
             Ok(opened) => opened,
             Err(refusal) => {
                 log::error!("no new session could be opened: {refusal}");
+                if refusal == Refusal::Revoked
+                    && self.contact.send_if_modified(|contact| contact.revoked(self.monotonic()))
+                {
+                    self.slots_freed.notify_waiters();
+                    self.recover_from(closed);
+                }
                 tokio::time::sleep(IDLE_RENEWAL_INTERVAL).await;
                 return;
             }
@@ -356,9 +371,13 @@ impl Session {
         self.slots_freed.notify_waiters();
         self.ids.leased.notify_waiters();
         self.begin(&opened, sent);
+        self.recover_from(closed);
+    }
+
+    fn recover_from(&self, closed: SessionId) {
         if self.lost.send(closed).is_err() {
             self.forgotten(closed);
-            self.replayed(opened.session);
+            self.replayed(self.id());
         }
     }
 }

@@ -51,7 +51,7 @@ pub(crate) async fn send(
     let ops = attrs.iter().map(|(_, files)| Op::SetHeld(files.clone()));
     let ops = ops.chain(commits.iter().cloned().map(Op::Commit)).collect();
     let mut replies = session.mutate_all(asker, ops).await;
-    let session_lost = session.id() != asker;
+    let session_lost = session.id() != asker || session.is_revoked();
     for ((frozen, files), reply) in attrs.iter().zip(replies.drain(..attrs.len())) {
         // Otherwise the attributes are sent again with the content, which was refused for the same
         // reason.
@@ -70,8 +70,10 @@ pub(crate) async fn send(
                 CommitOutcome::Accepted(outcomes)
             }
             Ok(_) => CommitOutcome::Lost(wrong_reply()),
-            // The monitors are out of space, so they would refuse any other stripe too.
-            Err(Errno::NoSpace) if !session_lost => CommitOutcome::Lost(Errno::NoSpace),
+            // The monitors would refuse any other stripe too.
+            Err(errno @ (Errno::NoSpace | Errno::ReadOnly)) if !session_lost => {
+                CommitOutcome::Lost(errno)
+            }
             Err(_) if session_lost => match cut(ready, &newer).is_empty() {
                 true => CommitOutcome::Overwritten,
                 false => CommitOutcome::SessionLost,
@@ -84,8 +86,7 @@ pub(crate) async fn send(
         session.ids.stripe_done(ready.placed.record.id);
         match result {
             CommitOutcome::Accepted(outcomes) => {
-                let refused = over_quota(ready, commit, &outcomes);
-                flusher.park_replayed(&ready.frozen, refused.into_iter(), Errno::OverQuota).await;
+                park_refused(flusher, &ready.frozen, commit, &outcomes).await;
                 accept(flusher, ready, commit, &outcomes);
                 let record = &ready.placed.record;
                 let raw = u64::from(record.width.shard_bytes(record.length));
@@ -101,7 +102,11 @@ pub(crate) async fn send(
             CommitOutcome::Lost(errno) => {
                 let id = ready.placed.record.id;
                 log::error!("the commit of stripe {id} failed: {errno}");
-                let told = if errno == Errno::NoSpace { errno } else { Errno::Io };
+                let told = if matches!(errno, Errno::NoSpace | Errno::ReadOnly) {
+                    errno
+                } else {
+                    Errno::Io
+                };
                 flusher.lose(&ready.frozen, told).await;
             }
         }
@@ -194,12 +199,7 @@ fn accept(flusher: &Flusher, ready: &Ready, commit: &Commit, outcomes: &[PieceOu
         if let Some(file) = ready.frozen.files.get(&ino) {
             let mut state = file.state.lock();
             for (piece, outcome) in pieces.iter().zip(results) {
-                let is_lost = !state.has_part(ready.frozen.seq);
-                // Skip a piece that was lost with an earlier grant, because its outcome says
-                // nothing about the current grant.
-                if !(is_lost && *outcome == PieceOutcome::GrantRevoked) {
-                    settle(flusher, file, &mut state, piece, &ready.placed.record, *outcome);
-                }
+                settle(flusher, file, &mut state, piece, &ready.placed.record, *outcome);
             }
             // Drop the frozen data under the same lock that added it to the map.
             flusher.drop_part(file.ino, &mut state, ready.frozen.seq);
@@ -209,16 +209,24 @@ fn accept(flusher: &Flusher, ready: &Ready, commit: &Commit, outcomes: &[PieceOu
     forget_frozen(flusher, ready);
 }
 
-/// Returns the files that had a piece refused because of the quota.
-fn over_quota<'a>(
-    ready: &'a Ready,
+/// Parks the data of each file that had a piece refused.
+async fn park_refused(
+    flusher: &Flusher,
+    frozen: &Frozen,
     commit: &Commit,
     outcomes: &[PieceOutcome],
-) -> Vec<&'a Arc<File>> {
-    let pieces = commit.pieces.iter().zip(outcomes);
-    let refused = pieces.filter(|(_, outcome)| **outcome == PieceOutcome::OverQuota);
-    let inos: BTreeSet<Ino> = refused.map(|(piece, _)| piece.piece.ino).collect();
-    inos.iter().filter_map(|ino| ready.frozen.files.get(ino)).collect()
+) {
+    let mut parked = BTreeSet::new();
+    for (piece, outcome) in commit.pieces.iter().zip(outcomes) {
+        let file = &frozen.files[&piece.piece.ino];
+        match outcome {
+            PieceOutcome::GrantRevoked => flusher.park_revoked(file, frozen.seq).await,
+            PieceOutcome::OverQuota if parked.insert(file.ino) => {
+                flusher.park_refused(file, frozen.seq, Errno::OverQuota).await;
+            }
+            _ => {}
+        }
+    }
 }
 
 fn accepted(commit: &Commit, outcomes: &[PieceOutcome]) -> u64 {
@@ -277,23 +285,14 @@ fn settle(
                 state.grant.released();
             }
         }
-        PieceOutcome::GrantRevoked => {
-            log::error!("inode {}: written data is lost, its grant was revoked", file.ino);
-            flusher.fail(file.ino, state, Errno::Io);
-            // Under a newer grant, the data in flight would overwrite data that other clients have
-            // written since.
-            state.frozen.clear();
-            flusher.discard(file, state);
-            state.grant.revoked();
-        }
+        // The data was parked, and the grant has ended with it.
+        PieceOutcome::GrantRevoked => {}
         PieceOutcome::FileGone => {
             state.gone = true;
             flusher.discard(file, state);
             state.grant.revoked();
         }
         PieceOutcome::OverQuota => {
-            log::error!("inode {}: written data is lost, the quota is used up", file.ino);
-            flusher.fail(file.ino, state, Errno::OverQuota);
             // Another piece of the same commit may have released the grant.
             if piece.release {
                 state.grant.not_released();

@@ -15,6 +15,7 @@
 //! Writers are throttled while too much data is in flight ([`admission`](super::admission)).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -25,6 +26,7 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 
 use super::core::budget::Budgets;
 use super::core::buffer::Weight;
+use super::core::cut::Cut;
 use super::freeze::{Frozen, Which};
 use super::lost_found::LostFound;
 use super::placer::Placer;
@@ -216,8 +218,27 @@ impl Flusher {
         }
     }
 
+    /// Withholds dirty blocks for a [`Cut`]. Called with the file's state locked.
+    pub(crate) fn begin_cut(&self, file: &Arc<File>, state: &mut FileState, blocks: Range<u64>) {
+        let before = state.buffer.weight();
+        if let Some(holding) = state.grant.holding_mut() {
+            holding.cut = Some(Cut::begin(&mut state.buffer, blocks));
+        }
+        self.note(file, state, before);
+    }
+
+    /// Makes the withheld blocks dirty again. Called with the file's state locked.
+    pub(crate) fn end_cut(&self, file: &Arc<File>, state: &mut FileState) {
+        let before = state.buffer.weight();
+        if let Some(cut) = state.grant.holding_mut().and_then(|holding| holding.cut.take()) {
+            cut.end(&mut state.buffer);
+        }
+        self.note(file, state, before);
+    }
+
     /// Discards all of a file's dirty data. Called with the file's state locked.
     pub(crate) fn discard(&self, file: &Arc<File>, state: &mut FileState) {
+        self.end_cut(file, state);
         let before = state.buffer.weight();
         state.buffer.truncate(0);
         drop(self.take_replay(state));

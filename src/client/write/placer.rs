@@ -89,7 +89,7 @@ impl Placer {
     /// # Errors
     ///
     /// [`Errno::NoSpace`] if every server was asked and the servers have no space. [`Errno::Stale`]
-    /// if the volume no longer exists.
+    /// if the volume no longer exists. [`Errno::ReadOnly`] if the client gets no tickets to write.
     pub(crate) async fn place(
         &self,
         volume: VolumeId,
@@ -102,6 +102,9 @@ impl Placer {
         let mut wanted = Wanted { volume, length, asked: began };
         let (mut complained, mut was_freeing, mut full_since) = (false, true, None);
         loop {
+            if self.session.read_only() || self.session.is_revoked() {
+                return Err(Errno::ReadOnly);
+            }
             if self.session.placement().volume(volume).is_none() {
                 if self.session.monotonic() >= began + VOLUME_TIMEOUT {
                     return Err(Errno::Stale);

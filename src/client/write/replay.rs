@@ -19,6 +19,7 @@ impl Flusher {
     /// Sets a file's uncommitted data aside after the session is lost, except for data whose commit
     /// is in flight. Called with the file's state locked.
     pub(crate) fn set_aside(&self, file: &Arc<File>, state: &mut FileState) {
+        self.end_cut(file, state);
         let before = state.buffer.weight();
         let born = state.oldest_unsaved().unwrap_or_default();
         let mut replay = self
@@ -31,6 +32,12 @@ impl Flusher {
         replay.attrs = state.lost_attrs().or(replay.attrs);
         self.add_replay(state, replay);
         self.note(file, state, before);
+    }
+
+    /// Like [`Self::set_aside`], but includes the data whose commit is in flight.
+    pub(crate) fn set_all_aside(&self, file: &Arc<File>, state: &mut FileState) {
+        state.frozen.iter_mut().for_each(|part| part.sent = false);
+        self.set_aside(file, state);
     }
 
     pub(crate) fn add_replay(&self, state: &mut FileState, replay: Replay) {
@@ -60,8 +67,6 @@ impl Flusher {
             let attrs = replay.attrs.as_ref().zip(state.base.as_ref());
             holding.attrs = attrs.map(|(attrs, base)| Box::new(attrs.replayed_over(base)));
         }
-        // Data that was in flight when the file was truncated has not been truncated yet.
-        state.buffer.truncate(state.size());
         self.note(file, state, before);
     }
 
@@ -88,47 +93,83 @@ impl Flusher {
         }
     }
 
-    /// Handles the cluster's refusal of these files' bytes in a stripe. Replayed bytes are parked,
-    /// because their programs were promised space by a session that no longer exists.
-    pub(super) async fn park_replayed<'a>(
-        &self,
-        frozen: &Frozen,
-        files: impl Iterator<Item = &'a Arc<File>>,
-        errno: Errno,
-    ) {
-        for file in files {
-            let refused = {
-                let state = file.state.lock();
-                let part = state.frozen.iter().find(|part| part.seq == frozen.seq);
-                part.filter(|part| state.is_replayed(part)).map(|part| {
-                    let mut refused = Replay::new(state.map.dv(), state.size(), None, part.born);
-                    refused.add(part.seq, part.pieces.clone());
-                    refused
-                })
-            };
-            if let Some(refused) = refused {
-                sometimes!("the cluster refuses replayed data");
-                let why = format!("the cluster has refused the replay ({errno})");
-                self.lost_found.keep(file.ino, refused, why).await;
-                self.fail_replay(file.ino, &mut file.state.lock(), errno);
+    /// Saves the data that was set aside on this machine, and then reports the loss to the file's
+    /// programs. Returns false if nothing is lost, because this mount has removed the closed file.
+    pub(crate) async fn park(&self, file: &File, why: String) -> bool {
+        let replay = {
+            let mut state = file.state.lock();
+            let is_wanted = !state.gone || state.handles > 0;
+            state.grant.replay_mut().filter(|_| is_wanted).map(Replay::take)
+        };
+        let is_lost = replay.is_some();
+        if let Some(replay) = replay {
+            sometimes!("data is parked");
+            self.lost_found.keep(file.ino, replay, why).await;
+            self.fail_replay(file.ino, &mut file.state.lock(), Errno::Io);
+        }
+        self.drop_replay(file);
+        is_lost
+    }
+
+    /// Lets programs use the file again, with the content that the monitors have.
+    pub(crate) fn drop_replay(&self, file: &File) {
+        let mut state = file.state.lock();
+        if self.take_replay(&mut state).is_some() {
+            state.forget();
+            state.replayed = None;
+            self.session.journal.drop_saved(file.ino, &state, []);
+        }
+        drop(state);
+        file.changed.notify_waiters();
+    }
+
+    /// Parks all unsaved data of a file whose piece of this stripe lacked the grant. Under a newer
+    /// grant, that data could overwrite what other clients have written since.
+    pub(super) async fn park_revoked(&self, file: &Arc<File>, seq: FreezeSeq) {
+        match &mut *file.state.lock() {
+            state if state.has_part(seq) => self.set_all_aside(file, state),
+            _ => return,
+        }
+        self.park(file, "this mount has lost the file's grant".to_owned()).await;
+    }
+
+    /// Parks a file's bytes in a stripe that the cluster has refused, and reports their loss.
+    pub(super) async fn park_refused(&self, file: &File, seq: FreezeSeq, errno: Errno) {
+        let (refused, is_replayed) = {
+            let state = file.state.lock();
+            let Some(part) = state.frozen.iter().find(|part| part.seq == seq) else { return };
+            if state.gone && !state.is_used() {
+                return;
             }
+            let mut refused = Replay::new(state.map.dv(), state.size(), None, part.born);
+            refused.add(seq, part.pieces.clone());
+            (refused, state.is_replayed(part))
+        };
+        let why = format!("the cluster has refused written data ({errno})");
+        self.lost_found.keep(file.ino, refused, why).await;
+        if is_replayed {
+            sometimes!("the cluster refuses replayed data");
+            self.fail_replay(file.ino, &mut file.state.lock(), errno);
+        } else {
+            // Removals must keep working, because they free the space that was lacking.
+            self.fail_next_write(file.ino, &mut file.state.lock(), errno);
         }
     }
 
     /// Handles a stripe that will never be committed.
     pub(crate) async fn lose(&self, frozen: &Frozen, errno: Errno) {
-        self.park_replayed(frozen, frozen.files.values(), errno).await;
-        let count = frozen.files.len();
-        log::error!("{} written bytes of {count} files are lost: {errno}", frozen.bytes);
         for file in frozen.files.values() {
+            self.park_refused(file, frozen.seq, errno).await;
             let mut state = file.state.lock();
             if !state.has_part(frozen.seq) {
                 // The data was already lost with the session.
                 continue;
             }
             state.grant.not_released();
-            self.fail(file.ino, &mut state, errno);
             self.drop_part(file.ino, &mut state, frozen.seq);
+            if state.may_release() {
+                self.release_later(file);
+            }
             drop(state);
             file.changed.notify_waiters();
         }
@@ -156,6 +197,11 @@ impl Flusher {
     /// A replay has lost data, attributes or the name of a file.
     pub(crate) fn fail_replay(&self, ino: Ino, state: &mut FileState, errno: Errno) {
         self.session.losses().note_file(ino);
+        self.fail_next_write(ino, state, errno);
+    }
+
+    /// Like [`Self::fail`], and also keeps the file's writers from continuing behind the gap.
+    fn fail_next_write(&self, ino: Ino, state: &mut FileState, errno: Errno) {
         state.replay_losses += 1;
         // The file's entry outlives its last use, so that a later open still reports the failure.
         state.used = self.session.monotonic();

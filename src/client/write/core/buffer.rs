@@ -149,26 +149,38 @@ impl WriteBuffer {
         }
     }
 
-    /// Discards the blocks in `range`. Both ends must be multiples of the block size.
-    pub(crate) fn punch(&mut self, range: &Range<u64>) {
+    /// Removes the blocks in `range`, and returns them. Both ends must be multiples of the block
+    /// size.
+    pub(crate) fn punch(&mut self, range: &Range<u64>) -> Vec<(u64, Run)> {
         assert!(
             range.start.is_multiple_of(BLOCK64) && range.end.is_multiple_of(BLOCK64),
             "a hole must consist of whole blocks: {range:?}"
         );
-        let first = self.run_before(range.start).unwrap_or(range.start);
-        let touched: Vec<u64> =
-            self.runs.range(first..range.end).map(|(&start, _)| start).collect();
-        for start in touched {
-            let run = self.runs.remove(&start).expect("it was just seen");
-            let end = start + run.data.len() as u64;
-            self.weight.remove(Weight::of(run.data.len() as u64));
-            for keep in [start..end.min(range.start), start.max(range.end)..end] {
-                if keep.start < keep.end {
-                    let bytes = &run.data.as_ref()[within(&keep, start)];
-                    self.put(keep.start, bytes, run.born);
-                }
-            }
+        self.split_at(range.end);
+        self.split_at(range.start);
+        let starts: Vec<u64> = self.runs.range(range.clone()).map(|(&start, _)| start).collect();
+        starts.into_iter().filter_map(|start| self.take(start)).collect()
+    }
+
+    /// Adds a run that overlaps no other.
+    pub(super) fn insert(&mut self, start: u64, run: Run) {
+        self.weight.add(Weight::of(run.data.len() as u64));
+        self.runs.insert(start, run);
+    }
+
+    /// Splits the run that crosses a block boundary, if one does.
+    fn split_at(&mut self, offset: u64) {
+        let Some((start, mut head)) = self.run_before(offset).and_then(|start| self.take(start))
+        else {
+            return;
+        };
+        if offset - start < head.data.len() as u64 {
+            let (kept, mut data) = (within(&(start..offset), start).end, RunBuffer::default());
+            data.append(&head.data.as_ref()[kept..]);
+            head.data.truncate(kept);
+            self.insert(offset, Run { data, born: head.born });
         }
+        self.insert(start, head);
     }
 
     pub(crate) fn take_full(&mut self) -> Option<(u64, Run)> {
@@ -251,8 +263,7 @@ impl WriteBuffer {
             if at == length && length < RUN_MAX {
                 let count = free.min(usize::try_from(RUN_MAX - length).expect("within a run"));
                 run.data.append(&data[..count]);
-                // Data that is put back next to a punched hole may be older than the run that it
-                // joins.
+                // Replayed data may be older than the run that it joins.
                 run.born = run.born.min(now);
                 self.weight.remove(Weight::of(length));
                 self.weight.add(Weight::of(length + count as u64));
@@ -263,8 +274,7 @@ impl WriteBuffer {
         let count = free.min(usize::try_from(RUN_MAX).expect("fits"));
         let mut fresh = RunBuffer::default();
         fresh.append(&data[..count]);
-        self.weight.add(Weight::of(count as u64));
-        self.runs.insert(offset, Run { data: fresh, born: now });
+        self.insert(offset, Run { data: fresh, born: now });
         count
     }
 

@@ -3,6 +3,7 @@
 pub(in crate::client) mod budget;
 pub(in crate::client) mod buffer;
 pub(in crate::client) mod commit_queue;
+pub(crate) mod cut;
 pub(in crate::client) mod full_servers;
 pub(in crate::client) mod pack;
 pub(in crate::client) mod placement;

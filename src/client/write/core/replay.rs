@@ -68,6 +68,19 @@ impl Replay {
         self.based_on = self.based_on.max(version);
     }
 
+    /// Discards a range, because the monitors applied a cut just before the session ended.
+    pub(crate) fn cut(&mut self, range: &Range<u64>) {
+        for (seq, pieces) in std::mem::take(&mut self.layers) {
+            let rests = pieces.into_iter().flat_map(|(start, bytes)| {
+                let at =
+                    |offset: u64| offset.saturating_sub(start).min(bytes.len() as u64) as usize;
+                let (head, tail) = (bytes.slice(..at(range.start)), bytes.slice(at(range.end)..));
+                [(start, head), (start.max(range.end), tail)]
+            });
+            self.add(seq, rests.filter(|(_, rest)| !rest.is_empty()).collect());
+        }
+    }
+
     /// Returns true if the data may be written over this content version, because no other client
     /// has changed the file.
     pub(crate) fn is_based_on(&self, version: DataVersion) -> bool {
