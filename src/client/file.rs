@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::core::contact::Lease;
-use super::core::dirty_attrs::LostAttrs;
 use super::core::extent_map::FileMap;
 use super::core::failures::Failures;
 use super::core::grant::{Grant, Privileges};
@@ -29,6 +28,7 @@ use super::write::core::commit_queue::FreezeSeq;
 use super::write::core::cut::Cut;
 use crate::env::is_small;
 use crate::types::{Attr, Errno, Ino, SessionId, StripePiece, Timestamp, VolumeId};
+use crate::wire::lost_attrs::LostAttrs;
 use crate::wire::mutations::{HeldAttrs, LastPiece};
 use crate::wire::queries::MapSlice;
 

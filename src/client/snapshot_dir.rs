@@ -352,6 +352,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         | Op::SetHeld(_)
         | Op::Steps(_)
         | Op::Redo(_)
+        | Op::RedoAttrs(_)
         | Op::Relocate(_)
         | Op::Reserve(_)
         | Op::LeaseInodes

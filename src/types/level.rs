@@ -61,6 +61,10 @@ pub(crate) const CONTAINERS_LEVEL: u32 = 4;
 
 /// A new leader counts its grace period from the last time that a majority supported an earlier one.
 pub(crate) const LAST_SUPPORT_LEVEL: u32 = 5;
+/// One command compares and sets the attributes that a mount replays.
+pub(crate) const REDO_ATTRS_LEVEL: u32 = 5;
+/// A truncation or hole punch that its session leaves unfinished fails, and is not repeated.
+pub(crate) const PARTIAL_CUT_LEVEL: u32 = 5;
 
 /// The levels that a program knows, both ends included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

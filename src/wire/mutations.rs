@@ -11,8 +11,9 @@ use bincode::{Decode, Encode};
 use super::compaction::Relocate;
 use super::deferred_ops::DeferredOp;
 use super::locks::SetLock;
+use super::lost_attrs::LostAttrs;
 use super::queries::SnapshotId;
-use crate::types::level::{CANCEL_LEVEL, WHITEOUT_LEVEL};
+use crate::types::level::{CANCEL_LEVEL, REDO_ATTRS_LEVEL, WHITEOUT_LEVEL};
 use crate::types::{
     Attr, DataVersion, Epoch, Errno, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
     StripeRecord, Timestamp, VolumeId, limits, sealed,
@@ -170,6 +171,9 @@ pub enum Op {
     /// Takes the place of a mutation whose process has died. Answered by that mutation's reply if
     /// it was applied. Otherwise it never will be, and the answer is [`Errno::Stale`]. Level 4.
     Cancel,
+    /// Replays a deferred change of attributes, as far as no other client has overtaken it. Answered
+    /// by [`Reply::Inode`]. Level 5.
+    RedoAttrs(Box<LostAttrs>),
 }
 
 impl Op {
@@ -184,6 +188,7 @@ impl Op {
             Self::Create(create) if create.holds_directory() => 3,
             Self::Rename(Rename { mode: RenameMode::Whiteout(_), .. }) => WHITEOUT_LEVEL,
             Self::Cancel => CANCEL_LEVEL,
+            Self::RedoAttrs(_) => REDO_ATTRS_LEVEL,
             _ => 1,
         }
     }

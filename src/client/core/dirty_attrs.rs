@@ -16,14 +16,7 @@
 //! attributes first (`fs::dirty_attrs`). If the data is lost, they are sent with the next fsync or when
 //! the grant is released.
 
-use bincode::{Decode, Encode};
-
-use crate::types::{Attr, FileKind};
 use crate::wire::mutations::{AttrChanges, HeldAttrs};
-
-/// The setuid, setgid and sticky bits. They are never deferred, because their meaning changes if a
-/// replay finds a different owner.
-pub(crate) const SPECIAL_BITS: u16 = 0o7000;
 
 /// Merges two sets of changes. Where both set an attribute, `newer` wins.
 pub(crate) fn merged(older: Option<&HeldAttrs>, newer: HeldAttrs) -> HeldAttrs {
@@ -38,50 +31,12 @@ pub(crate) fn merged(older: Option<&HeldAttrs>, newer: HeldAttrs) -> HeldAttrs {
     HeldAttrs { changes, ctime: newer.ctime.max(older.ctime), ..newer }
 }
 
-/// Attribute changes that were unsaved when the session was lost.
-#[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct LostAttrs {
-    pub(crate) set: HeldAttrs,
-    /// The attributes that the monitors had at that time.
-    pub(crate) base: Attr,
-}
-
-impl LostAttrs {
-    /// Returns the changes that still apply once the file is held again. Attributes that other
-    /// clients have set in the meantime are newer, and are kept.
-    pub(crate) fn replayed_over(&self, is: &Attr) -> HeldAttrs {
-        let (ours, was) = (self.set.changes, &self.base);
-        // If the ctime has changed, another client may have set the mode or the owner to its
-        // existing value, so the replay must not give anyone more access.
-        let is_untouched = is.ctime == was.ctime;
-        let open = if is_untouched { !0 } else { is.mode };
-        let may_give_away = is_untouched && is.mode & SPECIAL_BITS == 0;
-        let changes = AttrChanges {
-            mode: ours.mode.filter(|_| was.mode == is.mode).map(|mode| mode & open),
-            uid: ours.uid.filter(|_| was.uid == is.uid && may_give_away),
-            gid: ours.gid.filter(|_| was.gid == is.gid && may_give_away),
-            atime: ours.atime.filter(|_| was.atime == is.atime),
-            mtime: ours.mtime.filter(|_| was.mtime == is.mtime),
-        };
-        HeldAttrs { changes, ..self.set }
-    }
-
-    /// Returns true if the inode will have every attribute that this mount set once the replay is
-    /// done. Ignores times that change in ordinary use: the atime, and the mtime of a directory.
-    pub(crate) fn survive_over(&self, is: &Attr) -> bool {
-        let (mut wanted, mut replayed) = (is.clone(), is.clone());
-        self.set.changes.apply_to(&mut wanted);
-        self.replayed_over(is).changes.apply_to(&mut replayed);
-        (wanted.mode, wanted.uid, wanted.gid) == (replayed.mode, replayed.uid, replayed.gid)
-            && (wanted.mtime == replayed.mtime || is.kind == FileKind::Directory)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::client::core::metadata_cache::tests::attr;
-    use crate::types::Ino;
+    use crate::types::{Attr, Ino};
+    use crate::wire::lost_attrs::LostAttrs;
 
     #[test]
     fn a_replay_gives_no_setuid_file_away_even_if_the_ctime_is_unchanged() {

@@ -1,22 +1,28 @@
 //! The order in which a replay applies unsaved changes, and the changes that it must skip.
 //!
 //! The order is the one in which programs made the changes, so that a change is never applied
-//! before one that it could depend on. There is one exception. A file's data and attributes come
-//! after the last change of its name, because a lost rename means that the file is not ours.
+//! before one that it could depend on. The replay applies a prefix of the changes to names and
+//! attributes, and never merges two of them.
+//!
+//! All unsaved data of a file is one change, which takes the place of its last write. It moves in
+//! two cases. It precedes a removal of content that followed its first write, because it may hold
+//! the copy. And it follows the last change of its name, because a lost rename means that the file
+//! is not ours.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::dirty_attrs::{LostAttrs, merged};
 use crate::client::deferred_ops::delegations::Unsaved;
 use crate::types::{DataVersion, Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
+use crate::wire::lost_attrs::LostAttrs;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     /// A creation, rename or removal, and the session in which it was made.
     Name(DeferredOp, SessionId),
-    /// All attributes that deferred operations have set on one inode.
+    /// The attributes that one deferred operation has set.
     Attrs(Box<LostAttrs>),
     /// All unsaved data of one file.
     Data(Ino),
@@ -25,8 +31,8 @@ pub(crate) enum Change {
 #[derive(Clone, Debug)]
 pub(crate) struct Item {
     pub(crate) change: Change,
-    /// When the oldest part of the change was made.
-    made: Duration,
+    /// When the first and the last part of the change were made.
+    made: RangeInclusive<Duration>,
     /// Its place in the order.
     due: Duration,
 }
@@ -45,15 +51,13 @@ pub(crate) enum Skip {
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     items: VecDeque<Item>,
-    /// For each inode, the time of the last deferred operation that changes the inode or a name in
-    /// it.
+    /// For each inode, the time of the last deferred operation that changes it.
     last_op: HashMap<Ino, Duration>,
     /// Changes up to this time were made under a lock that another session may have taken.
     lock_taken_until: Option<Duration>,
-    /// When the first lost name change was made.
-    first_lost_name: Option<Duration>,
-    /// When the first name change that the monitors refused was made.
-    first_refused_name: Option<Duration>,
+    has_lost_op: bool,
+    /// When the first deferred operation that the monitors refused was made.
+    first_refused_op: Option<Duration>,
     lost_inodes: HashSet<Ino>,
     are_ops_in_doubt: bool,
 }
@@ -62,55 +66,46 @@ impl Plan {
     /// If `are_ops_in_doubt` is set, the monitors may already have applied the deferred
     /// operations, so none is repeated.
     pub(crate) fn new(ops: &[Unsaved], are_ops_in_doubt: bool) -> Self {
-        let first_refused_name = ops.first().filter(|_| are_ops_in_doubt).map(|first| first.taken);
-        let mut plan = Self { are_ops_in_doubt, first_refused_name, ..Self::default() };
-        let mut attrs = BTreeMap::<Ino, (Duration, LostAttrs)>::new();
+        let first_refused_op = ops.first().filter(|_| are_ops_in_doubt).map(|first| first.taken);
+        let mut plan = Self { are_ops_in_doubt, first_refused_op, ..Self::default() };
         for Unsaved { step: op, before, session, taken, .. } in ops {
-            for ino in op.parent().into_iter().chain([op.ino()]) {
-                plan.last_op.insert(ino, *taken);
-            }
-            if let DeferredOp::Set(set) = op {
-                let base = before.as_deref().expect("a `Set` has its base").clone();
-                let (_, lost) =
-                    attrs.entry(set.ino).or_insert((*taken, LostAttrs { set: *set, base }));
-                lost.set = merged(Some(&lost.set), *set);
-                continue;
-            }
-            // Replaying this operation changes timestamps, which must not look like another mount's
-            // work.
-            let time = op.time();
-            if let Some((_, lost)) = op.parent().and_then(|parent| attrs.get_mut(&parent)) {
-                (lost.base.mtime, lost.base.ctime) = (time, time);
-                lost.set.changes.mtime = None;
-            }
-            attrs.entry(op.ino()).and_modify(|(_, lost)| lost.base.ctime = time);
-            let change = Change::Name(op.clone(), *session);
-            plan.items.push_back(Item { change, made: *taken, due: *taken });
+            let change = match op {
+                DeferredOp::Set(set) => {
+                    let base = before.as_deref().expect("a `Set` has its base").clone();
+                    Change::Attrs(Box::new(LostAttrs { set: *set, base }))
+                }
+                _ => Change::Name(op.clone(), *session),
+            };
+            // Two threads can read the clock in one order and join the queue in the other.
+            let due = plan.items.back().map_or(*taken, |previous| previous.due.max(*taken));
+            plan.last_op.insert(op.ino(), due);
+            plan.items.push_back(Item { change, made: *taken..=*taken, due });
         }
-        let attrs = attrs.into_iter();
-        plan.add(attrs.map(|(ino, (made, lost))| (ino, made, Change::Attrs(Box::new(lost)))));
         plan
     }
 
-    /// Adds files with unsaved data, each with the time of its oldest byte. Files that are in the
-    /// plan already keep their place.
-    pub(crate) fn add_data(&mut self, files: impl IntoIterator<Item = (Ino, Duration)>) {
+    /// Adds files with unsaved data, each with the times of its first and last write. Files that
+    /// are in the plan already keep their place.
+    pub(crate) fn add_data(
+        &mut self,
+        files: impl IntoIterator<Item = (Ino, RangeInclusive<Duration>)>,
+    ) {
         let planned: HashSet<Ino> = self.items.iter().filter_map(Item::data).collect();
-        let new = files.into_iter().filter(|(ino, _)| !planned.contains(ino));
-        self.add(new.map(|(ino, made)| (ino, made, Change::Data(ino))));
-    }
-
-    fn add(&mut self, changes: impl Iterator<Item = (Ino, Duration, Change)>) {
-        for (ino, made, change) in changes {
-            let due = self.last_op.get(&ino).map_or(made, |last| made.max(*last));
-            self.items.push_back(Item { change, made, due });
+        let removals = self.items.iter().filter(|item| item.removes_content());
+        let removals: Vec<Duration> = removals.map(|item| item.due).collect();
+        for (ino, made) in files.into_iter().filter(|(ino, _)| !planned.contains(ino)) {
+            let removal = removals.get(removals.partition_point(|due| due <= made.start()));
+            let latest = removal.map_or(Duration::MAX, |due| *due - Duration::from_nanos(1));
+            let earliest = self.last_op.get(&ino).copied().unwrap_or_default();
+            let due = latest.min(*made.end()).max(earliest);
+            self.items.push_back(Item { change: Change::Data(ino), made, due });
         }
         self.items.make_contiguous().sort_by_key(|item| item.due);
     }
 
     /// When the oldest remaining change was made.
     pub(crate) fn oldest(&self) -> Option<Duration> {
-        self.items.iter().map(|item| item.made).min()
+        self.items.iter().map(|item| *item.made.start()).min()
     }
 
     /// The monitors have gone back to an older state. Changes that the deferred operations depend
@@ -140,31 +135,30 @@ impl Plan {
         if self.are_ops_in_doubt && item.data().is_none() {
             return Some(Skip::InDoubt);
         }
-        if self.lock_taken_until.is_some_and(|until| item.made <= until) {
+        if self.lock_taken_until.is_some_and(|until| *item.made.start() <= until) {
             return Some(Skip::LockTaken);
         }
-        let follows = |loss: Option<Duration>| loss.is_some_and(|loss| loss <= item.made);
+        let follows_refusal = self.first_refused_op.is_some_and(|made| made <= *item.made.end());
         let may_depend = match &item.change {
             Change::Name(..) if item.removes_content() => !self.lost_inodes.is_empty(),
-            Change::Name(..) => self.first_lost_name.is_some(),
-            Change::Attrs(_) => follows(self.first_lost_name),
-            Change::Data(ino) => follows(self.first_refused_name) || self.lost_inodes.contains(ino),
+            Change::Name(..) | Change::Attrs(_) => self.has_lost_op,
+            Change::Data(ino) => follows_refusal || self.lost_inodes.contains(ino),
         };
         may_depend.then_some(Skip::EarlierLoss)
     }
 
     /// A change was skipped or refused, or its outcome is unknown.
     pub(crate) fn lost(&mut self, item: &Item) {
-        let (ino, is_name) = match &item.change {
-            Change::Name(op, _) => (op.ino(), true),
-            Change::Attrs(lost) => (lost.set.ino, false),
-            Change::Data(ino) => (*ino, false),
+        let ino = match &item.change {
+            Change::Name(op, _) => op.ino(),
+            Change::Attrs(lost) => lost.set.ino,
+            Change::Data(ino) => *ino,
         };
-        if is_name && self.skips(item).is_none() {
-            self.first_refused_name = Some(item.made);
-        }
-        if is_name {
-            self.first_lost_name.get_or_insert(item.made);
+        if item.data().is_none() {
+            if self.skips(item).is_none() {
+                self.first_refused_op = Some(*item.made.start());
+            }
+            self.has_lost_op = true;
         }
         self.lost_inodes.insert(ino);
     }
@@ -215,7 +209,11 @@ mod tests {
         let rename = DeferredOp::Rename { entry: entry(11), new_name: b"y".to_vec(), time };
         let remove = DeferredOp::Remove { entry: entry(12), dv: DataVersion(1), pin: None, time };
         let mut plan = Plan::new(&[unsaved(rename, 3), unsaved(remove, 4)], are_ops_in_doubt);
-        plan.add_data([(Ino(13), at(5)), (Ino(11), at(2)), (Ino(10), at(1))]);
+        plan.add_data([
+            (Ino(13), at(5)..=at(5)),
+            (Ino(11), at(2)..=at(2)),
+            (Ino(10), at(1)..=at(1)),
+        ]);
         plan
     }
 
@@ -241,7 +239,7 @@ mod tests {
     #[test]
     fn changes_keep_their_order_and_data_follows_the_rename_of_its_file() {
         let mut plan = plan();
-        plan.add_data([(Ino(10), at(1))]);
+        plan.add_data([(Ino(10), at(1)..=at(1))]);
         assert_eq!(applied(plan, ""), ["data 10", "name 11", "data 11", "name 12", "data 13"]);
     }
 
@@ -254,6 +252,17 @@ mod tests {
     #[test]
     fn a_refused_name_stops_everything_after_it() {
         assert_eq!(applied(plan(), "name 11"), ["data 10"]);
+    }
+
+    #[test]
+    fn data_counts_from_its_last_write_but_precedes_a_removal() {
+        let with_log = || {
+            let mut plan = plan();
+            plan.add_data([(Ino(9), at(0)..=at(6))]);
+            plan
+        };
+        assert_eq!(applied(with_log(), "name 11"), ["data 10"]);
+        assert_eq!(applied(with_log(), "data 9"), ["data 10", "name 11", "data 11", "data 13"]);
     }
 
     #[test]

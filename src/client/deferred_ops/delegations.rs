@@ -238,7 +238,7 @@ impl DeferredOps {
             }
             _ => {}
         }
-        // Operations from an earlier session belong to the replay, whose own requests must not wait
+        // Operations from an earlier session belong to the replay, whose commits must not wait
         // for them.
         self.last_that(|unsaved| unsaved.session == session)
     }

@@ -5,11 +5,12 @@
 //! [`deferred_ops`](crate::client::deferred_ops) explain why and when.
 
 use super::Fs;
-use crate::client::core::dirty_attrs::{SPECIAL_BITS, merged};
+use crate::client::core::dirty_attrs::merged;
 use crate::client::core::grant::Grant;
 use crate::client::file::{File, FileState};
 use crate::client::journal::requests;
 use crate::types::{Attr, Errno, Ino};
+use crate::wire::lost_attrs::SPECIAL_BITS;
 use crate::wire::mutations::{AttrChanges, HeldAttrs, Op};
 
 impl Fs {

@@ -13,13 +13,13 @@ use bytes::Bytes;
 use super::requests::{Receipt, Step};
 use super::rows::groups;
 use super::{Journal, Rows, Table, tables};
-use crate::client::core::dirty_attrs::LostAttrs;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::FileState;
 use crate::client::write::core::replay::{DIRTY, Replay};
 use crate::env::knob;
 use crate::env::system::shared_table::Key;
 use crate::types::{DataVersion, Ino, SessionId, Timestamp};
+use crate::wire::lost_attrs::LostAttrs;
 
 /// A row of data begins with the time of the write, in nanoseconds.
 type Born = [u8; 8];

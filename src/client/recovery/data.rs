@@ -5,7 +5,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use super::metadata::OVERTAKEN;
+use super::metadata::{OVERTAKEN, Retimed};
 use super::{Outcome, Recovery};
 use crate::client::core::replay_plan::Skip;
 use crate::client::file::File;
@@ -22,6 +22,7 @@ impl Recovery {
         session: SessionId,
         ino: Ino,
         skip: Option<Skip>,
+        retimed: &Retimed,
     ) -> Outcome {
         let Some(file) = self.files.find(ino) else { return Outcome::Applied };
         // Commits that were in flight first report whether they were applied.
@@ -42,13 +43,13 @@ impl Recovery {
             // The same version may stand for other content now.
             return self.park(&file, "the monitors have been restored from an old copy").await;
         }
-        let reply = self.session.mutate(session, Op::Acquire { ino }).await;
-        if self.session.id() != session {
+        let reply = self.send(session, Op::Acquire { ino }).await;
+        let Some(reply) = reply.filter(|_| self.session.id() == session) else {
             return Outcome::Interrupted;
-        }
+        };
         match reply {
             Ok(Reply::Inode(attr)) => {
-                if let Some(outcome) = self.restore(session, &file, attr) {
+                if let Some(outcome) = self.restore(session, &file, attr, retimed) {
                     return outcome;
                 }
                 self.release(session, ino).await;
@@ -62,18 +63,27 @@ impl Recovery {
                 file.state.lock().gone |= is_held;
                 self.park(&file, "this file has been removed").await
             }
-            other => self.park(&file, format!("the monitors answer {other:?}")).await,
+            other => {
+                self.release(session, ino).await;
+                self.park(&file, format!("the monitors answer {other:?}")).await
+            }
         }
     }
 
     async fn release(&self, session: SessionId, ino: Ino) {
-        if let Err(errno) = self.session.mutate(session, Op::Release { ino }).await {
+        if let Some(Err(errno)) = self.send(session, Op::Release { ino }).await {
             log::debug!("inode {ino}: its grant has gone already: {errno}");
         }
     }
 
     /// Makes the data dirty again under the new grant. Returns `None` if the content has changed.
-    fn restore(&self, session: SessionId, file: &Arc<File>, attr: Attr) -> Option<Outcome> {
+    fn restore(
+        &self,
+        session: SessionId,
+        file: &Arc<File>,
+        attr: Attr,
+        retimed: &Retimed,
+    ) -> Option<Outcome> {
         let mut state = file.state.lock();
         if self.session.id() != session {
             return Some(Outcome::Interrupted);
@@ -88,6 +98,7 @@ impl Recovery {
         if let Some(base) = &state.base {
             replay.yield_mtime(base, &attr);
         }
+        replay.attrs.iter_mut().for_each(|attrs| retimed.rebase(attrs, &attr));
         let overtaken = replay.attrs.as_ref().filter(|attrs| !attrs.survive_over(&attr));
         sometimes!("data is replayed");
         if replay.held_by != Some(session) {

@@ -41,7 +41,7 @@ impl Recovery {
             let inos: Vec<Ino> = portion.iter().map(|(ino, _)| *ino).collect();
             inos.iter().for_each(|ino| self.session.journal.put(*ino, &Borrowed));
             let ops = lock_ops(&inos, Some(LockMode::Exclusive));
-            let replies = self.session.mutate_all(session, ops).await;
+            let replies = self.session.mutate_for_replay(session, ops).await;
             let lockers = self.session.last_lockers(session, inos).await;
             if self.session.id() != session {
                 break;
@@ -64,7 +64,7 @@ impl Recovery {
     }
 
     pub(super) async fn return_locks(&self, session: SessionId, inos: Vec<Ino>) {
-        let replies = self.session.mutate_all(session, lock_ops(&inos, None)).await;
+        let replies = self.session.mutate_for_replay(session, lock_ops(&inos, None)).await;
         inos.into_iter().for_each(|ino| self.session.journal.remove::<Borrowed>(ino));
         for errno in replies.into_iter().filter_map(Result::err) {
             log::debug!("a borrowed lock has gone with its file or its session: {errno}");

@@ -3,16 +3,34 @@
 //! Each operation keeps its inode number and its time. The monitors refuse a change of a name that
 //! would undo another machine's work, or that another machine has made already.
 
+use std::collections::HashSet;
 use std::fmt::Display;
 
+use parking_lot::Mutex;
+
 use super::{Outcome, Recovery};
-use crate::client::core::dirty_attrs::LostAttrs;
 use crate::client::core::replay_plan::Skip;
+use crate::client::session::unpack;
 use crate::env::sometimes;
-use crate::types::{Errno, FileKind, Ino, SessionId};
+use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
+use crate::wire::lost_attrs::LostAttrs;
 use crate::wire::mutations::{HeldAttrs, Op, Reply};
 use crate::wire::queries::{Answer, Query};
+
+/// The inodes that no other client had touched, and to which this replay has given a new ctime.
+/// That happens only below level 5.
+#[derive(Default)]
+pub(super) struct Retimed(Mutex<HashSet<Ino>>);
+
+impl Retimed {
+    /// Keeps the replay's own times from looking like another client's work.
+    pub(super) fn rebase(&self, lost: &mut LostAttrs, is: &Attr) {
+        if self.0.lock().contains(&is.ino) {
+            (lost.base.ctime, lost.base.mtime) = (is.ctime, is.mtime);
+        }
+    }
+}
 
 impl Recovery {
     pub(super) async fn replay_name(
@@ -48,38 +66,47 @@ impl Recovery {
         session: SessionId,
         lost: &LostAttrs,
         skip: Option<Skip>,
+        retimed: &Retimed,
     ) -> Outcome {
         if let Some(skip) = skip {
             return self.lose_attrs(lost, skip);
         }
-        let ino = lost.set.ino;
-        let is = match self.session.ask_all(vec![Query::Attr { ino }], None).await.pop() {
-            Some(Ok(Answer::Attr(is))) => is,
-            // A removed inode needs no attributes.
-            Some(Err(Errno::Stale)) => return Outcome::Applied,
-            other => return self.lose_attrs(lost, format_args!("the monitors answer {other:?}")),
+        let reply = match self.session.knows_redo_attrs() {
+            true => self.send(session, Op::RedoAttrs(Box::new(lost.clone()))).await,
+            false => self.compare_then_set(session, lost.clone(), retimed).await,
         };
-        let changes = lost.replayed_over(&is).changes;
-        match self.send(session, Op::SetAttr { ino, changes }).await {
-            None => return Outcome::Interrupted,
-            Some(Err(errno)) => return self.lose_attrs(lost, errno),
-            Some(Ok(Reply::Inode(attr))) if is.ctime == lost.base.ctime => {
-                // More attributes may follow with the data, and this mount caused the new ctime.
-                if let Some(file) = self.files.find(ino)
-                    && let Some(replay) = file.state.lock().grant.replay_mut()
-                    && let Some(later) = &mut replay.attrs
-                {
-                    later.base.ctime = attr.ctime;
-                }
-            }
-            Some(Ok(_)) => {}
+        match reply.map(|reply| unpack!(Reply::Inode, reply)) {
+            None => Outcome::Interrupted,
+            Some(Ok(is)) if lost.are_in(&is) => Outcome::Applied,
+            Some(Ok(_)) => self.lose_attrs(lost, OVERTAKEN),
+            // A removed inode needs no attributes.
+            Some(Err(Errno::Stale)) if !self.session.is_revoked() => Outcome::Applied,
+            Some(Err(errno)) => self.lose_attrs(lost, errno),
         }
-        if lost.survive_over(&is) { Outcome::Applied } else { self.lose_attrs(lost, OVERTAKEN) }
+    }
+
+    /// Takes the place of [`Op::RedoAttrs`] below level 5. It can undo a change that another client
+    /// makes between its two requests.
+    async fn compare_then_set(
+        &self,
+        session: SessionId,
+        mut lost: LostAttrs,
+        retimed: &Retimed,
+    ) -> Option<Result<Reply, Errno>> {
+        let ino = lost.set.ino;
+        let answer = self.session.ask_all(vec![Query::Attr { ino }], None).await.remove(0);
+        let is = match unpack!(Answer::Attr, answer) {
+            Ok(is) => is,
+            Err(errno) => return Some(Err(errno)),
+        };
+        retimed.rebase(&mut lost, &is);
+        retimed.0.lock().extend((is.ctime == lost.base.ctime).then_some(ino));
+        self.send(session, Op::SetAttr { ino, changes: lost.replayed_over(&is).changes }).await
     }
 
     /// Returns the reply, or `None` if the session ended before the monitors applied the change.
-    async fn send(&self, session: SessionId, op: Op) -> Option<Result<Reply, Errno>> {
-        let (_, mut replies) = self.session.send(session, vec![op], None, None).await;
+    pub(super) async fn send(&self, session: SessionId, op: Op) -> Option<Result<Reply, Errno>> {
+        let mut replies = self.session.mutate_for_replay(session, vec![op]).await;
         replies.pop().filter(|reply| !self.session.was_not_applied(session, reply))
     }
 

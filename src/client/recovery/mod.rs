@@ -24,6 +24,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use self::metadata::Retimed;
 use super::core::replay_plan::{Change, Item, Plan, Skip};
 use super::deferred_ops::delegations::Unsaved;
 use super::file::File;
@@ -147,8 +148,11 @@ impl Recovery {
             if ops.iter().any(|op| op.session.incarnation() != session.incarnation()) {
                 plan.doubt_ops();
             }
-            let unsaved =
-                |file: &Arc<File>| Some((file.ino, file.state.lock().grant.replay()?.born));
+            let unsaved = |file: &Arc<File>| {
+                let state = file.state.lock();
+                let born = state.grant.replay()?.born;
+                Some((file.ino, born..=state.last_write.max(born)))
+            };
             plan.add_data(self.files.all().iter().filter_map(unsaved));
             let borrowed = match contact.recovering_since() {
                 Some(since) => self.borrow_locks(session, since, &mut plan).await,
@@ -182,6 +186,7 @@ impl Recovery {
     /// Returns when the plan is empty or the session has ended.
     async fn work_through(&self, session: SessionId, plan: &mut Plan) {
         let mut uncommitted: Vec<(Arc<File>, Item)> = Vec::new();
+        let retimed = Retimed::default();
         loop {
             let items = plan.next();
             if items.first().is_none_or(Item::removes_content) {
@@ -190,8 +195,9 @@ impl Recovery {
             if items.is_empty() || self.session.id() != session {
                 return;
             }
-            let replays =
-                items.iter().map(|item| self.replay_one(session, &item.change, plan.skips(item)));
+            let replays = items
+                .iter()
+                .map(|item| self.replay_one(session, &item.change, plan.skips(item), &retimed));
             let outcomes = join_all(replays).await;
             for (item, outcome) in items.iter().zip(&outcomes) {
                 match (outcome, &item.change) {
@@ -209,11 +215,17 @@ impl Recovery {
         }
     }
 
-    async fn replay_one(&self, session: SessionId, change: &Change, skip: Option<Skip>) -> Outcome {
+    async fn replay_one(
+        &self,
+        session: SessionId,
+        change: &Change,
+        skip: Option<Skip>,
+        retimed: &Retimed,
+    ) -> Outcome {
         match change {
             Change::Name(op, made_in) => self.replay_name(session, op, *made_in, skip).await,
-            Change::Attrs(lost) => self.replay_attrs(session, lost, skip).await,
-            Change::Data(ino) => self.replay_data(session, *ino, skip).await,
+            Change::Attrs(lost) => self.replay_attrs(session, lost, skip, retimed).await,
+            Change::Data(ino) => self.replay_data(session, *ino, skip, retimed).await,
         }
     }
 

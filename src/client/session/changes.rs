@@ -123,6 +123,17 @@ impl Session {
         self.mutate_in_portions(session, ops, None).await
     }
 
+    /// Like [`Self::mutate_all`], for a replay. The replay empties the queue of deferred operations,
+    /// so its own requests must not wait for that queue. The caller must not cancel this.
+    pub(crate) async fn mutate_for_replay(&self, session: SessionId, ops: Vec<Op>) -> Replies {
+        let mut replies = Vec::with_capacity(ops.len());
+        for portion in ops.chunks(slots::BATCH_MAX) {
+            let asking = self.leases.ask_to_change(portion);
+            replies.extend(self.send(session, portion.to_vec(), None, Some(asking)).await.1);
+        }
+        self.id_map().replies(replies)
+    }
+
     async fn mutate_in_portions(
         self: &Arc<Self>,
         session: SessionId,

@@ -40,7 +40,9 @@ use super::net::tickets::Tickets;
 use super::snapshot_dir::Past;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
-use crate::types::level::{GATES_LEVEL, SNAPSHOTS_LEVEL, SURVEY_LEVEL, WHITEOUT_LEVEL};
+use crate::types::level::{
+    GATES_LEVEL, REDO_ATTRS_LEVEL, SNAPSHOTS_LEVEL, SURVEY_LEVEL, WHITEOUT_LEVEL,
+};
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{
     ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId, Timestamp, VolumeId,
@@ -224,6 +226,10 @@ impl Session {
     pub(crate) fn allows_deferring(&self) -> bool {
         let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
         is_known && self.id_map().is_plain() && self.subtree().is_empty() && self.is_working()
+    }
+
+    pub(crate) fn knows_redo_attrs(&self) -> bool {
+        self.monitors.level() >= REDO_ATTRS_LEVEL
     }
 
     pub(crate) fn knows_whiteouts(&self) -> bool {

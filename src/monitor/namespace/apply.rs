@@ -13,11 +13,16 @@ use super::{
     relocate, rename, retention, servers, sessions, stripes, sweep, tree, trust, usage, volumes,
 };
 use crate::monitor::store::{Read, StoreError};
+use crate::types::level::PARTIAL_CUT_LEVEL;
 use crate::types::{
     DataVersion, Errno, FileKind, Ino, OpSeq, SessionId, Slot, SlotSeq, VolumeId, VolumePolicy,
     limits,
 };
 use crate::wire::mutations::{Mutation, Op, Reply};
+
+/// The stored reply of a mutation that is partly applied. Its session continues it, but the client
+/// gets this reply if that session ends first.
+const UNFINISHED: Result<Reply, Errno> = Err(Errno::Io);
 
 /// Applies a command to a state.
 ///
@@ -244,7 +249,14 @@ fn mutate(
             holdings::add(batch, &held)?;
             match step {
                 Step::Done(reply) => Ok(reply),
-                Step::Partly => return Ok(Outcome::Partly),
+                Step::Partly => {
+                    if level::level(batch)? >= PARTIAL_CUT_LEVEL {
+                        let record =
+                            SlotReply { seq: mutation.seq, reply: UNFINISHED, birth: at.op };
+                        batch.put(&keys::slot(session, mutation.slot), &record);
+                    }
+                    return Ok(Outcome::Partly);
+                }
             }
         }
         Err(errno) => Err(errno),
@@ -294,7 +306,10 @@ fn turn(
     let last = get(read, &keys::slot(session, slot))?;
     let done = last.as_ref().map_or(SlotSeq(0), |last| last.seq);
     Ok(match last {
-        Some(last) if seq == done => Turn::Not(last.reply),
+        Some(last) if seq == done => match last.reply {
+            UNFINISHED if level::level(read)? >= PARTIAL_CUT_LEVEL => Turn::Next,
+            reply => Turn::Not(reply),
+        },
         _ if seq.0.checked_sub(1) == Some(done.0) => Turn::Next,
         _ => Turn::Not(Err(Errno::Stale)),
     })
@@ -322,6 +337,7 @@ fn operate(
         Op::Rmdir { parent, name } => tree::rmdir(txn, at, *parent, name, keepers)?,
         Op::Rename(rename) => rename::rename(txn, at, rename, keepers)?,
         Op::SetAttr { ino, changes } => attrs::set(txn, at, *ino, changes)?,
+        Op::RedoAttrs(lost) => attrs::redo(txn, at, lost)?,
         Op::SetHeld(files) => attrs::set_held(txn, at, session, files)?,
         Op::Truncate { ino, size, mtime } => {
             return content::truncate(txn, at, session, *ino, (*size, *mtime));

@@ -14,6 +14,7 @@ use super::records::{Inode, Xattr};
 use super::txn::{Txn, exists, get};
 use crate::monitor::store::StoreError;
 use crate::types::{Errno, Ino, SessionId, Timestamp, limits, sealed};
+use crate::wire::lost_attrs::LostAttrs;
 use crate::wire::mutations::{AttrChanges, HeldAttrs, Reply, XattrMode};
 
 /// Maximum size of an inode's list of extended attribute names, as `listxattr` returns it.
@@ -28,6 +29,19 @@ pub(super) fn set(
 ) -> Result<Reply, Fail> {
     let inode = changed(txn, at, ino, changes)?;
     Ok(write(txn, at, ino, inode))
+}
+
+/// Replays a change of attributes. It keeps its ctime unless another client has touched the inode,
+/// so that the next replayed change can tell that too.
+pub(super) fn redo(txn: &mut Txn<'_>, at: At, lost: &LostAttrs) -> Result<Reply, Fail> {
+    let ino = lost.set.ino;
+    let is = live(txn, ino)?.attr(ino);
+    let replayed = lost.replayed_over(&is);
+    if is.ctime != lost.base.ctime {
+        return set(txn, at, ino, &replayed.changes);
+    }
+    take_over(txn, at, &replayed)?;
+    Ok(Reply::Inode(live(txn, ino)?.attr(ino)))
 }
 
 /// Applies attributes that a client set locally on files whose grants it holds.

@@ -110,6 +110,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         | Op::Acquire { ino }
         | Op::Release { ino }
         | Op::SetMd5 { ino, .. } => vec![*ino],
+        Op::RedoAttrs(lost) => vec![lost.set.ino],
         Op::Lock(lock) => vec![lock.request.ino],
         Op::Clone(range) => vec![range.from, range.to],
         Op::CloneAsOf { range, .. } => vec![range.to],
@@ -175,6 +176,7 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     match op {
         Op::Create(create) => Ok(vec![create.parent]),
         Op::Redo(redone) => Ok(redone.parent().into_iter().chain(left_by_deferred(op)).collect()),
+        Op::RedoAttrs(lost) => Ok(vec![lost.set.ino]),
         Op::Link { ino, parent, .. } => Ok(vec![*ino, *parent]),
         Op::SetAttr { ino, .. }
         | Op::SetXattr { ino, .. }
@@ -287,6 +289,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::SetAttr { .. }
+        | Op::RedoAttrs(_)
         | Op::SetXattr { .. }
         | Op::RemoveXattr { .. }
         | Op::Acquire { .. } => true,

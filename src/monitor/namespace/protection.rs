@@ -357,6 +357,7 @@ pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreE
         | Op::Punch { ino, .. }
         | Op::SetAttr { ino, .. }
         | Op::RemoveXattr { ino, .. } => vec![*ino],
+        Op::RedoAttrs(lost) => vec![lost.set.ino],
         // Its holder could remove any file in it without asking.
         Op::Hold { dir } => vec![*dir],
         _ => return Ok(false),

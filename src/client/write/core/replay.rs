@@ -23,8 +23,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::commit_queue::FreezeSeq;
-use crate::client::core::dirty_attrs::LostAttrs;
 use crate::types::{Attr, DataVersion, SessionId, Timestamp};
+use crate::wire::lost_attrs::LostAttrs;
 
 /// The sequence number for data that was not frozen yet, which is newer than all frozen data.
 pub(crate) const DIRTY: FreezeSeq = FreezeSeq::MAX;

@@ -58,6 +58,7 @@ fn grows(op: &Op) -> bool {
         Op::Unlink { .. }
         | Op::Rmdir { .. }
         | Op::SetAttr { .. }
+        | Op::RedoAttrs(_)
         | Op::SetHeld(_)
         | Op::Steps(_)
         | Op::Redo(_)
