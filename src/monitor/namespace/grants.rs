@@ -66,12 +66,22 @@ pub fn grants_in(
     volume: VolumeId,
     kind: FileKind,
 ) -> Result<Vec<(Ino, OpSeq)>, StoreError> {
+    grants_where(read, |_, ino| {
+        let inode = get(read, &keys::inode(ino))?;
+        Ok(inode.is_some_and(|inode| (inode.volume, inode.kind) == (volume, kind)))
+    })
+}
+
+/// Returns the grants for which `is_meant` accepts the holder and the inode, each with the action
+/// that issued it.
+pub(crate) fn grants_where(
+    read: &dyn Read,
+    is_meant: impl Fn(SessionId, Ino) -> Result<bool, StoreError>,
+) -> Result<Vec<(Ino, OpSeq)>, StoreError> {
     let mut grants = Vec::new();
     for found in scan(read, &keys::all::<Grant>()) {
         let (ino, grant) = found?;
-        if get(read, &keys::inode(ino))?
-            .is_some_and(|inode| (inode.volume, inode.kind) == (volume, kind))
-        {
+        if is_meant(grant.session, ino)? {
             grants.push((ino, grant.birth));
         }
     }

@@ -67,7 +67,7 @@ pub(crate) use shards::{
 pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };
-pub(crate) use survey::volumes_under;
+pub(crate) use survey::{survey_within, volumes_under};
 pub(crate) use trust::{authority, client_policy, clients, may_monitor, member, terms, tokens};
 pub(crate) use volumes::{Fullness, space_of, usage, volume_entries, volumes};
 
@@ -129,7 +129,7 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
             }
             Answer::Gates(gates::of(read, *snapshot, *entered, (*dir, *ino))?)
         }
-        Query::Survey(step) => Answer::Survey(survey::page(read, step)?),
+        Query::Survey(step) => Answer::Survey(survey::page(read, step, None)?),
         Query::AsOf { snapshot, query } => {
             if matches!(**query, Query::AsOf { .. } | Query::Survey(_)) || !stands(read, *snapshot)?
             {

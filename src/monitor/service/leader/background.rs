@@ -48,6 +48,7 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
         () = leader.walk_stripes() => {}
         () = list_closed(&leader) => {}
         () = events::run(&leader) => {}
+        () = leader.recall_outside_subtrees() => {}
         () = leader.thin_history() => {}
         () = leader.make_room() => {}
         () = leader.age_protections() => {}

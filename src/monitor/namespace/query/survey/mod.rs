@@ -5,8 +5,10 @@
 mod changes;
 mod sizes;
 
+use std::ops::Range;
+
 use super::{encryption, lies_in, snapshots};
-use crate::monitor::namespace::fail::Fail;
+use crate::monitor::namespace::fail::{Fail, answered};
 use crate::monitor::namespace::inodes::{live, named};
 use crate::monitor::namespace::keys::{self, Keyed};
 use crate::monitor::namespace::records::{Dead, Inode, Piece, Volume};
@@ -55,13 +57,13 @@ impl Filling {
     }
 
     /// Visits the records of a volume that died after one action, up to and including another, with
-    /// the key and birth of each.
+    /// the key and lifetime of each.
     fn visit_dead(
         &mut self,
         read: &dyn Read,
         (volume, after, up_to): (VolumeId, OpSeq, OpSeq),
         cursor: &Cursor,
-        mut visit: impl FnMut(&mut Self, &Slice, OpSeq, Dead) -> Result<(), Fail>,
+        mut visit: impl FnMut(&mut Self, &Slice, Range<OpSeq>, Dead) -> Result<(), Fail>,
     ) -> Result<Option<Cursor>, Fail> {
         let start = keys::dead(volume, OpSeq(cursor.position), &cursor.key, OpSeq(0));
         let mut previous = None;
@@ -76,13 +78,26 @@ impl Filling {
                 return Ok(Some(Cursor { position: died.0, key }));
             }
             self.looked += 1;
-            visit(self, &key, birth, dead)?;
+            visit(self, &key, birth..died, dead)?;
         }
         Ok(None)
     }
 }
 
-pub(super) fn page(read: &dyn Read, Step { survey, cursor }: &Step) -> Result<Page, Fail> {
+/// Answers a survey for a client that may be restricted to a subtree.
+pub(crate) fn survey_within(
+    read: &dyn Read,
+    step: &Step,
+    subtree: Option<Ino>,
+) -> Result<Result<Page, Errno>, StoreError> {
+    answered(page(read, step, subtree))
+}
+
+pub(super) fn page(
+    read: &dyn Read,
+    Step { survey, cursor }: &Step,
+    subtree: Option<Ino>,
+) -> Result<Page, Fail> {
     for snapshot in survey.snapshots() {
         if !stands(read, snapshot)? {
             return Err(Errno::Stale.into());
@@ -114,7 +129,9 @@ pub(super) fn page(read: &dyn Read, Step { survey, cursor }: &Step) -> Result<Pa
             sizes::walk(read, &mut page, dir, position)?;
             None
         }
-        Survey::Kept { top, volume } => sizes::kept(read, &mut page, top, volume, cursor)?,
+        Survey::Kept { top, volume } => {
+            sizes::kept(read, &mut page, (top, subtree), volume, cursor)?
+        }
     };
     Ok(Page { rows: page.rows, next })
 }

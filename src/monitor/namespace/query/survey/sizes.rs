@@ -10,9 +10,12 @@ use super::{Filling, lies_in};
 use crate::monitor::namespace::fail::Fail;
 use crate::monitor::namespace::keys::{self, Fields, Keyed};
 use crate::monitor::namespace::records::{Inode, Piece, Record};
+use crate::monitor::namespace::snapshot_view::Past;
+use crate::monitor::namespace::snapshots::standing;
 use crate::monitor::namespace::txn::{get, scan};
 use crate::monitor::store::{Read, StoreError, prefix_end};
 use crate::types::{FileKind, Ino, OpSeq, VolumeId, limits};
+use crate::wire::queries::SnapshotId;
 use crate::wire::survey::{Cursor, Name, Row, Total};
 
 /// The most files that are read together. Each may add a row, which must fit the page.
@@ -97,24 +100,33 @@ fn by_owner(
 pub(super) fn kept(
     read: &dyn Read,
     page: &mut Filling,
-    top: Ino,
+    (top, subtree): (Ino, Option<Ino>),
     volume: VolumeId,
     cursor: &Cursor,
 ) -> Result<Option<Cursor>, Fail> {
     let mut sums: BTreeMap<(Ino, u32), u64> = BTreeMap::new();
+    let snapshots = standing(read, volume).collect::<Result<Vec<_>, _>>()?;
     let ever = (volume, OpSeq(0), OpSeq(u64::MAX));
-    let next = page.visit_dead(read, ever, cursor, |page, key, birth, dead| {
+    let next = page.visit_dead(read, ever, cursor, |page, key, life, dead| {
         let piece = Fields::of::<Piece>(key).and_then(|mut fields| Piece::id(&mut fields));
         let inode = Fields::of::<Inode>(key).and_then(|mut fields| Inode::id(&mut fields));
         let (ino, bytes) = match (piece, inode) {
             (Some((ino, _)), _) => (ino, dead.bytes),
-            (_, Some(ino)) => (ino, shelved_bytes(read, ino, birth)?),
+            (_, Some(ino)) => (ino, shelved_bytes(read, ino, life.start)?),
             _ => return Ok(()),
         };
         if bytes == 0 {
             return Ok(());
         }
         page.looked += HOME_COST;
+        if subtree.is_some() {
+            // The client cannot read versions from before a directory was moved into its subtree.
+            let showing = &snapshots[..snapshots.partition_point(|(op, _)| *op < life.end)];
+            let Some(&(op, _)) = showing.last() else { return Ok(()) };
+            if !lies_in(&Past::new(read, SnapshotId { volume, op }), ino, subtree)? {
+                return Ok(());
+            }
+        }
         let Some(file) = last_named(read, ino)? else { return Ok(()) };
         let dir = nearest_directory(read, file.parent)?.unwrap_or(volume.directory());
         match sums.entry((dir, file.uid)) {

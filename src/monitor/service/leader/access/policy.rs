@@ -2,14 +2,36 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::monitor::namespace::{query, records};
-use crate::monitor::service::leader::state::policy::{Restriction, changes};
+use crate::monitor::service::leader::clients::recall::GRANT_SCAN_INTERVAL;
+use crate::monitor::service::leader::state::policy::{
+    Restriction, changes, finishes_with_grant, serves_grant,
+};
 use crate::monitor::service::leader::{Leadership, State};
-use crate::types::{ClientPolicy, Errno, SessionId};
+use crate::types::{ClientPolicy, Errno, Ino, SessionId};
 use crate::wire::metadata::Refusal;
 use crate::wire::mutations::Op;
 use crate::wire::queries::Query;
+
+/// How long a client's mounts can delay its becoming read-only.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The guard that [`Leadership::stop_writers`] returns.
+pub(crate) struct StoppedWriters<'a> {
+    leader: &'a Leadership,
+    sessions: Vec<SessionId>,
+}
+
+impl Drop for StoppedWriters<'_> {
+    fn drop(&mut self) {
+        let listed = &mut self.leader.state.lock().becoming_read_only;
+        for session in &self.sessions {
+            listed.extract_if(.., |other| other == session).next();
+        }
+    }
+}
 
 impl Leadership {
     /// What that client may do.
@@ -27,15 +49,16 @@ impl Leadership {
 
     /// Why an operation of that session is refused.
     pub(crate) fn forbidden(&self, session: SessionId, op: &Op) -> Result<Option<Errno>, Refusal> {
+        let is_read_only = self.is_read_only.load(Ordering::Relaxed)
+            || self.state.lock().becoming_read_only.contains(&session)
+                && !finishes_with_grant(session, op, &*self.store)?;
         // Without the grant, a write fails at once and not only when it is committed.
-        if self.is_read_only.load(Ordering::Relaxed)
-            && (changes(op) || matches!(op, Op::Acquire { .. }))
-        {
+        if is_read_only && (changes(op) || matches!(op, Op::Acquire { .. })) {
             return Ok(Some(Errno::ReadOnly));
         }
         let restriction = self.state.lock().restricted.get(&session).cloned();
         let Some(restriction) = restriction else { return Ok(None) };
-        restriction.forbids(op, &*self.store).map_err(Refusal::from)
+        restriction.forbids(session, op, &*self.store).map_err(Refusal::from)
     }
 
     /// Why a question of that session is refused.
@@ -46,7 +69,43 @@ impl Leadership {
     ) -> Result<Option<Errno>, Refusal> {
         let restriction = self.state.lock().restricted.get(&session).cloned();
         let Some(restriction) = restriction else { return Ok(None) };
-        restriction.hides(query, &*self.store).map_err(Refusal::from)
+        match restriction.hides(query, &*self.store)? {
+            Some(_) if serves_grant(session, query, &*self.store)? => Ok(None),
+            refusal => Ok(refusal),
+        }
+    }
+
+    /// Lets a client's mounts save their buffered changes before it becomes read-only. They get no
+    /// new grants while the result lives.
+    pub(crate) async fn stop_writers(&self, client: &str) -> Result<StoppedWriters<'_>, Refusal> {
+        let sessions =
+            Vec::from_iter(self.sessions_of_client(client)?.into_iter().map(|(id, _)| id));
+        self.state.lock().becoming_read_only.extend(&sessions);
+        let stopped = StoppedWriters { leader: self, sessions };
+        let recall = self.recall_where(|holder, _| Ok(stopped.sessions.contains(&holder)));
+        match tokio::time::timeout(SAVE_TIMEOUT, recall).await {
+            Ok(recalled) => recalled?,
+            Err(_) => log::warn!(
+                "{client} becomes read-only before it has saved its changes: its mounts park their \
+                 unsaved data, and their logs say where"
+            ),
+        }
+        Ok(stopped)
+    }
+
+    /// Recalls the grants of inodes that have left their holder's subtree. Never returns.
+    pub(crate) async fn recall_outside_subtrees(&self) {
+        let is_outside = |holder: SessionId, ino: Ino| {
+            let restriction = self.state.lock().restricted.get(&holder).cloned();
+            restriction.map_or(Ok(false), |it| Ok(it.keeps_out(&[ino], &*self.store)?.is_some()))
+        };
+        loop {
+            tokio::time::sleep(GRANT_SCAN_INTERVAL).await;
+            let is_any = self.state.lock().restricted.values().any(|it| it.has_subtree());
+            if is_any && let Err(error) = self.recall_where(is_outside).await {
+                log::warn!("grants outside their holders' subtrees were not recalled yet: {error}");
+            }
+        }
     }
 
     /// The policy of a client has changed: its sessions are kept to the new one, and have to attach themselves again,

@@ -286,6 +286,10 @@ impl Leadership {
                 if !policy.admin {
                     self.refuse_the_only_administrator(&name)?;
                 }
+                let _stopped = match policy.read_only {
+                    true => Some(self.stop_writers(&name).await?),
+                    false => None,
+                };
                 let action = TrustAction::SetClient { name: name.clone(), policy };
                 return self.set_client(id, &name, action).await;
             }

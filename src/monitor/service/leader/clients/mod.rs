@@ -5,6 +5,6 @@ mod locks;
 mod mutate;
 mod order;
 mod query;
-mod recall;
+pub(super) mod recall;
 mod sessions;
 mod turn;

@@ -87,9 +87,11 @@ impl Leadership {
             Query::Key { volume, birth } => {
                 Ok((self.lend_key(*volume, *birth).await?.map(Answer::Key), Vec::new(), Vec::new()))
             }
-            Query::Survey(_) => {
-                let asked = query.clone();
-                let page = self.on_snapshot(move |read| query::answer(read, &asked)).await?;
+            Query::Survey(step) => {
+                let subtree = self.state.lock().restricted.get(&session).and_then(|it| it.root());
+                let step = step.clone();
+                let page = self.on_snapshot(move |read| query::survey_within(read, &step, subtree));
+                let page = page.await?.map(Answer::Survey);
                 if page.is_ok() {
                     self.state.lock().snapshot_reads.note(query, self.clock.monotonic());
                 }

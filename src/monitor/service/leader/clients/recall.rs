@@ -50,6 +50,8 @@ const NOBODY: SessionId = SessionId(0);
 /// Removals wait while more sessions than this are detached, because each of them adds a record to
 /// every removed file.
 const DETACHED_MAX: usize = 16;
+/// How often the leader searches all grants for those that it must recall.
+pub(crate) const GRANT_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Fence {
     leader: Arc<Leadership>,
@@ -184,6 +186,24 @@ impl Leadership {
         let grants = grants::grants_in(&*self.store, volume, kind)?;
         self.wait_for_holders(NOBODY, || grants::still_held(&*self.store, &grants)).await?;
         Ok(!grants.is_empty())
+    }
+
+    /// Recalls grants until none is left for which `is_meant` accepts the holder and the inode.
+    pub(crate) async fn recall_where(
+        &self,
+        is_meant: impl Fn(SessionId, Ino) -> Result<bool, StoreError>,
+    ) -> Result<(), Refusal> {
+        let (mut found, mut next_scan) = (Vec::new(), Duration::ZERO);
+        let held = || {
+            let (held, now) = (grants::still_held(&*self.store, &found)?, self.clock.monotonic());
+            if !held.is_empty() && now < next_scan {
+                return Ok(held);
+            }
+            found = grants::grants_where(&*self.store, &is_meant)?;
+            next_scan = now + GRANT_SCAN_INTERVAL;
+            Ok(found.iter().map(|(ino, _)| *ino).collect())
+        };
+        self.wait_for_holders(NOBODY, held).await
     }
 
     /// Makes a removal wait until enough detached sessions have attached or were evicted.

@@ -83,6 +83,9 @@ pub(crate) struct State {
     pub(crate) last_called: HashMap<SessionId, OriginId>,
     /// What attached sessions are kept to, of those that may not do everything.
     pub(crate) restricted: HashMap<SessionId, Arc<Restriction>>,
+    /// Sessions that get no new grants, because their client is about to become read-only. Each is
+    /// listed once for each command that waits for it.
+    pub(crate) becoming_read_only: Vec<SessionId>,
     /// What tickets for each server are signed with.
     pub(crate) ticket_keys: BTreeMap<ServerId, TicketKey>,
     /// Which server speaks at a connection.
@@ -135,6 +138,7 @@ impl State {
             callers: HashMap::new(),
             last_called: HashMap::new(),
             restricted: HashMap::new(),
+            becoming_read_only: Vec::new(),
             ticket_keys,
             registered: HashMap::new(),
         })

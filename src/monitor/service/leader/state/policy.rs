@@ -5,13 +5,16 @@
 //! any request that names an inode outside the subtree. (A client that knows a stripe's ID can read
 //! the stripe from the servers. But IDs are handed out in maps, and maps pass through this check.)
 //!
+//! A grant is checked when it is given. If its inode leaves the subtree later, the holder may still
+//! save its buffered changes, and the leader recalls the grant.
+//!
 //! A client finds its subtree by looking up names from the root. In each directory on that path it
 //! may look up only the next name on the path.
 
 use crate::monitor::namespace::snapshot_view::Past;
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{ClientPolicy, Errno, Ino, LockMode, VolumeId};
+use crate::types::{ClientPolicy, Errno, Ino, LockMode, SessionId, VolumeId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
@@ -43,8 +46,13 @@ impl Restriction {
         Ok(is_any.then_some(Self { read_only: policy.read_only, subtree }))
     }
 
-    /// Why an operation is refused.
-    pub(crate) fn forbids(&self, op: &Op, state: &dyn Read) -> Result<Option<Errno>, StoreError> {
+    /// Returns the error with which an operation of this session is refused.
+    pub(crate) fn forbids(
+        &self,
+        session: SessionId,
+        op: &Op,
+        state: &dyn Read,
+    ) -> Result<Option<Errno>, StoreError> {
         if self.read_only && changes(op) {
             return Ok(Some(Errno::ReadOnly));
         }
@@ -56,7 +64,19 @@ impl Restriction {
         {
             return Ok(Some(errno));
         }
+        if finishes_with_grant(session, op, state)? {
+            return Ok(None);
+        }
         self.keeps_out(&named_by_op(op), state)
+    }
+
+    /// Returns the directory that the client is restricted to, if it has one that exists.
+    pub(crate) fn root(&self) -> Option<Ino> {
+        self.subtree.as_ref()?.root
+    }
+
+    pub(crate) fn has_subtree(&self) -> bool {
+        self.subtree.is_some()
     }
 
     /// Why a question is refused.
@@ -98,7 +118,11 @@ impl Restriction {
         if leads_on { Ok(None) } else { self.keeps_out(&[ino], state) }
     }
 
-    fn keeps_out(&self, inos: &[Ino], state: &dyn Read) -> Result<Option<Errno>, StoreError> {
+    pub(crate) fn keeps_out(
+        &self,
+        inos: &[Ino],
+        state: &dyn Read,
+    ) -> Result<Option<Errno>, StoreError> {
         let Some(subtree) = &self.subtree else { return Ok(None) };
         for ino in inos {
             if !query::lies_in(state, *ino, subtree.root)? {
@@ -129,6 +153,46 @@ impl Subtree {
             };
         }
         Ok(subtree)
+    }
+}
+
+/// Returns true if the operation releases something, or saves changes under the session's grants.
+pub(crate) fn finishes_with_grant(
+    session: SessionId,
+    op: &Op,
+    state: &dyn Read,
+) -> Result<bool, StoreError> {
+    let holds = |ino: Ino| Ok(grants::holder(state, ino)? == Some(session));
+    match op {
+        Op::Acquire { ino } | Op::Truncate { ino, .. } | Op::Punch { ino, .. } => holds(*ino),
+        // Each piece needs its own grant when it is applied. One grant is enough to keep the stripe
+        // out of other clients' volumes.
+        Op::Commit(commit) => {
+            let mut held = commit.pieces.iter().map(|piece| holds(piece.piece.ino));
+            held.find(|held| !matches!(held, Ok(false))).unwrap_or(Ok(false))
+        }
+        // These have no effect without the grant or the lock.
+        _ => Ok(op.gives_back()),
+    }
+}
+
+/// Returns true if the session may need this answer to save changes under its grants.
+pub(crate) fn serves_grant(
+    session: SessionId,
+    query: &Query,
+    state: &dyn Read,
+) -> Result<bool, StoreError> {
+    match *query {
+        Query::Attr { ino } | Query::Map { ino, .. } => {
+            Ok(grants::holder(state, ino)? == Some(session))
+        }
+        Query::Key { volume, .. } => {
+            let is_meant = |holder: SessionId, ino: Ino| {
+                Ok(holder == session && query::volume_of(state, ino)? == Some(volume))
+            };
+            Ok(!grants::grants_where(state, is_meant)?.is_empty())
+        }
+        _ => Ok(false),
     }
 }
 
