@@ -423,3 +423,17 @@ fn small_files_that_only_a_snapshot_has_kept_share_log_entries() {
         assert!(entries < 20, "{entries}");
     });
 }
+
+#[test]
+fn a_listing_does_not_hide_damage_that_was_reported_before_the_commit() {
+    simulate(async || {
+        let mut filled = Filled::with(0).await;
+        let (peer, server, epoch) = &filled.servers[0];
+        let lost =
+            vec![ShardId { stripe: StripeId(filled.client.stripes.start), index: ShardIndex(0) }];
+        peer.heartbeat(Heartbeat { lost, ..quiet_heartbeat(*server, *epoch) }).await;
+        filled.list(0, &[]).await;
+        filled.add(1).await;
+        assert_eq!(filled.losses(&[]).await.unwrap().at_risk, 1);
+    });
+}

@@ -1,5 +1,6 @@
 //! Handles the servers' registrations, heartbeats and shard listings.
 
+use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
 use crate::monitor::namespace::command::{Action, Outcome};
@@ -184,9 +185,10 @@ impl Leadership {
         self.confirm_leadership().await?;
         let Inventory { server, epoch, from, to, shards, as_of } = inventory;
         self.check_server(caller, server)?;
+        let listed = HashSet::<ShardId>::from_iter(shards.iter().map(|(shard, _)| *shard));
         let compared =
             self.on_snapshot(move |read| query::compare(read, server, (from, to), as_of, &shards));
-        let query::Comparison { to, missing, mut garbage, mut surplus } = compared.await?;
+        let query::Comparison { to, mut missing, mut garbage, mut surplus } = compared.await?;
         if !missing.is_empty() {
             log::error!("server {server} is missing {} shards that it should have", missing.len());
             self.note_damage(server, missing.len())?;
@@ -202,6 +204,19 @@ impl Leadership {
             // The command ignores a copy whose stripe has died since the comparison.
             garbage
                 .extend(self.on_snapshot(move |read| query::garbage(read, server, &copies)).await?);
+        }
+        // The comparison ignores shards that were not committed when the server listed, so their
+        // reported losses stay.
+        let mut unjudged = self.state.lock().servers.lost_between(server, from, to);
+        unjudged.retain(|shard| !listed.contains(shard) && missing.binary_search(shard).is_err());
+        for shard in unjudged {
+            let store = &*self.store;
+            if !query::range_closed(store, shard.stripe)?
+                && query::stripe(store, shard.stripe)?.is_none()
+                || query::is_placed_on(store, server, shard)?
+            {
+                missing.push(shard);
+            }
         }
         let now = self.clock.monotonic();
         let servers = &mut self.state.lock().servers;

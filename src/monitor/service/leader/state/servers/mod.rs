@@ -24,7 +24,7 @@ use crate::monitor::namespace::records;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::timing::{DOWN_TIMEOUT, SUSPECT_TIMEOUT};
 use crate::types::{
-    Epoch, PlacementMap, ServerChanges, ServerDuty, ServerEntry, ServerId, ServerState,
+    Epoch, PlacementMap, ServerChanges, ServerDuty, ServerEntry, ServerId, ServerState, ShardIndex,
     StorageClass, StripeId, StripeRecord, Timestamp, VolumeEntry, VolumeId,
 };
 use crate::wire::metadata::Absence;
@@ -479,10 +479,9 @@ impl Servers {
         missing: impl IntoIterator<Item = ShardId>,
         now: Duration,
     ) {
-        let known = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch);
-        let Some(server) = known else { return };
-        let known = server.missing.starting_at(from).take_while(|shard| *shard < to);
-        let (known, missing) = (BTreeSet::from_iter(known), BTreeSet::from_iter(missing));
+        let (known, missing) = (self.lost_between(id, from, to), BTreeSet::from_iter(missing));
+        let server = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch);
+        let Some(server) = server else { return };
         known.difference(&missing).for_each(|found| server.missing.remove(found));
         if !missing.is_subset(&known) {
             self.revisions.bump(Outdated::Losses);
@@ -625,6 +624,17 @@ impl Servers {
         shards.iter().copied().filter(is_lost).collect()
     }
 
+    /// Returns the shards in `from..to` that a server has lost.
+    pub(crate) fn lost_between(
+        &self,
+        id: ServerId,
+        from: ShardId,
+        to: ShardId,
+    ) -> BTreeSet<ShardId> {
+        let lost = self.servers.get(&id).into_iter().flat_map(|it| it.missing.starting_at(from));
+        lost.take_while(|shard| *shard < to).collect()
+    }
+
     /// Whether any server has lost that shard.
     pub(crate) fn is_lost(&self, shard: ShardId) -> bool {
         self.servers.values().any(|server| server.missing.contains(&shard))
@@ -683,9 +693,14 @@ impl Servers {
     /// room meanwhile is not to be granted that.
     pub(crate) fn committed(&mut self, stripe: &StripeRecord) {
         let bytes = stripe.width.shard_bytes(stripe.length);
-        for place in &stripe.shards {
+        for (place, index) in stripe.shards.iter().zip((0..).map(ShardIndex)) {
             if let Some(server) = self.servers.get_mut(&place.server) {
                 server.usage.used_bytes += u64::from(bytes);
+                // A loss that was reported before the commit matters only now.
+                if server.missing.contains(&ShardId { stripe: stripe.id, index }) {
+                    self.revisions.bump(Outdated::Losses);
+                    server.last_loss = self.revisions.losses;
+                }
             }
         }
     }
