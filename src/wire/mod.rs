@@ -36,6 +36,7 @@ pub mod keys;
 pub mod leases;
 pub mod lending;
 pub(crate) mod locks;
+pub mod lost_attrs;
 pub(crate) mod machines;
 pub mod metadata;
 pub(crate) mod mirrors;

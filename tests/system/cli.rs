@@ -328,7 +328,7 @@ fn machines_join_with_tokens() {
 }
 
 /// A token of the cluster.
-fn new_token(cluster: &Cluster, more: &[&str]) -> String {
+pub(crate) fn new_token(cluster: &Cluster, more: &[&str]) -> String {
     let root = cluster.root().display().to_string();
     let mut command = Command::new(OKAPIFS);
     command.args(["token", "new", "--cluster", &root]).args(more);

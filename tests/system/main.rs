@@ -38,6 +38,7 @@ mod mount;
 mod mounting;
 mod network;
 mod nodes;
+mod policies;
 mod posix;
 mod privacy;
 mod programs;
@@ -100,6 +101,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("volumes", volumes::TESTS),
     ("restore", restore::TESTS),
     ("snapshots", snapshots::TESTS),
+    ("policies", policies::TESTS),
     ("privacy", privacy::TESTS),
     ("snapshot_readers", snapshot_readers::TESTS),
     ("figures", figures::TESTS),

@@ -280,7 +280,7 @@ impl Session {
         match self.monitors.call(&request).await {
             Response::Renewed(renewed) => self.renewed(session, renewed, sent, &spent),
             Response::Refused(Refusal::SessionClosed | Refusal::Revoked) => {
-                self.reopen(session).await
+                self.reopen(session).await;
             }
             other => drop(unexpected(&other)),
         }

@@ -58,7 +58,7 @@ pub(super) fn names_left<'a>(
     }
 }
 
-/// Returns the inodes that an operation changed, apart from the directories in [`names_of`].
+/// Returns the inodes that an operation changed, apart from the directories in [`Op::names`].
 pub(crate) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
     match (op, reply) {
         (_, Reply::Removed(removed)) => vec![removed.attr.ino],

@@ -61,6 +61,14 @@ pub(crate) struct Weight {
     pub(crate) full: u64,
 }
 
+impl Run {
+    fn copy_of(bytes: &[u8], born: Duration) -> Self {
+        let mut data = RunBuffer::default();
+        data.append(bytes);
+        Self { data, born }
+    }
+}
+
 impl Weight {
     fn of(length: u64) -> Self {
         Self {
@@ -175,10 +183,13 @@ impl WriteBuffer {
             return;
         };
         if offset - start < head.data.len() as u64 {
-            let (kept, mut data) = (within(&(start..offset), start).end, RunBuffer::default());
-            data.append(&head.data.as_ref()[kept..]);
-            head.data.truncate(kept);
-            self.insert(offset, Run { data, born: head.born });
+            let kept = within(&(start..offset), start).end;
+            self.insert(offset, Run::copy_of(&head.data.as_ref()[kept..], head.born));
+            // A truncated run keeps all its memory, so a short rest is copied instead.
+            match kept < head.data.len() / 2 {
+                true => head = Run::copy_of(&head.data.as_ref()[..kept], head.born),
+                false => head.data.truncate(kept),
+            }
         }
         self.insert(start, head);
     }
@@ -272,9 +283,7 @@ impl WriteBuffer {
         }
         assert_eq!(offset % BLOCK64, 0, "a run must begin on a block boundary");
         let count = free.min(usize::try_from(RUN_MAX).expect("fits"));
-        let mut fresh = RunBuffer::default();
-        fresh.append(&data[..count]);
-        self.insert(offset, Run { data: fresh, born: now });
+        self.insert(offset, Run::copy_of(&data[..count], now));
         count
     }
 

@@ -119,6 +119,20 @@ fn a_long_truncate_goes_in_consistent_steps() {
     world.verify();
 }
 
+#[test]
+fn a_truncation_that_its_session_leaves_unfinished_fails() {
+    use crate::types::{Levels, Slot, SlotSeq};
+    let mut world = World::new(1);
+    world.act(Action::RaiseFeatureLevel(Levels::OURS.newest));
+    let file = fragmented(&mut world, "f", 2_500);
+    assert_eq!(world.propose(0, truncate(file, 0), &[]), Outcome::Partly);
+    let (session, seq) = (world.clients[0].session, SlotSeq(world.clients[0].seq + 1));
+    let asker = query::session(&world.store, session).unwrap().unwrap();
+    let replies = query::old_replies(&world.store, session, &asker, &[(Slot(3), seq)]).unwrap();
+    assert_eq!(replies, Some(vec![Some(Err(Errno::Io))]));
+    assert_eq!(attr(world.op(0, truncate(file, 0))).size, 0, "its own session continues it");
+}
+
 /// A file of so many extents, each in a stripe of 40 shards.
 fn in_wide_stripes(world: &mut World, name: &str, extents: u64) -> Ino {
     for n in world.servers.len()..40 {

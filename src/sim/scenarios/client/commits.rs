@@ -7,7 +7,7 @@ use tokio::join;
 
 use super::harness::{Client, content, soon, until};
 use super::tap::{Stage, is_commit};
-use crate::client::fs::Handle;
+use crate::client::fs::{Handle, Place};
 use crate::client::write::commit::{self, Ready};
 use crate::client::write::freeze::{StripeBuilder, Which};
 use crate::types::{Errno, Ino, VolumeId};
@@ -86,6 +86,9 @@ async fn data_of_a_revoked_grant_is_not_committed_under_the_next(client: &Client
     let second = client.place(ino, handle, 2).await;
     client.take_away(Op::Release { ino }).await;
     client.commit(vec![first]).await;
+    assert!(client.parked(ino) == [2; 4096]);
+    let behind_the_gap = client.fs.write(handle, Place::At(4096), vec![3].into(), false);
+    assert_eq!(behind_the_gap.await, Err(Errno::Io));
     client.write(handle, 4096, &[3; 4096]).await;
     assert!(client.is_held(ino));
     client.commit(vec![second]).await;

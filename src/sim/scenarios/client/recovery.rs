@@ -11,7 +11,6 @@ use tokio::time::sleep;
 use super::harness::{Client, SERVERS, content, soon, waits};
 use super::tap::{Stage, ops};
 use crate::client::fs::{Allocate, Handle, Place, SetAttr};
-use crate::client::write::core::replay::{DIRTY, Replay};
 use crate::env::task;
 use crate::monitor::namespace::query;
 use crate::sim::faults::{Fault, Kind};
@@ -34,6 +33,7 @@ stories! { calls_continue_in_the_next_session:
 stories! { unsaved_data_is_replayed_or_parked:
     dirty_data_is_replayed,
     truncated_data_is_not_replayed,
+    data_outlives_a_truncation_that_is_never_applied,
     frozen_and_dirty_data_are_replayed_in_order,
     data_that_is_stored_after_the_eviction_is_replayed,
     a_replay_overwrites_no_change_of_another_mount,
@@ -227,15 +227,34 @@ async fn dirty_data_is_replayed(client: &Client<'_>) {
     client.check(ino, &data).await;
 }
 
-/// The data was in flight when the file was truncated, and the session ended before its commit.
+/// The monitors apply the truncation, and the session ends before the reply arrives.
 async fn truncated_data_is_not_replayed(client: &Client<'_>) {
     let (ino, handle) = client.synced(&[1; 1000]).await;
-    let file = client.fs.files.get(ino);
-    let mut replay = Replay::new(file.state.lock().map.dv(), 1000, None, Duration::ZERO);
-    replay.add(DIRTY, vec![(0, vec![1; 5000].into())]);
-    client.fs.flusher.restore(&file, &mut file.state.lock(), &replay);
+    client.write(handle, 0, &[2; 9000]).await;
+    let evict = client.evict_at(Stage::Reply, is_truncation);
+    assert_eq!(join!(evict, client.truncate(ino, 5000)).1, Ok(5000));
     client.fs.fsync(handle).await.unwrap();
-    assert_eq!(client.saved(ino).size, 1000);
+    assert_eq!(client.saved(ino).size, 5000);
+    client.other().check(ino, &[2; 5000]).await;
+}
+
+/// The truncation fails because the replay loses another file's data.
+async fn data_outlives_a_truncation_that_is_never_applied(client: &Client<'_>) {
+    let ((ino, handle), (lost, lost_handle)) = (client.synced(b"old").await, client.create().await);
+    client.write(handle, 0, b"new").await;
+    client.write(lost_handle, 0, b"lost").await;
+    let held = client.tap.hold(Stage::Request, is_truncation);
+    let read_meanwhile = async {
+        let held = held.await;
+        client.evict_and(client.other().truncate(lost, 0)).await;
+        held.lose();
+        client.read(handle, 0, 100).await
+    };
+    let (read, truncated) = join!(read_meanwhile, client.truncate(ino, 0));
+    assert_eq!((&read[..], truncated), (&b"new"[..], Err(Errno::Io)));
+    client.fs.fsync(handle).await.unwrap();
+    client.other().check(ino, b"new").await;
+    assert!(client.fs.journal().unsaved_data().is_empty());
 }
 
 async fn frozen_and_dirty_data_are_replayed_in_order(client: &Client<'_>) {

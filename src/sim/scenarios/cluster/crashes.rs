@@ -196,3 +196,24 @@ fn a_crash_with_an_expired_session_ends_in_a_replay_or_an_error() {
         assert_eq!(read(other, changed).await, b"theirs");
     });
 }
+
+#[test]
+fn a_kill_while_an_unsaved_file_is_removed_is_not_a_loss() {
+    scenario(Shape::SMALL, async |cluster| {
+        at_every_kill_point(cluster, async |mount, _, dir| {
+            let (ino, handle) = create(mount, dir, "file").await;
+            append(mount, handle, b"unsaved", false).await;
+            mount.thread().release(handle).await;
+            let unlink = move |fs: Arc<Fs>| async move {
+                // A new daemon finds that the kernel refers to the file of the pending call.
+                if crate::client::journal::requests::is_resent() {
+                    fs.refers(ino);
+                }
+                fs.unlink(dir, b"file").await
+            };
+            mount.thread().request(unlink).await.unwrap();
+            request!(mount, sync_directory(dir).await).unwrap();
+        })
+        .await;
+    });
+}

@@ -12,6 +12,8 @@ mod network;
 mod races;
 mod rebuild;
 mod recovery;
+mod replays;
+mod restarts;
 mod scans;
 mod silent_mounts;
 mod surveys;

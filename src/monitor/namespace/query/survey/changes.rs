@@ -48,9 +48,9 @@ pub(super) fn inodes(
             });
         }
     }
-    page.visit_dead(read, (from.volume, from.op, to), cursor, |page, key, birth, _| {
+    page.visit_dead(read, (from.volume, from.op, to), cursor, |page, key, life, _| {
         let ino = Fields::of::<Inode>(key).and_then(|mut fields| Inode::id(&mut fields));
-        let Some(ino) = ino.filter(|_| birth <= from.op) else { return Ok(()) };
+        let Some(ino) = ino.filter(|_| life.start <= from.op) else { return Ok(()) };
         page.looked += INODE_COST;
         let (Some(old), Some(new)) = (shown(&then, ino)?, shown(&now, ino)?) else { return Ok(()) };
         // A directory that was only read keeps its ctime. So does one that changed just before and

@@ -1,0 +1,47 @@
+//! Scenarios in which a mount is cut off while it has deferred changes of names and modes.
+
+use super::files::Files;
+use crate::client::fs::SetAttr;
+use crate::sim::cluster::{Cluster, Shape};
+use crate::sim::faults::{Fault, Kind};
+use crate::sim::run::scenario;
+use crate::types::Errno;
+
+/// Attributes are replayed differently below level 5.
+const SHAPES: [Shape; 2] = [Shape::SMALL, Shape { held_level: Some(4), ..Shape::SMALL }];
+
+pub(super) async fn chmod(files: &Files, path: &str, mode: u16) {
+    let ino = files.stat(path).await.unwrap().ino;
+    let changes = SetAttr { mode: Some(mode), ..SetAttr::default() };
+    files.call(move |fs| async move { fs.setattr(ino, changes).await }).await.unwrap();
+}
+
+/// Fills a directory that is private meanwhile, and replays that after `other` has run. Returns the
+/// directory's mode and names.
+async fn replay_after(cluster: &Cluster, dir: &str, other: impl Future) -> (u16, Vec<String>) {
+    let files = Files::on(cluster, 1);
+    files.mkdir(dir).await.unwrap();
+    chmod(&files, dir, 0o700).await;
+    files.mkdir(&format!("{dir}/first")).await.unwrap();
+    files.mkdir(&format!("{dir}/last")).await.unwrap();
+    chmod(&files, dir, 0o775).await;
+    Fault::new(Kind::Cut, &["mount-1"]).during(cluster, other).await;
+    assert!(matches!(files.sync().await, Ok(()) | Err(Errno::Io)));
+    (files.stat(dir).await.unwrap().mode, files.list(dir).await.unwrap())
+}
+
+#[test]
+fn a_replay_applies_a_prefix_of_the_names_and_modes() {
+    for shape in SHAPES {
+        scenario(shape, async |cluster| {
+            let other = Files::on(cluster, 2);
+            let both = || vec!["first".to_owned(), "last".to_owned()];
+            assert_eq!(replay_after(cluster, "a", other.list("a")).await, (0o775, both()));
+            assert_eq!(replay_after(cluster, "b", other.mkdir("b/last")).await, (0o700, both()));
+            assert_eq!(
+                replay_after(cluster, "c", chmod(&other, "c", 0o777)).await,
+                (0o777, vec![])
+            );
+        });
+    }
+}

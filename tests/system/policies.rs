@@ -1,0 +1,91 @@
+//! Tests of clients whose access shrinks while they have unsaved data.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::cli::new_token;
+use crate::common::cluster::{Cluster, OKAPIFS, success};
+use crate::common::mounts::shell;
+use crate::common::runner::tests;
+use crate::common::wait_for;
+
+tests![
+    files_that_leave_a_subtree_are_saved_and_then_closed_to_the_client,
+    a_revoked_mount_parks_its_data_and_fails_syncs,
+    du_omits_history_from_outside_the_subtree
+];
+
+/// Returns a cluster, and a mount of the client `guest`, which is restricted to `/inbox`.
+fn with_guest() -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::new(2, 1, 1);
+    shell(&cluster.mnt(), "mkdir -p inbox/done");
+    let token =
+        new_token(&cluster, &["--role", "client", "--name", "guest", "--subtree", "/inbox"]);
+    let monitor = cluster.status()["monitors"][0]["address"].as_str().expect("text").to_owned();
+    let config = cluster.scratch().join("guest").display().to_string();
+    success(Command::new(OKAPIFS).args(["join", &monitor, &token, "--dir", &config]));
+    let guest = cluster.mount_as(&config, &format!("{monitor}:/inbox"));
+    (cluster, guest)
+}
+
+/// Runs `work` while no data can be committed.
+fn without_servers(cluster: &Cluster, work: impl FnOnce()) {
+    let signal = |signal| ["server-1", "server-2"].map(|name| cluster.signal_server(name, signal));
+    signal(libc::SIGSTOP);
+    work();
+    signal(libc::SIGCONT);
+}
+
+fn files_that_leave_a_subtree_are_saved_and_then_closed_to_the_client() {
+    let (cluster, guest) = with_guest();
+    let mut open = File::create(guest.join("done/open")).expect("created");
+    without_servers(&cluster, || {
+        shell(&guest, "echo moved > done/closed; echo stays > stays");
+        fs::rename(cluster.mnt().join("inbox/done"), cluster.mnt().join("done")).expect("moved");
+    });
+    let error =
+        wait_for("the grant is recalled", Duration::from_secs(30), || open.write(b"x").err());
+    assert_eq!(error.raw_os_error(), Some(libc::EACCES));
+    assert_eq!(shell(&cluster.mnt(), "cat done/closed inbox/stays"), "moved\nstays\n");
+}
+
+fn a_revoked_mount_parks_its_data_and_fails_syncs() {
+    let (cluster, guest) = with_guest();
+    let mut file = File::create(guest.join("file")).expect("created");
+    let (ino, dir) = (file.metadata().expect("there").ino(), File::open(&guest).expect("opened"));
+    without_servers(&cluster, || {
+        file.write_all(b"unsaved").expect("buffered");
+        cluster.have_done(&["client", "revoke", "guest"]);
+    });
+    dir.sync_data().expect_err("the data is not durable");
+    file.sync_all().expect_err("the data is not durable");
+    let parked = cluster.scratch().join(format!("parked/inode-{ino}-0"));
+    assert_eq!(fs::read(parked).expect("parked"), b"unsaved");
+}
+
+fn du_omits_history_from_outside_the_subtree() {
+    let (cluster, guest) = with_guest();
+    cluster.without_history();
+    let keep = |file: &str, bytes: u32| {
+        let snapshot = format!("{OKAPIFS} snapshot create s{bytes} .");
+        shell(
+            &cluster.mnt(),
+            &format!("head -c {bytes} /dev/urandom > {file}; {snapshot}; rm {file}"),
+        );
+    };
+    shell(&cluster.mnt(), "mkdir private");
+    keep("private/secret", 7000);
+    shell(&cluster.mnt(), "mv private inbox/moved");
+    keep("inbox/moved/shared", 300);
+    let history = |dir: &Path| {
+        let all = success(Command::new(OKAPIFS).args(["du", "--json"]).arg(dir));
+        serde_json::from_str::<Value>(&all).expect("JSON")[0]["history_bytes"].clone()
+    };
+    assert_eq!([history(&cluster.mnt().join("inbox")), history(&guest)], [7300, 300]);
+}
