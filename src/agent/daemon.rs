@@ -9,7 +9,7 @@ use anyhow::Context;
 use tokio::sync::watch;
 
 use super::metrics;
-use super::processes::Running;
+use super::processes::{self, Running};
 use crate::env::metrics::Page;
 use crate::env::system::files::remove_if_exists;
 use crate::env::system::panics;
@@ -45,8 +45,17 @@ impl Daemon {
         }
     }
 
+    /// Tells the agent that this process exits on request.
+    pub(crate) fn record_exit(&self) {
+        let run_file = self.run_file.as_deref().filter(|_| self.start.is_some());
+        if let Some(Err(error)) = run_file.map(processes::record_exit) {
+            log::warn!("the agent may take this exit for a crash: {error}");
+        }
+    }
+
     /// Removes the run file after a clean shutdown.
     pub(crate) fn retract(&self) -> anyhow::Result<()> {
+        self.record_exit();
         Ok(self.run_file.as_deref().map_or(Ok(()), remove_if_exists)?)
     }
 

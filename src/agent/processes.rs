@@ -9,7 +9,8 @@
 //! That leaves the time between the creation of a process and its readiness, during which its
 //! parent may die. So each process holds a lock ([`BirthLock`]) on its **birth file** from the
 //! moment it is created. While the lock is held, the process is alive and no second instance can be
-//! started. The birth file contains the PID. [`Launch::find`] combines both files.
+//! started. The birth file contains the PID, followed by the word `ended` after a clean exit.
+//! [`Launch::find`] combines both files.
 //!
 //! Each process leads its own session. Ctrl-C at the terminal therefore reaches only the command
 //! that was typed, which then stops the other processes in order.
@@ -28,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::logs::last_line;
 use crate::env::system::files::remove_if_exists;
-use crate::env::system::lock::{BirthLock, LockError, RunLock};
+use crate::env::system::lock::{BirthLock, LockError, PID_BYTES_MAX, RunLock};
 
 /// The polling interval while waiting for a process to change state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -37,6 +38,8 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RUN: &str = ".json";
 /// The suffix of a birth file.
 const BIRTH: &str = ".birth";
+/// The last word of a birth file whose process has exited on request.
+const ENDED: &str = "ended";
 
 /// How to start a process.
 #[derive(Clone, Debug)]
@@ -255,6 +258,16 @@ impl Launch {
         find(&self.run_dir, &self.name)
     }
 
+    /// Returns true if the last process with this name has exited on request. `ready` is the PID of
+    /// a process that was seen to be ready.
+    pub(super) fn has_ended_cleanly(&self, ready: Option<u32>) -> bool {
+        let birth = fs::read_to_string(birth_file(&self.run_dir, &self.name)).unwrap_or_default();
+        // Release 0.2.0 only removes its run file. That file is also missing during an upgrade, but
+        // the birth file then names the successor.
+        let is_named = ready.is_some_and(|pid| birth.trim().parse() == Ok(pid));
+        birth.trim_end().ends_with(ENDED) || is_named && !self.run_file().exists()
+    }
+
     /// Starts the process with this start number. It is not ready yet: see [`ready`].
     pub(crate) fn start(&self, start: u64) -> Result<Child, StartError> {
         let lock = BirthLock::take(&birth_file(&self.run_dir, &self.name))
@@ -434,7 +447,21 @@ fn split(run_file: &Path) -> io::Result<(&Path, &str)> {
 /// Records that this process has inherited the birth lock of a dead one.
 pub(crate) fn pass_birth_lock(run_file: &Path, pid: u32) -> io::Result<()> {
     let (run_dir, name) = split(run_file)?;
-    fs::write(birth_file(run_dir, name), format!("{pid}\n"))
+    write_birth(&birth_file(run_dir, name), pid, "")
+}
+
+/// Records this process's clean exit, unless its name now belongs to another process.
+pub(super) fn record_exit(run_file: &Path) -> io::Result<()> {
+    let (run_dir, name) = split(run_file)?;
+    let (path, pid) = (birth_file(run_dir, name), std::process::id());
+    if BirthLock::holder(&path) == Some(pid) { write_birth(&path, pid, ENDED) } else { Ok(()) }
+}
+
+/// Overwrites a birth file in place, which works in a full directory too. The `state` begins beyond
+/// the bytes from which any release reads the PID.
+fn write_birth(path: &Path, pid: u32, state: &str) -> io::Result<()> {
+    let text = format!("{pid:<0$}{state:<1$}\n", PID_BYTES_MAX as usize, ENDED.len());
+    File::options().write(true).open(path)?.write_all(text.as_bytes())
 }
 
 /// Returns true while a mount's keeper holds the birth lock, and its new daemon is not ready.

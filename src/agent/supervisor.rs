@@ -235,15 +235,16 @@ impl Supervisor {
     }
 
     /// Switches to tracking the successor of a unit's process.
-    fn succeed(&mut self, unit: &Unit, successor: Running) {
+    fn succeed(&mut self, unit: &Unit, successor: Running, is_ready: bool) {
         let Some(process) = self.processes.remove(unit) else { return };
         let (old, pid) = (process.running.pid, successor.pid);
         log::info!("{} is now process {pid} instead of {old}", unit.name);
         process.watcher.abort();
         let launch = process.launch.clone();
         self.replaced.push((unit.clone(), process));
-        self.plan.found(unit, successor.start, true, self.clock.monotonic());
-        self.track(unit, launch, successor, true, None);
+        let start = self.parts.starts.latest(&unit.name).max(successor.start);
+        self.plan.found(unit, start, is_ready, self.clock.monotonic());
+        self.track(unit, launch, successor, is_ready, None);
     }
 
     /// Makes a new process due for a mount that was unmounted while its process keeps running. The
@@ -367,21 +368,22 @@ impl Supervisor {
                 }
                 self.event(&seen.unit, Event::Missed);
             }
-            What::Succeeded(successor) => self.succeed(&seen.unit, successor),
+            What::Succeeded(successor) => self.succeed(&seen.unit, successor, true),
             What::Died => self.reap(&seen.unit),
         }
     }
 
-    /// Handles the death of a process. A process that exited cleanly has removed its run file.
+    /// Handles the death of a process.
     fn reap(&mut self, unit: &Unit) {
         let Some(process) = self.processes.get(unit) else { return };
-        if let Some((successor, true)) = process.launch.find() {
-            return self.succeed(unit, successor);
+        if let Some((successor, is_ready)) = process.launch.find() {
+            return self.succeed(unit, successor, is_ready);
         }
         let Some(mut process) = self.processes.remove(unit) else { return };
         let status = process.child.as_mut().and_then(|child| child.wait().ok());
         run_socket::forget(&process.launch.run_dir, process.running.pid);
-        let orderly = process.is_ready && !process.launch.run_file().exists();
+        let orderly =
+            process.launch.has_ended_cleanly(process.is_ready.then_some(process.running.pid));
         self.event(unit, Event::Died { orderly });
         if self.retire(unit) {
             return;

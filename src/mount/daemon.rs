@@ -76,6 +76,7 @@ fn default_log(run_dir: &Path, at: &Path) -> PathBuf {
 /// Mounts, and serves until the filesystem is unmounted.
 fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let keeper = (request.launch == Launch::Restart).then(Partner::parent).transpose()?;
+    let keeper = keeper.map(|(keeper, kit, _)| (keeper, kit));
     let at = match keeper {
         // A request to the mountpoint would wait for this process.
         Some(_) => request.mountpoint.to_owned(),

@@ -15,19 +15,22 @@
 //! Without an accepted offer, the successor creates a new mount. After any other failure
 //! before it gives up, the daemon continues as if nothing had happened. Afterwards it never reads a
 //! request or uses the session again, and a failure is handled like a crash with nothing unsaved.
+//!
+//! The daemon gives up with one store into its journal. Both keepers read that word ([`Pending`]), so
+//! exactly one of them is responsible, whichever daemon dies at whichever step.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
-
+use anyhow::{Context, ensure};
 use tokio::time::{sleep, timeout};
 
 use super::channel::Channel;
-use super::lifeline::Kit;
+use super::lifeline::{Kit, Pending};
 use crate::client::fs::{Frozen, Fs};
-use crate::client::journal::{Dump, Duty};
+use crate::client::journal::{Dump, Duty, Journal};
+use crate::env::{sometimes, task};
 use crate::fuse::{Adoption, Connection, LockWait, Mount, MountOptions, Paused, Terms};
 use crate::types::Ino;
 
@@ -50,6 +53,7 @@ pub(super) struct Prepared<'a> {
     channel: Channel,
     frozen: Frozen<'a>,
     paused: Paused,
+    journal: &'a Journal,
 }
 
 /// The daemon's side. Returns `None` if the successor creates a new mount, or has failed early.
@@ -61,6 +65,7 @@ pub(super) async fn prepare<'a>(
     if !offer(&mut channel, mount, fs).await? {
         return Ok(None);
     }
+    sometimes!("a daemon has offered its mount");
     let resting = async {
         let (_uncached, ()) = tokio::join!(fs.stop_kernel_caching(), fs.save_all());
         come_to_rest(mount, fs).await
@@ -69,19 +74,23 @@ pub(super) async fn prepare<'a>(
         "the mount's changes could not all be saved: upgrade it again when `okapifs status` reports no problem",
     )??;
     let exchange = async {
-        channel.send(dump).await?;
+        channel.send_with(dump, fs.journal().descriptor()).await?;
+        sometimes!("a daemon has sent its journal");
         channel.receive::<()>().await
     };
     let ready = timeout(STEP_TIMEOUT, exchange).await.context("the new process does not answer")?;
     ready.context("the new process has failed")?;
-    Ok(Some(Prepared { channel, frozen, paused }))
+    Ok(Some(Prepared { channel, frozen, paused, journal: fs.journal() }))
 }
 
 impl Prepared<'_> {
     /// Gives up the mount, even if this fails.
-    pub(super) async fn complete(self) -> anyhow::Result<()> {
-        let Self { mut channel, frozen, paused } = self;
+    pub(super) async fn complete(self, successor: u32) -> anyhow::Result<()> {
+        let Self { mut channel, frozen, paused, journal } = self;
+        journal.name_successor(successor);
+        sometimes!("a daemon is about to give up");
         frozen.give_up();
+        sometimes!("a daemon has given up");
         channel.send(paused.give_up()).await.context("the new process has failed")
     }
 }
@@ -141,13 +150,23 @@ pub(super) async fn adopt(
     };
     let Ok(adoption) = adoption.map_err(warn) else { return Ok(None) };
 
-    fs.inherit(&channel.receive::<Dump>().await?, run_lock).await;
+    let (dump, journal) = channel.receive_with::<Dump>().await?;
+    fs.inherit(&dump, run_lock).await;
     adoption.inherit();
-    keep(&number, Kit::new(fs, kernel()?)?)?;
+    sometimes!("a successor has loaded the journal");
+    let pending = Arc::new(Pending::new(channel.share()?, journal)?);
+    keep(&number, Kit::new(fs, kernel()?, Arc::downgrade(&pending))?)?;
+    sometimes!("a successor has a keeper");
     channel.send(()).await?;
 
-    let waits: Vec<LockWait> = channel.receive().await?;
+    let asked = Arc::clone(&pending);
+    let is_given = task::blocking(move || asked.is_given_to(std::process::id())).await??;
+    ensure!(is_given, "the old process has kept the mount: send it SIGUSR2 again");
+    sometimes!("a successor is given the mount");
     fs.journal().set_duty(Duty::Serving);
+    // If this fails, the keeper's next daemon has the kernel send the waits again.
+    let waits: Vec<LockWait> = channel.receive().await?;
+    sometimes!("a successor begins to serve");
     Ok(Some(adoption.complete(waits, async {})))
 }
 

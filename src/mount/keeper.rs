@@ -65,8 +65,11 @@ impl Orders {
 pub(crate) fn run(orders: &Orders) -> anyhow::Result<()> {
     // A service manager signals both processes, and the daemon needs its keeper to the end.
     on_sigterm(ignore as *const () as libc::sighandler_t);
-    let (daemon, kit) = Partner::parent().context("only a mount can start this command")?;
-    let journal = restart_while_possible(orders, daemon, &kit);
+    let (daemon, kit, pending) =
+        Partner::parent().context("only a mount can start this command")?;
+    let is_given = pending.map_or(Ok(false), |pending| pending.is_given_to(daemon.pid()));
+    let is_given = is_given.context("the outcome of the upgrade is unknown")?;
+    let journal = restart_while_possible(orders, daemon, &kit, is_given);
     let duty = journal.as_ref().map_or(Duty::Closed, Journal::duty);
     let Kit { connection, state } = kit;
     drop(state);
@@ -85,14 +88,23 @@ pub(crate) fn run(orders: &Orders) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the last daemon's journal, if it had a readable one.
-fn restart_while_possible(orders: &Orders, mut daemon: Partner, kit: &Kit) -> Option<Journal> {
+/// Returns the last daemon's journal, if it had a readable one. `is_given` is true if a predecessor
+/// has given the mount to the first daemon, which may die before it learns of that.
+fn restart_while_possible(
+    orders: &Orders,
+    mut daemon: Partner,
+    kit: &Kit,
+    is_given: bool,
+) -> Option<Journal> {
     loop {
         daemon.wait_for_death();
         let (state, pid) = (kit.state.as_ref()?, daemon.pid());
         fuse::wait_for_dead_threads(pid);
         let journal = state.journal.try_clone().and_then(Journal::open);
         let journal = journal.map_err(|error| log::error!("the journal is lost: {error}")).ok()?;
+        if is_given && journal.is_unused() {
+            journal.set_duty(Duty::Serving);
+        }
         if matches!(journal.duty(), Duty::Standby | Duty::Closed) {
             return Some(journal);
         }

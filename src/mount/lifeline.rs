@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -14,9 +14,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::socket_peercred;
 
 use super::background::reap;
-use super::channel::{receive_descriptors, send_descriptors};
+use super::channel::{receive_byte, send_bytes};
 use crate::agent::processes::{Running, in_own_session};
 use crate::client::Fs;
+use crate::client::journal::Journal;
 use crate::fuse::Connection;
 
 /// The running binary, even if the file at its path has been replaced.
@@ -38,6 +39,16 @@ pub(super) struct State {
     pub(super) device: OwnedFd,
     pub(super) journal: OwnedFd,
     pub(super) run_lock: OwnedFd,
+    /// A keeper gets this too if it starts during the handover.
+    pending: Weak<Pending>,
+}
+
+/// A handover whose predecessor may or may not give the mount up. The successor and its keeper each
+/// learn the outcome from this, so it does not depend on the successor's survival.
+pub(super) struct Pending {
+    predecessor: Partner,
+    /// The predecessor's journal. Release 0.2.0 does not send it.
+    journal: Option<OwnedFd>,
 }
 
 /// The process at the other end.
@@ -59,12 +70,38 @@ impl Kit {
         self.state.as_ref().ok_or_else(|| io::Error::other("the keeper has sent no journal"))
     }
 
-    pub(super) fn new(fs: &Fs, (device, connection): (OwnedFd, Connection)) -> io::Result<Self> {
+    pub(super) fn new(
+        fs: &Fs,
+        (device, connection): (OwnedFd, Connection),
+        pending: Weak<Pending>,
+    ) -> io::Result<Self> {
         let Some(journal) = fs.journal().descriptor() else {
             return Ok(Self { connection, state: None });
         };
         let (journal, run_lock) = (journal.try_clone_to_owned()?, fs.share_run_lock()?);
-        Ok(Self { connection, state: Some(State { device, journal, run_lock }) })
+        Ok(Self { connection, state: Some(State { device, journal, run_lock, pending }) })
+    }
+}
+
+impl Pending {
+    /// `channel` is the successor's end, on which only the last message is still to come.
+    pub(super) fn new(channel: OwnedFd, journal: Option<OwnedFd>) -> io::Result<Self> {
+        Ok(Self { predecessor: Partner::creator_of(channel)?, journal })
+    }
+
+    /// Waits for the predecessor's decision, and returns true if it has given the mount to this
+    /// process. The result is valid only until the successor reads the last message.
+    pub(super) fn is_given_to(&self, pid: u32) -> io::Result<bool> {
+        loop {
+            let is_final = self.predecessor.hangs_up_soon();
+            let is_given = match &self.journal {
+                Some(journal) => Journal::is_given_to(journal, pid)?,
+                None => rustix::io::ioctl_fionread(&self.predecessor.socket)? > 0,
+            };
+            if is_given || is_final {
+                return Ok(is_given);
+            }
+        }
     }
 }
 
@@ -72,8 +109,14 @@ impl Partner {
     pub(super) fn start(command: &mut Command, kit: &Kit) -> io::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
         let state = kit.state.iter().flat_map(|it| [&it.device, &it.journal, &it.run_lock]);
-        let all = Vec::from_iter(state.map(AsFd::as_fd).chain([kit.connection.as_fd()]));
-        send_descriptors(&socket, &all)?;
+        let mut all = vec![kit.connection.as_fd()];
+        all.extend(state.map(AsFd::as_fd));
+        let pending = kit.state.as_ref().and_then(|state| state.pending.upgrade());
+        if let Some(pending) = &pending {
+            all.push(pending.predecessor.socket.as_fd());
+            all.extend(pending.journal.as_ref().map(AsFd::as_fd));
+        }
+        send_bytes(&socket, &[0], &all)?;
         in_own_session(command);
         let child = command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).spawn();
         // The command's copy of the other end would hide the child's death.
@@ -85,16 +128,26 @@ impl Partner {
     }
 
     /// Returns the process that has [started](Self::start) this one.
-    pub(super) fn parent() -> io::Result<(Self, Kit)> {
+    pub(super) fn parent() -> io::Result<(Self, Kit, Option<Pending>)> {
         // The process would otherwise be named after `THIS_PROGRAM`.
         rustix::thread::set_name(c"okapifs")?;
-        let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+        let parent = Self::creator_of(io::stdin().as_fd().try_clone_to_owned()?)?;
+        let mut all = receive_byte(&parent.socket)?.1.into_iter();
+        let connection = all.next().ok_or(io::ErrorKind::InvalidData)?.into();
+        let state = |[device, journal, run_lock]: [OwnedFd; 3]| State {
+            device,
+            journal,
+            run_lock,
+            pending: Weak::new(),
+        };
+        let state = Vec::from_iter(all.by_ref().take(3)).try_into().ok().map(state);
+        let pending = all.next().map(|channel| Pending::new(channel, all.next())).transpose()?;
+        Ok((parent, Kit { connection, state }, pending))
+    }
+
+    fn creator_of(socket: OwnedFd) -> io::Result<Self> {
         let pid = socket_peercred(&socket)?.pid.as_raw_nonzero().get().cast_unsigned();
-        let mut descriptors = receive_descriptors(&socket)?;
-        let connection = descriptors.pop().ok_or(io::ErrorKind::InvalidData)?.into();
-        let state = |[device, journal, run_lock]: [OwnedFd; 3]| State { device, journal, run_lock };
-        let kit = Kit { connection, state: descriptors.try_into().ok().map(state) };
-        Ok((Self { process: Running::unready(pid), socket }, kit))
+        Ok(Self { process: Running::unready(pid), socket: socket.into() })
     }
 
     pub(super) fn pid(&self) -> u32 {
@@ -102,8 +155,13 @@ impl Partner {
     }
 
     pub(super) fn wait_for_death(&self) {
+        while !self.hangs_up_soon() {}
+    }
+
+    /// Returns true if the process is dead, or closes its end within [`CHECK_INTERVAL`].
+    fn hangs_up_soon(&self) -> bool {
         let mut closed = [PollFd::new(&self.socket, PollFlags::RDHUP)];
-        while !self.process.is_zombie() && poll(&mut closed, Some(&CHECK_INTERVAL)) != Ok(1) {}
+        self.process.is_zombie() || poll(&mut closed, Some(&CHECK_INTERVAL)) == Ok(1)
     }
 }
 

@@ -2,9 +2,10 @@
 //! filesystem is unmounted or handed over.
 
 use std::cell::OnceCell;
+use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -28,6 +29,8 @@ use crate::text::print;
 
 /// How long programs with open files may delay the daemon's exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between attempts to write the run file.
+const RUN_FILE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Serving<'a> {
     pub(super) request: &'a Request<'a>,
@@ -75,13 +78,13 @@ impl Serving<'_> {
             .spawn(move || ended.send(serving.run()))
             .context("no thread for FUSE")?;
         self.runtime.block_on(async {
-            match self.announce(&mounted, origin) {
-                Ok(()) => {}
-                // Programs use an adopted mount, which works without a run file too.
-                Err(error) if origin == Origin::Predecessor => log::error!("{error:#}"),
+            let has_run_file = match self.announce(&mounted, origin) {
+                Ok(has_run_file) => has_run_file,
                 Err(error) => return unmount(mounted, end).await.and(Err(error)),
-            }
-            let mut giving_way = Box::pin(self.this.give_way(asked_to_give_way, &mounted, self.fs));
+            };
+            let announcing = self.retry_run_file(has_run_file);
+            let mut giving_way =
+                Box::pin(self.this.give_way(asked_to_give_way, announcing, &mounted, self.fs));
             tokio::select! {
                 ended = &mut end => {
                     // A successor may have unmounted it without having reported success yet.
@@ -142,21 +145,37 @@ impl Serving<'_> {
         Ok(())
     }
 
-    /// Checks that a new mount works, starts its keeper, and reports that it is ready.
-    fn announce(&self, mounted: &fuse::Mount, origin: Origin) -> anyhow::Result<()> {
+    /// Checks that a new mount works, starts its keeper, and reports that it is ready. Returns true if
+    /// the run file was written.
+    fn announce(&self, mounted: &fuse::Mount, origin: Origin) -> anyhow::Result<bool> {
         let Self { request, at, fs, .. } = *self;
         if origin == Origin::New {
             probe_mount(at)?;
             fs.journal().set_duty(Duty::Serving);
-            self.keep(None, mounted.device(), Kit::new(fs, mounted.descriptors()?)?)?;
+            self.keep(None, mounted.device(), Kit::new(fs, mounted.descriptors()?, Weak::new())?)?;
         }
         log::info!("{} is mounted", at.display());
-        request.daemon.write_run_file(at.display())?;
+        let has_run_file = match request.daemon.write_run_file(at.display()) {
+            // Programs use an adopted mount, which works without a run file too.
+            Err(error) if origin == Origin::Predecessor => {
+                log::error!("{error:#}; retrying until that directory is writable and has space");
+                false
+            }
+            written => written.map(|()| true)?,
+        };
         if request.launch.announces() {
             leave_session();
             print::line(background::READY);
         }
-        Ok(())
+        Ok(has_run_file)
+    }
+
+    async fn retry_run_file(&self, mut is_written: bool) -> Infallible {
+        while !is_written {
+            tokio::time::sleep(RUN_FILE_INTERVAL).await;
+            is_written = self.request.daemon.write_run_file(self.at.display()).is_ok();
+        }
+        std::future::pending().await
     }
 }
 

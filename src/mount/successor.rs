@@ -18,6 +18,7 @@
 //! under the original name. So two processes never share a name, and an agent that starts at any
 //! moment finds the process that currently has the name.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::iter;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,7 @@ use crate::agent::daemon::Daemon;
 use crate::agent::processes::{RenamedFiles, Running, in_own_session};
 use crate::client::Fs;
 use crate::client::journal::Duty;
-use crate::env::task;
+use crate::env::{sometimes, task};
 use crate::fuse;
 
 /// How long a successor may take to connect and to get the mount.
@@ -106,13 +107,20 @@ impl Predecessor {
 
     /// Starts a successor on request, until one works. Never returns if it creates a new mount.
     /// Dropping the future or its result kills a successor that has not taken over.
+    /// `announcing` runs only while this process owns its run file.
     pub(crate) async fn give_way<'a>(
         &self,
         mut asks: Signal,
+        announcing: impl Future<Output = Infallible>,
         mounted: &fuse::Mount,
         fs: &'a Arc<Fs>,
     ) -> Ready<'a> {
-        while asks.recv().await.is_some() {
+        let mut announcing = std::pin::pin!(announcing);
+        loop {
+            tokio::select! {
+                Some(()) = asks.recv() => {}
+                never = &mut announcing => match never {},
+            }
             log::info!("asked to give way to the program as it is now");
             mounted.give_way(true);
             match timeout(START_TIMEOUT, self.try_successor(mounted, fs)).await {
@@ -134,10 +142,11 @@ impl Predecessor {
         &self,
         Ready(prepared, mut attempt): Ready<'_>,
     ) -> anyhow::Result<u32> {
-        prepared.complete().await?;
         // From here on, the successor's keeper deals with its failures.
-        let report = timeout(READY_TIMEOUT, &mut attempt.report).await;
-        let pid = self.keep(attempt);
+        let pid = self.keep(&mut attempt);
+        prepared.complete(pid).await?;
+        sometimes!("a daemon has completed its handover");
+        let report = timeout(READY_TIMEOUT, attempt.report).await;
         report.context("the new process is still not ready")???;
         log::info!("process {pid} took over the mount with its open files");
         Ok(pid)
@@ -169,7 +178,7 @@ impl Predecessor {
         };
         report??;
         fs.journal().set_duty(Duty::Closing);
-        let pid = self.keep(attempt);
+        let pid = self.keep(&mut attempt);
         log::info!("process {pid} took over; this one serves the open files until they are closed");
         Ok(None)
     }
@@ -200,9 +209,9 @@ impl Predecessor {
     }
 
     /// Leaves the run file to a successor that has taken over, and returns its process ID.
-    fn keep(&self, Attempt { mut process, mut aside, .. }: Attempt) -> u32 {
+    fn keep(&self, Attempt { process, aside, .. }: &mut Attempt) -> u32 {
         aside.iter_mut().for_each(RenamedFiles::stay);
-        *self.aside.lock() = aside;
+        *self.aside.lock() = aside.take();
         let child = process.0.take().expect("it is taken once");
         let pid = child.id();
         reap(child);
@@ -214,7 +223,10 @@ impl Predecessor {
         match self.aside.into_inner() {
             Some(aside) => aside.remove().context("the files of this process cannot be removed"),
             // Without an agent the run file is not renamed, so it may now belong to the successor.
-            None if !self.daemon.run_file.as_deref().is_some_and(is_ours) => Ok(()),
+            None if !self.daemon.run_file.as_deref().is_some_and(is_ours) => {
+                self.daemon.record_exit();
+                Ok(())
+            }
             None => self.daemon.retract(),
         }
     }

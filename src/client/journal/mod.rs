@@ -92,13 +92,15 @@ pub(crate) enum Table {
     LastWrites,
 }
 
-/// The numbers beside the rows.
+/// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.
 #[derive(Clone, Copy)]
 enum Word {
     Duty,
     Level,
     Deaths,
     LatestRequest,
+    /// The ID of the process that gets the mount when the duty returns to [`Duty::Standby`].
+    Successor,
 }
 
 /// The responsibility of the journal's process for the kernel connection.
@@ -232,6 +234,24 @@ impl Journal {
     /// Returns the cluster's compatibility level as of the last renewal.
     pub(super) fn level(&self) -> u32 {
         self.load(Word::Level) as u32
+    }
+
+    /// Call this just before the mount is given up.
+    pub(crate) fn name_successor(&self, pid: u32) {
+        self.store(Word::Successor, pid.into());
+    }
+
+    /// Returns true if the journal's process has not begun to serve.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.duty() == Duty::Standby && self.load(Word::Successor) == 0
+    }
+
+    /// Returns true if the owner of this journal has given its mount to the process `pid`. Unlike
+    /// [`Self::open`], this is safe while the owner runs.
+    pub(crate) fn is_given_to(descriptor: &OwnedFd, pid: u32) -> io::Result<bool> {
+        let memory = Memory::map(descriptor.try_clone()?.into())?;
+        let load = |word: Word| memory.word(word as usize).load(SeqCst);
+        Ok(load(Word::Duty) == Duty::Standby as u64 && load(Word::Successor) == u64::from(pid))
     }
 
     pub(super) fn set_level(&self, level: u32) {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use crate::env::simulated;
 
 /// Longest content of a lock file that is looked at, in bytes: a process id.
-const PID_BYTES_MAX: u64 = 20;
+pub(crate) const PID_BYTES_MAX: u64 = 20;
 
 /// Why a lock was not taken.
 #[derive(Debug, thiserror::Error)]

@@ -248,7 +248,7 @@ impl Slot {
 }
 
 impl Memory {
-    fn map(file: File) -> io::Result<Self> {
+    pub(crate) fn map(file: File) -> io::Result<Self> {
         if file.metadata()?.len() != TOTAL_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }
