@@ -46,7 +46,7 @@ pub(crate) fn run(request: &Request<'_>) -> anyhow::Result<()> {
 /// Starts the daemon in the background, after the checks that need no cluster.
 fn detach(request: &Request<'_>) -> anyhow::Result<()> {
     let at = fuse::usable(request.mountpoint, request.wanted())?;
-    request.find_cluster()?;
+    let (cluster, _) = request.find_cluster()?;
     if let Some(seconds) = fuse::request_limit() {
         print::note(format_args!(
             "this kernel aborts the whole mount if any program waits for {seconds} s, for example for a lock: run `sysctl fs.fuse.max_request_timeout=0` before mounting to prevent that"
@@ -62,7 +62,7 @@ fn detach(request: &Request<'_>) -> anyhow::Result<()> {
         .open(&log_path)
         .with_context(|| format!("log {} cannot be written", log_path.display()))?;
     let mut command = Command::new(std::env::current_exe().context("/proc is not mounted")?);
-    command.args(request.arguments(&at)?).stderr(log);
+    command.args(request.arguments(&at, &cluster.config_dir)?).stderr(log);
     background::begin(&mut command).map_err(|error| match error.downcast_ref() {
         Some(background::NoStatus) => error.context(format!("see {}", log_path.display())),
         None => error,
@@ -89,8 +89,8 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let _answering = request.is_supervised().then(|| agent::answer(&run_dir)).transpose()?;
     task::spawn_on(runtime.handle(), agent::logs::rotate_one(default_log(&run_dir, &at)));
     let program = request.program()?;
-    let this =
-        Predecessor::this_process(program.clone(), request.arguments(&at)?, request.daemon.clone());
+    let arguments = request.arguments(&at, &config_dir)?;
+    let this = Predecessor::this_process(program.clone(), arguments, request.daemon.clone());
     // A keeper, a predecessor and autofs each retry by themselves.
     let may_retry = || request.launch == Launch::Background && !fuse::is_automounted(&at);
     let connected = match &keeper {

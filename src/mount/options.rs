@@ -267,7 +267,7 @@ impl Options {
 }
 
 /// Splits a list into options. A comma between quotation marks belongs to a value.
-fn words(list: &str) -> impl Iterator<Item = &str> {
+pub(super) fn words(list: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     let ends = move |c| {
         is_quoted ^= c == '"';

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 
 use super::keeper::Orders;
-use super::options::{Options, Source};
+use super::options::{Options, Source, words};
 use crate::agent::daemon::Daemon;
 use crate::config::find::{self, Cluster, default_run_dir};
 use crate::config::node_dir::make_dir;
@@ -68,6 +68,10 @@ impl Request<'_> {
         let mut configured = match &self.options.config {
             Some(dir) if dir.is_dir() => find::configured(&find::config_dir(dir)?)?,
             Some(dir) => bail!("there is no configuration directory {}", dir.display()),
+            // Release 0.2.0 does not pass on the directory that it has found, but its mount knows it.
+            None if self.launch == Launch::Successor && self.cluster.is_none() => {
+                find::cluster_of(self.mountpoint, None).or_else(|_| find::cluster(None))?
+            }
             None => find::cluster(self.cluster)?,
         };
         let mut others = std::mem::replace(&mut configured.monitors, self.source.monitors.clone());
@@ -75,11 +79,12 @@ impl Request<'_> {
         Ok((configured, others))
     }
 
-    /// The arguments that start the same mount as [`Launch::Background`].
-    pub(super) fn arguments(&self, at: &Path) -> anyhow::Result<Vec<OsString>> {
+    /// The arguments that start the same mount as [`Launch::Background`]. They name the directories
+    /// that this process has found, because a search or a relative path may later lead elsewhere.
+    pub(super) fn arguments(&self, at: &Path, config_dir: &Path) -> anyhow::Result<Vec<OsString>> {
         let mut all: Vec<OsString> =
             vec!["mount".into(), "--foreground".into(), "--announce".into()];
-        if let Some(cluster) = self.cluster {
+        if let Some(cluster) = config_dir.to_str().or(self.cluster) {
             all.extend(["--cluster".into(), cluster.into()]);
         }
         if let Some(ready) = &self.daemon.run_file {
@@ -92,10 +97,23 @@ impl Request<'_> {
             all.push("--sloppy".into());
         }
         for list in self.option_lists {
-            all.extend(["-o".into(), list.into()]);
+            let resolve = |word| self.resolved(word, config_dir).unwrap_or_else(|| word.to_owned());
+            all.extend(["-o".into(), Vec::from_iter(words(list).map(resolve)).join(",").into()]);
         }
         all.extend(["--".into(), self.source.text.clone().into(), at.into()]);
         Ok(all)
+    }
+
+    /// Returns an option with its absolute path, if it has a path that an `-o` list can express.
+    fn resolved(&self, option: &str, config_dir: &Path) -> Option<String> {
+        let (name, _) = option.split_once('=')?;
+        let path = match name {
+            "config" => config_dir,
+            "log" => self.options.log.as_deref()?,
+            "run_dir" => self.options.run_dir.as_deref()?,
+            _ => return None,
+        };
+        Some(format!("{name}={}", path.to_str().filter(|path| !path.contains([',', '"']))?))
     }
 
     /// Returns the path of the binary, which leads to the new one after an upgrade. Call this
