@@ -5,9 +5,8 @@
 //! leases.
 //!
 //! A lease is valid only with the leader that issued it, and the client drops all leases before it
-//! attaches its session to a new one. The new leader therefore need not learn of them, and the
-//! duration of a failover does not depend on how many files are cached. The cost is that the
-//! metadata must be fetched again.
+//! attaches its session to a new one. The new leader therefore need not learn of them. The cost is
+//! that the kernel evicts its unused files, and that the metadata must be fetched again.
 //!
 //! While the monitors are unreachable, leases are suspended rather than lost: every cache lookup
 //! needs a [`SharedTerm`].
@@ -50,6 +49,12 @@ pub trait Kernel: Send + Sync {
     /// Makes the kernel evict those of these closed files that it merely caches. The others are
     /// reported to [`Fs::refers`](super::Fs::refers).
     fn forget_entirely(&self, closed: Vec<Ino>) -> BoxFuture<'static, ()>;
+
+    /// Makes the kernel evict all regular files that it merely caches. Returns those that it may
+    /// still know.
+    fn evict_files(&self) -> BoxFuture<'static, Vec<Ino>> {
+        std::future::ready(Vec::new()).boxed()
+    }
 
     /// Warns that another mount may be about to remove these inodes, which are not regular files.
     /// Those that the kernel knows are reported to [`Fs::may_lose`](super::Fs::may_lose).

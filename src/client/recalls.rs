@@ -59,21 +59,20 @@ impl Leases {
         let invalid = self.cache.lock().recalled(&inos, now);
         let has_to_forget = self.kernel.get().is_some() && !inos.is_empty();
         let (leases, files) = (Arc::clone(self), Arc::clone(files));
-        let give_back = move |leases: &Self, files: &Files, inos: Vec<Ino>| {
-            // From now on, opening one of these files pins it at the monitors.
-            let pins = files.pins_of(&inos);
+        let give_back = move |leases: &Self, inos: Vec<Ino>, pins| {
             leases.cache.lock().returned(&inos);
             leases.give_back(inos.into_iter().map(|ino| (ino, heard)), pins);
         };
         if has_to_forget {
             Some(vital::spawn(async move {
                 leases.invalidate(invalid, &open, now).await;
-                leases.forget_closed(&inos, &files).await;
-                give_back(&leases, &files, inos);
+                let pins = leases.end(&inos, &files).await;
+                give_back(&leases, inos, pins);
                 open.iter().for_each(|file| end_invalidation(file));
             }))
         } else {
-            give_back(self, &files, inos);
+            let pins = files.pins_of(&inos);
+            give_back(self, inos, pins);
             open.iter().for_each(|file| end_invalidation(file));
             None
         }
@@ -90,14 +89,16 @@ impl Leases {
         self.send_returns(session).await;
     }
 
-    /// Evicts closed files from the kernel before their leases are returned. A closed file may
-    /// still be in use, through a bind mount for example. The monitors must then keep it if its
-    /// last name is removed.
-    async fn forget_closed(&self, inos: &[Ino], files: &Files) {
-        let Some(kernel) = self.kernel.get() else { return };
-        let is_used = |ino| files.find(ino).is_some_and(|file| file.state.lock().is_used());
-        let closed = inos.iter().copied().filter(|ino| !is_used(*ino)).collect();
-        kernel.forget_entirely(closed).await;
+    /// Returns the pins that replace the leases of these inodes, which have left the cache. A closed
+    /// file may still be in use, through a bind mount for example, so the kernel is asked to evict
+    /// it. If it stays, the monitors must keep it when its last name is removed.
+    async fn end(&self, inos: &[Ino], files: &Files) -> Vec<(Ino, u64)> {
+        if let Some(kernel) = self.kernel.get() {
+            let is_used = |ino| files.find(ino).is_some_and(|file| file.state.lock().is_used());
+            let closed = inos.iter().copied().filter(|ino| !is_used(*ino)).collect();
+            kernel.forget_entirely(closed).await;
+        }
+        files.pins_of(inos)
     }
 
     /// Invalidates the metadata in the kernel, and drops the pages of open files in two stages (see
@@ -127,7 +128,8 @@ impl Leases {
         }
     }
 
-    /// Clears the metadata cache, and resolves when the kernel's cache is clear too.
+    /// Clears the metadata cache, and resolves when the kernel's cache is clear too. Each file that
+    /// the kernel uses then has a pin, which the next attachment reports.
     ///
     /// Pages are dropped only for files with a lease or a grant. Other files have no pages, and
     /// invalidating them would do harm. A reader of such a file may have been waiting for its size
@@ -143,6 +145,11 @@ impl Leases {
         });
         let pages = open.map(|file| Stale::all_pages(file.ino)).collect();
         self.forget_in_kernel(invalid, pages, now).await;
+        // The cache cannot list these files: their leases may have belonged to a dead process, or an
+        // earlier call may have been cancelled.
+        if let Some(kernel) = self.kernel.get() {
+            self.end(&kernel.evict_files().await, files).await;
+        }
     }
 
     /// Evicts the least recently used inodes whenever the cache is too large. Never returns.
@@ -152,10 +159,8 @@ impl Leases {
             let is_open = |ino| files.find(ino).is_some_and(|file| file.state.lock().handles > 0);
             let given_up = self.cache.lock().evict(session.monotonic(), is_open);
             let inos: Vec<Ino> = given_up.iter().map(|invalid| invalid.ino).collect();
-            self.forget_closed(&inos, &files).await;
-            let leases = given_up.into_iter().map(|invalid| (invalid.ino, invalid.heard));
-            // One of the files may have been opened meanwhile.
-            self.give_back(leases, files.pins_of(&inos));
+            let pins = self.end(&inos, &files).await;
+            self.give_back(given_up.into_iter().map(|invalid| (invalid.ino, invalid.heard)), pins);
         }
     }
 

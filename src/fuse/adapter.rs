@@ -79,7 +79,14 @@ impl Adapter {
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
         self.nfs_warning.check(by.pid());
-        let reply = Reply::new(by, self.arrive(by), reply, &self.mine.watch, Wait::begin(kind));
+        let reply = Reply::new(
+            by,
+            self.arrive(by),
+            reply,
+            &self.mine.watch,
+            &self.mine.retries,
+            Wait::begin(kind),
+        );
         let question = reply.question();
         let call = Box::pin(call(Arc::clone(&self.mine), reply));
         begin(&self.runtime, &self.mine.pause, &question, call);

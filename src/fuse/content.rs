@@ -170,7 +170,7 @@ pub(super) fn write(
         let (wait, call) = (Wait::begin(Kind::Write), on.arrive(by));
         let written = call.run_at_once(|| on.mine.try_write(&on.runtime, write, data));
         if let Some(result) = written.filter(|result| result.is_ok() || !is_direct) {
-            let reply = Reply::new(by, call, reply, &on.mine.watch, wait);
+            let reply = Reply::new(by, call, reply, &on.mine.watch, &on.mine.retries, wait);
             return contained(|| on.mine.written(write, result, reply));
         }
     }

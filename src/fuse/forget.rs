@@ -107,6 +107,13 @@ impl Kernel for Caches {
         forget_entirely(mine, closed).boxed()
     }
 
+    fn evict_files(&self) -> BoxFuture<'static, Vec<Ino>> {
+        match self.mine.upgrade() {
+            Some(mine) => evict_files(mine).boxed(),
+            None => std::future::ready(Vec::new()).boxed(),
+        }
+    }
+
     fn may_lose(&self, others: Vec<Attr>) {
         let Some(mine) = self.mine.upgrade() else { return };
         for attr in others {
@@ -115,25 +122,33 @@ impl Kernel for Caches {
                 mine.fs.may_lose(attr);
             }
             // The kernel may have just forgotten the inode, and will not report that again.
-            if !mine.known.knows(node) {
-                mine.fs.forget(ino);
-            }
+            mine.release_unless_known(ino);
         }
     }
 }
 
-/// Finds the closed files that the kernel uses, before the leases of a dead process end. The others
-/// leave the kernel's cache. This gives up after a second, because all programs wait.
-pub(super) async fn find_used(mine: Arc<Shared>) {
-    let inherited = mine.known.inherited().into_iter().map(|node| mine.nodes.ino(node));
-    let is_used = |ino: Ino| mine.fs.files.find(ino).is_some_and(|it| it.state.lock().is_used());
-    let (closed, begun) = (Vec::from_iter(inherited.filter(|ino| !is_used(*ino))), Instant::now());
-    for files in closed.chunks(PRUNED_MAX) {
-        if begun.elapsed() >= Duration::from_secs(1) {
-            break;
+/// Prunes all regular files, and returns those that remain. Unlike [`forget_entirely`], this creates
+/// no state for each file.
+async fn evict_files(mine: Arc<Shared>) -> Vec<Ino> {
+    let known = || {
+        Vec::from_iter(
+            mine.known
+                .files()
+                .into_iter()
+                .map(|node| mine.nodes.ino(node))
+                .filter(|ino| !ino.is_past()),
+        )
+    };
+    for files in known().chunks(PRUNED_MAX) {
+        match prune(&mine, files).await {
+            // The kernel reports the files in order.
+            Ok(true) => _ = mine.known.refers_to(mine.nodes.node(files[files.len() - 1]), 0).await,
+            // An older kernel cannot tell which files it uses: see docs/posix.md.
+            Ok(false) => return Vec::new(),
+            Err(error) => log::debug!("the kernel's cache was not pruned: {error}"),
         }
-        forget_entirely(Arc::clone(&mine), files.to_vec()).await;
     }
+    known()
 }
 
 /// Makes the kernel forget these files, unless something other than a cached name refers to them.
@@ -145,7 +160,7 @@ async fn forget_entirely(mine: Arc<Shared>, closed: Vec<Ino>) {
     }
     known.iter().for_each(|ino| mine.fs.refers(*ino));
     // The kernel will not report again an inode that it forgot before the call to `refers`.
-    known.iter().filter(|ino| !knows(ino)).for_each(|ino| mine.fs.forget(*ino));
+    known.iter().for_each(|ino| mine.release_unless_known(*ino));
     match prune(&mine, &known).await {
         Ok(true) => {
             let nodes = known.iter().map(|ino| mine.nodes.node(*ino));
@@ -202,8 +217,7 @@ pub(super) async fn release_unused(mine: Weak<Shared>) {
                 }
                 Err(error) => log::debug!("the kernel's cache was not pruned: {error}"),
             }
-            let unknown = files.iter().filter(|ino| !mine.known.knows(mine.nodes.node(**ino)));
-            unknown.for_each(|ino| mine.fs.forget(*ino));
+            files.iter().for_each(|ino| mine.release_unless_known(*ino));
         }
     }
 }

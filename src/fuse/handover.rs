@@ -18,7 +18,7 @@ use tokio::runtime::Handle as Runtime;
 use tokio::sync::oneshot;
 
 use super::connection::Connection;
-use super::{forget, leftovers};
+use super::leftovers;
 use crate::client::journal::tables;
 use crate::env::task;
 
@@ -84,8 +84,7 @@ impl Mount {
         let adoption = Adoption::new(Arc::clone(fs), options, terms, kernel)?;
         adoption.inherit();
         adoption.parts.shared.recall_requests()?;
-        let find_used = forget::find_used(Arc::clone(&adoption.parts.shared));
-        Ok(adoption.complete(Vec::new(), find_used))
+        Ok(adoption.complete(Vec::new()))
     }
 
     /// Switches an adopted session to the device. After a failure, the keeper starts another
@@ -146,19 +145,14 @@ impl Adoption {
     }
 
     /// Takes the connection that the old process has given up, with its unanswered requests. The
-    /// session continues once [`Mount::run`] uses the device, and `prepare` has run.
-    pub(crate) fn complete(
-        self,
-        waits: Vec<LockWait>,
-        prepare: impl Future + Send + 'static,
-    ) -> Mount {
+    /// session continues once [`Mount::run`] uses the device.
+    pub(crate) fn complete(self, waits: Vec<LockWait>) -> Mount {
         let Self { mountpoint, terms, parts, feed } = self;
         let (paused, (done, is_done)) = (parts.shared.pause.hold_waits(), oneshot::channel());
         let (fs, shared) = (Arc::clone(&parts.shared.fs), Arc::downgrade(&parts.shared));
         task::spawn(async move {
             // The session's first step invalidates the kernel's pages, which needs the device.
             if is_done.await.is_ok() {
-                prepare.await;
                 fs.take_over();
                 drop(fs);
                 leftovers::release(shared).await;

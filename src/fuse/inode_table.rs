@@ -281,12 +281,10 @@ impl Known {
     }
 
     pub(super) fn inherit(&self) {
-        let mut inodes = self.inodes.lock();
-        inodes.inherit();
-        let files =
-            HashSet::from_iter(inodes.iter().filter(|(_, it)| it.is_file).map(|(node, _)| *node));
+        self.inodes.lock().inherit();
+        let files = HashSet::from_iter(self.files());
         for node in &files {
-            inodes.change(*node, |inode| {
+            self.change(*node, |inode| {
                 inode.may_end(inode.delivered_ends.0);
                 inode.may_end(inode.delivered_ends.1);
             });
@@ -295,8 +293,9 @@ impl Known {
         *self.inherited.lock() = files;
     }
 
-    pub(super) fn inherited(&self) -> Vec<INodeNo> {
-        self.inherited.lock().iter().copied().collect()
+    /// Returns the regular files that the kernel knows.
+    pub(super) fn files(&self) -> Vec<INodeNo> {
+        self.inodes.lock().iter().filter(|(_, it)| it.is_file).map(|(node, _)| *node).collect()
     }
 
     pub(super) fn doubt(&self, node: INodeNo) {

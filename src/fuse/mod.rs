@@ -104,6 +104,7 @@ mod rename_call;
 mod renames;
 mod reply;
 mod resend;
+mod retries;
 mod snapshot_numbers;
 mod thread;
 mod translate;

@@ -28,6 +28,7 @@ use super::privileges::{self, Author};
 use super::removals::Removals;
 use super::renames::LostRenames;
 use super::reply::{Answer, Delivery, Reply};
+use super::retries::Retries;
 use super::translate::{self, Nodes, Numbers};
 use super::watch::Watch;
 use crate::client::fs::{Fs, Handle, OpenMode, Place, SetAttr};
@@ -53,6 +54,10 @@ pub(super) struct Shared {
     pub directories: Directories,
     /// The inodes that the kernel knows.
     pub known: Known,
+    /// Held while the client forgets an inode, so that it cannot drop the pin of a new lookup.
+    releasing: Mutex<()>,
+    /// The system calls that the kernel will not run again.
+    pub retries: Arc<Retries>,
     /// Names that are being removed.
     pub removals: Removals,
     /// Renames that another mount made first.
@@ -130,6 +135,8 @@ impl Shared {
             fs,
             open_files: Mutex::new(OpenFiles::new(journal)),
             directories: Directories::new(numbers, journal),
+            releasing: Mutex::default(),
+            retries: Arc::default(),
             removals: Removals::new(journal),
             lost_renames: LostRenames::new(journal),
             failed_blindly: Mutex::default(),
@@ -160,6 +167,7 @@ impl Shared {
     /// Counts a lookup of an entry that is about to be sent.
     pub(super) fn looked_up(&self, entry: &Entry) {
         self.known.looked_up(&entry.attr, entry.name);
+        drop(self.releasing.lock());
         if let Some(attr) = &entry.kept {
             self.fs.may_lose(attr.clone());
         }
@@ -182,29 +190,25 @@ impl Shared {
         result
     }
 
-    /// Converts the result of a lookup to an entry. A missing name becomes a negative entry if the
-    /// kernel may cache it.
-    pub(super) fn found(
-        &self,
-        (dir, name): (Ino, &[u8]),
-        found: Result<Attr, Errno>,
-    ) -> Result<Entry, Errno> {
-        match found {
-            Ok(attr) => Ok(self.named((dir, name), &attr)),
-            Err(Errno::NotFound) => match self.fs.tell_name(dir, name, None) {
-                Duration::ZERO => Err(Errno::NotFound),
-                name_for => Ok(Entry::bare(NOTHING, FileKind::Regular, name_for)),
-            },
-            Err(errno) => Err(errno),
+    /// Replies that a name does not exist, with a negative entry if the kernel may cache that.
+    pub(super) fn send_missing(&self, reply: Reply<ReplyEntry>, (dir, name): (Ino, &[u8])) {
+        match self.fs.tell_name(dir, name, None) {
+            Duration::ZERO => reply.error(Errno::NotFound),
+            name_for => self.send_entry(reply, &Entry::bare(NOTHING, FileKind::Regular, name_for)),
         }
     }
 
     /// Replies with an entry that was looked up or created.
     pub(super) fn send_entry(&self, reply: Reply<ReplyEntry>, entry: &Entry) {
-        let Entry { attr, name_for, attr_for, .. } = entry;
-        if attr.ino != NOTHING {
+        if entry.attr.ino != NOTHING {
             self.looked_up(entry);
         }
+        self.send_counted(reply, entry);
+    }
+
+    /// Like [`Self::send_entry`], after a call of [`Self::looked_up`].
+    pub(super) fn send_counted(&self, reply: Reply<ReplyEntry>, entry: &Entry) {
+        let Entry { attr, name_for, attr_for, .. } = entry;
         let delivery = reply.send(|reply| {
             reply.entry_with_ttls(attr_for, name_for, attr, self.nodes.generation(attr.ino));
         });
@@ -216,7 +220,15 @@ impl Shared {
     /// Subtracts lookups that the kernel has forgotten, or whose replies it never received.
     pub(super) fn forget(&self, node: INodeNo, lookups: u64) {
         if self.known.forgets(node, lookups) {
-            self.fs.forget(self.nodes.ino(node));
+            self.release_unless_known(self.nodes.ino(node));
+        }
+    }
+
+    /// Lets the client forget an inode and drop its pin, unless the kernel knows the inode.
+    pub(super) fn release_unless_known(&self, ino: Ino) {
+        let (node, _releasing) = (self.nodes.node(ino), self.releasing.lock());
+        if !self.known.knows(node) {
+            self.fs.forget(ino);
         }
     }
 
@@ -332,9 +344,14 @@ impl Shared {
         }
     }
 
-    /// Closes a file.
+    /// Closes a file. If only its pin protects it, the pin stays until the kernel forgets the file,
+    /// because it may also be in use without a handle.
     pub(super) async fn close(&self, ino: Ino, handle: Handle) {
         self.open_files.lock().close(ino, handle);
+        if !self.fs.is_leased(ino) || self.fs.was_removed_here(ino) {
+            self.fs.refers(ino);
+            self.release_unless_known(ino);
+        }
         self.fs.release(handle).await;
     }
 

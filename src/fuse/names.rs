@@ -11,7 +11,10 @@ use super::reply::Answer;
 use super::translate;
 use crate::client::fs::{Caller, NewInode};
 use crate::types::{Attr, Errno};
-use crate::wire::mutations::RenameMode;
+
+/// How many files in a row may be removed between a lookup and its pin before the lookup is
+/// answered without a pin.
+const PIN_ATTEMPTS: usize = 8;
 
 /// A name in a directory.
 type Name<'a> = (INodeNo, &'a [u8]);
@@ -22,30 +25,41 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
     let drops = on.mine.removals.drops(thread, dir, &name);
     on.mine.lost_renames.forget(thread);
     on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
-        let found = my.fs.lookup_for_use(dir, &name).await;
+        let named = (dir, name.as_slice());
         // If the kernel has no such entry left to drop, the program would get the error. Another
         // mount may have replaced the file, or its recall may just be pruning the entry.
         let has_entry = |attr: &Attr| {
-            !my.fs.is_referred(attr.ino)
+            !my.fs.needs_pin(attr)
+                && !my.fs.is_referred(attr.ino)
                 && my.known.has_name(my.nodes.node(attr.ino), NameKey::of(dir, &name))
         };
-        if drops && found.as_ref().is_ok_and(has_entry) {
-            return reply.error(Errno::Stale);
+        for attempt in 1.. {
+            let attr = match my.fs.lookup(dir, &name).await {
+                Ok(attr) if drops && has_entry(&attr) => return reply.error(Errno::Stale),
+                Ok(attr) => attr,
+                Err(Errno::NotFound) => return my.send_missing(reply, named),
+                Err(errno) => return reply.error(errno),
+            };
+            let checked = async {
+                reader.may_find(&my.fs, dir, &attr).await?;
+                my.check_rename_target(thread, named, &attr).await
+            };
+            if let Err(errno) = checked.await {
+                return reply.error(errno);
+            }
+            my.tell_growth(&attr).await;
+            // The lookup is counted before the lease is checked, so a later recall pins the file.
+            let entry = my.named(named, &attr);
+            my.looked_up(&entry);
+            if !my.fs.needs_pin(&attr) {
+                return my.send_counted(reply, &entry);
+            }
+            if my.fs.pin_for_use(attr.ino).await || attempt == PIN_ATTEMPTS {
+                // The entry's timeouts are from before the wait.
+                return my.send_counted(reply, &my.named(named, &attr));
+            }
+            my.forget(entry.attr.ino, 1);
         }
-        if let Ok(attr) = &found
-            && let Err(errno) = reader.may_find(&my.fs, dir, attr).await
-        {
-            return reply.error(errno);
-        }
-        if let Ok(attr) = &found
-            && let Err(errno) = my.check_rename_target(thread, (dir, &name), attr).await
-        {
-            return reply.error(errno);
-        }
-        if let Ok(attr) = &found {
-            my.tell_growth(attr).await;
-        }
-        answer!(reply, my.found((dir, &name), found), |entry| my.send_entry(reply, &entry));
     });
 }
 
@@ -92,19 +106,13 @@ pub(super) fn rename(
             if mode.replaces() {
                 my.keep_referred((thread, new_dir, new_name.clone())).await?;
             }
-            let renamed = match whiteout {
-                Some(owner) => {
-                    let names = [(dir, name.as_slice()), (new_dir, new_name.as_slice())];
-                    my.fs.rename_with_whiteout(names, owner, mode.replaces()).await
-                }
-                None => my.fs.rename(dir, &name, new_dir, &new_name, mode).await,
-            };
+            let names = [(dir, name.as_slice()), (new_dir, new_name.as_slice())];
+            let renamed = my.fs.move_entries(names, mode, whiteout).await;
             my.unless_removed(&[dir, new_dir], renamed).await
         };
-        answer!(reply, renamed.await, |()| {
-            my.moved_to(new_dir, &new_name);
-            if mode == RenameMode::Exchange {
-                my.moved_to(dir, &name);
+        answer!(reply, renamed.await, |moved| {
+            for (ino, name) in moved.into_iter().zip([names.1, names.0]) {
+                my.known.renamed(my.nodes.node(ino), name);
             }
             reply.ok();
         });

@@ -22,6 +22,7 @@
 //!
 //! * While the mount is being replaced, the call would restart on the successor.
 //! * A request that is resent after a crash may have used up the restart.
+//! * So may an earlier reply in the same system call ([`retries`](super::retries)).
 //! * The NFS server and other kernel threads would pass the error on.
 //! * So would overlayfs, which acts in the thread of any program. It tries a whiteout whenever it is
 //!   mounted, and until then it removes only its own temporary files.
@@ -134,21 +135,20 @@ impl Shared {
             return self.unless_removed(&[*dir], self.fs.unlink(*dir, name).await).await;
         };
         self.removals.end(&removal);
-        // The calling program was killed in the meantime.
-        if !self.known.knows(self.nodes.node(ino)) {
-            self.fs.forget(ino);
-        }
+        // The calling program may have been killed in the meantime.
+        self.release_unless_known(ino);
         Ok(())
     }
 
     /// Called before a name is removed or replaced. Has the monitors keep the file if the kernel
     /// still uses it. Returns [`Errno::Stale`] to make the kernel restart the system call.
     pub(super) async fn keep_referred(&self, removal: Removal) -> Result<(), Errno> {
-        let (_, dir, name) = &removal;
+        let (thread, dir, name) = &removal;
+        let is_retry = self.retries.take(*thread);
         let is_dropped = self.removals.end(&removal);
         let Some(ino) = self.fs.loses_last_name(*dir, name).await else { return Ok(()) };
         if !is_dropped {
-            if !self.removals.restarts(&removal) {
+            if is_retry || !self.removals.restarts(&removal) {
                 return self.fs.keep(ino).await;
             }
             self.removals.begin(removal);

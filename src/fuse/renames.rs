@@ -107,12 +107,4 @@ impl Shared {
             }
         }
     }
-
-    /// Records that the kernel has moved one of its entries to this name, after a rename here.
-    pub(super) fn moved_to(&self, dir: Ino, name: &[u8]) {
-        // A name that is not cached here is looked up again before the kernel uses it.
-        if let Some(ino) = self.fs.cached_ino(dir, name) {
-            self.known.renamed(self.nodes.node(ino), NameKey::of(dir, name));
-        }
-    }
 }

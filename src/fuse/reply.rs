@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 
 use super::metrics::Wait;
 use super::process::{self, Fate};
+use super::retries::Retries;
 use super::watch::{Waiting, Watch};
 use crate::client::journal::requests::Call;
 use crate::types::Errno;
@@ -61,6 +62,7 @@ pub(super) struct Question<R> {
     unique: u64,
     thread: u32,
     watch: Arc<Watch>,
+    retries: Arc<Retries>,
     wait: Wait,
     /// Taken by the first to reply.
     answer: Mutex<Option<R>>,
@@ -142,12 +144,20 @@ impl<R: Answer> Drop for Reply<R> {
 
 impl<R: Answer> Reply<R> {
     /// Creates the reply to the request `to`.
-    pub(super) fn new(to: &Request, call: Call, answer: R, watch: &Arc<Watch>, wait: Wait) -> Self {
+    pub(super) fn new(
+        to: &Request,
+        call: Call,
+        answer: R,
+        watch: &Arc<Watch>,
+        retries: &Arc<Retries>,
+        wait: Wait,
+    ) -> Self {
         Self(Arc::new(Question {
             unique: to.request_id().0,
             thread: to.pid(),
             call,
             watch: Arc::clone(watch),
+            retries: Arc::clone(retries),
             wait,
             answer: Mutex::new(Some(answer)),
             abandoned: AtomicBool::new(false),
@@ -191,6 +201,9 @@ impl<R: Answer> Reply<R> {
     /// Replies with an error.
     pub(super) fn error(self, errno: Errno) {
         self.0.wait.fails(errno);
+        if errno == Errno::Stale {
+            self.0.retries.spend(self.0.thread);
+        }
         self.send(|answer| answer.refuse(errno));
     }
 }
@@ -240,6 +253,7 @@ pub(super) mod tests {
             call: Arc::<crate::client::journal::requests::Requests>::default().arrive(7),
             thread: 0,
             watch: Arc::new(Watch::new()),
+            retries: Arc::default(),
             wait: Wait::begin(Kind::Open),
             answer: Mutex::new(Some(Asked(Some(sender)))),
             abandoned: AtomicBool::new(false),

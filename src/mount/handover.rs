@@ -167,7 +167,7 @@ pub(super) async fn adopt(
     // If this fails, the keeper's next daemon has the kernel send the waits again.
     let waits: Vec<LockWait> = channel.receive().await?;
     sometimes!("a successor begins to serve");
-    Ok(Some(adoption.complete(waits, async {})))
+    Ok(Some(adoption.complete(waits)))
 }
 
 #[cfg(test)]

@@ -12,14 +12,18 @@ use std::time::Duration;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
+use crate::common::cluster::send;
+use crate::common::daemons::Mount;
 use crate::common::mounts::two_mounts;
-use crate::common::runner::tests;
-use crate::common::wait_for;
+use crate::common::runner::{skip, tests};
+use crate::common::{has_linux, wait_for};
 
 tests![
     only_one_of_two_equal_renames_succeeds,
     racing_with_a_removal_gives_no_stale_handle,
-    a_removed_file_is_freed_after_its_last_use
+    a_removed_file_is_freed_after_its_last_use,
+    a_rename_works_after_an_exchange,
+    a_file_in_use_outlives_its_lease_and_its_handles,
 ];
 
 /// Runs `work` on both mounts at the same time.
@@ -89,16 +93,10 @@ fn only_one_of_two_equal_renames_succeeds() {
 fn racing_with_a_removal_gives_no_stale_handle() {
     let (_cluster, one, two) = two_mounts();
     on_both([&one, &two], |mount| {
-        // The kernel retries only once, so a call that loses two races in a row still fails.
-        let mut stale = 0;
         for _ in 0..60 {
-            match fs::write(mount.join("file"), "x") {
-                Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => stale += 1,
-                written => written.expect("created or opened"),
-            }
+            fs::write(mount.join("file"), "x").expect("created or opened");
             found(fs::remove_file(mount.join("file")));
         }
-        assert!(stale <= 3, "{stale} of 60 opens failed with ESTALE");
     });
 
     thread::scope(|scope| {
@@ -155,4 +153,54 @@ fn a_removed_file_is_freed_after_its_last_use() {
     wait_for("no stripe is left", Duration::from_secs(30), || {
         (cluster.status()["stripes"]["total"] == 0).then_some(())
     });
+}
+
+fn a_rename_works_after_an_exchange() {
+    let (_cluster, one, two) = two_mounts();
+    for round in 0..10 {
+        let names = |mount: &Path| ["a", "b"].map(|name| mount.join(format!("{name}{round}")));
+        let ([a, b], [first, second]) = (names(&one), names([&one, &two][round / 5]));
+        fs::write(&a, "a").and_then(|()| fs::write(&b, "b")).expect("written");
+        assert!(b.exists() && a.exists());
+        renameat_with(CWD, second, CWD, first, RenameFlags::EXCHANGE).expect("exchanged");
+        fs::rename(&b, &a).expect("renamed");
+        assert_eq!(fs::read_to_string(&a).expect("read"), "a");
+    }
+}
+
+fn a_file_in_use_outlives_its_lease_and_its_handles() {
+    if !has_linux([6, 18]) {
+        skip("pruning the kernel's inodes needs Linux 6.18");
+    }
+    let (cluster, one, two) = two_mounts();
+    cluster.without_history();
+    let refer = |name: &str| {
+        fs::write(one.join(name), name).expect("written");
+        cluster.sync();
+        File::options().read(true).custom_flags(libc::O_PATH).open(two.join(name)).expect("opened")
+    };
+    let closed = [("remote", &one), ("local", &two)].map(|(name, remover)| {
+        let (used, _open) = (refer(name), File::open(two.join(name)).expect("opened"));
+        fs::remove_file(remover.join(name)).expect("removed");
+        (name, used)
+    });
+    let (silent, daemon) = (refer("silent"), Mount::of(&cluster, &two).daemon());
+    drop(refer("unused"));
+    let stripes = || cluster.status()["stripes"]["total"].as_u64().expect("a number");
+    let before = stripes();
+    // The first change waits until the monitors have detached the mount, so no recall follows.
+    send(daemon, libc::SIGSTOP);
+    let changed = fs::create_dir(one.join("dir"));
+    let removed = ["silent", "unused"].map(|name| fs::remove_file(one.join(name)));
+    send(daemon, libc::SIGCONT);
+    removed.into_iter().fold(changed, Result::and).expect("changed");
+    assert!(two.join("dir").exists());
+    wait_for("the unused file is freed", Duration::from_secs(60), || {
+        (stripes() < before).then_some(())
+    });
+    let read = |(name, used): &(&str, File)| {
+        fs::read_to_string(format!("/proc/self/fd/{}", used.as_raw_fd()))
+            .is_ok_and(|it| it == *name)
+    };
+    assert_eq!([&closed[0], &closed[1], &("silent", silent)].map(read), [true; 3]);
 }

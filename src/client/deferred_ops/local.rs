@@ -76,13 +76,13 @@ impl Fs {
     }
 
     /// Renames within a directory locally, if the directory is delegated or can be, and the new
-    /// name is free.
+    /// name is free. Returns the renamed inode.
     pub(crate) async fn rename_deferred(
         &self,
         parent: Ino,
         name: &[u8],
         new_name: &[u8],
-    ) -> Option<()> {
+    ) -> Option<Ino> {
         let target = Query::Lookup { parent, name: new_name.to_vec() };
         let is_fit = |attr: &Attr| {
             attr.kind != FileKind::Directory
@@ -98,7 +98,7 @@ impl Fs {
         if let Some(file) = self.files.find(ino) {
             file.state.lock().base.iter_mut().for_each(|base| base.ctime = base.ctime.max(time));
         }
-        Some(())
+        Some(ino)
     }
 
     /// Returns the inode with this name, if it has no other name and `is_fit` for a deferred

@@ -218,26 +218,26 @@ impl Fs {
         new_name: &[u8],
         mode: RenameMode,
     ) -> Result<(), Errno> {
-        self.must_be_writable()?;
-        let names = [(parent, name), (new_parent, new_name)];
-        let attempt = |session| self.rename_in(session, names, mode);
-        self.session.change(Effect::Destroys(&names), attempt).await
+        self.move_entries([(parent, name), (new_parent, new_name)], mode, None).await.map(drop)
     }
 
-    /// Like [`Self::rename`], and atomically leaves a whiteout that `owner` owns under the old name.
-    pub(crate) async fn rename_with_whiteout(
+    /// Like [`Self::rename`]. With an owner for a `whiteout`, it atomically leaves one under the old
+    /// name. Returns the inode that has the new name, and after an exchange also the other one.
+    /// Returns neither if an earlier process has made the change.
+    pub(crate) async fn move_entries(
         &self,
         names: [Name<'_>; 2],
-        owner: Caller,
-        replaces: bool,
-    ) -> Result<(), Errno> {
+        mode: RenameMode,
+        whiteout: Option<Caller>,
+    ) -> Result<Vec<Ino>, Errno> {
         self.must_be_writable()?;
         let attempt = |session| async move {
+            let Some(owner) = whiteout else { return self.rename_in(session, names, mode).await };
             if !self.session.knows_whiteouts() {
                 return Err(Errno::Invalid);
             }
             let (ino, Caller { uid, gid, .. }) = (self.session.next_inode().await, owner);
-            let whiteout = Whiteout { ino, uid, gid, replaces };
+            let whiteout = Whiteout { ino, uid, gid, replaces: mode.replaces() };
             self.rename_in(session, names, RenameMode::Whiteout(whiteout)).await
         };
         self.session.change(Effect::Destroys(&names), attempt).await
@@ -248,14 +248,14 @@ impl Fs {
         session: SessionId,
         [(parent, name), (new_parent, new_name)]: [Name<'_>; 2],
         mode: RenameMode,
-    ) -> Result<(), Errno> {
+    ) -> Result<Vec<Ino>, Errno> {
         if self.session.journal.receipt(Step::Name).is_some() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let is_plain =
             parent == new_parent && matches!(mode, RenameMode::Replace | RenameMode::NoReplace);
-        if is_plain && self.rename_deferred(parent, name, new_name).await.is_some() {
-            return Ok(());
+        if is_plain && let Some(ino) = self.rename_deferred(parent, name, new_name).await {
+            return Ok(vec![ino]);
         }
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let rename = Rename { parent, name, new_parent, new_name, mode };
@@ -270,7 +270,7 @@ impl Fs {
         session: SessionId,
         rename: Rename,
         after: Option<LastPiece>,
-    ) -> Result<(), Errno> {
+    ) -> Result<Vec<Ino>, Errno> {
         let _losing = match rename.mode.replaces() {
             true => self.keep_what_is_open(rename.new_parent, &rename.new_name).await?,
             false => None,
@@ -284,7 +284,7 @@ impl Fs {
         if let Some(removed) = replaced {
             self.unlinked(session, removed);
         }
-        Ok(())
+        Ok(moved.iter().map(|attr| attr.ino).collect())
     }
 
     /// Lists the entries of a directory that follow `after`, which is the
@@ -450,7 +450,7 @@ impl Fs {
         rename: Rename,
         source: &Attr,
         file: &Arc<File>,
-    ) -> Result<(), Errno> {
+    ) -> Result<Vec<Ino>, Errno> {
         let before = file.state.lock().failures.count();
         let may_follow = self.session.may_rename_after();
         let last = tokio::select! {

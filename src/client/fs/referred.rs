@@ -4,48 +4,33 @@
 use std::sync::atomic::Ordering;
 
 use super::Fs;
-use crate::client::core::grant::Grant;
 use crate::types::{Attr, Errno, FileKind, Ino};
 use crate::wire::queries::Query;
 
-/// How many files in a row may be removed between a lookup and its pin before the lookup is
-/// answered without a pin.
-const PIN_ATTEMPTS: usize = 8;
-
 impl Fs {
-    /// [`Self::lookup`] for a kernel that may go on to open or change the file.
-    ///
-    /// A file that comes with a lease cannot be removed without a recall, which pins it if the
-    /// kernel is using it. A file that comes without one is being changed by another mount, so it
-    /// is pinned here, until [`Self::forget`].
-    pub(crate) async fn lookup_for_use(&self, parent: Ino, name: &[u8]) -> Result<Attr, Errno> {
-        for _ in 0..PIN_ATTEMPTS {
-            let attr = self.lookup(parent, name).await?;
-            if attr.kind != FileKind::Regular || self.is_protected(attr.ino) {
-                return Ok(attr);
-            }
-            self.refers(attr.ino);
-            match self.pin(&self.files.get(attr.ino)).await {
-                Ok(()) => return Ok(attr),
-                Err(Errno::Stale | Errno::NotFound) => self.forget(attr.ino),
-                Err(errno) => {
-                    log::debug!("inode {} is not pinned: {errno}", attr.ino);
-                    return Ok(attr);
-                }
-            }
-        }
-        self.lookup(parent, name).await
+    /// Returns true if a lookup that finds this inode must [pin](Self::pin_for_use) it.
+    pub(crate) fn needs_pin(&self, attr: &Attr) -> bool {
+        attr.kind == FileKind::Regular && !self.is_leased(attr.ino)
     }
 
-    /// Whether the monitors will ask this mount before they free the file. Leases and grants do not
-    /// outlast a handover.
-    fn is_protected(&self, ino: Ino) -> bool {
-        let stays = !self.session.leases.is_leaving.load(Ordering::SeqCst);
-        stays && self.session.cached_attr(ino).is_some()
-            || self.files.find(ino).is_some_and(|file| {
-                let state = file.state.lock();
-                state.is_used() || stays && !matches!(state.grant, Grant::None)
-            })
+    /// Returns true if another mount cannot remove the file without a recall, which pins it if the
+    /// kernel is using it. Leases do not outlast a handover.
+    pub(crate) fn is_leased(&self, ino: Ino) -> bool {
+        let leases = &self.session.leases;
+        ino.is_past()
+            || !leases.is_leaving.load(Ordering::SeqCst) && leases.cache.lock().contains(ino)
+    }
+
+    /// Pins a file until [`Self::forget`]. Returns false if another mount has removed it.
+    pub(crate) async fn pin_for_use(&self, ino: Ino) -> bool {
+        self.refers(ino);
+        let file = self.files.get(ino);
+        if file.state.lock().pin.is_confirmed() {
+            return true;
+        }
+        let pinned = self.pin(&file).await;
+        let pinned = pinned.inspect_err(|errno| log::debug!("inode {ino} is not pinned: {errno}"));
+        !matches!(pinned, Err(Errno::Stale | Errno::NotFound))
     }
 
     /// The closed files that are pinned because the kernel may refer to them.

@@ -340,17 +340,10 @@ async fn apply(
         // The FUSE adapter tries a deferred removal first.
         Change::Remove(_) if fs.remove_deferred(dir, name, false).await.is_some() => Ok(None),
         Change::Remove(_) => fs.unlink(dir, name).await.map(|()| None),
-        Change::Rename { replaces, leaves: Some(uid), .. } => fs
-            .rename_with_whiteout(
-                [(dir, name), (dirs[1], &names[1])],
-                Caller { uid, ..ROOT },
-                replaces,
-            )
-            .await
-            .map(|()| None),
-        Change::Rename { replaces, .. } => {
+        Change::Rename { replaces, leaves, .. } => {
             let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };
-            fs.rename(dir, name, dirs[1], &names[1], mode).await.map(|()| None)
+            let whiteout = leaves.map(|uid| Caller { uid, ..ROOT });
+            fs.move_entries([(dir, name), (dirs[1], &names[1])], mode, whiteout).await.map(|_| None)
         }
     }
 }
