@@ -28,7 +28,7 @@ use super::capabilities::{self, REQUEST_BYTES_MAX};
 use super::handles::{self, Wanted};
 use super::locks::{self, unlocked};
 use super::metrics::Kind;
-use super::privileges::{self, Author};
+use super::privileges::{self, Author, ContentChange};
 use super::reader::Reader;
 use super::reply::{Answer, Delivery};
 use super::translate::{self, caller, file_type, permissions};
@@ -377,10 +377,9 @@ impl Filesystem for Adapter {
         let what = or_refuse!(reply, translate::allocate(mode));
         let (ino, author) = (self.ino(node), Author::by_user(by));
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
-            let allocated = async {
-                my.take_privileges(ino, author).await?;
-                my.fs.fallocate(Handle(handle.0), offset, length, what).await
-            };
+            let first = ContentChange(&my.fs, ino, author);
+            let allocated =
+                my.fs.fallocate_after(Some(&first), Handle(handle.0), offset, length, what);
             answer!(reply, allocated.await, |()| {
                 match what.keeps_size() {
                     true => reply.ok(),
@@ -427,10 +426,9 @@ impl Filesystem for Adapter {
         let (ino, from, to) = (self.ino(node), Handle(from.0), Handle(to.0));
         let author = Author::by_user(by);
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
-            let copied = async {
-                my.take_privileges(ino, author).await?;
-                my.fs.copy_range(from, from_offset, to, to_offset, length).await
-            };
+            let first = ContentChange(&my.fs, ino, author);
+            let copied =
+                my.fs.copy_range_after(Some(&first), (from, from_offset), (to, to_offset), length);
             answer!(reply, copied.await, |bytes| {
                 my.send_reached(reply, (node, to_offset + bytes), |reply| {
                     reply.written(u32::try_from(bytes).unwrap_or(u32::MAX));

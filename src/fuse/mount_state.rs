@@ -24,14 +24,14 @@ use super::invalidate::Invalidation;
 use super::metrics;
 use super::notify::Notifier;
 use super::pause::Pause;
-use super::privileges::{self, Author};
+use super::privileges::{self, Author, ContentChange, OwnerChange};
 use super::removals::Removals;
 use super::renames::LostRenames;
 use super::reply::{Answer, Delivery, Reply};
 use super::retries::Retries;
 use super::translate::{self, Nodes, Numbers};
 use super::watch::Watch;
-use crate::client::fs::{Fs, Handle, OpenMode, Place, SetAttr};
+use crate::client::fs::{Fs, Handle, OpenMode, Place, Preparation, SetAttr};
 use crate::types::{Attr, Errno, FileKind, Ino};
 
 /// The inode number in a negative entry.
@@ -253,11 +253,6 @@ impl Shared {
         }
     }
 
-    /// Clears a file's privileges before its content changes: see [`privileges`].
-    pub(super) async fn take_privileges(&self, ino: Ino, by: Author) -> Result<(), Errno> {
-        privileges::take_from_content(&self.fs, ino, by).await
-    }
-
     /// Changes attributes. A change of owner, group or size clears the file's privileges first.
     pub(super) async fn setattr(
         &self,
@@ -271,12 +266,13 @@ impl Shared {
         if changes.size.is_some() {
             self.known.mark_unsteady(self.nodes.node(ino));
         }
-        if changes.uid.is_some() || changes.gid.is_some() {
-            privileges::take_from_owner(&self.fs, ino, by).await?;
-        } else if changes.size.is_some() {
-            self.take_privileges(ino, by).await?;
-        }
-        self.fs.setattr(ino, changes).await
+        let (content, owner) = (ContentChange(&self.fs, ino, by), OwnerChange(&self.fs, ino, by));
+        let first: Preparation<'_> = match changes.uid.or(changes.gid) {
+            None => Some(&content),
+            Some(_) if self.known.knows_file(self.nodes.node(ino)) => Some(&owner),
+            Some(_) => None,
+        };
+        self.fs.setattr_after(first, ino, changes).await
     }
 
     /// Replies to a request that has created and opened a file, with or without a name.
@@ -371,13 +367,9 @@ impl Shared {
 
     /// Performs a write that may wait.
     pub(super) async fn write(&self, write: Write, data: Bytes) -> Result<u64, Errno> {
-        let take_privileges = || async move {
-            match write.from_mapping {
-                true => Ok(()),
-                false => privileges::take_from_held(&self.fs, write.ino, write.by).await,
-            }
-        };
-        self.fs.write_after(take_privileges, write.handle, write.place, data, write.sync).await
+        let change = ContentChange(&self.fs, write.ino, write.by);
+        let first: Preparation<'_> = if write.from_mapping { None } else { Some(&change) };
+        self.fs.write_after(first, write.handle, write.place, data, write.sync).await
     }
 
     /// Replies through `send` that data was written up to `end`, at the requested offset. The

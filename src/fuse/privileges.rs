@@ -15,18 +15,20 @@
 //!   group membership, so the thread's groups are read from /proc.
 //! * Setting an ACL clears setgid under the same condition.
 //!
-//! The kernel does not know what was cleared, so its cached attributes are invalidated. For a
-//! change of content, the check runs under the exclusive grant. A write keeps that grant, so another
-//! host cannot add privileges between the check and the write. The result stays valid while the
-//! grant is held, and later writes skip the check.
+//! The kernel does not know what was cleared, so its cached attributes are invalidated. The
+//! check and the change run under one exclusive grant ([`Prepare`]), so another host cannot add
+//! privileges in between. The result stays valid while the grant is held, and later writes skip the
+//! check.
 
 use fuser::Request;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 
 use super::thread::Thread;
-use crate::client::fs::{Fs, SetAttr};
+use crate::client::fs::{Fs, Prepare, SetAttr};
 use crate::client::journal::requests::without_receipts;
 use crate::types::acl::ACCESS_ACL;
-use crate::types::{Attr, Errno, FileKind, Ino};
+use crate::types::{Attr, Errno, Ino};
 
 /// The extended attribute that holds file capabilities.
 const CAPABILITY: &[u8] = b"security.capability";
@@ -88,17 +90,25 @@ pub(super) fn are_none(mode: u16) -> bool {
     mode & (SETUID | SETGID) == 0
 }
 
-/// Clears a file's privileges before its content changes.
-pub(super) async fn take_from_content(fs: &Fs, ino: Ino, by: Author) -> Result<(), Errno> {
-    if fs.has_no_privileges(ino) {
-        return Ok(());
+/// Clears a regular file's privileges before its content changes.
+pub(super) struct ContentChange<'a>(pub &'a Fs, pub Ino, pub Author);
+
+impl Prepare for ContentChange<'_> {
+    fn run(&self) -> BoxFuture<'_, Result<(), Errno>> {
+        take_from_content(self.0, self.1, self.2).boxed()
     }
-    let _held = fs.hold(ino).await?;
-    take_from_held(fs, ino, by).await
 }
 
-/// Like [`take_from_content`], for a caller that is using the file's grant.
-pub(super) async fn take_from_held(fs: &Fs, ino: Ino, by: Author) -> Result<(), Errno> {
+/// Clears a regular file's privileges before its owner or group changes.
+pub(super) struct OwnerChange<'a>(pub &'a Fs, pub Ino, pub Author);
+
+impl Prepare for OwnerChange<'_> {
+    fn run(&self) -> BoxFuture<'_, Result<(), Errno>> {
+        take_from_owner(self.0, self.1, self.2).boxed()
+    }
+}
+
+async fn take_from_content(fs: &Fs, ino: Ino, by: Author) -> Result<(), Errno> {
     if fs.has_no_privileges(ino) {
         return Ok(());
     }
@@ -112,12 +122,8 @@ pub(super) async fn take_from_held(fs: &Fs, ino: Ino, by: Author) -> Result<(), 
     Ok(())
 }
 
-/// Clears a file's privileges before its owner or group changes.
-pub(super) async fn take_from_owner(fs: &Fs, ino: Ino, by: Author) -> Result<(), Errno> {
+async fn take_from_owner(fs: &Fs, ino: Ino, by: Author) -> Result<(), Errno> {
     let attr = fs.getattr(ino).await?;
-    if attr.kind != FileKind::Regular {
-        return Ok(());
-    }
     take(fs, &attr, stripped(attr.mode, || by.may_keep_setgid(attr.gid))).await
 }
 

@@ -4,13 +4,16 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use std::sync::Barrier;
 use std::thread;
 use std::time::Duration;
 
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, RenameFlags, StatxFlags, copy_file_range, fallocate,
+    renameat_with, statx,
+};
 
 use crate::common::cluster::send;
 use crate::common::daemons::Mount;
@@ -23,6 +26,7 @@ tests![
     racing_with_a_removal_gives_no_stale_handle,
     a_removed_file_is_freed_after_its_last_use,
     a_rename_works_after_an_exchange,
+    setuid_that_is_set_just_before_a_change_is_cleared,
     a_file_in_use_outlives_its_lease_and_its_handles,
 ];
 
@@ -203,4 +207,47 @@ fn a_file_in_use_outlives_its_lease_and_its_handles() {
             .is_ok_and(|it| it == *name)
     };
     assert_eq!([&closed[0], &closed[1], &("silent", silent)].map(read), [true; 3]);
+}
+
+/// One mount keeps setting the bit. If it has stopped while the file was unchanged, the change came
+/// last and must have cleared the bit.
+fn setuid_that_is_set_just_before_a_change_is_cleared() {
+    let (_cluster, one, two) = two_mounts();
+    fs::write(one.join("source"), [1; 4096]).expect("written");
+    let source = File::open(one.join("source")).expect("opened");
+    for round in 0..60 {
+        let name = round.to_string();
+        let (file, other) = (File::create(one.join(&name)).expect("made"), two.join(&name));
+        fs::set_permissions(&other, fs::Permissions::from_mode(0o4777)).expect("set");
+        let other = File::open(other).expect("opened");
+        let start = Barrier::new(2);
+        let came_first = thread::scope(|scope| {
+            scope.spawn(|| {
+                if round % 4 != 0 {
+                    // SAFETY: setfsuid(2) takes a number, and affects only this thread.
+                    unsafe { libc::setfsuid(1000) };
+                }
+                start.wait();
+                match round % 4 {
+                    0 => fchown(&file, Some(7), None).expect("given away"),
+                    1 => file.set_len(4096).expect("extended"),
+                    2 => fallocate(&file, FallocateFlags::empty(), 0, 4096).expect("allocated"),
+                    _ => {
+                        _ = copy_file_range(&source, Some(&mut 0), &file, None, 4096)
+                            .expect("copied")
+                    }
+                }
+            });
+            start.wait();
+            for _ in 0..=round % 3 {
+                other.set_permissions(fs::Permissions::from_mode(0o4777)).expect("set");
+            }
+            // These are the attributes from the reply to the last chmod.
+            let cached = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+            let then = statx(&other, "", cached, StatxFlags::BASIC_STATS).expect("cached");
+            (then.stx_uid, then.stx_size) == (0, 0)
+        });
+        let mode = other.metadata().expect("there").mode();
+        assert!(!came_first || mode & libc::S_ISUID == 0, "round {round} has left the bit set");
+    }
 }

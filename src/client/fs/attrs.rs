@@ -5,8 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
 use parking_lot::Mutex;
 
+use super::prepare::{Preparation, prepare};
 use super::{Fs, Seen, SetAttr};
 use crate::client::core::grant::Grant;
 use crate::client::core::grant::Privileges;
@@ -101,15 +103,28 @@ impl Fs {
 
     /// Changes attributes.
     pub async fn setattr(&self, ino: Ino, changes: SetAttr) -> Result<Attr, Errno> {
+        self.setattr_after(None, ino, changes).await
+    }
+
+    /// Like [`Self::setattr`], but runs `first` under the same grant as a change of a regular file's
+    /// size, owner or group. It is skipped if this mount alone can change the file's attributes,
+    /// and the file has neither special mode bits nor extended attributes.
+    pub(crate) async fn setattr_after(
+        &self,
+        first: Preparation<'_>,
+        ino: Ino,
+        changes: SetAttr,
+    ) -> Result<Attr, Errno> {
         self.must_be_writable()?;
         let mut attr = None;
         if let Some(size) = changes.size {
-            attr = Some(self.truncate(ino, size, Some(self.session.now())).await?);
+            attr = Some(self.truncate(first, ino, size, Some(self.session.now())).await?);
         }
         let SetAttr { mode, uid, gid, atime, mtime, size: _ } = changes;
         let changes = AttrChanges { mode, uid, gid, atime, mtime };
         if changes != AttrChanges::default() {
-            attr = Some(match self.change_attrs(ino, changes).await {
+            let first = first.filter(|_| uid.or(gid).is_some());
+            attr = Some(match self.change_attrs(first, ino, changes).await {
                 Err(Errno::Stale) => {
                     self.last_of(ino).await.ok_or(Errno::Stale)?;
                     self.removed.change(ino, &changes, self.session.now()).ok_or(Errno::Stale)?
@@ -289,23 +304,36 @@ impl Fs {
         }
     }
 
-    async fn change_attrs(&self, ino: Ino, changes: AttrChanges) -> Result<Attr, Errno> {
+    async fn change_attrs(
+        &self,
+        first: Preparation<'_>,
+        ino: Ino,
+        changes: AttrChanges,
+    ) -> Result<Attr, Errno> {
         if let Some(attr) = self.set_locally(ino, changes) {
             return Ok(attr);
         }
-        let attempt = |session| self.change_attrs_in(session, ino, changes);
+        let attempt = |session| self.change_attrs_in(first, session, ino, changes);
         self.session.change(Effect::Adds(&[]), attempt).await
     }
 
     async fn change_attrs_in(
         &self,
+        first: Preparation<'_>,
         session: SessionId,
         ino: Ino,
         changes: AttrChanges,
     ) -> Result<Attr, Errno> {
         let op = Op::SetAttr { ino, changes };
-        let Some(file) = self.files.find(ino) else {
+        let Some(file) = self.files.find(ino).or_else(|| first.map(|_| self.files.get(ino))) else {
             return self.change_inode_in(session, ino, &op).await;
+        };
+        let change = async {
+            let change = self.change_inode_in(session, ino, &op);
+            match first.is_some() && self.session.changed_earlier(Step::Inode).is_none() {
+                true => self.while_held(first, session, &file, change).await,
+                false => change.await,
+            }
         };
         if changes.atime.is_some() {
             // The new atime must be applied after those of all earlier reads.
@@ -313,7 +341,7 @@ impl Fs {
             file.when(|state| state.accessed.is_none().then_some(())).await;
         }
         if changes.mtime.is_none() {
-            return self.change_inode_in(session, ino, &op).await;
+            return change.await;
         }
         // Wait for commits in flight and for replays, because they carry the mtimes of earlier
         // writes.
@@ -322,6 +350,25 @@ impl Fs {
             (!state.is_committing() && state.grant.is_settled()).then(|| state.forget_write_times())
         })
         .await;
-        self.change_inode_in(session, ino, &op).await
+        change.await
+    }
+
+    /// Runs `first` and then `change` under the grant of a file that need not be open.
+    pub(super) async fn while_held(
+        &self,
+        first: Preparation<'_>,
+        session: SessionId,
+        file: &Arc<File>,
+        change: impl Future<Output = Result<Attr, Errno>>,
+    ) -> Result<Attr, Errno> {
+        let held = self.grants.hold(session, file).await?;
+        let attr = prepare(first).and_then(|()| change).await;
+        drop(held);
+        let state = file.state.lock();
+        if state.handles == 0 && state.may_release() {
+            // No close will release the grant.
+            self.flusher.release_later(file);
+        }
+        attr
     }
 }

@@ -16,6 +16,7 @@ mod handover;
 mod kernel_cache;
 mod locks;
 mod names;
+mod prepare;
 mod ranges;
 mod referred;
 mod removed;
@@ -54,6 +55,7 @@ pub(crate) use attrs::Changed;
 pub(super) use handover::KERNEL_EXPIRY;
 pub(crate) use handover::{Frozen, park};
 pub use locks::Lock;
+pub(crate) use prepare::{Preparation, Prepare};
 pub(super) use snapshots::keep_snapshots;
 
 pub use super::snapshot_dir::SnapshotHold;

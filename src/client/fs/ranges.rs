@@ -6,6 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::prepare::{Preparation, prepare};
 use super::{Allocate, Fs, Handle, Seek};
 use crate::client::core::layers::Source;
 use crate::client::core::losses::Effect;
@@ -30,10 +31,22 @@ impl Fs {
         length: u64,
         what: Allocate,
     ) -> Result<(), Errno> {
+        self.fallocate_after(None, handle, offset, length, what).await
+    }
+
+    /// Like [`Self::fallocate`], but runs `first` under the same grant.
+    pub(crate) async fn fallocate_after(
+        &self,
+        first: Preparation<'_>,
+        handle: Handle,
+        offset: u64,
+        length: u64,
+        what: Allocate,
+    ) -> Result<(), Errno> {
         self.must_be_writable()?;
         let end = offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX);
         let range = offset..end.ok_or(Errno::FileTooBig)?;
-        let attempt = |session| self.allocate(session, handle, range.clone(), what);
+        let attempt = |session| self.allocate(first, session, handle, range.clone(), what);
         match what {
             Allocate::Reserve { .. } => self.session.change(Effect::Adds(&[]), attempt).await,
             Allocate::Punch | Allocate::Zero { .. } => {
@@ -46,6 +59,7 @@ impl Fs {
 
     async fn allocate(
         &self,
+        first: Preparation<'_>,
         session: SessionId,
         handle: Handle,
         range: Range<u64>,
@@ -59,6 +73,7 @@ impl Fs {
         let _order = file.order.lock().await;
         self.save_dirty_attrs(file).await?;
         let _held = self.grants.hold(session, file).await?;
+        prepare(first).await?;
         if !matches!(what, Allocate::Punch) {
             self.check_room(file, &range).await?;
         }
@@ -129,6 +144,17 @@ impl Fs {
         to_offset: u64,
         length: u64,
     ) -> Result<u64, Errno> {
+        self.copy_range_after(None, (from, from_offset), (to, to_offset), length).await
+    }
+
+    /// Like [`Self::copy_range`], but runs `step` under the same grant of the target.
+    pub(crate) async fn copy_range_after(
+        &self,
+        step: Preparation<'_>,
+        (from, from_offset): (Handle, u64),
+        (to, to_offset): (Handle, u64),
+        length: u64,
+    ) -> Result<u64, Errno> {
         self.must_be_writable()?;
         let attempt = |session| async move {
             if let Some(Receipt::Number(length)) = self.session.journal.receipt(Step::Content) {
@@ -139,8 +165,8 @@ impl Fs {
             let range =
                 CloneRange { from: from_ino, from_offset, to: to_ino, to_offset, length, mtime };
             match from_ino.is_past() {
-                true => self.copy_from_past(session, &to, range).await,
-                false => self.copy_between(session, &from, &to, range).await,
+                true => self.copy_from_past(step, session, &to, range).await,
+                false => self.copy_between(step, session, &from, &to, range).await,
             }
         };
         self.session.change(Effect::Adds(&[]), attempt).await
@@ -148,6 +174,7 @@ impl Fs {
 
     async fn copy_between(
         &self,
+        step: Preparation<'_>,
         session: SessionId,
         from: &Arc<File>,
         to: &Arc<File>,
@@ -177,12 +204,13 @@ impl Fs {
         if range.length > 0 {
             self.flush_or_fail(from).await?;
         }
-        self.share(session, to, range, Op::Clone).await
+        self.share(step, session, to, range, Op::Clone).await
     }
 
     /// Like [`Self::copy_between`], for a source file in a snapshot.
     async fn copy_from_past(
         &self,
+        step: Preparation<'_>,
         session: SessionId,
         to: &Arc<File>,
         range: CloneRange,
@@ -198,13 +226,14 @@ impl Fs {
         }
         let to_size = to.state.lock().granted_size()?;
         let range = CloneRange { from, ..clonable(range, from_size, to_size)? };
-        self.share(session, to, range, |range| Op::CloneAsOf { snapshot, range }).await
+        self.share(step, session, to, range, |range| Op::CloneAsOf { snapshot, range }).await
     }
 
     /// Makes the monitors share the extents of a range, and returns the number of bytes shared. The
     /// caller holds the file's `order` lock and grant.
     async fn share(
         &self,
+        step: Preparation<'_>,
         session: SessionId,
         to: &Arc<File>,
         mut range: CloneRange,
@@ -213,6 +242,7 @@ impl Fs {
         if range.length == 0 {
             return Ok(0);
         }
+        prepare(step).await?;
         self.flush_or_fail(to).await?;
         range.mtime = self.session.now();
         let cloned = |state: &mut FileState, attr: Attr| {
@@ -236,6 +266,7 @@ impl Fs {
 
     pub(super) async fn truncate(
         &self,
+        first: Preparation<'_>,
         ino: Ino,
         size: u64,
         mtime: Option<Timestamp>,
@@ -250,14 +281,9 @@ impl Fs {
             }
             let _order = file.order.lock().await;
             self.save_dirty_attrs(file).await?;
-            let held = self.grants.hold(session, file).await?;
-            let attr = self.set_size(session, file, size, mtime).await;
-            drop(held);
-            let state = file.state.lock();
-            if state.handles == 0 && state.may_release() {
-                // The file was truncated by name, so no close will release its grant.
-                self.flusher.release_later(file);
-            }
+            let attr = self
+                .while_held(first, session, file, self.set_size(session, file, size, mtime))
+                .await;
             Ok((attr?, session))
         };
         let (attr, session) = self.session.change(Effect::Destroys(&[(ino, b"")]), attempt).await?;

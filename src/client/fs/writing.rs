@@ -1,11 +1,11 @@
 //! The write operation, which copies data into the write buffer under the exclusive grant.
 
-use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::prepare::{Preparation, prepare};
 use super::{Fs, Handle, Place};
 use crate::client::core::layers::{Segment, Source};
 use crate::client::core::losses::Effect;
@@ -28,14 +28,13 @@ impl Fs {
         data: Bytes,
         sync: bool,
     ) -> Result<u64, Errno> {
-        self.write_after(|| ready(Ok(())), handle, place, data, sync).await
+        self.write_after(None, handle, place, data, sync).await
     }
 
-    /// Like [`Self::write`], but runs `prepare` first, under the same grant. The write then waits
-    /// for the grant only once. `prepare` must not change the file's content or mtime.
-    pub(crate) async fn write_after<Prepared: Future<Output = Result<(), Errno>>>(
+    /// Like [`Self::write`], but runs `first` under the same grant.
+    pub(crate) async fn write_after(
         &self,
-        prepare: impl Fn() -> Prepared,
+        first: Preparation<'_>,
         handle: Handle,
         place: Place,
         data: Bytes,
@@ -45,7 +44,7 @@ impl Fs {
         if !open.mode.write {
             return Err(Errno::BadHandle);
         }
-        let (file, data, prepare, journal) = (&open.file, &data, &prepare, &self.session.journal);
+        let (file, data, journal) = (&open.file, &data, &self.session.journal);
         let attempt = |session| async move {
             let _order = file.order.lock().await;
             self.files.handle(handle)?.take_missed_loss(journal)?;
@@ -53,7 +52,7 @@ impl Fs {
                 return Ok(offset);
             }
             let _held = self.grants.hold(session, file).await?;
-            prepare().await?;
+            prepare(first).await?;
             self.write_granted(session, file, place, data, Step::Content).await
         };
         let written = self.session.change(Effect::Adds(&[]), attempt).await;
