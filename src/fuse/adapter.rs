@@ -8,6 +8,7 @@ use fuser::{INodeNo, Request};
 use tokio::runtime::Handle as Runtime;
 
 use super::answer::begin;
+use super::failed_writes::Writer;
 use super::metrics::{Kind, Wait};
 use super::mount_state::Shared;
 use super::nfs::NfsWarning;
@@ -37,9 +38,21 @@ impl Adapter {
         reply: R,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
+        self.admit(kind, by, reply, None, call);
+    }
+
+    /// Starts a call in its turn, unless it keeps crashing the mount. A write has a `writer`.
+    fn admit<R: Answer, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        kind: Kind,
+        by: &Request,
+        reply: R,
+        writer: Option<Writer>,
+        call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
+    ) {
         self.start(kind, by, reply, |my, reply| {
             let question = reply.question();
-            // Dropping the work answers with EIO, so it must outlive `refuse_truncations`.
+            // Dropping the work answers with EIO, so the failure must be recorded first.
             let mut work = Box::pin(call(Arc::clone(&my), reply));
             async move {
                 let recovered = async { Box::pin(my.fs.session.when_recovered()).await };
@@ -50,7 +63,9 @@ impl Adapter {
                     .is_err()
                 {
                     log::error!("a call keeps crashing the mount, and fails; please report this");
-                    my.refuse_truncations();
+                    if writer.is_some() {
+                        my.failed_writes.record(writer);
+                    }
                 }
             }
         });
@@ -112,7 +127,8 @@ impl Adapter {
         changed: Vec<(Ino, Option<Vec<u8>>)>,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
-        self.begin(kind, by, reply, |my, reply| {
+        let written = changed.first().filter(|_| matches!(kind, Kind::Write));
+        self.admit(kind, by, reply, written.map(|(ino, _)| (by.pid(), *ino)), |my, reply| {
             let asked = reply.question();
             let call = call(Arc::clone(&my), reply);
             async move {

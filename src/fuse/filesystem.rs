@@ -115,7 +115,11 @@ impl Filesystem for Adapter {
         takes_set_ids: bool,
         reply: ReplyAttr,
     ) {
-        if size.is_some() && handle.is_some() && self.mine.refuses_truncations() {
+        let ino = self.ino(node);
+        if size.is_some()
+            && handle.is_some()
+            && self.mine.failed_writes.may_include((by.pid(), ino))
+        {
             return reply.refuse(Errno::Io);
         }
         let [atime, mtime] = translate::times([atime, mtime]);
@@ -124,7 +128,6 @@ impl Filesystem for Adapter {
             Some(_) => Author::of(by, takes_set_ids),
             None => Author::by_user(by),
         };
-        let ino = self.ino(node);
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
             let changed = async {
                 // Only ftruncate passes a file handle.

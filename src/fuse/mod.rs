@@ -74,6 +74,7 @@ mod capabilities;
 mod connection;
 mod content;
 mod directory;
+mod failed_writes;
 mod file_size;
 mod filesystem;
 mod forget;

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{SendError, Sender};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{
@@ -19,6 +19,7 @@ use tokio::runtime::Handle as Runtime;
 use super::answer::at_once;
 use super::cache_mode::{Caching, OpenFiles};
 use super::directory::Directories;
+use super::failed_writes::FailedWrites;
 use super::inode_table::{Known, NameKey};
 use super::invalidate::Invalidation;
 use super::metrics;
@@ -70,8 +71,8 @@ pub(super) struct Shared {
     pub pause: Arc<Pause>,
     /// Writes that wait until pages are dropped.
     pub invalidations: Sender<Invalidation>,
-    /// See [`Self::refuse_truncations`].
-    pub failed_blindly: Mutex<Option<Instant>>,
+    /// Writes after which a truncation is refused.
+    pub failed_writes: FailedWrites,
 }
 
 /// A directory entry and its attributes, with the times for which the kernel may cache each.
@@ -139,7 +140,7 @@ impl Shared {
             retries: Arc::default(),
             removals: Removals::new(journal),
             lost_renames: LostRenames::new(journal),
-            failed_blindly: Mutex::default(),
+            failed_writes: FailedWrites::default(),
             notifier,
             watch: Arc::new(Watch::new()),
             pause: Arc::default(),

@@ -15,8 +15,6 @@ use super::mount_state::Shared;
 
 /// A request that never had to wait has a number this close to the latest one.
 const NUMBERS_NEARBY: u64 = 100_000;
-/// The time within which the kernel truncates a file after a direct write has failed.
-const TRUNCATED_WITHIN: Duration = Duration::from_secs(2);
 /// A killed thread that still runs after this long is stuck elsewhere.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,23 +38,13 @@ impl Shared {
             }
         }
         // This process may also follow one that has died right after failing requests.
-        self.refuse_truncations();
+        self.failed_writes.record(None);
         if failed > 0 {
             log::error!(
                 "{failed} calls have failed with EIO; from Linux 6.9 on they would continue"
             );
         }
         Ok(())
-    }
-
-    /// Call this when a request fails without [`Self::guard_end`]. The kernel's truncation would
-    /// look like any ftruncate(2).
-    pub(super) fn refuse_truncations(&self) {
-        *self.failed_blindly.lock() = Some(Instant::now());
-    }
-
-    pub(super) fn refuses_truncations(&self) -> bool {
-        self.failed_blindly.lock().is_some_and(|at| at.elapsed() < TRUNCATED_WITHIN)
     }
 }
 
