@@ -25,50 +25,60 @@ pub(super) fn read_plus(
     reply: ReplyDirectoryPlus,
 ) {
     on.begin(Kind::List, by, reply, move |my, reply| async move {
-        let (mut told, mut grown) = (Vec::new(), Vec::new());
-        let mut is_first = true;
-        let read = my.directories.read(&my.fs, handle, offset, true, |row| {
-            // New attributes would make the kernel drop the ACLs that it has cached with the old
-            // ones. If it already has the attributes of all entries, end the reply after the first
-            // entry. The kernel then asks for the rest without attributes. (Overlayfs expects one
-            // entry in the first reply.)
-            if offset == 0 && told.len() == 1 && is_told(&my.fs, row) {
-                return true;
-            }
-            let name = OsStr::from_bytes(row.name);
-            let entry = match row.attr {
-                Some(attr) => my.named((row.dir, row.name), attr),
-                // The kernel ignores the attributes of "." and "..". Any other entry without
-                // attributes was removed after its name was read, but an empty reply would signal
-                // the end of the directory.
-                None if row.is_dot() || is_first => {
-                    let node = if row.is_dot() { my.nodes.node(row.ino) } else { NOTHING };
-                    Entry::bare(node, row.kind, Duration::ZERO)
+        let (mut told, mut is_first) = (Vec::new(), true);
+        let (mut position, mut notified) = (offset, None);
+        let read = loop {
+            let mut grown = None;
+            let read = my.directories.read(&my.fs, handle, position, true, |row| {
+                // New attributes would make the kernel drop the ACLs that it has cached with the old
+                // ones. If it already has the attributes of all entries, end the reply after the first
+                // entry. The kernel then asks for the rest without attributes. (Overlayfs expects one
+                // entry in the first reply.)
+                if offset == 0 && told.len() == 1 && is_told(&my.fs, row) {
+                    return true;
                 }
-                None => return false,
-            };
-            let Entry { attr, name_for, attr_for, .. } = &entry;
-            let is_full = reply.is_full(|reply| {
-                let (next, generation) = (row.next, my.nodes.generation(attr.ino));
-                reply.add_with_ttls(attr.ino, next, name, attr_for, name_for, attr, generation)
+                // The notification can wait for a stalled read, and attributes that are already in the
+                // reply could be recalled meanwhile. So a file that needs one must come first.
+                if let Some(attr) = row.attr
+                    && notified != Some(attr.ino)
+                    && my.has_untold_growth(attr)
+                {
+                    grown = told.is_empty().then(|| attr.clone());
+                    return true;
+                }
+                let name = OsStr::from_bytes(row.name);
+                let entry = match row.attr {
+                    Some(attr) => my.named((row.dir, row.name), attr),
+                    // The kernel ignores the attributes of "." and "..". Any other entry without
+                    // attributes was removed after its name was read, but an empty reply would signal
+                    // the end of the directory.
+                    None if row.is_dot() || is_first => {
+                        let node = if row.is_dot() { my.nodes.node(row.ino) } else { NOTHING };
+                        Entry::bare(node, row.kind, Duration::ZERO)
+                    }
+                    None => return false,
+                };
+                let Entry { attr, name_for, attr_for, .. } = &entry;
+                let is_full = reply.is_full(|reply| {
+                    let (next, generation) = (row.next, my.nodes.generation(attr.ino));
+                    reply.add_with_ttls(attr.ino, next, name, attr_for, name_for, attr, generation)
+                });
+                if !is_full {
+                    (is_first, position) = (false, row.next);
+                    if row.attr.is_some() {
+                        my.looked_up(&entry);
+                        told.push(attr.ino);
+                    }
+                }
+                is_full
             });
-            if !is_full {
-                is_first = false;
-                if row.attr.is_some() {
-                    my.looked_up(&entry);
-                    told.push(attr.ino);
-                }
-                grown.extend(row.attr.filter(|attr| my.has_untold_growth(attr)).cloned());
-            }
-            is_full
-        });
-        let delivery = match read.await {
-            Ok(()) => {
-                for attr in &grown {
-                    my.tell_growth(attr).await;
-                }
-                reply.send(ReplyDirectoryPlus::ok)
-            }
+            let read = read.await;
+            let Some(attr) = grown else { break read };
+            my.tell_growth(&attr).await;
+            notified = Some(attr.ino);
+        };
+        let delivery = match read {
+            Ok(()) => reply.send(ReplyDirectoryPlus::ok),
             Err(errno) => {
                 reply.error(errno);
                 Delivery::Abandoned
