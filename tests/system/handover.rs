@@ -4,7 +4,8 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::mem::MaybeUninit;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -15,10 +16,10 @@ use rustix::fs::{FlockOperation, fcntl_lock, inotify};
 use crate::common::cluster::{Cluster, OKAPIFS, pids_in, send, success};
 use crate::common::daemons::{Mount, Replace, need_resend};
 use crate::common::mounts::{finish, read_line, shell, spawn};
-use crate::common::runner::{long, tests};
+use crate::common::runner::{long, skip, tests};
 use crate::common::tools::need;
 use crate::common::workloads::Workloads;
-use crate::common::{ledger, wait_for};
+use crate::common::{ledger, wait_for, wait_until};
 use crate::posix::calls::Mapping;
 use crate::upgrade::ends;
 
@@ -31,6 +32,10 @@ tests![
     locks_and_their_waiters_survive_a_crash,
     a_failed_upgrade_leaves_the_mount_as_it_was,
     a_mount_without_agent_is_guarded_after_an_upgrade,
+    either_daemon_may_die_at_each_step_of_an_upgrade,
+    a_refused_call_does_not_affect_other_truncations,
+    the_next_daemon_uses_the_directories_that_the_first_has_found,
+    a_restarted_daemon_writes_its_run_file_when_it_can,
 ];
 
 const SOON: Duration = Duration::from_secs(60);
@@ -251,4 +256,114 @@ fn a_mount_without_agent_is_guarded_after_an_upgrade() {
     success(Command::new(OKAPIFS).arg("umount").arg(&mnt));
     assert_eq!(shell(&cluster.mnt(), "cat file last"), "keptsaved by umount");
     wait_for("no process is left", SOON, || pids_in(&mnt).is_empty().then_some(()));
+}
+
+/// Returns a cluster whose processes die at the marks that are named in the returned directory.
+fn with_traps() -> (Cluster, PathBuf) {
+    need_resend();
+    if !cfg!(debug_assertions) {
+        skip("only a debug build can be killed at a mark");
+    }
+    let cluster = Cluster::supervised(3, 2, 1);
+    let traps = cluster.scratch().to_owned();
+    cluster.down();
+    let mut up = Command::new(OKAPIFS);
+    up.args(["up", "--detach"]).arg(cluster.root()).arg("--mount").arg(cluster.mnt());
+    success(up.env("OKAPIFS_TEST_TRAPS", &traps));
+    (cluster, traps)
+}
+
+fn wait_until_supervised(cluster: &Cluster, mount: &Mount) {
+    wait_until("the agent knows the only daemon", SOON, || {
+        let (unit, pids) = (cluster.unit("mount-"), pids_in(&mount.at));
+        let is_known = unit["state"] == "up" && pids.iter().any(|pid| unit["pid"] == *pid);
+        if is_known && pids.len() == 2 { Ok(()) } else { Err(format!("{unit} {pids:?}")) }
+    });
+}
+
+fn either_daemon_may_die_at_each_step_of_an_upgrade() {
+    let steps = [
+        "a successor is given the mount",
+        "a daemon has given up",
+        "a daemon is about to give up",
+        "a successor has a keeper",
+        "a daemon has offered its mount",
+        "a daemon has sent its journal",
+        "a successor has loaded the journal",
+        "a daemon has completed its handover",
+        "a successor begins to serve",
+    ];
+    let steps = if long() { &steps[..] } else { &steps[..4] };
+    let (cluster, traps) = with_traps();
+    let mount = Mount::of(&cluster, &cluster.mnt());
+    let mut file = File::create(mount.at.join("file")).expect("made");
+    for step in steps {
+        file.write_all(step.as_bytes()).expect(step);
+        fs::write(traps.join(step), "").expect("written");
+        send(mount.daemon(), libc::SIGUSR2);
+        wait_for(step, SOON, || (!traps.join(step).exists()).then_some(()));
+        file.sync_all().expect(step);
+        wait_until_supervised(&cluster, &mount);
+    }
+    drop(file);
+    assert_eq!(shell(&mount.at, "cat file"), steps.concat());
+
+    // The run file is missing during an upgrade, as it is after an orderly exit.
+    let (keeper, trap) = (mount.keeper(), traps.join("a daemon has offered its mount"));
+    fs::write(&trap, "").expect("written");
+    send(keeper, libc::SIGSTOP);
+    send(mount.daemon(), libc::SIGUSR2);
+    wait_for("the daemon dies", SOON, || (!trap.exists()).then_some(()));
+    send(keeper, libc::SIGKILL);
+    wait_for("the agent mounts again", SOON, || fs::read(mount.at.join("file")).ok());
+}
+
+fn a_refused_call_does_not_affect_other_truncations() {
+    let (cluster, traps) = with_traps();
+    let (trap, mut options) = (traps.join("a resent request finds a receipt"), File::options());
+    options.create(true).write(true).custom_flags(libc::O_SYNC);
+    let [mut file, other] =
+        ["file", "other"].map(|name| options.open(cluster.mnt().join(name)).expect("made"));
+    fs::write(traps.join("a write is buffered"), "").expect("written");
+    let writer = thread::spawn(move || {
+        let results = [file.write_all(b"x"), other.set_len(1)];
+        results.map(|result| result.map_err(|error| error.raw_os_error()))
+    });
+    wait_for("the write is refused", SOON, || {
+        fs::write(&trap, "").expect("written");
+        writer.is_finished().then_some(())
+    });
+    assert_eq!(writer.join().expect("no panic"), [Err(Some(libc::EIO)), Ok(())]);
+}
+
+fn the_next_daemon_uses_the_directories_that_the_first_has_found() {
+    need_resend();
+    let cluster = Cluster::new(3, 2, 1);
+    let (scratch, status) = (cluster.scratch(), cluster.status());
+    let monitor = status["monitors"][0]["address"].as_str().expect("text");
+    // The relative paths lead nowhere once the working directory has moved.
+    let script = format!(
+        "mkdir -p moved/away start second; cd start; {OKAPIFS} mount --cluster ../cluster {monitor}:/ ../second \
+         -o run_dir=..,log=../second.log --ready ../cluster/run/mount-second.json; \
+         cd ..; mv start moved/away; mkdir start"
+    );
+    shell(scratch, &script);
+    let mount = Mount::of(&cluster, &scratch.join("second"));
+    let mut file = File::create(mount.at.join("file")).expect("made");
+    mount.crash();
+    mount.upgrade();
+    file.write_all(b"kept").and_then(|()| file.sync_all()).expect("it is still open");
+}
+
+fn a_restarted_daemon_writes_its_run_file_when_it_can() {
+    need_resend();
+    let cluster = Cluster::supervised(3, 2, 1);
+    let (mount, unit) = (Mount::of(&cluster, &cluster.mnt()), cluster.unit("mount-"));
+    let name = unit["name"].as_str().expect("text");
+    let obstacle = cluster.root().join(format!("run/{name}.new"));
+    fs::create_dir(&obstacle).expect("made");
+    mount.resumes_after(|| send(mount.daemon(), libc::SIGKILL));
+    assert!(cluster.mount_log().contains("cannot be written"));
+    fs::remove_dir(obstacle).expect("removed");
+    wait_until_supervised(&cluster, &mount);
 }
