@@ -225,7 +225,14 @@ impl Fs {
         self.session.past.forget(ino);
         let Some(file) = self.files.find(ino) else { return };
         self.files.not_referred(&file);
-        self.flusher.discard_if_gone(&file, &mut file.state.lock());
+        let mut state = file.state.lock();
+        let was_dirty = !state.is_clean();
+        self.flusher.discard_if_gone(&file, &mut state);
+        if was_dirty && state.may_release() {
+            self.flusher.release_later(&file);
+        }
+        drop(state);
+        file.changed.notify_waiters();
         if was_removed {
             self.files.forget_removed(file);
         }
