@@ -84,11 +84,11 @@ impl Request<'_> {
     pub(super) fn arguments(&self, at: &Path, config_dir: &Path) -> anyhow::Result<Vec<OsString>> {
         let mut all: Vec<OsString> =
             vec!["mount".into(), "--foreground".into(), "--announce".into()];
-        if let Some(cluster) = config_dir.to_str().or(self.cluster) {
+        if let Some(cluster) = direct(config_dir).to_str().or(self.cluster) {
             all.extend(["--cluster".into(), cluster.into()]);
         }
         if let Some(ready) = &self.daemon.run_file {
-            all.extend(["--ready".into(), std::path::absolute(ready)?.into()]);
+            all.extend(["--ready".into(), direct(&std::path::absolute(ready)?).into()]);
         }
         if let Some(start) = self.daemon.start {
             all.extend(["--start".into(), start.to_string().into()]);
@@ -113,7 +113,7 @@ impl Request<'_> {
             "run_dir" => self.options.run_dir.as_deref()?,
             _ => return None,
         };
-        Some(format!("{name}={}", path.to_str().filter(|path| !path.contains([',', '"']))?))
+        Some(format!("{name}={}", direct(path).to_str().filter(|path| !path.contains([',', '"']))?))
     }
 
     /// Returns the path of the binary, which leads to the new one after an upgrade. Call this
@@ -162,4 +162,12 @@ impl Request<'_> {
             contexts: contexts.clone(),
         }
     }
+}
+
+/// Resolves a path up to its last `..`, so that it no longer leads through the working directory.
+fn direct(path: &Path) -> PathBuf {
+    let resolve =
+        |start: &Path| Some(start.canonicalize().ok()?.join(path.strip_prefix(start).ok()?));
+    let start = path.ancestors().find(|start| start.ends_with(".."));
+    start.and_then(resolve).unwrap_or_else(|| path.to_owned())
 }

@@ -341,11 +341,11 @@ fn the_next_daemon_uses_the_directories_that_the_first_has_found() {
     let cluster = Cluster::new(3, 2, 1);
     let (scratch, status) = (cluster.scratch(), cluster.status());
     let monitor = status["monitors"][0]["address"].as_str().expect("text");
-    // The relative paths lead nowhere once the working directory has moved.
+    // The relative paths lead nowhere once the working directory is gone.
     let script = format!(
-        "mkdir -p moved/away start second; cd start; {OKAPIFS} mount --cluster ../cluster {monitor}:/ ../second \
+        "mkdir start second; cd start; {OKAPIFS} mount --cluster ../cluster {monitor}:/ ../second \
          -o run_dir=..,log=../second.log --ready ../cluster/run/mount-second.json; \
-         cd ..; mv start moved/away; mkdir start"
+         cd ..; rmdir start"
     );
     shell(scratch, &script);
     let mount = Mount::of(&cluster, &scratch.join("second"));
