@@ -63,7 +63,7 @@ fn without_agent(cluster: &mut Cluster) -> Mount {
 }
 
 /// Runs `work` while the servers are stopped, so that no data can be read or saved.
-fn without_servers<T>(cluster: &Cluster, work: impl FnOnce() -> T) -> T {
+pub(crate) fn without_servers<T>(cluster: &Cluster, work: impl FnOnce() -> T) -> T {
     let servers = ["server-1", "server-2", "server-3"].map(|name| cluster.server_pid(name));
     servers.iter().for_each(|pid| send(*pid, libc::SIGSTOP));
     let result = work();
@@ -85,7 +85,7 @@ fn kill_in_a_notification(cluster: &Cluster, mount: &Mount, kill: impl FnOnce())
     })
 }
 
-fn waits_for_a_page(pid: u32) -> bool {
+pub(crate) fn waits_for_a_page(pid: u32) -> bool {
     let mut threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     threads.any(|thread| {
         fs::read_to_string(thread.path().join("wchan")).is_ok_and(|waits| waits.contains("folio"))

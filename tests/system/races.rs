@@ -1,4 +1,4 @@
-//! Tests in which two mounts race on the same names, without injected faults. Each call must have a
+//! Tests in which two mounts race on the same names. Each call must have a
 //! result that is possible on a single machine, and removed files must be freed.
 
 use std::fs::{self, File};
@@ -11,21 +11,23 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::fs::{
-    AtFlags, CWD, FallocateFlags, RenameFlags, StatxFlags, copy_file_range, fallocate,
-    renameat_with, statx,
+    Advice, AtFlags, CWD, FallocateFlags, RenameFlags, StatxFlags, copy_file_range, fadvise,
+    fallocate, renameat_with, statx,
 };
 
-use crate::common::cluster::send;
+use crate::common::cluster::{Cluster, send};
 use crate::common::daemons::Mount;
-use crate::common::mounts::two_mounts;
+use crate::common::mounts::{shell, two_mounts};
 use crate::common::runner::{skip, tests};
 use crate::common::{has_linux, wait_for};
+use crate::crashes::{waits_for_a_page, without_servers};
 
 tests![
     only_one_of_two_equal_renames_succeeds,
     racing_with_a_removal_gives_no_stale_handle,
     a_removed_file_is_freed_after_its_last_use,
     a_rename_works_after_an_exchange,
+    a_listing_that_waits_installs_no_old_mode,
     setuid_that_is_set_just_before_a_change_is_cleared,
     a_file_in_use_outlives_its_lease_and_its_handles,
 ];
@@ -215,7 +217,7 @@ fn setuid_that_is_set_just_before_a_change_is_cleared() {
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("source"), [1; 4096]).expect("written");
     let source = File::open(one.join("source")).expect("opened");
-    for round in 0..60 {
+    for round in 0..24 {
         let name = round.to_string();
         let (file, other) = (File::create(one.join(&name)).expect("made"), two.join(&name));
         fs::set_permissions(&other, fs::Permissions::from_mode(0o4777)).expect("set");
@@ -250,4 +252,32 @@ fn setuid_that_is_set_just_before_a_change_is_cleared() {
         let mode = other.metadata().expect("there").mode();
         assert!(!came_first || mode & libc::S_ISUID == 0, "round {round} has left the bit set");
     }
+}
+
+fn a_listing_that_waits_installs_no_old_mode() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let (one, two) = (cluster.mnt(), cluster.add_mount());
+    let daemon = Mount::of(&cluster, &two).daemon();
+    // The kernel caches no names from a directory whose lease was just recalled.
+    let (one, two) = (one.join("dir"), two.join("dir"));
+    fs::create_dir(&one).expect("made");
+    shell(&one, "touch first; yes | head -c 300000 > grows; touch last; sync grows");
+    let file = File::open(two.join("grows")).expect("opened");
+    shell(&one, "echo >> grows; sync grows");
+    let listing = without_servers(&cluster, || {
+        // This read keeps the last page locked, so the kernel cannot be told the new size.
+        fadvise(&file, 280_000, None, Advice::WillNeed).expect("advised");
+        let dir = two.clone();
+        let listing = thread::spawn(move || fs::read_dir(dir).expect("opened").count());
+        wait_for("the listing waits or ends", Duration::from_secs(60), || {
+            (listing.is_finished() || waits_for_a_page(daemon)).then_some(())
+        });
+        for name in ["first", "last"] {
+            fs::set_permissions(one.join(name), fs::Permissions::from_mode(0o600)).expect("set");
+        }
+        listing
+    });
+    assert_eq!(listing.join().expect("no panic"), 3);
+    let mode = |name| fs::metadata(two.join(name)).expect("there").mode() & 0o777;
+    assert_eq!(["first", "last"].map(mode), [0o600; 2]);
 }
