@@ -271,7 +271,7 @@ impl Shared {
         let first: Preparation<'_> = match changes.uid.or(changes.gid) {
             None => Some(&content),
             Some(_) if self.known.knows_file(self.nodes.node(ino)) => Some(&owner),
-            Some(_) => None,
+            Some(_) => owner.run_without_grant().await.map(|()| None)?,
         };
         self.fs.setattr_after(first, ino, changes).await
     }

@@ -28,7 +28,7 @@ use super::thread::Thread;
 use crate::client::fs::{Fs, Prepare, SetAttr};
 use crate::client::journal::requests::without_receipts;
 use crate::types::acl::ACCESS_ACL;
-use crate::types::{Attr, Errno, Ino};
+use crate::types::{Attr, Errno, FileKind, Ino};
 
 /// The extended attribute that holds file capabilities.
 const CAPABILITY: &[u8] = b"security.capability";
@@ -99,8 +99,19 @@ impl Prepare for ContentChange<'_> {
     }
 }
 
-/// Clears a regular file's privileges before its owner or group changes.
+/// Clears a file's privileges before its owner or group changes.
 pub(super) struct OwnerChange<'a>(pub &'a Fs, pub Ino, pub Author);
+
+impl OwnerChange<'_> {
+    /// For an inode that is not a regular file. A directory keeps its bits. A FIFO, socket or device
+    /// loses them, but cannot be executed, so a race with another host is harmless.
+    pub(super) async fn run_without_grant(&self) -> Result<(), Errno> {
+        match self.0.getattr(self.1).await?.kind {
+            FileKind::Directory => Ok(()),
+            _ => self.run().await,
+        }
+    }
+}
 
 impl Prepare for OwnerChange<'_> {
     fn run(&self) -> BoxFuture<'_, Result<(), Errno>> {

@@ -32,6 +32,7 @@ pub(crate) fn rights() {
     acls_are_inherited(&mnt);
     let elsewhere = cluster.add_mount();
     set_ids_of_changed_files(&mnt);
+    chown_clears_set_ids_except_on_directories(&mnt);
     set_ids_of_another_host(&mnt, &elsewhere);
     acls_of_another_host(&mnt, &elsewhere);
     cluster.sync();
@@ -252,6 +253,17 @@ fn acls_and_modes_agree(mnt: &Path) {
         let list = list(7, 5, 5);
         calls::set_xattr_as((ALICE, OTHERS), groups, &file, (ACCESS, &list)).expect("set");
         assert_eq!(mode(&file), expected, "of the groups {groups:?}");
+    }
+}
+
+fn chown_clears_set_ids_except_on_directories(mnt: &Path) {
+    let (fifo, dir) = (mnt.join("setuid fifo"), mnt.join("setuid directory"));
+    calls::mknod(&fifo, libc::S_IFIFO | 0o600, 0).expect("made");
+    fs::create_dir(&dir).expect("made");
+    for (path, expected) in [(fifo, 0o755), (dir, 0o6755)] {
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o6755)).expect("changed");
+        std::os::unix::fs::chown(&path, Some(ALICE), None).expect("given");
+        assert_eq!(mode(&path), expected, "{path:?}");
     }
 }
 
