@@ -8,6 +8,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,6 +20,7 @@ use crate::common::daemons::{Mount, need_resend};
 use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
 use crate::common::mounts::{finish, read_line, shell, spawn};
+use crate::common::programs::{Programs, Rounds, Waits};
 use crate::common::runner::{assert_may_skip, only_if_long, skip, tests};
 use crate::common::tools::is_installed;
 use crate::common::{wait_for, wait_until};
@@ -42,6 +44,7 @@ tests![
     release_9dd2eb13_hands_over_open_files_and_bind_mounts,
     release_9dd2eb13_hands_over_locks_and_their_waiters,
     release_9dd2eb13_hands_over_unsaved_writes,
+    release_9dd2eb13_hands_over_unsaved_writes_with_encrypted_names,
 ];
 
 fn release_e122bc5_works_beside_this_one() {
@@ -96,6 +99,60 @@ fn release_9dd2eb13_hands_over_unsaved_writes() {
     assert_eq!(std::io::read_to_string(seen).expect("read"), written);
     file.sync_all().expect("no write has failed");
     cluster.assert_clean();
+}
+
+/// The crash shows that the inherited journal has all that a restart needs.
+fn release_9dd2eb13_hands_over_unsaved_writes_with_encrypted_names() {
+    need_resend();
+    let (mut cluster, upgrade) = before_an_upgrade("9dd2eb13");
+    let (mount, other) = (Mount::of(&cluster, &cluster.mnt()), cluster.add_mount());
+    let volume = mount.at.join("hidden");
+    cluster.save_key();
+    cluster.have_done(&["volume", "create", &volume.to_string_lossy(), "--encrypt-names"]);
+    let mut programs = Programs::new(&volume, "work");
+    for name in ["one", "two", "three"] {
+        let elsewhere = other.join("hidden/work").join(name);
+        programs.start(name, move |home, rounds| store_secrets(&home, &elsewhere, rounds));
+    }
+    programs.work_on(20);
+    for replace in [&upgrade as &dyn Fn(&Mount), &Mount::crash] {
+        replace(&mount);
+        programs.none_is_stuck();
+        programs.work_on(20);
+    }
+    programs.finish();
+    cluster.sync();
+    let plain = shell(&cluster.root(), "grep -rls secret- monitor-* || true");
+    assert_eq!(plain, "", "these files have plaintext names");
+    cluster.assert_clean();
+}
+
+/// Fills new directories and an open file without syncing. Reads each directory back at once, and
+/// everything through another mount at the end.
+fn store_secrets(home: &Path, elsewhere: &Path, rounds: Rounds) -> Waits {
+    let check = |home: &Path, name: &str| {
+        let entries = fs::read_dir(home.join(name)).expect("listed");
+        let mut names: Vec<_> = entries.map(|entry| entry.expect("read").file_name()).collect();
+        names.sort_unstable();
+        assert_eq!(names, ["secret-file", "secret-link"]);
+        assert_eq!(fs::read_to_string(home.join(name).join("secret-link")).expect("read"), name);
+    };
+    let (mut log, mut names) = (File::create(home.join("secret-log")).expect("made"), Vec::new());
+    for name in rounds.map(|round| format!("secret-{round}")) {
+        let dir = home.join(&name);
+        fs::create_dir(&dir).expect("made");
+        fs::write(dir.join("secret-file"), &name).expect("written");
+        symlink("secret-file", dir.join("secret-link")).expect("linked");
+        log.write_all(name.as_bytes()).expect("written");
+        check(home, &name);
+        names.push(name);
+        // This limits the number of files.
+        thread::sleep(Duration::from_millis(20));
+    }
+    log.sync_all().expect("no write has failed");
+    names.iter().for_each(|name| check(elsewhere, name));
+    assert_eq!(fs::read_to_string(elsewhere.join("secret-log")).expect("read"), names.concat());
+    Waits::default()
 }
 
 /// Returns a cluster of a release, and a function that upgrades one of its mounts to this program.
