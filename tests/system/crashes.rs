@@ -232,7 +232,7 @@ fn a_crash_below_level_4_parks_unsaved_data() {
 }
 
 /// The process's descriptor of the journal, as a path in `/proc`.
-fn journal_of(pid: u32) -> Option<PathBuf> {
+pub(crate) fn journal_of(pid: u32) -> Option<PathBuf> {
     let mut paths = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().map(|fd| fd.path());
     paths.find(|fd| {
         fs::read_link(fd).is_ok_and(|to| to.to_string_lossy().contains("okapifs-journal"))

@@ -50,6 +50,7 @@ mod rescue;
 mod restore;
 mod retention;
 mod scans;
+mod seeded;
 mod snapshot_readers;
 mod snapshots;
 mod threads;
@@ -65,6 +66,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("posix", posix::TESTS),
     ("mount", mount::TESTS),
     ("rebuild", rebuild::TESTS),
+    ("seeded", seeded::TESTS),
     ("leases", leases::TESTS),
     ("held", held::TESTS),
     ("history_model", history_model::TESTS),
@@ -120,6 +122,10 @@ fn main() -> ExitCode {
     let mut words = std::env::args().skip(1);
     if words.next().as_deref() == Some("--program") {
         interrupts::program(&words.collect::<Vec<_>>());
+        return ExitCode::SUCCESS;
+    }
+    if let Ok(seed) = std::env::var(seeded::ISOLATED_SEED) {
+        seeded::run_isolated(&seed);
         return ExitCode::SUCCESS;
     }
     run(TESTS)

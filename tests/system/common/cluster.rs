@@ -52,6 +52,8 @@ struct Origin<'a> {
     held_at: Option<u32>,
     /// The first contents of its directory, and a function that changes them before the start.
     archive: Option<(&'a Path, Prepare)>,
+    /// The address at which other hosts reach it.
+    listen: Option<&'a str>,
 }
 
 impl Cluster {
@@ -84,8 +86,19 @@ impl Cluster {
 
     /// The same, as an older release would make it.
     pub(crate) fn held_at(level: u32, monitors: u32) -> Self {
-        let origin =
-            Origin { installed: Some(Path::new(OKAPIFS)), held_at: Some(level), archive: None };
+        let origin = Origin {
+            installed: Some(Path::new(OKAPIFS)),
+            held_at: Some(level),
+            ..Origin::default()
+        };
+        let cluster = Self::start(&[("monitors", monitors)], true, origin);
+        cluster.wait_healthy();
+        cluster
+    }
+
+    /// A supervised cluster that other hosts can reach at `address`.
+    pub(crate) fn listening(monitors: u32, address: &str) -> Self {
+        let origin = Origin { listen: Some(address), ..Origin::default() };
         let cluster = Self::start(&[("monitors", monitors)], true, origin);
         cluster.wait_healthy();
         cluster
@@ -137,6 +150,7 @@ impl Cluster {
         }
         let flags = shape.iter();
         let shape = flags.flat_map(|(name, value)| [format!("--{name}"), value.to_string()]);
+        let shape = shape.chain(origin.listen.map(|address| format!("--listen={address}")));
         let dir = tempfile::Builder::new().prefix("okapifs-").tempdir();
         let dir = dir.expect("temporary directory");
         runs_in(dir.path());
@@ -162,7 +176,8 @@ impl Cluster {
             killer: Mutex::default(),
         };
         cluster.up();
-        if encrypted() && matches!(origin, Origin { installed: None, archive: None, held_at: None })
+        if encrypted()
+            && matches!(origin, Origin { installed: None, archive: None, held_at: None, .. })
         {
             cluster.encrypt();
         }

@@ -17,6 +17,11 @@ impl Random {
         Self(seed.max(1))
     }
 
+    /// Unlike with [`Self::new`], similar seeds give unrelated first numbers.
+    pub(crate) fn scrambled(seed: u64) -> Self {
+        Self::new(xxhash_rust::xxh3::xxh3_64(&seed.to_le_bytes()))
+    }
+
     pub(crate) fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -26,6 +31,10 @@ impl Random {
 
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
+    }
+
+    pub(crate) fn one_of<T: Copy>(&mut self, all: &[T]) -> T {
+        all[self.below(all.len() as u64) as usize]
     }
 
     pub(crate) fn bytes(&mut self, count: usize) -> Vec<u8> {

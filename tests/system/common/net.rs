@@ -4,6 +4,8 @@
 //! A process that is started on a host ([`Net::command`]) has its own address and reaches the other
 //! hosts only through the bridge. It sees the same files and mounts as the test.
 
+use std::fs::File;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -71,6 +73,12 @@ impl Net {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.space(host))).arg(program.as_ref());
         command
+    }
+
+    /// Moves this thread to a host, with the threads and processes that it starts later.
+    pub(crate) fn enter(&self, host: usize) {
+        let space = File::open(format!("/run/netns/{}", self.space(host))).expect("opened");
+        rustix::thread::move_into_link_name_space(space.as_fd(), None).expect("entered");
     }
 
     /// Nobody and that host hear each other.

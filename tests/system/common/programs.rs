@@ -136,8 +136,11 @@ impl Programs {
     pub(crate) fn none_is_stuck(&self) {
         let rounds: Vec<u64> =
             self.programs.iter().map(|it| it.begun.load(Ordering::Relaxed)).collect();
-        for (Program { name, begun, .. }, round) in self.programs.iter().zip(rounds) {
-            let has_finished = || (begun.load(Ordering::Relaxed) > round).then_some(());
+        for (Program { name, begun, thread }, round) in self.programs.iter().zip(rounds) {
+            let has_finished = || {
+                assert!(!thread.is_finished(), "{name} has ended");
+                (begun.load(Ordering::Relaxed) > round).then_some(())
+            };
             wait_for(&format!("{name} finishes a round"), TIMEOUT, has_finished);
         }
     }

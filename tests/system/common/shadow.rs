@@ -5,8 +5,7 @@
 //! operations use few names and few offsets, near block boundaries, so that they often collide.
 //! Several mounts of one cluster take turns, so each must see the changes of the others.
 
-use std::fmt::Debug;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -23,7 +22,7 @@ const LONG: u64 = 9_000_000;
 
 /// One operation; names are numbers.
 #[derive(Clone, Debug)]
-enum Step {
+pub(crate) enum Step {
     Write { name: u64, writes: Vec<(u64, u64, u8)>, sync: bool },
     Append { name: u64, length: u64, byte: u8 },
     Read { name: u64, offset: u64, length: u64 },
@@ -48,7 +47,8 @@ pub(crate) fn compare(mounts: &[PathBuf], shadow: &Path, seed: u64, count: usize
     fs::create_dir(here(&mounts[0])).expect("made");
     let mut history = Vec::new();
     for number in 0..count {
-        let step = draw(&mut random);
+        let (name, other) = (random.below(NAMES), random.below(NAMES));
+        let step = draw(&mut random, name, other, LONG);
         let mount = here(&mounts[random.below(mounts.len() as u64) as usize]);
         history.push(step.clone());
         let (seen, expected) = (run(&mount, &step), run(shadow, &step));
@@ -85,15 +85,12 @@ fn brief(seen: &Seen) -> String {
     }
 }
 
-fn draw(random: &mut Random) -> Step {
-    fn one_of<T: Copy + Debug>(random: &mut Random, from: &[T]) -> T {
-        from[random.below(from.len() as u64) as usize]
-    }
-    let (name, other) = (random.below(NAMES), random.below(NAMES));
-    let offset = one_of(random, &OFFSETS);
+/// Draws a step on one or both names. One step in twenty has the length `long`.
+pub(crate) fn draw(random: &mut Random, name: u64, other: u64, long: u64) -> Step {
+    let offset = random.one_of(&OFFSETS);
     let length = match random.below(20) {
-        0 => LONG,
-        _ => one_of(random, &LENGTHS),
+        0 => long,
+        _ => random.one_of(&LENGTHS),
     };
     match random.below(16) {
         0..=3 => {
@@ -105,7 +102,7 @@ fn draw(random: &mut Random) -> Step {
             Step::Write { name, writes, sync: random.below(5) == 0 }
         }
         4 => Step::Append { name, length: 1 + random.below(9000), byte: random.below(256) as u8 },
-        5 => Step::Truncate { name, size: one_of(random, &SIZES) },
+        5 => Step::Truncate { name, size: random.one_of(&SIZES) },
         6..=8 => Step::Read { name, offset, length: 3 * length },
         9 => Step::Rename { from: name, to: other },
         10 => Step::Unlink { name },
@@ -113,7 +110,7 @@ fn draw(random: &mut Random) -> Step {
         12 | 13 => {
             let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
             let modes = [punch, punch, 0, libc::FALLOC_FL_KEEP_SIZE, libc::FALLOC_FL_ZERO_RANGE];
-            Step::Allocate { name, mode: one_of(random, &modes), offset, length }
+            Step::Allocate { name, mode: random.one_of(&modes), offset, length }
         }
         14 => Step::Copy { from: name, to: other },
         _ => Step::List,
@@ -128,11 +125,13 @@ fn errno(error: io::Error) -> i32 {
     error.raw_os_error().unwrap_or(-1)
 }
 
-fn path(dir: &Path, name: u64) -> PathBuf {
-    dir.join(format!("name {name}"))
+/// Each digit of a name is one component, so 12 is `name 1/name 2`.
+pub(crate) fn path(dir: &Path, name: u64) -> PathBuf {
+    name.to_string().chars().fold(dir.to_owned(), |dir, digit| dir.join(format!("name {digit}")))
 }
 
-fn perform(dir: &Path, step: &Step) -> io::Result<Vec<u8>> {
+/// Does a step below `dir`, and returns the data that it has read.
+pub(crate) fn perform(dir: &Path, step: &Step) -> io::Result<Vec<u8>> {
     match step {
         Step::Write { name, writes, sync } => {
             let file = writable(&path(dir, *name))?;
@@ -178,10 +177,14 @@ fn writable(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(false).open(path)
 }
 
-/// The size, then the content.
+/// Returns a file's size and then its content, or a directory's listing.
 fn read(path: &Path, offset: u64, length: u64) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
-    let size = file.metadata()?.len();
+    let metadata = file.metadata()?;
+    if metadata.is_dir() {
+        return list(path);
+    }
+    let size = metadata.len();
     let mut bytes = size.to_le_bytes().to_vec();
     let count = length.min(size.saturating_sub(offset));
     bytes.resize(8 + count as usize, 0);
@@ -204,8 +207,16 @@ fn list(dir: &Path) -> io::Result<Vec<u8>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let stat = entry.metadata()?;
-        lines.push(format!("{:?} {} {}\n", entry.file_name(), stat.len(), stat.nlink()));
+        lines.push(format!("{:?} {}\n", entry.file_name(), size_and_links(&stat)));
     }
     lines.sort_unstable();
     Ok(lines.concat().into_bytes())
+}
+
+/// Omits both numbers for a directory, where each filesystem counts in its own way.
+pub(crate) fn size_and_links(metadata: &Metadata) -> String {
+    match metadata.is_dir() {
+        true => "directory".to_owned(),
+        false => format!("size {}, links {}", metadata.len(), metadata.nlink()),
+    }
 }

@@ -1,0 +1,35 @@
+//! The cases in which the manual allows a mount to differ from a local filesystem. The calls avoid
+//! these cases, so no error is ever excused.
+//!
+//! | exception | page | how it is avoided |
+//! |---|---|---|
+//! | After a lost session, changes that conflict with another mount's are lost. | `mounting.md` | [`may_change_mounts`] |
+//! | An open, unlinked file does not survive a lost session. | `mounting.md` | [`survives_removal`] |
+//! | A removed symbolic link cannot be read through O_PATH. | `posix.md` | [`survives_removal`] |
+//! | A removed directory loses its extended attributes, which permission checks need. | `posix.md` | [`survives_removal`] |
+//! | An O_PATH file that another mount removes needs Linux 6.18, and the same leader. | `posix.md` | [`survives_removal`] |
+//! | A call that is in progress during three crashes can fail. | `mounting.md` | All calls end between two faults. |
+//! | Calls that race with another mount's can fail, or see old attributes. | `coherence.md` | A tree has one call at a time. |
+//! | Times come from several clocks. | `posix.md` | They are not compared. |
+
+use super::calls::Held;
+use super::plan::{Fault, Plan};
+use crate::common::has_linux;
+
+/// Returns true if a tree may be used through both mounts.
+pub(super) fn may_change_mounts(plan: &Plan) -> bool {
+    !loses_session(plan)
+}
+
+/// Returns true if a descriptor stays usable after its own mount or another one removes the file.
+pub(super) fn survives_removal(plan: &Plan, held: &Held, by_own_mount: bool) -> bool {
+    let kind = held.metadata.file_type();
+    if loses_session(plan) || kind.is_symlink() || (kind.is_dir() && held.has_xattrs()) {
+        return false;
+    }
+    !held.is_path_only || by_own_mount || (has_linux([6, 18]) && !plan.has(Fault::KillLeader))
+}
+
+fn loses_session(plan: &Plan) -> bool {
+    plan.has(Fault::CutUntilEvicted) || plan.has(Fault::PauseUntilEvicted)
+}
