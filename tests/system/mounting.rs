@@ -5,13 +5,22 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+use std::thread;
+use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, is_stopped, send, success, text};
 use crate::common::daemons::Mount;
 use crate::common::runner::{skip, tests};
+use crate::common::{stays, wait_for};
+
+const SOON: Duration = Duration::from_secs(60);
+const A_WHILE: Duration = Duration::from_millis(300);
 
 tests![
     a_replaced_mount_keeps_its_options,
+    a_read_only_mount_can_be_remounted_writable,
+    synchronous_changes_wait_for_the_monitors,
+    an_nfs_server_with_delegations_causes_one_warning,
     a_replaced_mount_repeats_no_metric,
     a_long_source_of_silent_monitors_is_mounted,
     a_user_namespace_can_mount
@@ -45,6 +54,51 @@ fn options_are_kept(mut cluster: Cluster) {
         remount(&at, "rw");
         fs::write(at.join("file"), "").expect("it is writable again");
     }
+}
+
+fn a_read_only_mount_can_be_remounted_writable() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    let at = cluster.mount_root_with("ro");
+    let refused = fs::write(at.join("file"), "").expect_err("it is read-only");
+    assert_eq!(refused.raw_os_error(), Some(libc::EROFS));
+    remount(&at, "rw");
+    fs::write(at.join("file"), "first").expect("it is writable");
+    Mount::of(&cluster, &at).crash();
+    fs::write(at.join("file"), "second").expect("it stays writable");
+}
+
+fn synchronous_changes_wait_for_the_monitors() {
+    let mut cluster = Cluster::of_monitors(1);
+    let monitor = cluster.unit_pid(&cluster.leader());
+    for option in ["dirsync", "sync"] {
+        let dir = cluster.mount_root_with(option).join(option);
+        fs::create_dir(&dir).expect("made");
+        fs::create_dir(dir.join("first")).expect("made");
+        fs::metadata(dir.join("second")).expect_err("the mount knows that the name is free");
+        send(monitor, libc::SIGSTOP);
+        wait_for("the monitor stops", SOON, || is_stopped(&monitor).then_some(()));
+        let change = thread::spawn(move || fs::create_dir(dir.join("second")));
+        stays("mkdir waits", A_WHILE, || !change.is_finished());
+        send(monitor, libc::SIGCONT);
+        change.join().expect("no panic").expect("made");
+    }
+}
+
+/// A thread with the name of the NFS server's threads stands in for it.
+fn an_nfs_server_with_delegations_causes_one_warning() {
+    if fs::read_to_string("/proc/sys/fs/leases-enable").expect("read").trim() != "1" {
+        skip("the sysctl fs.leases-enable is off");
+    }
+    let cluster = Cluster::new(3, 2, 1);
+    let warnings_after_use_by = |name: &str| {
+        let file = cluster.mnt().join("file");
+        let user = thread::Builder::new().name(name.to_owned()).spawn(|| fs::write(file, ""));
+        user.expect("started").join().expect("no panic").expect("written");
+        cluster.mount_log().matches("fs.leases-enable=0").count()
+    };
+    stays("there is no warning", A_WHILE, || warnings_after_use_by("editor") == 0);
+    wait_for("the mount warns", SOON, || (warnings_after_use_by("nfsd") > 0).then_some(()));
+    stays("there is one warning", A_WHILE, || warnings_after_use_by("nfsd") == 1);
 }
 
 fn a_replaced_mount_repeats_no_metric() {
