@@ -19,6 +19,7 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// nodev, noexec, noatime, nonempty, sync_on_close (closing a file waits until it is durable),
 /// dirsync (changes of names and attributes wait until they are durable), sync (writes do too),
 /// inode32 (for 32-bit programs), idmap (allow idmapped mounts, for containers),
+/// nowalguard (unsafe: open SQLite databases in WAL mode that another mount is using),
 /// snapshot=NAME (mount that snapshot read-only), snapdir=NAME or
 /// snapdir=off (rename or hide .snapshot), memory=SIZE (for buffers and caches), log=FILE,
 /// run_dir=DIR. Options in fstab that are meant for other programs (_netdev, nofail, x-…) are accepted.

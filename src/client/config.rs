@@ -47,6 +47,8 @@ pub(crate) struct View {
     pub(crate) snapdir: Snapdir,
     /// Whether changes of names and attributes are durable when their calls return.
     pub(crate) dirsync: bool,
+    /// Whether programs may open a SQLite database in WAL mode while another mount uses it.
+    pub(crate) no_wal_guard: bool,
 }
 
 /// The name of the directory that lists snapshots.

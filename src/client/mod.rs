@@ -76,6 +76,7 @@ pub use deferred_ops::delegations::DeferredOps;
 pub use deferred_ops::delegations::DeferredOps as Steps;
 pub use fs::Fs;
 pub use leases::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
+pub(crate) use locks::wal::WalFile;
 #[cfg(test)]
 pub(crate) use session::SessionRow;
 

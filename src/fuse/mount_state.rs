@@ -32,6 +32,7 @@ use super::reply::{Answer, Delivery, Reply};
 use super::retries::Retries;
 use super::translate::{self, Nodes, Numbers};
 use super::watch::Watch;
+use crate::client::WalFile;
 use crate::client::fs::{Fs, Handle, OpenMode, Place, Preparation, SetAttr};
 use crate::types::{Attr, Errno, FileKind, Ino};
 
@@ -81,6 +82,7 @@ pub(super) struct Entry {
     pub name_for: Duration,
     pub attr_for: Duration,
     name: NameKey,
+    wal_file: Option<WalFile>,
     /// The attributes of anything but a regular file. They are kept in case another mount removes
     /// the inode while the kernel uses it.
     kept: Option<Attr>,
@@ -90,7 +92,14 @@ impl Entry {
     /// Returns an entry without attributes, which the kernel may cache for `name_for`.
     pub(super) fn bare(node: INodeNo, kind: FileKind, name_for: Duration) -> Self {
         let attr = translate::bare(node, kind);
-        Self { attr, name_for, attr_for: NOT_BELIEVED, name: NameKey::default(), kept: None }
+        Self {
+            attr,
+            name_for,
+            attr_for: NOT_BELIEVED,
+            name: NameKey::default(),
+            wal_file: None,
+            kept: None,
+        }
     }
 }
 
@@ -151,7 +160,12 @@ impl Shared {
     /// Builds the entry for an inode that has `name` in `dir`.
     pub(super) fn named(&self, (dir, name): (Ino, &[u8]), attr: &Attr) -> Entry {
         let name_for = self.fs.tell_name(dir, name, Some(attr.ino));
-        Entry { name_for, name: NameKey::of(dir, name), ..self.unnamed(attr) }
+        Entry {
+            name_for,
+            name: NameKey::of(dir, name),
+            wal_file: WalFile::of(name),
+            ..self.unnamed(attr)
+        }
     }
 
     /// Builds the entry for an inode that the kernel has asked for by its number.
@@ -161,6 +175,7 @@ impl Shared {
             name_for: NOT_BELIEVED,
             attr_for: self.fs.tell_attr(attr),
             name: NameKey::default(),
+            wal_file: None,
             kept: (attr.kind != FileKind::Regular && !attr.ino.is_past()).then(|| attr.clone()),
         }
     }
@@ -169,6 +184,7 @@ impl Shared {
     pub(super) fn looked_up(&self, entry: &Entry) {
         self.known.looked_up(&entry.attr, entry.name);
         drop(self.releasing.lock());
+        self.fs.locks.wal.mark(self.nodes.ino(entry.attr.ino), entry.wal_file);
         if let Some(attr) = &entry.kept {
             self.fs.may_lose(attr.clone());
         }
@@ -229,6 +245,7 @@ impl Shared {
     pub(super) fn release_unless_known(&self, ino: Ino) {
         let (node, _releasing) = (self.nodes.node(ino), self.releasing.lock());
         if !self.known.knows(node) {
+            self.fs.locks.wal.unmark(ino, || self.known.knows(node));
             self.fs.forget(ino);
         }
     }
@@ -305,6 +322,7 @@ impl Shared {
         let (told, attr_for) = (self.nodes.attr(attr), self.fs.tell_attr(attr));
         let key = name.map(|(dir, name)| NameKey::of(dir, name));
         self.known.looked_up(&told, key.unwrap_or_default());
+        self.fs.locks.wal.mark(attr.ino, name.and_then(|(_, name)| WalFile::of(name)));
         let ((handle, pages), generation) = (opened, self.nodes.generation(told.ino));
         let delivery = reply.send(|reply| {
             reply.created_with_ttls(&attr_for, &name_for, &told, generation, handle, pages);

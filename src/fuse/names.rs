@@ -9,6 +9,7 @@ use super::metrics::Kind;
 use super::reader::Reader;
 use super::reply::Answer;
 use super::translate;
+use crate::client::WalFile;
 use crate::client::fs::{Caller, NewInode};
 use crate::types::{Attr, Errno};
 
@@ -111,8 +112,11 @@ pub(super) fn rename(
             my.unless_removed(&[dir, new_dir], renamed).await
         };
         answer!(reply, renamed.await, |moved| {
-            for (ino, name) in moved.into_iter().zip([names.1, names.0]) {
-                my.known.renamed(my.nodes.node(ino), name);
+            for (ino, (key, name)) in
+                moved.into_iter().zip([(names.1, &new_name), (names.0, &name)])
+            {
+                my.known.renamed(my.nodes.node(ino), key);
+                my.fs.locks.wal.mark(ino, WalFile::of(name));
             }
             reply.ok();
         });

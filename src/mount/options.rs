@@ -130,6 +130,7 @@ pub(crate) const TABLE: &[(&str, Enforcer, Syntax)] = &[
     // OkapiFS's own options.
     ("sync_on_close", Client, Switch(|to| to.sync_on_close = true)),
     ("inode32", Client, Switch(|to| to.inode32 = true)),
+    ("nowalguard", Client, Switch(|to| to.view.no_wal_guard = true)),
     ("snapshot", Client, Checked(Options::set_snapshot)),
     ("snapdir", Client, Checked(Options::set_snapdir)),
     ("memory", Client, Checked(Options::set_memory)),

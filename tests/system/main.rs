@@ -56,6 +56,7 @@ mod snapshots;
 mod threads;
 mod upgrade;
 mod volumes;
+mod wal;
 
 use std::process::ExitCode;
 
@@ -101,6 +102,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("agent", agent::TESTS),
     ("rescue", rescue::TESTS),
     ("volumes", volumes::TESTS),
+    ("wal", wal::TESTS),
     ("restore", restore::TESTS),
     ("snapshots", snapshots::TESTS),
     ("policies", policies::TESTS),

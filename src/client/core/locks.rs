@@ -102,6 +102,20 @@ impl OwnLocks {
         self.holders.contains_key(&(kind, owner))
     }
 
+    /// Returns true if any owner has an fcntl(2) lock in the range.
+    pub(crate) fn has_posix_lock(&self, range: LockRange) -> bool {
+        self.holders.iter().any(|((kind, _), held)| {
+            *kind == LockKind::Posix && held.ranges.within(range).next().is_some()
+        })
+    }
+
+    /// Returns the handles of the owners that have an exclusive lock.
+    pub(crate) fn writers(&self) -> impl Iterator<Item = Handle> {
+        let writes =
+            |held: &&Held| held.ranges.against(LockRange::WHOLE, LockMode::Shared).is_some();
+        self.holders.values().filter(writes).flat_map(|held| &held.handles).copied()
+    }
+
     pub(crate) fn handles(&self) -> BTreeSet<Handle> {
         self.holders.values().flat_map(|held| &held.handles).copied().collect()
     }

@@ -145,6 +145,7 @@ impl Fs {
 
     fn restore(&self) {
         self.removed.inherit();
+        self.locks.wal.inherit();
         self.root_seen.attr.lock().inherit();
         self.root_seen.space.lock().inherit();
         self.recovery.inherit();

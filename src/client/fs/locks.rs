@@ -1,9 +1,12 @@
 //! File locking operations: flock(2) and fcntl(2).
 
+use std::sync::atomic::Ordering;
+
 use bincode::{Decode, Encode};
 
 use super::{Fs, Handle};
 use crate::client::locks::Granted;
+use crate::client::locks::wal::WalFile;
 use crate::client::session::unpack;
 use crate::types::{Conflict, Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest};
 use crate::wire::queries::{Answer, Query};
@@ -35,8 +38,13 @@ impl Fs {
         let request = lock.request(ino);
         self.locks.make_way(&request).await;
         self.locks.settle(ino).await;
-        let found =
-            unpack!(Answer::Lock, self.session.query(Query::Lock { session, request }).await)?;
+        let is_guarded = self.guards_wal() && self.locks.wal.covers(&request);
+        let mode = if is_guarded { Some(LockMode::Exclusive) } else { request.mode };
+        let query = Query::Lock { session, request: LockRequest { mode, ..request } };
+        let found = match unpack!(Answer::Lock, self.session.query(query).await)? {
+            Some(found) if is_guarded => self.locks.wal.report((session, handle), &request, found),
+            found => found,
+        };
         let shown_pid = |lock: &Conflict| if lock.session == session { lock.pid } else { 0 };
         Ok(found.map(|conflict| Conflict { pid: shown_pid(&conflict), ..conflict }))
     }
@@ -50,13 +58,37 @@ impl Fs {
         if ino.is_past() && lock.mode != Some(LockMode::Exclusive) {
             return Ok(self.locks.unrecorded(handle));
         }
-        self.locks.set(handle, lock.request(ino), wait).await
+        self.locks.set(handle, lock.request(ino), wait, self.guards_wal()).await
     }
 
     /// Releases all fcntl(2) locks that a process has on a file, because it has closed one of its
     /// descriptors.
     pub async fn drop_locks(&self, ino: Ino, owner: LockOwner) {
         self.locks.process_closes(ino, owner).await;
+    }
+
+    /// Fails if the name is a [`WalFile`] of a database on which a program has lost its lock.
+    pub(in crate::client) async fn may_remove_wal(
+        &self,
+        parent: Ino,
+        name: &[u8],
+    ) -> Result<(), Errno> {
+        let Some((_, database)) = WalFile::parse(name) else { return Ok(()) };
+        let mut lost = self.files.all_open();
+        lost.retain(|open| open.is_lost.load(Ordering::Relaxed));
+        if lost.is_empty() || matches!(database, b"" | b"." | b"..") {
+            return Ok(());
+        }
+        let lookup = Query::Lookup { parent, name: database.to_vec() };
+        match unpack!(Answer::Attr, self.session.query_cached(lookup).await) {
+            Ok(attr) if lost.iter().any(|open| open.file.ino == attr.ino) => Err(Errno::Io),
+            Ok(_) | Err(Errno::NotFound) => Ok(()),
+            Err(errno) => Err(errno),
+        }
+    }
+
+    fn guards_wal(&self) -> bool {
+        !self.started().view.no_wal_guard
     }
 }
 

@@ -182,6 +182,7 @@ impl Fs {
             if self.session.journal.receipt(Step::Name).is_some() {
                 return Ok(());
             }
+            self.may_remove_wal(parent, name).await?;
             let _losing = self.keep_what_is_open(parent, name).await?;
             let op = Op::Unlink { parent, name: name.to_vec() };
             let removed = unpack!(Reply::Removed, self.session.mutate(session, op).await)?;

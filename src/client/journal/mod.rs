@@ -90,6 +90,8 @@ pub(crate) enum Table {
     SnapshotGeneration,
     // Tables that were added after 0.2.0.
     LastWrites,
+    WalFiles,
+    WalHandles,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.

@@ -20,9 +20,12 @@
 //!
 //! **Lost locks.** Locks end with their session, without the programs knowing. As on NFS, every
 //! handle through which a lock was taken then fails with EIO until it is closed.
+//!
+//! [`wal`] has the special rules for SQLite databases in WAL mode.
 
 mod rows;
 mod waits;
+pub(crate) mod wal;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,7 +37,8 @@ use tokio::runtime;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 
 use self::rows::{ClosedOwner, Undo};
-use self::waits::Waits;
+use self::waits::{Waiter, Waits};
+use self::wal::{Verdict, WalGuard};
 use super::files::Files;
 use super::fs::args::Handle;
 use super::session::Session;
@@ -43,7 +47,7 @@ use crate::client::core::lock_history::{LockHistory, WasHeld};
 use crate::client::core::locks::OwnLocks;
 use crate::client::journal::mutations::LockRow;
 use crate::env::task;
-use crate::types::{Errno, Ino, LockKind, LockOwner, LockRange, LockRequest, SessionId};
+use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
 use crate::wire::locks::SetLock;
 use crate::wire::metadata::Request;
 use crate::wire::mutations::Op;
@@ -55,6 +59,7 @@ pub(crate) struct Locks {
     session: Arc<Session>,
     files: Arc<Files>,
     pub(super) waits: Arc<Waits>,
+    pub(crate) wal: WalGuard,
     /// The files on which a local program holds or wants a lock.
     table: Mutex<HashMap<Ino, Arc<FileLocks>>>,
     /// Lock this after `FileLocks::own`, and before the table in `Files`.
@@ -78,11 +83,21 @@ const READS_AHEAD: usize = 8;
 /// A guard that gives its holder the turn to change a file's locks.
 type Turn = OwnedMutexGuard<()>;
 
+/// The outcome of an attempt to change a lock.
+enum Attempt {
+    Granted(Granted),
+    /// Another lock is in the way, and the program may wait for it.
+    Blocked,
+    /// The [`WalGuard`] allows neither the lock nor a wait.
+    Refused,
+}
+
 impl Locks {
     /// Creates an empty lock table. Must be called in a tokio runtime.
     pub(crate) fn new(session: Arc<Session>, files: Arc<Files>) -> Arc<Self> {
         Arc::new(Self {
             waits: Waits::new(Arc::clone(&session)),
+            wal: WalGuard::new(Arc::clone(&session), Arc::clone(&files)),
             session,
             files,
             table: Mutex::default(),
@@ -98,20 +113,24 @@ impl Locks {
         handle: Handle,
         request: LockRequest,
         wait: bool,
+        guards_wal: bool,
     ) -> Result<Granted, Errno> {
-        if !wait || request.mode.is_none() {
+        let mut waiter = (wait && request.mode.is_some()).then(|| self.waits.waiter(request));
+        if waiter.is_none() {
             self.make_way(&request).await;
-            return self.attempt(handle, request, None).await;
         }
-        let mut waiter = self.waits.waiter(request);
         loop {
-            match self.attempt(handle, request, Some(waiter.ticket())).await {
-                Err(Errno::WouldBlock) => waiter.wait().await?,
-                Ok(granted) => {
-                    waiter.mark_granted();
+            let ticket = waiter.as_ref().map(Waiter::ticket);
+            match (self.attempt(handle, request, ticket, guards_wal).await?, &mut waiter) {
+                (Attempt::Granted(granted), waiter) => {
+                    waiter.iter_mut().for_each(Waiter::mark_granted);
                     return Ok(granted);
                 }
-                Err(errno) => return Err(errno),
+                (Attempt::Blocked, Some(waiter)) => waiter.wait().await?,
+                (Attempt::Blocked | Attempt::Refused, _) => {
+                    self.wal.refused(handle, &request);
+                    return Err(Errno::WouldBlock);
+                }
             }
         }
     }
@@ -210,12 +229,16 @@ impl Locks {
     pub(crate) fn lost(&self, session: SessionId) {
         let files: Vec<_> =
             self.table.lock().iter().map(|(ino, file)| (*ino, Arc::clone(file))).collect();
+        if files.iter().any(|(_, file)| file.own.lock().has_any_of(session)) {
+            self.wal.fail_logs();
+        }
         for (ino, file) in files {
             let mut own = file.own.lock();
             if !own.has_any_of(session) {
                 continue;
             }
             self.note_change(ino, session);
+            self.wal.note_lost_writers(ino, &own);
             for handle in own.lost(session) {
                 log::error!(
                     "inode {ino}: a program's lock was lost with the session; the program gets EIO"
@@ -250,10 +273,11 @@ impl Locks {
         handle: Handle,
         request: LockRequest,
         ticket: Option<u64>,
-    ) -> Result<Granted, Errno> {
+        guards_wal: bool,
+    ) -> Result<Attempt, Errno> {
         loop {
             let session = self.session.when_recovered().await;
-            let outcome = self.attempt_in(session, handle, request, ticket).await;
+            let outcome = self.attempt_in(session, handle, request, ticket, guards_wal).await;
             if !self.session.was_not_applied(session, &outcome) {
                 return outcome;
             }
@@ -266,7 +290,8 @@ impl Locks {
         handle: Handle,
         request: LockRequest,
         ticket: Option<u64>,
-    ) -> Result<Granted, Errno> {
+        guards_wal: bool,
+    ) -> Result<Attempt, Errno> {
         let file = Arc::clone(self.table.lock().entry(request.ino).or_default());
         let turn = Arc::clone(&file.order).lock_owned().await;
         if file.own.lock().is_met(&request) {
@@ -277,30 +302,59 @@ impl Locks {
         if self.session.id() != session {
             return Err(Errno::Stale);
         }
-        if file.own.lock().is_met(&request) {
-            let (locks, turn, undo) = (Arc::clone(self), Some(turn), Vec::new());
-            return Ok(Granted { locks, file, turn, handle, session, undo });
+        let (locks, turn) = (Arc::clone(self), Some(turn));
+        let granted = Granted { locks, file, turn, handle, session, undo: Vec::new() };
+        if granted.file.own.lock().is_met(&request) {
+            return Ok(Attempt::Granted(granted));
         }
+        let verdict = self.wal.judge(&granted.file.own.lock(), handle, &request, guards_wal);
         let (tell, told) = oneshot::channel();
         let locks = Arc::clone(self);
         // A separate task, so that it completes even if the caller is cancelled. The `Granted` is
         // then dropped unused, either here or in the channel.
         vital::spawn(async move {
-            let (steps, undo) = {
-                let own = file.own.lock();
-                (own.steps(&request), request.mode.map_or(Vec::new(), |_| own.undo(&request)))
-            };
-            if ticket.is_some() {
-                locks.session.journal.put(request.ino, &Undo(session, handle, undo.clone()));
-            }
-            let changed = locks.change(&file, (session, handle), &steps, ticket).await;
-            if changed.is_err() {
-                locks.session.journal.remove::<Undo>(request.ino);
-            }
-            let turn = Some(turn);
-            drop(tell.send(changed.map(|()| Granted { locks, file, turn, handle, session, undo })));
+            drop(tell.send(locks.carry_out(granted, request, ticket, verdict).await));
         });
         told.await.unwrap_or(Err(Errno::Io))
+    }
+
+    /// Sends a request to the monitors. `granted` holds the turn, and has nothing to undo yet.
+    async fn carry_out(
+        &self,
+        mut granted: Granted,
+        request: LockRequest,
+        ticket: Option<u64>,
+        verdict: Verdict,
+    ) -> Result<Attempt, Errno> {
+        let first = match verdict {
+            Verdict::Ordinary => request,
+            Verdict::ExclusiveFirst => LockRequest { mode: Some(LockMode::Exclusive), ..request },
+            Verdict::Refused => return Ok(Attempt::Refused),
+        };
+        let (session, handle, downgrades) = (granted.session, granted.handle, first != request);
+        let (steps, undo) = {
+            let own = granted.file.own.lock();
+            (own.steps(&first), request.mode.map_or(Vec::new(), |_| own.undo(&request)))
+        };
+        if ticket.is_some() || downgrades {
+            self.session.journal.put(request.ino, &Undo(session, handle, undo.clone()));
+        }
+        if let Err(errno) = self.change(&granted.file, (session, handle), &steps, ticket).await {
+            self.session.journal.remove::<Undo>(request.ino);
+            if errno == Errno::WouldBlock && verdict == Verdict::ExclusiveFirst {
+                self.wal.log_other_mount(request.ino);
+            }
+            return match errno {
+                Errno::WouldBlock if downgrades => Ok(Attempt::Refused),
+                Errno::WouldBlock => Ok(Attempt::Blocked),
+                errno => Err(errno),
+            };
+        }
+        granted.undo = undo;
+        if downgrades {
+            self.change(&granted.file, (session, handle), &[request], None).await?;
+        }
+        Ok(Attempt::Granted(granted))
     }
 
     /// Asks the monitors for these changes and remembers those that they made. Returns the outcome

@@ -23,7 +23,7 @@ stories! { a_session_is_handed_over:
 }
 
 impl Client<'_> {
-    async fn hand_over(&self, new: &Self, meanwhile: impl Future) {
+    pub(super) async fn hand_over(&self, new: &Self, meanwhile: impl Future) {
         let (frozen, dump) = soon(freeze(&self.fs)).await;
         new.fs.inherit(&dump, self.fs.share_run_lock().unwrap()).await;
         frozen.give_up();

@@ -29,4 +29,5 @@ mod recovery;
 mod replacing;
 mod servers;
 mod tap;
+mod wal;
 mod writing;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::join;
 use tokio::time::sleep;
 
-use crate::client::Fs;
 use crate::client::fs::{Allocate, Handle, Lock, Place, SetAttr};
+use crate::client::{Fs, WalFile};
 use crate::env::sim::process;
 use crate::sim::cluster::{Cluster, Mount, Shape};
 use crate::sim::faults::{Fault, Kind};
@@ -86,6 +86,34 @@ fn a_kill_at_any_point_changes_content_once() {
             mount.thread().release(handle).await;
             assert!(read(other, ino).await == [&[1; 10][..], &[0; 8290], &[3; 700]].concat());
             assert_eq!(request!(other, getattr(ino).await).unwrap().mode, 0o600);
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_kill_at_any_point_keeps_a_wal_database_on_one_mount() {
+    async fn join(mount: &Mount, ino: Ino) -> (Handle, Result<(), Errno>) {
+        let open = move |fs: Arc<Fs>| async move {
+            fs.locks.wal.mark(ino, Some(WalFile::Index));
+            fs.open(ino, READ_WRITE).await
+        };
+        let handle = mount.thread().request(open).await.unwrap();
+        let (owner, range) = (LockOwner(handle.0), LockRange { start: 128, end: 128 });
+        let lock =
+            Lock { kind: LockKind::Posix, owner, pid: 1, range, mode: Some(LockMode::Shared) };
+        (handle, request!(mount, set_lock(handle, lock, false).await.map(|granted| granted.keep())))
+    }
+    scenario(Shape::SMALL, async |cluster| {
+        at_every_kill_point(cluster, async |mount, other, dir| {
+            let (ino, _) = create(other, dir, "db-shm").await;
+            let (theirs, joined) = join(other, ino).await;
+            assert_eq!((joined, join(mount, ino).await.1), (Ok(()), Err(Errno::WouldBlock)));
+            other.thread().release(theirs).await;
+            other.fs().unwrap().locks.settle(ino).await;
+            join(mount, ino).await.1.expect("the database is free");
+            join(mount, ino).await.1.expect("the first lock was downgraded");
+            assert_eq!(join(other, ino).await.1, Err(Errno::WouldBlock));
         })
         .await;
     });

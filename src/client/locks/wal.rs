@@ -1,0 +1,226 @@
+//! Keeps a SQLite database in WAL mode on one mount at a time.
+//!
+//! The users of such a database map its index, `NAME-shm`. Two kernels do not keep a mapping
+//! coherent, so two mounts would overwrite each other's commits. Every user read-locks the index's
+//! [`USERS_BYTE`]. The first user write-locks that byte beforehand, and resets the index.
+//!
+//! 1. A mount's first lock on the byte is exclusive, and is then downgraded if the program wanted a
+//!    read lock. Such a request never waits.
+//! 2. F_GETLK reports another session's lock on the byte as a write lock, so SQLite tries again.
+//! 3. A handle that has found another user skips the reset, so its read lock cannot be the mount's
+//!    first. That user may have died in between and left a stale index, which hides commits.
+//! 4. Handles of `NAME-wal` carry no lock, so they fail when the mount loses any lock. A writer
+//!    that has lost its lock still maps the index, so no first lock is granted until it closes.
+//! 5. The last user removes both files, and ignores errors. That removal fails if the user's lock on
+//!    `NAME` is lost, because the files may hold another mount's commits by then.
+//!
+//! The option `nowalguard` turns off rules 1 to 3.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bincode::{Decode, Encode};
+use parking_lot::Mutex;
+
+use crate::client::core::locks::OwnLocks;
+use crate::client::files::Files;
+use crate::client::fs::args::Handle;
+use crate::client::journal::{JournaledMap, tables};
+use crate::client::session::Session;
+use crate::types::{Conflict, Ino, LockKind, LockMode, LockRange, LockRequest, SessionId};
+
+const USERS_BYTE: LockRange = LockRange { start: 128, end: 128 };
+/// The least time between two log lines about one index. SQLite tries a hundred times.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A file that SQLite keeps beside a database.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+pub(crate) enum WalFile {
+    Index,
+    Log,
+}
+
+impl WalFile {
+    /// Returns the kind of file that has this name, and the name of its database.
+    pub(crate) fn parse(name: &[u8]) -> Option<(Self, &[u8])> {
+        match name.split_last_chunk()? {
+            (database, b"-shm") => Some((Self::Index, database)),
+            (database, b"-wal") => Some((Self::Log, database)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn of(name: &[u8]) -> Option<Self> {
+        Self::parse(name).map(|(kind, _)| kind)
+    }
+}
+
+/// Why an open handle of an index restricts the mount's first lock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
+enum Hazard {
+    SkipsReset,
+    LostWriter(Ino),
+}
+
+tables! {
+    WalFiles: Ino => WalFile,
+    WalHandles: u64 => Hazard,
+}
+
+/// How a request for a lock proceeds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Verdict {
+    Ordinary,
+    ExclusiveFirst,
+    Refused,
+}
+
+pub(crate) struct WalGuard {
+    session: Arc<Session>,
+    files: Arc<Files>,
+    /// A lock request carries no name, so files are marked when the kernel learns their names.
+    marks: Mutex<JournaledMap<WalFile>>,
+    /// The entries of closed handles do not count, and leave when another is added.
+    hazards: Mutex<JournaledMap<Hazard>>,
+    logged: Mutex<HashMap<Ino, Duration>>,
+}
+
+impl WalGuard {
+    pub(super) fn new(session: Arc<Session>, files: Arc<Files>) -> Self {
+        Self {
+            marks: Mutex::new(JournaledMap::new(&session.journal)),
+            hazards: Mutex::new(JournaledMap::new(&session.journal)),
+            logged: Mutex::default(),
+            session,
+            files,
+        }
+    }
+
+    pub(crate) fn inherit(&self) {
+        self.marks.lock().inherit();
+        self.hazards.lock().inherit();
+    }
+
+    /// Call this after counting the kernel's lookup, and before replying to it.
+    pub(crate) fn mark(&self, ino: Ino, kind: Option<WalFile>) {
+        if let Some(kind) = kind.filter(|_| !ino.is_past()) {
+            self.marks.lock().insert(ino, kind);
+        }
+    }
+
+    /// Drops the mark of a file that the kernel has forgotten, unless it `is_known` again.
+    pub(crate) fn unmark(&self, ino: Ino, is_known: impl FnOnce() -> bool) {
+        let mut marks = self.marks.lock();
+        if marks.contains_key(&ino) && !is_known() {
+            marks.remove(ino);
+        }
+    }
+
+    /// Returns true if the request locks exactly the [`USERS_BYTE`] of an index.
+    pub(crate) fn covers(&self, request: &LockRequest) -> bool {
+        (request.kind, request.range) == (LockKind::Posix, USERS_BYTE)
+            && request.mode.is_some()
+            && self.is_marked(request.ino, WalFile::Index)
+    }
+
+    /// Decides on a request that has its turn. `is_on` is false with `nowalguard`.
+    pub(super) fn judge(
+        &self,
+        own: &OwnLocks,
+        handle: Handle,
+        request: &LockRequest,
+        is_on: bool,
+    ) -> Verdict {
+        if !self.covers(request) || own.has_posix_lock(USERS_BYTE) {
+            return Verdict::Ordinary;
+        }
+        let hazards = self.hazards.lock();
+        let has_lost_writer = hazards.iter().any(|(writer, hazard)| {
+            *hazard == Hazard::LostWriter(request.ino) && self.files.is_open(Handle(*writer))
+        });
+        if has_lost_writer {
+            self.log(
+                request.ino,
+                "a local program that lost its locks has it open; restart that program",
+            );
+            Verdict::Refused
+        } else if !is_on {
+            Verdict::Ordinary
+        } else if request.mode == Some(LockMode::Shared) && hazards.contains_key(&handle.0) {
+            Verdict::Refused
+        } else if self.session.read_only() {
+            // Such a client cannot take an exclusive lock, and cannot overwrite a commit either.
+            Verdict::Ordinary
+        } else {
+            Verdict::ExclusiveFirst
+        }
+    }
+
+    /// Records that a program is about to get EAGAIN.
+    pub(super) fn refused(&self, handle: Handle, request: &LockRequest) {
+        if request.mode == Some(LockMode::Exclusive) && self.covers(request) {
+            self.add_hazard(handle, Hazard::SkipsReset);
+        }
+    }
+
+    /// Returns the answer to an F_GETLK in `session`, given another owner's lock on the byte.
+    pub(crate) fn report(
+        &self,
+        (session, handle): (SessionId, Handle),
+        request: &LockRequest,
+        found: Conflict,
+    ) -> Option<Conflict> {
+        if found.session != session {
+            self.log_other_mount(request.ino);
+            return Some(Conflict { mode: LockMode::Exclusive, ..found });
+        }
+        if found.mode == LockMode::Shared {
+            self.add_hazard(handle, Hazard::SkipsReset);
+        }
+        request.mode?.excludes(found.mode).then_some(found)
+    }
+
+    /// Remembers the writers of an index whose locks are about to be dropped with their session.
+    pub(super) fn note_lost_writers(&self, ino: Ino, own: &OwnLocks) {
+        if self.is_marked(ino, WalFile::Index) {
+            own.writers().for_each(|handle| self.add_hazard(handle, Hazard::LostWriter(ino)));
+        }
+    }
+
+    pub(super) fn fail_logs(&self) {
+        for open in self.files.all_open() {
+            if self.is_marked(open.file.ino, WalFile::Log) {
+                self.files.lose(open.handle);
+            }
+        }
+    }
+
+    pub(super) fn log_other_mount(&self, ino: Ino) {
+        self.log(ino, "another mount has it open; close it there, or use journal_mode=DELETE");
+    }
+
+    fn is_marked(&self, ino: Ino, kind: WalFile) -> bool {
+        self.marks.lock().get(&ino) == Some(&kind)
+    }
+
+    fn add_hazard(&self, Handle(handle): Handle, hazard: Hazard) {
+        let mut hazards = self.hazards.lock();
+        let closed = hazards.keys().copied().filter(|it| !self.files.is_open(Handle(*it)));
+        for closed in Vec::from_iter(closed) {
+            hazards.remove(closed);
+        }
+        if !matches!(hazards.get(&handle), Some(Hazard::LostWriter(_))) {
+            hazards.insert(handle, hazard);
+        }
+    }
+
+    fn log(&self, ino: Ino, reason: &str) {
+        let (mut logged, now) = (self.logged.lock(), self.session.monotonic());
+        logged.retain(|_, at| now < *at + LOG_INTERVAL);
+        logged.entry(ino).or_insert_with(|| {
+            log::warn!("inode {ino}: a SQLite database in WAL mode is refused, because {reason}");
+            now
+        });
+    }
+}
