@@ -121,9 +121,10 @@ impl SharedMount {
             .arg(&cluster.config_dir)
             .arg("--ready")
             .arg(&self.run_file);
-        // An engine may have left empty directories here while nothing was mounted.
+        // An engine may have left empty directories here while nothing was mounted. Containers in
+        // user namespaces need `idmap`, which cannot be added later.
         command
-            .args(["-o", "nodev,nonempty"])
+            .args(["-o", "nodev,nonempty,idmap"])
             .args(self.options.iter().flat_map(|list| ["-o", list]));
         command.arg("--").arg(format!("{}:{subtree}", cluster.monitors.join(","))).arg(&self.at);
         let cgroups = Arc::clone(&self.cgroups);
