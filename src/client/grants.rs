@@ -111,10 +111,7 @@ impl Grants {
     /// Records the grant that came with a newly created file.
     pub(crate) fn created(self: &Arc<Self>, file: &Arc<File>, attr: Attr, creator: SessionId) {
         let mut state = file.state.lock();
-        if !matches!(state.grant, Grant::None)
-            || self.session.id() != creator
-            || self.session.is_revoked()
-        {
+        if !matches!(state.grant, Grant::None) || self.session.id() != creator {
             // Either another program opened the file before the reply to its creation arrived, or
             // the session was lost together with the grant.
             return;
@@ -197,9 +194,7 @@ impl Grants {
             let mut state = file.state.lock();
             let result = match reply {
                 // Whatever the reply says, the grant has ended with its session.
-                _ if grants.session.id() != session || grants.session.is_revoked() => {
-                    Err(Errno::Stale)
-                }
+                _ if grants.session.id() != session => Err(Errno::Stale),
                 Ok(Reply::Inode(attr)) => {
                     grants.granted(&file, &mut state, attr, session);
                     Ok(begin_use(&file, &mut state))

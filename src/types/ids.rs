@@ -197,6 +197,11 @@ impl SessionId {
     pub(crate) fn incarnation(self) -> Incarnation {
         OpSeq(self.0).incarnation()
     }
+
+    /// Returns an ID of the same incarnation that no session ever gets.
+    pub(crate) fn stand_in(self) -> Self {
+        Self(self.0 | ((1 << INCARNATION_SHIFT) - 1))
+    }
 }
 
 impl Incarnation {

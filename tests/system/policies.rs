@@ -61,7 +61,8 @@ fn a_revoked_mount_parks_its_data_and_fails_syncs() {
     let (ino, dir) = (file.metadata().expect("there").ino(), File::open(&guest).expect("opened"));
     without_servers(&cluster, || {
         file.write_all(b"unsaved").expect("buffered");
-        cluster.have_done(&["client", "revoke", "guest"]);
+        // The command may complain that the servers' backups lack the revocation.
+        cluster.okapifs(&["client", "revoke", "guest"]);
     });
     dir.sync_data().expect_err("the data is not durable");
     file.sync_all().expect_err("the data is not durable");

@@ -41,7 +41,6 @@ pub(crate) struct Contact {
     /// When the latest renewal that got any reply was sent.
     last_answered: Duration,
     stage: Stage,
-    is_revoked: bool,
 }
 
 /// `since` is the time at which the mount learned that it had lost the last session in which it
@@ -64,14 +63,7 @@ impl Contact {
     /// The first session of a mount. It has no lease until it is [renewed](Self::renewed).
     pub(crate) fn new(session: SessionId) -> Self {
         let (lease_end, shared_term_end, last_answered) = Default::default();
-        Self {
-            session,
-            lease_end,
-            shared_term_end,
-            last_answered,
-            stage: Stage::Working,
-            is_revoked: false,
-        }
+        Self { session, lease_end, shared_term_end, last_answered, stage: Stage::Working }
     }
 
     /// The session of an earlier process, which may have been recovering since `lost_at`.
@@ -142,17 +134,9 @@ impl Contact {
         *self = Self { stage: Stage::Forgetting { ended: self.session, since }, ..Self::new(next) };
     }
 
-    /// The monitors have ended the session and refuse to open another. The mount recovers as usual,
-    /// which parks its unsaved data. Returns false if this was known already.
-    pub(crate) fn revoked(&mut self, now: Duration) -> bool {
-        if !self.is_revoked {
-            self.replaced(self.session, now);
-        }
-        !std::mem::replace(&mut self.is_revoked, true)
-    }
-
+    /// Returns true if the session is only a stand-in, because the monitors refuse to open one.
     pub(crate) fn is_revoked(&self) -> bool {
-        self.is_revoked
+        self.session == self.session.stand_in()
     }
 
     /// Everything that `session` held has been dropped or set aside.

@@ -6,8 +6,8 @@
 //!
 //! All unsaved data of a file is one change, which takes the place of its last write. It moves in
 //! two cases. It precedes a removal of content that followed its first write, because it may hold
-//! the copy. And it follows the last change of its name, because a lost rename means that the file
-//! is not ours.
+//! the copy. But it always follows the last change of its name, because a lost rename means that
+//! the file is not ours.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::RangeInclusive;

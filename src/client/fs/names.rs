@@ -69,7 +69,7 @@ impl Fs {
             if let Some(attr) = self.changed_earlier(Step::Name).await {
                 return Ok(attr);
             }
-            let ino = self.session.next_inode().await;
+            let ino = self.session.next_inode().await?;
             let delegate = new.kind == FileKind::Directory && self.may_defer();
             self.new_inode(session, creation(caller, (parent, name), ino, new, delegate)).await
         };
@@ -138,7 +138,7 @@ impl Fs {
             // fail.
             return Err(Errno::Io);
         }
-        let ino = self.session.next_inode().await;
+        let ino = self.session.next_inode().await?;
         let file = self.files.get(ino);
         // The next process must pin the file, even if this one never learns that it was created.
         early.inspect(|handle| journal.add_handle(*handle, ino, open));
@@ -237,7 +237,7 @@ impl Fs {
             if !self.session.knows_whiteouts() {
                 return Err(Errno::Invalid);
             }
-            let (ino, Caller { uid, gid, .. }) = (self.session.next_inode().await, owner);
+            let (ino, Caller { uid, gid, .. }) = (self.session.next_inode().await?, owner);
             let whiteout = Whiteout { ino, uid, gid, replaces: mode.replaces() };
             self.rename_in(session, names, RenameMode::Whiteout(whiteout)).await
         };

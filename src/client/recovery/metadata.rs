@@ -27,7 +27,10 @@ impl Retimed {
     /// Keeps the replay's own times from looking like another client's work.
     pub(super) fn rebase(&self, lost: &mut LostAttrs, is: &Attr) {
         if self.0.lock().contains(&is.ino) {
-            (lost.base.ctime, lost.base.mtime) = (is.ctime, is.mtime);
+            lost.base.ctime = is.ctime;
+            if is.kind == FileKind::Directory {
+                lost.base.mtime = is.mtime;
+            }
         }
     }
 }
@@ -86,7 +89,7 @@ impl Recovery {
     }
 
     /// Takes the place of [`Op::RedoAttrs`] below level 5. It can undo a change that another client
-    /// makes between its two requests.
+    /// makes while the replay runs.
     async fn compare_then_set(
         &self,
         session: SessionId,

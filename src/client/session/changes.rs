@@ -169,6 +169,9 @@ impl Session {
         let (now, losses_before) = (self.monotonic(), self.losses().count());
         let last =
             ops.iter().map(|op| self.deferred.lock().begin(op, session, now)).fold(0, Ord::max);
+        // During a recovery only replayed data is committed, and the replay waits for that.
+        let is_commit = |op: &Op| matches!(op, Op::Commit(_));
+        let last = if self.is_recovering() && ops.iter().any(is_commit) { 0 } else { last };
         tokio::select! {
             biased;
             () = self.deferred.save(|_| last) => {}

@@ -11,7 +11,7 @@ use super::Session;
 use crate::client::core::ids::{LeasedIds, OpenStripes};
 use crate::client::{vital, wait};
 use crate::types::limits::{INODE_RANGE, STRIPE_RANGE};
-use crate::types::{Ino, SessionId, StripeId};
+use crate::types::{Errno, Ino, SessionId, StripeId};
 use crate::wire::mutations::{Op, Reply};
 
 /// The number of inode ranges to lease at once while files are created by deferred operations.
@@ -72,22 +72,25 @@ impl Pools {
 }
 
 impl Session {
-    pub(crate) async fn next_inode(self: &Arc<Self>) -> Ino {
-        Ino(self.next_id(Kind::Inodes).await)
+    pub(crate) async fn next_inode(self: &Arc<Self>) -> Result<Ino, Errno> {
+        self.next_id(Kind::Inodes).await.map(Ino)
     }
 
     /// Returns an unused stripe ID. The caller must call [`Ids::stripe_done`] later.
-    pub(crate) async fn next_stripe(self: &Arc<Self>) -> StripeId {
-        StripeId(self.next_id(Kind::Stripes).await)
+    pub(crate) async fn next_stripe(self: &Arc<Self>) -> Result<StripeId, Errno> {
+        self.next_id(Kind::Stripes).await.map(StripeId)
     }
 
-    async fn next_id(self: &Arc<Self>, kind: Kind) -> u64 {
+    async fn next_id(self: &Arc<Self>, kind: Kind) -> Result<u64, Errno> {
         let take = || {
+            if self.is_revoked() {
+                return Some(Err(Errno::Io));
+            }
             let (id, wants_refill) = self.ids.pools.lock().take(kind);
             if wants_refill {
                 vital::spawn(Arc::clone(self).refill(kind));
             }
-            id
+            id.map(Ok)
         };
         wait::until(&self.ids.leased, take).await
     }

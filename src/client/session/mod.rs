@@ -351,10 +351,9 @@ impl Session {
             Ok(opened) => opened,
             Err(refusal) => {
                 log::error!("no new session could be opened: {refusal}");
-                if refusal == Refusal::Revoked
-                    && self.contact.send_if_modified(|contact| contact.revoked(self.monotonic()))
-                {
-                    self.slots_freed.notify_waiters();
+                if refusal == Refusal::Revoked && !self.is_revoked() {
+                    // The usual recovery then ends every wait, and parks the unsaved data.
+                    self.switch(closed.stand_in());
                     self.recover_from(closed);
                 }
                 tokio::time::sleep(IDLE_RENEWAL_INTERVAL).await;
@@ -367,17 +366,21 @@ impl Session {
             self.losses().recovery_begins();
         }
         self.record(&opened, nonce, Some(closed));
+        self.switch(opened.session);
+        self.begin(&opened, sent);
+        self.recover_from(closed);
+    }
+
+    fn switch(&self, next: SessionId) {
         {
             // A task that sees the new session must find no slot or ID of the old one.
             let (mut slots, mut pools) = (self.slots.lock(), self.ids.pools.lock());
-            self.contact.send_modify(|contact| contact.replaced(opened.session, self.monotonic()));
-            *slots = Slots::new(opened.session);
-            pools.reset(opened.session);
+            self.contact.send_modify(|contact| contact.replaced(next, self.monotonic()));
+            *slots = Slots::new(next);
+            pools.reset(next);
         }
         self.slots_freed.notify_waiters();
         self.ids.leased.notify_waiters();
-        self.begin(&opened, sent);
-        self.recover_from(closed);
     }
 
     fn recover_from(&self, closed: SessionId) {

@@ -26,8 +26,10 @@ impl Session {
         self.journal.put((), &SessionOpened { policy, tickets: Vec::new(), ..opened.clone() });
     }
 
+    /// Adopts the predecessor's mapping of IDs. This process knows the permissions at least as well.
     pub(super) fn inherit_settings(&self) {
-        *self.id_map.write() = Arc::new(IdMap::new(self.journal.settings().policy));
+        let (inherited, mut id_map) = (self.journal.settings().policy, self.id_map.write());
+        *id_map = Arc::new(IdMap::new(inherited).with_permissions_of(id_map.policy()));
     }
 
     pub(super) fn id_map(&self) -> Arc<IdMap> {

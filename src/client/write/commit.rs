@@ -51,7 +51,7 @@ pub(crate) async fn send(
     let ops = attrs.iter().map(|(_, files)| Op::SetHeld(files.clone()));
     let ops = ops.chain(commits.iter().cloned().map(Op::Commit)).collect();
     let mut replies = session.mutate_all(asker, ops).await;
-    let session_lost = session.id() != asker || session.is_revoked();
+    let session_lost = session.id() != asker;
     for ((frozen, files), reply) in attrs.iter().zip(replies.drain(..attrs.len())) {
         // Otherwise the attributes are sent again with the content, which was refused for the same
         // reason.

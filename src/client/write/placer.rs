@@ -156,7 +156,7 @@ impl Placer {
                 log::info!("enough servers are up again: writing goes on");
                 complained = false;
             }
-            let id = self.session.next_stripe().await;
+            let id = self.session.next_stripe().await?;
             if let Choice::Place(width, servers) = self.choose(wanted, id, &[])
                 && let Some(placed) =
                     self.attempt(wanted, id, width, &servers, payload, pieces).await

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::{query, records};
 use crate::monitor::service::leader::clients::recall::GRANT_SCAN_INTERVAL;
 use crate::monitor::service::leader::state::policy::{
@@ -82,6 +83,8 @@ impl Leadership {
             Vec::from_iter(self.sessions_of_client(client)?.into_iter().map(|(id, _)| id));
         self.state.lock().becoming_read_only.extend(&sessions);
         let stopped = StoppedWriters { leader: self, sessions };
+        // This action does nothing, but the grants that were proposed before it exist afterwards.
+        self.submit(Action::CancelMoves(Vec::new())).await?;
         let recall = self.recall_where(|holder, _| Ok(stopped.sessions.contains(&holder)));
         match tokio::time::timeout(SAVE_TIMEOUT, recall).await {
             Ok(recalled) => recalled?,
