@@ -35,7 +35,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("mount", "base client fuse agent text config"),
     ("node", "base monitor server client fuse agent recover text config admin metrics mount"),
     ("containers", "base fuse agent text config admin mount node"),
-    ("sim", "base monitor server client agent recover config admin node"),
+    ("sim", "base monitor server client agent recover config admin node mount"),
     ("gui", "base fuse restore config admin survey metrics"),
     (
         "cli",

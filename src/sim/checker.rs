@@ -25,6 +25,10 @@ pub(super) enum Checker {
     Redundancy,
     /// The monitors' states differ, or contradict themselves.
     State,
+    /// A monitor's disk has the plaintext of an encrypted name.
+    Secrets,
+    /// A mount's journal has data that its daemon has dropped, so a crash would bring it back.
+    Journal,
     /// Something is still allocated after all files were removed.
     Leaks,
     /// A process panicked, or exited although its disk works.

@@ -30,6 +30,9 @@ use crate::wire::shards::{ShardId, Verdict};
 const REST_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Programs put this text only into names, links and attributes that must be encrypted.
+pub(super) const SECRET: &str = "a-secret-text-";
+
 /// Waits until `condition` succeeds, and fails the run with its last error if it never does.
 pub(super) async fn eventually(
     checker: Checker,
@@ -161,6 +164,15 @@ fn counts_agree(state: &dyn Read, counts: &ShardCounts) -> anyhow::Result<()> {
         outage.servers
     );
     Ok(())
+}
+
+/// Searches the monitors' disks, which hold their logs, for [`SECRET`].
+pub(super) fn check_secrets(cluster: &Cluster) {
+    for Host { machine, .. } in cluster.of_role("monitor").map(Arc::as_ref) {
+        if let Some(path) = machine.hardware.lock().disks.values().find_map(|it| it.find(SECRET)) {
+            Checker::Secrets.fail(format_args!("{path} on {} has plaintext", machine.name));
+        }
+    }
 }
 
 /// Removes everything and unmounts, and checks that nothing is left.

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -20,6 +21,7 @@ use super::checks::{self, eventually};
 use super::crash::{Kept, Thread};
 use super::handover::Serving;
 use super::kernel::SimKernel;
+use super::mount_setup::MountSetup;
 use super::store::SimStore;
 use crate::admin::{Admin, payload};
 use crate::agent::daemon::Daemon;
@@ -92,6 +94,10 @@ pub(super) struct HostState {
     /// The newest state that a crash took from the store.
     lost_state: Option<Box<dyn Read + Send>>,
     pub(super) mount: Option<Mount>,
+    /// Without a setup, a mount has no options and uses the administrator's certificate.
+    pub(super) setup: Option<MountSetup>,
+    /// A fault has made the machine's client read-only, and its mount may still believe that.
+    pub(super) may_be_read_only: bool,
 }
 
 /// One kernel connection. `process` is its keeper, which outlives its daemons.
@@ -100,6 +106,7 @@ pub(super) struct Mount {
     pub(super) process: Arc<Process>,
     pub(super) serving: Arc<Serving>,
     pub(super) first_session: SessionId,
+    pub(super) setup: MountSetup,
 }
 
 impl Shape {
@@ -182,12 +189,16 @@ impl Cluster {
         };
         checks::wait_until_healthy(&cluster).await;
         if shape.is_encrypted {
-            let admin = &cluster.admin;
-            let key = payload!(admin.ask(&Request::MasterKey).await?, Response::MasterKey)?;
-            admin.have_done(&Request::KeyIsSaved(key)).await?;
-            admin.have_done(&Request::Encrypt { directory: Ino::ROOT }).await?;
+            cluster.save_master_key().await?;
+            cluster.admin.have_done(&Request::Encrypt { directory: Ino::ROOT }).await?;
         }
         Ok(cluster)
+    }
+
+    /// Allows encrypted volumes.
+    pub(super) async fn save_master_key(&self) -> anyhow::Result<()> {
+        let key = payload!(self.admin.ask(&Request::MasterKey).await?, Response::MasterKey)?;
+        self.admin.have_done(&Request::KeyIsSaved(key)).await
     }
 
     pub(super) fn host(&self, name: &str) -> &Arc<Host> {
@@ -201,6 +212,11 @@ impl Cluster {
     /// The mounts that are up.
     pub(super) fn mounts(&self) -> Vec<Mount> {
         self.hosts.iter().filter_map(|host| host.state.lock().mount.clone()).collect()
+    }
+
+    /// The mounts that are up, and on which programs make changes.
+    pub(super) fn writers(&self) -> Vec<Mount> {
+        self.mounts().into_iter().filter(|mount| !self.only_reads(mount)).collect()
     }
 
     pub(super) fn only_reads(&self, mount: &Mount) -> bool {
@@ -416,16 +432,13 @@ impl Host {
         serving: Arc<Serving>,
         left: Option<(Journal, OwnedFd)>,
     ) -> anyhow::Result<()> {
+        let setup = self.setup();
         let mut fs = match left {
             Some((journal, run_lock)) => {
                 sometimes!("a mount restarts");
-                Fs::restart(
-                    self.client_config("/mnt")?,
-                    &client::View::default(),
-                    client::MemoryBudget::default(),
-                    journal,
-                    run_lock,
-                )?
+                let (config, (view, memory)) =
+                    (self.client_config("/mnt")?, setup.view_and_memory());
+                Fs::restart(config, &view, memory, journal, run_lock)?
             }
             None => self.connect().await?,
         };
@@ -436,6 +449,7 @@ impl Host {
             process,
             serving: serving.clone(),
             first_session,
+            setup,
         });
         loop {
             serving.asked.notified().await;
@@ -449,8 +463,9 @@ impl Host {
     }
 
     async fn connect(&self) -> anyhow::Result<Arc<Fs>> {
+        let (view, memory) = self.setup().view_and_memory();
         loop {
-            match Fs::connect(self.client_config("/mnt")?).await {
+            match Fs::connect_with(self.client_config("/mnt")?, &view, memory).await {
                 Ok(fs) => return Ok(fs),
                 Err(error) => log::info!("waiting for the monitors: {error}"),
             }
@@ -458,11 +473,17 @@ impl Host {
         }
     }
 
+    fn setup(&self) -> MountSetup {
+        self.state.lock().setup.clone().unwrap_or_default()
+    }
+
     pub(super) fn client_config(&self, mountpoint: &str) -> anyhow::Result<client::Config> {
-        let cluster = find::configured(&self.dir.client())?;
-        Ok(client::Config {
+        let has_joined = self.state.lock().setup.is_some();
+        let home = if has_joined { self.dir.of(&self.machine.name) } else { self.dir.client() };
+        let (cluster, options) = (find::configured(&home)?, self.setup().options());
+        Ok(options.configure(client::Config {
             monitors: cluster.monitors,
-            subdir: Vec::new(),
+            subdir: self.setup().policy().subtree,
             credentials: cluster.credentials,
             mountpoint: mountpoint.to_owned(),
             run_dir: self.dir.run(),
@@ -471,7 +492,7 @@ impl Host {
             read_only: false,
             no_atime: false,
             sync_on_close: false,
-        })
+        }))
     }
 }
 
@@ -485,6 +506,20 @@ impl Mount {
     pub(super) fn session(&self) -> SessionId {
         let recorded = || Some(self.serving.kept.lock().as_ref()?.session());
         self.fs().map(|fs| fs.session_id()).or_else(recorded).unwrap_or(self.first_session)
+    }
+
+    /// Returns true if the mount had recorded a lost change or lock when it last answered a request.
+    pub(super) fn has_recorded_loss(&self) -> bool {
+        self.serving.has_recorded_loss.load(Relaxed)
+    }
+
+    /// Runs `work` while the kernel refers to a file without having it open.
+    pub(super) async fn referring_to<T>(&self, ino: Ino, work: impl Future<Output = T>) -> T {
+        self.kernel().set_referred(ino, true);
+        let done = work.await;
+        self.kernel().set_referred(ino, false);
+        self.thread().forget(ino).await;
+        done
     }
 
     pub(super) fn thread(&self) -> Thread<'_> {

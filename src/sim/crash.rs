@@ -4,10 +4,12 @@ use std::cell::Cell;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::checker::Checker;
 use super::handover::Serving;
 use crate::client::fs::{Caller, Handle, OpenMode, Place};
 use crate::client::journal::Journal;
@@ -47,12 +49,13 @@ pub(super) struct Thread<'a> {
     keeper: &'a Process,
     /// The session in which the last request was answered, or `None` if the whole mount has died.
     pub(super) session: Cell<Option<SessionId>>,
-    pub(super) was_refused: Cell<bool>,
+    /// The manual allows this call to fail with EIO, even if the mount has lost no change.
+    pub(super) may_fail: Cell<bool>,
 }
 
 impl<'a> Thread<'a> {
     pub(super) fn new(serving: &'a Arc<Serving>, keeper: &'a Process) -> Self {
-        Self { serving, keeper, session: Cell::new(None), was_refused: Cell::new(false) }
+        Self { serving, keeper, session: Cell::new(None), may_fail: Cell::new(false) }
     }
 
     /// `work` may contain one change at most.
@@ -67,7 +70,8 @@ impl<'a> Thread<'a> {
         let (answer, session) = self.serving.request(self.keeper, work).await.unzip();
         self.session.set(session);
         answer.ok_or(Errno::Io)?.unwrap_or_else(|Poisonous| {
-            self.was_refused.set(true);
+            // docs/mounting.md, "Crashes": a call that was running during three of them can fail.
+            self.may_fail.set(true);
             Err(Errno::Io)
         })
     }
@@ -98,6 +102,10 @@ impl<'a> Thread<'a> {
     pub(super) async fn release(&self, handle: Handle) {
         let release = move |fs: Arc<Fs>| async move { fs.release(handle).await };
         self.serving.request(self.keeper, release).await;
+    }
+
+    pub(super) async fn forget(&self, ino: Ino) {
+        self.serving.request(self.keeper, move |fs| async move { fs.forget(ino) }).await;
     }
 }
 
@@ -131,6 +139,8 @@ impl Serving {
                 let work = Box::pin(async { work(Arc::clone(&fs)).await });
                 let outcome = call.run(false, fs.session.when_recovered(), work).await;
                 if !may_be_killed() {
+                    outcome.iter().for_each(|_| check_journal(&fs));
+                    serving.has_recorded_loss.store(fs.session.losses().count() > 0, Relaxed);
                     drop(answer.send((outcome, fs.session_id())));
                 }
             });
@@ -138,6 +148,22 @@ impl Serving {
                 return Some(outcome);
             }
             unique |= RESENT;
+        }
+    }
+}
+
+/// Checks that no idle file without unsaved data has blocks in the journal.
+fn check_journal(fs: &Fs) {
+    for (ino, _, blocks) in fs.journal().unsaved_data() {
+        let is_idle = fs.files.find(ino).is_none_or(|file| {
+            let state = file.state.lock();
+            state.is_flushed(Duration::MAX) && state.users == 0 && state.changing == 0
+        });
+        if is_idle && !blocks.is_empty() {
+            let bytes = blocks.bytes();
+            Checker::Journal.fail(format_args!(
+                "inode {ino} is clean, but the journal has {bytes} bytes of it"
+            ));
         }
     }
 }

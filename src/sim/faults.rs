@@ -19,7 +19,8 @@ use crate::env::sim::process::Process;
 use crate::env::sim::run::HOME;
 use crate::env::sim::world;
 use crate::server::store::HEADS;
-use crate::types::ServerDuty;
+use crate::types::{ClientPolicy, ServerDuty};
+use crate::wire::trust;
 
 /// The longest delay that a slow disk adds to a job.
 const SLOW_DISK_MS: u64 = 400;
@@ -78,6 +79,8 @@ pub(super) enum Kind {
     FullDisk,
     /// An administrator drains a server, and undoes that when the fault ends.
     Drain,
+    /// An administrator makes a mount's client read-only, and undoes that when the fault ends.
+    ReadOnly,
     /// A monitor is restarted without the setting that holds the cluster's level.
     Upgrade,
     /// A mount's daemon is killed, at once or at one of its next updates of the journal.
@@ -112,7 +115,9 @@ impl Fault {
             join_all(hosts.iter().map(|host| host.restart())).await;
         }
         self.assign(cluster, ServerDuty::Drain).await;
+        self.set_read_only(cluster, true).await;
         let done = script.await;
+        self.set_read_only(cluster, false).await;
         self.assign(cluster, ServerDuty::Serve).await;
         if self.kind == Kind::AwayForDays {
             // Running through days would take minutes, so all machines sleep through them.
@@ -136,6 +141,16 @@ impl Fault {
             // The cluster refuses a drain that it cannot afford.
             (Kind::Drain, _) => log::info!("the drain: {:?}", assign().await),
             _ => {}
+        }
+    }
+
+    async fn set_read_only(&self, cluster: &Cluster, read_only: bool) {
+        for name in self.machines.iter().filter(|_| self.kind == Kind::ReadOnly) {
+            let Some(setup) = cluster.host(name).state.lock().setup.clone() else { continue };
+            let policy = ClientPolicy { read_only, ..setup.policy() };
+            let request = trust::Request::SetClient { name: name.clone(), policy };
+            let set = async || cluster.admin.ask_trust(request.clone()).await.map(drop);
+            eventually(Checker::Liveness, set).await;
         }
     }
 
@@ -219,6 +234,7 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
             host.lose_power();
         }
         Kind::Pause | Kind::Sleep => processes.iter().for_each(|process| process.pause()),
+        Kind::ReadOnly => host.state.lock().may_be_read_only = true,
         Kind::Reset => network.lock().reset(host.machine.ip),
         Kind::Flaky => network.lock().flaky.push(host.machine.ip),
         Kind::SlowDisk => hardware.lock().disk_delay_ms += SLOW_DISK_MS,
@@ -274,6 +290,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         | Kind::Reset
         | Kind::Rot
         | Kind::Handover
+        | Kind::ReadOnly
         | Kind::Drain => {}
     }
 }

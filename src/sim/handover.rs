@@ -3,7 +3,7 @@
 //! Both clients run in one simulated process. A lock that every call holds stands in for the pause
 //! of the FUSE threads.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -40,6 +40,7 @@ pub(super) struct Serving {
     pub(super) kept: Mutex<Option<Kept>>,
     /// Numbers the requests.
     pub(super) requests: AtomicU64,
+    pub(super) has_recorded_loss: AtomicBool,
 }
 
 /// Saves and freezes a client, and returns its journal as its successor would receive it.
@@ -74,7 +75,7 @@ impl Serving {
     pub(super) fn serve(&self, fs: &Arc<Fs>) {
         fs.journal().set_duty(Duty::Serving);
         (*self.fs.lock(), *self.kept.lock()) = (Arc::downgrade(fs), Some(Kept::of(fs)));
-        self.kernel.lock().iter().for_each(|kernel| fs.kernel_is(kernel.clone()));
+        self.kernel.lock().iter().for_each(|kernel| kernel.attach(fs));
         fs.take_over();
     }
 }

@@ -57,6 +57,8 @@ pub(super) struct Span {
     /// The owner when the call began, and when it ended.
     pub(super) first: Owner,
     pub(super) by: Owner,
+    /// The mount had recorded a loss when the call ended.
+    pub(super) follows_loss: bool,
 }
 
 impl Span {
@@ -70,7 +72,7 @@ type Changes = Vec<(Tick, Fate)>;
 pub(super) struct History<'a> {
     pub(super) cluster: &'a Cluster,
     /// How long a call may take, if the faults are ones for which the manual gives a bound.
-    bound: Option<Duration>,
+    pub(super) bound: Option<Duration>,
     lines: RefCell<Vec<String>>,
     calls: Cell<u32>,
     /// Every owner so far, with the ticks at which its fate has changed.
@@ -84,7 +86,7 @@ impl<'a> History<'a> {
     }
 
     /// Makes a call. Its answer is `None` if the outcome is unknown: the mount has died, or the
-    /// call has failed with EIO as the manual allows. Any other error must be among `expected`.
+    /// call has failed as the manual allows. Any other error must be among `expected`.
     pub(super) async fn call<T, F>(
         &self,
         mount: &Mount,
@@ -122,7 +124,7 @@ impl<'a> History<'a> {
                 sleep(IN_FLIGHT_AFTER_DEATH).await;
             }
             let ended = self.note(format_args!("{name} has died with its mount"));
-            return (Span { began, ended, first, by: first }, None);
+            return (Span { began, ended, first, by: first, follows_loss: false }, None);
         };
 
         let by = self.owner(mount, session);
@@ -138,18 +140,23 @@ impl<'a> History<'a> {
                 format_args!("{name} took {:?}, more than {bound:?}", since.elapsed()),
             );
         }
+        let follows_loss = mount.has_recorded_loss();
+        let host = self.cluster.host(&mount.process.machine.name);
         let answer = match answer {
-            // docs/mounting.md, "Network outages": a mount reports lost changes with EIO.
-            Err(Errno::Io) if !self.cluster.has_session(mount.first_session) => None,
-            Err(Errno::Io) if since.elapsed() >= UNREADABLE_AFTER => None,
-            // docs/mounting.md, "Crashes": a call that was running during three of them can fail.
-            Err(Errno::Io) if thread.was_refused.get() => None,
+            // docs/mounting.md, "Network outages": a mount reports lost changes with these errors.
+            Err(Errno::Io | Errno::ReadOnly)
+                if follows_loss && !self.cluster.has_session(mount.first_session) =>
+            {
+                None
+            }
+            Err(Errno::Io) if since.elapsed() >= UNREADABLE_AFTER || thread.may_fail.get() => None,
+            Err(Errno::ReadOnly) if host.state.lock().may_be_read_only => None,
             Err(errno) if !expected.contains(&errno) => {
                 self.fail(Checker::Errors, ended, format_args!("{name} has failed: {errno}"))
             }
             answer => Some(answer),
         };
-        (Span { began, ended, first, by }, answer)
+        (Span { began, ended, first, by, follows_loss }, answer)
     }
 
     /// Like [`Self::calls`], for a change of names. It must fail if it has waited for a recovery
@@ -199,7 +206,7 @@ impl<'a> History<'a> {
     /// The span of an administrator's request, which belongs to no mount.
     pub(super) fn span_without_mount(&self, began: Tick, ended: Tick) -> Span {
         let by = Owner { pid: 0, session: SessionId(0) };
-        Span { began, ended, first: by, by }
+        Span { began, ended, first: by, by, follows_loss: false }
     }
 
     pub(super) fn fate(&self, owner: Owner, at: Tick) -> Fate {

@@ -1,10 +1,11 @@
 //! A stand-in for the kernel's caches of names and attributes.
 //!
 //! It keeps every answer for as long as the client allows, until the client invalidates it. So a
-//! missing invalidation, or a timeout beyond the lease, shows as a stale answer.
+//! missing invalidation, or a timeout beyond the lease, shows as a stale answer. It also knows
+//! the closed files that programs still use, and reports them as the FUSE adapter does.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -27,6 +28,9 @@ struct Caches {
     answers: BTreeMap<Key, (Option<Attr>, Instant)>,
     /// The inodes that this mount is changing, once for each call.
     changing: Vec<Ino>,
+    /// The files to which a bind mount or a call in progress refers.
+    referred: BTreeSet<Ino>,
+    client: Weak<Fs>,
 }
 
 /// Ends a change, also when its daemon dies.
@@ -43,10 +47,27 @@ impl Drop for Changing<'_> {
 }
 
 impl SimKernel {
-    pub(super) fn of(fs: &Fs) -> Arc<Self> {
+    pub(super) fn of(fs: &Arc<Fs>) -> Arc<Self> {
         let kernel = Arc::new(Self::default());
-        fs.kernel_is(kernel.clone());
+        kernel.attach(fs);
         kernel
+    }
+
+    pub(super) fn attach(self: &Arc<Self>, fs: &Arc<Fs>) {
+        self.0.lock().client = Arc::downgrade(fs);
+        fs.kernel_is(self.clone());
+    }
+
+    pub(super) fn set_referred(&self, ino: Ino, is_referred: bool) {
+        let referred = &mut self.0.lock().referred;
+        match is_referred {
+            true => referred.insert(ino),
+            false => referred.remove(&ino),
+        };
+    }
+
+    pub(super) fn refers_to(&self, ino: Ino) -> bool {
+        self.0.lock().referred.contains(&ino)
     }
 
     pub(super) async fn lookup(
@@ -111,8 +132,16 @@ impl Kernel for SimKernel {
         async {}.boxed()
     }
 
-    fn forget_entirely(&self, _: Vec<Ino>) -> BoxFuture<'static, ()> {
+    fn forget_entirely(&self, closed: Vec<Ino>) -> BoxFuture<'static, ()> {
+        let client = self.0.lock().client.upgrade();
+        if let Some(fs) = client {
+            closed.into_iter().filter(|ino| self.refers_to(*ino)).for_each(|ino| fs.refers(ino));
+        }
         async {}.boxed()
+    }
+
+    fn evict_files(&self) -> BoxFuture<'static, Vec<Ino>> {
+        std::future::ready(self.0.lock().referred.iter().copied().collect()).boxed()
     }
 
     fn may_lose(&self, _: Vec<Attr>) {}

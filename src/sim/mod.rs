@@ -1,6 +1,7 @@
 //! The deterministic simulator: a whole cluster in one thread, on simulated time, disks and network.
 //!
-//! A seed becomes a [`plan`]: a cluster, programs that use it, and faults. [`run`] starts the real
+//! A seed becomes a [`plan`]: a cluster with its [`setup`], programs that use it, and faults.
+//! [`run`] starts the real
 //! monitors, servers, janitors and clients on simulated machines ([`cluster`]), and injects the
 //! [`faults`] while the [`programs`] record a [`history`] of their calls. It then heals everything,
 //! compares the histories with the [`models`], and [`checks`] the cluster at rest. The same plan
@@ -16,17 +17,20 @@
 mod checker;
 mod checks;
 mod cluster;
+mod coverage;
 mod crash;
 mod faults;
 mod handover;
 mod history;
 mod kernel;
 mod models;
+mod mount_setup;
 mod plan;
 mod programs;
 mod run;
 mod scenarios;
 mod search;
+mod setup;
 mod store;
 
 use crate::env::system::allocator::Allocator;

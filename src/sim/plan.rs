@@ -3,7 +3,7 @@
 //! Each seed switches off about half of the kinds of calls and faults, so that the others meet more
 //! often (swarm testing; Groce et al., 2012). It also picks one kind of day: a storm of
 //! overlapping faults, mounts that stay away, single faults that must not delay any call for long,
-//! a reader that falls silent, or an upgrade.
+//! clients that become read-only, a reader that falls silent, or an upgrade.
 
 use std::fmt;
 
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::Shape;
 use super::faults::{Fault, Kind};
+use super::mount_setup::MountSetup;
 use super::programs::Spec;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
@@ -42,6 +43,7 @@ pub(super) struct Plan {
     pub(super) has_small_sizes: bool,
     /// How long a call may take.
     pub(super) bound_ms: Option<u64>,
+    pub(super) mounts: Vec<MountSetup>,
     pub(super) programs: Vec<Spec>,
     pub(super) faults: Vec<Timed>,
 }
@@ -78,7 +80,8 @@ impl Plan {
                 (weather.single_faults(), Some(SINGLE_FAULT_BOUND_MS))
             }
             0..4 => (weather.absences(), None),
-            4..8 => (weather.storm(), None),
+            4..7 => (weather.storm(), None),
+            7 => (weather.read_only(), None),
             8 if monitors > 1 && random.below(2) == 0 => {
                 (weather.silent_reader(&[LEADER]), Some(DEAD_LEADER_BOUND_MS))
             }
@@ -87,20 +90,23 @@ impl Plan {
         };
         let programs = (0..2 + random.below(3)).map(|_| Spec::new(random)).collect();
         let has_small_sizes = random.below(2) == 0;
-        if bound_ms.is_none() && random.below(2) == 0 {
+        // A mount has only 10 s to save its changes before it becomes read-only (docs/access.md).
+        let may_stall = bound_ms.is_none() && day != 7;
+        if may_stall && random.below(2) == 0 {
             faults.extend(weather.handovers());
         }
-        if bound_ms.is_none() && random.below(3) > 0 {
+        if may_stall && random.below(3) > 0 {
             faults.extend(weather.crashes());
         }
-        if bound_ms.is_none() && random.below(8) == 0 {
+        if may_stall && random.below(8) == 0 {
             faults.extend(weather.torn_logs());
         }
-        if bound_ms.is_none() && random.below(3) == 0 {
+        if may_stall && random.below(3) == 0 {
             faults.extend(weather.scans());
         }
+        let mounts = (0..mounts).map(|at| MountSetup::new(random, at == 0)).collect();
         faults.sort_by_key(|fault| fault.at_ms);
-        Self { seed, shape, has_small_sizes, bound_ms, programs, faults }
+        Self { seed, shape, has_small_sizes, bound_ms, mounts, programs, faults }
     }
 }
 
@@ -269,6 +275,23 @@ impl Weather<'_> {
         (0..2 + self.random.below(10)).map(crash).collect()
     }
 
+    /// Clients become read-only while their mounts have something unsaved. Those mounts may crash or
+    /// lose their sessions just then.
+    fn read_only(&self) -> Vec<Timed> {
+        let (random, mut faults) = (self.random, Vec::new());
+        for at_ms in [2000, 9000, 16_000] {
+            let mark = Some(pick(random, UNSAVED).to_owned());
+            let read_only = (Kind::ReadOnly, pick(random, &[3000, 3000, 15_000]));
+            let crash = Some((Kind::Crash, 2000));
+            let other = pick(random, &[None, crash, crash, Some((Kind::Cut, 20_000))]);
+            for (kind, lasts_ms) in [read_only].into_iter().chain(other) {
+                let fault = Fault::new(kind, &[MARKED]);
+                faults.push(Timed { at_ms, mark: mark.clone(), lasts_ms, fault });
+            }
+        }
+        faults
+    }
+
     /// One server or all of them restart with a slow scan, or without a usable cache of heads.
     fn scans(&self) -> Vec<Timed> {
         let restart = |_| {
@@ -357,8 +380,14 @@ impl fmt::Display for Plan {
         if let Some(reader) = self.shape.reader() {
             writeln!(f, "  {reader} only reads")?;
         }
+        for (setup, number) in self.mounts.iter().zip(1..) {
+            writeln!(f, "  mount-{number}: {setup:?}")?;
+        }
         for program in &self.programs {
             writeln!(f, "  a program: {:?}", program.work)?;
+            if let Some(volume) = program.volume {
+                writeln!(f, "    in its own volume: {volume:?}")?;
+            }
         }
         for Timed { at_ms, mark, lasts_ms, fault } in &self.faults {
             let [at, lasts] = [at_ms, lasts_ms].map(|ms| *ms as f64 / 1e3);

@@ -13,13 +13,17 @@ use super::faults::Fault;
 use super::history::History;
 use super::plan::{FAULTS_MS, LEADER, MARKED, Plan, Timed};
 use super::programs::{Program, Spec};
+use super::setup;
 use crate::env::sim::run::{enter, simulate_as};
 use crate::env::sim::{marks, world};
+use crate::types::Ino;
 
 /// How long calls may still take once all faults are healed.
 const LIVENESS: Duration = Duration::from_secs(60);
 /// How long a fault waits for its mark. Then it is left out.
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a mount may need to reconnect, and to learn that it may write again.
+const POLICY_TIME: Duration = Duration::from_secs(15);
 /// The janitor rewrites only data that has been left alone for a while.
 const JANITOR_TIME: Duration = Duration::from_secs(8);
 
@@ -27,12 +31,16 @@ const JANITOR_TIME: Duration = Duration::from_secs(8);
 pub(super) fn run(plan: Plan) -> ! {
     enter(plan.seed, plan.has_small_sizes, async move || {
         let cluster = &start(plan.shape).await;
+        let home = without_faults(setup::apply(cluster, &plan.mounts).await);
         let faults = join_all(plan.faults.iter().map(|fault| inject(cluster, fault)));
         let (bound, least) =
             (plan.bound_ms.map(Duration::from_millis), Duration::from_millis(FAULTS_MS));
         let (programs, _) =
-            work(cluster, &plan.programs, bound, join(faults, async { sleep(least).await })).await;
+            work(cluster, home, &plan.programs, bound, join(faults, async { sleep(least).await }))
+                .await;
+        checks::check_secrets(cluster);
         sleep(JANITOR_TIME).await;
+        let reached = std::mem::take(&mut *world::get().reached.lock());
         checks::wait_for_newest_level(cluster).await;
         checks::check_at_rest(cluster).await;
         // A new process has nothing cached, so it reads what the servers have now.
@@ -44,6 +52,10 @@ pub(super) fn run(plan: Plan) -> ! {
         }
         checks::check_leaks(cluster).await;
         world::get().marks.print();
+        reached
+            .requests
+            .union(&reached.settings)
+            .for_each(|name| println!("{}{name}", marks::REACHED));
     })
 }
 
@@ -52,29 +64,34 @@ pub(super) fn scenario<F: AsyncFnOnce(&Cluster) + Send + 'static>(shape: Shape, 
     simulate_as::<F>(async move || script(&start(shape).await).await);
 }
 
-/// Runs `script` while one program of each kind uses all mounts and checks every answer.
+/// Runs `script` while a few programs use all mounts and check every answer.
 pub(super) async fn under_load<T>(cluster: &Cluster, script: impl Future<Output = T>) -> T {
-    work(cluster, &Spec::usual(), None, script).await.1
+    work(cluster, Ino::ROOT, &Spec::usual(), None, script).await.1
 }
 
 pub(super) async fn start(shape: Shape) -> Cluster {
-    let started = Cluster::start(shape).await;
-    started
+    without_faults(Cluster::start(shape).await)
+}
+
+fn without_faults<T>(outcome: anyhow::Result<T>) -> T {
+    outcome
         .unwrap_or_else(|error| Checker::Errors.fail(format_args!("without any fault: {error:#}")))
 }
 
 /// Runs the programs for as long as `script` runs, and judges their answers.
 async fn work<'a, T>(
     cluster: &'a Cluster,
+    home: Ino,
     specs: &'a [Spec],
     bound: Option<Duration>,
     script: impl Future<Output = T>,
 ) -> (Vec<Program<'a>>, T) {
     let (mut programs, is_over) = (Vec::new(), &Cell::new(false));
     for spec in specs {
-        programs.push(Program::new(spec, History::new(cluster, bound)).await);
+        programs.push(Program::new(spec, home, History::new(cluster, bound)).await);
     }
     log::warn!("START");
+    world::get().reached.lock().requests.clear();
     let script = async {
         let done = script.await;
         is_over.set(true);
@@ -95,6 +112,10 @@ async fn work<'a, T>(
         never = checks::watch_status(cluster) => never,
     };
     eventually(Checker::Liveness, async || cluster.are_mounted()).await;
+    if cluster.hosts.iter().any(|host| host.state.lock().may_be_read_only) {
+        sleep(POLICY_TIME).await;
+        cluster.hosts.iter().for_each(|host| host.state.lock().may_be_read_only = false);
+    }
     for program in &programs {
         for mount in cluster.mounts() {
             in_time(program, program.finish(&mount)).await;

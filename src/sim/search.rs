@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
+use super::coverage;
 use super::plan::Plan;
 use crate::env::sim::marks::{self, REACHED};
 use crate::env::sim::run::{INPUT_VARIABLE, Outcome, in_child, input, seeds_in};
@@ -15,7 +16,7 @@ const USUAL_SEEDS: Range<u64> = 0..4;
 /// One seed in this many runs twice, to check that runs are deterministic. `OKAPIFS_TWICE` makes
 /// all of them.
 const REPEATED_ONE_IN: u64 = 20;
-/// A search of this many seeds must reach every mark.
+/// A search of this many seeds must reach every mark, and everything that `coverage.table` calls drawn.
 const SEEDS_FOR_ALL_MARKS: u64 = 1000;
 
 #[test]
@@ -25,8 +26,10 @@ fn random_plans_keep_every_promise() {
     }
     let seeds = seeds_in("OKAPIFS_SEEDS").unwrap_or(USUAL_SEEDS);
     let (is_long, seeds) = (seeds.end - seeds.start >= SEEDS_FOR_ALL_MARKS, Mutex::new(seeds));
-    let (failures, unreached) =
-        (Mutex::new(Vec::new()), Mutex::new(BTreeSet::from_iter(marks::all())));
+    let (failures, unreached) = (
+        Mutex::new(Vec::new()),
+        Mutex::new(BTreeSet::from_iter(marks::all().chain(coverage::drawn()))),
+    );
     let next = || seeds.lock().next();
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
@@ -45,9 +48,9 @@ fn random_plans_keep_every_promise() {
     let mut failures = failures.into_inner();
     failures.sort_by_key(|(plan, _)| plan.seed);
     let seeds: Vec<u64> = failures.iter().map(|(plan, _)| plan.seed).collect();
+    let unreached = unreached.into_inner();
+    println!("no passing seed has reached: {unreached:?}");
     let Some((plan, outcome)) = failures.into_iter().next() else {
-        let unreached = unreached.into_inner();
-        println!("marks that no seed has reached: {unreached:?}");
         return assert!(
             !is_long || unreached.is_empty(),
             "add a call or a fault that reaches them"
@@ -67,6 +70,9 @@ fn try_seed(seed: u64) -> (Plan, Outcome) {
     let mut outcome = run(&plan);
     let shown = Vec::from_iter(outcome.output.lines().filter(|line| !line.starts_with(REACHED)));
     println!("seed {seed} ({:.1?}): {}", since.elapsed(), shown.join("\n").trim());
+    if outcome.broken.is_some() {
+        println!("{INPUT_VARIABLE}='{}'", serde_json::to_string(&plan).expect("it is plain data"));
+    }
     let is_repeated =
         seed.is_multiple_of(REPEATED_ONE_IN) || std::env::var_os("OKAPIFS_TWICE").is_some();
     if is_repeated && outcome.broken.is_none() {

@@ -153,6 +153,12 @@ pub(crate) fn fingerprint<T: Decode<()> + Encode + Debug>(
     (of_bytes(&text), seen)
 }
 
+/// Returns one value of each variant of an enum.
+pub(crate) fn variants<T: Decode<()>>() -> Vec<T> {
+    let (_, count) = enum_at::<T>(&BTreeMap::new(), 0, size_of::<u32>()).expect("it is an enum");
+    (0..count).map(|variant| sample([(0, variant)].into()).0).collect()
+}
+
 /// Not a CRC32C, because all samples that end with their own CRC32C would have the same one.
 fn of_bytes(sample: &[u8]) -> u32 {
     u32::try_from(checksum(CrcAlgorithm::Crc32IsoHdlc, sample)).expect("it has 32 bits")

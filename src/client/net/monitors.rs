@@ -259,6 +259,8 @@ impl MonitorLink {
                     pause.rest().await;
                 }
                 Ok(response) => {
+                    #[cfg(test)]
+                    crate::env::sim::process::answered(request, &response);
                     self.level.store(target.connection.level(), Ordering::Relaxed);
                     if let Response::Session(opened) = &response {
                         self.links.learn(&opened.monitors);

@@ -148,6 +148,18 @@ impl SimDisk {
         self.state.lock().opens
     }
 
+    /// Returns the path of a file that contains this text.
+    #[cfg(test)]
+    pub(crate) fn find(&self, text: &str) -> Option<String> {
+        let state = self.state.lock();
+        let has_text = |file: u64| String::from_utf8_lossy(&state.files[&file].seen).contains(text);
+        state
+            .names
+            .iter()
+            .find(|(_, file)| file.is_some_and(has_text))
+            .map(|(path, _)| path.clone())
+    }
+
     /// Returns an independent disk with the same contents and unsynced changes, which does not fail.
     #[cfg(test)]
     pub(crate) fn copy(&self) -> Self {

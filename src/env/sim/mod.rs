@@ -15,6 +15,8 @@ pub(crate) mod net;
 pub(crate) mod process;
 mod random;
 #[cfg(test)]
+pub(crate) mod reached;
+#[cfg(test)]
 pub(crate) mod run;
 #[cfg(test)]
 pub(crate) mod world;

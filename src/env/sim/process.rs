@@ -26,6 +26,7 @@ use super::world;
 use crate::env::random::Random;
 use crate::env::system::Node;
 use crate::env::worker::{self, Next, Step};
+use crate::wire::metadata::{Request, Response};
 
 const DISK_BYTES: u64 = 1 << 40;
 /// One poll in this many is postponed, so that tasks that are ready run in varying order.
@@ -47,6 +48,13 @@ pub(crate) fn current() -> Option<Arc<Process>> {
 pub(crate) fn reach(mark: &str) {
     if let Some(process) = current() {
         world::get().marks.reach(mark, &process.machine.name);
+    }
+}
+
+/// Records a monitor's answer for the coverage table. Does nothing outside the simulator.
+pub(crate) fn answered(request: &Request, response: &Response) {
+    if current().is_some() {
+        world::get().reached.lock().add(request, response.clone().in_full());
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::SeededRandom;
 use super::marks::Marks;
 use super::net::Network;
+use super::reached::Reached;
 use crate::env::random::Random;
 
 static WORLD: OnceLock<World> = OnceLock::new();
@@ -22,6 +23,7 @@ pub(crate) struct World {
     pub(crate) has_small_sizes: bool,
     pub(crate) network: Mutex<Network>,
     pub(crate) marks: Marks,
+    pub(crate) reached: Mutex<Reached>,
     /// Turns the network's latency spikes off, for tests in which no server may seem to stall.
     pub(crate) is_calm: AtomicBool,
     /// Each purpose has its own stream, so that a changed plan shifts little else.
@@ -39,6 +41,7 @@ pub(crate) fn create(seed: u64, has_small_sizes: bool) -> &'static World {
         has_small_sizes,
         network: Mutex::default(),
         marks: Marks::default(),
+        reached: Mutex::default(),
         is_calm: AtomicBool::new(false),
         scheduler: SeededRandom::new(seeds.u64()),
         disks: SeededRandom::new(seeds.u64()),

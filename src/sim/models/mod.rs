@@ -6,6 +6,7 @@
 //! calls in progress that end with this one (just-in-time linearization; Lowe, 2017). A model may
 //! have several outcomes for a call, because unsaved changes may or may not survive their mount.
 
+pub(super) mod directory;
 pub(super) mod names;
 pub(super) mod register;
 
@@ -122,5 +123,5 @@ impl<M: Model> States<M> {
 #[cfg(test)]
 fn span(pid: i32, session: u64, began: Tick, ended: Tick) -> Span {
     let by = Owner { pid, session: crate::types::SessionId(session) };
-    Span { began, ended, first: by, by }
+    Span { began, ended, first: by, by, follows_loss: false }
 }

@@ -7,7 +7,8 @@
 //! 2. A write is saved once fsync has returned, or another mount has seen or overwritten it. A saved write is
 //!    never lost, and the writes before it never come back.
 //! 3. Exception to 1: a write that is not saved may be missing if its mount has died or lost its
-//!    session, or if the write or a later call on that file and mount has failed.
+//!    session, or if the write or a later call on that file and mount has failed. The mount that
+//!    lost its session still reads the write itself, unless it has recorded a loss.
 //! 4. One mount at a time has the file's lock, until it unlocks or loses its session.
 //! 5. A write that was made under the lock is not replayed after another mount has had the lock.
 //!    The next fsync on its mount fails, unless another call has failed first.
@@ -38,6 +39,12 @@ pub(in crate::sim) enum Call {
     Snapshot {
         values: BTreeSet<u64>,
         is_complete: bool,
+    },
+    /// The gates of an old version have judged another user by the present mode. They leave a mode
+    /// that has not changed to the kernel.
+    Gates {
+        old_mode: u64,
+        admit: bool,
     },
     Sync,
     Failed,
@@ -265,6 +272,11 @@ impl Register {
             Call::Snapshot { ref values, is_complete } => {
                 self.explain(values, &|owner| is_complete && is_intact(owner))?;
             }
+            Call::Gates { old_mode, admit } => {
+                let visible = self.visible(is_intact).into_iter().map(|(_, modes)| modes);
+                let mut modes = visible.chain(self.attempts.iter().cloned()).flatten();
+                modes.find(|mode| (mode & 0o4 != 0 || *mode == old_mode) == admit)?;
+            }
             Call::Sync => self.sync(by.pid, is_intact)?,
             Call::Failed => self.fail(by.pid, false),
             Call::Lock { handle, is_granted: true } => self.lock(handle, by, is_intact)?,
@@ -283,8 +295,11 @@ impl Model for Register {
     type Call = Call;
 
     fn step(&self, call: &Call, span: Span, fates: Fates<'_>) -> Vec<Self> {
-        let (mut next, is_intact) =
-            (self.clone(), |owner| fates(owner, span.ended) == Fate::Intact);
+        let reads_own_writes = matches!(call, Call::Read(_)) && !span.follows_loss;
+        let is_intact = |owner: Owner| {
+            fates(owner, span.ended) == Fate::Intact || reads_own_writes && owner.pid == span.by.pid
+        };
+        let mut next = self.clone();
         Vec::from_iter(next.apply(call, span.by, &is_intact).map(|()| next))
     }
 
@@ -293,6 +308,7 @@ impl Model for Register {
             call,
             Call::Read(_)
                 | Call::Snapshot { .. }
+                | Call::Gates { .. }
                 | Call::Sync
                 | Call::Lock { is_granted: false, .. }
         )
@@ -366,6 +382,16 @@ mod tests {
             &[(1, Call::Write(5)), (1, Call::Failed), (1, Call::Sync), (2, read(0))]
         ));
         assert!(!is_explained(&[1], &[(1, Call::Write(5)), (2, Call::Write(6)), (2, read(5))]));
+    }
+
+    #[test]
+    fn an_evicted_mount_reads_its_own_write_unless_it_has_recorded_a_loss() {
+        for follows_loss in [false, true] {
+            let missed = (Span { follows_loss, ..span(1, 2, 2, 3) }, read(0));
+            let calls = [(span(1, 1, 0, 1), Call::Write(5)), missed];
+            let wrong = unexplained(Register::new(0), &calls, &|_, _| Fate::Evicted);
+            assert_eq!(wrong.is_none(), follows_loss);
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! No file is written twice, so the rules are short. A synced file is never lost. Data that a mount
 //! has accepted is in its file or parked, unless that mount's process has died (docs/mounting.md).
-//! An open file outlives its name, unless its mount loses the session. A replaced file has
+//! A file in use outlives its name, unless its mount loses the session. A replaced file has
 //! either its old content or its new content, and the new one if the rename has succeeded.
 
 use std::cell::{Cell, RefCell};
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, read_path};
+use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, must_be_parked, read_path};
 use crate::client::Fs;
 use crate::client::fs::Place;
 use crate::env::random::Random;
@@ -24,8 +24,7 @@ use crate::sim::cluster::Mount;
 use crate::sim::crash::Thread;
 use crate::sim::history::{Fate, History, Span};
 use crate::sim::plan::pick;
-use crate::types::{Errno, Ino, Limit, VolumeChanges};
-use crate::wire::admin::Request;
+use crate::types::{Errno, Ino};
 use crate::wire::mutations::RenameMode;
 
 const SIZES: [u64; 4] = [100, 10_000, 100_000, 400_000];
@@ -42,14 +41,16 @@ pub(in crate::sim) enum Step {
     Remove,
     /// Removes a file while it is open, and reads it a while later.
     Orphan,
+    /// Like `Orphan`, for a file that is bind-mounted instead of open.
+    Bind,
     /// Writes a temporary file, and renames it over a saved one without an fsync, as rsync does.
     Replace,
 }
 
-const READS: &[Step] = &[Step::Verify, Step::Orphan];
+const READS: &[Step] = &[Step::Verify, Step::Orphan, Step::Bind];
 pub(super) const ALWAYS: &[Step] = &[Step::Store, Step::Store, Step::Verify];
 pub(super) const OPTIONAL: &[Step] =
-    &[Step::StoreAndSync, Step::Clone, Step::Remove, Step::Orphan, Step::Replace];
+    &[Step::StoreAndSync, Step::Clone, Step::Remove, Step::Orphan, Step::Bind, Step::Replace];
 
 pub(in crate::sim) struct Archive<'a> {
     pub(super) history: History<'a>,
@@ -82,24 +83,14 @@ impl Stored {
 }
 
 impl<'a> Archive<'a> {
-    pub(super) async fn new(
+    pub(super) fn new(
         history: History<'a>,
         random: SeededRandom,
         dir: Ino,
-        quota: Option<u64>,
+        has_quota: bool,
         steps: &'a [Step],
     ) -> Self {
-        if let Some(quota) = quota {
-            let changes =
-                VolumeChanges { bytes_max: Some(Limit::AtMost(quota)), ..VolumeChanges::default() };
-            let created = history
-                .cluster
-                .admin
-                .have_done(&Request::CreateVolume { directory: dir, changes })
-                .await;
-            created.expect("nothing has failed yet");
-        }
-        let full: &[Errno] = if quota.is_some() { &[Errno::OverQuota] } else { &[] };
+        let full: &[Errno] = if has_quota { &[Errno::OverQuota] } else { &[] };
         Self {
             history,
             random,
@@ -130,15 +121,22 @@ impl<'a> Archive<'a> {
             }
             Step::Clone if !saved.is_empty() => self.copy(mount, pick(&self.random, &saved)).await,
             Step::Remove if !saved.is_empty() => {
-                self.remove(mount, pick(&self.random, &saved)).await;
+                let number = pick(&self.random, &saved);
+                self.remove(mount, number, self.take(number).ino).await;
             }
             Step::Orphan if !saved.is_empty() => {
                 self.orphan(mount, pick(&self.random, &saved)).await;
             }
+            Step::Bind if !saved.is_empty() => self.bind(mount, pick(&self.random, &saved)).await,
             Step::Replace if !saved.is_empty() => {
                 self.replace(mount, pick(&self.random, &saved)).await;
             }
-            Step::Verify | Step::Clone | Step::Remove | Step::Orphan | Step::Replace => {}
+            Step::Verify
+            | Step::Clone
+            | Step::Remove
+            | Step::Orphan
+            | Step::Bind
+            | Step::Replace => {}
         }
     }
 
@@ -149,7 +147,8 @@ impl<'a> Archive<'a> {
             match &file.unsaved_on {
                 Some(writer) if writer.process.pid != mount.process.pid => {}
                 Some(_) if self.verify(mount, number).await == Some(false) => {
-                    self.find_parked(number, &file);
+                    must_be_parked(&self.history, file.ino, &file.content());
+                    self.files.borrow_mut().remove(&number);
                 }
                 _ => _ = self.verify(mount, number).await,
             }
@@ -186,7 +185,7 @@ impl<'a> Archive<'a> {
     }
 
     async fn replace(&self, mount: &Mount, number: u64) {
-        let Some(old) = self.files.borrow_mut().remove(&number) else { return };
+        let old = self.take(number);
         let (dir, temporary) = (self.dir, self.next_number());
         let new = content(temporary, 0..8 + self.random.below(pick(&self.random, &SIZES)) as usize);
         let (data, from, to) = (new.clone(), temporary.to_string(), number.to_string());
@@ -274,31 +273,25 @@ impl<'a> Archive<'a> {
         Some(is_whole)
     }
 
-    fn find_parked(&self, number: u64, file: &Stored) {
-        let path = self.history.cluster.dir.run().join(format!("parked/inode-{}-0", file.ino));
-        if !std::fs::read(&path).is_ok_and(|parked| parked.starts_with(&file.content())) {
-            let why = format_args!(
-                "the data of the file {number} is neither in that file nor in {}",
-                path.display()
-            );
-            self.history.fail(Checker::Content, self.history.now(), why);
-        }
-        self.files.borrow_mut().remove(&number);
+    /// Keeps all further steps away from a file.
+    fn take(&self, number: u64) -> Stored {
+        self.files.borrow_mut().remove(&number).expect("the step has just picked it")
     }
 
-    async fn remove(&self, mount: &Mount, number: u64) {
-        let dir = self.dir;
-        self.files.borrow_mut().remove(&number);
-        let unlink =
-            move |fs: Arc<Fs>| async move { fs.unlink(dir, number.to_string().as_bytes()).await };
+    async fn remove(&self, mount: &Mount, number: u64, ino: Ino) {
+        let (dir, is_referred) = (self.dir, mount.kernel().refers_to(ino));
+        let unlink = move |fs: Arc<Fs>| async move {
+            if is_referred {
+                fs.keep(ino).await?;
+            }
+            fs.unlink(dir, number.to_string().as_bytes()).await
+        };
         let unlink = async |thread: &Thread<'_>| thread.request(unlink).await;
         self.history.change(mount, format!("remove {number}"), &[], unlink).await;
     }
 
     async fn orphan(&self, mount: &Mount, number: u64) {
-        let Some(file @ Stored { ino, .. }) = self.files.borrow_mut().remove(&number) else {
-            return;
-        };
+        let file @ Stored { ino, .. } = self.take(number);
         let is_leased = self.random.below(2) == 0;
         let open = move |fs: Arc<Fs>| async move {
             if is_leased {
@@ -312,27 +305,55 @@ impl<'a> Archive<'a> {
         else {
             return;
         };
-        sleep(Duration::from_millis(self.random.below(pick(&self.random, &[1, ORPHAN_MS])))).await;
-        let mut mounts = self.history.cluster.mounts();
-        mounts.retain(|mount| !self.history.cluster.only_reads(mount));
-        let remover = if mounts.is_empty() { mount.clone() } else { pick(&self.random, &mounts) };
-        self.remove(&remover, number).await;
-        sleep(Duration::from_millis(self.random.below(ORPHAN_MS))).await;
         let read = move |fs: Arc<Fs>| async move {
             fs.read(handle, 0, TRANSFER_MAX as u32).await.map(|parts| Content(parts.concat()))
         };
+        self.outlive_name(mount, opened, (number, file), read).await;
+        mount.thread().release(handle).await;
+    }
+
+    async fn bind(&self, mount: &Mount, number: u64) {
+        let (dir, file @ Stored { ino, .. }) = (self.dir, self.take(number));
+        let lookup = move |fs: Arc<Fs>| async move {
+            let attr = fs.lookup(dir, number.to_string().as_bytes()).await?;
+            let exists = !fs.needs_pin(&attr) || fs.pin_for_use(ino).await;
+            exists.then_some(()).ok_or(Errno::NotFound)
+        };
+        let bind = async {
+            if let (bound, Some(_)) =
+                self.history.call(mount, format!("bind {number}"), &[], lookup).await
+            {
+                let read = move |fs| read_path(fs, ino, Vec::new());
+                self.outlive_name(mount, bound, (number, file), read).await;
+            }
+        };
+        mount.referring_to(ino, bind).await;
+    }
+
+    /// Removes a file that `mount` has used since the call `opened`, and then reads it there.
+    async fn outlive_name<F: Future<Output = Result<Content, Errno>> + Send>(
+        &self,
+        mount: &Mount,
+        opened: Span,
+        (number, file): (u64, Stored),
+        read: impl FnOnce(Arc<Fs>) -> F + Clone + Send + 'static,
+    ) {
+        sleep(Duration::from_millis(self.random.below(pick(&self.random, &[1, ORPHAN_MS])))).await;
+        let mounts = self.history.cluster.writers();
+        let remover = if mounts.is_empty() { mount.clone() } else { pick(&self.random, &mounts) };
+        self.remove(&remover, number, file.ino).await;
+        sleep(Duration::from_millis(self.random.below(ORPHAN_MS))).await;
         let (span, answer) = self
             .history
             .call(mount, format!("read the removed {number}"), &[Errno::Stale], read)
             .await;
-        mount.thread().release(handle).await;
         match answer {
             Some(Ok(Content(read))) if read == file.content() => {}
             Some(Err(_)) if self.history.fate(opened.first, span.ended) != Fate::Intact => {}
             Some(_) => self.history.fail(
                 Checker::Content,
                 span.ended,
-                "an open file has not outlived its name",
+                "a file in use has not outlived its name",
             ),
             None => {}
         }

@@ -10,23 +10,26 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, prepared, read_path};
+use super::{Content, READ_WRITE, ROOT, TRANSFER_MAX, content, prepared, read_path, resolve};
 use crate::client::Fs;
 use crate::client::fs::{Allocate, Handle, Lock, Place, SetAttr};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
 use crate::sim::checker::Checker;
 use crate::sim::cluster::Mount;
+use crate::sim::crash::Thread;
 use crate::sim::history::{Fate, History, Span};
 use crate::sim::models::register::{Call, Register};
 use crate::sim::models::unexplained;
 use crate::sim::plan::pick;
-use crate::types::level::SURVEY_LEVEL;
-use crate::types::limits::{BLOCK, SNAPDIR};
-use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange};
+use crate::types::gates::{READ, User};
+use crate::types::level::{GATES_LEVEL, SURVEY_LEVEL};
+use crate::types::limits::BLOCK;
+use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange, SessionId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::mirrors::{self, TEMPORARY};
 
@@ -47,24 +50,37 @@ pub(in crate::sim) enum Step {
     Stat,
     Truncate,
     PunchHole,
+    /// Writes, cuts the new data off at once, and reads during that cut.
+    WriteAndCut,
     Chmod,
     Fsync,
     /// Releases the file's lock if this mount has it. Otherwise tries to take it, and reads.
     Lock,
     /// Creates, reads or deletes a snapshot.
     Snapshot,
+    /// Asks whether another user may open the file in a snapshot, which its present mode decides.
+    OpenOld,
 }
 
 const READS: &[Step] = &[Step::Read, Step::Stat];
 pub(super) const ALWAYS: &[Step] = &[Step::Write, Step::Write, Step::Read, Step::Stat];
-pub(super) const OPTIONAL: &[Step] =
-    &[Step::Truncate, Step::PunchHole, Step::Chmod, Step::Fsync, Step::Lock, Step::Snapshot];
+pub(super) const OPTIONAL: &[Step] = &[
+    Step::Truncate,
+    Step::PunchHole,
+    Step::Chmod,
+    Step::Fsync,
+    Step::Lock,
+    Step::Snapshot,
+    Step::WriteAndCut,
+    Step::OpenOld,
+];
 
 pub(in crate::sim) struct File<'a> {
     pub(super) history: History<'a>,
     random: SeededRandom,
     steps: &'a [Step],
     has_one_writer: bool,
+    volume: Ino,
     dir: Ino,
     ino: Ino,
     /// Where each cell begins, and where the last ends.
@@ -75,6 +91,8 @@ pub(in crate::sim) struct File<'a> {
     counter: Cell<u16>,
     /// The handle of each mount's process, and whether it was last asked to lock.
     handles: RefCell<BTreeMap<i32, (Handle, bool)>>,
+    /// The session in which each process first asked for the lock through a handle.
+    lockers: RefCell<BTreeMap<(i32, u64), SessionId>>,
     has_closed: Cell<bool>,
     /// The lock calls whose sessions have ended. They may have had the lock without knowing.
     interrupted_locks: RefCell<Vec<Span>>,
@@ -88,13 +106,15 @@ struct Snapshot {
     expiry: Option<Instant>,
     is_complete: bool,
     first_read: Option<Vec<u8>>,
+    /// The file's inode and mode in this snapshot, for each process that has looked it up.
+    inodes: BTreeMap<i32, (Ino, u64)>,
 }
 
 impl<'a> File<'a> {
     pub(super) async fn new(
         history: History<'a>,
         random: SeededRandom,
-        dir: Ino,
+        [volume, dir]: [Ino; 2],
         bytes: usize,
         has_one_writer: bool,
         steps: &'a [Step],
@@ -114,19 +134,21 @@ impl<'a> File<'a> {
             prepared(history.call(&history.cluster.mounts()[0], "create", &[], create).await.1);
         let (bounds, writes) =
             (Vec::from_iter(bounds), RefCell::new(Vec::from([const { 0..CELLS }])));
-        let (counter, handles, has_closed, interrupted_locks, snapshots, calls) =
+        let (counter, handles, lockers, has_closed, interrupted_locks, snapshots, calls) =
             Default::default();
         Self {
             history,
             random,
             steps,
             has_one_writer,
+            volume,
             dir,
             ino,
             bounds,
             writes,
             counter,
             handles,
+            lockers,
             has_closed,
             interrupted_locks,
             snapshots,
@@ -141,7 +163,7 @@ impl<'a> File<'a> {
         let is_reader = self.has_one_writer && mount.process.machine.name != WRITER;
         let steps = if self.history.cluster.only_reads(mount) { READS } else { self.steps };
         match pick(&self.random, steps) {
-            Step::Write | Step::Truncate | Step::PunchHole if is_reader => {
+            Step::Write | Step::Truncate | Step::PunchHole | Step::WriteAndCut if is_reader => {
                 // A reader locks only briefly, or the writer would rarely get its turn.
                 for _ in 0..2 * usize::from(self.lacks_lock(mount, handle)) {
                     self.lock(mount, handle).await;
@@ -155,6 +177,8 @@ impl<'a> File<'a> {
             Step::Stat => self.stat(mount, handle).await,
             Step::Truncate => self.truncate(mount, handle, first).await,
             Step::PunchHole => self.punch(mount, handle, first..first + count).await,
+            Step::WriteAndCut => self.write_and_cut(mount, handle, first..CELLS).await,
+            Step::OpenOld => self.open_old(mount).await,
             Step::Chmod => self.chmod(mount, handle).await,
             Step::Fsync => self.fsync(mount, handle).await,
             Step::Lock if is_reader && self.lacks_lock(mount, handle) => {}
@@ -196,7 +220,7 @@ impl<'a> File<'a> {
         let Some((at, register, call)) = first else { return };
         let checker = match call {
             Call::Lock { .. } => Checker::Locks,
-            Call::Snapshot { .. } => Checker::Snapshots,
+            Call::Snapshot { .. } | Call::Gates { .. } => Checker::Snapshots,
             _ => Checker::Content,
         };
         let what = match register {
@@ -247,6 +271,21 @@ impl<'a> File<'a> {
             cells.contains(&cell).then_some(Call::Write(0))
         })
         .await;
+    }
+
+    async fn write_and_cut(&self, mount: &Mount, handle: Handle, cells: Range<usize>) {
+        self.write(mount, handle, cells.clone()).await;
+        let cut = async {
+            match self.random.below(2) {
+                0 => self.truncate(mount, handle, cells.start).await,
+                _ => self.punch(mount, handle, cells).await,
+            }
+        };
+        let read = async {
+            sleep(Duration::from_millis(self.random.below(10))).await;
+            self.read(mount, handle).await;
+        };
+        join(cut, read).await;
     }
 
     async fn chmod(&self, mount: &Mount, handle: Handle) {
@@ -341,6 +380,7 @@ impl<'a> File<'a> {
 
     async fn lock(&self, mount: &Mount, handle: Handle) {
         let (pid, locks) = (mount.process.pid, self.lacks_lock(mount, handle));
+        self.lockers.borrow_mut().entry((pid, handle.0)).or_insert(mount.session());
         let (owner, mode) = (LockOwner(handle.0), locks.then_some(LockMode::Exclusive));
         let lock = Lock { kind: LockKind::Flock, owner, pid: 1, range: LockRange::WHOLE, mode };
         let set = move |fs: Arc<Fs>| async move {
@@ -373,7 +413,7 @@ impl<'a> File<'a> {
 
     /// A snapshot that cannot be created or deleted now is left to the cleanup at the end.
     async fn snapshot(&self, mount: &Mount) {
-        let (admin, directory) = (&self.history.cluster.admin, Ino::ROOT);
+        let (admin, directory) = (&self.history.cluster.admin, self.volume);
         let names = Vec::from_iter(self.snapshots.borrow().keys().cloned());
         if names.len() < SNAPSHOTS_MAX {
             let mut name = format!("s{}-in-{}", self.next_number(), self.dir);
@@ -391,9 +431,16 @@ impl<'a> File<'a> {
             let Ok(created) = created else { return };
             let is_complete = !matches!(created, Response::SnapshotCreated { absent_mounts } if !absent_mounts.is_empty());
             let created = self.history.span_without_mount(began, ended);
-            self.snapshots
-                .borrow_mut()
-                .insert(name, Snapshot { created, expiry, is_complete, first_read: None });
+            self.snapshots.borrow_mut().insert(
+                name,
+                Snapshot {
+                    created,
+                    expiry,
+                    is_complete,
+                    first_read: None,
+                    inodes: BTreeMap::new(),
+                },
+            );
         } else if self.random.below(4) > 0 {
             self.read_snapshot(mount, pick(&self.random, &names)).await;
         } else {
@@ -406,7 +453,7 @@ impl<'a> File<'a> {
     }
 
     async fn read_snapshot(&self, mount: &Mount, name: String) {
-        let (dir, path) = (self.dir, vec![SNAPDIR.to_owned(), name.clone(), NAME.to_owned()]);
+        let (dir, path) = (self.dir, path_in_snapshot(mount, &name));
         let (what, deleted) = (format!("read {}", path.join("/")), [Errno::NotFound, Errno::Stale]);
         let (span, read) =
             self.history.call(mount, what, &deleted, move |fs| read_path(fs, dir, path)).await;
@@ -429,6 +476,45 @@ impl<'a> File<'a> {
                 span.ended,
                 format_args!("the snapshot {name} has changed"),
             ),
+        }
+    }
+
+    async fn open_old(&self, mount: &Mount) {
+        if self.history.cluster.shape.held_level.is_some_and(|level| level < GATES_LEVEL) {
+            return;
+        }
+        let (pid, deleted) = (mount.process.pid, [Errno::NotFound, Errno::Stale]);
+        let known = |(name, it): (&String, &Snapshot)| (name.clone(), it.inodes.get(&pid).copied());
+        let snapshot = self.snapshots.borrow().last_key_value().map(known);
+        match snapshot {
+            None => self.snapshot(mount).await,
+            Some((name, None)) => {
+                let (dir, path) = (self.dir, path_in_snapshot(mount, &name));
+                let what = format!("look up {}", path.join("/"));
+                let lookup = move |fs: Arc<Fs>| async move {
+                    let attr = fs.getattr(resolve(&fs, dir, path).await?).await?;
+                    Ok((attr.ino, u64::from(attr.mode)))
+                };
+                if let Some(Ok(old)) = self.history.call(mount, what, &deleted, lookup).await.1
+                    && let Some(snapshot) = self.snapshots.borrow_mut().get_mut(&name)
+                {
+                    snapshot.inodes.insert(pid, old);
+                }
+            }
+            Some((name, Some((ino, old_mode)))) => {
+                let admits = move |fs: Arc<Fs>| async move {
+                    let user = User { uid: 1000, groups: Some(Vec::new()) };
+                    Ok(fs.gates(ino).await?.iter().any(|gates| gates.admit(&user, READ)))
+                };
+                let what = format!("ask whether another user may read {name}");
+                if let (span, Some(Ok(admit))) =
+                    self.history.call(mount, what, &deleted, admits).await
+                {
+                    self.record(span, |register| {
+                        (register == MODE).then_some(Call::Gates { old_mode, admit })
+                    });
+                }
+            }
         }
     }
 
@@ -506,8 +592,16 @@ impl<'a> File<'a> {
         T: Debug + Send + 'static,
         F: Future<Output = Result<T, Errno>> + Send,
     {
+        let call = async |thread: &Thread<'_>| {
+            let answer = thread.request(call).await;
+            let locked_in = self.lockers.borrow().get(&(mount.process.pid, handle.0)).copied();
+            if locked_in.is_some_and(|session| !self.history.cluster.has_session(session)) {
+                thread.may_fail.set(true);
+            }
+            answer
+        };
         // Another step may close the handle meanwhile.
-        let (span, answer) = self.history.call(mount, what, &[Errno::BadHandle], call).await;
+        let (span, answer) = self.history.calls(mount, what, &[Errno::BadHandle], call).await;
         let answer = answer.and_then(Result::ok);
         self.record(span, |register| {
             effect(register, answer.as_ref()).or(answer.is_none().then_some(Call::Failed))
@@ -532,6 +626,10 @@ impl<'a> File<'a> {
         self.counter.set(self.counter.get() + 1);
         self.counter.get()
     }
+}
+
+fn path_in_snapshot(mount: &Mount, snapshot: &str) -> Vec<String> {
+    [mount.setup.snapdir(), snapshot, NAME].map(str::to_owned).into()
 }
 
 /// A read may see a part of a change that is in progress, because only single blocks are atomic.

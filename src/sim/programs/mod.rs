@@ -6,6 +6,7 @@
 mod archive;
 mod file;
 mod tree;
+mod unpack;
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -17,9 +18,11 @@ use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::checker::Checker;
 use super::cluster::Mount;
 use super::history::History;
 use super::plan::{about_half, pick};
+use super::setup::VolumeSetup;
 use crate::client::Fs;
 use crate::client::fs::{Caller, NewInode, OpenMode};
 use crate::env::random::Random;
@@ -45,6 +48,8 @@ const SLOW_PAUSE_MS: u64 = 20_000;
 pub(super) struct Spec {
     pub(super) seed: u64,
     pub(super) work: Work,
+    /// Makes its directory a volume.
+    pub(super) volume: Option<VolumeSetup>,
     /// How many steps it starts without waiting for their ends.
     pub(super) threads: usize,
     /// The longest pause between two steps.
@@ -66,8 +71,10 @@ pub(super) enum Work {
         steps: Vec<tree::Step>,
     },
     Archive {
-        quota: Option<u64>,
         steps: Vec<archive::Step>,
+    },
+    Unpack {
+        steps: Vec<unpack::Step>,
     },
 }
 
@@ -75,11 +82,12 @@ pub(super) enum Program<'a> {
     File(Box<file::File<'a>>),
     Tree(tree::Tree<'a>),
     Archive(archive::Archive<'a>),
+    Unpack(unpack::Unpack<'a>),
 }
 
 impl Spec {
     pub(super) fn new(random: &SeededRandom) -> Self {
-        let work = match random.below(5) {
+        let work = match random.below(7) {
             0 | 1 => Work::File {
                 bytes: pick(random, &[2000, 20_000, 20_000, 20_000, 60_000, 200_000, TRANSFER_MAX]),
                 has_one_writer: random.below(3) == 0,
@@ -88,21 +96,28 @@ impl Spec {
             2 | 3 => {
                 Work::Tree { steps: [&about_half(random, tree::OPTIONAL), tree::ALWAYS].concat() }
             }
+            4 | 5 => Work::Unpack {
+                steps: [&about_half(random, unpack::OPTIONAL), unpack::ALWAYS].concat(),
+            },
             _ => Work::Archive {
-                quota: pick(random, &[None, Some(1 << 20), Some(2 << 20)]),
                 steps: [&about_half(random, archive::OPTIONAL), archive::ALWAYS].concat(),
             },
         };
+        let mut volume = (random.below(3) == 0).then(|| VolumeSetup::new(random));
+        let has_quota = matches!(work, Work::Archive { .. }) && random.below(3) > 0;
+        if has_quota {
+            volume.get_or_insert_default().quota_bytes = Some(pick(random, &[1 << 20, 2 << 20]));
+        }
         let pause_ms = match work {
             Work::File { bytes: ..=20_000, .. } | Work::Tree { .. } => pick(random, &[300, 1000]),
-            Work::Archive { quota: Some(_), .. } => 400,
+            Work::Archive { .. } if has_quota => 400,
             _ => pick(random, &[1000, 3000]),
         };
         let (threads, moves_one_in) = (pick(random, &[1, 2, 3]), pick(random, &[1, 3, 10, 30]));
-        Self { seed: random.u64(), work, threads, pause_ms, moves_one_in }
+        Self { seed: random.u64(), work, volume, threads, pause_ms, moves_one_in }
     }
 
-    /// One small program of each kind, with all its steps.
+    /// Three small programs, each with all its steps.
     pub(super) fn usual() -> Vec<Self> {
         let works = [
             Work::File {
@@ -111,9 +126,16 @@ impl Spec {
                 steps: [file::OPTIONAL, file::ALWAYS].concat(),
             },
             Work::Tree { steps: [tree::OPTIONAL, tree::ALWAYS].concat() },
-            Work::Archive { quota: None, steps: [archive::OPTIONAL, archive::ALWAYS].concat() },
+            Work::Archive { steps: [archive::OPTIONAL, archive::ALWAYS].concat() },
         ];
-        let spec = |(work, seed)| Self { seed, work, threads: 2, pause_ms: 1000, moves_one_in: 3 };
+        let spec = |(work, seed)| Self {
+            seed,
+            work,
+            volume: None,
+            threads: 2,
+            pause_ms: 1000,
+            moves_one_in: 3,
+        };
         works.into_iter().zip(1..).map(spec).collect()
     }
 
@@ -170,26 +192,32 @@ impl Spec {
 
 impl<'a> Program<'a> {
     /// Prepares the program's directory, durably. No fault has begun yet.
-    pub(super) async fn new(spec: &'a Spec, history: History<'a>) -> Self {
+    pub(super) async fn new(spec: &'a Spec, home: Ino, history: History<'a>) -> Self {
         let (mount, random) = (history.cluster.mounts().remove(0), SeededRandom::new(spec.seed));
-        let make = |fs: Arc<Fs>| async move {
-            let name = format!(
-                "program-{}",
-                fs.readdir(Ino::ROOT, 0, u32::MAX, false).await?.entries.len()
-            );
-            let dir =
-                fs.make(ROOT, Ino::ROOT, name.as_bytes(), new_inode(FileKind::Directory)).await?;
+        let make = move |fs: Arc<Fs>| async move {
+            let name =
+                format!("program-{}", fs.readdir(home, 0, u32::MAX, false).await?.entries.len());
+            let dir = fs.make(ROOT, home, name.as_bytes(), new_inode(FileKind::Directory)).await?;
             fs.sync_all().await.map(|()| dir.ino)
         };
         let dir = prepared(history.call(&mount, "mkdir", &[], make).await.1);
+        if let Some(volume) = spec.volume {
+            volume.create(history.cluster, dir).await.expect("nothing has failed yet");
+        }
         match &spec.work {
             Work::File { bytes, has_one_writer, steps } => {
-                let file = file::File::new(history, random, dir, *bytes, *has_one_writer, steps);
+                let volume = if spec.volume.is_some() { dir } else { Ino::ROOT };
+                let file =
+                    file::File::new(history, random, [volume, dir], *bytes, *has_one_writer, steps);
                 Self::File(Box::new(file.await))
             }
             Work::Tree { steps } => Self::Tree(tree::Tree::new(history, random, dir, steps)),
-            Work::Archive { quota, steps } => {
-                Self::Archive(archive::Archive::new(history, random, dir, *quota, steps).await)
+            Work::Archive { steps } => {
+                let has_quota = spec.volume.is_some_and(|volume| volume.quota_bytes.is_some());
+                Self::Archive(archive::Archive::new(history, random, dir, has_quota, steps))
+            }
+            Work::Unpack { steps } => {
+                Self::Unpack(unpack::Unpack::new(history, random, dir, spec.volume, steps).await)
             }
         }
     }
@@ -199,6 +227,7 @@ impl<'a> Program<'a> {
             Self::File(file) => &file.history,
             Self::Tree(tree) => &tree.history,
             Self::Archive(archive) => &archive.history,
+            Self::Unpack(unpack) => &unpack.history,
         }
     }
 
@@ -207,6 +236,7 @@ impl<'a> Program<'a> {
             Self::File(file) => file.step(mount).await,
             Self::Tree(tree) => tree.step(mount).await,
             Self::Archive(archive) => archive.step(mount).await,
+            Self::Unpack(unpack) => unpack.step(mount).await,
         }
     }
 
@@ -216,6 +246,7 @@ impl<'a> Program<'a> {
             Self::File(file) => file.finish(mount).await,
             Self::Tree(tree) => tree.finish(mount).await,
             Self::Archive(archive) => archive.finish(mount).await,
+            Self::Unpack(unpack) => unpack.finish(mount).await,
         }
     }
 
@@ -224,8 +255,8 @@ impl<'a> Program<'a> {
         match self {
             Self::File(file) => file.judge(),
             Self::Tree(tree) => tree.judge(),
-            // It judges each answer at once.
-            Self::Archive(_) => {}
+            // They judge each answer at once.
+            Self::Archive(_) | Self::Unpack(_) => {}
         }
     }
 }
@@ -255,6 +286,15 @@ fn content(write: u64, range: std::ops::Range<usize>) -> Bytes {
     }
 }
 
+/// Fails the run unless a mount has parked this content of a file.
+fn must_be_parked(history: &History<'_>, ino: Ino, content: &[u8]) {
+    let path = history.cluster.dir.run().join(format!("parked/inode-{ino}-0"));
+    if !std::fs::read(&path).is_ok_and(|parked| parked.starts_with(content)) {
+        let why = format_args!("the data of inode {ino} is neither in its file nor parked");
+        history.fail(Checker::Content, history.now(), why);
+    }
+}
+
 /// The result of a read, which the history shows by its length.
 struct Content(Vec<u8>);
 
@@ -264,11 +304,17 @@ impl std::fmt::Debug for Content {
     }
 }
 
-/// Reads the whole file at this path below `ino`.
-async fn read_path(fs: Arc<Fs>, mut ino: Ino, path: Vec<String>) -> Result<Content, Errno> {
+/// Returns the inode at this path below `ino`.
+async fn resolve(fs: &Fs, mut ino: Ino, path: Vec<String>) -> Result<Ino, Errno> {
     for name in path {
         ino = fs.lookup(ino, name.as_bytes()).await?.ino;
     }
+    Ok(ino)
+}
+
+/// Reads the whole file at this path below `ino`.
+async fn read_path(fs: Arc<Fs>, ino: Ino, path: Vec<String>) -> Result<Content, Errno> {
+    let ino = resolve(&fs, ino, path).await?;
     let handle = fs.open(ino, OpenMode { write: false, ..READ_WRITE }).await?;
     let read = fs.read(handle, 0, TRANSFER_MAX as u32).await;
     fs.release(handle).await;

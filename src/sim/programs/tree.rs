@@ -214,7 +214,13 @@ impl<'a> Tree<'a> {
             kernel.changing(&dirs, apply(&fs, change, dirs, [[from.1 as u8], [to.1 as u8]])).await
         };
         let call = async |thread: &Thread<'_>| {
-            let made = thread.request(call).await?;
+            let session = mount.session();
+            let made = thread.request(call).await;
+            // Another mount can remove a new file whose pin has ended with its session.
+            if matches!(change, Change::Make(..)) && !self.history.cluster.has_session(session) {
+                thread.may_fail.set(true);
+            }
+            let made = made?;
             if let Some((_, Some(handle))) = made {
                 thread.release(handle).await;
             }

@@ -70,7 +70,11 @@ impl MonitorLinks {
                         }
                         AskError::NoLeader
                     }
-                    Ok(answer) => return Ok(answer),
+                    Ok(answer) => {
+                        #[cfg(test)]
+                        crate::env::sim::process::answered(request, &answer);
+                        return Ok(answer);
+                    }
                     Err(_) => return Err(AskError::Garbage),
                 },
                 Err(CallError::Timeout | CallError::Closed) => {

@@ -196,7 +196,7 @@ fn a_poisonous_request_fails_alone() {
             }
         };
         assert_eq!(join!(poison, appends).0, Err(Errno::Io));
-        assert!(thread.was_refused.get());
+        assert!(thread.may_fail.get());
         assert_eq!(read(&cluster.mount(2), ino).await, Vec::from_iter(0..10));
     });
 }
