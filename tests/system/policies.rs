@@ -67,7 +67,8 @@ fn a_revoked_mount_parks_its_data_and_fails_syncs() {
     dir.sync_data().expect_err("the data is not durable");
     file.sync_all().expect_err("the data is not durable");
     let parked = cluster.scratch().join(format!("parked/inode-{ino}-0"));
-    assert_eq!(fs::read(parked).expect("parked"), b"unsaved");
+    assert_eq!(fs::read(&parked).expect("parked"), b"unsaved");
+    assert!(!parked.with_file_name(format!("inode-{ino}-1")).exists(), "it was parked twice");
 }
 
 fn du_omits_history_from_outside_the_subtree() {

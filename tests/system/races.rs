@@ -236,7 +236,7 @@ fn setuid_that_is_set_just_before_a_change_is_cleared() {
                     2 => fallocate(&file, FallocateFlags::empty(), 0, 4096).expect("allocated"),
                     _ => {
                         _ = copy_file_range(&source, Some(&mut 0), &file, None, 4096)
-                            .expect("copied")
+                            .expect("copied");
                     }
                 }
             });

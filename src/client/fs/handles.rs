@@ -254,9 +254,12 @@ impl Fs {
     }
 
     /// [`Self::sync_all`], which also fails once if a replay has lost a name in that directory, or
-    /// anything that no call has reported yet.
+    /// anything that no call has reported yet. It always fails on a revoked mount.
     pub async fn sync_directory(&self, dir: Ino) -> Result<(), Errno> {
         let synced = self.sync_all().await;
+        if self.session.is_revoked() {
+            return Err(Errno::Io);
+        }
         let reported = self.session.report_loss(|losses| losses.take_for_directory(dir));
         reported.and(self.session.journal.earlier_failure()).and(synced)
     }

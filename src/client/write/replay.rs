@@ -158,6 +158,8 @@ impl Flusher {
 
     /// Handles a stripe that will never be committed.
     pub(crate) async fn lose(&self, frozen: &Frozen, errno: Errno) {
+        // The data of a lost session belongs to the replay.
+        self.set_aside_frozen(frozen, |state| state.session != self.session.id());
         for file in frozen.files.values() {
             self.park_refused(file, frozen.seq, errno).await;
             let mut state = file.state.lock();
