@@ -12,7 +12,7 @@ use crate::client::core::layers::Source;
 use crate::client::core::losses::Effect;
 use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
-use crate::client::journal::requests::{Receipt, Step};
+use crate::client::journal::requests::{Receipt, Step, without_receipts};
 use crate::client::session::unpack;
 use crate::types::limits::FILE_BYTES_MAX;
 use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
@@ -342,9 +342,9 @@ impl Fs {
         if first >= last {
             return self.write_zeros(session, file, range.start..end).await;
         }
-        self.write_zeros(session, file, range.start..first).await?;
-        if last < end {
-            self.write_zeros(session, file, last..end).await?;
+        // A resent request clears the edges again, because another write may have come in between.
+        for edge in [range.start..first, last..end] {
+            without_receipts(self.write_zeros(session, file, edge)).await?;
         }
         let _cutting = self.begin_cut(session, file, first..last)?;
         self.settle(file).await;

@@ -53,7 +53,7 @@ impl Fs {
             }
             let _held = self.grants.hold(session, file).await?;
             prepare(first).await?;
-            self.write_granted(session, file, place, data, Step::Content).await
+            self.write_granted(session, file, place, data).await
         };
         let written = self.session.change(Effect::Adds(&[]), attempt).await;
         // A single failure reports a loss, whichever check found it.
@@ -90,7 +90,7 @@ impl Fs {
         }
         let admission = self.flusher.admit(Demand::of(&state, blocks_of(&range)));
         let Admission::Go(_claim) = admission else { return None };
-        self.put(file, &mut state, offset, data, Step::Content);
+        self.put(file, &mut state, offset, data);
         Some(Ok(offset))
     }
 
@@ -102,7 +102,6 @@ impl Fs {
         file: &Arc<File>,
         place: Place,
         data: &[u8],
-        step: Step,
     ) -> Result<u64, Errno> {
         // The client may have become read-only since the file was opened.
         self.must_be_writable()?;
@@ -123,7 +122,7 @@ impl Fs {
                 let missing: Vec<u64> = state.buffer.missing(&range, state.size()).collect();
                 if missing.iter().all(is_read) {
                     self.fill(file, &mut state, &blocks);
-                    self.put(file, &mut state, offset, data, step);
+                    self.put(file, &mut state, offset, data);
                     sometimes!("a write is buffered");
                     return Ok(offset);
                 }
@@ -155,23 +154,18 @@ impl Fs {
         }
     }
 
+    /// Clears a range that covers no whole block.
     pub(super) async fn write_zeros(
         &self,
         session: SessionId,
         file: &Arc<File>,
         range: Range<u64>,
     ) -> Result<(), Errno> {
-        const PORTION: u64 = 1 << 20;
-        let mut at = range.start;
-        while at < range.end {
-            let count = (range.end - at).min(PORTION);
-            let zeros = vec![0; usize::try_from(count).expect("at most a portion")];
-            if self.session.journal.receipt(Step::Zeros(at)).is_none() {
-                self.write_granted(session, file, Place::At(at), &zeros, Step::Zeros(at)).await?;
-            }
-            at += count;
+        if range.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let zeros = vec![0; usize::try_from(range.end - range.start).expect("under two blocks")];
+        self.write_granted(session, file, Place::At(range.start), &zeros).await.map(drop)
     }
 
     /// Buffers the old content of blocks that a write covers only in part, unless they are buffered
@@ -185,14 +179,14 @@ impl Fs {
         self.flusher.note(file, state, before);
     }
 
-    fn put(&self, file: &Arc<File>, state: &mut FileState, offset: u64, data: &[u8], step: Step) {
+    fn put(&self, file: &Arc<File>, state: &mut FileState, offset: u64, data: &[u8]) {
         let before = state.buffer.weight();
         state.last_write = self.session.monotonic();
         state.buffer.write(offset, data, state.last_write);
         let size = state.size().max(offset + data.len() as u64);
         state.set_size(size);
         state.set_mtime(Some(self.session.now()));
-        self.session.journal.write(file.ino, state, offset..offset + data.len() as u64, step);
+        self.session.journal.write(file.ino, state, offset..offset + data.len() as u64);
         self.flusher.note(file, state, before);
     }
 

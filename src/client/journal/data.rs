@@ -46,7 +46,7 @@ tables! {
 
 impl Journal {
     /// Records a write that is now in the file's buffer.
-    pub(crate) fn write(&self, ino: Ino, state: &FileState, written: Range<u64>, step: Step) {
+    pub(crate) fn write(&self, ino: Ino, state: &FileState, written: Range<u64>) {
         let blocks = block_start(written.start)..written.end.next_multiple_of(BLOCK64);
         self.update(|rows| {
             let mut recorded_to = written.start;
@@ -63,7 +63,7 @@ impl Journal {
             }
             assert!(recorded_to >= written.end, "a write must be recorded up to its end");
             rows.describe(ino, state);
-            rows.add_receipt(step, &Receipt::Number(written.start));
+            rows.add_receipt(Step::Content, &Receipt::Number(written.start));
         });
     }
 

@@ -45,8 +45,6 @@ pub(crate) enum Step {
     Inode,
     Size,
     Content,
-    /// Zeros were written at this offset, at the edge of a hole.
-    Zeros(u64),
 }
 
 #[derive(Debug, Encode, Decode)]
@@ -298,7 +296,6 @@ impl Step {
             Self::Inode => 2,
             Self::Size => 3,
             Self::Content => 4,
-            Self::Zeros(offset) => 5 + offset,
         };
         (request, step)
     }

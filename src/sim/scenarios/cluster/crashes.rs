@@ -8,6 +8,7 @@ use tokio::join;
 use tokio::time::sleep;
 
 use crate::client::fs::{Allocate, Handle, Lock, Place, SetAttr};
+use crate::client::journal::requests::{is_resent, without_receipts};
 use crate::client::{Fs, WalFile};
 use crate::env::sim::process;
 use crate::sim::cluster::{Cluster, Mount, Shape};
@@ -234,13 +235,34 @@ fn a_kill_while_an_unsaved_file_is_removed_is_not_a_loss() {
             mount.thread().release(handle).await;
             let unlink = move |fs: Arc<Fs>| async move {
                 // A new daemon finds that the kernel refers to the file of the pending call.
-                if crate::client::journal::requests::is_resent() {
+                if is_resent() {
                     fs.refers(ino);
                 }
                 fs.unlink(dir, b"file").await
             };
             mount.thread().request(unlink).await.unwrap();
             request!(mount, sync_directory(dir).await).unwrap();
+        })
+        .await;
+    });
+}
+
+#[test]
+fn a_write_during_a_restart_does_not_split_a_hole_punch() {
+    scenario(Shape::SMALL, async |cluster| {
+        at_every_kill_point(cluster, async |mount, other, dir| {
+            let (ino, handle) = create(mount, dir, "file").await;
+            append(mount, handle, &[1; 10_000], false).await;
+            let punch = move |fs: Arc<Fs>| async move {
+                if is_resent() {
+                    let data = Bytes::from_static(&[2; 10_000]);
+                    without_receipts(fs.write(handle, Place::At(0), data, false)).await?;
+                }
+                fs.fallocate(handle, 4000, 5000, Allocate::Punch).await
+            };
+            mount.thread().request(punch).await.unwrap();
+            let hole = &read(other, ino).await[4000..9000];
+            assert!(hole == [0; 5000] || hole == [2; 5000]);
         })
         .await;
     });
