@@ -12,7 +12,9 @@
 //!
 //! **Unlocking.** An exiting program must not hang while the monitors are unreachable, so it waits
 //! at most [`UNLOCK_TIMEOUT`] for its locks to be released. The release continues in the
-//! background, and later changes to that file's locks queue behind it.
+//! background, and later changes to that file's locks queue behind it. The release waits for the
+//! writes to the file that are in progress. A killed program does not wait for its last writes,
+//! which would otherwise overwrite the data of the lock's next holder.
 //!
 //! close(2) returns before the client learns that a flock(2) lock must be released. When a lock of
 //! this mount blocks a non-waiting request, the client therefore first handles the kernel's pending
@@ -418,10 +420,13 @@ impl Locks {
             std::task::Poll::Ready(turn) => Either::Left(ready(turn)),
             std::task::Poll::Pending => Either::Right(turn),
         };
-        let locks = Arc::clone(self);
+        let (locks, written) = (Arc::clone(self), self.files.find(ino));
         file.closing.send_modify(|closing| *closing += 1);
         let work = vital::spawn(async move {
             let turn = turn.await;
+            if let Some(written) = written.filter(|_| !file.own.lock().is_empty()) {
+                drop(written.order.lock().await);
+            }
             // The locks of a lost session are dropped first. They must not be released in the next.
             let session = locks.session.when(|contact| !contact.is_forgetting()).await.session();
             let unlock = |(kind, owner)| {
