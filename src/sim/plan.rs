@@ -101,7 +101,10 @@ impl Plan {
         if may_stall && random.below(8) == 0 {
             faults.extend(weather.torn_logs());
         }
-        if may_stall && random.below(3) == 0 {
+        // A scan takes servers down. Beside a full disk, writes could then fail with ENOSPC
+        // (docs/servers.md), which the programs do not model.
+        let has_full_disk = faults.iter().any(|timed| matches!(timed.fault.kind, Kind::FullDisk));
+        if may_stall && random.below(3) == 0 && !has_full_disk {
             faults.extend(weather.scans());
         }
         let mounts = (0..mounts).map(|at| MountSetup::new(random, at == 0)).collect();
