@@ -58,7 +58,7 @@ pub(crate) struct Options {
     sync_on_close: bool,
     /// Programs see inode numbers that fit into 32 bits.
     pub(crate) inode32: bool,
-    /// The client's settings, besides those of [`Self::configure`].
+    /// The client settings that [`Self::configure`] does not set.
     pub(crate) view: View,
     /// `memory=`.
     memory: Option<MemoryBudget>,
