@@ -69,3 +69,20 @@ fn check_makes_no_calls_for_each_stripe_of_an_unreachable_server() {
         assert!(verdict == ExitCode::FAILURE && sends < STRIPES as u64, "{sends}");
     });
 }
+
+#[test]
+fn check_reconnects_to_servers_that_restart() {
+    scenario(Shape::SMALL, async |cluster| {
+        let writer = Files::on(cluster, 1);
+        let file = writer.open("file").await.unwrap();
+        writer.write_at(file, 0, b"x").await.and(writer.fsync(file).await).unwrap();
+        let config = find::configured(&cluster.dir.client()).unwrap();
+        let mut check = Check::begin(&config, true).await.unwrap();
+        check.stripes().await.unwrap();
+        for server in cluster.of_role("server") {
+            server.restart().await;
+        }
+        check.stripes().await.unwrap();
+        assert_eq!(check.conclude(), ExitCode::SUCCESS);
+    });
+}
