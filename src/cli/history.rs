@@ -13,6 +13,7 @@ use crate::text::print;
 ///
 /// Use `okapifs restore` to restore them. Versions come from snapshots: `okapifs volume set DIR
 /// --history 30d` turns on automatic snapshots, and `okapifs snapshot create` takes one now.
+/// Automatic snapshots may miss a version that existed for less than ten seconds.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// A file or directory on a mount. It may have been deleted.

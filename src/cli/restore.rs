@@ -24,6 +24,9 @@ use crate::wire::admin::{Request, counted};
 /// restored to the version before its most recent burst of writes. With --at, an existing directory
 /// gets its missing files back; add --rollback to undo changes and remove newer files too.
 ///
+/// A file or version that existed for less than ten seconds may be in no snapshot, and then cannot
+/// be restored.
+///
 /// Any user who may read the old version can restore it, and a restore can itself be undone. If
 /// some paths cannot be restored, the command restores the others, lists the failures, and exits
 /// with status 1.

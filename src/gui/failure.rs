@@ -68,7 +68,8 @@ impl From<restore::Error> for Failure {
     fn from(error: restore::Error) -> Self {
         match error {
             restore::Error::Io(error) => error.into(),
-            restore::Error::NoSnapshot(_)
+            restore::Error::NoSnapshot { .. }
+            | restore::Error::SnapshotGone(_)
             | restore::Error::NotInSnapshot { .. }
             | restore::Error::NotAtTime(_) => Self(StatusCode::NOT_FOUND, error.to_string()),
             _ => Self(StatusCode::CONFLICT, error.to_string()),

@@ -8,6 +8,7 @@ use rustix::fs::OFlags;
 
 use super::apply::apply;
 use super::compare::{Difference, Side, difference};
+use super::history::History;
 use super::moment::{Moment, Pick};
 use super::place::{Open, Place, way_to};
 use super::plan::{Mode, Plan};
@@ -89,7 +90,7 @@ impl Job {
             _ => find(path, when, open)?,
         };
         let shown_by = origin.snapshot();
-        let was = place.stat(shown_by)?.ok_or_else(|| Error::NoSnapshot(path.to_owned()))?;
+        let was = place.stat(shown_by)?.ok_or_else(|| Error::no_snapshot(path, open))?;
         let kind = match place.stat(None)? {
             _ if mode == Mode::Rollback => Kind::Rollback,
             None if was.is_dir() => Kind::UndeleteDirectory,
@@ -212,11 +213,16 @@ fn find(path: &Path, when: When<'_>, open: Open<'_>) -> Result<(Place, Origin), 
 fn find_before(path: &Path, open: Open<'_>) -> Result<(Place, Origin), Error> {
     let (place, versions) = versions(path, open)?;
     let snapshots: Vec<Snapshot> = versions.iter().filter_map(|it| it.snapshot.clone()).collect();
-    let latest = versions.last().ok_or_else(|| Error::NoSnapshot(path.to_owned()))?;
+    let latest = versions.last().ok_or_else(|| Error::no_snapshot(path, open))?;
     let origin = match &latest.snapshot {
         Some(_) if latest.is_directory() => Origin::Removed(snapshots),
         Some(snapshot) => Origin::Snapshot(snapshot.clone()),
-        None if snapshots.is_empty() => return Err(Error::Unchanged(path.to_owned())),
+        None if snapshots.is_empty() => {
+            return Err(Error::Unchanged {
+                path: path.to_owned(),
+                history: History::at(path, open)?,
+            });
+        }
         None if latest.is_directory() => return Err(Error::DirectoryExists(path.to_owned())),
         None => {
             let snapshot = before_last_burst(&place, &versions)?.cloned();
@@ -316,7 +322,7 @@ impl TreeJob {
         };
         // The snapshot has been deleted meanwhile. An empty tree would have everything removed.
         if !wanted.nodes.contains_key(&top) {
-            return Err(Error::NoSnapshot(place.dir.path_of(&place.below)));
+            return Err(Error::SnapshotGone(place.dir.path_of(&place.below)));
         }
         let base = Arc::new(Source { dir: base.1, made: None });
         let present = Tree::read(&base, &top, volume, watcher)?;

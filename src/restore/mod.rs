@@ -10,6 +10,7 @@
 mod apply;
 mod compare;
 mod copy;
+mod history;
 mod job;
 mod moment;
 mod place;
@@ -34,10 +35,12 @@ pub(crate) use undo::Undo;
 pub(crate) use versions::{Version, versions};
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use self::history::History;
+use self::place::Open;
 use crate::env::system::beneath::PathError;
 
 /// How often a wait checks whether it has been interrupted.
@@ -48,18 +51,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum Error {
     #[error("{}: {}", printable(&.0.path), report::explained(&.0.error))]
     Io(#[from] PathError),
-    #[error(
-        "no snapshot that you may read shows {}: `okapifs history DIR` lists deleted files, and `okapifs volume set DIR --history 30d` turns history on", printable(.0)
-    )]
-    NoSnapshot(PathBuf),
+    #[error("no snapshot that you may read shows {}: {history}", printable(path))]
+    NoSnapshot { path: PathBuf, history: History },
+    #[error("the snapshot that showed {} has just been deleted: `okapifs history` lists the remaining versions", printable(.0))]
+    SnapshotGone(PathBuf),
     #[error("no snapshot {name} shows {}: `okapifs history` lists its versions", printable(path))]
     NotInSnapshot { path: PathBuf, name: String },
     #[error(
         "{} did not exist at that time, or no snapshot shows it as it was then: `okapifs history` lists its versions", printable(.0)
     )]
     NotAtTime(PathBuf),
-    #[error("{} has no other version: `okapifs history` lists its versions", printable(.0))]
-    Unchanged(PathBuf),
+    #[error("{} has no other version: {history}", printable(path))]
+    Unchanged { path: PathBuf, history: History },
     #[error("{} has not changed since then", printable(.0))]
     UnchangedSince(PathBuf),
     #[error(
@@ -81,6 +84,15 @@ pub(crate) enum Error {
     NoUndo { path: PathBuf, why: String },
     #[error("the restore was interrupted: run the command again to finish it")]
     Interrupted,
+}
+
+impl Error {
+    fn no_snapshot(path: &Path, open: Open<'_>) -> Self {
+        match History::at(path, open) {
+            Ok(history) => Self::NoSnapshot { path: path.to_owned(), history },
+            Err(error) => error.into(),
+        }
+    }
 }
 
 /// How far a long restore is.

@@ -76,7 +76,7 @@ pub(crate) fn versions(path: &Path, open: Open<'_>) -> Result<(Place, Vec<Versio
         nearest.get_or_insert((place, versions));
     }
     let found = nearest.filter(|(_, versions)| !versions.is_empty());
-    found.ok_or_else(|| Error::NoSnapshot(path.to_owned()))
+    found.ok_or_else(|| Error::no_snapshot(path, open))
 }
 
 fn versions_at(place: &Place) -> Result<Vec<Version>, PathError> {
