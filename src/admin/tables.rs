@@ -34,7 +34,7 @@ pub(crate) fn servers(status: &Status) -> Vec<Vec<String>> {
         "SERVER", "NAME", "ADDRESS", "DOMAIN", "STATE", "DUTY", "USED", "CAPACITY", "DAMAGED",
         "SCRUBBED", "PID", "RUNS",
     ])];
-    rows.extend(status.servers.iter().map(|server| {
+    rows.extend(by_name(&status.servers).into_iter().map(|server| {
         vec![
             server.id.to_string(),
             server.name.clone(),
@@ -55,6 +55,19 @@ pub(crate) fn servers(status: &Status) -> Vec<Vec<String>> {
         ]
     }));
     rows
+}
+
+/// Sorts servers by name, with `server-2` before `server-10`.
+fn by_name(servers: &[ServerStatus]) -> Vec<&ServerStatus> {
+    let mut sorted = Vec::from_iter(servers);
+    sorted.sort_by_cached_key(|&server| {
+        let runs = server.name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
+        // Of two numbers, the longer one is the greater.
+        Vec::from_iter(
+            runs.map(|run| (if run[0].is_ascii_digit() { b'0' } else { run[0] }, run.len(), run)),
+        )
+    });
+    sorted
 }
 
 /// Formats the number of shards that were found damaged or missing.
@@ -132,6 +145,14 @@ pub(crate) fn pid(pid: Option<u32>) -> String {
 mod tests {
     use super::*;
     use crate::wire::machines::samples::server;
+
+    #[test]
+    fn servers_are_sorted_by_name_and_number() {
+        let servers =
+            ["s-host2-2", "s-10", "s-host10", "s-2", "s-host2"].map(|name| server(name, 1));
+        let names = Vec::from_iter(by_name(&servers).into_iter().map(|one| one.name.as_str()));
+        assert_eq!(names, ["s-2", "s-10", "s-host2", "s-host2-2", "s-host10"]);
+    }
 
     #[test]
     fn a_server_that_is_down_does_not_serve() {

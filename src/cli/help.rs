@@ -12,7 +12,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Inspect data", &["du", "why", "where", "shard"]),
     ("Manage hardware", &["machine", "server", "monitor", "safe-to-stop", "simulate-loss", "lend"]),
     ("Serve containers", &["plugin", "csi"]),
-    ("Control access", &["volume", "token", "client", "key"]),
+    ("Manage volumes and encryption", &["volume", "key"]),
+    ("Control access", &["token", "client"]),
 ];
 
 /// Replaces clap's single list of commands with the groups.

@@ -110,6 +110,7 @@ fn create(path: &Path, name: &str, cluster: Option<&str>) -> anyhow::Result<()> 
     let answer = admin::run_at(&cluster, SNAPSHOTS_LEVEL, async |admin| {
         admin.change(request).await.with_context(|| path.display().to_string())
     })?;
+    print::line(format_args!("created snapshot {name} of {}", path.display()));
     warn_of_absent_mounts(&format!("snapshot {name}"), answer)
 }
 

@@ -222,6 +222,7 @@ fn create(change: &Change, sealing: Option<Sealing>, cluster: Option<&str>) -> a
         print::note(format_args!("{} was created, but is not a volume: {error}", path.display()));
     }
     let directory = created?;
+    print::line(format_args!("created the volume {}", path.display()));
     explain_lent(path, directory, cluster)?;
     protect(change, directory, cluster).context("the volume was created, but --protect failed")
 }
@@ -424,7 +425,7 @@ fn rows(volumes: &[Volume]) -> Vec<Vec<String>> {
         "FREE",
         "QUOTA",
         "FILES",
-        "QUOTA",
+        "MAX FILES",
         "HISTORY",
         "ENCRYPTED",
         "PROTECTED",

@@ -226,6 +226,7 @@ fn a_failure_stops_nothing_else_and_is_listed() {
 
 fn nested_volumes_are_included_or_reported() {
     let (cluster, mnt) = cluster();
+    assert_advice_fits_the_history(&mnt);
     run(0, &mnt, "mkdir home; for v in photos photos/raw; do okapifs volume create home/$v; done");
     run(0, &mnt, "echo x | tee home/f home/photos/f home/photos/raw/f");
     let (at, home) = (let_stand(&cluster), mnt.join("home"));
@@ -279,4 +280,22 @@ fn a_rollback_leaves_hard_links_outside_alone() {
     run(0, &mnt, "okapifs restore t --snapshot S --rollback");
     let found = run(0, &mnt, "cat t/f t/moved moved; stat -c %a t/g linked");
     assert_eq!(found, "old\nold\nnew\n644\n600\n");
+}
+
+/// Restores files that no snapshot has, and runs the commands that the errors suggest.
+fn assert_advice_fits_the_history(mnt: &Path) {
+    let said = run(0, mnt, "okapifs volume create 'no past' --history off; mkdir 'no past/d'");
+    assert_eq!(said, "created the volume no past\n");
+    for (path, why) in
+        [("missing", "less than ten seconds"), ("no past/d/missing", "history is off")]
+    {
+        let said = fails(0, mnt, &format!("okapifs restore '{path}'"));
+        assert!(said.contains(why), "{said}");
+        run(0, mnt, said.split('`').nth(1).expect("a command"));
+    }
+    assert!(fails(0, mnt, "cd ..; okapifs restore missing").contains("not on an OkapiFS mount"));
+    assert_eq!(
+        run(0, mnt, "okapifs snapshot create S 'no past'"),
+        "created snapshot S of no past\n"
+    );
 }

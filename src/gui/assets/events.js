@@ -2,7 +2,7 @@
 
 import { get, poll } from './api.js';
 import { el, notice, rows } from './dom.js';
-import { exactTime } from './text.js';
+import { exactTime, withLocalTimes } from './text.js';
 
 // As many as the monitors keep.
 const EVENTS_MAX = 1000;
@@ -17,7 +17,7 @@ export function followEvents(ended, show, fail) {
 
 export function eventRows() {
   const list = el('ul');
-  const make = ({ time, subject, text }) => [el('li.event', el('span.quiet', exactTime(time)), el('span', el('bdi', subject), `: ${text}`))];
+  const make = ({ time, subject, text }) => [el('li.event', el('span.quiet', exactTime(time)), el('span', el('bdi', subject), `: ${withLocalTimes(text)}`))];
   return [list, rows(list, (event) => event.number, make)];
 }
 

@@ -9,7 +9,10 @@ const byName = (one, other) => one.name.localeCompare(other.name, undefined, { n
 function members(status, kind) {
   const [heading, ...table] = status.says[kind];
   const cells = (row) => Object.fromEntries(heading.map((name, at) => [name.toLowerCase(), row[at]]));
-  return status[kind].map((member, at) => ({ ...member, says: cells(table[at]) })).sort(byName);
+  const all = table.map(cells);
+  // The table of servers is sorted by name.
+  const rowOf = ({ name }, at) => (kind === 'servers' ? all.find((row) => row.name === name) : all[at]);
+  return status[kind].map((member, at) => ({ ...member, says: rowOf(member, at) })).sort(byName);
 }
 
 /** A machine is what shares the host of an address. */

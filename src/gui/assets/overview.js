@@ -3,7 +3,7 @@
 import { get, poll, soon } from './api.js';
 import { command, el, gauge, rows, say, section, setText, svg } from './dom.js';
 import { eventRows, followEvents } from './events.js';
-import { ago, bytes, quoted, readable } from './text.js';
+import { ago, bytes, quoted, readable, withLocalTimes } from './text.js';
 
 const LATELY = 5;
 // The chart shows the shortest of these that has room for all that is known.
@@ -28,7 +28,7 @@ function sentences(kind) {
   const list = el(`ul${kind}`);
   const show = rows(list, ([at]) => at, () => {
     const item = el('li');
-    return [item, ([, sentence]) => say(item, sentence)];
+    return [item, ([, sentence]) => say(item, withLocalTimes(sentence))];
   });
   return [list, (all) => show([...all.filter(Boolean).entries()])];
 }
@@ -53,7 +53,8 @@ const hidden = (element) => Object.assign(element, { hidden: true });
 function firstStep({ mounts: [mount] }) {
   if (!mount) return hidden(section('Mount it', command('okapifs mount HOST:/ /mnt/okapi')));
   const copy = command(`cp -a /usr/share/doc ${quoted(readable(mount))}`);
-  return hidden(section('Try it', el('p', copy), el('p.quiet', 'Or drop something into ', el('a', { href: '#/files' }, 'Files'), '.')));
+  const own = el('p.quiet', 'Root owns a new filesystem. To write to it without sudo: ', command(`sudo chown $USER ${quoted(readable(mount))}`));
+  return hidden(section('Try it', own, el('p', copy), el('p.quiet', 'Or drop something into ', el('a', { href: '#/files' }, 'Files'), '.')));
 }
 
 function spaceSection({ health, signal }) {
@@ -69,7 +70,7 @@ function spaceSection({ health, signal }) {
   }
   health.listen(signal, (status) => {
     show(status.space);
-    say(past, status.says?.history);
+    say(past, withLocalTimes(status.says?.history));
   });
   return [element, show];
 }

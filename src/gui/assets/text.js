@@ -15,6 +15,12 @@ const format = (timeStyle) => {
 export const time = format('short');
 export const exactTime = format('medium');
 
+const PRINTED_TIME = /(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d) (?:UTC|([+-]\d\d:\d\d))/g;
+
+/** Converts the times in a sentence from the command line's format to the browser's format and zone. */
+export const withLocalTimes = (sentence) =>
+  sentence?.replace(PRINTED_TIME, (_, day, clock, offset) => exactTime(Date.parse(`${day}T${clock}${offset ?? 'Z'}`) / 1000));
+
 export function ago(seconds) {
   if (seconds < 3) return 'just now';
   if (seconds < 120) return `${seconds} s ago`;
