@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use crate::admin;
 use crate::config::node_dir::NodeDir;
 use crate::metrics::exporter;
 use crate::node::stop;
@@ -9,7 +10,8 @@ use crate::text::print;
 
 /// Unmount and stop all processes of a node or local cluster.
 ///
-/// Stops everything that runs from DIR, starting with the agent. No buffered data is lost.
+/// Stops everything that runs from DIR, starting with the agent. No buffered data is lost. A
+/// cluster that is only seconds old first completes its metadata backup.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// The directory that was given to `okapifs up` or `okapifs agent`.
@@ -20,7 +22,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let dir = NodeDir::existing(&arguments.dir)?;
     let _lock = dir.lock()?;
     let running = dir.running().len();
-    let is_by_systemd = stop::node(&dir)?;
+    let is_by_systemd = stop::supervision(&dir)?;
+    admin::block_on(stop::units_after_backup(&dir))?;
     exporter::remove_left(&dir);
     match running {
         0 => print::line(format_args!("nothing runs in {}", dir.root().display())),

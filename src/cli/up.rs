@@ -6,10 +6,13 @@
 //! running, it is asked to pick up the additions. In each case, startup is complete when all
 //! processes are ready.
 
+use std::fs::File;
+use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
+use rustix::thread::{CapabilitySet, capabilities};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -20,8 +23,9 @@ use crate::admin::{self, Admin, summary, tokens};
 use crate::agent::daemon::asked_to_end;
 use crate::agent::stages::{Role, Unit};
 use crate::config::find;
-use crate::config::node_dir::{AGENT, NodeDir, make_dir};
+use crate::config::node_dir::{AGENT, NodeDir, make_dir, mount_unit};
 use crate::env::task;
+use crate::fuse::{self, MountError};
 use crate::gui::links;
 use crate::node::listen::{Stopped, Target};
 use crate::node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
@@ -30,6 +34,7 @@ use crate::node::readiness::{
     wait_until_all_works,
 };
 use crate::node::{agent, stop, systemd, units};
+use crate::text::path::quoted;
 use crate::text::print;
 use crate::types::{Width, limits};
 use crate::wire::admin::Status;
@@ -102,6 +107,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         bail!("the cluster cannot start, because it has no monitor left. {}", monitors.advice());
     }
     let mountpoints = mountpoints(&dir, &arguments.mount)?;
+    let are_mounted = mountpoints.iter().all(|at| dir.process(&mount_unit(at).name).is_some());
+    ensure!(are_mounted || may_mount()?, MountError::NotPermitted);
     make_dir(dir.root(), 0o755)?;
     let lock = dir.lock()?;
     let Arguments { servers, data, parity, .. } = *arguments;
@@ -133,6 +140,13 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let unseen = unseen(&dir)?;
         supervision.stay(&dir, &[broken, unseen].concat()).await
     })
+}
+
+/// Returns true if this process has the permissions that a mount needs.
+fn may_mount() -> anyhow::Result<bool> {
+    let device = File::options().read(true).write(true).open("/dev/fuse");
+    let is_denied = device.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    Ok(!is_denied && capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN))
 }
 
 /// Ensures that an agent is running and has read the current directory.
@@ -191,7 +205,7 @@ impl Supervision {
         print::note("stopping …");
         end.send_replace(true);
         agent.await??;
-        stop::units(dir, dir.started())
+        stop::units_after_backup(dir).await
     }
 
     /// Stops the processes that this command started. Those that ran before keep running.
@@ -251,7 +265,7 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     let outlook = known_outlook(&admin).await?;
     let status = admin.status().await?;
     let link = link(dir).await;
-    let root = dir.root().display();
+    let root = quoted(dir.root());
     let width = Width { data: status.width.data, parity: status.width.parity };
     print::line(format_args!("OkapiFS cluster {} in {root}", status.cluster));
     let mut processes = dir.running();
@@ -279,12 +293,7 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
         print::line(format_args!("Health: {reason}"));
     }
     summary::scans(&status).for_each(print::line);
-    match dir.mounts().unwrap_or_default().first() {
-        Some(mount) => {
-            print::line(format_args!("Try: cp -a /usr/share/doc {}", mount.at.display()));
-        }
-        None => print::line(format_args!("Mount it with: okapifs up {root} --mount DIRECTORY")),
-    }
+    print::line(first_step(dir, &cluster)?);
     print::line(format_args!("     okapifs status --cluster {root}"));
     if is_growing {
         invite(dir, &cluster, &admin, &status).await?;
@@ -299,6 +308,33 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
         Err(error) => print::note(format_args!("{error:#}")),
     }
     Ok(())
+}
+
+/// Says how to use a mount that works, or else how to get one.
+fn first_step(dir: &NodeDir, cluster: &find::Cluster) -> anyhow::Result<String> {
+    // `mistyped` reports a list of mounts that cannot be read.
+    let mounts = dir.mounts().unwrap_or_default();
+    for mount in &mounts {
+        if dir.process(&mount_unit(&mount.at).name).is_some() && fuse::is_seen(&mount.at)? {
+            let user = std::env::var("SUDO_USER").unwrap_or_else(|_| "$USER".to_owned());
+            let at = quoted(&mount.at);
+            return Ok(format!(
+                "Root owns a new filesystem. To write to it without sudo: sudo chown {user} {at}\n\
+                 Try: cp -a /usr/share/doc {at}"
+            ));
+        }
+    }
+    Ok(match mounts.first() {
+        Some(mount) => format!("{} is not mounted here; the reason is below.", quoted(&mount.at)),
+        None if may_mount()? => {
+            format!("Mount it with: okapifs up {} --mount DIRECTORY", quoted(dir.root()))
+        }
+        None => format!(
+            "Mount it with: sudo okapifs mount {}:/ DIRECTORY -o config={}",
+            cluster.monitors.first().map_or("HOST", String::as_str),
+            quoted(&dir.client())
+        ),
+    })
 }
 
 /// Returns a login link if the agent runs the web UI. The UI may be disabled, or the agent may be

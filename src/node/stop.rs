@@ -1,32 +1,104 @@
 //! Stops a node's processes in order.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 use super::systemd;
+use crate::admin::Admin;
 use crate::agent::processes::{Running, Stopped, find, is_restarting};
 use crate::agent::stages::{self, Role, Unit};
 use crate::config::node_dir::{AGENT, NodeDir, mount_unit};
 use crate::env::system::files::remove_if_exists;
 use crate::fuse;
 use crate::mount::flush_status::{FlushWaiter, Occasion};
+use crate::server::backup;
 use crate::text::print;
+use crate::types::ServerState;
+use crate::wire::admin::ServerStatus;
 
 /// How long a process may take to exit cleanly. A mount first flushes all its buffered data.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a shutdown waits for the first metadata backup ...
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// ... and for the monitors to show whether this node gets one.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// In a cluster with at most this many failure domains, each of them keeps a backup.
+const BACKUP_DOMAINS: usize = 3;
 
 /// Stops all processes of a node in order. Returns true if systemd was running the agent.
 pub(crate) fn node(dir: &NodeDir) -> anyhow::Result<bool> {
+    let is_by_systemd = supervision(dir)?;
+    units(dir, dir.started())?;
+    Ok(is_by_systemd)
+}
+
+/// Stops the agent, and keeps systemd from restarting it. Returns true if systemd was running it.
+pub(crate) fn supervision(dir: &NodeDir) -> anyhow::Result<bool> {
     let is_by_systemd = match dir.process(AGENT) {
         Some(agent) => systemd::stop(agent.pid)?,
         None => false,
     };
     agent(dir)?;
-    units(dir, dir.started())?;
     Ok(is_by_systemd)
+}
+
+/// Stops all processes of a node whose agent has stopped. A new cluster first makes its metadata
+/// backup, because it could not be recovered without one.
+pub(crate) async fn units_after_backup(dir: &NodeDir) -> anyhow::Result<()> {
+    let is_member = |(unit, _): &(Unit, Running)| matches!(unit.role, Role::Monitor | Role::Server);
+    let (members, clients) = dir.started().into_iter().partition(is_member);
+    units(dir, clients)?;
+    if let Err(error) = wait_for_backup(dir).await {
+        print::note(format_args!(
+            "no running server on this machine has a metadata backup: {error:#}"
+        ));
+    }
+    units(dir, members)
+}
+
+async fn wait_for_backup(dir: &NodeDir) -> anyhow::Result<()> {
+    let running = |role| {
+        let units = dir.running().into_iter().map(|(unit, _)| unit);
+        Vec::from_iter(units.filter(|unit| unit.role == role).map(|unit| unit.name))
+    };
+    let servers = running(Role::Server);
+    let has_backup = || servers.iter().any(|name| dir.of(name).join(backup::file::PATH).exists());
+    if servers.is_empty() || running(Role::Monitor).is_empty() || has_backup() {
+        return Ok(());
+    }
+    let asking = async { Admin::of_node(dir).await?.status().await };
+    let status = tokio::time::timeout(STATUS_TIMEOUT, asking).await.ok();
+    if !gets_backup(&servers, &status.context("the monitors do not answer")??.servers) {
+        return Ok(());
+    }
+    print::note("waiting for the first metadata backup …");
+    let since = Instant::now();
+    while !has_backup() {
+        ensure!(
+            since.elapsed() < BACKUP_TIMEOUT,
+            "none was complete after {} s; see {}",
+            BACKUP_TIMEOUT.as_secs(),
+            dir.logs().display()
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns true if the leader has to choose one of the `local` servers to keep a backup.
+fn gets_backup(local: &[String], all: &[ServerStatus]) -> bool {
+    let domains = |is_local: bool| {
+        let present = all.iter().filter(|one| one.state != ServerState::Down && !one.is_lent());
+        let chosen = present.filter(|one| local.contains(&one.name) == is_local);
+        BTreeSet::from_iter(chosen.map(|one| &one.domain))
+    };
+    let (here, elsewhere) = (domains(true), domains(false));
+    elsewhere.len() < BACKUP_DOMAINS && !here.is_subset(&elsewhere)
 }
 
 /// Stops the agent, so that nothing is restarted. An agent inside a foreground `okapifs up` stops
@@ -117,4 +189,20 @@ fn mountpoint(dir: &NodeDir, unit: &Unit, process: &Running) -> Option<PathBuf> 
     let mount =
         dir.mounts().unwrap_or_default().into_iter().find(|mount| mount_unit(&mount.at) == *unit);
     mount.map(|mount| mount.at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::machines::samples::server;
+
+    #[test]
+    fn a_node_does_not_wait_for_a_backup_that_other_servers_may_keep() {
+        let waits_beside = |machines: &[u8]| {
+            let others = machines.iter().map(|machine| server("other", *machine));
+            gets_backup(&["own".to_owned()], &Vec::from_iter(others.chain([server("own", 1)])))
+        };
+        assert!(waits_beside(&[]) && waits_beside(&[2, 3, 3]));
+        assert!(!waits_beside(&[2, 3, 4]) && !waits_beside(&[1]));
+    }
 }

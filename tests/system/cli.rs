@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use crate::common::cluster::{Cluster, OKAPIFS, need_fuse, send, success, text};
 use crate::common::daemons::Mount;
+use crate::common::mounts::{shell, shell_as};
 use crate::common::runner::{runs_in, tests};
+use crate::common::tools::need;
 use crate::common::wait_for;
 
 tests![
     nonsense_is_refused_with_a_sentence,
+    up_starts_nothing_for_a_user_who_cannot_mount,
     a_cluster_is_made_by_hand,
     a_running_cluster_is_not_harmed,
     a_monitor_that_could_break_its_word_is_refused,
@@ -83,6 +86,18 @@ fn nonsense_is_refused_with_a_sentence() {
 
     assert_eq!(fs::read_to_string(path("full/file")).expect("there"), "precious");
     assert!(!Path::new(&path("c/cluster.toml")).exists(), "a refused `up` made a cluster");
+}
+
+fn up_starts_nothing_for_a_user_who_cannot_mount() {
+    need_fuse();
+    need(&["setpriv"]);
+    let dir = tempfile::tempdir().expect("temporary directory");
+    runs_in(dir.path());
+    shell(dir.path(), "chown 1501 .");
+    let output = shell_as(1501, &[1501], dir.path(), "okapifs up c --mount m --detach");
+    let said = text(&output);
+    assert!(!output.status.success() && said.contains("no permission to mount"), "{said}");
+    assert!(!dir.path().join("c").exists() && !said.contains("Try"), "{said}");
 }
 
 /// The roles by themselves, one after another, as on several machines.
