@@ -35,6 +35,7 @@ pub(crate) use report::{Progress, Report};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use rustix::io::Errno;
 
 use self::destination::{Destination, InUse};
 use self::doubts::{Check, Doubts};
@@ -43,12 +44,13 @@ use self::record::Record;
 use self::source::Source;
 use self::state::{Origin, State};
 use crate::config::find;
-use crate::env::system::beneath::Dir;
+use crate::env::system::beneath::{Dir, PathError};
 use crate::survey::diff::{self, Diff, Renames};
 use crate::survey::view::View;
 use crate::survey::{SnapshotGone, Tree, Volume};
 use crate::text::path::quoted;
 use crate::text::print;
+use crate::wire::metadata::Refusal;
 
 /// The paths and options of a run.
 pub(crate) struct Job<'a> {
@@ -69,11 +71,15 @@ pub(crate) struct Job<'a> {
 
 /// Brings a mirror up to date, and tells the monitors how that went.
 pub(crate) fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
-    let done = attempt(job, progress);
+    let done = attempt(job, progress).map_err(explain_timeout);
     if let Err(error) = &done
         && !error.is::<InUse>()
         && let Err(unrecorded) = record::failure(job, error)
     {
+        // A revoked machine's mount fails in many ways, none of which names the cause.
+        if unrecorded.downcast_ref() == Some(&Refusal::Revoked) {
+            return Err(unrecorded.context(format!("{} cannot be mirrored", quoted(&job.source))));
+        }
         log::debug!("the monitors were not told of the failure: {unrecorded:#}");
     }
     done
@@ -152,6 +158,16 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     record.complete(&state)?;
     destination.replaced.expire()?;
     Ok(report)
+}
+
+/// A mount reports a missing key as a timeout, which alone would point to the network.
+fn explain_timeout(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref().is_some_and(|error: &PathError| error.is(Errno::TIMEDOUT)) {
+        true => error.context(
+            "a filesystem did not answer, or an encrypted volume is locked; see `okapifs status`",
+        ),
+        false => error,
+    }
 }
 
 fn unplugged(job: &Job<'_>) -> String {

@@ -201,9 +201,18 @@ fn keys_go_to_whom_they_concern() {
     let file = cluster.scratch().join("not for guests");
     let saved = Command::new(OKAPIFS).args(["--cluster", &dir, "key", "save"]).arg(&file).output();
     assert!(!saved.expect("it can be run").status.success() && !file.exists());
-    success(Command::new("umount").arg(mounted));
-    let said = text(&cluster.okapifs(&["client", "revoke", "guest"]));
+    let said = text(&cluster.okapifs(&["client", "revoke", "guest", "--yes"]));
     assert!(said.contains("/ours --new-key") && !said.contains("theirs"), "{said}");
+    // No mirror advises waiting for the revoked mount.
+    let mirror = |source: &Path, name: &str| {
+        let mut command = Command::new(OKAPIFS);
+        command.arg("mirror").arg(source).arg(cluster.scratch().join(name));
+        command
+    };
+    let said = text(&mirror(&mounted, "there").args(["--cluster", &dir]).output().expect("run"));
+    assert!(said.contains("was revoked"), "{said}");
+    let said = text(&mirror(&ours, "here").output().expect("run"));
+    assert!(said.contains("is up to date") && !said.contains("out of reach"), "{said}");
 
     let old = Cluster::held_at(2, 1);
     refused(&old, &["volume", "set", &old.mnt().to_string_lossy(), "--encrypt"], "monitor-1");

@@ -11,6 +11,7 @@ use futures::future::try_join_all;
 
 use super::Leadership;
 use super::state::evicted::replaces;
+use crate::crypto::Role;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::Evicted;
@@ -43,11 +44,14 @@ impl Leadership {
             try_join_all(volumes.iter().map(|volume| self.recall_in(*volume, kind))).await?;
         }
         self.submit_about(action).await?;
-        let evicted = query::evicted_mounts(&*self.store)?.into_iter();
-        let absent: BTreeSet<String> = evicted
-            .filter(|(session, _)| !returned.contains(session))
-            .map(|(_, Evicted { client, .. })| format!("{}:{}", client.host, client.mountpoint))
-            .collect();
+        let mut absent = BTreeSet::new();
+        for (session, Evicted { owner, client, .. }) in query::evicted_mounts(&*self.store)? {
+            // A revoked client's mount can never return to save its writes.
+            let member = query::member(&*self.store, Role::Client, &owner)?;
+            if !returned.contains(&session) && member.is_none_or(|member| !member.revoked) {
+                absent.insert(format!("{}:{}", client.host, client.mountpoint));
+            }
+        }
         Ok(absent.into_iter().collect())
     }
 
