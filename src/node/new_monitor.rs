@@ -50,7 +50,15 @@ pub(crate) fn write(
 /// elsewhere.
 fn wanted_name(dir: &NodeDir) -> anyhow::Result<String> {
     if !dir.exists() {
-        return Ok(monitor_name(&find::credentials(&dir.agent())?.identity().name));
+        let first = monitor_name(&find::credentials(&dir.agent())?.identity().name);
+        // The cluster avoids only the names that it knows, and a rival recovery leaves others here.
+        let number =
+            |name: &String| name.strip_prefix(&first)?.strip_prefix('-')?.parse::<u32>().ok();
+        let highest = dir.monitors()?.iter().filter_map(number).max();
+        return Ok(match highest.or(dir.of(&first).exists().then_some(1)) {
+            Some(highest) => format!("{first}-{}", highest.saturating_add(1)),
+            None => first,
+        });
     }
     let mut names = (2..).map(|number: u32| monitor_name(&number.to_string()));
     Ok(names.find(|name| !dir.of(name).exists()).expect("numbers do not end"))
