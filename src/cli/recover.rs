@@ -92,7 +92,8 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         let survey = recovery.survey().await?;
         show_sources(&survey);
         let plan = recovery.plan(&survey, arguments.from.as_deref())?;
-        explain(&plan, recovery.makes_authority());
+        let has_new_authority = recovery.has_new_authority(&survey)?;
+        explain(&plan, recovery.makes_authority(), has_new_authority);
         if arguments.dry_run {
             print::line("nothing was changed");
             return Ok(());
@@ -115,7 +116,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         drop(status);
         print::line(format_args!("\nthe cluster goes on with {name} at {address}"));
         recovery.start().await;
-        let ca = recovery.makes_authority().then(|| dir.ca());
+        let ca = has_new_authority.then(|| dir.ca());
         for (number, step) in (1..).zip(next_steps(&address, has_absent, is_encrypted, ca)) {
             print::line(format_args!("  {number}. {step}"));
         }
@@ -142,7 +143,7 @@ fn show_sources(survey: &Survey) {
 }
 
 /// Says what the recovery would do, and what it puts at risk.
-fn explain(plan: &Plan<'_>, makes_authority: bool) {
+fn explain(plan: &Plan<'_>, makes_authority: bool, has_new_authority: bool) {
     let name = &plan.source.name;
     print::line(match plan.source.time {
         Some(time) => format!(
@@ -178,6 +179,10 @@ fn explain(plan: &Plan<'_>, makes_authority: bool) {
     if makes_authority {
         print::line(
             "The key of the certificate authority was not found, so only this machine's disks were read, and a new authority will be made. Every other machine then has to join again. If you saved the `ca` directory, give it with --ca instead.",
+        );
+    } else if has_new_authority {
+        print::line(
+            "An earlier run has made a new authority. Every other machine has to join again, unless it has done so since.",
         );
     }
     match plan.is_key_saved {
@@ -244,10 +249,12 @@ fn next_steps(
     );
     let mut steps = Vec::new();
     if let Some(ca) = new_ca {
-        steps.push(format!(
-            "Move {} to a safe place: it is the new certificate authority.",
-            ca.display()
-        ));
+        if ca.exists() {
+            steps.push(format!(
+                "Move {} to a safe place: it is the new certificate authority.",
+                ca.display()
+            ));
+        }
         steps.push(format!("For each other machine, {join}. If it was reinstalled, add --disk DIR for each data disk."));
     } else if has_absent {
         steps.push(format!("Start the other machines. For one that was reinstalled, {join}, with --disk DIR for each data disk."));
@@ -257,7 +264,7 @@ fn next_steps(
             .to_owned(),
     );
     if is_encrypted {
-        steps.push("Unlock the encrypted volumes: okapifs key load FILE".to_owned());
+        steps.push("Unlock any encrypted volumes with `okapifs key load FILE`. If that file is lost, give them up with `okapifs volume delete DIR`.".to_owned());
     }
     steps.push(
         "Restart the programs that had files open, mount again where necessary, and check your files: okapifs check --data"

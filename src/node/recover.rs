@@ -17,20 +17,22 @@ use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile, 
 use crate::crypto::{self, Authority, Credentials, Identity, Role};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::SystemRandom;
-use crate::env::system::files::sync_dir;
+use crate::env::system::files::{PUBLIC, sync_dir, write_atomic};
 use crate::env::system::lock::DirLock;
 use crate::env::system::{credentials, node, recovery};
 use crate::monitor::founding::MemberKey;
 use crate::monitor::namespace;
 use crate::monitor::store::disk::DiskStore;
 use crate::recover::{self, Founder, Local, OpenStore, Plan, RecoverError, Site, Survey};
-use crate::text::print;
+use crate::text::{file, print};
 use crate::types::SignedNotice;
 use crate::wire::machines::host;
 use crate::wire::trust::monitor_name;
 
 /// The directory in which the new monitor is built.
 const UNFINISHED: &str = "recovering";
+/// The file with the number of the last backed-up change under a lost authority, in decimal.
+const AUTHORITY_REPLACED: &str = "authority-replaced";
 
 /// How long a monitor may take to answer, and to exit once it is retired.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -116,6 +118,24 @@ impl Recovery {
 
     pub(crate) fn makes_authority(&self) -> bool {
         self.orphaned.is_some()
+    }
+
+    /// Returns true if this run, or an earlier run of the same recovery, replaces the authority. A
+    /// recovery lasts until its final step lets the servers delete their old backups.
+    pub(crate) fn has_new_authority(&self, survey: &Survey) -> anyhow::Result<bool> {
+        let path = self.dir.of(AUTHORITY_REPLACED);
+        if self.makes_authority() || !path.exists() {
+            return Ok(self.makes_authority());
+        }
+        let last: u64 = file::read(&path)?
+            .trim()
+            .parse()
+            .with_context(|| format!("{} is damaged: delete it", path.display()))?;
+        Ok(survey
+            .sources
+            .iter()
+            .filter_map(|source| source.backup_state())
+            .any(|state| state.0 <= last))
     }
 
     pub(crate) async fn survey(&self) -> anyhow::Result<Survey> {
@@ -275,6 +295,10 @@ impl Recovery {
             if dir.has_agent() {
                 stop::node(dir)?;
             }
+            // This comes first, because a later run finds the new authority like any other.
+            let last = survey.sources.iter().filter_map(|source| source.backup_state()).max();
+            let line = format!("{}\n", last.map_or(0, |state| state.0));
+            write_atomic(&dir.of(AUTHORITY_REPLACED), line.as_bytes(), PUBLIC)?;
             create::save_authority(&dir.ca(), authority)?;
         }
         if !dir.has_agent() {

@@ -76,7 +76,7 @@ pub(crate) enum RecoverError {
     )]
     HasMajority(Vec<String>),
     #[error(
-        "no monitor and no metadata backup was found. Only three servers keep a backup: start the other machines, give their disks with --disk, or run this command on one of them"
+        "no monitor and no metadata backup was found. Only three servers keep a backup: start the other machines, give their disks with --disk, or run this command on one of them. If none has a backup, `okapifs rescue --metadata none` copies out the contents of the files"
     )]
     NoState,
     #[error(

@@ -106,6 +106,12 @@ impl Source {
         }
     }
 
+    /// Returns its last change if it is a server's backup.
+    pub(crate) fn backup_state(&self) -> Option<OpSeq> {
+        matches!(self.place, Place::LocalBackup { .. } | Place::RemoteBackup { .. })
+            .then_some(self.state)
+    }
+
     /// `host:port` of the monitors that were members in this state.
     pub(crate) fn monitors(&self) -> Result<Vec<String>, StoreError> {
         let monitors = query::monitors(&self.roster)?.into_iter().map(|(_, monitor)| monitor);
