@@ -61,6 +61,8 @@ pub(crate) const CONTAINERS_LEVEL: u32 = 4;
 
 /// A new leader counts its grace period from the last time that a majority supported an earlier one.
 pub(crate) const LAST_SUPPORT_LEVEL: u32 = 5;
+/// A lost master key can be replaced once no file depends on it.
+pub(crate) const NEW_MASTER_KEY_LEVEL: u32 = 5;
 /// One command compares and sets the attributes that a mount replays.
 pub(crate) const REDO_ATTRS_LEVEL: u32 = 5;
 /// A truncation or hole punch that its session leaves unfinished fails, and is not repeated.

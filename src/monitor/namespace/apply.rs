@@ -107,7 +107,7 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
             return volumes::create(txn, at, *directory, changes, Some(*sealing));
         }
         Action::SetMasterKey { fingerprint, is_saved } => {
-            return encryption::set_master(txn, *fingerprint, *is_saved);
+            return encryption::set_master(txn, at, *fingerprint, *is_saved);
         }
         Action::Encrypt(volume) => return encryption::encrypt(txn, at, *volume),
         Action::NewKey(volume) => return encryption::new_key(txn, at, *volume),

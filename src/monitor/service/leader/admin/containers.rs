@@ -32,6 +32,9 @@ impl Leadership {
                     return self.begin_volume(directory, action).await;
                 }
                 self.submit_about(action).await?;
+                if change == Change::ForceDelete {
+                    self.give_up_key(directory)?;
+                }
                 // A deletion leaves snapshots to sweep.
                 self.orphaned.notify_one();
                 Ok(Response::Done)

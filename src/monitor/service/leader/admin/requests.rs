@@ -49,6 +49,7 @@ impl Leadership {
                 "the cluster is read-only until most servers follow the recovery: see `okapifs status`".to_owned(),
             ));
         }
+        self.check_unlocked(&request).await?;
         match request {
             Request::Status { node } => {
                 self.status(&node).await.map(|status| Response::Status(Box::new(status)))
