@@ -20,7 +20,8 @@ use crate::wire::admin::{Request, Response};
 pub(super) enum Command {
     /// Save the master key to a file.
     ///
-    /// You need this file if the monitors are lost. The key is the same each time you save it.
+    /// You need this file if the monitors are lost. The key is the same each time you save it. Only
+    /// if the monitors have lost it, and no encrypted volume is left, does this make a new key.
     Save {
         /// A new file outside the cluster, for example on a USB stick.
         file: PathBuf,

@@ -1,8 +1,10 @@
 //! `okapifs volume delete`: removes a volume with its files and its snapshots.
 
+use std::convert::Infallible;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
@@ -10,16 +12,21 @@ use super::options::consent;
 use crate::admin::volumes::Volume;
 use crate::admin::{self, Admin, payload};
 use crate::config::find;
+use crate::env::task;
+use crate::node::locked_volume;
 use crate::text::print;
-use crate::types::VolumeId;
 use crate::types::level::CONTAINERS_LEVEL;
+use crate::types::{Sealing, VolumeId};
 use crate::wire::admin::{Request, Response, counted};
 use crate::wire::containers;
+
+/// How often the deletion of an encrypted volume is announced again.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Delete a volume with all its files and snapshots.
 ///
 /// This cannot be undone. The command refuses a volume that is protected, or that contains another
-/// volume.
+/// volume. An encrypted volume can be deleted without its key.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// The volume's directory on a mount.
@@ -45,7 +52,8 @@ pub(super) fn run(
         !is_mountpoint,
         "{shown} is a mountpoint: name the volume on a mount of the directory above it"
     );
-    admin::run(&find::cluster_of(path, cluster)?, async |admin| {
+    let cluster = find::cluster_of(path, cluster)?;
+    admin::run(&cluster, async |admin| {
         let volumes = Volume::all(admin).await?;
         let Some(volume) = volumes.iter().find(|volume| volume.status.id == id) else {
             bail!("{shown} is not a volume: remove it with `rm -r`, or see `okapifs volume list`");
@@ -69,17 +77,43 @@ pub(super) fn run(
             ))?;
         }
         delete_snapshots(admin, id, name).await?;
-        if admin.level() >= CONTAINERS_LEVEL {
-            let (directory, change) = (id.directory(), containers::Change::ForceDelete);
-            admin
-                .have_done(&Request::Containers(containers::Request::Change { directory, change }))
-                .await?;
+        announce(admin, id).await?;
+        let removal = async {
+            if volume.sealing() == Some(Sealing::ContentsAndNames)
+                && locked_volume::empty(&cluster, id).await?
+            {
+                return fs::remove_dir(&real).with_context(|| failed(&real));
+            }
+            let root = real.clone();
+            task::blocking(move || remove_tree(&root, device)).await?
+        };
+        tokio::select! {
+            removed = removal => removed,
+            never = keep_announcing(admin, id), if volume.sealing().is_some() => match never {},
         }
-        Ok(())
     })?;
-    remove_tree(&real, device)?;
     print::line(format_args!("deleted the volume {shown}"));
     Ok(())
+}
+
+/// Tells the leader that the volume is being deleted. Containers can no longer use it, and mounts
+/// stop waiting for its key.
+async fn announce(admin: &Admin, volume: VolumeId) -> anyhow::Result<()> {
+    if admin.level() < CONTAINERS_LEVEL {
+        return Ok(());
+    }
+    let (directory, change) = (volume.directory(), containers::Change::ForceDelete);
+    admin.have_done(&Request::Containers(containers::Request::Change { directory, change })).await
+}
+
+/// A new leader does not know that the key was given up, and would let mounts wait for it again.
+async fn keep_announcing(admin: &Admin, volume: VolumeId) -> Infallible {
+    loop {
+        tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+        if let Err(error) = announce(admin, volume).await {
+            print::note(format_args!("the deletion waits for the monitors: {error:#}"));
+        }
+    }
 }
 
 async fn delete_snapshots(admin: &Admin, volume: VolumeId, path: &str) -> anyhow::Result<()> {
@@ -95,9 +129,6 @@ async fn delete_snapshots(admin: &Admin, volume: VolumeId, path: &str) -> anyhow
 /// Like `rm -r --one-file-system`.
 fn remove_tree(root: &Path, device: u64) -> anyhow::Result<()> {
     let (progress, mut removed) = (print::Status::new(), 0);
-    let failed = |path: &Path| {
-        format!("{} cannot be removed; fix that and run the command again", path.display())
-    };
     // A directory is visited twice: first to empty it, and then to remove it.
     let mut pending = vec![(root.to_owned(), false)];
     while let Some((dir, is_emptied)) = pending.pop() {
@@ -124,4 +155,8 @@ fn remove_tree(root: &Path, device: u64) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+fn failed(path: &Path) -> String {
+    format!("{} cannot be removed; fix that and run the command again", path.display())
 }

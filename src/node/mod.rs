@@ -5,6 +5,7 @@
 //! | [`create`], [`join`], [`prepare`] | write the directory of `okapifs init`, `join` and `up` |
 //! | [`new_monitor`], [`new_server`], [`lend`], `enroll` | add a member to an existing machine |
 //! | [`recover`], [`rejoin`], [`disks`] | bring a machine back after monitors or boot disks are lost |
+//! | [`locked_volume`] | empty a volume whose key is lost |
 //! | `ports`, [`listen`], `domains` | assign addresses and failure domains |
 //! | [`agent`], [`units`], [`systemd`] | run the agent, and tell it which processes the node has |
 //! | `notify` | run a program when the cluster's health changes |
@@ -19,6 +20,7 @@ mod enroll;
 pub(crate) mod join;
 pub(crate) mod lend;
 pub(crate) mod listen;
+pub(crate) mod locked_volume;
 pub(crate) mod mirrors;
 pub(crate) mod new_monitor;
 pub(crate) mod new_server;

@@ -5,14 +5,16 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, send, status_of, success, text};
 use crate::common::files::{Random, assert_same, copy, make_tree};
+use crate::common::mounts::shell;
 use crate::common::nodes::{Machines, SLOW};
 use crate::common::runner::tests;
 use crate::common::{wait_for, wait_until};
 
 tests![
     the_directory_of_the_only_monitor_is_lost,
+    the_only_monitor_and_the_key_file_are_lost,
     the_boot_disk_of_the_only_machine_is_lost,
     two_of_three_monitors_are_lost,
     all_three_monitors_are_lost,
@@ -55,10 +57,7 @@ impl Contents {
         fs::write(mnt.join(MARKER), "").expect("written");
         okapifs(&["sync"], mnt);
         for server in servers {
-            wait_for("the backup is up to date", SLOW, || {
-                let backup = fs::read(server.join("backup/metadata")).ok()?;
-                backup.windows(MARKER.len()).any(|bytes| bytes == MARKER.as_bytes()).then_some(())
-            });
+            wait_for_marker(server);
         }
         Self { tree, key: key.to_string_lossy().into_owned() }
     }
@@ -75,6 +74,7 @@ impl Contents {
             if said.contains("allow-deleting") { Err(said) } else { Ok(()) }
         });
         run(&["check", "--data"]);
+        assert_back_to_normal(node, mnt);
     }
 
     fn assert_intact(&self, node: &Path, mnt: &Path) {
@@ -87,6 +87,39 @@ impl Contents {
         write_synced(&mnt.join("secret/new"), &Random::new(1).bytes(1 << 20)).expect("written");
         okapifs(&["check", "--data", "--cluster"], node);
     }
+}
+
+fn wait_for_marker(server: &Path) {
+    wait_for("the backup is up to date", SLOW, || {
+        let backup = fs::read(server.join("backup/metadata")).ok()?;
+        backup.windows(MARKER.len()).any(|bytes| bytes == MARKER.as_bytes()).then_some(())
+    });
+}
+
+/// Every recovery ends with health `ok`, a write to a new volume and a mirror of the root.
+fn assert_back_to_normal(node: &Path, mnt: &Path) {
+    wait_until_ok(node);
+    okapifs(&["volume", "create", "--encrypt-names"], &mnt.join("afterwards"));
+    write_synced(&mnt.join("afterwards/file"), b"text").expect("written");
+    let mirror = node.with_file_name("mirror");
+    okapifs(&["mirror", &mnt.to_string_lossy()], &mirror);
+    assert_eq!(fs::read(mirror.join("afterwards/file")).expect("read"), b"text");
+}
+
+fn wait_until_ok(node: &Path) {
+    wait_until("health is ok", SLOW, || {
+        let status = status_of(node).unwrap_or_default();
+        if status["health"] == "ok" { Ok(()) } else { Err(status["reasons"].clone()) }
+    });
+}
+
+/// Follows the advice of `status` for a recovered cluster with one monitor on three machines.
+fn add_monitors(machines: &Machines) {
+    machines.wait_until_said(1, "okapifs monitor add");
+    for number in 2..=3 {
+        machines.have_done(number, &["monitor", "add"]);
+    }
+    wait_for_members(machines, 3, 3);
 }
 
 fn write_synced(path: &Path, data: &[u8]) -> std::io::Result<()> {
@@ -179,10 +212,65 @@ fn the_directory_of_the_only_monitor_is_lost() {
     assert!(!root.join("client/tls/recovery").exists());
     have_recovered(&root, &[]);
     // That is as if the command had been interrupted just before its end.
-    have_recovered(&root, &[]);
+    assert!(!have_recovered(&root, &[]).contains("authority"));
     cluster.let_monitors_change();
     cluster.up();
     contents.assert_recovered(&root, &cluster.mnt());
+}
+
+fn the_only_monitor_and_the_key_file_are_lost() {
+    let mut cluster = Cluster::supervised(3, 2, 1);
+    let (root, mnt) = (cluster.root(), cluster.mnt());
+    let other = cluster.add_mount();
+    let lost_key = cluster.save_key();
+    okapifs(&["volume", "create", "--encrypt"], &mnt.join("contents"));
+    okapifs(&["volume", "create", "--encrypt-names", "--protect=1d"], &mnt.join("names"));
+    shell(
+        &mnt.join("names"),
+        "mkdir -p a/b; echo x > a/b/$(printf %0255d 1); ln -s a l; cd a; seq 1100 | xargs touch",
+    );
+    shell(
+        &mnt,
+        &format!("echo x > contents/f; sync contents/f names/a/b/* names/a; touch '{MARKER}'"),
+    );
+    cluster.sync();
+    wait_for_marker(&root.join("server-1"));
+    cluster.down();
+    fs::remove_dir_all(root.join("monitor-1")).expect("removed");
+    assert!(have_recovered(&root, &[]).contains("okapifs volume delete"));
+    cluster.let_monitors_change();
+    cluster.up();
+    // This write waits for the key, and its mount holds the file meanwhile.
+    wait_for("it takes writes", SLOW, || fs::write(other.join("contents/waits"), "x").ok());
+    cluster.have_done(&["server", "allow-deleting", "--all"]);
+
+    let refused = |words: &[&str], path: &Path, why: &str| {
+        let output = cluster.okapifs(&[words, &[&path.to_string_lossy()]].concat());
+        assert!(!output.status.success() && text(&output).contains(why), "{}", text(&output));
+    };
+    let new_key = root.with_file_name("new.key");
+    std::thread::scope(|scope| {
+        scope.spawn(|| refused(&["volume", "create", "--encrypt"], &mnt.join("new"), "are locked"));
+        scope.spawn(|| refused(&["volume", "create"], &mnt.join("contents/new"), "are locked"));
+        scope.spawn(|| {
+            let source = mnt.join("names").display().to_string();
+            refused(&["mirror", &source], &root.with_file_name("locked"), "okapifs status");
+        });
+        refused(&["key", "save"], &new_key, "okapifs volume delete");
+    });
+    refused(&["volume", "delete", "--yes"], &mnt.join("names"), "is protected");
+    cluster.have_done(&["volume", "unprotect", "/names", "--yes"]);
+    for name in ["names", "contents"] {
+        okapifs(&["volume", "delete", "--yes"], &mnt.join(name));
+    }
+    wait_until_ok(&root);
+    cluster.have_done(&["key", "save", &new_key.to_string_lossy()]);
+    refused(&["key", "load"], Path::new(&lost_key), "not the key of this cluster");
+    assert_back_to_normal(&root, &mnt);
+    cluster.down();
+    cluster.up();
+    assert_eq!(shell(&other, "cat afterwards/file"), "text");
+    cluster.assert_clean();
 }
 
 fn the_boot_disk_of_the_only_machine_is_lost() {
@@ -193,6 +281,7 @@ fn the_boot_disk_of_the_only_machine_is_lost() {
     let disks = [1, 2, 3].map(|number| disk(&machines, number));
     let options = Vec::from_iter(disks.iter().flat_map(|disk| ["--disk", disk]));
     let servers = ["server-1", "server-2", "server-3"].map(|name| home.join(name));
+    assert!(servers.iter().any(|server| server.join("backup/metadata").exists()), "`down` waits");
     for (server, disk) in servers.iter().zip(&disks) {
         let moved = Path::new(disk).join(server.file_name().expect("it has a name"));
         fs::rename(server, &moved).expect("moved");
@@ -204,8 +293,13 @@ fn the_boot_disk_of_the_only_machine_is_lost() {
     lose_boot_disk(&mut machines, 1);
 
     assert_refused(&home, &["--yes"], "--disk");
-    let said = have_recovered(&home, &[&options[..], &["--listen", &machines.host(1)]].concat());
-    assert!(said.contains("a new authority") && said.contains("next: okapifs agent"), "{said}");
+    // The second run is what follows a first one that was killed before it printed its advice.
+    for _ in 0..2 {
+        let said =
+            have_recovered(&home, &[&options[..], &["--listen", &machines.host(1)]].concat());
+        let advice = ["a new authority", "next: okapifs agent", "to a safe place", "okapifs join"];
+        assert!(advice.iter().all(|words| said.contains(words)), "{said}");
+    }
     machines.start(1);
     wait_for_members(&machines, 1, 3);
     contents.assert_recovered(&home, &machines.mount(1));
@@ -298,6 +392,7 @@ fn a_reinstalled_machine_keeps_its_data() {
     machines.start(2);
     wait_for_members(&machines, 3, 3);
     contents.assert_intact(&machines.home(3), &machines.scratch().join("mnt3"));
+    assert_back_to_normal(&machines.home(3), &machines.scratch().join("mnt3"));
 }
 
 fn monitors_that_were_only_switched_off_stop() {
@@ -327,6 +422,7 @@ fn monitors_that_were_only_switched_off_stop() {
     wait_for_members(&machines, 1, 3);
     let mnt = machines.mount(3);
     assert!(fs::read(mnt.join("acknowledged")).expect("read") == data);
+    add_monitors(&machines);
     contents.assert_recovered(&home, &mnt);
 }
 
@@ -345,6 +441,7 @@ fn a_machine_leaves_a_rival_recovery() {
     machines.kill(3);
     machines.start(3);
     wait_for_members(&machines, 1, 3);
+    add_monitors(&machines);
     contents.assert_recovered(&machines.home(1), &machines.mount(3));
 }
 
@@ -374,5 +471,6 @@ fn a_newer_backup_that_returns_in_time_is_not_lost() {
     assert_eq!(fs::read(mnt.join("later")).expect("read"), b"text");
     let events = Command::new(OKAPIFS).args(["events", "--cluster"]).arg(stranger).output();
     assert!(!events.expect("run").status.success(), "the revoked client is back");
+    add_monitors(&machines);
     contents.assert_recovered(&home, &mnt);
 }

@@ -27,6 +27,9 @@ impl Session {
     /// Returns the operations with their names encrypted, or `None` if none of them needs
     /// encryption.
     pub(super) async fn encrypt_names(&self, ops: &[Op]) -> Result<Option<Vec<Op>>, Errno> {
+        if self.keys.lock().uses_stored_names {
+            return Ok(None);
+        }
         let mut keys = NameKeys::default();
         for op in ops {
             for create in creations(op) {
@@ -68,11 +71,21 @@ impl Session {
 
     async fn name_keys_of_queries(&self, queries: &[Query]) -> Result<NameKeys, Errno> {
         let mut keys = NameKeys::default();
+        if self.keys.lock().uses_stored_names {
+            return Ok(keys);
+        }
         for query in queries {
             let (query, volume) = match query {
                 Query::AsOf { snapshot, query } => (&**query, Some(snapshot.volume)),
                 query => (query, None),
             };
+            // The attributes of a volume's own directory are plain. The kernel reads its ACL even to
+            // delete a volume whose key is lost.
+            if let Query::GetXattr { ino, .. } = query
+                && self.encrypted().await?.contains_key(&VolumeId::of(*ino))
+            {
+                continue;
+            }
             if let Query::Lookup { parent: ino, .. }
             | Query::ReadDir { dir: ino, .. }
             | Query::ReadLink { ino }

@@ -30,6 +30,8 @@ pub(super) struct Keys {
     newest: HashMap<VolumeId, (KeyId, Duration)>,
     contents: HashMap<KeyId, Box<Secret>>,
     names: HashMap<VolumeId, Arc<NameKey>>,
+    /// True if names are neither encrypted nor decrypted. Only [`super::purge`] sets this.
+    pub(super) uses_stored_names: bool,
 }
 
 impl Session {

@@ -14,6 +14,7 @@ mod encrypted_names;
 mod handover;
 mod ids;
 mod keys;
+mod purge;
 mod queries;
 mod renewals;
 mod settings;

@@ -8,11 +8,13 @@
 
 use super::command::Outcome;
 use super::fail::Fail;
-use super::inodes::At;
+use super::inodes::{At, path};
+use super::level::level;
 use super::records::{Encryption, Master};
 use super::txn::{Txn, exists, get, scan};
 use super::{keys, usage};
 use crate::monitor::store::{Read, StoreError};
+use crate::types::level::NEW_MASTER_KEY_LEVEL;
 use crate::types::{Codec, Errno, Ino, Sealing, VolumeId, limits, sealed};
 use crate::wire::mutations::Op;
 
@@ -37,6 +39,34 @@ pub(super) fn all(read: &dyn Read) -> Result<Vec<(VolumeId, Encryption)>, StoreE
     scan(read, &keys::all::<Encryption>()).collect()
 }
 
+/// Returns the encrypted volumes, without deleted ones whose last records are still being freed.
+pub(crate) fn encrypted_volumes(read: &dyn Read) -> Result<Vec<VolumeId>, StoreError> {
+    let mut volumes = Vec::new();
+    for (volume, _) in all(read)? {
+        volumes.extend(path(read, volume.directory())?.map(|_| volume));
+    }
+    Ok(volumes)
+}
+
+/// Returns true if no encrypted volume is left. The root cannot be deleted, so it only has to be
+/// empty.
+pub(crate) fn may_replace_master(read: &dyn Read) -> Result<bool, StoreError> {
+    let is_unused = match encrypted_volumes(read)?[..] {
+        [] => true,
+        [VolumeId::ROOT] => is_empty(read, VolumeId::ROOT)?,
+        _ => false,
+    };
+    Ok(is_unused && level(read)? >= NEW_MASTER_KEY_LEVEL)
+}
+
+/// Returns true if a volume has no files, and its history has no data.
+fn is_empty(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
+    let used = usage::of(read, volume)?;
+    // Its entries may be other volumes.
+    let top = get(read, &keys::inode(volume.directory()))?;
+    Ok(top.is_some_and(|dir| dir.size == 0) && used.inodes <= 1 && used.stripes == 0)
+}
+
 pub(super) fn seals_names(read: &dyn Read, volume: VolumeId) -> Result<bool, StoreError> {
     Ok(encryption(read, volume)?.is_some_and(|is| is.sealing == Sealing::ContentsAndNames))
 }
@@ -48,12 +78,20 @@ pub(super) fn seals_names_in(read: &dyn Read, dir: Ino) -> Result<bool, StoreErr
 
 pub(super) fn set_master(
     txn: &mut Txn<'_>,
+    at: At,
     fingerprint: u128,
     is_saved: bool,
 ) -> Result<Outcome, StoreError> {
     let is_saved = match master(txn)? {
         Some(master) if master.fingerprint == fingerprint => is_saved || master.is_saved,
         None if !is_saved => false,
+        Some(_) if !is_saved && may_replace_master(txn)? => {
+            // Mounts cache keys by their birth, so the root's new key needs a new one.
+            if encryption(txn, VolumeId::ROOT)?.is_some() {
+                new_key(txn, at, VolumeId::ROOT)?;
+            }
+            false
+        }
         _ => {
             return Ok(refused(
                 "that is not the key of this cluster: give the file that `okapifs key save` has written here",
@@ -90,10 +128,7 @@ pub(super) fn encrypt(txn: &mut Txn<'_>, at: At, volume: VolumeId) -> Result<Out
     if encryption(txn, volume)?.is_some() {
         return Ok(Outcome::Done);
     }
-    let used = usage::of(txn, volume)?;
-    // Its entries may be other volumes.
-    let is_empty = get(txn, &keys::inode(volume.directory()))?.is_some_and(|dir| dir.size == 0);
-    if !is_empty || used.inodes > 1 || used.stripes > 0 {
+    if !is_empty(txn, volume)? {
         return Ok(refused(
             "the volume or its history has files: make a new one with `okapifs volume create --encrypt`, and move them there",
         ));

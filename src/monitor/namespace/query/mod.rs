@@ -39,7 +39,9 @@ use crate::wire::mutations::is_too_long;
 use crate::wire::queries::{Answer, MapSlice, Query, SnapshotEntry, SnapshotId};
 
 pub(crate) use super::early_drops::shortened;
-pub(crate) use super::encryption::{encryption, has_plaintext_name, master};
+pub(crate) use super::encryption::{
+    encrypted_volumes, encryption, has_plaintext_name, master, may_replace_master,
+};
 pub(crate) use super::holdings::{Footprint, Held, footprints};
 pub(crate) use super::mirrors::all as mirrors;
 pub(crate) use super::protection::{adds_to_protected, protected_volumes, protections};

@@ -78,3 +78,27 @@ fn names_are_of_the_kind_that_their_volume_has() {
     assert_eq!(make(directory, &longest), Ok(()));
     world.verify();
 }
+
+#[test]
+fn the_master_key_is_replaced_only_when_no_file_depends_on_it() {
+    let mut world = with_key();
+    let set = |world: &mut World, fingerprint, is_saved| {
+        world.act(Action::SetMasterKey { fingerprint, is_saved }) == Outcome::Done
+    };
+    let (directory, sealing) = (world.directory(Ino::ROOT, "v"), Sealing::ContentsAndNames);
+    world.act(Action::CreateEncrypted { directory, changes: VolumeChanges::default(), sealing });
+    assert!(!set(&mut world, 2, false));
+    world.op(0, Op::Rmdir { parent: Ino::ROOT, name: "v".into() }).unwrap();
+    assert!(set(&mut world, 2, false) && !set(&mut world, 1, true));
+    assert!(!query::master(&world.store).unwrap().unwrap().is_saved);
+
+    let mut world = with_key();
+    world.act(Action::Encrypt(VolumeId::ROOT));
+    let (before, _) = world.newest_and_old();
+    assert!(set(&mut world, 2, false) && world.newest_and_old().0 > before);
+    world.file(0, "f");
+    assert!(!set(&mut world, 3, false));
+
+    let mut released = World::of(Program::this().held_at(4), 1);
+    assert!(set(&mut released, 1, false) && !set(&mut released, 2, false));
+}

@@ -6,6 +6,8 @@
 //!   only when each of them has its part on disk.
 //! * Old parts are deleted only when all voters have a part from a later dealing. So a delayed
 //!   order never deletes a part that is still needed.
+//! * If the parts yield no key and no file depends on it, `okapifs key save` gets a new key. Its
+//!   parts are dealt first. The state machine then checks again that the old key is unused.
 //!
 //! All of this runs sequentially in the task that changes the voters ([`members`](super::members)).
 
@@ -22,7 +24,7 @@ use super::peers::Peers;
 use crate::codec::threshold;
 use crate::crypto::random;
 use crate::crypto::volume::MasterKey;
-use crate::monitor::namespace::command::Action;
+use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::raft::{Group, Transport};
 use crate::monitor::service::vault::LOCKED;
@@ -51,6 +53,7 @@ pub(super) struct Dealer<'a> {
 impl<'a> Dealer<'a> {
     pub(super) fn new(peers: &'a Peers, term: u64) -> Self {
         peers.vault.is_locked.store(false, Ordering::Relaxed);
+        peers.vault.given_up.lock().clear();
         Self {
             peers,
             last: Dealing { term, number: 0 },
@@ -73,12 +76,8 @@ impl<'a> Dealer<'a> {
     pub(super) async fn tend(&mut self, group: &Group) -> Result<(), String> {
         if let [voters] = &group.voters[..]
             && self.peers.vault.is_wanted.load(Ordering::Relaxed)
-            && self.fingerprint()?.is_none()
         {
-            let key = MasterKey(random::secret());
-            self.deal(&key, voters).await?;
-            // It is opened from its parts, as after any start: that proves them.
-            self.name_in_state(&key).await?;
+            self.draw_if_missing(group, voters).await?;
         }
         let Some(key) = self.open(group).await? else { return Ok(()) };
         if let [voters] = &group.voters[..]
@@ -88,6 +87,18 @@ impl<'a> Dealer<'a> {
             self.tidy(&key, voters, &members(group)).await?;
         }
         Ok(())
+    }
+
+    /// Draws the cluster's first key, or the successor of a lost one.
+    async fn draw_if_missing(&mut self, group: &Group, voters: &Voters) -> Result<(), String> {
+        let _alone = self.peers.vault.changing.lock().await;
+        if self.open(group).await?.is_some() {
+            return Ok(());
+        }
+        let key = MasterKey(random::secret());
+        self.deal(&key, voters).await?;
+        // It is opened from its parts, as after any start: that proves them.
+        self.name_in_state(&key).await
     }
 
     /// These may become the voters when this succeeds.
@@ -112,12 +123,14 @@ impl<'a> Dealer<'a> {
         Ok(master.map(|master| master.fingerprint))
     }
 
-    /// `None`: the cluster has no key.
+    /// Returns `None` if the cluster has no key, or has lost one that can be replaced.
     async fn open(&self, group: &Group) -> Result<Option<MasterKey>, String> {
-        if let Some(key) = &*self.peers.vault.key.borrow() {
+        let Some(fingerprint) = self.fingerprint()? else { return Ok(None) };
+        let known = &self.peers.vault.key;
+        known.send_if_modified(|key| key.take_if(|key| key.fingerprint() != fingerprint).is_some());
+        if let Some(key) = &*known.borrow() {
             return Ok(Some(key.clone()));
         }
-        let Some(fingerprint) = self.fingerprint()? else { return Ok(None) };
         let mut answers = self.order(members(group).into_iter().map(|id| (id, PartsOrder::Tell)));
         let mut hands = Hands::new();
         // Nobody is waited for who is not needed.
@@ -129,7 +142,10 @@ impl<'a> Dealer<'a> {
             }
         }
         self.peers.vault.is_locked.store(true, Ordering::Relaxed);
-        Err(LOCKED.to_owned())
+        match query::may_replace_master(&*self.peers.store).map_err(|error| error.to_string())? {
+            true => Ok(None),
+            false => Err(LOCKED.to_owned()),
+        }
     }
 
     async fn tidy(
@@ -165,7 +181,10 @@ impl<'a> Dealer<'a> {
     /// The second time this changes nothing.
     async fn name_in_state(&self, key: &MasterKey) -> Result<(), String> {
         let action = Action::SetMasterKey { fingerprint: key.fingerprint(), is_saved: false };
-        self.peers.propose(action).await.map(drop).map_err(|error| error.to_string())
+        match self.peers.propose(action).await.map_err(|error| error.to_string())? {
+            Outcome::Refused(why) => Err(why),
+            _ => Ok(()),
+        }
     }
 
     async fn deal(&mut self, key: &MasterKey, voters: &Voters) -> Result<Dealing, String> {

@@ -7,8 +7,11 @@ use crate::crypto::volume::MasterKey;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
-use crate::types::level::ENCRYPTION_LEVEL;
-use crate::types::{Errno, KeyId, OpSeq, Sealing, Secret, VolumeId};
+use crate::monitor::service::vault::LOCKED;
+use crate::types::level::{ENCRYPTION_LEVEL, NEW_MASTER_KEY_LEVEL};
+use crate::types::{Errno, Ino, KeyId, OpSeq, Sealing, Secret, VolumeId};
+use crate::wire::admin::Request;
+use crate::wire::containers::{self, Change};
 use crate::wire::events::EventKind;
 use crate::wire::keys::Lent;
 use crate::wire::metadata::Refusal;
@@ -24,7 +27,10 @@ impl Leadership {
         let Some(is) = found.filter(|is| birth <= Some(is.newest)) else {
             return Ok(Err(Errno::NotFound));
         };
-        let Some(master) = self.member.vault.open().await else {
+        if self.is_locked() && self.is_given_up(volume)? {
+            return Ok(Err(Errno::Io));
+        }
+        let Some(master) = self.master_key().await? else {
             return Ok(Err(Errno::Unreachable));
         };
         let id = KeyId { volume, birth: birth.unwrap_or(is.newest) };
@@ -35,10 +41,9 @@ impl Leadership {
     pub(crate) async fn give_master_key(&self, to: &Identity) -> Result<Secret, Refusal> {
         let vault = &self.member.vault;
         vault.is_wanted.store(query::level(&*self.store)? >= ENCRYPTION_LEVEL, Ordering::Relaxed);
-        let key = vault.open().await;
+        let key = self.master_key().await;
         vault.is_wanted.store(false, Ordering::Relaxed);
-        let why = "too few monitors supplied their parts of the key: `okapifs status` says which to start";
-        let key = key.ok_or_else(|| Refusal::Malformed(why.to_owned()))?;
+        let Some(key) = key? else { return Err(Refusal::Malformed(self.why_no_key()?)) };
         // Written first: nobody gets it unseen.
         let (subject, text) = (to.name.clone(), "it was given the master key".to_owned());
         self.submit(Action::AddEvent { kind: EventKind::KeyGiven, subject, text }).await?;
@@ -46,6 +51,7 @@ impl Leadership {
     }
 
     pub(crate) async fn key_is_saved(&self, key: MasterKey) -> Result<(), Refusal> {
+        let _alone = self.member.vault.changing.lock().await;
         self.submit_about(Action::SetMasterKey { fingerprint: key.fingerprint(), is_saved: true })
             .await?;
         self.member.vault.key.send_replace(Some(key));
@@ -61,9 +67,85 @@ impl Leadership {
         Ok(())
     }
 
-    /// Whether there is a master key that this leader cannot get at.
+    /// Refuses to encrypt a volume while the master key is missing, because it could save no write.
+    pub(crate) async fn check_unlocked(&self, request: &Request) -> Result<(), Refusal> {
+        let (directory, asks_for_key) = match request {
+            Request::CreateEncrypted { directory, .. } | Request::Encrypt { directory } => {
+                (*directory, true)
+            }
+            Request::CreateVolume { directory, .. } => (*directory, false),
+            Request::Containers(containers::Request::Change {
+                directory,
+                change: Change::Create(settings),
+            }) => (*directory, settings.sealing.is_some()),
+            _ => return Ok(()),
+        };
+        let read = &*self.store;
+        let gets_key = match query::volume_of(read, directory)? {
+            // It inherits the encryption, unless this request repeats one that was applied.
+            Some(volume) if query::encryption(read, volume)?.is_some() => {
+                volume != VolumeId::of(directory)
+            }
+            _ => asks_for_key,
+        };
+        if gets_key && query::master(read)?.is_some() && self.master_key().await?.is_none() {
+            return Err(Refusal::Malformed(self.why_no_key()?));
+        }
+        Ok(())
+    }
+
+    /// Notes that an administrator is deleting a volume. A mount that waits for its key would never
+    /// release its files, so that mount's writes fail from now on.
+    pub(crate) fn give_up_key(&self, directory: Ino) -> Result<(), Refusal> {
+        let volume = VolumeId::of(directory);
+        let is_protected = query::protections(&*self.store)?.iter().any(|it| it.volume == volume);
+        if !is_protected
+            && self.member.vault.key.borrow().is_none()
+            && query::encryption(&*self.store, volume)?.is_some()
+        {
+            self.member.vault.given_up.lock().insert(volume);
+        }
+        Ok(())
+    }
+
+    fn is_given_up(&self, volume: VolumeId) -> Result<bool, Refusal> {
+        Ok(self.volume_path(volume)?.is_none()
+            || self.member.vault.given_up.lock().contains(&volume))
+    }
+
+    /// Returns true if this leader lacks the master key, unless it is certain that no volume needs it.
     pub(crate) fn lacks_master_key(&self) -> bool {
+        self.is_locked() && !query::encrypted_volumes(&*self.store).is_ok_and(|all| all.is_empty())
+    }
+
+    fn is_locked(&self) -> bool {
         let vault = &self.member.vault;
         vault.is_locked.load(Ordering::Relaxed) && vault.key.borrow().is_none()
+    }
+
+    /// Waits briefly for the key that the state names.
+    async fn master_key(&self) -> Result<Option<MasterKey>, Refusal> {
+        let key = self.member.vault.open().await;
+        let named = query::master(&*self.store)?.map(|master| master.fingerprint);
+        Ok(key.filter(|key| Some(key.fingerprint()) == named))
+    }
+
+    fn why_no_key(&self) -> Result<String, Refusal> {
+        let read = &*self.store;
+        let otherwise = if !self.is_locked() {
+            return Ok("too few monitors supplied their parts of the key: `okapifs status` says which to start".to_owned());
+        } else if query::may_replace_master(read)? {
+            "make a new key with `okapifs key save FILE`, which needs all voting monitors"
+                .to_owned()
+        } else if query::encrypted_volumes(read)?.is_empty() {
+            format!(
+                "upgrade all machines to level {NEW_MASTER_KEY_LEVEL}, and then make a new key with `okapifs key save FILE`"
+            )
+        } else {
+            return Ok(LOCKED.to_owned());
+        };
+        Ok(format!(
+            "the monitors do not have the master key: run `okapifs key load FILE`, or {otherwise}"
+        ))
     }
 }

@@ -1,0 +1,41 @@
+//! Runs a short-lived client that empties a volume whose names no mount can decrypt.
+
+use anyhow::Context;
+
+use crate::client::{self, Fs};
+use crate::config::find::{self, Cluster};
+use crate::config::node_dir::make_dir;
+use crate::text::print;
+use crate::types::{Errno, VolumeId};
+
+/// Removes all files of an encrypted volume if its key is missing. Returns false, and changes
+/// nothing, if the monitors have the key.
+pub(crate) async fn empty(cluster: &Cluster, volume: VolumeId) -> anyhow::Result<bool> {
+    let run_dir = find::default_run_dir();
+    make_dir(&run_dir, 0o755)?;
+    let config = client::Config {
+        monitors: cluster.monitors.clone(),
+        subdir: Vec::new(),
+        credentials: cluster.credentials.clone(),
+        mountpoint: String::new(),
+        run_dir,
+        config_dir: cluster.config_dir.clone(),
+        remember: None,
+        read_only: false,
+        no_atime: true,
+        sync_on_close: false,
+    };
+    let fs = Fs::connect(config).await?;
+    let emptied = purge_if_locked(&fs, volume).await;
+    fs.shutdown().await.into_iter().for_each(print::note);
+    emptied.context("not all files were removed; see `okapifs status`, and run the command again")
+}
+
+async fn purge_if_locked(fs: &Fs, volume: VolumeId) -> Result<bool, Errno> {
+    let is_locked = fs.session.is_locked(volume).await?;
+    if is_locked {
+        let line = print::Status::new();
+        fs.session.purge(volume, |count| line.show(format_args!("removed {count} files"))).await?;
+    }
+    Ok(is_locked)
+}
