@@ -13,7 +13,8 @@
 use std::collections::BTreeMap;
 
 use crate::types::{
-    PlacementMap, ServerEntry, ServerId, ServerState, StorageClass, StripeId, VolumeEntry, Width,
+    PlacementMap, ServerDuty, ServerEntry, ServerId, StorageClass, StripeId, VolumeEntry, Weight,
+    Width,
 };
 
 const PERMUTATIONS: u64 = 4;
@@ -29,7 +30,7 @@ pub(crate) enum Choice {
         /// The minimum number of domains.
         needed: usize,
     },
-    /// The stripe cannot be placed: enough servers are up, but too few of them have space.
+    /// The stripe cannot be placed: too few servers have space, even if all absent ones return.
     Full,
 }
 
@@ -61,10 +62,12 @@ pub(crate) fn choose(
     if let Some(width) = volume.stripe_width(usable.len(), length).filter(is_safe) {
         return Choice::Place(width, pick(&usable, width.total(), stripe));
     }
-    // A server that has space may be only briefly unresponsive.
+    // The data has been accepted, so giving up would lose it. A server that has space may return.
     let is_expected = |server: &ServerEntry| {
-        let may_come = server.state != ServerState::Down && server.is_for_data();
-        is_for_it(server) && may_come && has_room(server)
+        let stays = server.duty != ServerDuty::Drain && server.weight > Weight(0);
+        // An absent server cannot be asked, so its last report counts.
+        let may_fit = server.takes_data() || server.free_bytes >= u64::from(length);
+        is_for_it(server) && stays && may_fit && has_room(server)
     };
     let expected = domains(map, is_expected);
     match volume.stripe_width(expected.len(), length).filter(is_safe) {
@@ -186,7 +189,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::types::{Epoch, ServerDuty, VolumeId, VolumePolicy, Weight};
+    use crate::types::{Epoch, ServerState, VolumeId, VolumePolicy};
 
     fn cluster(servers: u64, data: u8, parity: u8) -> PlacementMap {
         let entry = |id| ServerEntry {
@@ -239,11 +242,17 @@ mod tests {
         assert_eq!(choice(&map, &[], &[2]), Some((1, 2)));
         assert_eq!(choice(&map, &[], &[2, 3]), Some((0, 0)), "two copies would bear one loss");
         assert_eq!(choice(&map, &[1, 4], &[]), Some((1, 1)), "at risk, for two are away");
-        // The server that has space stalls. The client waits for it until it is declared down.
+        // The server that has space stalls. The client waits for it unless it is leaving.
         map.volumes[0].width.parity = 1;
         assert_eq!(choice(&map, &[1], &[2, 3]), None);
         map.servers[0].state = ServerState::Down;
+        assert_eq!(choice(&map, &[1], &[2, 3]), None);
+        map.servers[0].duty = ServerDuty::Maintenance;
+        assert_eq!(choice(&map, &[1], &[2, 3]), None);
+        map.servers[0].duty = ServerDuty::Drain;
         assert_eq!(choice(&map, &[1], &[2, 3]), Some((0, 0)));
+        (map.servers[0].duty, map.servers[0].free_bytes) = (ServerDuty::Serve, 8192);
+        assert_eq!(choice(&map, &[1], &[2, 3]), Some((0, 0)), "it was full too");
         map.servers[1].free_bytes = 4096;
         assert_eq!(full(&map, 4097).collect::<Vec<_>>(), ids(&[2]));
     }

@@ -201,3 +201,19 @@ async fn write_to_three_volumes(client: &Client<'_>) {
     };
     Fault::new(Kind::Kill, &["server-3"]).during(client.cluster, write).await;
 }
+
+#[test]
+fn accepted_data_waits_for_a_server_that_is_down_while_another_is_full() {
+    scenario(Shape { mounts: 1, ..Shape::SMALL }, async |cluster| {
+        Client::with(cluster, "writer", async |client| {
+            let ((ino, handle), data) = (client.create().await, content(100_000));
+            client.write(handle, 0, &data).await;
+            client.disk("server-2").fill(true);
+            let outage = tokio::time::sleep(Duration::from_secs(30));
+            Fault::new(Kind::Kill, &["server-3"]).during(cluster, outage).await;
+            client.fs.fsync(handle).await.unwrap();
+            client.check(ino, &data).await;
+        })
+        .await;
+    });
+}
