@@ -67,6 +67,8 @@ pub(crate) const NEW_MASTER_KEY_LEVEL: u32 = 5;
 pub(crate) const REDO_ATTRS_LEVEL: u32 = 5;
 /// A truncation or hole punch that its session leaves unfinished fails, and is not repeated.
 pub(crate) const PARTIAL_CUT_LEVEL: u32 = 5;
+/// A move replaces a deletion order that has been withheld since a recovery.
+pub(crate) const WITHHELD_ORDERS_LEVEL: u32 = 5;
 
 /// The levels that a program knows, both ends included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
