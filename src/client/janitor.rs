@@ -263,9 +263,9 @@ impl Rewriter {
             }
             match self.gather(&load, &old).await {
                 Ok(payload) => {
-                    // Only urgent work may cost parity when a server fails in the middle of it.
-                    let kept =
-                        if portion.is_urgent { 0 } else { parity(&load, &old).min(possible) };
+                    // A server may fail during the rewrite. The leader decides whether `possible`
+                    // is enough, because only the leader knows which lenders remain.
+                    let kept = parity(&load, &old).min(possible);
                     self.replace(volume, load, payload, kept).await?;
                 }
                 Err(unreadable) => {

@@ -14,20 +14,30 @@
 //! A deletion order stays until the server confirms it. While it exists, the same shard is not
 //! moved to that server, because the order could delete the new copy instead of the old one. So no
 //! order, however late it arrives, can delete a shard that the stripe lists.
+//!
+//! After a recovery, a server spares older shards, possibly for days, and their orders are withheld.
+//! A move replaces such an order, because no leader can have sent it: a leader first records in the
+//! log that the server no longer spares. If that record comes first, the move is refused. If the move
+//! comes first, the order is gone before it can be sent.
 
 use super::command::ShardMove;
 use super::inodes::At;
 use super::keys;
+use super::level::level;
 use super::records::{DeadShard, Move, Server, Shard, Stripe};
 use super::txn::{Txn, exists, get};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{Epoch, ServerId, StripeRecord};
+use crate::types::level::WITHHELD_ORDERS_LEVEL;
+use crate::types::{Epoch, ServerId, StripeId, StripeRecord};
 use crate::wire::shards::ShardId;
 
 /// Begins these moves, skipping any that are not valid in the current state.
 pub(super) fn begin(txn: &mut Txn<'_>, at: At, moves: &[ShardMove]) -> Result<(), StoreError> {
     for &ShardMove { shard, to } in moves {
         if may_begin(txn, shard, to)? {
+            if exists(txn, &keys::dead_shard(to, shard))? {
+                txn.delete(&keys::dead_shard(to, shard));
+            }
             txn.put(&keys::shard_move(shard), &Move { to, birth: at.op });
         }
     }
@@ -39,8 +49,21 @@ fn may_begin(read: &dyn Read, shard: ShardId, to: ServerId) -> Result<bool, Stor
     let Some(server) = get(read, &keys::server(to))? else { return Ok(false) };
     let is_busy = stripe.record.shards[usize::from(shard.index.0)].server == to
         || exists(read, &keys::shard_move(shard))?
-        || exists(read, &keys::dead_shard(to, shard))?;
+        || (exists(read, &keys::dead_shard(to, shard))? && shard.stripe >= spared_below(read, to)?);
     Ok(!is_busy && fits(read, &stripe.record, shard, &server.info.domain)?)
+}
+
+/// Returns the stripe below which a server's deletion orders are withheld, so that a move may
+/// replace them. It is stripe 0 if the state does not prove that for any order.
+pub(crate) fn spared_below(read: &dyn Read, server: ServerId) -> Result<StripeId, StoreError> {
+    if let Some(notice) = get(read, &keys::recovery())?.map(|recovery| recovery.signed.notice)
+        && level(read)? >= WITHHELD_ORDERS_LEVEL
+        && let Some(described) = get(read, &keys::described(server))?
+        && described.description.following.is_some_and(|it| it.recovery == notice.id && it.spares)
+    {
+        return Ok(notice.first_stripe());
+    }
+    Ok(StripeId(0))
 }
 
 /// Completes the moves of shards that a server has stored at that epoch.

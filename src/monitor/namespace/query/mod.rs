@@ -44,6 +44,7 @@ pub(crate) use super::encryption::{
 };
 pub(crate) use super::holdings::{Footprint, Held, footprints};
 pub(crate) use super::mirrors::all as mirrors;
+pub(crate) use super::moves::spared_below;
 pub(crate) use super::protection::{adds_to_protected, protected_volumes, protections};
 pub(crate) use super::receipts::has_receipt;
 pub(crate) use super::recovery::{knows, recovery};
@@ -54,13 +55,14 @@ pub(crate) use cluster::{
     cluster, description, descriptions, events, evicted, evicted_mounts, goodbye, is_orphan,
     is_quick_to_free, monitors, old_replies, op_seq, orphans, server, servers, session, sessions,
 };
-pub(crate) use compaction::{ChangedStripes, Scope, find_compaction_in};
+pub(crate) use compaction::{ChangedStripes, Scope, find_compaction_in, lowers_parity};
 pub use compaction::{Item, Looked, Outlook, find_compaction};
 pub(crate) use counts::{CountChanges, ShardCounts, shards_on};
 pub(crate) use exposure::{Exposure, Figures, StripeWalk};
 pub use lacking::{Lost, still_lost};
 pub(crate) use map::has_piece;
 pub(crate) use outage::{LostShards, Outage, ShardSet};
+pub(crate) use rebuild::stale_copies;
 pub use rebuild::{Absences, Impaired, Walk, crowded, held_by, impaired, moves, stripe};
 pub use risk::{losses, stripes_status, to_spare};
 pub(crate) use shards::{

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::keys;
+use super::super::moves::spared_below;
 use super::super::records::{Move, Stripe};
 use super::super::stripes::shards;
-use super::super::txn::{get, scan};
+use super::super::txn::{exists, get, scan};
 use super::lacking::{AllLacking, Lost};
 use super::risk::missing;
 use crate::monitor::store::{Read, StoreError};
@@ -158,6 +159,31 @@ pub fn crowded(
         }
     }
     Ok((found, None))
+}
+
+/// Returns the servers that cannot receive a wanted shard until they have deleted an earlier copy.
+///
+/// Each server comes with whether it may be obeying orders. If so, all its orders count, because a
+/// leader at a lower level may have sent them without recording that.
+pub(crate) fn stale_copies(
+    read: &dyn Read,
+    impaired: &[Impaired],
+    servers: &[(ServerId, bool)],
+) -> Result<BTreeSet<(ShardId, ServerId)>, StoreError> {
+    let wanted = BTreeSet::from_iter(impaired.iter().flat_map(|one| one.wanted.iter().copied()));
+    let mut stale = BTreeSet::new();
+    let Some(&first) = wanted.first() else { return Ok(stale) };
+    for &(server, deletes) in servers {
+        let next = scan(read, &keys::dead_shards_from(server, first)).next().transpose()?;
+        let Some(((_, next), _)) = next else { continue };
+        let spared = if deletes { StripeId(0) } else { spared_below(read, server)? };
+        for &shard in wanted.range(next..).filter(|shard| shard.stripe >= spared) {
+            if exists(read, &keys::dead_shard(server, shard))? {
+                stale.insert((shard, server));
+            }
+        }
+    }
+    Ok(stale)
 }
 
 /// Returns the shards that are being moved, with their destinations.

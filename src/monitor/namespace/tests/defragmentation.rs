@@ -201,6 +201,30 @@ fn neither_gathering_nor_merging_lowers_parity() {
     assert!(world.runs(image) == 1 && world.runs(recording) <= 2);
 }
 
+/// Returns a world with a worn 1+2 stripe.
+fn with_worn_stripe() -> World {
+    let mut world = World::new(2);
+    world.set_width(1, 2);
+    let file = world.recording(1, MIB);
+    world.op(0, truncate(file, 100 * KIB)).unwrap();
+    world
+}
+
+#[test]
+fn a_worn_stripe_keeps_its_parity_unless_the_volume_has_less() {
+    let mut world = with_worn_stripe();
+    let scope = Scope { writable: domains(2), ..Scope::default() };
+    assert_eq!(world.settle(2, &scope), 0);
+    world.set_width(1, 1);
+    assert_eq!(world.settle(2, &scope), 1);
+}
+
+#[test]
+fn a_worn_stripe_is_emptied_although_a_server_is_nearly_full() {
+    let scope = Scope { writable: domains(3), ..Scope::default() };
+    assert_eq!(with_worn_stripe().settle(2, &scope), 1);
+}
+
 #[test]
 fn an_image_that_lacks_parity_anyway_is_gathered() {
     let mut world = World::new(2);

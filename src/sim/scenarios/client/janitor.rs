@@ -25,6 +25,7 @@ stories! { rewritten_data_stays_readable:
     a_read_of_rewritten_data_does_not_wait_for_a_hung_server,
     every_version_in_a_snapshot_is_rewritten,
     a_server_that_hangs_during_a_rewrite_costs_no_parity,
+    the_leader_refuses_a_rewrite_with_less_parity,
     a_fragmented_image_is_read_with_little_waste_and_a_gathered_one_in_few_requests,
 }
 
@@ -175,13 +176,29 @@ async fn every_version_in_a_snapshot_is_rewritten(client: &Client<'_>) {
     }
 }
 
-async fn a_server_that_hangs_during_a_rewrite_costs_no_parity(client: &Client<'_>) {
+/// Writes a file with two parity shards, and returns it with an urgent portion of all its data.
+async fn with_three_copies(client: &Client<'_>) -> (Ino, Portion) {
     let changes = VolumeChanges { data: Some(1), parity: Some(2), ..VolumeChanges::default() };
     let directory = client.volume(changes).await;
     let (ino, handle) = client.create_in(directory, "file").await;
     client.write(handle, 0, &content(100_000)).await;
     client.close(ino, handle).await;
-    let portion = client.live_portion(VolumeId::of(directory), ino);
+    (ino, Portion { is_urgent: true, ..client.live_portion(VolumeId::of(directory), ino) })
+}
+
+async fn the_leader_refuses_a_rewrite_with_less_parity(client: &Client<'_>) {
+    let (ino, portion) = with_three_copies(client).await;
+    let rewrite = async {
+        until(|| client.fs.session.placement().servers.iter().any(|one| !one.takes_data())).await;
+        client.rewriter().rewrite(portion).await
+    };
+    let outcome = Fault::new(Kind::Kill, &["server-3"]).during(client.cluster, rewrite).await;
+    assert_eq!(client.widths(ino), [(1, 2)]);
+    assert!(matches!(outcome, Err(RewriteError::NotTaken(Errno::Busy))), "{outcome:?}");
+}
+
+async fn a_server_that_hangs_during_a_rewrite_costs_no_parity(client: &Client<'_>) {
+    let (ino, portion) = with_three_copies(client).await;
     let rewriter = client.rewriter();
     // The first server answers the read, so only the put finds that this one hangs.
     let hung = &client.host(portion.stripes[0].shards[2].server).machine.name[..];

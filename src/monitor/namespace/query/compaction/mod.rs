@@ -18,6 +18,9 @@
 //! these actions reduces the remaining work, whatever the sizes, so none of them creates more work for
 //! itself.
 //!
+//! No reason justifies less parity ([`parity_to_keep`]). Servers can fail after the search, so the
+//! leader checks the new stripe again ([`lowers_parity`]).
+//!
 //! Data that only snapshots show is moved together with the rest of its stripe, under the
 //! [marked](Ino::snapshot_view) number of its file. It is not defragmented, because it is read only through
 //! snapshots and eventually expires.
@@ -39,7 +42,7 @@ use crate::types::limits::BLOCK;
 use crate::types::{
     Extent, Ino, OpSeq, ServerId, ShardPlace, StorageClass, StripeId, VolumeEntry, VolumeId,
 };
-use crate::wire::compaction::Portion;
+use crate::wire::compaction::{Portion, Relocate};
 
 /// The number of stripes examined per call. The second limit applies to a search for stripes at
 /// risk, which must be found quickly.
@@ -99,6 +102,8 @@ pub(crate) struct Scope {
     /// The volumes that have too little free space for defragmentation. It gives a clone its own
     /// copy of the data, and snapshots may keep the old stripes.
     pub(crate) cramped: BTreeSet<VolumeId>,
+    /// Like [`Outlook::domains`], but including the nearly full servers.
+    pub(crate) writable: BTreeMap<StorageClass, usize>,
 }
 
 /// A unit of work that was handed out.
@@ -222,19 +227,15 @@ fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>
     let (is, now) = (stripe.record.width, volume.stripe_width(domains, length)?);
     let at_best = volume.stripe_width(usize::MAX, length)?;
     let is_better = now == at_best || (now.parity == is.parity && now.data > is.data);
-    // Lent servers come and go by the hour, and no cleanup is worth the parity that it would cost
-    // at night. Stripes also span all lent servers, so the shard of a departing server has nowhere
-    // else to go.
     let is_lent = volume.class == StorageClass::LENT;
-    let of_all = volume.stripe_width(outlook.lenders.len(), length).filter(|_| is_lent);
-    let keeps_parity = now.parity >= of_all.map_or(is.parity, |all| all.parity.min(is.parity));
+    let parity_min = is.parity.min(parity_to_keep(volume, outlook.lenders.len()));
     let is_foreign = |place: &ShardPlace| match is_lent {
         true => !outlook.lenders.contains(&place.server),
         false => {
             outlook.classes.get(&place.server).is_some_and(|class| !volume.class.takes(*class))
         }
     };
-    let is_misplaced = keeps_parity && stripe.record.shards.iter().any(is_foreign);
+    let is_misplaced = stripe.record.shards.iter().any(is_foreign);
     // Long extents of other files can hide short ones in a stripe's sums. There are few changed
     // stripes, so their references are read in any case.
     let is_scattered = (may_be_fragmented(parts, bytes) || (scope.changed.is_some() && parts > 0))
@@ -245,17 +246,21 @@ fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>
     let weight = bytes.max(u64::from(parts) * u64::from(BLOCK)).max(length.into());
     let is_small = weight < SMALL && references <= SMALL_REFERENCES;
     let keeps_width = now.parity >= is.parity && now.data >= is.data;
+    let is_worn = length >= WORN_MIN
+        && 2 * bytes.max(u64::from(references) * u64::from(BLOCK)) < u64::from(length);
     let why = if now.parity > is.parity {
         Why::AtRisk
-    } else if outlook.only_at_risk || (is_lent && !keeps_parity) {
+    } else if outlook.only_at_risk {
         return None;
+    } else if now.parity < parity_min {
+        // The rest of a worn stripe may still fit on nearly full servers, and frees space there.
+        let with_full = volume.stripe_width(*scope.writable.get(&volume.class)?, length)?;
+        (is_worn && with_full.parity >= parity_min).then_some(Why::Worn)?
     } else if is_misplaced || (now != is && is_better) {
         Why::Misshapen
-    } else if keeps_parity && stripe.record.codec.seal().map(|seal| seal.key.birth) != key {
+    } else if stripe.record.codec.seal().map(|seal| seal.key.birth) != key {
         Why::OldKey
-    } else if length >= WORN_MIN
-        && 2 * bytes.max(u64::from(references) * u64::from(BLOCK)) < u64::from(length)
-    {
+    } else if is_worn {
         Why::Worn
     } else if is_small && keeps_width && stripe.birth <= outlook.quiet {
         Why::Small
@@ -274,6 +279,35 @@ fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>
         is_scattered,
         reduced_parity: (now.parity < at_best.parity).then_some(now.parity),
     })
+}
+
+/// Returns the parity that rewritten data must keep if it has that much. This is the volume's,
+/// unless too few `lenders` remain for it: a departing lender's shards then have nowhere else to go.
+fn parity_to_keep(volume: &VolumeEntry, lenders: usize) -> u8 {
+    let lent = volume.stripe_width(lenders, BLOCK).filter(|_| volume.class == StorageClass::LENT);
+    lent.unwrap_or(volume.width).parity
+}
+
+/// Returns true if a relocation would leave data with less parity than it must keep.
+pub(crate) fn lowers_parity(
+    read: &dyn Read,
+    relocate: &Relocate,
+    lenders: usize,
+) -> Result<bool, StoreError> {
+    let parity = relocate.stripe.width.parity;
+    let extents = relocate.pieces.iter().flat_map(|moved| &moved.replaces);
+    for id in BTreeSet::from_iter(extents.map(|extent| extent.stripe)) {
+        let Some(old) = get(read, &keys::stripe(id))?.filter(Stripe::is_live) else { continue };
+        let Some(volume) = get(read, &keys::volume(old.volume))? else { continue };
+        // All pieces belong to one volume, so the first stripe usually decides.
+        if parity >= parity_to_keep(&VolumeEntry::new(old.volume, &volume.policy), lenders) {
+            return Ok(false);
+        }
+        if parity < old.record.width.parity {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Chooses the extents to rewrite first. Also returns the first of these stripes that may need more

@@ -131,6 +131,7 @@ impl Leadership {
         };
         let refused = refused.or_else(|| self.must_wait(session, &mutation.op));
         let refused = refused.or_else(|| self.must_not_hold(session, &mutation.op));
+        let refused = refused.or(self.lowers_parity(&mutation.op)?.then_some(Errno::Busy));
         // Applying it would fail too, but the name would be in the log by then.
         let refused = refused
             .or(query::has_plaintext_name(&*self.store, &mutation.op)?.then_some(Errno::Stale));

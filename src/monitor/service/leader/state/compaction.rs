@@ -164,7 +164,8 @@ impl Compaction {
             (None, Depth::Thorough { .. }) => OpSeq(0),
         };
         let outlook = Outlook { quiet: self.quiet(now), ..std::mem::take(self.position(walk)) };
-        (outlook, Scope { changed, open_from, cramped: self.conditions.cramped.clone() })
+        let cramped = self.conditions.cramped.clone();
+        (outlook, Scope { changed, open_from, cramped, ..Scope::default() })
     }
 
     /// Records the result of a search.

@@ -9,6 +9,7 @@ use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::types::OpSeq;
 use crate::wire::metadata::{Refusal, Response};
+use crate::wire::mutations::Op;
 
 impl Leadership {
     /// Something to tidy up, for a client that may do everything.
@@ -42,6 +43,13 @@ impl Leadership {
         }
         Ok(Response::Compaction(None))
     }
+
+    /// Returns true if this is a janitor's rewrite that would cost parity.
+    pub(crate) fn lowers_parity(&self, op: &Op) -> Result<bool, Refusal> {
+        let Op::Relocate(relocate) = op else { return Ok(false) };
+        let lenders = self.state.lock().servers.lenders().len();
+        Ok(query::lowers_parity(&*self.store, relocate, lenders)?)
+    }
 }
 
 impl State {
@@ -61,6 +69,7 @@ impl State {
             (self.servers.volumes().to_vec(), self.servers.domains_with_room());
         let (is_short, is_busy) = (self.servers.is_short(), self.servers.are_busy());
         let (classes, lenders) = (self.servers.classes(), self.servers.lenders());
+        let scope = Scope { writable: self.servers.writable_domains(), ..scope };
         (Outlook { volumes, classes, lenders, domains, is_short, is_busy, ..outlook }, scope)
     }
 }

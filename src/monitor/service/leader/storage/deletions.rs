@@ -6,6 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
+use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::leader::admin::health;
@@ -29,12 +30,15 @@ struct Doomed {
 impl Leadership {
     /// Returns the shards that a server must delete now. From the level on at which servers record
     /// it, also returns the latest command that ordered one of these deletions.
-    pub(super) fn to_delete(
+    pub(super) async fn to_delete(
         &self,
         server: ServerId,
         usage: Usage,
         deletes_all: bool,
     ) -> Result<(Vec<ShardId>, Option<OpSeq>), Refusal> {
+        if deletes_all {
+            self.record_end_of_sparing(server).await?;
+        }
         let mut doomed = self.doomed_on(server, deletes_all)?;
         let is_short = health::is_nearly_full(usage);
         if !is_short && !self.deletes.load(Ordering::Relaxed) {
@@ -48,6 +52,18 @@ impl Leadership {
             latest = doomed.iter().map(|one| one.by).max();
         }
         Ok((doomed.iter().map(|one| one.shard).collect(), latest))
+    }
+
+    /// Keeps moves from replacing a server's orders, before the first of them is sent.
+    async fn record_end_of_sparing(&self, server: ServerId) -> Result<(), Refusal> {
+        if query::spared_below(&*self.store, server)? > StripeId(0)
+            && let Some(mut description) = query::description(&*self.store, server)?
+            && let Some(following) = &mut description.following
+        {
+            following.spares = false;
+            self.submit(Action::DescribeServer { server, description }).await?;
+        }
+        Ok(())
     }
 
     /// Reads a server's next orders, without those for copies that may still be needed.

@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use crate::monitor::counted::View;
 use crate::monitor::namespace::command::Action;
-use crate::monitor::namespace::query::{self, Absences};
+use crate::monitor::namespace::query::{self, Absences, Impaired};
 use crate::monitor::service::leader::state::rebuild::Look;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
-use crate::types::{Epoch, ServerId};
+use crate::types::{Epoch, ServerId, StripeId};
 use crate::wire::admin::RebuildStatus;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::Refusal;
@@ -36,6 +36,9 @@ const TICK: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Moves that one command ends.
 const ENDED_MAX: usize = 1000;
+
+/// The stripes that one search has found, and where the next one begins.
+type Found = (Vec<Impaired>, Option<StripeId>);
 
 /// Looks after lost shards until the leadership is over.
 pub(crate) async fn run(leader: &Leadership) {
@@ -84,9 +87,11 @@ impl Leadership {
                 }
             })
             .await?;
+        let (found, stale) = self.with_stale_copies(found).await?;
         let moves = {
             let (now, mut state) = (self.clock.monotonic(), self.state.lock());
             let hosts = state.servers.hosts();
+            state.rebuild.avoid(stale);
             state.rebuild.found(&look, found, &hosts, now)
         };
         if moves.is_empty() {
@@ -96,9 +101,29 @@ impl Leadership {
             moves.iter().map(|wanted| (wanted.shard, wanted.to)).collect();
         self.submit(Action::BeginMoves(moves)).await?;
         let begun = query::moves(&*self.store)?.into_iter().collect();
-        let not_begun: Vec<ShardId> = wanted.difference(&begun).map(|(shard, _)| *shard).collect();
+        let mut not_begun: Vec<ShardId> =
+            wanted.difference(&begun).map(|(shard, _)| *shard).collect();
         self.state.lock().rebuild.not_begun(&not_begun, self.clock.monotonic());
-        Ok(())
+        // A move stays recorded if its server restarts just as it finishes, and blocks all others.
+        let moving = BTreeSet::from_iter(begun.iter().map(|(shard, _)| *shard));
+        not_begun.retain(|shard| moving.contains(shard));
+        self.end_moves(not_begun).await
+    }
+
+    /// Adds the servers to which the wanted shards cannot move yet.
+    async fn with_stale_copies(
+        &self,
+        found: Found,
+    ) -> Result<(Found, BTreeSet<(ShardId, ServerId)>), Refusal> {
+        if found.0.is_empty() {
+            return Ok((found, BTreeSet::new()));
+        }
+        let hosts = self.state.lock().servers.hosts().into_iter().filter(|host| host.takes_data);
+        let servers = Vec::from_iter(hosts.map(|host| (host.entry.id, host.deletes)));
+        self.on_snapshot(move |read| {
+            query::stale_copies(read, &found.0, &servers).map(|stale| (found, stale))
+        })
+        .await
     }
 
     /// Returns what the plan wants to look for. A new pass needs its own copy of the lost shards. If

@@ -109,7 +109,7 @@ impl Leadership {
         if known.is_some() {
             self.heard_of_restores((server, epoch), restored, &unrestored).await?;
             self.list_unwanted(server, &stored)?;
-            (reap, ordered) = self.to_delete(server, usage, heartbeat.deletes)?;
+            (reap, ordered) = self.to_delete(server, usage, heartbeat.deletes).await?;
             restore = self.restores_for(caller, server);
         }
         let reply = HeartbeatReply {

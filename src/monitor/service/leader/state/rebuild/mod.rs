@@ -4,10 +4,12 @@
 mod balance;
 mod crowds;
 mod plan;
+mod stalls;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use self::plan::{Look, Plan};
+pub(crate) use self::stalls::Stall;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{ShardIndex, StripeRecord};
 

@@ -21,7 +21,7 @@
 //! delay the rebuild after a new loss.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +29,7 @@ use std::time::Duration;
 use super::ROOM_KEPT;
 use super::balance::Balance;
 use super::crowds::{Crowds, Domains};
+use super::stalls::{Stall, Stalls};
 use crate::monitor::namespace::command::ShardMove;
 use crate::monitor::namespace::query::{Absences, Impaired, Walk};
 use crate::monitor::service::leader::state::servers::Host;
@@ -71,6 +72,9 @@ pub(crate) struct Plan {
     /// Those of them that are damaged as too many others are, each perhaps in another place: until when there is
     /// nothing to do, and how long that was.
     damaged: BTreeMap<ShardId, (Duration, Duration)>,
+    /// The servers that must delete an earlier copy of a shard that the latest search has found.
+    stale: BTreeSet<(ShardId, ServerId)>,
+    stalls: Stalls,
     pass: Pass,
     /// What is missing, as of the beginning of the pass; and which number of losses that was.
     absences: Arc<Absences>,
@@ -270,6 +274,11 @@ impl Plan {
         }
     }
 
+    /// Keeps the next call of [`Self::found`] from rebuilding these shards on these servers.
+    pub(crate) fn avoid(&mut self, stale: BTreeSet<(ShardId, ServerId)>) {
+        self.stale = stale;
+    }
+
     /// So much was found; the walk goes on at `rest`, if there is more. Returns the moves that must begin before
     /// anything of them is ordered.
     pub(crate) fn found(
@@ -313,7 +322,7 @@ impl Plan {
             for shard in wanted {
                 moves.extend(match evens_out {
                     true => self.even_out(&stripe, shard, hosts),
-                    false => self.heal(&stripe, shard, urgent, hosts),
+                    false => self.heal(&stripe, shard, urgent, hosts, now),
                 });
             }
         }
@@ -383,8 +392,13 @@ impl Plan {
         shard: ShardId,
         urgent: bool,
         hosts: &[Host],
+        now: Duration,
     ) -> Option<ShardMove> {
-        let Some(to) = self.place(impaired, shard, hosts) else {
+        let Some(to) = self.place(impaired, shard, hosts, &self.stale) else {
+            if let Some(server) = self.place(impaired, shard, hosts, &BTreeSet::new()) {
+                self.stalls.note(server, Stall::StaleCopy, now);
+                return None;
+            }
             match self.pass {
                 Pass::Crowded(_) => self.crowds.mark_placeless(),
                 Pass::Urgent(_) => self.placeless.urgent += 1,
@@ -443,7 +457,13 @@ impl Plan {
     /// volume asks for, in a domain without another shard of the stripe. Those with more room are taken more often.
     /// Where it was is a place for what is lost even if another shard lies in the same domain, when there is no better
     /// one.
-    fn place(&self, impaired: &Impaired, shard: ShardId, hosts: &[Host]) -> Option<ServerId> {
+    fn place(
+        &self,
+        impaired: &Impaired,
+        shard: ShardId,
+        hosts: &[Host],
+        avoided: &BTreeSet<(ShardId, ServerId)>,
+    ) -> Option<ServerId> {
         let Impaired { stripe, class, .. } = impaired;
         let before = server_of(stripe, shard);
         let is_crowded = self.is_crowded(stripe, shard, hosts);
@@ -456,7 +476,10 @@ impl Plan {
         let taken = self.taken_domains(stripe, shard, hosts);
         let is_free = |host: &&Host| {
             let ServerEntry { id, domain, .. } = &host.entry;
-            *id != before && class.takes(host.entry.class) && !taken.contains(&domain.as_str())
+            *id != before
+                && !avoided.contains(&(shard, *id))
+                && class.takes(host.entry.class)
+                && !taken.contains(&domain.as_str())
         };
         let free: Vec<&Host> = hosts.iter().filter(is_well).filter(is_free).collect();
         let sum: u64 =
@@ -545,6 +568,7 @@ impl Plan {
             if let Some(order) = self.orders.get(shard).filter(|order| order.to == server) {
                 let done = if order.evens_out { &mut self.evened } else { &mut self.healed };
                 done.note(order.bytes, now);
+                self.stalls.clear(server);
                 if order.is_move {
                     moves.push(*shard);
                 }
@@ -574,6 +598,8 @@ impl Plan {
                     let (until, pause) = self.damaged.entry(*shard).or_default();
                     *pause = (*pause * 2).clamp(DAMAGED_RETRY_DELAY, DAMAGED_RETRY_DELAY_MAX);
                     *until = now + *pause;
+                } else if !order.evens_out {
+                    self.stalls.note(server, Stall::Failure, now);
                 }
                 self.orders.remove(shard);
                 self.failed.insert(*shard, now + RETRY_DELAY);
@@ -602,6 +628,11 @@ impl Plan {
             shards_without_place: self.placeless.count() + self.crowds.placeless(),
             bytes_per_second: self.healed.pace(now),
         }
+    }
+
+    /// Returns the servers on which rebuilds keep getting stuck.
+    pub(crate) fn stalls(&self, now: Duration) -> Vec<(ServerId, Stall)> {
+        self.stalls.current(now)
     }
 
     /// Whether stripes are known that have two shards in one failure domain.

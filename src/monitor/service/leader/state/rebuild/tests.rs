@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::Stall;
 use super::plan::{Look, Plan};
 use crate::env::fixtures::at;
 use crate::monitor::namespace::command::ShardMove;
@@ -97,6 +98,26 @@ fn a_lost_shard_is_made_on_a_server_of_the_class_that_its_volume_asks_for() {
     let mut plan = Plan::default();
     let to = ServerId(5);
     assert_eq!(look(&mut plan, &hosts, lost(), at(1)), [ShardMove { shard: shard(7), to }]);
+}
+
+#[test]
+fn a_server_with_a_stale_copy_is_avoided_or_reported() {
+    let mut hosts = [1, 2, 3, 4, 5].map(|id| host(id, id));
+    hosts[1].takes_data = false;
+    let stale = |ids: &[u64]| ids.iter().map(|id| (shard(7), ServerId(*id))).collect();
+    for (avoided, to) in [(4, ServerId(5)), (5, ServerId(4))] {
+        let mut plan = Plan::default();
+        plan.avoid(stale(&[avoided]));
+        let moves = look(&mut plan, &hosts, vec![stripe(7)], at(1));
+        assert_eq!(moves, [ShardMove { shard: shard(7), to }]);
+    }
+    let mut plan = Plan::default();
+    plan.avoid(stale(&[4]));
+    assert_eq!(look(&mut plan, &hosts[..4], vec![stripe(7)], at(1)), []);
+    assert_eq!(plan.stalls(at(30)), [], "the copy is usually deleted at once");
+    assert_eq!(look(&mut plan, &hosts[..4], vec![stripe(7)], at(31)), []);
+    assert_eq!(plan.stalls(at(31)), [(ServerId(4), Stall::StaleCopy)]);
+    assert_eq!(plan.stalls(at(200)), []);
 }
 
 #[test]

@@ -667,6 +667,11 @@ impl Servers {
         })
     }
 
+    /// Like [`Self::domains_with_room`], but including the servers that are nearly or completely full.
+    pub(crate) fn writable_domains(&self) -> BTreeMap<StorageClass, usize> {
+        self.domains(|_, server| server.trouble.is_none())
+    }
+
     /// Whether programs read or write at any server that is up.
     pub(crate) fn are_busy(&self) -> bool {
         let is_busy =
