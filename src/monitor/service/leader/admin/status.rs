@@ -61,6 +61,7 @@ impl Leadership {
             true => None,
             false => self.state.lock().backups.complaint(self.clock.monotonic()),
         };
+        let stalls = self.state.lock().rebuild.stalls(self.clock.monotonic());
         let mirrors = query::mirrors(&*self.store)?.into_iter().map(|record| record.mirror);
         Ok(Snapshot {
             without_agent: self.without_agent(&servers, &monitors)?,
@@ -70,6 +71,7 @@ impl Leadership {
             monitors_lack_key: self.lacks_master_key(),
             monitors_lack_room: self.member.short_of_room.load(Ordering::Relaxed),
             backups,
+            stalls,
             dropped: self.recently_dropped()?,
             protections: query::protections(&*self.store)?,
             overdue_mirrors: mirrors.filter(|it| it.is_overdue(self.clock.now().seconds)).collect(),

@@ -13,6 +13,7 @@ mod machines;
 mod monitors;
 mod recovery;
 mod servers;
+mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,9 +21,10 @@ pub(crate) use history::{Dropped, is_recent_drop};
 pub(crate) use monitors::{needed_beside, to_spare};
 
 use crate::monitor::namespace::records::Recovery;
+use crate::monitor::service::leader::state::rebuild::Stall;
 use crate::monitor::service::vault;
 use crate::types::limits::STRIPE_BYTES_MAX;
-use crate::types::{Health, ServerDuty, ServerState, StorageClass, VolumeEntry, Weight};
+use crate::types::{Health, ServerDuty, ServerId, ServerState, StorageClass, VolumeEntry, Weight};
 use crate::wire::admin::{
     MonitorStatus, RebuildStatus, ServerStatus, StripesStatus, counted, listed,
 };
@@ -54,6 +56,7 @@ pub(crate) struct Snapshot {
     /// Stripes that could not be read if all servers in maintenance were stopped now.
     pub(crate) unreadable_in_maintenance: u64,
     pub(crate) rebuild: Option<RebuildStatus>,
+    pub(crate) stalls: Vec<(ServerId, Stall)>,
     /// Whether no majority of the monitors has room on its disk.
     pub(crate) monitors_lack_room: bool,
     /// Whether they have too few parts of the master key.
@@ -132,6 +135,7 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>) {
     reasons.extend(writes(snapshot));
     reasons.extend(down.iter().map(|machine| (Health::Warn, machines::reason(machine))));
     reasons.extend(stripes(snapshot));
+    reasons.extend(stalls::reasons(snapshot));
     reasons.extend(servers::reasons(snapshot, &down));
     reasons.extend(monitors::reasons(snapshot, &all, &down));
     reasons.extend(snapshot.backups.clone().map(|why| (Health::Warn, why)));
@@ -323,6 +327,9 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
     if placeless > 0 {
         let remedy = match snapshot.servers.iter().any(|server| server.status.scan().is_some()) {
             true => "wait until the servers have scanned their disks",
+            false if snapshot.volumes.iter().any(|one| one.entry.class != StorageClass::NONE) => {
+                "every other failure domain has a shard of the same stripe, no free space, or no server of the volume's class; add a server of that class in a new failure domain"
+            }
             false => {
                 "every other failure domain has a shard of the same stripe, or no free space; add a server in a new failure domain, usually another machine"
             }
