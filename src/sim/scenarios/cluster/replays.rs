@@ -7,9 +7,6 @@ use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
 use crate::types::Errno;
 
-/// Attributes are replayed differently below level 5.
-const SHAPES: [Shape; 2] = [Shape::SMALL, Shape { held_level: Some(4), ..Shape::SMALL }];
-
 pub(super) async fn chmod(files: &Files, path: &str, mode: u16) {
     let ino = files.stat(path).await.unwrap().ino;
     let changes = SetAttr { mode: Some(mode), ..SetAttr::default() };
@@ -32,16 +29,20 @@ async fn replay_after(cluster: &Cluster, dir: &str, other: impl Future) -> (u16,
 
 #[test]
 fn a_replay_applies_a_prefix_of_the_names_and_modes() {
-    for shape in SHAPES {
-        scenario(shape, async |cluster| {
-            let other = Files::on(cluster, 2);
-            let both = || vec!["first".to_owned(), "last".to_owned()];
-            assert_eq!(replay_after(cluster, "a", other.list("a")).await, (0o775, both()));
-            assert_eq!(replay_after(cluster, "b", other.mkdir("b/last")).await, (0o700, both()));
-            assert_eq!(
-                replay_after(cluster, "c", chmod(&other, "c", 0o777)).await,
-                (0o777, vec![])
-            );
-        });
-    }
+    scenario(Shape::SMALL, async |cluster| replay_prefixes(cluster).await);
+}
+
+/// Attributes are replayed differently below level 5.
+#[test]
+fn a_replay_at_level_4_applies_a_prefix_too() {
+    let shape = Shape { held_level: Some(4), ..Shape::SMALL };
+    scenario(shape, async |cluster| replay_prefixes(cluster).await);
+}
+
+async fn replay_prefixes(cluster: &Cluster) {
+    let other = Files::on(cluster, 2);
+    let both = || vec!["first".to_owned(), "last".to_owned()];
+    assert_eq!(replay_after(cluster, "a", other.list("a")).await, (0o775, both()));
+    assert_eq!(replay_after(cluster, "b", other.mkdir("b/last")).await, (0o700, both()));
+    assert_eq!(replay_after(cluster, "c", chmod(&other, "c", 0o777)).await, (0o777, vec![]));
 }
