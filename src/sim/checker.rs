@@ -21,7 +21,8 @@ pub(super) enum Checker {
     Latency,
     /// The cluster did not make progress after all faults were healed.
     Liveness,
-    /// A shard that a stripe names would not survive a power cut, or `status` claims too much.
+    /// A shard that a stripe names would not survive a power cut, a rewrite has lowered parity, or
+    /// `status` claims too much or does not explain a stuck rebuild.
     Redundancy,
     /// The monitors' states differ, or contradict themselves.
     State,

@@ -88,6 +88,10 @@ pub(super) struct HostState {
     /// A disk has returned an error, so its process may exit.
     pub(super) has_disk_failed: bool,
     pub(super) has_rotted: bool,
+    pub(super) has_been_full: bool,
+    has_been_down: bool,
+    /// An administrator removes the machine's server, so its process may exit.
+    pub(super) is_leaving: bool,
     pub(super) store: Arc<SimStore>,
     /// The same store as the running monitor sees it, with its counts.
     pub(super) counted: Option<Arc<CountedStore>>,
@@ -239,6 +243,13 @@ impl Cluster {
         ask(newest.expect("a cluster has a monitor"))
     }
 
+    /// Returns true if a disk has been full, and too few other servers have stayed up for the parity.
+    pub(super) fn may_have_lacked_space(&self) -> bool {
+        let states = Vec::from_iter(self.of_role("server").map(|host| host.state.lock()));
+        let usable = states.iter().filter(|state| !state.has_been_full && !state.has_been_down);
+        states.iter().any(|state| state.has_been_full) && usable.count() <= self.shape.parity.into()
+    }
+
     /// Returns true until the monitors close the session.
     pub(super) fn has_session(&self, session: SessionId) -> bool {
         self.newest(|state| query::session(state, session).expect("it is in memory").is_some())
@@ -298,6 +309,7 @@ impl Host {
     pub(super) fn begin_outage(&self) {
         let mut state = self.state.lock();
         state.outages += 1;
+        state.has_been_down = true;
         state.kill(&self.machine);
     }
 
@@ -348,7 +360,7 @@ impl Host {
     }
 
     /// Starts a process, and restarts the machine's processes if it exits. The machine of a monitor
-    /// that a recovery has retired is switched off for good.
+    /// that a recovery has retired, or of a removed server, is switched off for good.
     fn supervise<F>(self: &Arc<Self>, main: impl FnOnce(Arc<Self>, Arc<Process>) -> F)
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
@@ -364,6 +376,9 @@ impl Host {
                 return host.begin_outage();
             }
             let ended = ended.map_or_else(|error| format!("{error:#}"), |()| "no error".to_owned());
+            if host.state.lock().is_leaving && ended.contains("removed") {
+                return host.begin_outage();
+            }
             if !host.state.lock().has_disk_failed {
                 Checker::Crash.fail(format_args!("{} exited: {ended}", host.machine.name));
             }

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::administrator;
 use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::{Cluster, Host, Mount};
@@ -19,7 +20,7 @@ use crate::env::sim::process::Process;
 use crate::env::sim::run::HOME;
 use crate::env::sim::world;
 use crate::server::store::HEADS;
-use crate::types::{ClientPolicy, ServerDuty};
+use crate::types::{ClientPolicy, ServerDuty, StorageClass};
 use crate::wire::trust;
 
 /// The longest delay that a slow disk adds to a job.
@@ -79,6 +80,12 @@ pub(super) enum Kind {
     FullDisk,
     /// An administrator drains a server, and undoes that when the fault ends.
     Drain,
+    /// An administrator confines all volumes to these servers with a class, until the fault ends.
+    Class,
+    /// An administrator drains and removes a server when the fault ends.
+    Remove,
+    /// A server dies for good, and is then removed like with `Remove`.
+    Lose,
     /// An administrator makes a mount's client read-only, and undoes that when the fault ends.
     ReadOnly,
     /// A monitor is restarted without the setting that holds the cluster's level.
@@ -116,7 +123,18 @@ impl Fault {
         }
         self.assign(cluster, ServerDuty::Drain).await;
         self.set_read_only(cluster, true).await;
+        if self.kind == Kind::Class {
+            let class = "ssd".parse().expect("it is a word");
+            administrator::set_class(cluster, &self.machines, class).await;
+        }
         let done = script.await;
+        match self.kind {
+            Kind::Class => administrator::set_class(cluster, &[], StorageClass::NONE).await,
+            Kind::Remove | Kind::Lose => {
+                administrator::remove_server(cluster, &self.machines[0]).await;
+            }
+            _ => {}
+        }
         self.set_read_only(cluster, false).await;
         self.assign(cluster, ServerDuty::Serve).await;
         if self.kind == Kind::AwayForDays {
@@ -211,7 +229,7 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
     let (network, hardware) = (&world::get().network, &host.machine.hardware);
     let processes = host.state.lock().processes.clone();
     match kind {
-        Kind::Kill => host.begin_outage(),
+        Kind::Kill | Kind::Lose => host.begin_outage(),
         Kind::Upgrade => {
             host.begin_outage();
             host.upgrade();
@@ -256,8 +274,17 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
                 .values()
                 .for_each(|disk| disk.rot(&world::get().disks, ROTTEN_BITS));
         }
-        Kind::FullDisk => hardware.lock().disks.values().for_each(|disk| disk.fill(true)),
-        Kind::Cut | Kind::CutOutgoing | Kind::CutIncoming | Kind::AwayForDays | Kind::Drain => {}
+        Kind::FullDisk => {
+            host.state.lock().has_been_full = true;
+            hardware.lock().disks.values().for_each(|disk| disk.fill(true));
+        }
+        Kind::Cut
+        | Kind::CutOutgoing
+        | Kind::CutIncoming
+        | Kind::AwayForDays
+        | Kind::Drain
+        | Kind::Class
+        | Kind::Remove => {}
     }
     processes
 }
@@ -291,6 +318,9 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         | Kind::Rot
         | Kind::Handover
         | Kind::ReadOnly
+        | Kind::Class
+        | Kind::Remove
+        | Kind::Lose
         | Kind::Drain => {}
     }
 }

@@ -14,6 +14,7 @@
 
 #![allow(clippy::print_stdout, reason = "a run reports to the process that started it")]
 
+mod administrator;
 mod checker;
 mod checks;
 mod cluster;
@@ -25,6 +26,7 @@ mod history;
 mod kernel;
 mod models;
 mod mount_setup;
+mod overdue;
 mod plan;
 mod programs;
 mod run;

@@ -101,13 +101,13 @@ impl Plan {
         if may_stall && random.below(8) == 0 {
             faults.extend(weather.torn_logs());
         }
-        // A scan takes servers down. Beside a full disk, writes could then fail with ENOSPC
-        // (docs/servers.md), which the programs do not model.
-        let has_full_disk = faults.iter().any(|timed| matches!(timed.fault.kind, Kind::FullDisk));
-        if may_stall && random.below(3) == 0 && !has_full_disk {
+        if may_stall && random.below(3) == 0 {
             faults.extend(weather.scans());
         }
         let mounts = (0..mounts).map(|at| MountSetup::new(random, at == 0)).collect();
+        if (4..7).contains(&day) {
+            faults.extend(weather.reorganization(&faults));
+        }
         faults.sort_by_key(|fault| fault.at_ms);
         Self { seed, shape, has_small_sizes, bound_ms, mounts, programs, faults }
     }
@@ -148,6 +148,30 @@ impl Weather<'_> {
                 let stall = self.stall_during(&mut faults[at]);
                 faults.push(stall);
             }
+        }
+        faults
+    }
+
+    /// The volumes get a class that may have too few servers for their parity, and a server that
+    /// the cluster can spare is removed. `others` are the faults so far.
+    fn reorganization(&self, others: &[Timed]) -> Vec<Timed> {
+        let (random, mut faults, mut servers) = (self.random, Vec::new(), self.all("server"));
+        let of_kind = |kind| others.iter().map(|it| &it.fault).filter(move |it| it.kind == kind);
+        let has_spare = self.shape.servers > u16::from(self.shape.data + self.shape.parity);
+        // At most one fault destroys data.
+        let may_lose = of_kind(Kind::Wipe).chain(of_kind(Kind::Rot)).count() == 0;
+        let removal = self.on_a_server(if may_lose { Kind::Lose } else { Kind::Remove });
+        // Undoing a drain of the same server would cancel the removal.
+        let is_drained = of_kind(Kind::Drain).any(|it| it.machines == removal.fault.machines);
+        if has_spare && !is_drained && random.below(2) == 0 {
+            servers.retain(|name| !removal.fault.machines.contains(name));
+            faults.push(Timed { lasts_ms: pick(random, &[10, 3000, 16_000]), ..removal });
+        }
+        if random.below(3) == 0 {
+            servers.truncate(pick(random, &[2, 2, 3, 4]));
+            let fault = Fault { machines: servers, ..Fault::new(Kind::Class, &[]) };
+            let lasts_ms = pick(random, &[3000, 12_000, 20_000]);
+            faults.push(Timed { at_ms: random.below(FAULTS_MS), mark: None, lasts_ms, fault });
         }
         faults
     }

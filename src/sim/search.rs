@@ -18,6 +18,7 @@ const USUAL_SEEDS: Range<u64> = 0..4;
 const REPEATED_ONE_IN: u64 = 20;
 /// A search of this many seeds must reach every mark, and everything that `coverage.table` calls drawn.
 const SEEDS_FOR_ALL_MARKS: u64 = 1000;
+const UNREACHED_SHOWN: usize = 20;
 
 #[test]
 fn random_plans_keep_every_promise() {
@@ -36,10 +37,7 @@ fn random_plans_keep_every_promise() {
             scope.spawn(|| {
                 while let Some(seed) = next() {
                     let (plan, outcome) = try_seed(seed);
-                    for mark in outcome.output.lines().filter_map(|line| line.strip_prefix(REACHED))
-                    {
-                        unreached.lock().remove(mark);
-                    }
+                    note_reached(&mut unreached.lock(), &outcome);
                     failures.lock().extend(outcome.broken.is_some().then_some((plan, outcome)));
                 }
             });
@@ -65,22 +63,37 @@ fn random_plans_keep_every_promise() {
     );
 }
 
+/// Removes the names that a run has reached. Prints the last few that remain, so that a search that
+/// is interrupted has still reported its coverage.
+fn note_reached(unreached: &mut BTreeSet<&str>, outcome: &Outcome) {
+    let before = unreached.len();
+    for name in outcome.output.lines().filter_map(|line| line.strip_prefix(REACHED)) {
+        unreached.remove(name);
+    }
+    if unreached.len() < before.min(UNREACHED_SHOWN) {
+        println!("not reached so far: {unreached:?}");
+    }
+}
+
 fn try_seed(seed: u64) -> (Plan, Outcome) {
     let (plan, since) = (Plan::of(seed), Instant::now());
     let mut outcome = run(&plan);
-    let shown = Vec::from_iter(outcome.output.lines().filter(|line| !line.starts_with(REACHED)));
-    println!("seed {seed} ({:.1?}): {}", since.elapsed(), shown.join("\n").trim());
-    if outcome.broken.is_some() {
-        println!("{INPUT_VARIABLE}='{}'", serde_json::to_string(&plan).expect("it is plain data"));
-    }
     let is_repeated =
         seed.is_multiple_of(REPEATED_ONE_IN) || std::env::var_os("OKAPIFS_TWICE").is_some();
     if is_repeated && outcome.broken.is_none() {
         let again = run(&plan).output;
         if again != outcome.output {
-            let output = format!("Two runs differ; compare their logs:\n{}{again}", outcome.output);
+            let output = format!(
+                "BROKEN Determinism\nTwo runs differ; compare their logs:\n{}{again}",
+                outcome.output
+            );
             outcome = Outcome { output, broken: Some("Determinism".to_owned()) };
         }
+    }
+    let shown = Vec::from_iter(outcome.output.lines().filter(|line| !line.starts_with(REACHED)));
+    println!("seed {seed} ({:.1?}): {}", since.elapsed(), shown.join("\n").trim());
+    if outcome.broken.is_some() {
+        println!("{INPUT_VARIABLE}='{}'", serde_json::to_string(&plan).expect("it is plain data"));
     }
     (plan, outcome)
 }

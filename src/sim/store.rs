@@ -2,7 +2,9 @@
 
 use parking_lot::Mutex;
 
+use super::checker::Checker;
 use crate::env::random::Random;
+use crate::monitor::namespace::check::rewrites::lost_parity;
 use crate::monitor::store::memory::MemoryStore;
 use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError, prefix_end};
 
@@ -42,6 +44,9 @@ impl Read for SimStore {
 
 impl Store for SimStore {
     fn write(&self, batch: &Batch) -> Result<(), StoreError> {
+        if let Some(loss) = lost_parity(&self.visible, batch)? {
+            Checker::Redundancy.fail(loss);
+        }
         self.unsaved.lock().push(batch.clone());
         self.visible.write(batch)
     }

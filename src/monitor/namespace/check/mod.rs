@@ -8,6 +8,8 @@
 //! busy cluster they are skipped, to avoid false reports.
 
 mod references;
+#[cfg(test)]
+pub(crate) mod rewrites;
 mod rules;
 mod sums;
 

@@ -13,6 +13,7 @@ use super::files::{Files, content};
 use super::{MIB, server, wait_for_status};
 use crate::admin::extents;
 use crate::client::Fs;
+use crate::client::fs::SetAttr;
 use crate::monitor::namespace::query;
 use crate::sim::checker::Checker;
 use crate::sim::checks::{check_at_rest, eventually};
@@ -61,6 +62,31 @@ fn existing_data_is_re_encoded_when_the_width_changes() {
         eventually(Checker::Redundancy, async || has_width(cluster, "large", "1+2").await).await;
         Files::on(cluster, 2).assert_filled("large", LARGE).await;
         check_at_rest(cluster).await;
+    });
+}
+
+#[test]
+fn a_class_with_too_few_servers_costs_no_parity() {
+    scenario(Shape { servers: 4, parity: 2, ..Shape::SMALL }, async |cluster| {
+        let files = Files::on(cluster, 1);
+        cluster.admin.change(Request::SetHistory { directory: Ino::ROOT, days: 0 }).await.unwrap();
+        files.fill("worn", MIB).await;
+        let ino = files.stat("worn").await.unwrap().ino;
+        let stripes =
+            || cluster.newest(|state| query::live_stripes(state, StripeId(0), 9)).unwrap();
+        let before = stripes();
+        let wear = async {
+            let changes = SetAttr { size: Some(100_000), ..SetAttr::default() };
+            files.call(move |fs| async move { fs.setattr(ino, changes).await }).await.unwrap();
+            sleep(Duration::from_secs(15)).await;
+            assert_eq!(stripes(), before);
+        };
+        Fault::new(Kind::Class, &["server-1", "server-2"]).during(cluster, wear).await;
+        eventually(Checker::Liveness, async || {
+            ensure!(stripes() != before, "the worn stripe is not compacted");
+            has_width(cluster, "worn", "2+2").await
+        })
+        .await;
     });
 }
 

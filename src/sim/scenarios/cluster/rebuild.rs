@@ -16,6 +16,7 @@ use crate::monitor::namespace::query;
 use crate::sim::checker::Checker;
 use crate::sim::checks::{check_at_rest, eventually};
 use crate::sim::cluster::{Cluster, Shape};
+use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
 use crate::types::{ServerChanges, ServerDuty, ServerState, StripeId, Weight};
 use crate::wire::admin::{Request, ServerStatus, Status};
@@ -56,6 +57,21 @@ async fn replace_during_a_copy(cluster: &Cluster, lost: &str, spare: &str) {
     cluster.admin.have_done(&Request::RemoveServer { name: lost.to_owned() }).await.unwrap();
     domains_are_distinct(cluster).await.unwrap();
     check_at_rest(cluster).await;
+}
+
+#[test]
+fn status_names_a_server_whose_rebuilds_keep_failing() {
+    scenario(Shape { spare_servers: 1, ..Shape::SMALL }, async |cluster| {
+        Files::on(cluster, 1).fill("file", 100_000).await;
+        cluster.host("server-3").begin_outage();
+        cluster.host("server-4").end_outage();
+        let is_named =
+            |status: &Status| status.reasons.concat().contains("rebuilt on server server-4");
+        let named = wait_for_status(cluster, "server-4 is named", is_named);
+        Fault::new(Kind::Cut, &["server-4"]).from(&["server-1"]).during(cluster, named).await;
+        wait_until_rebuilt(cluster).await;
+        assert!(!is_named(&cluster.admin.status().await.unwrap()));
+    });
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! Each seed draws its own story. Programs keep a [`ledger`] before, during and after the recovery.
 
 mod ledger;
+mod moves;
 mod operator;
 
 use std::cell::Cell;
@@ -148,6 +149,13 @@ async fn story(cluster: &Cluster, old: &[Arc<Host>], spares: &[Arc<Host>]) {
     let written = database.write_at(open, 0, b"later").await.and(database.fsync(open).await);
     assert!(written.is_err(), "a file that was open goes on after the recovery");
     wait_until_healthy(cluster).await;
+    // The servers still spare their older shards, which must not keep any of them from moving.
+    if cluster.shape.servers > 3 && draw(2) == 0 {
+        let removal = Fault::new([Kind::Remove, Kind::Lose][draw(2) as usize], &["server-4"]);
+        let setback = Fault::new(Kind::Pause, &["server-2"]);
+        tokio::join!(removal.during(cluster, dawdle(2)), setback.during(cluster, dawdle(20)));
+        wait_until_healthy(cluster).await;
+    }
     cluster.host("mount-1").restart().await;
     eventually(Checker::Liveness, async || cluster.are_mounted()).await;
     let newest = cluster.newest(query::op_seq).map(OpSeq::incarnation).unwrap();
@@ -157,7 +165,7 @@ async fn story(cluster: &Cluster, old: &[Arc<Host>], spares: &[Arc<Host>]) {
     files.assert_filled("database", 4096).await;
     eventually(Checker::Liveness, async || check_data(cluster).await).await;
 
-    for server in cluster.of_role("server") {
+    for server in cluster.of_role("server").filter(|host| host.is_running()) {
         admin
             .have_done(&Request::AllowDeleting { name: server.machine.name.clone() })
             .await

@@ -69,6 +69,7 @@ async fn found_on(cluster: &Cluster, spare: &Arc<Host>) -> bool {
             site(cluster, spare, attached.as_ref()),
             cluster.dir.clone(),
             Arc::clone(spare),
+            cluster.shape.held_level,
         ));
         // An attempt takes milliseconds if all members answer, and seconds otherwise.
         let patience = if interruptions > 0 { draw(1 << (4 + draw(11))) } else { 600_000 };
@@ -127,7 +128,12 @@ fn site(cluster: &Cluster, spare: &Arc<Host>, attached: Option<&Arc<Host>>) -> S
 }
 
 /// Takes the steps of `okapifs recover --yes`. Returns false where that needs `--accept-older`.
-async fn attempt(site: Site, dir: NodeDir, spare: Arc<Host>) -> Result<bool, RecoverError> {
+async fn attempt(
+    site: Site,
+    dir: NodeDir,
+    spare: Arc<Host>,
+    hold_level: Option<u32>,
+) -> Result<bool, RecoverError> {
     let (name, listen) = (&spare.machine.name, spare.address());
     let first = Survey::take(&site).await?;
     if Plan::new(&first, None, &[])?.is_older() {
@@ -154,6 +160,8 @@ async fn attempt(site: Site, dir: NodeDir, spare: Arc<Host>) -> Result<bool, Rec
     let founder =
         Founder { name, home: &home, neighbours: &[], lost: BTreeSet::new(), progress: &|_, _| {} };
     let id = recover::found(&site, (&survey, &plan), &signed, founder).await?;
-    MonitorFile { id: Some(id.0), listen, ..MonitorFile::default() }.save(&home).unwrap();
+    MonitorFile { id: Some(id.0), listen, hold_level, ..MonitorFile::default() }
+        .save(&home)
+        .unwrap();
     Ok(true)
 }
