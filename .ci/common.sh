@@ -38,10 +38,10 @@ trap 'kill -- "-$suites" 2> /dev/null || true' EXIT
 # attributes; ip and nft for hosts in network namespaces; a browser, and npm for its driver;
 # libfaketime for a wrong clock; tools that build and check the package; emulated older CPUs;
 # filesystems for mirrors, and one without permissions; and strace, to kill a process at a chosen
-# call. The size benchmark needs curl.
+# call. The size benchmark needs curl, and the manual's notification scripts need jq too.
 # Every system has coreutils, findutils, util-linux, e2fsprogs and tar.
 missing=()
-for tool in git make rsync sqlite3 chromium npm lintian shellcheck strace curl; do
+for tool in git make rsync sqlite3 chromium npm lintian shellcheck strace curl jq; do
     command -v "$tool" > /dev/null || missing+=("$tool")
 done
 command -v getfattr > /dev/null || missing+=(attr)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 
 use crate::config::find;
 use crate::config::node_dir::{AGENT, NodeDir};
@@ -10,11 +10,14 @@ use crate::crypto::Role;
 use crate::env::system::renewal::Renewal;
 use crate::env::system::rpc::Connection;
 use crate::types::Incarnation;
+use crate::types::level::MACHINES_LEVEL;
 use crate::wire;
 use crate::wire::agent::{Request, Response, UnitStatus};
 
 /// The timeout for connecting to the agent, and for each request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The agent waits for the monitors, and then up to a minute for the notification program.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A connection to the agent.
 pub(crate) struct AgentLink {
@@ -43,7 +46,7 @@ impl AgentLink {
     }
 
     pub(crate) async fn status(&self) -> anyhow::Result<Vec<UnitStatus>> {
-        match self.ask(&Request::Status).await? {
+        match self.ask(&Request::Status, ANSWER_TIMEOUT).await? {
             Response::Status(units) => Ok(units),
             _ => Err(unexpected()),
         }
@@ -51,14 +54,26 @@ impl AgentLink {
 
     /// Asks the agent to rescan the node directory and start the units that are not running.
     pub(crate) async fn refresh(&self) -> anyhow::Result<()> {
-        match self.ask(&Request::Refresh).await? {
+        match self.ask(&Request::Refresh, ANSWER_TIMEOUT).await? {
             Response::Done => Ok(()),
             _ => Err(unexpected()),
         }
     }
 
-    async fn ask(&self, request: &Request) -> anyhow::Result<Response> {
-        let asked = self.connection.call(wire::encode(request), Vec::new(), ANSWER_TIMEOUT).await;
+    /// Has the agent run its notification program, and returns the description of the result.
+    pub(crate) async fn test_notification(&self) -> anyhow::Result<String> {
+        ensure!(
+            self.connection.level() >= MACHINES_LEVEL,
+            "the agent runs an older okapifs: run `okapifs upgrade` first"
+        );
+        match self.ask(&Request::TestNotification, NOTIFY_TIMEOUT).await? {
+            Response::Notified(result) => result.map_err(anyhow::Error::msg),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn ask(&self, request: &Request, timeout: Duration) -> anyhow::Result<Response> {
+        let asked = self.connection.call(wire::encode(request), Vec::new(), timeout).await;
         let (answer, _) = asked.context("the agent does not answer")?;
         match wire::decode(&answer).context("the agent sent an invalid response")? {
             Response::Refused(refusal) => Err(refusal.into()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use futures::TryFutureExt;
 
-use super::{machines, quorum, summary};
+use super::quorum;
 use crate::config::find::{self, Cluster};
 use crate::config::node_dir::NodeDir;
 use crate::crypto::{Credentials, Role};
@@ -89,6 +89,10 @@ impl Admin {
     /// Connects with the client configuration of a node.
     pub(crate) async fn of_node(dir: &NodeDir) -> anyhow::Result<Self> {
         Self::connect(&find::configured(&dir.client())?).await
+    }
+
+    pub(crate) fn client_name(&self) -> &str {
+        &self.credentials.identity().name
     }
 
     /// Returns the monitors' current incarnation.
@@ -209,9 +213,9 @@ impl Admin {
         Ok(*payload!(self.ask(&Request::Status { node }).await?, Response::Status)?)
     }
 
-    /// Returns the data that would be lost if these servers or machines were down too.
+    /// Returns the data that would be lost if these servers were down too.
     pub(crate) async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
-        let servers = self.meant(names).await?;
+        let servers = names.to_vec();
         let question = Request::Losses { servers };
         loop {
             let answer = self.ask(&question).await;
@@ -221,42 +225,14 @@ impl Admin {
         }
     }
 
-    /// Resolves the names of servers and machines to server names.
-    async fn meant(&self, names: &[String]) -> anyhow::Result<Vec<String>> {
-        match names {
-            [] => Ok(Vec::new()),
-            _ => machines::servers(&self.status().await?, names),
-        }
-    }
-
-    /// Returns the fault tolerance that would remain without these servers or machines; `None`
+    /// Returns the fault tolerance that would remain without these servers; `None`
     /// while the cluster's level is too low for this query.
     pub(crate) async fn outlook(&self, names: &[String]) -> anyhow::Result<Option<admin::Outlook>> {
         if self.level() < OUTLOOK_LEVEL {
             return Ok(None);
         }
-        let without = self.meant(names).await?;
+        let without = names.to_vec();
         payload!(self.ask(&Request::Outlook { without }).await?, Response::Outlook).map(Some)
-    }
-
-    /// Returns the sentence that says how many more failures the cluster survives.
-    pub(crate) async fn spare(
-        &self,
-        status: &admin::Status,
-        outlook: Option<&admin::Outlook>,
-    ) -> String {
-        // Monitors with full disks answer only the status query.
-        let can_list = status.monitors.iter().all(|monitor| monitor.room != DiskRoom::Full);
-        let mut volumes = Vec::new();
-        if can_list && outlook.is_some_and(|outlook| outlook.volumes.len() > 1) {
-            match self.volumes().await {
-                Ok(all) => volumes = all,
-                Err(error) => return format!("cannot determine the fault tolerance: {error:#}"),
-            }
-        }
-        let unprotected = volumes.into_iter().filter(|volume| volume.parity == 0);
-        let unprotected: Vec<String> = unprotected.map(|volume| volume.path).collect();
-        summary::spare(status, outlook, &unprotected)
     }
 
     /// Returns all volumes, sorted by path.
@@ -371,6 +347,14 @@ fn report_counting(answer: &anyhow::Result<Response>) -> bool {
         }
         _ => false,
     }
+}
+
+/// Returns an empty answer to a query that this client's permissions do not allow.
+pub(super) fn unless_forbidden<T: Default>(answer: anyhow::Result<T>) -> anyhow::Result<T> {
+    answer.or_else(|error| match error.downcast_ref() {
+        Some(metadata::Refusal::Forbidden) => Ok(T::default()),
+        _ => Err(error),
+    })
 }
 
 /// Returns true if nothing answered, as opposed to a monitor that refused the connection.

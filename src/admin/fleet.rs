@@ -1,139 +1,130 @@
 //! The cluster as its owners see it: machines with their roles and disks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::bail;
+use anyhow::Context;
 use serde_json::{Value, json};
 
-use super::{Admin, machines, tables};
+use super::client::unless_forbidden;
+use super::{Admin, payload, summary, tables};
+use crate::env::system::node;
 use crate::text::print;
-use crate::types::{ServerId, ServerState};
-use crate::wire::admin::{ClientStatus, MonitorStatus, ServerStatus, Status};
-use crate::wire::machines::Machine;
+use crate::types::level::MACHINES_LEVEL;
+use crate::types::{DiskRoom, ServerId, ServerState};
+use crate::wire::admin::{Outlook, Overview, Request, Response, ServerStatus, Status};
+use crate::wire::machines::{ID_PREFIX, Liveness, Machine};
+use crate::wire::registry::Registry;
 use crate::wire::servers::Description;
+
+type Descriptions = BTreeMap<ServerId, Description>;
 
 pub(crate) struct Fleet {
     pub(crate) status: Status,
-    descriptions: Vec<(ServerId, Description)>,
-}
-
-/// A machine with everything that runs on it.
-#[derive(Default)]
-pub(crate) struct Host<'a> {
-    pub(crate) name: &'a str,
-    /// Empty for a machine that only mounts.
-    pub(crate) address: &'a str,
-    pub(crate) monitors: Vec<&'a MonitorStatus>,
-    pub(crate) servers: Vec<&'a ServerStatus>,
-    pub(crate) mounts: Vec<&'a ClientStatus>,
-    /// The clients that its servers name as their node's, or that mount on it.
-    pub(crate) clients: BTreeSet<&'a str>,
+    /// See [`Overview::reason_keys`].
+    pub(crate) reason_keys: BTreeSet<String>,
+    pub(super) registry: Registry,
+    /// The ID of the machine that runs this command.
+    pub(crate) own_id: String,
+    /// Whether a machine may have lost its servers while the monitors could not record their labels.
+    pub(super) may_lack_labels: bool,
 }
 
 impl Fleet {
     pub(crate) async fn of(admin: &Admin) -> anyhow::Result<Self> {
-        Ok(Self { status: admin.status().await?, descriptions: admin.descriptions().await? })
+        if admin.level() < MACHINES_LEVEL {
+            return Self::without_records(admin).await;
+        }
+        let request = Request::Overview { node: node().context("this machine has no id")?.id };
+        let Overview { status, reason_keys, registry } =
+            *payload!(admin.ask(&request).await?, Response::Overview)?;
+        let own_id = admin.client_name().to_owned();
+        Ok(Self { status, reason_keys, registry, own_id, may_lack_labels: false })
     }
 
-    fn description(&self, server: &ServerStatus) -> Option<&Description> {
-        self.descriptions
-            .iter()
-            .find(|(id, _)| *id == server.id)
-            .map(|(_, description)| description)
+    /// Builds the registry from the answers of monitors below level 5.
+    async fn without_records(admin: &Admin) -> anyhow::Result<Self> {
+        let (status, mut registry) = (admin.status().await?, Registry::default());
+        let mut may_lack_labels = false;
+        if answers_queries(&status) {
+            let descriptions = unless_forbidden(admin.descriptions().await)?;
+            registry.described.extend(descriptions.into_iter().map(|(id, it)| (id, it.client)));
+            for client in unless_forbidden(admin.clients().await)? {
+                let has_server = registry.described.values().flatten().any(|id| *id == client.name);
+                // A node's client is an administrator by default.
+                may_lack_labels |= client.policy.admin && !has_server;
+                registry.machines.entry(client.name).or_default().is_revoked = client.revoked;
+            }
+        }
+        let reason_keys = status.reasons.iter().map(|why| without_quantities(why)).collect();
+        let own_id = admin.client_name().to_owned();
+        Ok(Self { status, reason_keys, registry, own_id, may_lack_labels })
     }
 
-    pub(crate) fn hosts(&self) -> Vec<Host<'_>> {
-        let mut hosts = Vec::new();
-        for Machine { host, name, servers, monitors } in Machine::all(&self.status) {
-            let clients =
-                servers.iter().filter_map(|one| self.description(one)?.client.as_deref()).collect();
-            hosts.push(Host {
-                name,
-                address: host,
-                monitors,
-                servers,
-                mounts: Vec::new(),
-                clients,
-            });
-        }
-        for mount in &self.status.clients {
-            // Host names are not unique, so only the client says on which machine a mount is.
-            let known = hosts.iter().position(|host| host.clients.contains(mount.name.as_str()));
-            let at = known.unwrap_or_else(|| {
-                hosts.push(Host {
-                    name: &mount.name,
-                    clients: [mount.name.as_str()].into(),
-                    ..Host::default()
-                });
-                hosts.len() - 1
-            });
-            hosts[at].mounts.push(mount);
-        }
-        hosts
+    /// Returns all machines, including removed ones and clients that are switched off.
+    pub(crate) fn machines(&self) -> Vec<Machine<'_>> {
+        Machine::all(&self.status, &self.registry)
     }
 
-    /// Returns the machine with this name or address. Its servers' and monitors' names work too.
-    pub(crate) fn host(&self, name: &str) -> anyhow::Result<Option<Host<'_>>> {
-        let mut hosts = self.hosts();
-        let is_called = |host: &Host<'_>| host.name == name || host.address == name;
-        if hosts.iter().any(is_called) {
-            hosts.retain(is_called);
-        } else {
-            let servers = machines::servers(&self.status, &[name.to_owned()]).unwrap_or_default();
-            hosts.retain(|host| {
-                host.servers.iter().any(|one| servers.contains(&one.name))
-                    || host.monitors.iter().any(|one| one.name == name)
-            });
+    pub(crate) fn machine(&self, id: &str) -> Option<Machine<'_>> {
+        self.machines().into_iter().find(|machine| machine.id == id)
+    }
+
+    pub(crate) fn serving(&self) -> Vec<Machine<'_>> {
+        self.machines().into_iter().filter(Machine::serves).collect()
+    }
+
+    /// Returns the machines that have a role, and the nodes that were never removed.
+    fn listed(&self) -> impl Iterator<Item = Machine<'_>> {
+        self.machines().into_iter().filter(|machine| {
+            !roles(machine).is_empty() || machine.entry.is_some_and(|entry| entry.is_node)
+        })
+    }
+
+    /// Returns the sentence that says how many more failures the cluster survives.
+    pub(crate) async fn spare(&self, admin: &Admin, outlook: Option<&Outlook>) -> String {
+        let mut volumes = Vec::new();
+        if answers_queries(&self.status) && outlook.is_some_and(|it| it.volumes.len() > 1) {
+            match admin.volumes().await {
+                Ok(all) => volumes = all,
+                Err(error) => return format!("cannot determine the fault tolerance: {error:#}"),
+            }
         }
-        if hosts.len() > 1 {
-            let each = hosts
-                .iter()
-                .map(|host| if host.address.is_empty() { host.name } else { host.address });
-            bail!(
-                "{name} matches several machines: name one of {}",
-                Vec::from_iter(each).join(", ")
-            );
-        }
-        Ok(hosts.pop())
+        let unprotected = volumes.into_iter().filter(|volume| volume.parity == 0);
+        let unprotected: Vec<String> = unprotected.map(|volume| volume.path).collect();
+        summary::spare(&self.status, &self.serving(), outlook, &unprotected)
     }
 
     /// Returns one row for each machine, and one more for each of its further disks.
-    pub(crate) fn rows(&self) -> Vec<Vec<String>> {
+    pub(crate) fn rows(&self, descriptions: &Descriptions) -> Vec<Vec<String>> {
         let mut rows = vec![tables::row([
             "MACHINE", "ADDRESS", "STATE", "ROLES", "DISK", "DEVICE", "USED", "CAPACITY", "SERVER",
-            "DUTY",
+            "DUTY", "ID",
         ])];
         let or_dash = |text: &str| {
             if text.is_empty() { "-".to_owned() } else { text.escape_debug().to_string() }
         };
-        for host in self.hosts() {
-            let mut machine = [host.name, host.address, host.state(), &host.roles().join(",")]
-                .map(or_dash)
-                .to_vec();
-            for server in &host.servers {
-                let Description { mountpoint, device, .. } =
-                    self.description(server).cloned().unwrap_or_default();
-                let mut row = std::mem::replace(&mut machine, vec![String::new(); 4]);
-                row.extend([
-                    or_dash(&mountpoint),
-                    or_dash(&device),
-                    print::bytes(server.used_bytes),
-                    print::bytes(server.capacity_bytes),
-                ]);
-                row.extend([server.name.clone(), tables::duty(server)]);
-                rows.push(row);
-            }
-            if host.servers.is_empty() {
-                rows.push([machine, tables::row(["-"; 6])].concat());
-            }
+        let disk = |server: &ServerStatus| {
+            let Description { mountpoint, device, .. } =
+                descriptions.get(&server.id).cloned().unwrap_or_default();
+            let sizes = [server.used_bytes, server.capacity_bytes].map(print::bytes);
+            let place = [or_dash(&mountpoint), or_dash(&device)];
+            [place, sizes, [server.name.clone(), tables::duty(server)]].concat()
+        };
+        for machine in self.listed() {
+            let mut disks = machine.disks().map(disk);
+            let own = [machine.name, machine.host, state(&machine), &roles(&machine).join(",")];
+            let first = disks.next().unwrap_or_else(|| tables::row(["-"; 6]));
+            let id = or_dash(&format!("{ID_PREFIX}{}", machine.id));
+            rows.push([own.map(or_dash).to_vec(), first, vec![id]].concat());
+            rows.extend(disks.map(|disk| [tables::row([""; 4]), disk, tables::row([""])].concat()));
         }
         rows
     }
 
     /// Returns the JSON form that docs/reference.md describes.
-    pub(crate) fn json(&self) -> Value {
-        let disk = |server: &&ServerStatus| {
-            let description = self.description(server);
+    pub(crate) fn json(&self, descriptions: &Descriptions) -> Value {
+        let disk = |server: &ServerStatus| {
+            let description = descriptions.get(&server.id);
             json!({
                 "server": server.name,
                 "state": server.state,
@@ -144,45 +135,64 @@ impl Fleet {
                 "capacity_bytes": server.capacity_bytes,
             })
         };
-        let machine = |host: &Host<'_>| {
+        let machine = |machine: Machine<'_>| {
             json!({
-                "name": host.name,
-                "address": Some(host.address).filter(|address| !address.is_empty()),
-                "state": host.state().to_lowercase(),
-                "roles": host.roles(),
-                "monitors": Vec::from_iter(host.monitors.iter().map(|one| &one.name)),
-                "mounts": Vec::from_iter(host.mounts.iter().map(|one| &one.mountpoint)),
-                "disks": Vec::from_iter(host.servers.iter().map(disk)),
+                "id": machine.id,
+                "name": machine.name,
+                "address": Some(machine.host).filter(|address| !address.is_empty()),
+                "state": state(&machine).to_lowercase(),
+                "roles": roles(&machine),
+                "monitors": Vec::from_iter(machine.monitors.iter().map(|one| &one.name)),
+                "mounts": Vec::from_iter(machine.mounts.iter().map(|one| &one.mountpoint)),
+                "disks": Vec::from_iter(machine.disks().map(disk)),
             })
         };
-        self.hosts().iter().map(machine).collect()
+        self.listed().map(machine).collect()
     }
 }
 
-impl Host<'_> {
-    fn states(&self) -> impl Iterator<Item = ServerState> {
-        self.servers.iter().map(|one| one.state).chain(self.monitors.iter().map(|one| one.state))
-    }
+/// Monitors with full disks answer only the status query.
+fn answers_queries(status: &Status) -> bool {
+    status.monitors.iter().all(|monitor| monitor.room != DiskRoom::Full)
+}
 
-    /// Returns true if it has servers or monitors, and none of them answers.
-    pub(crate) fn is_down(&self) -> bool {
-        self.states().count() > 0 && self.states().all(|state| state != ServerState::Up)
+fn state(machine: &Machine<'_>) -> &'static str {
+    let runs = machine.is_up() || !machine.serves() && machine.liveness() == Liveness::Running;
+    match machine.states().all(|state| state == ServerState::Up) {
+        _ if !runs => "DOWN",
+        true => "up",
+        false => "degraded",
     }
+}
 
-    fn state(&self) -> &'static str {
-        match self.states().all(|state| state == ServerState::Up) {
-            true => "up",
-            false if self.is_down() => "DOWN",
-            false => "degraded",
-        }
-    }
+fn roles(machine: &Machine<'_>) -> Vec<&'static str> {
+    let roles = [
+        ("monitor", machine.monitors.len()),
+        ("storage", machine.disks().count()),
+        ("mount", machine.mounts.len()),
+    ];
+    roles.into_iter().filter(|(_, count)| *count > 0).map(|(role, _)| role).collect()
+}
 
-    fn roles(&self) -> Vec<&'static str> {
-        let roles = [
-            ("monitor", self.monitors.len()),
-            ("storage", self.servers.len()),
-            ("mount", self.mounts.len()),
-        ];
-        roles.into_iter().filter(|(_, count)| *count > 0).map(|(role, _)| role).collect()
+/// Removes the counts, times and plurals from a reason. Names and addresses stay.
+fn without_quantities(reason: &str) -> String {
+    let is_quantity = |word: &str| {
+        word.starts_with(|c: char| c.is_ascii_digit()) && word.matches('.').count() < 3
+    };
+    let words = reason.split_whitespace().map(|word| word.trim_end_matches([',', ':', ';', 's']));
+    let is_grammar = |word: &str| ["i", "are", "second", "minute", "hour", "day"].contains(&word);
+    Vec::from_iter(words.filter(|word| !is_quantity(word) && !is_grammar(word))).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_monitors_reasons_are_compared_without_their_quantities() {
+        let same = |one, other| without_quantities(one) == without_quantities(other);
+        assert!(same("1 of 1 stripe is at risk: 1 shard", "7 of 90 stripes are at risk: 9 shards"));
+        assert!(!same("server server-1 is down", "server server-2 is down"));
+        assert!(!same("machine 192.0.2.1 is down", "machine 192.0.2.2 is down"));
     }
 }

@@ -3,10 +3,11 @@
 //! The same query serves two purposes: to check that a machine can be restarted without disruption,
 //! and to estimate the loss from a disaster such as a fire.
 
-use super::{Admin, payload};
+use super::fleet::Fleet;
+use super::{Admin, machines, payload};
 use crate::config::find;
 use crate::text::print;
-use crate::types::Ino;
+use crate::types::{Ino, ServerDuty};
 use crate::wire::admin::{Losses, Request, Response, counted, listed};
 
 /// The data that would be lost, with the paths of the example files.
@@ -16,6 +17,10 @@ pub(crate) struct LossReport {
     at_risk: Vec<String>,
     /// The monitors on these servers' machines, if the majority depends on them.
     monitors_beside: Vec<String>,
+    /// Whether no other server is left, except lent ones.
+    is_everything: bool,
+    /// Whether stripes are at risk, or other servers are in maintenance.
+    is_degraded: bool,
 }
 
 async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
@@ -28,19 +33,29 @@ async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
 }
 
 impl LossReport {
-    pub(crate) async fn of(admin: &Admin, servers: &[String]) -> anyhow::Result<Self> {
+    pub(crate) async fn of(admin: &Admin, names: &[String]) -> anyhow::Result<Self> {
+        let fleet = Fleet::of(admin).await?;
+        let servers = &machines::servers(&fleet, names)?;
+        let others = || fleet.status.servers.iter().filter(|one| !servers.contains(&one.name));
+        let is_everything = others().all(|one| one.is_lent());
+        let is_degraded = fleet.status.stripes.at_risk > 0
+            || others().any(|one| one.duty == ServerDuty::Maintenance);
         let losses = admin.losses(servers).await?;
         let unreadable = paths(admin, &losses.files_unreadable).await?;
         let at_risk = paths(admin, &losses.files_at_risk).await?;
         let outlook = admin.outlook(servers).await?;
         let monitors_beside = outlook.map(|outlook| outlook.monitors_beside).unwrap_or_default();
-        Ok(Self { losses, unreadable, at_risk, monitors_beside })
+        Ok(Self { losses, unreadable, at_risk, monitors_beside, is_everything, is_degraded })
     }
 
     /// Returns whether the servers can be stopped safely, and a sentence that says so.
     pub(crate) fn verdict(&self, servers: &[String]) -> (bool, String) {
         let names = listed(servers);
-        let reasons = [self.losses.objection(), self.machines_objection()];
+        if self.is_everything {
+            let why = "nothing could be read or written, because that is where all the data is. To stop the whole cluster, run `okapifs down DIR`";
+            return (false, format!("no: without {names}, {why}"));
+        }
+        let reasons = [self.losses.objection_given(self.is_degraded), self.machines_objection()];
         match reasons.into_iter().flatten().collect::<Vec<_>>().as_slice() {
             [] => (true, format!("yes: everything can be read and written without {names}")),
             reasons => (false, format!("no: without {names}, {}", reasons.join("; and "))),

@@ -14,6 +14,7 @@ pub(crate) mod machines;
 pub(crate) mod mirrors;
 pub(crate) mod protection;
 pub(crate) mod quorum;
+pub(crate) mod report;
 pub(crate) mod retirement;
 pub(crate) mod safety;
 pub(crate) mod showing;

@@ -8,12 +8,17 @@ use crate::wire::admin::{
     BalanceStatus, Outlook, RebuildStatus, ServerStatus, Status, any_of, counted, listed,
 };
 use crate::wire::lending::Away;
-use crate::wire::machines::{Machine, host};
+use crate::wire::machines::Machine;
 use crate::wire::scan::ScanProgress;
 
 /// Says how many more failures the cluster survives, counting data and monitors. Without an outlook
 /// it falls back on the stripe counts. `unprotected` lists the volumes without parity.
-pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>, unprotected: &[String]) -> String {
+pub(crate) fn spare(
+    status: &Status,
+    machines: &[Machine<'_>],
+    outlook: Option<&Outlook>,
+    unprotected: &[String],
+) -> String {
     if let Some(outlook) = outlook.filter(|outlook| !outlook.unsure.is_empty()) {
         return format!(
             "the fault tolerance is not known yet: {} to report",
@@ -23,9 +28,8 @@ pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>, unprotected: &[S
     let servers: Vec<&ServerStatus> =
         status.servers.iter().filter(|one| is_relied_on(one)).collect();
     let domains = BTreeSet::from_iter(servers.iter().map(|one| &one.domain)).len();
-    let hosts = BTreeSet::from_iter(servers.iter().map(|one| host(&one.address))).len();
-    let machines = Machine::all(status);
-    let what = match shared_host(status) {
+    let hosts = machines.iter().filter(|it| it.servers.iter().any(|one| is_relied_on(one))).count();
+    let what = match shared_host(machines) {
         None if hosts == domains && machines.len() > 1 => "machine",
         _ if servers.len() == domains => "server",
         _ => "failure domain",
@@ -39,7 +43,7 @@ pub(crate) fn spare(status: &Status, outlook: Option<&Outlook>, unprotected: &[S
     // A server can fail without the monitor beside it.
     let (votes, vital) = match what == "server" || machines.len() < 2 {
         true => (data, Vec::new()),
-        false => votes_to_spare(status, &machines),
+        false => votes_to_spare(status, machines),
     };
     let survived = format!("the data would survive the loss of {}", counted(data as u64, what));
     let sentence = match votes {
@@ -153,22 +157,33 @@ fn pace(bytes_per_second: u64, seconds_left: Option<u64>) -> String {
 
 /// Returns a warning if one machine has servers of several failure domains, because one power cut
 /// stops them all.
-pub(crate) fn shared_host(status: &Status) -> Option<&'static str> {
-    let is_shared = |machine: &Machine<'_>| {
+pub(crate) fn shared_host(machines: &[Machine<'_>]) -> Option<String> {
+    let is_shared = |machine: &&Machine<'_>| {
         let up = machine.servers.iter().filter(|one| one.state == ServerState::Up);
         BTreeSet::from_iter(up.map(|one| &one.domain)).len() > 1
     };
-    let is_so = Machine::all(status).iter().any(is_shared);
-    is_so.then_some("some of these failure domains are on one machine, and fail with it")
+    let name = machines.iter().find(is_shared)?.name;
+    Some(format!("several failure domains are on one machine, {name}, and fail with it"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::wire::machines::samples::{cluster, server};
+    use crate::wire::registry::Registry;
+
+    fn machines(status: &Status) -> Vec<Machine<'_>> {
+        static NONE: Registry = Registry { machines: BTreeMap::new(), described: BTreeMap::new() };
+        Machine::all(status, &NONE).into_iter().filter(Machine::serves).collect()
+    }
 
     fn said(status: &Status, domains_to_spare: u8) -> String {
-        spare(status, Some(&Outlook { domains_to_spare, ..Outlook::default() }), &[])
+        spare(
+            status,
+            &machines(status),
+            Some(&Outlook { domains_to_spare, ..Outlook::default() }),
+            &[],
+        )
     }
 
     #[test]
@@ -178,7 +193,7 @@ mod tests {
         status.servers.push(ServerStatus { class: Some("lent".into()), ..server("lent-pc", 9) });
         assert_eq!(said(&status, 1), "any 1 of 4 machines may be lost");
         assert!(said(&cluster(1), 1).starts_with("no server may be lost"));
-        let bare = spare(&status, None, &["/tmp".to_owned()]);
+        let bare = spare(&status, &machines(&status), None, &["/tmp".to_owned()]);
         assert!(bare.ends_with("except for the files in /tmp (no parity)"), "{bare}");
     }
 
@@ -199,10 +214,10 @@ mod tests {
     fn servers_of_one_machine_are_not_called_machines() {
         let mut status = cluster(3);
         status.servers.iter_mut().for_each(|one| one.pid = Some(1));
-        assert_eq!(shared_host(&status), None, "they share only a machine id");
+        assert_eq!(shared_host(&machines(&status)), None, "they share only a machine id");
         status.monitors.truncate(1);
         status.servers.iter_mut().for_each(|one| one.address = "192.0.2.1:7002".to_owned());
         assert_eq!(said(&status, 1), "any 1 of 3 servers may be lost");
-        assert!(shared_host(&status).is_some());
+        assert!(shared_host(&machines(&status)).is_some());
     }
 }

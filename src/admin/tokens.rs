@@ -1,16 +1,19 @@
-//! Creates and parses join tokens.
+//! Creates, lists and parses join tokens.
 
 use std::path::Path;
 
 use anyhow::Context;
 
-use super::{Admin, unexpected};
+use super::{Admin, payload, unexpected};
 use crate::config::find;
 use crate::crypto::Token;
 use crate::env::clock::{Clock, SystemClock};
 use crate::text::file;
-use crate::types::{ClientPolicy, MonitorGrant, Timestamp, TokenGrant, TokenRole};
-use crate::wire::trust::{Request, Response, Terms};
+use crate::types::{ClientPolicy, MonitorGrant, Timestamp, TokenGrant, TokenHash, TokenRole};
+use crate::wire::trust::{Request, Response, Terms, TokenEntry};
+
+/// The number of digits of a token's ID that are shown.
+const ID_DIGITS: usize = 12;
 
 /// How long the token that `okapifs init` prints may be redeemed, in seconds.
 pub(crate) const FIRST_TOKEN_S: u64 = 24 * 60 * 60;
@@ -54,4 +57,17 @@ pub(crate) fn read(text: &str) -> anyhow::Result<Token> {
         Some(path) => Token::parse(&file::read(Path::new(path))?).with_context(|| path.to_owned()),
         None => Ok(Token::parse(text)?),
     }
+}
+
+/// Returns the valid tokens, and those that were recently used or have expired.
+pub(crate) async fn all(admin: &Admin) -> anyhow::Result<Vec<TokenEntry>> {
+    payload!(admin.ask_trust(Request::Tokens).await?, Response::Tokens)
+}
+
+pub(crate) fn id_of(hash: TokenHash) -> String {
+    hex(hash)[..ID_DIGITS].to_owned()
+}
+
+pub(crate) fn hex(hash: TokenHash) -> String {
+    hash.0.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -2,7 +2,8 @@
 //!
 //! Every few seconds the agent reports that its node is up, whether the node is willing to run a
 //! monitor, and which of its servers are not running and why. Only the agent can know that a
-//! server's directory is gone for good.
+//! server's directory is gone for good. From level 5 on, it also reports the members that run, and
+//! invalid settings.
 //!
 //! The reply lists all monitors, and the agent updates the node's files with that list. A server
 //! can therefore find the monitors even if the one that it first joined through is long gone.
@@ -11,22 +12,29 @@
 //! agent generates a key, which never leaves the node, requests the certificate, and has the new
 //! monitor started. If any of this fails, the monitors choose again.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::service::Alerts;
 use super::supervisor::Handle;
 use crate::crypto::{AuthorityError, Issued, NewKey};
 use crate::env::system::monitors::{AskError, MonitorLinks};
 use crate::env::system::node;
 use crate::types::MonitorId;
-use crate::types::level::NODE_LEVEL;
+use crate::types::level::{MACHINES_LEVEL, NODE_LEVEL};
 use crate::wire::agent::{UnitState, UnitStatus};
 use crate::wire::metadata::{
-    Absence, AgentHeartbeat, AgentHeartbeatReply, NodeHeartbeat, Refusal, Request, Response,
+    Absence, AgentHeartbeat, AgentHeartbeatReply, AgentReport, NodeHeartbeat, Refusal, Request,
+    Response,
 };
+use crate::wire::registry::Place;
 use crate::wire::trust::{Enroll, Enrolled, Enrolling, monitor_name};
 
 /// The interval between two heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// The first intervals are shorter, because the units are only starting at the first heartbeat.
+const FIRST_INTERVALS: [Duration; 3] = [Duration::from_secs(1); 3];
 /// How long a monitor may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to keep looking for a leader.
@@ -65,52 +73,71 @@ enum MakeError {
     Directory(String),
 }
 
-/// Sends heartbeats for as long as it is polled.
-pub(super) async fn run(site: Box<dyn Site>, handle: Handle, links: &MonitorLinks, node: &str) {
-    loop {
-        match heartbeat(links, &*site, &handle).await {
-            Ok(Some(lost)) => match make_monitor(links, &*site, node, lost).await {
-                Ok(made) => {
-                    log::info!("{made} was made, as the monitors asked: it replaces {lost}");
-                    // If the agent is shutting down, it starts the monitor on its next run.
-                    handle.refresh().await;
-                }
-                Err(why) => log::error!("no monitor was created to replace {lost}: {why}"),
-            },
-            Ok(None) => {}
-            Err(why) => log::debug!("the monitors did not hear of this agent: {why}"),
-        }
-        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-    }
+pub(super) struct Heartbeats {
+    pub(super) site: Box<dyn Site>,
+    pub(super) alerts: Arc<dyn Alerts>,
+    pub(super) handle: Handle,
+    /// Where the agent listens.
+    pub(super) address: SocketAddr,
 }
 
-/// Sends one heartbeat. Returns the monitor that this node should replace, if any.
-async fn heartbeat(
-    links: &MonitorLinks,
-    site: &dyn Site,
-    handle: &Handle,
-) -> Result<Option<MonitorId>, MakeError> {
-    let is_standby = site.is_standby();
-    let level = links.target().borrow().as_ref().map_or(0, |target| target.connection.level());
-    let request = match node() {
-        Ok(node) if level >= NODE_LEVEL => {
-            let units = handle.status().await.unwrap_or_default();
-            let mut absent = failing(&units);
-            absent.extend(site.absent_servers());
-            Request::NodeHeartbeat(NodeHeartbeat { is_standby, node: node.id, absent })
+impl Heartbeats {
+    /// Sends heartbeats for as long as it is polled.
+    pub(super) async fn run(self, links: &MonitorLinks, node: &str) {
+        for interval in FIRST_INTERVALS.into_iter().chain(std::iter::repeat(HEARTBEAT_INTERVAL)) {
+            match self.send(links).await {
+                Ok(Some(lost)) => match make_monitor(links, &*self.site, node, lost).await {
+                    Ok(made) => {
+                        log::info!("{made} was made, as the monitors asked: it replaces {lost}");
+                        // If the agent is shutting down, it starts the monitor on its next run.
+                        self.handle.refresh().await;
+                    }
+                    Err(why) => log::error!("no monitor was created to replace {lost}: {why}"),
+                },
+                Ok(None) => {}
+                Err(why) => log::debug!("the monitors did not hear of this agent: {why}"),
+            }
+            tokio::time::sleep(interval).await;
         }
-        _ => Request::AgentHeartbeat(AgentHeartbeat { is_standby }),
-    };
-    let AgentHeartbeatReply { monitors, replace } =
-        match links.ask(&request, ANSWER_TIMEOUT, LEADER_TIMEOUT).await? {
-            Response::AgentHeartbeatReply(reply) => reply,
-            other => return Err(unexpected(other)),
-        };
-    links.learn(&monitors);
-    if let Err(why) = site.learn_monitors(&monitors) {
-        log::warn!("the addresses of the monitors could not be saved: {why}");
     }
-    Ok(replace)
+
+    /// Sends one heartbeat. Returns the monitor that this node should replace, if any.
+    async fn send(&self, links: &MonitorLinks) -> Result<Option<MonitorId>, MakeError> {
+        let level = links.target().borrow().as_ref().map_or(0, |target| target.connection.level());
+        let request = self.request(level).await;
+        let AgentHeartbeatReply { monitors, replace } =
+            match links.ask(&request, ANSWER_TIMEOUT, LEADER_TIMEOUT).await? {
+                Response::AgentHeartbeatReply(reply) => reply,
+                other => return Err(unexpected(other)),
+            };
+        links.learn(&monitors);
+        if let Err(why) = self.site.learn_monitors(&monitors) {
+            log::warn!("the addresses of the monitors could not be saved: {why}");
+        }
+        Ok(replace)
+    }
+
+    async fn request(&self, level: u32) -> Request {
+        let is_standby = self.site.is_standby();
+        let Some(node) = node().ok().filter(|_| level >= NODE_LEVEL) else {
+            return Request::AgentHeartbeat(AgentHeartbeat { is_standby });
+        };
+        let mut units = self.handle.status().await.unwrap_or_default();
+        let absent = [failing(&units), self.site.absent_servers()].concat();
+        let heartbeat = NodeHeartbeat { is_standby, node: node.id, absent };
+        if level < MACHINES_LEVEL {
+            return Request::NodeHeartbeat(heartbeat);
+        }
+        let is_member = |name: &str| name.starts_with("server-") || name.starts_with("monitor-");
+        units.retain(|unit| unit.state == UnitState::Up && is_member(&unit.name));
+        Request::AgentReport(AgentReport {
+            heartbeat,
+            host_name: node.host,
+            place: Place { address: self.address.to_string(), boot: node.boot },
+            running: units.into_iter().map(|unit| unit.name).collect(),
+            troubles: self.alerts.troubles(),
+        })
+    }
 }
 
 /// Returns the servers that keep failing, with the reasons.

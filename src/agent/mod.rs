@@ -52,5 +52,5 @@ mod watch;
 pub(crate) use heartbeats::Site;
 pub(crate) use probes::answer;
 pub(crate) use run::{Config, run};
-pub(crate) use service::ADMINISTRATOR;
+pub(crate) use service::Alerts;
 pub(crate) use supervisor::Node;

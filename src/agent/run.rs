@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::heartbeats::{self, Site};
+use super::heartbeats::{Heartbeats, Site};
 use super::notify::Notifier;
 use super::plan::Policy;
-use super::service::Service;
+use super::service::{Alerts, Service};
 use super::starts::Starts;
 use super::supervisor::{Handle, Node, Parts, Supervisor};
 use crate::crypto::Credentials;
@@ -34,6 +34,7 @@ pub(crate) struct Config {
     pub node: Box<dyn Node>,
     /// The parts of the node's directory that the cluster may change.
     pub site: Box<dyn Site>,
+    pub alerts: Arc<dyn Alerts>,
     /// The restart policy.
     pub policy: Policy,
     /// Reports the status to the service manager.
@@ -78,12 +79,17 @@ pub(crate) async fn run(
     };
     let (supervisor, handle) = Supervisor::new(parts).map_err(RunError::Node)?;
     let name = config.credentials.identity().name.clone();
-    let service = Arc::new(Service { handle: handle.clone(), node: name });
+    let service = Arc::new(Service {
+        handle: handle.clone(),
+        alerts: Arc::clone(&config.alerts),
+        node: name,
+    });
     // Notices from the monitors only concern mounts.
     let (links, _) =
         MonitorLinks::start(&config.monitors, config.credentials.clone(), Incarnation(0));
     let name = config.credentials.identity().name.clone();
-    let beating = heartbeats::run(config.site, handle.clone(), &links, &name);
+    let (site, alerts) = (config.site, config.alerts);
+    let beating = Heartbeats { site, alerts, handle: handle.clone(), address }.run(&links, &name);
     ready(address, handle);
     let any = Incarnation::default();
     let serving = listener.serve(config.credentials, any, service, shutdown.clone());

@@ -1,21 +1,31 @@
 //! The agent's RPC service: authorizes and answers requests.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
 use super::supervisor::Handle;
 use crate::crypto::{Identity, Role};
 use crate::env::system::rpc;
 use crate::wire::agent::{Refusal, Request, Response};
+use crate::wire::registry::FIRST_MACHINE;
 use crate::wire::{decode, encode};
 
-/// The name of the administrator's client, in the certificate that `okapifs init` creates.
-pub(crate) const ADMINISTRATOR: &str = "admin";
+/// The node's notifications.
+pub(crate) trait Alerts: Send + Sync + 'static {
+    /// Returns a sentence for each invalid file and for a failed delivery, by subject.
+    fn troubles(&self) -> BTreeMap<String, String>;
+
+    /// Runs the notification program once, and describes the result.
+    fn test(&self) -> BoxFuture<'_, Result<String, String>>;
+}
 
 /// The agent's RPC interface.
 pub(super) struct Service {
     pub(super) handle: Handle,
+    pub(super) alerts: Arc<dyn Alerts>,
     /// The name of the agent and its node. The node's own client has this name, and may request
     /// restarts and refreshes.
     pub(super) node: String,
@@ -32,6 +42,7 @@ impl Service {
             Request::Restart { unit, seen_start } => {
                 self.handle.restart(unit, seen_start).await.map(Response::Restart)
             }
+            Request::TestNotification => Some(Response::Notified(self.alerts.test().await)),
             Request::Refresh => match self.handle.refresh().await {
                 Some(Err(why)) => return Err(Refusal::Directory(why)),
                 looked => looked.map(|_| Response::Done),
@@ -56,12 +67,14 @@ impl rpc::Service for Service {
 
 fn is_allowed(caller: &Identity, node: &str, request: &Request) -> bool {
     let is_administrator =
-        caller.role == Role::Client && [ADMINISTRATOR, node].contains(&&*caller.name);
+        caller.role == Role::Client && [FIRST_MACHINE, node].contains(&&*caller.name);
     match (request, caller.role) {
         (_, Role::Server) => false,
         (Request::Status, _) => true,
         (Request::Restart { .. }, Role::Monitor) => true,
-        (Request::Restart { .. } | Request::Refresh, _) => is_administrator,
+        (Request::Restart { .. } | Request::Refresh | Request::TestNotification, _) => {
+            is_administrator
+        }
     }
 }
 
@@ -78,14 +91,14 @@ mod tests {
             is_allowed(&caller, "node", request)
         };
         assert!(may(Role::Monitor, "monitor-2", &restart));
-        assert!(may(Role::Client, ADMINISTRATOR, &restart));
+        assert!(may(Role::Client, FIRST_MACHINE, &restart));
         assert!(may(Role::Client, "node", &restart), "it is its own");
         assert!(!may(Role::Client, "laptop", &restart));
         assert!(!may(Role::Server, "server-1", &restart));
         assert!(!may(Role::Agent, "node", &restart), "agents have no business with one another");
         assert!(may(Role::Client, "laptop", &Request::Status));
-        assert!(!may(Role::Server, ADMINISTRATOR, &Request::Status));
-        assert!(may(Role::Client, ADMINISTRATOR, &Request::Refresh));
-        assert!(!may(Role::Agent, ADMINISTRATOR, &Request::Refresh));
+        assert!(!may(Role::Server, FIRST_MACHINE, &Request::Status));
+        assert!(may(Role::Client, FIRST_MACHINE, &Request::Refresh));
+        assert!(!may(Role::Agent, FIRST_MACHINE, &Request::Refresh));
     }
 }

@@ -8,15 +8,16 @@ use anyhow::bail;
 
 use super::options::consent::Consent;
 use super::options::policy;
-use crate::admin::machines::{self, Doubt};
+use crate::admin::fleet::Fleet;
+use crate::admin::machines;
 use crate::admin::volumes::Volume;
 use crate::admin::{self, Admin};
-use crate::agent::ADMINISTRATOR;
 use crate::config::find;
 use crate::text::print;
 use crate::types::level::CONTAINERS_LEVEL;
-use crate::wire::admin::{Status, listed};
-use crate::wire::trust::{ClientEntry, Request};
+use crate::wire::admin::listed;
+use crate::wire::machines::{ID_PREFIX, Machine};
+use crate::wire::trust::Request;
 
 /// Manage clients and their permissions.
 #[derive(clap::Subcommand, Debug)]
@@ -64,25 +65,16 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
 }
 
 async fn revoke(admin: &Admin, typed: &str, consent: Consent) -> anyhow::Result<()> {
-    let (known, status) = (admin.clients().await?, admin.status().await?);
-    let names: Vec<String> = known.iter().map(|client| client.name.clone()).collect();
-    let name = machines::client(&status, &names, typed)?;
-    let mounts = status.clients.iter().filter(|mount| mount.name == name);
+    let (known, fleet) = (admin.clients().await?, Fleet::of(admin).await?);
+    let chosen = machines::client_to_revoke(&fleet, typed)?;
+    let (name, mounts) = (chosen.get().id, chosen.get().mounts.iter());
     let mounts: Vec<String> =
         mounts.map(|one| format!("{}:{}", one.host, one.mountpoint)).collect();
     let what = match mounts.as_slice() {
         [] => format!("client {name}"),
         _ => format!("client {name}, which mounts {}", listed(&mounts)),
     };
-    let has_first = known.iter().any(|client| client.name == ADMINISTRATOR && !client.revoked);
-    match machines::doubt_of_client(&status, &name) {
-        doubt if has_first && doubt != Doubt::None => consent.obtain(
-            &format!("revoke {what} (the first machine's client is called {ADMINISTRATOR})"),
-            doubt,
-        )?,
-        _ if name != typed => consent.obtain(&format!("revoke {what}"), Doubt::Healthy)?,
-        _ => {}
-    }
+    consent.obtain(&format!("revoke {what}"), &chosen)?;
     let policy = known
         .into_iter()
         .find(|client| client.name == name)
@@ -90,9 +82,9 @@ async fn revoke(admin: &Admin, typed: &str, consent: Consent) -> anyhow::Result<
         .unwrap_or_default();
     // Query this first, because the client may be revoking itself.
     let volumes = Volume::all(admin).await?;
-    admin.ask_trust(Request::RevokeClient { name: name.clone() }).await?;
+    admin.ask_trust(Request::RevokeClient { name: name.to_owned() }).await?;
     print::line(format_args!("revoked {what}"));
-    left_behind(&status, &names, &name).iter().for_each(print::line);
+    left_behind(chosen.get()).iter().for_each(print::line);
     if policy.admin && volumes.iter().any(|volume| volume.sealing().is_some()) {
         print::line(format_args!(
             "{name} was allowed to fetch the master key: `okapifs events` shows whether it did; if so, a new key will not help"
@@ -111,23 +103,16 @@ async fn revoke(admin: &Admin, typed: &str, consent: Consent) -> anyhow::Result<
 }
 
 /// Names the servers and monitors of a client's machine, which revoking the client does not affect.
-fn left_behind(status: &Status, known: &[String], client: &str) -> Vec<String> {
-    let is_own = |name: &&String| machines::owner(known, name) == Some(client);
-    let servers = status.servers.iter().map(|one| &one.name).filter(is_own).map(|name| {
-        format!("  {name}: `okapifs server drain {name}`, then `okapifs server remove {name}`")
-    });
-    let monitors = status.monitors.iter().map(|one| &one.name).filter(is_own).map(|name| {
+fn left_behind(machine: &Machine<'_>) -> Option<String> {
+    let monitors = machine.monitors.iter().map(|one| &*one.name);
+    let members = Vec::from_iter(monitors.chain(machine.disks().map(|one| &*one.name)));
+    (!members.is_empty()).then(|| {
         format!(
-            "  {name}: `okapifs monitor replace {name}` on a machine without a monitor. Its disk can issue certificates, so keep a thief off your network"
+            "Its machine still has {}. If it is gone, run `okapifs machine remove {ID_PREFIX}{}`, and add --stolen if it was stolen",
+            listed(&members),
+            machine.id
         )
-    });
-    let mut lines: Vec<String> = monitors.chain(servers).collect();
-    if !lines.is_empty() {
-        let heading =
-            "Its machine still has these members. If it is stolen or gone, retire them too:";
-        lines.insert(0, heading.to_owned());
-    }
-    lines
+    })
 }
 
 async fn list(admin: &Admin) -> anyhow::Result<()> {
@@ -146,7 +131,10 @@ async fn list(admin: &Admin) -> anyhow::Result<()> {
 
 async fn set(arguments: &Set, admin: &Admin) -> anyhow::Result<()> {
     let known = admin.clients().await?;
-    let name = meant(admin, &known, &arguments.name).await?;
+    let name = machines::client(&Fleet::of(admin).await?, &arguments.name)?.to_owned();
+    if name != arguments.name.trim_start_matches(ID_PREFIX) {
+        print::note(format_args!("{} mounts as client {name}", arguments.name));
+    }
     let Some(known) = known.into_iter().find(|client| client.name == name) else {
         bail!("there is no client {name}; `okapifs client list` shows all");
     };
@@ -156,14 +144,4 @@ async fn set(arguments: &Set, admin: &Admin) -> anyhow::Result<()> {
     }
     admin.ask_trust(Request::SetClient { name, policy }).await?;
     Ok(())
-}
-
-/// Resolves the name of a client or of its machine to the client's name.
-async fn meant(admin: &Admin, known: &[ClientEntry], name: &str) -> anyhow::Result<String> {
-    let names: Vec<String> = known.iter().map(|client| client.name.clone()).collect();
-    let meant = machines::client(&admin.status().await?, &names, name)?;
-    if meant != name {
-        print::note(format_args!("{name} mounts as client {meant}"));
-    }
-    Ok(meant)
 }

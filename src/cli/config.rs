@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
+use crate::config::node_dir::AGENT;
 use crate::config::overrides::{Origin, Setting};
 use crate::config::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find,
@@ -15,7 +16,7 @@ use crate::text::print;
 ///
 /// DIR is the directory of a monitor, server, client or agent, or a directory that contains several
 /// of them, such as the one that `okapifs up` creates. Without DIR, the command shows this
-/// machine's client configuration and mounts.
+/// machine's client configuration, agent and mounts.
 ///
 /// From lowest to highest precedence, a value comes from the default, the configuration file in
 /// DIR, the environment (for example, OKAPIFS_SERVER_LISTEN sets a server's `listen`), or the
@@ -42,16 +43,21 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         below.sort();
         homes.extend(below);
     }
+    let node = dir.parent().filter(|_| arguments.dir.is_none());
+    homes.extend(node.map(|node| node.join(AGENT)));
     let mut rows = vec![["FILE", "KEY", "VALUE", "FROM"].map(str::to_owned).to_vec()];
     for home in &homes {
         rows.extend(show::<MonitorFile>(home, &arguments.set)?);
         rows.extend(show::<ServerFile>(home, &arguments.set)?);
         rows.extend(show::<ClientFile>(home, &arguments.set)?);
+        if home.join(AgentFile::NAME).exists() {
+            AgentFile::load_valid(home)?;
+        }
         rows.extend(show::<AgentFile>(home, &[])?);
         rows.extend(show::<ClusterFile>(home, &[])?);
         rows.extend(mounts(home)?);
     }
-    if let Some(node) = dir.parent().filter(|_| arguments.dir.is_none()) {
+    if let Some(node) = node {
         rows.extend(mounts(node)?);
     }
     if rows.len() == 1 {

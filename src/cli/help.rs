@@ -8,7 +8,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Back up and restore",
         &["restore", "history", "snapshot", "diff", "mirror", "recover", "rescue"],
     ),
-    ("Check health and speed", &["status", "events", "top", "metrics", "check", "bench"]),
+    ("Check health and speed", &["status", "events", "top", "metrics", "notify", "check", "bench"]),
     ("Inspect data", &["du", "why", "where", "shard"]),
     ("Manage hardware", &["machine", "server", "monitor", "safe-to-stop", "simulate-loss", "lend"]),
     ("Serve containers", &["plugin", "csi"]),

@@ -23,7 +23,7 @@ use crate::wire::trust::server_name;
 /// starts the agent; otherwise it prints how to start it. A client gets only a client
 /// configuration.
 ///
-/// A reinstalled machine keeps its data: give its old disks with --disk, and their servers return.
+/// Disks from a reinstalled or dead machine keep their data: give them with --disk.
 /// After `okapifs recover` has made a new certificate authority, run the command on every other
 /// machine, with its old DIR.
 ///

@@ -33,6 +33,7 @@ mod mirror;
 mod monitor;
 mod mount;
 mod mount_guard;
+mod notify;
 mod options;
 mod plugin;
 mod recover;
@@ -94,6 +95,7 @@ enum Command {
     Events(events::Arguments),
     Top(top::Arguments),
     Metrics(metrics::Arguments),
+    Notify(notify::Arguments),
     Where(r#where::Arguments),
     Why(why::Arguments),
     SafeToStop(safe_to_stop::Arguments),
@@ -196,6 +198,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Events(arguments) => events::run(&arguments, cluster),
         Command::Top(arguments) => top::run(&arguments, cluster),
         Command::Metrics(arguments) => metrics::run(&arguments, cluster),
+        Command::Notify(arguments) => notify::run(&arguments, cluster),
         Command::Where(arguments) => r#where::run(&arguments, cluster),
         Command::Why(arguments) => why::run(&arguments, cluster),
         Command::SafeToStop(arguments) => return safe_to_stop::run(&arguments, cluster),

@@ -6,13 +6,14 @@ use anyhow::{bail, ensure};
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
+use crate::admin::fleet::Fleet;
 use crate::admin::{self, Admin, machines, tables};
 use crate::config::address::refuse_wildcard;
+use crate::config::find;
 use crate::config::node_dir::NodeDir;
-use crate::config::{AgentFile, ConfigFile, find};
 use crate::node::{new_monitor, run_monitor};
 use crate::text::print;
-use crate::wire::admin::{Request, Status};
+use crate::wire::admin::{MonitorStatus, Request};
 
 /// Manage the monitors, which store all file metadata.
 #[derive(clap::Subcommand, Debug)]
@@ -117,17 +118,8 @@ impl Add {
         NodeDir::existing(&find::node_dir(self.dir.as_deref(), cluster)?)
     }
 
-    fn refuse_crowding(
-        &self,
-        dir: &NodeDir,
-        status: &Status,
-        replaced: Option<&str>,
-    ) -> anyhow::Result<()> {
-        let address = match &self.listen {
-            Some(listen) => listen.clone(),
-            None => AgentFile::load(&dir.agent())?.listen,
-        };
-        match machines::crowding(status, &address, replaced) {
+    fn refuse_crowding(&self, fleet: &Fleet, replaced: Option<&str>) -> anyhow::Result<()> {
+        match machines::crowding(fleet, replaced) {
             Some(why) if !self.force => bail!("{why}, or add --force"),
             _ => Ok(()),
         }
@@ -137,8 +129,7 @@ impl Add {
 fn add(arguments: &Add, cluster: Option<&str>) -> anyhow::Result<()> {
     let dir = arguments.node(cluster)?;
     let cluster = find::configured(&dir.client())?;
-    let status = admin::run(&cluster, Admin::status)?;
-    arguments.refuse_crowding(&dir, &status, None)?;
+    arguments.refuse_crowding(&admin::run(&cluster, Fleet::of)?, None)?;
     create(&dir, arguments)
 }
 
@@ -159,10 +150,10 @@ fn create(dir: &NodeDir, arguments: &Add) -> anyhow::Result<()> {
 fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::run(&cluster, async |admin| {
-        let status = admin.status().await?;
-        let (monitor, doubt) = machines::monitor(&status, name)?;
-        let name = &monitor.name;
-        consent.obtain(&format!("remove {name} at {}", monitor.address), doubt)?;
+        let fleet = Fleet::of(admin).await?;
+        let chosen = machines::monitor(&fleet, name)?;
+        let MonitorStatus { name, address, .. } = chosen.get();
+        consent.obtain(&format!("remove {name} at {address}"), &chosen)?;
         admin
             .have_done(&Request::RemoveMonitor { name: name.clone(), once_replaced: false })
             .await?;
@@ -183,11 +174,12 @@ fn replace(Replace { name, by, consent }: &Replace, cluster: Option<&str>) -> an
         dir.root().display()
     );
     admin::run(&cluster, async |admin| {
-        let status = admin.status().await?;
-        let (monitor, doubt) = machines::monitor(&status, name)?;
-        let name = &monitor.name;
-        by.refuse_crowding(&dir, &status, Some(name))?;
-        consent.obtain(&format!("replace {name} at {}", monitor.address), doubt)?;
+        let mut fleet = Fleet::of(admin).await?;
+        fleet.own_id.clone_from(&own.credentials.identity().name);
+        let chosen = machines::monitor(&fleet, name)?;
+        let MonitorStatus { name, address, .. } = chosen.get();
+        by.refuse_crowding(&fleet, Some(name))?;
+        consent.obtain(&format!("replace {name} at {address}"), &chosen)?;
         admin
             .have_done(&Request::RemoveMonitor { name: name.clone(), once_replaced: true })
             .await?;

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use super::options::RunOptions;
 use super::options::consent::Consent;
 use crate::admin::duties::{self, change};
+use crate::admin::fleet::Fleet;
 use crate::admin::machines::{self, Intent};
 use crate::admin::{self, Admin, tables};
 use crate::config::address::refuse_wildcard;
 use crate::config::find;
 use crate::config::node_dir::NodeDir;
-use crate::node::{new_server, run_server};
+use crate::node::{moved_disks, new_server, run_server};
 use crate::text::{print, words};
 use crate::types::{ServerChanges, ServerDuty, ServerState, StorageClass, Weight};
 use crate::wire::admin::{Request, ServerStatus, listed};
@@ -42,6 +43,8 @@ impl Command {
 /// This machine must already be a node. The command requests a certificate from the monitors, so it
 /// needs a client with admin permission. The agent starts the new server. All servers on a machine
 /// share one failure domain, so no stripe has shards on two of them.
+///
+/// If the disk has a server from another path or machine, that server moves here with its data.
 #[derive(clap::Args, Debug)]
 pub(super) struct Add {
     /// The node's directory, created by `okapifs init`, `okapifs join` or `okapifs up` [default:
@@ -181,6 +184,11 @@ pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()
                 refuse_wildcard(listen)?;
             }
             let dir = NodeDir::existing(&find::node_dir(dir.as_deref(), cluster)?)?;
+            if let Some(disk) = disk
+                && moved_disks::take_in(&dir, disk, listen.as_deref())?
+            {
+                return Ok(());
+            }
             new_server::refuse_taken(&dir, disk.as_slice())?;
             let (name, is_started) = new_server::add(&dir, disk.as_deref(), listen.as_deref())?;
             print::line(match is_started {
@@ -257,23 +265,29 @@ fn on(
 ) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::run(&cluster, async |admin| {
-        let chosen = machines::to_change(&admin.status().await?, name, intent)?;
+        let chosen = machines::to_change(&Fleet::of(admin).await?, name, intent)?;
         chosen.spared.iter().for_each(print::note);
-        work(admin, &chosen.names).await
+        work(admin, chosen.get()).await
     })
 }
 
 fn remove(Remove { name, consent }: &Remove, cluster: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(cluster)?;
     admin::run(&cluster, async |admin| {
-        let status = admin.status().await?;
-        let chosen = machines::to_change(&status, name, Intent::Remove)?;
+        let fleet = Fleet::of(admin).await?;
+        let chosen = machines::to_change(&fleet, name, Intent::Remove)?;
         chosen.spared.iter().for_each(print::note);
-        let servers = || status.servers.iter().filter(|one| chosen.names.contains(&one.name));
+        let servers = || fleet.status.servers.iter().filter(|one| chosen.get().contains(&one.name));
         let each = Vec::from_iter(servers().map(|one| format!("{} at {}", one.name, one.address)));
-        consent.obtain(&format!("remove {}", listed(&each)), chosen.doubt)?;
-        for ServerStatus { name, address, dir, .. } in servers() {
-            admin.have_done(&Request::RemoveServer { name: name.clone() }).await?;
+        consent.obtain(&format!("remove {}", listed(&each)), &chosen)?;
+        for ServerStatus { name, address, dir, state, .. } in servers() {
+            let removed = admin.have_done(&Request::RemoveServer { name: name.clone() }).await;
+            if removed.is_err() && *state != ServerState::Up {
+                print::note(format_args!(
+                    "{name} is not running, but its disk may be intact. Before you remove any file, see `okapifs status`; `okapifs server add --disk DIR` brings back a disk that has moved"
+                ));
+            }
+            removed?;
             print::line(format_args!(
                 "{name} at {address} is gone for good; next: remove its directory {dir} (if that is a link, also its target)"
             ));

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
-use crate::admin::agent_link::AgentLink;
+use crate::admin::fleet::Fleet;
+use crate::admin::report::{Report, unit_state};
 use crate::admin::{self, Admin, summary, tables};
 use crate::config::find;
-use crate::config::node_dir::NodeDir;
 use crate::text::print;
 use crate::types::Health;
 use crate::wire::admin::{Outlook, Status, counted};
@@ -53,19 +53,15 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         return Ok(ExitCode::from(code));
     }
     let cluster = find::cluster_at(arguments.path.as_deref(), cluster)?;
-    let (spare, status, outlook, mirrors, units) = admin::run(&cluster, async |admin| {
-        let (status, outlook) = (admin.status().await?, admin.outlook(&[]).await?);
-        let spare = admin.spare(&status, outlook.as_ref()).await;
-        Ok((spare, status, outlook, admin.mirrors().await?, units(&cluster).await))
+    let (spare, report) = admin::run(&cluster, async |admin| {
+        let report = Report::of(admin, &cluster).await?;
+        Ok((report.fleet.spare(admin, report.outlook.as_ref()).await, report))
     })?;
     if arguments.json {
-        let mut json = serde_json::to_value(&status)?;
-        json["units"] = units.iter().map(unit_json).collect();
-        json["outlook"] = serde_json::to_value(&outlook)?;
-        json["mirrors"] = mirrors.iter().map(admin::mirrors::json).collect();
-        print::line(serde_json::to_string_pretty(&json)?);
+        print::line(format_args!("{:#}", report.json()));
     } else {
-        show(&status, outlook.as_ref(), &spare, arguments.long);
+        let Report { fleet, outlook, mirrors, units } = report;
+        show(&fleet, outlook.as_ref(), &spare, arguments.long);
         if !mirrors.is_empty() {
             print::line("");
             print::table(&admin::mirrors::table(&mirrors));
@@ -106,33 +102,6 @@ fn checked(status: anyhow::Result<Status>) -> (u8, String) {
     (code, format!("OKAPIFS {word}: {why}").replace('\n', " "))
 }
 
-/// Returns the units of this machine's agent, if the cluster was selected by the agent's directory
-/// or by one of its mounts. The list is empty if there is no agent.
-async fn units(cluster: &find::Cluster) -> Vec<UnitStatus> {
-    let Some(root) = cluster.config_dir.parent() else { return Vec::new() };
-    let asked = async {
-        match AgentLink::connect(&NodeDir::new(root)?).await? {
-            Some(agent) => agent.status().await,
-            None => Ok(Vec::new()),
-        }
-    };
-    asked.await.unwrap_or_else(|error| {
-        print::note(format_args!("{error:#}"));
-        Vec::new()
-    })
-}
-
-fn unit_json(unit: &UnitStatus) -> serde_json::Value {
-    serde_json::json!({
-        "name": unit.name,
-        "state": unit_state(unit.state),
-        "start": unit.start,
-        "pid": unit.pid,
-        "failures": unit.failures,
-        "trouble": unit.trouble,
-    })
-}
-
 /// Prints the units that have problems, or all units with `--long`.
 fn show_units(units: &[UnitStatus], long: bool) {
     let is_odd = |unit: &&UnitStatus| long || unit.state != UnitState::Up || unit.failures > 0;
@@ -153,18 +122,8 @@ fn show_units(units: &[UnitStatus], long: bool) {
     print::table(&rows);
 }
 
-fn unit_state(state: UnitState) -> &'static str {
-    match state {
-        UnitState::Due => "due",
-        UnitState::Starting => "starting",
-        UnitState::Up => "up",
-        UnitState::Killed => "killed",
-        UnitState::Ended => "ended",
-        UnitState::Retired => "removed",
-    }
-}
-
-fn show(status: &Status, outlook: Option<&Outlook>, spare: &str, long: bool) {
+fn show(fleet: &Fleet, outlook: Option<&Outlook>, spare: &str, long: bool) {
+    let status = &fleet.status;
     let health = match status.health {
         Health::Ok => "ok",
         Health::Warn => "warn",
@@ -198,7 +157,7 @@ fn show(status: &Status, outlook: Option<&Outlook>, spare: &str, long: bool) {
     print::table(&chosen(tables::monitors(status), &MONITORS, long));
     print::line("");
     print::table(&chosen(tables::servers(status), &SERVERS, long));
-    if let Some(shared) = summary::shared_host(status) {
+    if let Some(shared) = summary::shared_host(&fleet.serving()) {
         print::line(format_args!("({shared})"));
     }
     if !status.clients.is_empty() {

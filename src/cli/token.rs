@@ -3,16 +3,15 @@
 use anyhow::bail;
 
 use super::options::policy;
-use crate::admin::{self, Admin, payload, tokens};
+use crate::admin::tokens::{self, hex, id_of};
+use crate::admin::{self, Admin};
 use crate::config::find;
 use crate::env::clock::{Clock, SystemClock};
 use crate::text::{duration, print, when, words};
 use crate::types::level::CONTAINERS_LEVEL;
 use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
-use crate::wire::trust::{FOREVER_S, NEVER_S, Request, Response, Terms, TokenEntry};
+use crate::wire::trust::{FOREVER_S, NEVER_S, Request, Terms, TokenEntry};
 
-/// The number of digits of a token's ID that are shown.
-const ID_DIGITS: usize = 12;
 /// The default lifetime of a single-use token.
 const LIFETIME_S: u64 = 3600;
 
@@ -135,7 +134,7 @@ async fn new(arguments: &New, cluster: &find::Cluster, admin: &Admin) -> anyhow:
 }
 
 async fn list(admin: &Admin) -> anyhow::Result<()> {
-    let (tokens, mut terms) = (tokens(admin).await?, admin.terms().await?.tokens);
+    let (tokens, mut terms) = (tokens::all(admin).await?, admin.terms().await?.tokens);
     let now = SystemClock::new().now();
     let heading = ["ID", "ROLE", "NAME", "STATE", "GRANTS"].map(str::to_owned).to_vec();
     let mut rows = vec![heading];
@@ -178,7 +177,7 @@ fn describe(grant: &TokenGrant, terms: &Terms) -> String {
 async fn revoke(id: &str, admin: &Admin) -> anyhow::Result<()> {
     let digits = words::tidy(id).to_lowercase();
     let hash = match digits.chars().all(|c| c.is_ascii_hexdigit()) {
-        true => find_token(&tokens(admin).await?, &digits)?,
+        true => find_token(&tokens::all(admin).await?, &digits)?,
         false => tokens::read(id)?.hash(),
     };
     admin.ask_trust(Request::RevokeToken(hash)).await?;
@@ -196,18 +195,6 @@ fn find_token(tokens: &[TokenEntry], id: &str) -> anyhow::Result<TokenHash> {
         }
         (None, _) => bail!("there is no token {id}; `okapifs token list` shows all"),
     }
-}
-
-async fn tokens(admin: &Admin) -> anyhow::Result<Vec<TokenEntry>> {
-    payload!(admin.ask_trust(Request::Tokens).await?, Response::Tokens)
-}
-
-fn id_of(hash: TokenHash) -> String {
-    hex(hash)[..ID_DIGITS].to_owned()
-}
-
-fn hex(hash: TokenHash) -> String {
-    hash.0.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Reads a token's lifetime in seconds.

@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::options::Restarts;
 use crate::admin::agent_link::AgentLink;
+use crate::admin::fleet::Fleet;
 use crate::admin::quorum::LocalMonitors;
 use crate::admin::{self, Admin, summary, tokens};
 use crate::agent::daemon::asked_to_end;
@@ -37,8 +38,6 @@ use crate::node::{agent, stop, systemd, units};
 use crate::text::path::quoted;
 use crate::text::print;
 use crate::types::{Width, limits};
-use crate::wire::admin::Status;
-use crate::wire::machines::Machine;
 use crate::wire::trust::Terms;
 
 /// Create, start and mount a cluster on this machine.
@@ -232,7 +231,7 @@ async fn invite(
     dir: &NodeDir,
     cluster: &find::Cluster,
     admin: &Admin,
-    status: &Status,
+    fleet: &Fleet,
 ) -> anyhow::Result<()> {
     let (token, _) =
         tokens::make(admin, cluster, tokens::FIRST_TOKEN_S, tokens::node_grant(), Terms::default())
@@ -243,7 +242,7 @@ async fn invite(
         "     later, and for each further one: okapifs token new --role node --cluster {}",
         dir.root().display()
     ));
-    if Machine::all(status).len() == 1 && status.servers.len() > 1 {
+    if fleet.serving().len() == 1 && fleet.status.servers.len() > 1 {
         print::line(
             "When other machines have joined, the servers here count as one machine, and data moves automatically.",
         );
@@ -263,7 +262,8 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     let cluster = find::configured(&dir.client())?;
     let admin = Admin::connect(&cluster).await?;
     let outlook = known_outlook(&admin).await?;
-    let status = admin.status().await?;
+    let fleet = Fleet::of(&admin).await?;
+    let status = &fleet.status;
     let link = link(dir).await;
     let root = quoted(dir.root());
     let width = Width { data: status.width.data, parity: status.width.parity };
@@ -278,9 +278,9 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     print::table(&rows.collect::<Vec<Vec<String>>>());
     print::line(format_args!(
         "Stripes are {width}: {}.",
-        admin.spare(&status, outlook.as_ref()).await
+        fleet.spare(&admin, outlook.as_ref()).await
     ));
-    if Machine::all(&status).len() == 1 {
+    if fleet.serving().len() == 1 {
         print::line("(All of them are on this machine, though, and are lost with it.)");
     }
     if status.servers.len() < width.total() {
@@ -292,11 +292,11 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     for reason in &status.reasons {
         print::line(format_args!("Health: {reason}"));
     }
-    summary::scans(&status).for_each(print::line);
+    summary::scans(status).for_each(print::line);
     print::line(first_step(dir, &cluster)?);
     print::line(format_args!("     okapifs status --cluster {root}"));
     if is_growing {
-        invite(dir, &cluster, &admin, &status).await?;
+        invite(dir, &cluster, &admin, &fleet).await?;
     }
     match supervision {
         Supervision::Here { .. } => print::line("Ctrl-C unmounts and stops everything."),

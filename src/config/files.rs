@@ -269,7 +269,7 @@ pub(crate) struct AgentFile {
     pub(crate) spare: bool,
     /// The metrics file to write for node_exporter, if any.
     pub(crate) metrics: Option<PathBuf>,
-    /// The program to run when the cluster's health changes, if any.
+    /// The program to run when a problem appears or ends, if any.
     pub(crate) notify: Option<PathBuf>,
     /// Whether the agent runs the web UI. Written only if false, because older releases reject
     /// unknown keys.
@@ -294,7 +294,7 @@ impl ConfigFile for AgentFile {
         It runs every monitor-* and server-* next to its own directory, and the mounts in mounts.toml.\n\
         `spare = false`: this machine does not automatically replace a monitor that is lost elsewhere.\n\
         `metrics = \"/var/lib/prometheus/node-exporter/okapifs.prom\"` writes Prometheus metrics to that file.\n\
-        `notify = \"/usr/local/bin/tell-me\"` runs that program when the cluster's health changes, with the status as JSON on stdin.\n\
+        `notify = \"/usr/local/bin/tell-me\"` runs that program when a problem appears or ends; `okapifs notify --test` tries it.\n\
         `gui = false`: the web UI does not run in the background; `okapifs gui` starts it on demand.\n\
         OKAPIFS_AGENT_LISTEN overrides `listen`.";
     const ROLE: &'static str = "AGENT";

@@ -10,6 +10,7 @@
 //! | [`find`] | finds the cluster by a flag, a mounted path (`xattr`) or a process (`running`) |
 
 pub(crate) mod address;
+mod agent_settings;
 pub(crate) mod edit;
 mod files;
 pub(crate) mod find;

@@ -176,7 +176,7 @@ impl NodeDir {
         if has_client && !self.live_monitors()?.is_empty() {
             units.extend(unit(JANITOR));
         }
-        if has_client && AgentFile::load(&self.agent()).is_ok_and(|file| file.gui) {
+        if has_client && AgentFile::last_valid(&self.agent()).is_some_and(|file| file.gui) {
             units.extend(unit(GUI));
         }
         Ok(units)

@@ -10,6 +10,7 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::admin::fleet::Fleet;
 use crate::admin::losses::LossReport;
 use crate::admin::volumes::Volume;
 use crate::admin::{Admin, duties, machines, mirrors, summary, tables};
@@ -104,8 +105,8 @@ impl ThisMachine {
                 json!({ "safe": safe, "sentence": sentence })
             }
             Question::SetDuty { name, duty } => {
-                let chosen = machines::to_change(&admin.status().await?, &name, duty.into())?;
-                let mut told = duties::assign(&admin, &name, &chosen.names, duty).await?;
+                let chosen = machines::to_change(&Fleet::of(&admin).await?, &name, duty.into())?;
+                let mut told = duties::assign(&admin, &name, chosen.get(), duty).await?;
                 told.sentences.extend(chosen.spared);
                 json!({ "sentences": told.sentences, "warning": told.warning })
             }
@@ -174,7 +175,8 @@ fn moved(pages: &[String]) -> BTreeMap<String, Moved> {
 
 /// Returns the output of `status --json`, plus the lines and tables of `status --long` in `says`.
 async fn status(admin: &Admin) -> anyhow::Result<Value> {
-    let status = admin.status().await?;
+    let fleet = Fleet::of(admin).await?;
+    let status = &fleet.status;
     // A client that is restricted to a subtree may query only the status.
     let outlook = admin.outlook(&[]).await.unwrap_or_else(|error| {
         log::debug!("there is no outlook: {error:#}");
@@ -187,14 +189,15 @@ async fn status(admin: &Admin) -> anyhow::Result<Value> {
         Err(error) => log::debug!("the mirrors cannot be listed: {error:#}"),
     }
     told["says"] = json!({
-        "spare": admin.spare(&status, outlook.as_ref()).await,
+        "spare": fleet.spare(admin, outlook.as_ref()).await,
         "history": outlook.as_ref().and_then(summary::history),
-        "work": summary::work(&status, outlook.as_ref()),
-        "rise": summary::rise(&status),
-        "shared_host": summary::shared_host(&status),
-        "monitors": tables::monitors(&status),
-        "servers": tables::servers(&status),
-        "clients": tables::clients(&status),
+        "work": summary::work(status, outlook.as_ref()),
+        "rise": summary::rise(status),
+        "shared_host": summary::shared_host(&fleet.serving()),
+        "machines": fleet.json(&BTreeMap::new()),
+        "monitors": tables::monitors(status),
+        "servers": tables::servers(status),
+        "clients": tables::clients(status),
     });
     Ok(told)
 }

@@ -1,12 +1,14 @@
 //! Runs a node's agent, either in its own process or inside `okapifs up`.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::Context;
 use tokio::sync::watch;
 
+use super::notify::Notifications;
 use super::ports::ANY_PORT;
-use super::{mirrors, notify, units};
+use super::{mirrors, units};
 use crate::agent::daemon::Daemon;
 use crate::agent::notify::Notifier;
 use crate::agent::plan::Policy;
@@ -28,8 +30,11 @@ pub(crate) async fn serve(
         Ok((file, _)) => (file.listen, file.metrics),
         Err(error) => {
             // A typo in this file must not keep the whole node from starting.
-            log::error!("{error:#}; the agent listens where monitors here look for it");
-            (listen_without_file(dir)?, None)
+            log::error!("{error:#}; the agent uses its last valid settings");
+            match AgentFile::last_valid(&dir.agent()) {
+                Some(file) => (file.listen, file.metrics),
+                None => (listen_without_file(dir)?, None),
+            }
         }
     };
     refuse_wildcard(&listen)?;
@@ -41,6 +46,7 @@ pub(crate) async fn serve(
         }
         None => Notifier::default(),
     };
+    let notifications = Arc::new(Notifications::new(dir.clone()));
     let config = Config {
         dir: dir.agent(),
         listen,
@@ -48,6 +54,7 @@ pub(crate) async fn serve(
         monitors: units::monitors(dir)?,
         node: Box::new(dir.clone()),
         site: Box::new(dir.clone()),
+        alerts: Arc::clone(&notifications) as _,
         policy,
         notifier,
     };
@@ -60,7 +67,7 @@ pub(crate) async fn serve(
         if let Some(file) = metrics {
             company.spawn(exporter::keep(dir.clone(), file));
         }
-        company.spawn(notify::keep(dir.clone()));
+        company.spawn(notifications.watch());
         company.spawn(mirrors::keep(dir.clone()));
         company.spawn(agent::logs::rotate_all(dir.logs()));
         daemon.announce(address);

@@ -7,7 +7,6 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use crate::agent::ADMINISTRATOR;
 use crate::agent::stages::Role as UnitRole;
 use crate::config::node_dir::{AGENT, NodeDir, make_dir, server_name};
 use crate::config::{
@@ -22,6 +21,7 @@ use crate::env::system::files::{PUBLIC, SECRET, write_atomic};
 use crate::monitor::founding::{self, Founding, MemberKey};
 use crate::text::file;
 use crate::types::{ClusterId, Timestamp, TokenGrant, TokenHash, Width};
+use crate::wire::registry::FIRST_MACHINE;
 
 /// The name of the first monitor.
 pub(crate) const FIRST_MONITOR: &str = "monitor-1";
@@ -56,7 +56,7 @@ pub(crate) fn begin(dir: &NodeDir, width: Width, listen: &str) -> anyhow::Result
     let seal = SealKey::generate();
     credentials::save_seal_key(&dir.of(FIRST_MONITOR), &seal)?;
 
-    issue(&authority, &dir.client(), Role::Client, ADMINISTRATOR)?;
+    issue(&authority, &dir.client(), Role::Client, FIRST_MACHINE)?;
     let client = ClientFile { monitors: vec![listen.to_owned()] };
     client.save(&dir.client())?;
     Ok(Begun { cluster, authority, seal })

@@ -1,15 +1,20 @@
-//! Finds the servers on data disks that have outlived their node, and links them into a new one.
+//! Finds the servers on data disks that come from another path or machine, and links them into a node.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
+use super::new_server;
 use crate::agent::stages::Role;
 use crate::config::node_dir::{self, NodeDir};
 use crate::config::{ConfigFile, ServerFile, find};
 use crate::crypto::Credentials;
+use crate::env::system::files::remove_if_exists;
 use crate::env::system::lock::DirLock;
+use crate::env::system::{credentials, recovery};
+use crate::types::SignedNotice;
+use crate::wire::trust::Enrolled;
 
 /// A server's directory on a data disk.
 pub(crate) struct DiskServer {
@@ -47,22 +52,48 @@ impl DiskServer {
         real(&dir.of(self.name())) == real(&self.home)
     }
 
-    /// Makes it a server of that node, at that address.
+    /// Fails if the node has another directory for this server. A link may be replaced.
+    pub(crate) fn refuse_second_directory(&self, dir: &NodeDir) -> anyhow::Result<()> {
+        let link = dir.of(self.name());
+        ensure!(
+            link.is_symlink() || !link.exists(),
+            "{} exists already: remove it if {} is that server's directory",
+            link.display(),
+            self.home.display()
+        );
+        Ok(())
+    }
+
+    /// Makes it a server of that node, at that address. It joins the failure domain of the node's other
+    /// servers, so that no machine gets two shards of a stripe.
     pub(crate) fn attach(
         &self,
         dir: &NodeDir,
         listen: String,
         monitors: Vec<String>,
     ) -> anyhow::Result<()> {
-        let link = dir.of(self.name());
-        ensure!(
-            link.symlink_metadata().is_err(),
-            "{} exists already: remove it if {} is that server's directory",
-            link.display(),
-            self.home.display()
-        );
-        ServerFile { listen, monitors, ..ServerFile::load(&self.home)? }.save(&self.home)?;
+        self.refuse_second_directory(dir)?;
+        let (link, old) = (dir.of(self.name()), ServerFile::load(&self.home)?);
+        let domain = new_server::domain_beside(dir, self.name())?.unwrap_or(old.domain);
+        let advertise = old.advertise.filter(|_| old.listen == listen);
+        ServerFile { listen, advertise, domain, monitors, ..old }.save(&self.home)?;
+        remove_if_exists(&link)?;
         std::os::unix::fs::symlink(&self.home, &link)
             .with_context(|| format!("{} cannot be created", link.display()))
+    }
+}
+
+/// A member's new certificate, which is not saved yet.
+pub(crate) struct Readmitted {
+    pub(super) enrolled: Enrolled,
+    pub(super) notice: Option<SignedNotice>,
+}
+
+impl Readmitted {
+    pub(crate) fn save(&self, home: &Path) -> anyhow::Result<()> {
+        let Enrolled { authority, certificate, .. } = &self.enrolled;
+        credentials::recertify(&home.join("tls"), authority, certificate)?;
+        let credentials = find::credentials(home)?;
+        Ok(self.notice.iter().try_for_each(|notice| recovery::adopt(&credentials, notice))?)
     }
 }

@@ -8,7 +8,6 @@
 //! restarted one at a time as a single domain. Data then moves as it does after any change of
 //! failure domains.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
@@ -57,7 +56,7 @@ async fn unite(dir: &NodeDir) -> anyhow::Result<bool> {
     }
     let domain = match new_server::common_domain(dir)? {
         Some(domain) => domain,
-        None => free_domain(&status, &node()?.host),
+        None => new_server::free_domain(&status, &node()?.host),
     };
     for name in apart {
         restart_in(dir, &admin, &name, &domain).await?;
@@ -84,15 +83,6 @@ fn may_be_one(status: &Status, here: &[String]) -> bool {
 async fn leaves_room(admin: &Admin, here: &[String]) -> anyhow::Result<bool> {
     let (now, then) = (admin.losses(&[]).await?, admin.losses(&here[1..]).await?);
     Ok(then.volumes_waiting == now.volumes_waiting && then.volumes_full == now.volumes_full)
-}
-
-/// Returns the host name, with a number appended if another machine uses it as its domain. Many
-/// machines are called `debian`.
-pub(crate) fn free_domain(status: &Status, host: &str) -> String {
-    let taken: BTreeSet<&str> = status.servers.iter().map(|one| one.domain.as_str()).collect();
-    let numbered = (2..).map(|number: u32| format!("{host}-{number}"));
-    let mut names = std::iter::once(host.to_owned()).chain(numbered);
-    names.find(|name| !taken.contains(name.as_str())).expect("numbers do not end")
 }
 
 /// Restarts a server in a new domain. Returns once it is back and no stripe is at risk, so that the

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use super::rejoin::Disks;
-use super::{domains, new_monitor, new_server};
+use super::{moved_disks, new_monitor, new_server};
 use crate::admin::{Admin, block_on, unexpected};
 use crate::config::address::NodeAddress;
 use crate::config::node_dir::{NodeDir, make_dir};
@@ -141,6 +141,14 @@ pub(crate) fn write_node(
     ClientFile { monitors: joined.monitors.clone() }.save(&dir.client())?;
     for ((server, readmitted), number) in disks.returning.iter().zip(1..) {
         readmitted.save(&server.home)?;
+        // The token is used up, so the node must be completed in any case.
+        let claim = async { moved_disks::claim(&Admin::of_node(dir).await?, server).await };
+        if let Err(error) = block_on(claim) {
+            print::note(format_args!(
+                "{error:#}. Do not remove the old machine of {} until `okapifs machine list` shows that server here",
+                server.name()
+            ));
+        }
         server.attach(dir, address.server(number), joined.monitors.clone())?;
     }
     if disks.returning.is_empty() {
@@ -190,7 +198,7 @@ pub(crate) fn save(
 fn domain(dir: &NodeDir, name: &str) -> String {
     let status = block_on(async { Admin::of_node(dir).await?.status().await });
     match status {
-        Ok(status) => domains::free_domain(&status, name),
+        Ok(status) => new_server::free_domain(&status, name),
         Err(error) => {
             log::warn!("cannot check whether another machine is called {name}: {error:#}");
             name.to_owned()

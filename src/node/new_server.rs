@@ -1,5 +1,6 @@
 //! Places the directories of a node's storage servers, and adds a server to an existing node.
 
+use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,6 +10,8 @@ use anyhow::{Context, bail};
 
 use super::enroll::enroll;
 use super::ports;
+use crate::admin;
+use crate::admin::fleet::Fleet;
 use crate::agent::stages::Role;
 use crate::config::node_dir::{NodeDir, make_dir};
 use crate::config::{ConfigFile, ServerFile, find};
@@ -16,6 +19,8 @@ use crate::crypto::Issued;
 use crate::env::system::{credentials, node};
 use crate::server::Sharers;
 use crate::text::print;
+use crate::wire::admin::Status;
+use crate::wire::registry::FIRST_MACHINE;
 use crate::wire::trust::{Enrolled, Enrolling, server_name};
 
 /// Enrolls a new server and creates its directory, on `disk` if given. Returns its name, and
@@ -38,8 +43,9 @@ pub(crate) fn add(
         true => server_name(&dir.next_number(Role::Server)?.to_string()),
         false => server_name(&find::credentials(&dir.agent())?.identity().name),
     };
+    let fleet = admin::run(&find::configured(&dir.client())?, Fleet::of)?;
     enroll(dir, Enrolling::Server, name, |enrolled, issued| {
-        write(dir, enrolled, issued, disk, listen)
+        write(dir, &fleet, enrolled, issued, disk, listen)
     })
 }
 
@@ -47,6 +53,7 @@ pub(crate) fn add(
 /// never started.
 fn write(
     dir: &NodeDir,
+    fleet: &Fleet,
     enrolled: &Enrolled,
     issued: &Issued,
     disk: Option<&Path>,
@@ -61,10 +68,10 @@ fn write(
     }
     make_dir(&home.join("tls"), 0o700)?;
     credentials::save(&home.join("tls"), &enrolled.authority, issued)?;
-    let domain = match common_domain(dir)? {
+    let domain = match domain_beside(dir, &enrolled.name)?.or(known_domain(fleet, &enrolled.name)) {
         Some(domain) => domain,
-        None if there(dir)?.is_empty() => node()?.host,
-        None => enrolled.name.clone(),
+        None if fleet.own_id == FIRST_MACHINE => free_domain(&fleet.status, &node()?.host),
+        None => free_domain(&fleet.status, &fleet.own_id),
     };
     let cluster = find::credentials(&dir.client())?.identity().cluster;
     ServerFile::new(cluster, listen, domain, enrolled.monitors.clone()).save(&home)
@@ -159,6 +166,27 @@ pub(crate) fn common_domain(dir: &NodeDir) -> anyhow::Result<Option<String>> {
     let Some(first) = servers.first() else { return Ok(None) };
     let domain = ServerFile::load(&dir.of(first))?.domain;
     Ok((domain != *first).then_some(domain))
+}
+
+/// Returns the failure domain for one more server, unless this machine has no other disk now.
+pub(super) fn domain_beside(dir: &NodeDir, name: &str) -> anyhow::Result<Option<String>> {
+    let has_others = !there(dir)?.is_empty();
+    Ok(common_domain(dir)?.or(has_others.then(|| name.to_owned())))
+}
+
+/// Like [`domain_beside`], but by the monitors' records, which include disks that are away.
+pub(super) fn known_domain(fleet: &Fleet, name: &str) -> Option<String> {
+    let first = *fleet.machine(&fleet.own_id)?.servers.first()?;
+    Some(if first.domain == first.name { name } else { &first.domain }.to_owned())
+}
+
+/// Returns the host name, with a number appended if another machine uses it as its domain. Many
+/// machines are called `debian`.
+pub(crate) fn free_domain(status: &Status, host: &str) -> String {
+    let taken: BTreeSet<&str> = status.servers.iter().map(|one| one.domain.as_str()).collect();
+    let numbered = (2..).map(|number: u32| format!("{host}-{number}"));
+    let mut names = std::iter::once(host.to_owned()).chain(numbered);
+    names.find(|name| !taken.contains(name.as_str())).expect("numbers do not end")
 }
 
 /// Returns this machine's servers whose disks are present and whose configuration is readable.

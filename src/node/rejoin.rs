@@ -5,24 +5,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use super::disks::{self, DiskServer};
+use super::disks::{self, DiskServer, Readmitted};
 use super::{join, new_server, stop};
 use crate::admin::{block_on, unexpected};
 use crate::config::node_dir::NodeDir;
 use crate::config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find};
 use crate::crypto::{Credentials, Role, Token};
-use crate::env::system::{credentials, recovery};
+use crate::mount::lender::LentDir;
 use crate::text::print;
-use crate::types::SignedNotice;
 use crate::types::level::RECOVERY_LEVEL;
 use crate::wire::metadata::{Refusal, Request, Response};
-use crate::wire::trust::{Enrolled, MemberKind, Readmit};
-
-/// A member's new certificate, which is not saved yet.
-pub(crate) struct Readmitted {
-    enrolled: Enrolled,
-    notice: Option<SignedNotice>,
-}
+use crate::wire::trust::{MemberKind, Readmit};
 
 /// Asks for a member's new certificate. Returns `None` if it is not, or no longer, a member of the
 /// cluster at `monitor`.
@@ -42,15 +35,6 @@ fn ask(monitor: &str, token: &Token, member: &Credentials) -> anyhow::Result<Opt
         None | Some(Response::Refused(Refusal::NotOwner | Refusal::Revoked)) => Ok(None),
         Some(Response::Refused(refusal)) => Err(refusal.into()),
         Some(_) => Err(unexpected()),
-    }
-}
-
-impl Readmitted {
-    pub(crate) fn save(&self, home: &Path) -> anyhow::Result<()> {
-        let Enrolled { authority, certificate, .. } = &self.enrolled;
-        credentials::recertify(&home.join("tls"), authority, certificate)?;
-        let credentials = find::credentials(home)?;
-        Ok(self.notice.iter().try_for_each(|notice| recovery::adopt(&credentials, notice))?)
     }
 }
 
@@ -122,16 +106,7 @@ pub(crate) fn machine(
         stop::node(dir)?;
         retire_monitors(dir)?;
         for name in new_server::there(dir)? {
-            let home = dir.of(&name);
-            let file = ServerFile::load(&home)?;
-            match ask(monitor, token, &find::credentials(&home)?)? {
-                Some(server) => server.save(&home)?,
-                None => print::note(format_args!(
-                    "{name} was removed from the cluster: remove {}",
-                    home.display()
-                )),
-            }
-            ServerFile { monitors: monitors.clone(), ..file }.save(&home)?;
+            server(&dir.of(&name), monitor, token)?;
         }
         let Some(agent) = ask(monitor, token, &find::credentials(&dir.agent())?)? else {
             bail!(
@@ -141,10 +116,26 @@ pub(crate) fn machine(
         };
         agent.save(&dir.agent())?;
     }
+    let lent = LentDir::of(&client);
+    if lent.file()?.is_some() {
+        server(lent.path(), monitor, token)?;
+    }
     ClientFile { monitors: monitors.clone() }.save(&client)?;
     // The client comes last, so the command can be repeated if it is interrupted.
     readmitted.save(&client)?;
     Ok(Some(readmitted.enrolled.name))
+}
+
+fn server(home: &Path, monitor: &str, token: &Token) -> anyhow::Result<()> {
+    let Some(readmitted) = ask(monitor, token, &find::credentials(home)?)? else {
+        let home = home.display();
+        print::note(format_args!(
+            "the server in {home} was removed from the cluster: remove {home}"
+        ));
+        return Ok(());
+    };
+    readmitted.save(home)?;
+    ServerFile { monitors: readmitted.enrolled.monitors, ..ServerFile::load(home)? }.save(home)
 }
 
 /// Keeps the node's monitors from starting again. Their directories stay.

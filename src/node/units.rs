@@ -3,12 +3,11 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use super::{new_monitor, ports};
+use super::{disks, new_monitor, ports};
 use crate::agent::processes::Launch;
 use crate::agent::stages::{Role, Unit};
 use crate::agent::starts::Starts;
@@ -19,6 +18,7 @@ use crate::crypto::Issued;
 use crate::env::task;
 use crate::fuse;
 use crate::mount::keeper::abort_if_stuck;
+use crate::wire::admin::listed;
 use crate::wire::metadata::Absence;
 use crate::wire::trust::Enrolled;
 
@@ -62,7 +62,7 @@ impl Node for NodeDir {
 
 impl Site for NodeDir {
     fn is_standby(&self) -> bool {
-        let wants = AgentFile::load(&self.agent()).is_ok_and(|file| file.spare);
+        let wants = AgentFile::last_valid(&self.agent()).is_some_and(|file| file.spare);
         wants && self.live_monitors().is_ok_and(|monitors| monitors.is_empty())
     }
 
@@ -94,29 +94,26 @@ fn absent_servers(dir: &NodeDir) -> anyhow::Result<Vec<(String, Absence)>> {
 }
 
 /// Returns why a server's directory is missing, or `None` if it is present. A link points to a
-/// separate disk, and an empty directory may be a disk's mountpoint. The server counts as lost only
-/// if the disk is present and the directory is not.
+/// separate disk, and an empty directory may be a disk's mountpoint. Such a server is never called
+/// lost, because nothing proves that the disk which is mounted there is its own.
 fn absence(dir: &NodeDir, name: &str) -> Option<Absence> {
     let home = dir.of(name);
     if home.join(ServerFile::NAME).exists() {
         return None;
     }
-    let is_missing = |path: &Path| {
-        fs::symlink_metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
-    };
-    if is_missing(&home) {
+    if fs::symlink_metadata(&home).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
         return Some(Absence::Lost);
     }
     let Ok(there) = fs::read_link(&home) else {
         return Some(Absence::DiskAway(home.display().to_string()));
     };
     let disk = there.parent()?;
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    let is_mounted = device(disk).is_some_and(|disk| device(dir.root()) != Some(disk));
-    Some(match is_mounted && is_missing(&there) {
-        true => Absence::Lost,
-        false => Absence::DiskAway(disk.display().to_string()),
-    })
+    let others = disks::servers_on(disk).unwrap_or_default();
+    let others = Vec::from_iter(others.iter().map(disks::DiskServer::name));
+    Some(Absence::DiskAway(match others[..] {
+        [] => disk.display().to_string(),
+        _ => format!("{}, where the disk of {} is now", disk.display(), listed(&others)),
+    }))
 }
 
 /// Writes the monitors' addresses into the files of the client and the servers.
@@ -156,8 +153,12 @@ fn sentence(error: anyhow::Error) -> String {
 }
 
 fn launch(dir: &NodeDir, unit: &Unit) -> anyhow::Result<Launch> {
-    if unit.role == Role::Server && absence(dir, &unit.name).is_some() {
-        bail!("its directory {} is missing", dir.of(&unit.name).display());
+    match (unit.role == Role::Server).then(|| absence(dir, &unit.name)).flatten() {
+        Some(Absence::DiskAway(disk)) => bail!(
+            "its disk is missing: mount it ({disk}), or name its new path with `okapifs server add --disk DIR`"
+        ),
+        Some(_) => bail!("its directory {} is missing", dir.of(&unit.name).display()),
+        None => {}
     }
     let arguments = match unit.role {
         Role::Monitor => vec!["monitor".into(), "run".into(), dir.of(&unit.name).into()],

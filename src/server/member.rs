@@ -312,6 +312,16 @@ impl MemberTask {
             Some(of) if of != ours => {
                 return Err(CallFailure::Never(JoinError::OtherServer { of, ours }));
             }
+            // `okapifs up` issues certificates itself, and only a renewal tells the monitors the key.
+            // They need it to readmit this server after its machine is lost.
+            None if self.description.client.is_some() => {
+                let request = self.shared.credentials.request();
+                let request = request.map_err(|error| CallFailure::Later(error.to_string()))?;
+                let answer = self.call(link, Request::RenewCertificate { request }).await?;
+                if let Response::Refused(refusal) = answer {
+                    log::warn!("the monitors may not have recorded this server's key: {refusal}");
+                }
+            }
             _ => {}
         }
         log::info!("registered as server {ours}, epoch {}", answer.epoch);

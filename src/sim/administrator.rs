@@ -5,6 +5,8 @@ use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::Cluster;
 use crate::admin::duties;
+use crate::admin::fleet::Fleet;
+use crate::admin::machines::{self, Intent};
 use crate::monitor::namespace::query;
 use crate::types::{ServerChanges, ServerDuty, StorageClass, VolumeChanges};
 use crate::wire::admin::Request;
@@ -32,10 +34,11 @@ pub(super) async fn set_class(cluster: &Cluster, servers: &[String], class: Stor
 
 /// Drains a server, removes it once it is empty, and switches its machine off.
 pub(super) async fn remove_server(cluster: &Cluster, name: &str) {
-    let (admin, names) = (&cluster.admin, [name.to_owned()]);
+    let admin = &cluster.admin;
     cluster.host(name).state.lock().is_leaving = true;
     eventually(Checker::Liveness, async || {
-        duties::assign(admin, name, &names, ServerDuty::Drain).await.map(drop)
+        let chosen = machines::to_change(&Fleet::of(admin).await?, name, Intent::Drain)?;
+        duties::assign(admin, name, chosen.get(), ServerDuty::Drain).await.map(drop)
     })
     .await;
     eventually(Checker::Liveness, async || {

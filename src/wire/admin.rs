@@ -4,6 +4,7 @@
 //! `docs/reference.md` describes it.
 
 use std::borrow::Borrow;
+use std::collections::BTreeSet;
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,7 @@ use super::events::Event;
 use super::lending::Away;
 use super::mirrors::{self, Mirror};
 use super::queries::MapSlice;
+use super::registry::Registry;
 use super::retention::Protection;
 use super::scan::{ScanProgress, TroubleJson};
 use super::servers::{Description, Scrubbed};
@@ -145,6 +147,8 @@ pub enum Request {
     Mirror(mirrors::Request),
     /// About container volumes. Answered by [`Response::Containers`] or [`Response::Done`]. Level 4.
     Containers(containers::Request),
+    /// Like [`Self::Status`], but answered by [`Response::Overview`]. Level 5.
+    Overview { node: String },
 }
 
 /// A snapshot.
@@ -210,6 +214,8 @@ pub enum Response {
     Mirrors(Vec<Mirror>),
     /// Level 4.
     Containers(containers::Listing),
+    /// Level 5.
+    Overview(Box<Overview>),
 }
 
 /// What can be spared, everything taken together that is away or may be at any moment.
@@ -277,6 +283,11 @@ pub struct Losses {
 impl Losses {
     /// Why that is too much, and what helps; `None` when everything could be read and written.
     pub fn objection(&self) -> Option<String> {
+        self.objection_given(true)
+    }
+
+    /// Like [`Self::objection`], but advises waiting only if some redundancy is missing now.
+    pub(crate) fn objection_given(&self, is_degraded: bool) -> Option<String> {
         let unsure = (self.unreadable > 0 && !self.unsure.is_empty()).then(|| {
             let have = if self.unsure.len() == 1 { "has" } else { "have" };
             format!(
@@ -285,8 +296,16 @@ impl Losses {
             )
         });
         let unreadable = (self.unreadable > 0 && self.unsure.is_empty()).then(|| {
+            let advice = match is_degraded {
+                true => {
+                    "wait until `okapifs status` has none at risk and no server in maintenance, or"
+                }
+                false => {
+                    "their parity does not cover that loss, so stop fewer servers at a time, or"
+                }
+            };
             format!(
-                "{} could not be read: wait until `okapifs status` has none at risk and no server in maintenance, or empty a server first (okapifs server drain)",
+                "{} could not be read: {advice} empty a server first (okapifs server drain)",
                 counted(self.unreadable, "stripe")
             )
         });
@@ -305,7 +324,8 @@ impl Losses {
         match changes.duty {
             Some(ServerDuty::Maintenance) => {
                 let is_missed = are_writes_missed || is_unsure || self.unreadable > now.unreadable;
-                let why = self.objection().filter(|_| is_missed)?;
+                let is_degraded = now.at_risk + now.unreadable > 0;
+                let why = self.objection_given(is_degraded).filter(|_| is_missed)?;
                 Some(format!("{name} must not be stopped: without it, {why}"))
             }
             _ if changes.takes_less() => {
@@ -386,6 +406,15 @@ pub struct Status {
     pub rebuild: Option<RebuildStatus>,
     /// What moves from fuller servers to emptier ones; `None` when they are even, or something else comes first.
     pub balance: Option<BalanceStatus>,
+}
+
+/// A [`Status`] with the additions of level 5.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct Overview {
+    pub status: Status,
+    /// The severity, kind and subject of each reason. A key stays the same while its problem lasts.
+    pub reason_keys: BTreeSet<String>,
+    pub registry: Registry,
 }
 
 /// How far rebuilding is.

@@ -23,6 +23,9 @@ pub(crate) enum Request {
     /// Look at the node's directory again, and start now whatever should run and does not. For administrators.
     /// Answered by [`Response::Done`].
     Refresh,
+    /// Run the notification program once. For administrators. Answered by [`Response::Notified`].
+    /// Level 5.
+    TestNotification,
 }
 
 /// What an agent answers.
@@ -34,6 +37,8 @@ pub(crate) enum Response {
     Done,
     /// The call was refused.
     Refused(Refusal),
+    /// A sentence about the success or the failure, followed by the program's output. Level 5.
+    Notified(Result<String, String>),
 }
 
 /// What became of a [`Request::Restart`].

@@ -1,21 +1,45 @@
-//! Groups the servers and monitors of a status by machine.
+//! Groups the members of a status by machine. Health, events, commands and the web UI all use this
+//! grouping.
 //!
-//! A machine is the host part of an address. Machine ids alone cannot tell machines apart, because
-//! cloned virtual machines and containers share one. Lent servers are left out: their computers are
-//! expected to be off.
+//! Addresses, host names and failure domains are only labels: operators change, swap and reuse them.
+//! A member belongs to the machine that the [`Registry`] records for it, or else to the one in its
+//! description. Without either, its name allows a guess. Only a member that runs outside any node
+//! is grouped by its address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::admin::{MonitorStatus, ServerStatus, Status};
+use super::admin::{ClientStatus, MonitorStatus, ServerStatus, Status};
+use super::registry::{Entry, FIRST_MACHINE, Facts, Registry};
 use crate::types::{MonitorRole, ServerState};
 
-#[derive(Debug, Default)]
+/// Begins a machine's ID on the command line.
+pub(crate) const ID_PREFIX: &str = "id:";
+
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Machine<'a> {
-    pub(crate) host: &'a str,
-    /// Its failure domain, which is usually its host name, if no other machine has it; else `host`.
+    /// The name of its client, or the address of members that run outside any node.
+    pub(crate) id: &'a str,
+    /// The name in messages and tables.
     pub(crate) name: &'a str,
+    /// Its address without a port; empty if it has no server or monitor.
+    pub(crate) host: &'a str,
+    pub(crate) entry: Option<&'a Entry>,
+    /// Its servers, except lent ones, which are expected to be off at times.
     pub(crate) servers: Vec<&'a ServerStatus>,
+    pub(crate) lent: Vec<&'a ServerStatus>,
     pub(crate) monitors: Vec<&'a MonitorStatus>,
+    pub(crate) mounts: Vec<&'a ClientStatus>,
+    /// The members that may belong to another machine. Only their own names can remove them.
+    pub(crate) doubtful: BTreeSet<&'a str>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Liveness {
+    Running,
+    /// Nothing answers, but it has only just fallen silent, or need not run at all.
+    Unknown,
+    /// It is a node that is down, or it was removed.
+    Dead,
 }
 
 /// Returns the host of `host:port`.
@@ -23,8 +47,8 @@ pub(crate) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// Returns the names of the hosts that have a failure domain to themselves, which is usually their
-/// host name. Each server comes as its host, its name and its failure domain.
+/// Returns the failure domain of each machine that has one to itself, which is usually its host name.
+/// Each server comes as its machine, its name and its failure domain.
 pub(crate) fn machine_names<'a>(
     servers: impl Iterator<Item = (&'a str, &'a str, &'a str)>,
 ) -> BTreeMap<&'a str, &'a str> {
@@ -45,32 +69,203 @@ pub(crate) fn machine_names<'a>(
     domains.into_iter().filter_map(own).collect()
 }
 
-impl<'a> Machine<'a> {
-    pub(crate) fn all(status: &'a Status) -> Vec<Self> {
-        Self::group(status.servers.iter().map(|one| (host(&one.address), one)), &status.monitors)
+/// Assigns members to machines, servers first.
+struct Grouping<'a> {
+    registry: &'a Registry,
+    /// The recorded machine of each member.
+    recorded: BTreeMap<&'a str, &'a str>,
+    machines: BTreeMap<&'a str, Machine<'a>>,
+}
+
+impl<'a> Grouping<'a> {
+    fn new(registry: &'a Registry) -> Self {
+        let mut grouping = Self { registry, recorded: BTreeMap::new(), machines: BTreeMap::new() };
+        for (id, entry) in &registry.machines {
+            grouping.machine(id).entry = Some(entry);
+            grouping.recorded.extend(entry.facts.members.iter().map(|name| (&**name, &**id)));
+        }
+        grouping
     }
 
-    /// Each server comes with its host. A monitor that was never started is on no machine.
-    pub(crate) fn group(
-        servers: impl IntoIterator<Item = (&'a str, &'a ServerStatus)>,
-        monitors: impl IntoIterator<Item = &'a MonitorStatus>,
-    ) -> Vec<Self> {
-        let servers: Vec<_> = servers.into_iter().filter(|(_, one)| !one.is_lent()).collect();
-        let mut machines: BTreeMap<&str, Self> = BTreeMap::new();
-        for (host, server) in &servers {
-            machines.entry(host).or_default().servers.push(server);
+    fn machine(&mut self, id: &'a str) -> &mut Machine<'a> {
+        self.machines.entry(id).or_insert_with(|| Machine { id, ..Machine::default() })
+    }
+
+    /// Returns the machines that can have chosen a member's name: `pc-2` and `pc` for `server-pc-2`,
+    /// and the first machine for `server-1`.
+    fn candidates(&self, member: &'a str) -> Vec<&'a str> {
+        let Some((_, rest)) = member.split_once('-') else { return Vec::new() };
+        let is_number = |text: &str| text.parse::<u32>().is_ok();
+        let stem = rest.rsplit_once('-').filter(|(_, end)| is_number(end)).map(|(stem, _)| stem);
+        let first = rest.split('-').all(is_number).then_some(FIRST_MACHINE);
+        let all = [Some(rest), stem, first].into_iter().flatten();
+        all.filter(|id| self.machines.contains_key(id)).collect()
+    }
+
+    /// Returns a server's machine, and whether that is doubtful.
+    fn owner_of_server(&self, server: &'a ServerStatus) -> (&'a str, bool) {
+        let is_up = server.state == ServerState::Up;
+        let described = self.registry.described.get(&server.id).map(Option::as_deref);
+        match (self.recorded.get(&*server.name), described, &self.candidates(&server.name)[..]) {
+            // Its directory was moved by hand, and its new agent has not reported that yet.
+            (Some(id), Some(Some(other)), _) => (id, is_up && *id != other),
+            (Some(&id), ..) | (None, Some(Some(id)), _) => (id, false),
+            // The monitors name a lent server after the client that enrolls it.
+            (None, _, [id, more @ ..]) if server.is_lent() => (id, !more.is_empty()),
+            (None, None, [id, more @ ..]) => (id, is_up || !more.is_empty()),
+            (None, ..) => (host(&server.address), is_up),
         }
-        for monitor in monitors.into_iter().filter(|one| !one.address.is_empty()) {
-            machines.entry(host(&monitor.address)).or_default().monitors.push(monitor);
+    }
+
+    /// Returns a monitor's machine, and whether that is doubtful.
+    fn owner_of_monitor(&self, monitor: &'a MonitorStatus) -> (&'a str, bool) {
+        if let Some(id) = self.recorded.get(&*monitor.name) {
+            return (id, false);
         }
-        let names =
-            machine_names(servers.iter().map(|(host, one)| (*host, &*one.name, &*one.domain)));
-        let named = |(host, machine): (&'a str, Self)| Self {
-            host,
-            name: names.get(host).unwrap_or(&host),
-            ..machine
+        let (at, is_up) = (host(&monitor.address), monitor.state == ServerState::Up);
+        let candidates = self.candidates(&monitor.name);
+        // Two processes that run at one address at the same time are on one machine.
+        let is_beside = |id: &&&str| {
+            let mut servers = self.machines[**id].servers.iter();
+            servers.any(|one| host(&one.address) == at && (one.state == ServerState::Up) == is_up)
         };
-        machines.into_iter().map(named).collect()
+        match (candidates.iter().find(is_beside), &candidates[..]) {
+            (Some(id), _) => (id, false),
+            (None, _) if self.machines.contains_key(at) => (at, is_up),
+            (None, [FIRST_MACHINE]) if self.machines[FIRST_MACHINE].servers.is_empty() => {
+                (at, is_up)
+            }
+            (None, [id, more @ ..]) => (id, is_up || !more.is_empty()),
+            (None, []) => (at, is_up),
+        }
+    }
+
+    /// Names each machine after its own failure domain, unless that came from another machine.
+    fn finish(self) -> Vec<Machine<'a>> {
+        let all = || self.machines.values();
+        let domains = machine_names(all().flat_map(|machine| {
+            machine.servers.iter().map(|one| (machine.id, &*one.name, &*one.domain))
+        }));
+        let former = BTreeSet::from_iter(all().flat_map(Machine::former_labels));
+        let named = |machine: &Machine<'a>| {
+            let host = machine.addresses().next().unwrap_or_default();
+            let domain = domains.get(machine.id).copied();
+            let is_own = |name: &&str| !self.machines.contains_key(name) && !former.contains(name);
+            let name = match machine.id {
+                FIRST_MACHINE => domain.or(machine.host_name()).or(machine.addresses().next()),
+                _ => domain.filter(is_own),
+            };
+            Machine { host, name: name.unwrap_or(machine.id), ..machine.clone() }
+        };
+        let mut machines = Vec::from_iter(all().filter(|one| !one.id.is_empty()).map(named));
+        machines.sort_by_key(|machine| (machine.host.is_empty(), machine.host));
+        machines
+    }
+}
+
+impl<'a> Machine<'a> {
+    /// Returns all machines, including removed ones and clients that are switched off.
+    pub(crate) fn all(status: &'a Status, registry: &'a Registry) -> Vec<Self> {
+        Self::group(registry, &status.servers, &status.monitors, &status.clients)
+    }
+
+    pub(crate) fn group(
+        registry: &'a Registry,
+        servers: impl IntoIterator<Item = &'a ServerStatus>,
+        monitors: impl IntoIterator<Item = &'a MonitorStatus>,
+        mounts: &'a [ClientStatus],
+    ) -> Vec<Self> {
+        let mut grouping = Grouping::new(registry);
+        for mount in mounts {
+            grouping.machine(&mount.name).mounts.push(mount);
+        }
+        for server in servers {
+            let (id, is_doubtful) = grouping.owner_of_server(server);
+            let machine = grouping.machine(id);
+            machine.doubtful.extend(is_doubtful.then_some(&*server.name));
+            if server.is_lent() { &mut machine.lent } else { &mut machine.servers }.push(server);
+        }
+        for monitor in monitors {
+            let (id, is_doubtful) = grouping.owner_of_monitor(monitor);
+            let machine = grouping.machine(id);
+            machine.doubtful.extend(is_doubtful.then_some(&*monitor.name));
+            machine.monitors.push(monitor);
+        }
+        grouping.finish()
+    }
+
+    /// Returns true if the cluster relies on it: it has a server that is not lent, or a monitor that
+    /// has run.
+    pub(crate) fn serves(&self) -> bool {
+        !self.servers.is_empty() || self.monitors.iter().any(|one| !one.address.is_empty())
+    }
+
+    /// Returns its servers, including lent ones.
+    pub(crate) fn disks(&self) -> impl Iterator<Item = &'a ServerStatus> {
+        self.servers.iter().chain(&self.lent).copied()
+    }
+
+    pub(crate) fn has_member(&self, name: &str) -> bool {
+        self.disks().any(|one| one.name == name) || self.monitors.iter().any(|one| one.name == name)
+    }
+
+    pub(crate) fn facts(&self) -> Option<&'a Facts> {
+        self.entry.map(|entry| &entry.facts)
+    }
+
+    fn host_name(&self) -> Option<&'a str> {
+        self.facts()?.host_name.as_deref()
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = &'a str> {
+        let monitors = self.monitors.iter().map(|one| &one.address);
+        let all = monitors.chain(self.disks().map(|one| &one.address));
+        all.filter(|address| !address.is_empty()).map(|address| host(address))
+    }
+
+    /// A machine without servers keeps their labels, so that a repeated command finds it again, and
+    /// not its successor.
+    fn former_labels(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        let facts = self.facts().filter(|_| self.servers.is_empty());
+        facts.into_iter().flat_map(|facts| &facts.former_labels).map(String::as_str)
+    }
+
+    /// Returns its ID, its name and its host names.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'a str> {
+        // A node's client configuration may have been copied to other hosts.
+        let mounts = self.mounts.iter().filter(|_| !self.serves()).map(|mount| &*mount.host);
+        [self.id, self.name].into_iter().chain(self.host_name()).chain(mounts)
+    }
+
+    /// Returns everything by which a user may refer to it.
+    pub(crate) fn labels(&self) -> impl Iterator<Item = &'a str> {
+        let domains = self.disks().map(|one| &*one.domain);
+        self.names().chain(self.addresses()).chain(domains).chain(self.former_labels())
+    }
+
+    /// Returns the argument for a command that selects this machine and no other.
+    pub(crate) fn selector(&self, all: &[Machine<'_>]) -> String {
+        let mut others = all.iter().filter(|other| other.id != self.id);
+        match others.any(|other| other.labels().any(|label| label == self.name)) {
+            true => format!("{ID_PREFIX}{}", self.id),
+            false => self.name.to_owned(),
+        }
+    }
+
+    pub(crate) fn liveness(&self) -> Liveness {
+        let is = |flag: fn(&Entry) -> bool| self.entry.is_some_and(flag);
+        let lends = self.lent.iter().any(|one| one.state == ServerState::Up);
+        let is_dead = match self.serves() {
+            true => self.states().any(|state| state == ServerState::Down),
+            false => is(|entry| entry.is_node || entry.is_revoked),
+        };
+        if self.is_up() || lends || !self.mounts.is_empty() || is(|entry| entry.agent_answers) {
+            Liveness::Running
+        } else if is_dead {
+            Liveness::Dead
+        } else {
+            Liveness::Unknown
+        }
     }
 
     /// Returns the states of its servers and monitors.
@@ -106,7 +301,7 @@ pub(crate) mod samples {
 
     pub(crate) fn server(name: &str, machine: u8) -> ServerStatus {
         ServerStatus {
-            id: ServerId(1),
+            id: ServerId(machine.into()),
             name: name.to_owned(),
             address: format!("192.0.2.{machine}:7002"),
             domain: format!("host{machine}"),
@@ -139,6 +334,16 @@ pub(crate) mod samples {
             lag: 0,
             room: DiskRoom::Enough,
         }
+    }
+
+    /// Records these members for each machine.
+    pub(crate) fn registry(machines: &[(&str, &[&str])]) -> Registry {
+        let entry = |(id, members): &(&str, &[&str])| {
+            let members = members.iter().map(|name| (*name).to_owned()).collect();
+            let facts = Facts { members, ..Facts::default() };
+            ((*id).to_owned(), Entry { facts, is_node: true, ..Entry::default() })
+        };
+        Registry { machines: machines.iter().map(entry).collect(), ..Registry::default() }
     }
 
     /// A healthy cluster as `init` and `join` make it: the first three machines have monitors.

@@ -4,6 +4,7 @@
 //! [`queries`](super::queries). A [`Notice`] is a message that a monitor pushes to a client without
 //! a request.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bincode::{Decode, Encode};
@@ -14,6 +15,7 @@ use super::lending::Lending;
 use super::locks::{Awaited, Forgotten, LockWait};
 use super::mutations::{LastPiece, Mutation, Reply};
 use super::queries::{Answer, Query, Space};
+use super::registry::Place;
 use super::servers::{
     Compared, Description, Heartbeat, HeartbeatReply, Inventory, Register, Registered,
 };
@@ -170,6 +172,14 @@ pub enum Request {
     Readmit(trust::Readmit),
     /// Answered by [`Response::Done`]. Level 4.
     TakeOver(TakeOver),
+    /// Like [`Request::NodeHeartbeat`]. Level 5.
+    AgentReport(AgentReport),
+    /// A stopped server moves to the caller's machine. Answered by [`Response::Readmitted`]. Level 5.
+    MoveServer {
+        name: String,
+        /// A request for its certificate (PKCS#10, DER), which proves that the caller has its key.
+        request: Vec<u8>,
+    },
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session
@@ -328,6 +338,18 @@ pub struct NodeHeartbeat {
     pub node: String,
     /// Names of those servers, and why that is so.
     pub absent: Vec<(String, Absence)>,
+}
+
+/// A [`NodeHeartbeat`] with the additions of level 5.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct AgentReport {
+    pub heartbeat: NodeHeartbeat,
+    pub host_name: String,
+    pub place: Place,
+    /// The names of the servers and monitors that are up.
+    pub running: Vec<String>,
+    /// Invalid files and failed notifications: a sentence for each subject.
+    pub troubles: BTreeMap<String, String>,
 }
 
 /// Why a server does not run, as its agent sees it.

@@ -44,6 +44,7 @@ pub mod mutations;
 pub(crate) mod peers;
 pub mod queries;
 pub(crate) mod recovery;
+pub(crate) mod registry;
 pub(crate) mod retention;
 pub(crate) mod scan;
 pub mod servers;

@@ -63,6 +63,8 @@ fn of_all_that_ask_for_maintenance_one_gets_it() {
     let said = text(&cluster.okapifs(&["safe-to-stop", "server-1", "server-2"]));
     assert!(said.starts_with("no: without server-1 and server-2, "), "{said}");
     assert!(said.contains("could not be read"), "{said}");
+    let said = text(&cluster.okapifs(&["safe-to-stop", "id:admin"]));
+    assert!(said.contains("where all the data is") && !said.contains("wait until"), "{said}");
     assert_eq!(check(&cluster.root()).0, Some(1));
 }
 

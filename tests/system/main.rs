@@ -8,6 +8,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests talk to people")]
 
 mod agent;
+mod alerts;
 mod backups;
 mod cli;
 mod clocks;
@@ -27,6 +28,7 @@ mod handover;
 mod health;
 mod held;
 mod history_model;
+mod identity;
 mod interrupts;
 mod janitor;
 mod leases;
@@ -46,6 +48,7 @@ mod races;
 mod rebuild;
 mod recover;
 mod released;
+mod removal;
 mod rescue;
 mod restore;
 mod retention;
@@ -98,8 +101,11 @@ const TESTS: &[(&str, &[Test])] = &[
     ("health", health::TESTS),
     ("clocks", clocks::TESTS),
     ("damage", damage::TESTS),
+    ("identity", identity::TESTS),
     ("interrupts", interrupts::TESTS),
     ("agent", agent::TESTS),
+    ("alerts", alerts::TESTS),
+    ("removal", removal::TESTS),
     ("rescue", rescue::TESTS),
     ("volumes", volumes::TESTS),
     ("wal", wal::TESTS),

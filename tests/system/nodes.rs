@@ -176,17 +176,18 @@ fn a_dead_machine_is_retired_and_its_namesake_kept() {
 
     machines.join(&rejoin, &[]);
     machines.wait_for(2, &["monitor-host2", "monitor-host3", "monitor-host4"], 4);
+    machines.wait_until_said(2, "okapifs machine remove id:admin");
     let (is_done, said) = machines.run(2, &["client", "revoke", "host5"]);
-    assert!(!is_done && said.contains("client is called admin"), "{said}");
+    assert!(!is_done && said.contains("id:admin (silent"), "{said}");
     let (is_done, said) = machines.run(2, &["client", "revoke", "admin"]);
-    assert!(is_done && said.contains("okapifs server remove server-1"), "{said}");
+    assert!(is_done && said.contains("okapifs machine remove id:admin"), "{said}");
     let (is_done, said) = machines.run(2, &["server", "remove", "host5"]);
     assert!(
         is_done && said.contains("server-1 at") && said.contains("kept server-host5"),
         "{said}"
     );
     let (is_done, said) = machines.run(2, &["server", "remove", "host5"]);
-    assert!(!is_done && said.contains("--yes"), "{said}");
+    assert!(!is_done && said.contains("id:host5 (running"), "{said}");
     let (_, events) = machines.run(2, &["events"]);
     assert!(events.contains("host5: it joined") && events.contains("client-revoked"), "{events}");
 
@@ -290,8 +291,11 @@ fn a_program_is_told_when_the_health_changes() {
         wait_until("the program is told", SLOW, || {
             let inbox = fs::read(&inbox).unwrap_or_default();
             let messages = serde_json::Deserializer::from_slice(&inbox).into_iter::<Value>();
-            let told: Value = messages.flatten().map(|status| status["health"].clone()).collect();
-            if told == serde_json::json!(expected) { Ok(()) } else { Err(told) }
+            let mut told =
+                Vec::from_iter(messages.flatten().map(|status| status["health"].clone()));
+            // Each new reason is a message of its own.
+            told.dedup();
+            if told == expected { Ok(()) } else { Err(Value::from(told)) }
         });
     };
 

@@ -25,6 +25,7 @@ use crate::common::runner::{assert_may_skip, only_if_long, skip, tests};
 use crate::common::tools::is_installed;
 use crate::common::{wait_for, wait_until};
 use crate::handover::{locks_and_their_waiters_survive, what_programs_hold_survives};
+use crate::identity::run_commands_with_labels;
 use crate::upgrade::restart;
 
 /// Today's level.
@@ -41,6 +42,8 @@ tests![
     release_e122bc5_works_beside_this_one,
     release_fd52118_works_beside_this_one,
     release_9dd2eb13_works_beside_this_one,
+    release_9dd2eb13_loses_no_machine_to_a_label,
+    release_9dd2eb13_loses_no_machine_to_a_label_after_an_upgrade,
     release_9dd2eb13_hands_over_open_files_and_bind_mounts,
     release_9dd2eb13_hands_over_locks_and_their_waiters,
     release_9dd2eb13_hands_over_unsaved_writes,
@@ -57,6 +60,15 @@ fn release_fd52118_works_beside_this_one() {
 
 fn release_9dd2eb13_works_beside_this_one() {
     two_releases_work_in_one_cluster("9dd2eb13", 4);
+}
+
+fn release_9dd2eb13_loses_no_machine_to_a_label() {
+    let released = released_program("9dd2eb13");
+    run_commands_with_labels(&released, &released);
+}
+
+fn release_9dd2eb13_loses_no_machine_to_a_label_after_an_upgrade() {
+    run_commands_with_labels(&released_program("9dd2eb13"), Path::new(OKAPIFS));
 }
 
 fn release_9dd2eb13_hands_over_open_files_and_bind_mounts() {

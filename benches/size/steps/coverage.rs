@@ -32,6 +32,7 @@ const EXEMPT: &[(&[&str], &str)] = &[
     (&["server remove", "machine remove"], "they need a complete drain, which `drain` samples"),
     (&["volume unprotect"], "it needs a protected volume, whose snapshots cannot be deleted"),
     (&["plugin", "csi node", "csi controller"], "they serve container volumes"),
+    (&["notify"], "it passes the result of `status` to a program of the user"),
     (&["suspend"], "it would pause all mounts of the machine"),
     (&["bench"], "it uses only files that it creates"),
 ];

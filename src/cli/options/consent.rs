@@ -5,7 +5,7 @@ use std::io::{IsTerminal, stderr, stdin};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::admin::machines::Doubt;
+use crate::admin::machines::Chosen;
 use crate::text::{print, words};
 
 #[derive(clap::Args, Clone, Copy, Debug)]
@@ -17,20 +17,11 @@ pub(crate) struct Consent {
 
 impl Consent {
     /// Returns an error unless `action`, which names the members, may go ahead.
-    pub(crate) fn obtain(self, action: &str, doubt: Doubt) -> anyhow::Result<()> {
-        let warning = match doubt {
-            _ if self.yes => return Ok(()),
-            Doubt::None => return Ok(()),
-            Doubt::Healthy => format!("this would permanently {action}"),
-            Doubt::SharedName => format!(
-                "this would permanently {action}; but that machine is running, and an earlier one had the same name"
-            ),
-        };
-        if !is_interactive() {
-            ensure!(doubt == Doubt::Healthy, "{warning}: add --yes if you mean this one");
-            return Ok(());
+    pub(crate) fn obtain<T>(self, action: &str, chosen: &Chosen<T>) -> anyhow::Result<()> {
+        match chosen.is_healthy && !self.yes && is_interactive() {
+            true => confirm(&format!("this would permanently {action}")),
+            false => Ok(()),
         }
-        confirm(&warning)
     }
 }
 

@@ -15,27 +15,20 @@ function members(status, kind) {
   return status[kind].map((member, at) => ({ ...member, says: rowOf(member, at) })).sort(byName);
 }
 
-/** A machine is what shares the host of an address. */
+/** The machines of `okapifs machine list` that have a server or a monitor. */
 function machinesOf(status) {
-  const machines = new Map();
-  for (const kind of ['servers', 'monitors']) {
-    for (const member of members(status, kind)) {
-      const host = member.address.replace(/:\d+$/, '');
-      if (!machines.has(host)) machines.set(host, { host, servers: [], monitors: [] });
-      machines.get(host)[kind].push(member);
-    }
-  }
-  const all = [...machines.values()].map((machine) => {
-    const domains = new Set(machine.servers.map((server) => server.domain));
-    const other = machine.servers.some((server) => server.pid) ? 'This machine' : machine.host;
-    return { ...machine, name: domains.size === 1 ? [...domains][0] : other };
-  });
-  return all.sort(byName);
+  const [servers, monitors] = [members(status, 'servers'), members(status, 'monitors')];
+  const all = status.says.machines.map((machine) => ({
+    ...machine,
+    servers: servers.filter(({ name }) => machine.disks.some((disk) => disk.server === name)),
+    monitors: monitors.filter(({ name }) => machine.monitors.includes(name)),
+  }));
+  return all.filter((machine) => machine.servers.length + machine.monitors.length).sort(byName);
 }
 
 export function machinesPage({ health, signal }) {
   const [cards, mounts, none] = [el('div'), el('ul'), el('p.quiet')];
-  const showMachines = rows(cards, (machine) => machine.host, (machine) => machineCard(machine, health));
+  const showMachines = rows(cards, (machine) => machine.id, (machine) => machineCard(machine, health));
   const showMounts = rows(mounts, (client) => client.id, ({ host, mountpoint, says }) => [
     el('li.line', el('span', el('bdi', host), ' ', el('code', mountpoint)), el('span.quiet', says.runs)),
   ]);
@@ -80,14 +73,14 @@ function controls(name, question, health) {
   }];
 }
 
-function machineCard({ host }, health) {
+function machineCard({ id }, health) {
   const [title, address, servers, monitors] = [el('h2'), el('span.quiet'), el('div'), el('div')];
-  const [buttons, showButtons] = controls(host, 'May I switch it off?', health);
+  const [buttons, showButtons] = controls(`id:${id}`, 'May I switch it off?', health);
   const showServers = rows(servers, (server) => server.id, (server) => serverRow(server, health));
   const showMonitors = rows(monitors, (monitor) => monitor.id, (monitor) => memberRow(monitor, [], []));
   return [el('div.card', el('div.line', title, address), servers, monitors, buttons), (machine) => {
     setText(title, machine.name);
-    setText(address, machine.name === host ? '' : host);
+    setText(address, machine.name === machine.address ? '' : machine.address ?? '');
     showServers(machine.servers);
     showMonitors(machine.monitors);
     showButtons(machine.servers);

@@ -8,7 +8,8 @@ use bincode::{Decode, Encode};
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
 use crate::types::level::{
-    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL, TAKE_OVER_LEVEL,
+    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL,
+    TAKE_OVER_LEVEL,
 };
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
@@ -414,6 +415,7 @@ impl Action {
     fn own_level(&self) -> u32 {
         match self {
             Self::Mutate { mutation, .. } => mutation.op.since(),
+            Self::Trust(TrustAction::By { .. } | TrustAction::Note { .. }) => MACHINES_LEVEL,
             Self::Container { .. }
             | Self::Trust(TrustAction::AddTokenWith { .. } | TrustAction::SetVolumes { .. }) => {
                 CONTAINERS_LEVEL

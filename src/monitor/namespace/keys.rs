@@ -11,6 +11,7 @@
 //! D/ parent:8 hash:8 name     Entry      the hash is the readdir position, see `name_hash`
 //! E/ca                        Authority  the cluster's certificate authority, its key encrypted
 //! E/client/ name              Client     a client's permissions
+//! E/machine/ name             MachineRecord  by the name of the machine's client
 //! E/master                    Master     identifies the master key; not the key itself
 //! E/member/ role:1 name       Member     a public key; the role is stored as its first letter
 //! E/terms/ hash:32            TokenTerms
@@ -69,9 +70,9 @@ use smallvec::SmallVec;
 use super::records::{
     Authority, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard, Described, EarlyDrop,
     Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode,
-    LinkName, Locks, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
-    Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply,
-    Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    LinkName, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan,
+    Piece, Protection, Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session,
+    Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -260,6 +261,7 @@ keyed! {
     Authority "E/ca" -> () = |_| Some(());
     Client "E/client/" -> String = |f| f.text();
     Master "E/master" -> () = |_| Some(());
+    MachineRecord "E/machine/" -> String = |f| f.text();
     Member "E/member/" -> (Role, String) = |f| Some((role_of(f.u8()?)?, f.text()?));
     TokenTerms "E/terms/" -> TokenHash = |f| f.array().map(TokenHash);
     Token "E/token/" -> TokenHash = |f| f.array().map(TokenHash);
@@ -406,6 +408,10 @@ pub(super) fn authority() -> Key<Authority> {
 
 pub(super) fn client(name: &str) -> Key<Client> {
     key(&[name.as_bytes()])
+}
+
+pub(super) fn machine(id: &str) -> Key<MachineRecord> {
+    key(&[id.as_bytes()])
 }
 
 pub(super) fn member(role: Role, name: &str) -> Key<Member> {

@@ -92,6 +92,7 @@ mod inodes;
 mod keys;
 mod level;
 pub(crate) mod locks;
+mod machines;
 mod merge;
 mod mirrors;
 mod monitors;

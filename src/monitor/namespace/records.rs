@@ -25,6 +25,7 @@ use crate::wire::metadata::ClientInfo;
 use crate::wire::mirrors::Mirror;
 use crate::wire::mutations::Reply;
 use crate::wire::peers::Profile;
+use crate::wire::registry::Facts;
 use crate::wire::retention::Weakening;
 use crate::wire::servers::{Description, Register};
 use crate::wire::{decode, encode_behind};
@@ -537,6 +538,12 @@ records! {
         policy: ClientPolicy,
         /// When it was written.
         birth: OpSeq,
+    }
+
+    /// `E/machine`: the members, labels and tokens of a machine. It outlives the machine. Level 5.
+    #[derive(Default)]
+    MachineRecord {
+        facts: Facts,
     }
 
     /// `E/member`: a member of the cluster.

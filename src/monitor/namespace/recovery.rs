@@ -94,7 +94,7 @@ pub(crate) fn knows(
     }
     Ok(match get(read, &keys::member(holder.role, &holder.name))? {
         Some(member) => member.revoked || member.key == Some(certified.key),
-        // The keys of servers that `okapifs up` has added are recorded only at their first renewal.
+        // Older releases record the key of a server that `okapifs up` has added only at its first renewal.
         None => holder.role == Role::Server && servers::find(read, &holder.name)?.is_some(),
     })
 }

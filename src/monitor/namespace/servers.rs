@@ -7,6 +7,7 @@ use super::command::Outcome;
 use super::inodes::At;
 use super::keys;
 use super::level;
+use super::machines;
 use super::query;
 use super::records::{Described, Goodbye, Move, Server};
 use super::recovery;
@@ -140,7 +141,7 @@ pub(super) fn give_up(
 /// Removes a server permanently, provided that no stripe has a shard on it. Its pending deletion
 /// orders are dropped, in steps if there are many.
 pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, StoreError> {
-    let Some((id, _)) = find(txn, name)? else { return Ok(unknown(name)) };
+    let Some((id, server)) = find(txn, name)? else { return Ok(unknown(name)) };
     if holds_any(txn, id)? {
         return Ok(Outcome::Refused(format!(
             "stripes still have shards on {name}: have them moved first (okapifs server drain {name}), and wait until `okapifs status` shows none left; what cannot be moved because too much of it is lost is in files that `okapifs check` names: remove them first"
@@ -158,6 +159,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, at: At, name: &str) -> Result<Outcome, S
     if dead.len() == FORGOTTEN_MAX {
         return Ok(Outcome::Partly);
     }
+    machines::release(txn, name, Some(&server))?;
     txn.delete(&keys::server(id));
     if exists(txn, &keys::described(id))? {
         txn.delete(&keys::described(id));

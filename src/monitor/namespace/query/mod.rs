@@ -43,6 +43,7 @@ pub(crate) use super::encryption::{
     encrypted_volumes, encryption, has_plaintext_name, master, may_replace_master,
 };
 pub(crate) use super::holdings::{Footprint, Held, footprints};
+pub(crate) use super::machines::{facts, registry};
 pub(crate) use super::mirrors::all as mirrors;
 pub(crate) use super::moves::spared_below;
 pub(crate) use super::protection::{adds_to_protected, protected_volumes, protections};

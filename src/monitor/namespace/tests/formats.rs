@@ -5,9 +5,9 @@ use crate::monitor::namespace::command::Command;
 use crate::monitor::namespace::records::{
     Authority, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard, Described, EarlyDrop,
     Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode,
-    LinkName, Locks, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan, Piece, Protection,
-    Range, Receipt, Recovery, Reference, Reservation, Server, Session, Shard, SlotReply, Snapshot,
-    Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    LinkName, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan,
+    Piece, Protection, Range, Receipt, Recovery, Reference, Reservation, Server, Session, Shard,
+    SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
 };
 use crate::wire::formats::{check, formats};
 
@@ -62,6 +62,7 @@ fn formats_of_commands_and_records_are_those_of_their_level() {
         Usage,
         Volume,
         VolumeHome,
+        MachineRecord,
         Xattr,
     ];
     check("monitor/namespace/formats.table", &found);

@@ -60,6 +60,19 @@ pub enum TrustAction {
     },
     /// Sets the directory in which a client may manage container volumes. Level 4.
     SetVolumes { name: String, directory: Option<Ino> },
+    /// Applies an action, and records its new member or token for the machine that has asked. Level 5.
+    By { machine: String, action: Box<Self> },
+    /// Records a fact about a machine. Level 5.
+    Note { machine: String, fact: Fact },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub enum Fact {
+    /// This server or monitor is on the machine, and no longer on another.
+    Member(String),
+    HostName(String),
+    /// The machine has shown this token, without using it up.
+    Token(TokenHash),
 }
 
 /// The initial trust records of a cluster.

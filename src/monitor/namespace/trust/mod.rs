@@ -21,10 +21,11 @@ pub(super) mod action;
 
 use std::time::Duration;
 
-pub(crate) use self::action::{Founding, MemberKey, TrustAction, TrustOutcome};
+pub(crate) use self::action::{Fact, Founding, MemberKey, TrustAction, TrustOutcome};
 use super::command::Outcome;
 use super::inodes::At;
 use super::keys;
+use super::machines;
 use super::monitors;
 use super::records::{Authority, Client, Member, Server, Token, TokenTerms, VolumeHome};
 use super::txn::{Txn, exists, get, scan};
@@ -101,8 +102,43 @@ pub(super) fn apply(
             TrustOutcome::Done
         }
         TrustAction::Revoke { role, name } => revoke(txn, at, *role, name)?,
+        TrustAction::By { machine, action } => return apply_by(txn, at, machine, action),
+        TrustAction::Note { machine, fact } => note(txn, machine, fact)?,
     };
     Ok(Outcome::Trust(outcome))
+}
+
+fn apply_by(
+    txn: &mut Txn<'_>,
+    at: At,
+    machine: &str,
+    action: &TrustAction,
+) -> Result<Outcome, StoreError> {
+    // A request that was in flight when its machine was locked out must not leave a new secret.
+    if get(txn, &keys::member(Role::Client, machine))?.is_some_and(|client| client.revoked) {
+        return Ok(Outcome::Trust(TrustOutcome::Revoked));
+    }
+    let outcome = apply(txn, at, action)?;
+    if let TrustAction::AddToken { hash, .. } | TrustAction::AddTokenWith { hash, .. } = action {
+        machines::add_token(txn, machine, *hash)?;
+    } else if let Outcome::Trust(TrustOutcome::Enrolled { name }) = &outcome {
+        machines::assign(txn, machine, name, None)?;
+    }
+    Ok(outcome)
+}
+
+fn note(txn: &mut Txn<'_>, machine: &str, fact: &Fact) -> Result<TrustOutcome, StoreError> {
+    match fact {
+        Fact::Member(name) => {
+            let server = super::servers::find(txn, name)?.map(|(_, server)| server);
+            machines::assign(txn, machine, name, server.as_ref())?;
+        }
+        Fact::HostName(name) => {
+            machines::change(txn, machine, |facts| facts.host_name = Some(name.clone()))?;
+        }
+        Fact::Token(hash) => machines::add_token(txn, machine, *hash)?,
+    }
+    Ok(TrustOutcome::Done)
 }
 
 fn found(txn: &mut Txn<'_>, at: At, founding: &Founding) -> Result<TrustOutcome, StoreError> {
@@ -197,6 +233,11 @@ fn redeem(
         }
         put_member(txn, at, &MemberKey { role, name, key: *key }, may_monitor);
     }
+    machines::change(txn, &name, |facts| {
+        (facts.joined_with, facts.tokens) = (Some(hash), [hash].into());
+        facts.members.extend((role == TokenRole::Node).then(|| server_name(&name)));
+        facts.members.extend(monitor.then(|| monitor_name(&name)));
+    })?;
     let client = Client { policy: token.grant.policy.clone(), birth: at.op };
     txn.put(&keys::client(&name), &client);
     if home.is_some() {

@@ -279,6 +279,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::Heartbeat(_)
         | Call::AgentHeartbeat(_)
         | Call::NodeHeartbeat(_)
+        | Call::AgentReport(_)
         | Call::Ping => true,
         Call::OpenSession { .. }
         | Call::OldReplies { .. }
@@ -299,6 +300,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::Recovery(_)
         | Call::Describe { .. }
         | Call::Readmit(_)
+        | Call::MoveServer { .. }
         | Call::Join(_) => false,
     }
 }

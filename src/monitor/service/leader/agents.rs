@@ -3,83 +3,125 @@
 use std::collections::BTreeSet;
 
 use super::Leadership;
-use super::admin::health;
-use crate::crypto::{Identity, Role};
+use crate::crypto::Identity;
 use crate::monitor::namespace::query;
-use crate::monitor::namespace::records::Server;
+use crate::monitor::namespace::trust::Fact;
 use crate::types::ServerId;
 use crate::types::level::NODE_LEVEL;
-use crate::wire::metadata::{AgentHeartbeat, NodeHeartbeat, Refusal, Response};
-use crate::wire::peers::Profile;
+use crate::wire::machines::Machine;
+use crate::wire::metadata::{AgentHeartbeat, AgentReport, NodeHeartbeat, Refusal, Response};
+use crate::wire::registry::{FIRST_MACHINE, Registry, machine_of_agent};
+
+/// The most troubles of one agent, and the most characters of each text, that the leader keeps.
+const TROUBLES_MAX: usize = 16;
+const TEXT_MAX: usize = 600;
 
 impl Leadership {
-    /// An agent tells of its node.
+    pub(crate) async fn agent_report(
+        &self,
+        agent: &Identity,
+        report: AgentReport,
+    ) -> Result<Response, Refusal> {
+        let AgentReport { heartbeat, host_name, mut place, running, troubles } = report;
+        let (machine, now) = (machine_of_agent(&agent.name), self.clock.monotonic());
+        let troubles = troubles.iter().take(TROUBLES_MAX);
+        let troubles =
+            troubles.map(|(subject, text)| (one_line(subject), one_line(text))).collect();
+        place.address = one_line(&place.address);
+        self.state.lock().agents.reported(machine, place, troubles, now);
+        if !self.state.lock().agents.is_cloned(machine, now) {
+            for fact in self.news(machine, &heartbeat.node, one_line(&host_name), running)? {
+                self.note_fact(machine, fact).await?;
+            }
+        }
+        self.node_heartbeat(agent, heartbeat)
+    }
+
+    /// Returns the facts in a report that the state lacks. An agent alone cannot claim a member: the
+    /// member must say that it runs there, too.
+    fn news(
+        &self,
+        machine: &str,
+        node: &str,
+        host_name: String,
+        mut running: Vec<String>,
+    ) -> Result<Vec<Fact>, Refusal> {
+        let (facts, mut news) = (query::facts(&*self.store, machine)?, Vec::new());
+        if facts.host_name.as_ref() != Some(&host_name) {
+            news.push(Fact::HostName(host_name));
+        }
+        running.retain(|name| !facts.members.contains(name));
+        if running.is_empty() {
+            return Ok(news);
+        }
+        for (id, server) in query::servers(&*self.store)? {
+            if running.contains(&server.name) && self.described_on(id)?.as_deref() == Some(machine)
+            {
+                news.push(Fact::Member(server.name));
+            }
+        }
+        for (_, monitor) in query::monitors(&*self.store)? {
+            if running.contains(&monitor.name) && monitor.profile.node == node {
+                news.push(Fact::Member(monitor.name));
+            }
+        }
+        Ok(news)
+    }
+
+    fn described_on(&self, server: ServerId) -> Result<Option<String>, Refusal> {
+        Ok(query::description(&*self.store, server)?.and_then(|description| description.client))
+    }
+
     pub(crate) fn node_heartbeat(
         &self,
         agent: &Identity,
         heartbeat: NodeHeartbeat,
     ) -> Result<Response, Refusal> {
-        let NodeHeartbeat { is_standby, node, absent } = heartbeat;
-        let servers = query::servers(&*self.store)?;
-        let mut state = self.state.lock();
-        for (name, absence) in absent {
-            // One that has moved to another node is that one's.
-            let is_it =
-                |(_, record): &&(ServerId, Server)| record.name == name && record.info.node == node;
-            if let Some((id, _)) = servers.iter().find(is_it) {
-                state.servers.told_absent(*id, absence);
-            }
-        }
-        state.agents.heard.insert(node, self.clock.monotonic());
-        drop(state);
-        self.agent_heartbeat(agent, AgentHeartbeat { is_standby })
-    }
-
-    /// Nodes whose agent is silent, although it should run.
-    pub(crate) fn without_agent(
-        &self,
-        servers: &[health::Server],
-        monitors: &[health::Monitor],
-    ) -> Result<BTreeSet<String>, Refusal> {
-        if query::level(&*self.store)? < NODE_LEVEL {
-            return Ok(BTreeSet::new());
-        }
-        let staying = servers.iter().filter(|server| !server.status.is_lent());
-        let nodes = staying.map(|server| &server.node);
-        let nodes = nodes.chain(monitors.iter().map(|monitor| &monitor.node));
-        let silent: BTreeSet<&String> = {
-            let (now, state) = (self.clock.monotonic(), self.state.lock());
-            nodes.filter(|node| state.agents.is_silent(node, now)).collect()
-        };
-        let mut without = BTreeSet::new();
-        for node in silent {
-            if self.has_agent(node, servers)? {
-                without.insert(node.clone());
-            }
-        }
-        Ok(without)
-    }
-
-    /// Whether a node is one that an agent looks after, and not one where somebody starts servers by hand.
-    fn has_agent(&self, node: &str, servers: &[health::Server]) -> Result<bool, Refusal> {
-        if self.state.lock().agents.heard.contains_key(node) {
-            return Ok(true);
-        }
-        let monitors = query::monitors(&*self.store)?;
-        let is_there = |profile: &Profile| profile.node == node && profile.agent.is_some();
-        if monitors.iter().any(|(_, record)| is_there(&record.profile)) {
-            return Ok(true);
-        }
-        for server in servers.iter().filter(|server| server.node == node) {
-            // `server-host2`, or `server-host2-3` on its third disk.
-            let Some(name) = server.status.name.strip_prefix("server-") else { continue };
-            let numbered = name.rsplit_once('-').map_or(name, |(agent, _)| agent);
-            for agent in [name, numbered] {
-                if query::member(&*self.store, Role::Agent, agent)?.is_some() {
-                    return Ok(true);
+        let NodeHeartbeat { is_standby, absent, .. } = heartbeat;
+        let (id, now) = (machine_of_agent(&agent.name), self.clock.monotonic());
+        self.state.lock().agents.heard(id, now);
+        if !absent.is_empty() && !self.state.lock().agents.is_cloned(id, now) {
+            let members = self.members("")?;
+            // A server that has moved is its new agent's concern.
+            let own = members.machines().into_iter().filter(|machine| machine.id == id);
+            for server in own.flat_map(|machine| machine.servers) {
+                if let Some((_, absence)) = absent.iter().rfind(|(name, _)| *name == server.name) {
+                    self.state.lock().servers.told_absent(server.id, absence.clone());
                 }
             }
         }
-        Ok(false)
+        self.agent_heartbeat(agent, AgentHeartbeat { is_standby })
     }
+
+    pub(crate) fn registry(&self) -> Result<Registry, Refusal> {
+        let mut registry = query::registry(&*self.store)?;
+        let (now, state) = (self.clock.monotonic(), self.state.lock());
+        for (id, entry) in &mut registry.machines {
+            entry.agent_answers = entry.is_node && state.agents.answers(id, now);
+        }
+        Ok(registry)
+    }
+
+    /// Returns the IDs of the machines whose agent is silent, although it should run.
+    pub(crate) fn without_agent(&self, all: &[Machine<'_>]) -> Result<BTreeSet<String>, Refusal> {
+        if query::level(&*self.store)? < NODE_LEVEL {
+            return Ok(BTreeSet::new());
+        }
+        let mut supervised = query::monitors(&*self.store)?;
+        supervised.retain(|(_, monitor)| monitor.profile.agent.is_some());
+        let (now, state) = (self.clock.monotonic(), self.state.lock());
+        // The first machine's processes may be started by hand.
+        let has_agent = |machine: &&Machine<'_>| {
+            machine.entry.is_some_and(|entry| entry.is_node)
+                && (machine.id != FIRST_MACHINE
+                    || state.agents.was_heard(machine.id)
+                    || supervised.iter().any(|(_, monitor)| machine.has_member(&monitor.name)))
+        };
+        let silent = all.iter().filter(has_agent).filter(|one| state.agents.is_silent(one.id, now));
+        Ok(silent.map(|machine| machine.id.to_owned()).collect())
+    }
+}
+
+fn one_line(text: &str) -> String {
+    text.chars().take(TEXT_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

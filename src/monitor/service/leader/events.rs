@@ -11,7 +11,6 @@ use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query;
 use crate::types::{SessionId, StorageClass};
 use crate::wire::events::EventKind;
-use crate::wire::machines::{host, machine_names};
 use crate::wire::metadata::Refusal;
 
 /// How often it is looked for changes.
@@ -70,8 +69,11 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
     let servers = query::servers(&*leader.store)?;
     let monitors = query::monitors(&*leader.store)?;
     let knows_machines = query::level(&*leader.store)? >= EventKind::MachineDown.since();
+    let members = leader.members("")?;
+    let machines = members.serving_machines();
+    let machine_of = |member: &str| machines.iter().position(|machine| machine.has_member(member));
     let (state, group) = (leader.state.lock(), leader.group());
-    let (mut by_host, mut others) = (BTreeMap::<&str, Vec<Now>>::new(), Vec::new());
+    let (mut by_machine, mut others) = (BTreeMap::<Option<usize>, Vec<Now>>::new(), Vec::new());
     // A machine is not reported as a whole while it is uncertain whether all of it is silent.
     let mut uncertain = BTreeSet::new();
     let now = |subject: &str, (kind, text): (EventKind, &'static str)| Now {
@@ -81,7 +83,7 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
     };
 
     for (id, server) in &servers {
-        let (host, is_heard) = (host(&server.info.address), state.servers.is_heard(*id));
+        let (machine, is_heard) = (machine_of(&server.name), state.servers.is_heard(*id));
         let away =
             state.servers.away_since(*id).map(|_| (EventKind::ServerAway, "it shut down cleanly"));
         match away.or(presence(state.servers.state(*id), is_heard)) {
@@ -90,11 +92,16 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
             }
             // Its agent says why it does not run, so the machine does.
             Some(presence) if state.servers.absence(*id).is_some() => {
-                by_host.entry(host).or_default().push(now(host, (EventKind::ServerBack, "")));
+                by_machine
+                    .entry(machine)
+                    .or_default()
+                    .push(now("agent", (EventKind::ServerBack, "")));
                 others.push(now(&server.name, presence));
             }
-            Some(presence) => by_host.entry(host).or_default().push(now(&server.name, presence)),
-            None => drop(uncertain.insert(host)),
+            Some(presence) => {
+                by_machine.entry(machine).or_default().push(now(&server.name, presence))
+            }
+            None => drop(uncertain.insert(machine)),
         }
         let room = state.servers.usage(*id).room_bytes();
         if is_heard && room < FULL_BYTES {
@@ -109,7 +116,7 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
         }
     }
     for (id, monitor) in &monitors {
-        let host = host(&monitor.profile.address);
+        let machine = machine_of(&monitor.name);
         let silent = group.heard.get(id).map(|heard| heard.silent);
         let presence = match silent.or((*id == leader.member.id).then_some(Duration::ZERO)) {
             None => continue,
@@ -117,11 +124,11 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
                 (EventKind::MonitorMissed, "it does not answer")
             }
             Some(silent) => {
-                uncertain.extend((silent >= TICK).then_some(host));
+                uncertain.extend((silent >= TICK).then_some(machine));
                 (EventKind::MonitorBack, "it answers again")
             }
         };
-        by_host.entry(host).or_default().push(now(&monitor.name, presence));
+        by_machine.entry(machine).or_default().push(now(&monitor.name, presence));
     }
     others.push(now(
         "servers",
@@ -135,16 +142,13 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
     ));
 
     if !knows_machines {
-        others.extend(by_host.into_values().flatten());
+        others.extend(by_machine.into_values().flatten());
         return Ok((Vec::new(), others));
     }
-    let staying = servers.iter().filter(|(_, server)| server.class != StorageClass::LENT);
-    let names = machine_names(
-        staying.map(|(_, one)| (host(&one.info.address), &*one.name, &*one.info.domain)),
-    );
-    let certain = by_host.into_iter().filter(|(host, _)| !uncertain.contains(host));
-    let named = |(host, processes): (&str, Vec<Now>)| {
-        (names.get(host).map_or(host, |name| name).to_owned(), processes)
+    others.extend(by_machine.remove(&None).into_iter().flatten());
+    let certain = by_machine.into_iter().filter(|(machine, _)| !uncertain.contains(machine));
+    let named = |(machine, processes): (Option<usize>, Vec<Now>)| {
+        Some((machines[machine?].selector(&machines), processes))
     };
-    Ok((certain.map(named).collect(), others))
+    Ok((certain.filter_map(named).collect(), others))
 }

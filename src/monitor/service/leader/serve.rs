@@ -126,6 +126,10 @@ impl Leadership {
                 self.agent_heartbeat(caller.identity(), heartbeat)
             }
             Request::NodeHeartbeat(heartbeat) => self.node_heartbeat(caller.identity(), heartbeat),
+            Request::AgentReport(report) => self.agent_report(caller.identity(), report).await,
+            Request::MoveServer { name, request } => {
+                self.move_server(caller.identity(), name, &request).await
+            }
             Request::EnrollLent { request } => self.enroll_lent(caller.identity(), &request).await,
             Request::Lending(said) => self.lending(caller.identity(), said).await,
             Request::Describe { server, description } => {
@@ -172,7 +176,9 @@ fn authorize(role: Role, request: &Request) -> Result<(), Refusal> {
         | Request::Describe { .. }
         | Request::Backup(_) => role == Role::Server,
         Request::Ping | Request::RenewCertificate { .. } => true,
-        Request::AgentHeartbeat(_) | Request::NodeHeartbeat(_) => role == Role::Agent,
+        Request::AgentHeartbeat(_) | Request::NodeHeartbeat(_) | Request::AgentReport(_) => {
+            role == Role::Agent
+        }
         Request::Enroll(_) => matches!(role, Role::Agent | Role::Client),
         _ => role == Role::Client,
     };

@@ -167,6 +167,8 @@ fn a_session_that_is_being_evicted_is_not_renewed() {
         let monitors = Monitors::start(1).await;
         let (mut lost, next) = (monitors.client(0).await, monitors.client(0).await);
         let host = &monitors.cluster.hosts[0];
+        // The leader evicts only a session that has missed a renewal.
+        sleep(Duration::from_secs(4)).await;
         host.log_disk().fill(true);
         next.begin(&Request::EvictDead { session: lost.session, node: "node".to_owned() });
         sleep(Duration::from_secs(1)).await;

@@ -124,3 +124,28 @@ fn a_server_cannot_report_for_another() {
         assert!(matches!(&reply, Response::HeartbeatReply(reply) if reply.register), "{reply:?}");
     });
 }
+
+#[test]
+fn a_clone_takes_over_nothing_until_the_original_falls_silent() {
+    simulate(async || {
+        let monitors = Monitors::start(1).await;
+        let (cluster, running) = (&monitors.cluster, &monitors.running[0]);
+        let (mount, cloned_mount) = (monitors.client(0).await, monitors.client(0).await);
+        let (original, id, epoch) = server(cluster, running, "a").await;
+        let cloned_server = Peer::connect(cluster, running, Role::Server, "a").await;
+        let evict = Request::EvictDead { session: mount.session, node: client_info().node };
+        let again =
+            Request::Register(Register { instance: 9, ..register("a", Witnessed::default()) });
+        let take_over =
+            async || tokio::join!(cloned_mount.peer.call(&evict), cloned_server.call(&again));
+        let answer = async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            mount.peer.call(&mount.renewal()).await;
+            original.heartbeat(quiet_heartbeat(id, epoch)).await;
+        };
+        let (refused, ()) = tokio::join!(take_over(), answer);
+        assert!(matches!(refused, (Response::Refused(_), Response::Refused(_))), "{refused:?}");
+        let accepted = take_over().await;
+        assert!(matches!(accepted, (Response::Done, Response::Registered(_))), "{accepted:?}");
+    });
+}

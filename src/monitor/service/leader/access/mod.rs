@@ -1,5 +1,6 @@
 //! Access control: certificates, client policies and tickets.
 
+mod clones;
 mod keys;
 mod owners;
 mod policy;

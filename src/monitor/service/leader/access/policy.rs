@@ -16,21 +16,21 @@ use crate::wire::metadata::Refusal;
 use crate::wire::mutations::Op;
 use crate::wire::queries::Query;
 
-/// How long a client's mounts can delay its becoming read-only.
+/// How long a client's mounts may take to save their changes.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The guard that [`Leadership::stop_writers`] returns.
 pub(crate) struct StoppedWriters<'a> {
     leader: &'a Leadership,
-    sessions: Vec<SessionId>,
+    client: String,
+    /// Whether the client's mounts have returned all their grants in time.
+    pub(crate) have_saved: bool,
 }
 
 impl Drop for StoppedWriters<'_> {
     fn drop(&mut self) {
         let listed = &mut self.leader.state.lock().becoming_read_only;
-        for session in &self.sessions {
-            listed.extract_if(.., |other| other == session).next();
-        }
+        listed.extract_if(.., |other| *other == self.client).next();
     }
 }
 
@@ -51,8 +51,7 @@ impl Leadership {
     /// Why an operation of that session is refused.
     pub(crate) fn forbidden(&self, session: SessionId, op: &Op) -> Result<Option<Errno>, Refusal> {
         let is_read_only = self.is_read_only.load(Ordering::Relaxed)
-            || self.state.lock().becoming_read_only.contains(&session)
-                && !finishes_with_grant(session, op, &*self.store)?;
+            || self.is_stopped(session)? && !finishes_with_grant(session, op, &*self.store)?;
         // Without the grant, a write fails at once and not only when it is committed.
         if is_read_only && (changes(op) || matches!(op, Op::Acquire { .. })) {
             return Ok(Some(Errno::ReadOnly));
@@ -60,6 +59,13 @@ impl Leadership {
         let restriction = self.state.lock().restricted.get(&session).cloned();
         let Some(restriction) = restriction else { return Ok(None) };
         restriction.forbids(session, op, &*self.store).map_err(Refusal::from)
+    }
+
+    /// Returns true if [`Self::stop_writers`] applies to the session's client.
+    fn is_stopped(&self, session: SessionId) -> Result<bool, Refusal> {
+        let clients = self.state.lock().becoming_read_only.clone();
+        Ok(!clients.is_empty()
+            && query::session(&*self.store, session)?.is_some_and(|it| clients.contains(&it.owner)))
     }
 
     /// Why a question of that session is refused.
@@ -76,22 +82,22 @@ impl Leadership {
         }
     }
 
-    /// Lets a client's mounts save their buffered changes before it becomes read-only. They get no
-    /// new grants while the result lives.
+    /// Lets a client's mounts save their buffered changes before it loses the right to write. They
+    /// get no new grants while the result lives.
     pub(crate) async fn stop_writers(&self, client: &str) -> Result<StoppedWriters<'_>, Refusal> {
-        let sessions =
-            Vec::from_iter(self.sessions_of_client(client)?.into_iter().map(|(id, _)| id));
-        self.state.lock().becoming_read_only.extend(&sessions);
-        let stopped = StoppedWriters { leader: self, sessions };
+        self.state.lock().becoming_read_only.push(client.to_owned());
+        let mut stopped =
+            StoppedWriters { leader: self, client: client.to_owned(), have_saved: false };
         // This action does nothing, but the grants that were proposed before it exist afterwards.
         self.submit(Action::CancelMoves(Vec::new())).await?;
-        let recall = self.recall_where(|holder, _| Ok(stopped.sessions.contains(&holder)));
-        match tokio::time::timeout(SAVE_TIMEOUT, recall).await {
-            Ok(recalled) => recalled?,
-            Err(_) => log::warn!(
-                "{client} becomes read-only before it has saved its changes: its mounts park their \
-                 unsaved data, and their logs say where"
-            ),
+        let sessions =
+            Vec::from_iter(self.sessions_of_client(client)?.into_iter().map(|(id, _)| id));
+        let recall = self.recall_where(|holder, _| Ok(sessions.contains(&holder)));
+        if let Ok(recalled) = tokio::time::timeout(SAVE_TIMEOUT, recall).await {
+            recalled?;
+            // An eviction ends grants too, but saves nothing.
+            let evicted = query::evicted_mounts(&*self.store)?;
+            stopped.have_saved = !evicted.iter().any(|(id, _)| sessions.contains(id));
         }
         Ok(stopped)
     }

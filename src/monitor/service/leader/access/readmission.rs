@@ -1,15 +1,18 @@
-//! Gives a new certificate to a member that returns with its old key and a valid token.
+//! Gives a new certificate to a member that returns with its old key.
 //!
-//! The token shows that an administrator wants the machine back, and the key shows that it is the
+//! A token or a node's certificate shows that the member is wanted, and the key shows that it is the
 //! member which the state knows. The member keeps its name, its permissions and its shards.
 
 use super::trust::malformed;
-use crate::crypto::{self, Role};
+use crate::crypto::{self, Identity, Role};
 use crate::monitor::namespace::query;
+use crate::monitor::namespace::trust::Fact;
 use crate::monitor::service::leader::Leadership;
 use crate::types::{ServerState, TokenHash, TokenRole};
 use crate::wire::events::EventKind;
+use crate::wire::lending;
 use crate::wire::metadata::{Refusal, Response};
+use crate::wire::registry::agent_of_machine;
 use crate::wire::trust::{Enrolled, MemberKind, Readmit, TokenRefusal};
 
 pub(super) fn role_of(kind: MemberKind) -> Role {
@@ -24,12 +27,42 @@ impl Leadership {
     pub(super) async fn readmit(&self, readmit: Readmit) -> Result<Response, Refusal> {
         let Readmit { secret, cluster, kind, name, request } = readmit;
         self.confirm_leadership().await?;
-        self.check_token(TokenHash::of_secret(&secret), kind)?;
+        let hash = TokenHash::of_secret(&secret);
+        self.check_token(hash, kind == MemberKind::Client || name.starts_with(lending::PREFIX))?;
         if cluster != self.member.cluster {
             return Err(Refusal::NotOwner);
         }
+        let readmitted = self.certify_again(kind, name.clone(), &request).await?;
+        if kind == MemberKind::Client {
+            self.note_fact(&name, Fact::Token(hash)).await?;
+        }
+        Ok(readmitted)
+    }
+
+    /// Gives a stopped server to the caller's machine.
+    pub(crate) async fn move_server(
+        &self,
+        by: &Identity,
+        name: String,
+        request: &[u8],
+    ) -> Result<Response, Refusal> {
+        self.confirm_leadership().await?;
+        if query::member(&*self.store, Role::Agent, agent_of_machine(&by.name))?.is_none() {
+            self.check_administrator(by)?;
+        }
+        let readmitted = self.certify_again(MemberKind::Server, name.clone(), request).await?;
+        self.note_fact(&by.name, Fact::Member(name)).await?;
+        Ok(readmitted)
+    }
+
+    async fn certify_again(
+        &self,
+        kind: MemberKind,
+        name: String,
+        request: &[u8],
+    ) -> Result<Response, Refusal> {
         let (role, request) =
-            (role_of(kind), crypto::Request::from_der(&request).map_err(malformed)?);
+            (role_of(kind), crypto::Request::from_der(request).map_err(malformed)?);
         match query::member(&*self.store, role, &name)? {
             Some(member) if member.revoked => return Err(Refusal::Revoked),
             Some(member) if member.key == Some(request.key_hash()) => {}
@@ -41,7 +74,7 @@ impl Leadership {
         }
         if kind == MemberKind::Server && self.is_running(&name) {
             return Err(Refusal::Malformed(format!(
-                "{name} is running, and a server must not run twice: stop it, then join again"
+                "{name} is running, and a server must not run twice: stop it, then run this command again"
             )));
         }
         let authority = self.authority()?;
@@ -54,14 +87,15 @@ impl Leadership {
         Ok(Response::Readmitted(Enrolled { name, authority, certificate, monitors }, notice))
     }
 
-    fn check_token(&self, hash: TokenHash, kind: MemberKind) -> Result<(), Refusal> {
+    /// `is_of_client` says that a machine which only mounts can have such a member.
+    fn check_token(&self, hash: TokenHash, is_of_client: bool) -> Result<(), Refusal> {
         self.refuse_token_from_the_future(hash)?;
         let mut tokens = query::tokens(&*self.store)?.into_iter();
         let (_, token) = tokens.find(|(known, _)| *known == hash).ok_or(TokenRefusal::Unknown)?;
         let refusal = match token.used {
             Some(used) => TokenRefusal::Used(used),
             None if self.clock.now() > token.expires => TokenRefusal::Expired(token.expires),
-            None if token.grant.role == TokenRole::Client && kind != MemberKind::Client => {
+            None if token.grant.role == TokenRole::Client && !is_of_client => {
                 TokenRefusal::OtherRole
             }
             None => return Ok(()),

@@ -15,13 +15,15 @@ use super::readmission::role_of;
 use crate::crypto::{self, Authority, AuthorityError, Identity, Role};
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::records::Token;
-use crate::monitor::namespace::trust::{MemberKey, TrustAction, TrustOutcome, certificates};
+use crate::monitor::namespace::trust::{Fact, MemberKey, TrustAction, TrustOutcome, certificates};
 use crate::monitor::namespace::{containers, query};
 use crate::monitor::service::leader::Leadership;
+use crate::types::level::MACHINES_LEVEL;
 use crate::types::{ClientPolicy, IdRange, Ino, TokenGrant, TokenHash, TokenRole};
 use crate::wire::admin;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::{Refusal, Request, Response};
+use crate::wire::registry::machine_of_agent;
 use crate::wire::trust::{
     self, ClientEntry, Enroll, Enrolled, Enrolling, FOREVER_S, Join, Joined, MemberKind, NEVER_S,
     Terms, TokenEntry,
@@ -139,7 +141,7 @@ impl Leadership {
         let request = crypto::Request::from_der(request).map_err(malformed)?;
         let authority = self.authority()?;
         let action = TrustAction::Enroll { what, name, key: request.key_hash() };
-        let name = match self.submit_trust(None, action).await? {
+        let name = match self.submit_trust(None, self.on_behalf_of(by, action)?).await? {
             TrustOutcome::Enrolled { name } => name,
             TrustOutcome::Unknown => return Err(not_wanted()),
             other => return Err(unexpected(&other)),
@@ -154,6 +156,24 @@ impl Leadership {
         }))
     }
 
+    /// Has an action record its new member or token for the caller's machine, if the level allows.
+    fn on_behalf_of(&self, by: &Identity, action: TrustAction) -> Result<TrustAction, Refusal> {
+        if query::level(&*self.store)? < MACHINES_LEVEL {
+            return Ok(action);
+        }
+        let machine = if by.role == Role::Agent { machine_of_agent(&by.name) } else { &by.name };
+        Ok(TrustAction::By { machine: machine.to_owned(), action: Box::new(action) })
+    }
+
+    /// Records a fact about a machine, if the level allows.
+    pub(crate) async fn note_fact(&self, machine: &str, fact: Fact) -> Result<(), Refusal> {
+        if query::level(&*self.store)? >= MACHINES_LEVEL {
+            self.submit_trust(None, TrustAction::Note { machine: machine.to_owned(), fact })
+                .await?;
+        }
+        Ok(())
+    }
+
     /// A new certificate for a member whose current one was verified, expired or not.
     pub(crate) async fn renew_certificate(
         &self,
@@ -165,7 +185,6 @@ impl Leadership {
         let key = MemberKey { role: *role, name: name.clone(), key: request.key_hash() };
         match self.submit_trust(None, TrustAction::Renew(key)).await? {
             TrustOutcome::Done => {}
-            TrustOutcome::Revoked => return Err(Refusal::Revoked),
             other => return Err(unexpected(&other)),
         }
         let signed = self.authority()?.sign(&request, *role, name, self.clock.now());
@@ -194,6 +213,8 @@ impl Leadership {
                 | Request::EnrollLent { .. }
                 | Request::AgentHeartbeat(_)
                 | Request::NodeHeartbeat(_)
+                | Request::AgentReport(_)
+                | Request::MoveServer { .. }
         );
         let known = || query::member(&*self.store, member.role, &member.name);
         if begins && known()?.is_some_and(|member| member.revoked) {
@@ -234,7 +255,9 @@ impl Leadership {
             | admin::Request::Encrypt { .. }
             | admin::Request::NewKey { .. }
             | admin::Request::Trust(_) => policy.admin,
-            admin::Request::Status { .. } | admin::Request::Placement => true,
+            admin::Request::Status { .. }
+            | admin::Request::Overview { .. }
+            | admin::Request::Placement => true,
             // These requests check the policy themselves.
             admin::Request::Mirror(_) | admin::Request::Containers(_) => true,
             _ => policy.admin || policy.subtree.is_empty(),
@@ -245,6 +268,7 @@ impl Leadership {
     /// What administrators ask about tokens and clients.
     pub(crate) async fn administer_trust(
         &self,
+        by: &Identity,
         id: Option<u128>,
         request: trust::Request,
     ) -> Result<trust::Response, Refusal> {
@@ -286,10 +310,15 @@ impl Leadership {
                 if !policy.admin {
                     self.refuse_the_only_administrator(&name)?;
                 }
-                let _stopped = match policy.read_only {
+                let stopped = match policy.read_only {
                     true => Some(self.stop_writers(&name).await?),
                     false => None,
                 };
+                if stopped.as_ref().is_some_and(|stopped| !stopped.have_saved) {
+                    log::warn!(
+                        "{name} becomes read-only before it has saved its changes: its mounts park their unsaved data, and their logs say where"
+                    );
+                }
                 let action = TrustAction::SetClient { name: name.clone(), policy };
                 return self.set_client(id, &name, action).await;
             }
@@ -298,12 +327,26 @@ impl Leadership {
                 self.refuse_the_only_administrator(&name)?;
                 return self.revoke_client(id, name).await;
             }
+            trust::Request::RetireClient { name } => {
+                self.refuse_the_only_administrator(&name)?;
+                let stopped = self.stop_writers(&name).await?;
+                if !stopped.have_saved {
+                    return Err(Refusal::Malformed(format!(
+                        "a mount of {name} has not saved its changes, so its client stays: unmount it (okapifs umount), then run this command again. `okapifs client revoke id:{name}` gives those changes up"
+                    )));
+                }
+                return self.revoke_client(id, name).await;
+            }
             trust::Request::Revoke { kind, name } => {
-                self.submit_trust(id, TrustAction::Revoke { role: role_of(kind), name }).await?;
+                let action = TrustAction::Revoke { role: role_of(kind), name: name.clone() };
+                self.submit_trust(id, action).await?;
+                if kind == MemberKind::Server {
+                    self.give_up_revoked(&name).await?;
+                }
                 return self.wait_for_backups().await.map(|()| trust::Response::Done);
             }
         };
-        match self.submit_trust(id, action).await? {
+        match self.submit_trust(id, self.on_behalf_of(by, action)?).await? {
             TrustOutcome::Done => Ok(trust::Response::Done),
             TrustOutcome::Token { expires } => Ok(trust::Response::TokenAdded { expires }),
             TrustOutcome::Unknown => Err(Refusal::Malformed("there is no such token".to_owned())),
@@ -405,6 +448,7 @@ impl Leadership {
         action: TrustAction,
     ) -> Result<TrustOutcome, Refusal> {
         match self.submit(Action::Trust(action).once(id)).await? {
+            Outcome::Trust(TrustOutcome::Revoked) => Err(Refusal::Revoked),
             Outcome::Trust(outcome) => Ok(outcome),
             other => Err(Refusal::Malformed(format!(
                 "unexpected response to a membership command: {other:?}"

@@ -170,6 +170,21 @@ impl Leadership {
         Ok(())
     }
 
+    /// Has the shards of a revoked server rebuilt, whether or not the cluster can spare it.
+    pub(crate) async fn give_up_revoked(&self, name: &str) -> Result<(), Refusal> {
+        let mut servers = query::servers(&*self.store)?.into_iter();
+        let Some((server, record)) = servers.find(|(_, record)| record.name == name) else {
+            return Ok(());
+        };
+        let changes = ServerChanges { duty: Some(ServerDuty::Drain), ..ServerChanges::default() };
+        self.submit_about(Action::SetServer { name: record.name, changes }).await?;
+        self.submit(Action::GiveUpServer { server, epoch: record.epoch }).await?;
+        let servers = &mut self.state.lock().servers;
+        servers.set(server, changes);
+        servers.revoked(server);
+        Ok(())
+    }
+
     /// Lets a server go for good, unless writes need it.
     pub(crate) async fn remove_server(
         &self,

@@ -33,7 +33,9 @@ impl Leadership {
     ) -> Result<Response, Refusal> {
         let by = caller.identity();
         let is_status = match &request {
-            Request::Status { .. } | Request::Mirror(mirrors::Request::List) => true,
+            Request::Status { .. }
+            | Request::Overview { .. }
+            | Request::Mirror(mirrors::Request::List) => true,
             Request::Outlook { without } => without.is_empty(),
             _ => false,
         };
@@ -52,10 +54,13 @@ impl Leadership {
         self.check_unlocked(&request).await?;
         match request {
             Request::Status { node } => {
-                self.status(&node).await.map(|status| Response::Status(Box::new(status)))
+                Ok(Response::Status(Box::new(self.overview(by, &node).await?.status)))
+            }
+            Request::Overview { node } => {
+                Ok(Response::Overview(Box::new(self.overview(by, &node).await?)))
             }
             Request::Trust(request) => {
-                self.administer_trust(id, request).await.map(Response::Trust)
+                self.administer_trust(by, id, request).await.map(Response::Trust)
             }
             Request::Placement => Ok(Response::Placement(self.state.lock().servers.placement())),
             Request::Tickets => Ok(Response::Tickets(self.tickets_to_read(by))),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::health::{self, Snapshot};
 use super::losses::not_counted_on;
+use crate::crypto::Identity;
 use crate::monitor::counted::View;
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::{self, MonitorState};
@@ -16,7 +17,7 @@ use crate::types::{
     DiskRoom, MonitorId, MonitorRole, Program, ServerDuty, ServerId, ServerState, VolumeEntry,
 };
 use crate::wire::admin::{
-    ClientStatus, MonitorStatus, RiseStatus, ServerStatus, Status, StatusWidth,
+    ClientStatus, MonitorStatus, Overview, RiseStatus, ServerStatus, Status, StatusWidth,
 };
 use crate::wire::metadata::Refusal;
 use crate::wire::servers::Usage;
@@ -27,47 +28,75 @@ const MONITOR_SUSPECT: Duration = Duration::from_secs(1);
 pub(crate) const MONITOR_DOWN: Duration = Duration::from_secs(5);
 
 impl Leadership {
-    pub(crate) async fn status(&self, node: &str) -> Result<Status, Refusal> {
+    pub(crate) async fn overview(&self, by: &Identity, node: &str) -> Result<Overview, Refusal> {
         let deadline = self.clock.monotonic() + STATUS_PATIENCE;
         let snapshot = self.with_stripes(self.snapshot(node).await?, deadline).await?;
-        let (health, reasons) = health::judge(&snapshot);
-        let Snapshot { servers, monitors, mut stripes, rebuild, .. } = snapshot;
+        let (health, reasons, reason_keys) = health::judge(&snapshot);
+        let Snapshot { servers, monitors, mut stripes, rebuild, mut registry, .. } = snapshot;
         if servers.iter().any(|server| server.is_away) {
             let absent = self.state.lock().servers.absent();
             stripes = self.estimate(absent, deadline).await?.figures.stripes;
         }
         let root = self.state.lock().servers.volumes().first().map(|root| root.width);
-        Ok(Status {
+        let status = Status {
             cluster: self.member.cluster,
             health,
             reasons,
             width: StatusWidth::from(root.ok_or(Refusal::NoLeader)?),
             level: query::level(&*self.store)?,
             rise: rise(query::programs(&*self.store)?),
-            monitors: monitors.into_iter().map(|monitor| monitor.status).collect(),
+            monitors,
             servers: servers.into_iter().map(|server| server.status).collect(),
             clients: self.client_status(node)?,
             stripes,
             rebuild,
             balance: self.state.lock().rebuild.balance_status(self.clock.monotonic()),
+        };
+        if !self.policy_of(&by.name)?.admin {
+            // Only administrators may list clients and tokens.
+            registry.machines.retain(|_, entry| {
+                (entry.facts.tokens, entry.facts.joined_with, entry.mirrors) = Default::default();
+                entry.is_node || !entry.facts.members.is_empty()
+            });
+        }
+        Ok(Overview { status, reason_keys, registry })
+    }
+
+    /// Returns a snapshot of only the servers, the monitors and their machines.
+    pub(crate) fn members(&self, node: &str) -> Result<Snapshot, Refusal> {
+        Ok(Snapshot {
+            servers: self.server_status(node)?,
+            monitors: self.monitor_status(node)?,
+            registry: self.registry()?,
+            ..Snapshot::default()
         })
     }
 
     /// All that is known now, except for the stripes.
     pub(crate) async fn snapshot(&self, node: &str) -> Result<Snapshot, Refusal> {
-        let servers = self.server_status(node).await?;
-        let monitors = self.monitor_status(node)?;
-        let backups = match servers.is_empty() {
+        let leaving = self.state.lock().servers.absent_servers().leaving;
+        let held = self.shards_on(leaving).await?;
+        let mut members = self.members(node)?;
+        for server in &mut members.servers {
+            server.status.shards_left = held.get(&server.status.id).copied();
+        }
+        let (troubles, clones) = {
+            let (now, agents) = (self.clock.monotonic(), &self.state.lock().agents);
+            let nodes = members.registry.machines.iter().filter(|(_, entry)| entry.is_node);
+            let troubles = nodes.map(|(id, _)| (id.clone(), agents.troubles(id, now)));
+            (troubles.collect(), agents.clones(now))
+        };
+        let backups = match members.servers.is_empty() {
             true => None,
             false => self.state.lock().backups.complaint(self.clock.monotonic()),
         };
         let stalls = self.state.lock().rebuild.stalls(self.clock.monotonic());
         let mirrors = query::mirrors(&*self.store)?.into_iter().map(|record| record.mirror);
         Ok(Snapshot {
-            without_agent: self.without_agent(&servers, &monitors)?,
-            volumes: self.volumes_status(!servers.is_empty())?,
-            servers,
-            monitors,
+            without_agent: self.without_agent(&members.machines())?,
+            troubles,
+            clones,
+            volumes: self.volumes_status(!members.servers.is_empty())?,
             monitors_lack_key: self.lacks_master_key(),
             monitors_lack_room: self.member.short_of_room.load(Ordering::Relaxed),
             backups,
@@ -76,7 +105,7 @@ impl Leadership {
             protections: query::protections(&*self.store)?,
             overdue_mirrors: mirrors.filter(|it| it.is_overdue(self.clock.now().seconds)).collect(),
             recovery: query::recovery(&*self.store)?,
-            ..Snapshot::default()
+            ..members
         })
     }
 
@@ -147,7 +176,7 @@ impl Leadership {
         volumes.into_iter().filter_map(with_path).collect()
     }
 
-    fn monitor_status(&self, node: &str) -> Result<Vec<health::Monitor>, Refusal> {
+    fn monitor_status(&self, node: &str) -> Result<Vec<MonitorStatus>, Refusal> {
         let monitors = query::monitors(&*self.store)?;
         let group = self.group();
         let voters = raft::certain_voters(&*self.store)?;
@@ -157,8 +186,7 @@ impl Leadership {
             let votes = voters.contains(&id);
             let heard = group.heard.get(&id);
             let applied = if is_self { group.applied } else { heard.map_or(0, |at| at.applied) };
-            let runs_on = record.profile.node.clone();
-            let status = MonitorStatus {
+            MonitorStatus {
                 id,
                 name: record.name,
                 pid: (record.profile.node == node).then_some(record.profile.pid),
@@ -182,15 +210,12 @@ impl Leadership {
                 } else {
                     heard.map_or(DiskRoom::Enough, |at| at.room)
                 },
-            };
-            health::Monitor { status, node: runs_on }
+            }
         };
         Ok(here.map(status).collect())
     }
 
-    async fn server_status(&self, node: &str) -> Result<Vec<health::Server>, Refusal> {
-        let leaving = self.state.lock().servers.absent_servers().leaving;
-        let held = self.shards_on(leaving).await?;
+    fn server_status(&self, node: &str) -> Result<Vec<health::Server>, Refusal> {
         let servers = query::servers(&*self.store)?;
         let descriptions = BTreeMap::from_iter(query::descriptions(&*self.store)?);
         let awaited = query::recovery(&*self.store)?.map(|one| one.awaited).unwrap_or_default();
@@ -199,7 +224,6 @@ impl Leadership {
         let status = |(id, record): (ServerId, records::Server)| {
             let Usage { used_bytes, capacity_bytes } = state.servers.usage(id);
             let records::Server { name, info, duty, weight, class, .. } = record;
-            let runs_on = info.node.clone();
             let status = ServerStatus {
                 id,
                 name,
@@ -213,7 +237,7 @@ impl Leadership {
                 duty,
                 weight,
                 class: class.name(),
-                shards_left: held.get(&id).copied(),
+                shards_left: None,
                 pid: (info.node == node).then_some(info.pid),
                 program: info.program,
                 dir: info.dir,
@@ -228,7 +252,7 @@ impl Leadership {
             let following = descriptions.get(&id).and_then(|description| description.following);
             let may_spare = awaited.contains(&id) || following.is_some_and(|one| one.spares);
             let spares = !status.deletes && may_spare;
-            health::Server { status, node: runs_on, absence, is_presumed, is_away, spares }
+            health::Server { status, absence, is_presumed, is_away, spares }
         };
         Ok(servers.into_iter().map(status).collect())
     }

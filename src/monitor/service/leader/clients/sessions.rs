@@ -356,6 +356,7 @@ impl Leadership {
         if client.node != node {
             return Err(Refusal::Forbidden);
         }
+        self.refuse_live_session(caller, session).await?;
         log::warn!("the process of {client} is dead: its session is closed");
         self.note_eviction(session, "its process died");
         self.close_session(session, true).await?;

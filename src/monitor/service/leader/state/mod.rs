@@ -83,9 +83,9 @@ pub(crate) struct State {
     pub(crate) last_called: HashMap<SessionId, OriginId>,
     /// What attached sessions are kept to, of those that may not do everything.
     pub(crate) restricted: HashMap<SessionId, Arc<Restriction>>,
-    /// Sessions that get no new grants, because their client is about to become read-only. Each is
+    /// Clients that get no new grants, because they are about to lose the right to write. Each is
     /// listed once for each command that waits for it.
-    pub(crate) becoming_read_only: Vec<SessionId>,
+    pub(crate) becoming_read_only: Vec<String>,
     /// What tickets for each server are signed with.
     pub(crate) ticket_keys: BTreeMap<ServerId, TicketKey>,
     /// Which server speaks at a connection.

@@ -37,7 +37,7 @@ use crate::types::timing::{RECALL_TIMEOUT, SESSION_TIMEOUT, SHARED_TIMEOUT};
 use crate::types::{Ino, LeaseStamp, SessionId};
 
 /// A new leader gives live mounts at least this long to attach, even if all leases have lapsed.
-const GRACE_MIN: Duration = Duration::from_secs(1);
+pub(crate) const GRACE_MIN: Duration = Duration::from_secs(1);
 
 /// How often a holder is told that an inode is recalled: each time somebody looks would be too much.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
@@ -175,6 +175,11 @@ impl Sessions {
         if let Some(live) = self.live.get_mut(&id) {
             live.heard = now;
         }
+    }
+
+    /// Returns when the session last renewed, or when this leadership began.
+    pub(crate) fn last_heard(&self, id: SessionId) -> Option<Duration> {
+        self.live.get(&id).map(|live| live.heard)
     }
 
     /// Returns true if the session has missed a renewal, so that its machine may be dead.

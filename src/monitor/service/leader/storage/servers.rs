@@ -33,6 +33,9 @@ impl Leadership {
         }
         log::info!("server {name} registers at {}", register.address);
         let earlier = query::servers(&*self.store)?.into_iter().find(|(_, it)| it.name == name);
+        if let Some(earlier) = &earlier {
+            self.refuse_cloned_server(caller, earlier, &register).await?;
+        }
         let has_scanned =
             earlier.is_some_and(|(_, it)| it.info.instance.wrapping_add(1) == register.instance);
         let key = TicketKey::generate();

@@ -3,7 +3,7 @@
 
 use super::{Reason, Snapshot};
 use crate::env::steady::Aging;
-use crate::types::{Health, Timestamp};
+use crate::types::Timestamp;
 use crate::wire::admin::{counted, listed};
 use crate::wire::mirrors::Mirror;
 use crate::wire::retention::{Protection, Weakening, time_left};
@@ -34,10 +34,12 @@ pub(crate) fn is_recent_drop(time: Timestamp, ages: Aging) -> bool {
 
 pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
     let (named, rest) = snapshot.dropped.split_at(snapshot.dropped.len().min(NAMED_MAX));
-    let mut reasons: Vec<String> = named.iter().map(dropped).collect();
+    let warning = |one: &Dropped| Reason::warn("history-dropped", dropped(one)).about([&one.path]);
+    let mut reasons = Vec::from_iter(named.iter().map(warning));
     if !rest.is_empty() {
         let count = counted(rest.len() as u64, "more volume");
-        reasons.push(format!("{count} lost history too: `okapifs events` names them"));
+        let text = format!("{count} lost history too: `okapifs events` names them");
+        reasons.push(Reason::warn("history-dropped", text).about(rest.iter().map(|one| &one.path)));
     }
     let mut full = Vec::new();
     for protection in &snapshot.protections {
@@ -47,16 +49,17 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
         full.extend(volume.is_full.then_some(volume.path.as_str()));
     }
     if !full.is_empty() {
-        reasons.push(format!(
+        let text = format!(
             "the protected snapshots of {} are not dropped early, so deleting files that they show frees no space: add a server, or run `okapifs volume unprotect VOLUME` as root on a majority of the monitors' machines",
             listed(&full)
-        ));
+        );
+        reasons.push(Reason::warn("protected-full", text).about(full));
     }
     reasons.extend(snapshot.overdue_mirrors.iter().map(overdue));
-    reasons.into_iter().map(|why| (Health::Warn, why)).collect()
+    reasons
 }
 
-fn overdue(Mirror { id, host, destination, copied, trouble, .. }: &Mirror) -> String {
+fn overdue(Mirror { id, host, destination, copied, trouble, .. }: &Mirror) -> Reason {
     let state = match *copied {
         Some(seconds) => {
             format!("its last complete copy is from {}", Timestamp { seconds, nanos: 0 })
@@ -69,7 +72,8 @@ fn overdue(Mirror { id, host, destination, copied, trouble, .. }: &Mirror) -> St
             "see logs/mirror.log on that machine, or give the mirror up with `okapifs mirror --forget {id:08x}`"
         ),
     };
-    format!("the mirror at {host}:{destination} is overdue, and {state}; {advice}")
+    let text = format!("the mirror at {host}:{destination} is overdue, and {state}; {advice}");
+    Reason::warn("mirror-overdue", text).about([id])
 }
 
 fn dropped(Dropped { path, days, complete_since }: &Dropped) -> String {
@@ -78,7 +82,7 @@ fn dropped(Dropped { path, days, complete_since }: &Dropped) -> String {
     )
 }
 
-fn pending(path: &str, protection: &Protection, parity: u8) -> impl Iterator<Item = String> {
+fn pending(path: &str, protection: &Protection, parity: u8) -> impl Iterator<Item = Reason> {
     protection.pending.iter().map(move |(change, left_s)| {
         let undo = match change {
             Weakening::Period(_) => Weakening::Period(protection.days).to_string(),
@@ -86,9 +90,10 @@ fn pending(path: &str, protection: &Protection, parity: u8) -> impl Iterator<Ite
             Weakening::Parity(_) => Weakening::Parity(parity).to_string(),
         };
         let left = time_left(*left_s);
-        format!(
+        let text = format!(
             "`{change}` is pending for the protected volume {path}, and takes effect in {left}: `okapifs volume set MOUNT{path} {undo}` cancels it"
-        )
+        );
+Reason::warn("protection-pending", text).about([format!("{path} {change}")])
     })
 }
 
@@ -111,7 +116,9 @@ mod tests {
         let one = Dropped { path: "/v".to_owned(), days: 30, complete_since: Timestamp::default() };
         let found = reasons(&Snapshot { dropped: vec![one; 900], ..Snapshot::default() });
         assert_eq!(found.len(), NAMED_MAX + 1);
-        assert!(found[0].1.contains("/v was dropped early") && found[0].1.contains("1970-01-01"));
-        assert!(found[NAMED_MAX].1.starts_with("895 more volumes"));
+        assert!(
+            found[0].text.contains("/v was dropped early") && found[0].text.contains("1970-01-01")
+        );
+        assert!(found[NAMED_MAX].text.starts_with("895 more volumes"));
     }
 }

@@ -1,6 +1,7 @@
-//! Reports a machine that is down in one sentence, instead of one for each of its processes.
+//! Reports the problems of whole machines. A machine that is down gets one sentence, instead of one
+//! for each of its processes.
 
-use super::Snapshot;
+use super::{Reason, Snapshot};
 use crate::types::{ServerDuty, ServerState};
 use crate::wire::admin::{ServerStatus, listed};
 use crate::wire::machines::Machine;
@@ -19,16 +20,57 @@ pub(super) fn down<'a>(snapshot: &Snapshot, all: &'a [Machine<'a>]) -> Vec<&'a M
     all.iter().filter(is_down).collect()
 }
 
-pub(super) fn reason(machine: &Machine<'_>) -> String {
-    let Machine { name, host, servers, monitors } = machine;
+pub(super) fn is_down(machine: &Machine<'_>, all: &[Machine<'_>]) -> Reason {
+    let Machine { id, name, host, servers, monitors, .. } = machine;
     let address = if name == host { String::new() } else { format!(" ({host})") };
     let members = servers.iter().map(|one| one.name.as_str());
     let members: Vec<&str> = members.chain(monitors.iter().map(|one| one.name.as_str())).collect();
     let silent = format!("no answer from {}", listed(&members));
     if !servers.is_empty() && servers.iter().all(|one| one.duty == ServerDuty::Maintenance) {
-        return format!("machine {name}{address} is down for maintenance: {silent}");
+        let text = format!("machine {name}{address} is down for maintenance: {silent}");
+        return Reason::warn("machine-maintenance", text).about([id]);
     }
-    format!(
-        "machine {name}{address} is down or cut off: {silent}. Start it, or check its network and its agent. If it is gone for good, run `okapifs machine remove {name}`"
-    )
+    let text = format!(
+        "machine {name}{address} is down or cut off: {silent}. Start it, or check its network and its agent. If it is gone for good, run `okapifs machine remove {}`",
+        machine.selector(all)
+    );
+    Reason::warn("machine-down", text).about([id])
+}
+
+/// Reports silent agents, the troubles that agents have, and clones.
+pub(super) fn reasons(snapshot: &Snapshot, all: &[Machine<'_>]) -> Vec<Reason> {
+    let mut reasons = Vec::new();
+    for machine @ Machine { id, name, .. } in all {
+        if snapshot.without_agent.contains(*id) {
+            reasons.extend(silent_agent(machine));
+        }
+        for (subject, trouble) in snapshot.troubles.get(*id).into_iter().flatten() {
+            let text = format!("on machine {name}, {trouble}");
+            reasons.push(Reason::warn("setting", text).about([format!("{id} {subject}")]));
+        }
+        let mut servers = machine.disks().map(|server| &*server.name);
+        let clone = |name: &str| snapshot.clones.get(name);
+        if let Some(addresses) = servers.find_map(clone).or(clone(id)) {
+            let text = format!(
+                "machine {name} or one of its disks was cloned, and runs at {} with the same keys: stop the copy, and remove its OkapiFS directories; it can then join as a new machine",
+                listed(addresses)
+            );
+            reasons.push(Reason::warn("cloned", text).about([id]));
+        }
+    }
+    reasons
+}
+
+/// A machine that is down as a whole is reported already.
+fn silent_agent(machine: &Machine<'_>) -> Option<Reason> {
+    let servers = machine.servers.iter().map(|server| (&*server.name, server.state));
+    let monitors = machine.monitors.iter().map(|monitor| (&*monitor.name, monitor.state));
+    let up = servers.chain(monitors).filter(|(_, state)| *state == ServerState::Up);
+    let up = Vec::from_iter(up.map(|(name, _)| name));
+    let text = format!(
+        "the agent of {} does not answer, so processes that die on {} are not restarted; start the agent there (systemctl start okapifs-agent, or okapifs up DIR)",
+        listed(&up),
+        machine.name
+    );
+    (!up.is_empty()).then(|| Reason::warn("agent", text).about([machine.id]))
 }

@@ -6,7 +6,7 @@
 //! one moment, and a pure function assesses it.
 //!
 //! Every reason states what is wrong and what to do next. [`servers`] and [`monitors`] report
-//! single members, and [`machines`] reports a machine that is down as a whole.
+//! single members, and [`machines`] reports whole machines.
 
 mod history;
 mod machines;
@@ -28,9 +28,10 @@ use crate::types::{Health, ServerDuty, ServerId, ServerState, StorageClass, Volu
 use crate::wire::admin::{
     MonitorStatus, RebuildStatus, ServerStatus, StripesStatus, counted, listed,
 };
-use crate::wire::machines::{Machine, host};
+use crate::wire::machines::Machine;
 use crate::wire::metadata::Absence;
 use crate::wire::mirrors::Mirror;
+use crate::wire::registry::Registry;
 use crate::wire::retention::Protection;
 use crate::wire::servers::Usage;
 
@@ -45,7 +46,8 @@ const FAILING_DAYS: u32 = 3;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) servers: Vec<Server>,
-    pub(crate) monitors: Vec<Monitor>,
+    pub(crate) monitors: Vec<MonitorStatus>,
+    pub(crate) registry: Registry,
     pub(crate) volumes: Vec<Volume>,
     /// As they would be if the lent servers that are away were back.
     pub(crate) stripes: StripesStatus,
@@ -63,8 +65,12 @@ pub(crate) struct Snapshot {
     pub(crate) monitors_lack_key: bool,
     /// What is wrong with the copies of the names that servers keep.
     pub(crate) backups: Option<String>,
-    /// Nodes (machine ids) whose agent is silent, although it should run.
+    /// The IDs of the machines whose agent is silent, although it should run.
     pub(crate) without_agent: BTreeSet<String>,
+    /// The troubles that agents report, by machine and subject.
+    pub(crate) troubles: BTreeMap<String, BTreeMap<String, String>>,
+    /// The addresses of each machine and server that runs more than once.
+    pub(crate) clones: BTreeMap<String, Vec<String>>,
     pub(crate) dropped: Vec<Dropped>,
     pub(crate) protections: Vec<Protection>,
     pub(crate) overdue_mirrors: Vec<Mirror>,
@@ -74,8 +80,6 @@ pub(crate) struct Snapshot {
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
     pub(crate) status: ServerStatus,
-    /// The node it runs on (machine id).
-    pub(crate) node: String,
     /// Why it does not run, as its agent says.
     pub(crate) absence: Option<Absence>,
     /// Whether it is taken to have what it should have, and has yet to tell this leader.
@@ -87,13 +91,6 @@ pub(crate) struct Server {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Monitor {
-    pub(crate) status: MonitorStatus,
-    /// The node it runs on (machine id).
-    pub(crate) node: String,
-}
-
-#[derive(Clone, Debug)]
 pub(crate) struct Volume {
     pub(crate) path: String,
     pub(crate) entry: VolumeEntry,
@@ -101,59 +98,75 @@ pub(crate) struct Volume {
     pub(crate) is_full: bool,
 }
 
-/// How bad something is, and a sentence.
-type Reason = (Health, String);
+/// A problem. Its severity, kind and subjects identify it, while the figures in its text change.
+struct Reason {
+    health: Health,
+    kind: &'static str,
+    /// Empty if it concerns the whole cluster.
+    subjects: Vec<String>,
+    text: String,
+}
 
-impl Snapshot {
-    fn machines(&self) -> Vec<Machine<'_>> {
-        let servers = self.servers.iter().map(|server| (self.host_of(server), &server.status));
-        Machine::group(servers, self.monitors.iter().map(|monitor| &monitor.status))
+impl Reason {
+    fn new(health: Health, kind: &'static str, text: impl Into<String>) -> Self {
+        Self { health, kind, subjects: Vec::new(), text: text.into() }
     }
 
-    /// A server may be reached at another address than the monitor beside it. The machine id shows
-    /// that, unless it is cloned: then it appears at several hosts and in several failure domains.
-    fn host_of<'a>(&'a self, server: &'a Server) -> &'a str {
-        let own = host(&server.status.address);
-        let monitors = self.monitors.iter().filter(|monitor| monitor.node == server.node);
-        let hosts: BTreeSet<&str> = monitors.map(|one| host(&one.status.address)).collect();
-        let is_clone = |other: &Server| {
-            other.node == server.node
-                && !other.status.is_lent()
-                && host(&other.status.address) != own
-                && other.status.domain != server.status.domain
-        };
-        let beside = hosts.first().filter(|_| hosts.len() == 1);
-        beside.filter(|_| !self.servers.iter().any(is_clone)).unwrap_or(&own)
+    fn warn(kind: &'static str, text: impl Into<String>) -> Self {
+        Self::new(Health::Warn, kind, text)
+    }
+
+    fn about(self, subjects: impl IntoIterator<Item = impl ToString>) -> Self {
+        Self { subjects: subjects.into_iter().map(|subject| subject.to_string()).collect(), ..self }
+    }
+
+    fn keys(&self) -> impl Iterator<Item = String> {
+        let cluster = self.subjects.is_empty().then_some("cluster");
+        let subjects = self.subjects.iter().map(String::as_str).chain(cluster);
+        subjects.map(|subject| format!("{:?} {} {subject:?}", self.health, self.kind))
     }
 }
 
-/// The worst of everything, and why: the worst first.
-pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>) {
-    let all = snapshot.machines();
-    let down = machines::down(snapshot, &all);
+impl Snapshot {
+    pub(crate) fn machines(&self) -> Vec<Machine<'_>> {
+        let servers = self.servers.iter().map(|server| &server.status);
+        Machine::group(&self.registry, servers, &self.monitors, &[])
+    }
+
+    pub(crate) fn serving_machines(&self) -> Vec<Machine<'_>> {
+        self.machines().into_iter().filter(Machine::serves).collect()
+    }
+}
+
+/// Returns the health, its reasons with the worst first, and their keys.
+pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<String>) {
+    let (all, serving) = (snapshot.machines(), snapshot.serving_machines());
+    let down = machines::down(snapshot, &serving);
     let mut reasons = recovery::reasons(snapshot);
     reasons.extend(writes(snapshot));
-    reasons.extend(down.iter().map(|machine| (Health::Warn, machines::reason(machine))));
+    reasons.extend(down.iter().map(|machine| machines::is_down(machine, &all)));
     reasons.extend(stripes(snapshot));
     reasons.extend(stalls::reasons(snapshot));
     reasons.extend(servers::reasons(snapshot, &down));
-    reasons.extend(monitors::reasons(snapshot, &all, &down));
-    reasons.extend(snapshot.backups.clone().map(|why| (Health::Warn, why)));
+    reasons.extend(monitors::reasons(snapshot, &serving, &down));
+    reasons.extend(machines::reasons(snapshot, &all));
+    reasons.extend(snapshot.backups.iter().map(|why| Reason::warn("backups", why)));
     reasons.extend(history::reasons(snapshot));
-    reasons.sort_by_key(|(health, _)| std::cmp::Reverse(*health));
-    let worst = reasons.first().map_or(Health::Ok, |(health, _)| *health);
-    (worst, reasons.into_iter().map(|(_, why)| why).collect())
+    reasons.sort_by_key(|reason| std::cmp::Reverse(reason.health));
+    let worst = reasons.first().map_or(Health::Ok, |reason| reason.health);
+    let keys = reasons.iter().flat_map(Reason::keys).collect();
+    (worst, reasons.into_iter().map(|reason| reason.text).collect(), keys)
 }
 
 /// Why something new is refused, waits, or is less safe than it should be.
 fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     let mut reasons = Vec::new();
     if snapshot.monitors_lack_key {
-        reasons.push((Health::Error, vault::LOCKED.to_owned()));
+        reasons.push(Reason::new(Health::Error, "locked", vault::LOCKED));
     }
     if snapshot.monitors_lack_room {
         let why = "the disks of a majority of the monitors are full: new names and data are refused, deleting works";
-        reasons.push((Health::Error, why.to_owned()));
+        reasons.push(Reason::new(Health::Error, "monitors-full", why));
     }
     // Lent space is expected to be short or absent at times, and other volumes do not depend on it.
     let severity = |class| if class == StorageClass::LENT { Health::Warn } else { Health::Error };
@@ -165,13 +178,14 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
             "the servers{} are full: new data is refused, deleting works and frees space",
             of_class(class)
         );
-        reasons.push((severity(class), why));
+        reasons.push(Reason::new(severity(class), "servers-full", why).about(class.name()));
     }
     let mut less_safe: BTreeMap<(StorageClass, u8), Vec<String>> = BTreeMap::new();
     for Volume { path, entry, .. } in &snapshot.volumes {
         let (domains, parity) = (Domains::of(snapshot, entry.class), entry.width.parity);
         if !entry.takes_writes(domains.expected) {
-            reasons.push((severity(entry.class), waits(path, entry, &domains)));
+            let why = waits(path, entry, &domains);
+            reasons.push(Reason::new(severity(entry.class), "writes-wait", why).about([path]));
         } else if domains.expected <= parity.into() {
             less_safe.entry((entry.class, parity)).or_default().push(path.clone());
         }
@@ -185,7 +199,7 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
             domains.available(),
             domains.remedy(usize::from(parity) + 1),
         );
-        reasons.push((severity(class), why));
+        reasons.push(Reason::new(severity(class), "less-parity", why).about(paths));
     }
     reasons
 }
@@ -288,14 +302,14 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
             "the shards of {} are not confirmed until the servers have scanned their disks",
             counted(snapshot.unconfirmed, "stripe")
         );
-        reasons.push((Health::Warn, why));
+        reasons.push(Reason::warn("unconfirmed", why));
     }
     if unreadable > 0 {
         let why = format!(
             "{} may not be readable, because too many shards are missing or damaged: start the servers that are down; if they are gone for good, `okapifs check` lists the lost files: remove them, or restore them from a backup",
             counted(unreadable, "stripe")
         );
-        reasons.push((Health::Error, why));
+        reasons.push(Reason::new(Health::Error, "unreadable", why));
     }
     if at_risk > 0 {
         let cause = match missing_shards {
@@ -307,10 +321,10 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
         };
         let are = if at_risk == 1 { "is" } else { "are" };
         let why = format!("{at_risk} of {} {are} at risk: {cause}", counted(total, "stripe"));
-        reasons.push((Health::Warn, why));
+        reasons.push(Reason::warn("at-risk", why));
         if snapshot.is_estimate {
             let why = "these figures are upper bounds, and unreadable stripes may not be reported yet, because an exact count takes longer: run `okapifs status` again later";
-            reasons.push((Health::Warn, why.to_owned()));
+            reasons.push(Reason::warn("at-risk", why));
         }
     }
     let presumed = snapshot.servers.iter().filter(|server| server.is_presumed);
@@ -321,7 +335,7 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
             "the monitors have a new leader, and {} {have} yet to report: more shards may be missing than shown",
             listed(&presumed)
         );
-        reasons.push((Health::Warn, why));
+        reasons.push(Reason::warn("new-leader", why));
     }
     let placeless = snapshot.rebuild.map_or(0, |rebuild| rebuild.shards_without_place);
     if placeless > 0 {
@@ -335,7 +349,7 @@ fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
             }
         };
         let why = format!("{} cannot be rebuilt or moved: {remedy}", counted(placeless, "shard"));
-        reasons.push((Health::Warn, why));
+        reasons.push(Reason::warn("no-place", why));
     }
     reasons
 }

@@ -15,23 +15,25 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
         let why = format!(
             "the cluster is read-only, because {ahead} returned with newer changes than the recovered ones: run `okapifs recover` again, which loses nothing"
         );
-        return vec![(Health::Error, why)];
+        return vec![Reason::new(Health::Error, "recovery-ahead", why)];
     }
     if !recovery.is_open {
         let why = format!(
             "the cluster is read-only until most servers follow the recovery, and still waits for {}: start their machines. A reinstalled machine, or any machine if the recovery made a new certificate authority, needs `okapifs join HOST TOKEN [--disk DIR]`. Only if their data disks are lost too, run `okapifs recover --lost NAME`",
             named(&|server| recovery.awaited.contains(&server.status.id))
         );
-        return vec![(Health::Error, why)];
+        return vec![Reason::new(Health::Error, "recovery-waits", why)];
     }
     let mut reasons = Vec::new();
     if !ahead.is_empty() {
-        reasons.push(format!(
+        let why = format!(
             "{ahead} returned with changes that the recovered cluster lacks: `okapifs rescue --metadata` can copy those files out of the servers' directories (docs/recovery.md)"
-        ));
+        );
+        reasons.push(Reason::warn("recovery-ahead", why).about(&recovery.ahead));
     }
     if snapshot.servers.iter().any(|server| server.spares) {
-        reasons.push("the servers keep all shards and metadata backups from before the recovery, so deleting old files frees no space: check your files (okapifs check --data), then run `okapifs server allow-deleting --all`".to_owned());
+        let why = "the servers keep all shards and metadata backups from before the recovery, so deleting old files frees no space: check your files (okapifs check --data), then run `okapifs server allow-deleting --all`";
+        reasons.push(Reason::warn("recovery-keeps", why));
     }
-    reasons.into_iter().map(|why| (Health::Warn, why)).collect()
+    reasons
 }

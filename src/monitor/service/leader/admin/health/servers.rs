@@ -1,7 +1,7 @@
 //! Reports problems of individual servers, taking the state of all other servers into account.
 
 use super::{FAILING_DAYS, FULL_BYTES, Reason, Server, Snapshot, is_nearly_full};
-use crate::types::{Health, ServerDuty, ServerState};
+use crate::types::{ServerDuty, ServerState};
 use crate::wire::admin::{ServerStatus, counted, listed};
 use crate::wire::machines::{Machine, host};
 use crate::wire::metadata::Absence;
@@ -9,38 +9,55 @@ use crate::wire::scan::ScanProgress;
 use crate::wire::servers::{Scrubbed, Usage};
 
 pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason> {
-    let mut reasons: Vec<String> = needed_in_maintenance(snapshot).into_iter().collect();
+    let mut reasons = Vec::from_iter(needed_in_maintenance(snapshot));
     for server in &snapshot.servers {
         let ServerStatus { name, dir, state, deletes, trouble, .. } = &server.status;
         let is_up = *state == ServerState::Up;
         let is_told = down.iter().flat_map(|machine| &machine.servers).any(|one| one.name == *name);
-        reasons.extend(absence(server).filter(|_| !server.is_away && !is_told));
+        let mut warn = |kind, text: String| reasons.push(Reason::warn(kind, text).about([name]));
+        if let Some(text) = absence(server).filter(|_| !server.is_away && !is_told) {
+            warn(kind_of_absence(server), text);
+        }
         if !deletes && !server.spares {
-            reasons.push(format!(
-                "server {name} deletes nothing, because the monitors' metadata has gone back in time, or marks too many of its shards as unused: it may hold the only copy of files that they forgot. Only if no file is missing, run `okapifs server allow-deleting {name}`"
-            ));
+            warn(
+                "not-deleting",
+                format!(
+                    "server {name} deletes nothing, because the monitors' metadata has gone back in time, or marks too many of its shards as unused: it may hold the only copy of files that they forgot. Only if no file is missing, run `okapifs server allow-deleting {name}`"
+                ),
+            );
         }
         if server.status.scan().is_some() {
-            reasons.push(format!(
-                "server {name} is still scanning its disk: it serves reads, and accepts writes when the scan has ended"
-            ));
+            warn(
+                "scanning",
+                format!(
+                    "server {name} is still scanning its disk: it serves reads, and accepts writes when the scan has ended"
+                ),
+            );
         } else if is_up && let Some(trouble) = trouble {
-            reasons.push(format!("server {name} cannot write to its disk ({dir}): {trouble}"));
+            warn(
+                "cannot-write",
+                format!("server {name} cannot write to its disk ({dir}): {trouble}"),
+            );
         }
         let Scrubbed { damaged_lately, damaged_days, .. } = server.status.scrub;
         if damaged_days >= FAILING_DAYS {
-            reasons.push(format!(
-                "the disk of server {name} ({dir}) keeps failing: it lost {} on {damaged_days} of the last 30 days; drain the server (okapifs server drain {name}) and replace the disk",
-                counted(damaged_lately, "shard")
-            ));
+            warn(
+                "disk-failing",
+                format!(
+                    "the disk of server {name} ({dir}) keeps failing: it lost {} on {damaged_days} of the last 30 days; drain the server (okapifs server drain {name}) and replace the disk",
+                    counted(damaged_lately, "shard")
+                ),
+            );
         }
-        reasons.extend(fullness(&server.status).filter(|_| is_up));
+        if let Some((kind, text)) = fullness(&server.status).filter(|_| is_up) {
+            warn(kind, text);
+        }
     }
-    reasons.into_iter().map(|why| (Health::Warn, why)).collect()
+    reasons
 }
 
 /// That a server must not be stopped although it may be: something else is missing since it was said that it would be.
-fn needed_in_maintenance(snapshot: &Snapshot) -> Option<String> {
+fn needed_in_maintenance(snapshot: &Snapshot) -> Option<Reason> {
     let unreadable = snapshot.unreadable_in_maintenance;
     let may_stop = |server: &&Server| {
         let ServerStatus { state, duty, .. } = server.status;
@@ -49,12 +66,22 @@ fn needed_in_maintenance(snapshot: &Snapshot) -> Option<String> {
     let names = snapshot.servers.iter().filter(may_stop);
     let names: Vec<String> = names.map(|server| server.status.name.clone()).collect();
     (unreadable > snapshot.stripes.unreadable && !names.is_empty()).then(|| {
-        format!(
+        let text = format!(
             "{} must not be stopped, though in maintenance: more shards are missing than before, and {} would become unreadable",
             listed(&names),
             counted(unreadable, "stripe")
-        )
+        );
+Reason::warn("must-not-stop", text).about(&names)
     })
+}
+
+fn kind_of_absence(server: &Server) -> &'static str {
+    match (server.status.state, server.status.duty) {
+        _ if server.absence == Some(Absence::Lost) => "server-lost",
+        (_, ServerDuty::Maintenance) => "server-maintenance",
+        (ServerState::Up, _) => "server-empty",
+        _ => "server-down",
+    }
 }
 
 /// Why a server is not there, or is about to go, and what to do.
@@ -96,7 +123,7 @@ fn absence(server: &Server) -> Option<String> {
             };
             let start = match &server.absence {
                 Some(Absence::DiskAway(disk)) => format!(
-                    "its disk is missing; mount it ({disk}), or add another (okapifs server add --disk)"
+                    "its disk is missing; mount it ({disk}). If it is now at another path or in another machine, or was replaced, run `okapifs server add --disk DIR` there"
                 ),
                 Some(Absence::Failing(why)) => {
                     format!("its agent keeps restarting it, but {why}; fix that")
@@ -124,14 +151,15 @@ fn absence(server: &Server) -> Option<String> {
 }
 
 /// That a server has little room or none, and what helps.
-fn fullness(server: &ServerStatus) -> Option<String> {
+fn fullness(server: &ServerStatus) -> Option<(&'static str, String)> {
     let ServerStatus { name, used_bytes, capacity_bytes, .. } = server;
     let usage = Usage { used_bytes: *used_bytes, capacity_bytes: *capacity_bytes };
     if usage.room_bytes() < FULL_BYTES {
-        return Some(format!(
+        let text = format!(
             "server {name} is full: its remaining space is reserved for rebuilding; delete files, or add a server"
-        ));
+        );
+        return Some(("server-full", text));
     }
-    is_nearly_full(usage)
-        .then(|| format!("server {name} is nearly full: delete files, or add a server"))
+    let text = format!("server {name} is nearly full: delete files, or add a server");
+    is_nearly_full(usage).then_some(("server-nearly-full", text))
 }

@@ -2,7 +2,7 @@
 
 use super::{Reason, Snapshot, takes_data};
 use crate::monitor::service::leader::state::rebuild::Stall;
-use crate::types::{Health, ServerId};
+use crate::types::ServerId;
 
 pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
     if snapshot.stripes.at_risk == 0 && snapshot.rebuild.is_none() {
@@ -19,7 +19,8 @@ pub(super) fn reasons(snapshot: &Snapshot) -> Vec<Reason> {
             Stall::StaleCopy => "it has not yet deleted its earlier copies of them; start any server that is down, or add one".to_owned(),
             Stall::Failure => "its attempts keep failing; check its log, and that it can reach the other servers".to_owned(),
         };
-        Some((Health::Warn, format!("shards cannot be rebuilt on server {name}: {why}")))
+        let text = format!("shards cannot be rebuilt on server {name}: {why}");
+        Some(Reason::warn("rebuild-stuck", text).about([name]))
     };
     snapshot.stalls.iter().filter_map(reason).collect()
 }

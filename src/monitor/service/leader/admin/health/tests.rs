@@ -13,7 +13,6 @@ fn number(machine: &str) -> u8 {
 fn server(name: &str) -> Server {
     Server {
         status: samples::server(name, number(name)),
-        node: format!("node-{name}"),
         absence: None,
         is_presumed: false,
         is_away: false,
@@ -21,9 +20,8 @@ fn server(name: &str) -> Server {
     }
 }
 
-fn monitor(name: &str, node: &str) -> Monitor {
-    let status = samples::monitor(&format!("monitor-{name}"), number(node));
-    Monitor { status, node: format!("node-{node}") }
+fn monitor(name: &str, node: &str) -> MonitorStatus {
+    samples::monitor(&format!("monitor-{name}"), number(node))
 }
 
 fn start_scan(server: &mut Server) {
@@ -33,7 +31,7 @@ fn start_scan(server: &mut Server) {
 
 fn switch_off_b(now: &mut Snapshot) {
     now.servers[1].status.state = ServerState::Down;
-    now.monitors[1].status.state = ServerState::Down;
+    now.monitors[1].state = ServerState::Down;
 }
 
 fn lose_a(now: &mut Snapshot, shards_left: u64) {
@@ -227,14 +225,14 @@ const CASES: &[Case] = &[
     ),
     (
         "an agent is dead",
-        |now| now.without_agent = ["node-b".to_owned()].into(),
+        |now| now.without_agent = ["192.0.2.2".to_owned()].into(),
         Health::Warn,
         &["the agent of b and monitor-b does not answer"],
     ),
     (
         "a machine is off, agent and all",
         |now| {
-            now.without_agent = ["node-b".to_owned()].into();
+            now.without_agent = ["192.0.2.2".to_owned()].into();
             switch_off_b(now);
         },
         Health::Warn,
@@ -254,7 +252,7 @@ const CASES: &[Case] = &[
     ),
     (
         "a monitor is dead on a machine that runs",
-        |now| now.monitors[1].status.state = ServerState::Down,
+        |now| now.monitors[1].state = ServerState::Down,
         Health::Warn,
         &[
             "no other monitor may fail",
@@ -294,7 +292,7 @@ const CASES: &[Case] = &[
         |now| {
             now.servers.truncate(2);
             now.monitors.truncate(2);
-            now.monitors[1].status.role = MonitorRole::Learner;
+            now.monitors[1].role = MonitorRole::Learner;
         },
         Health::Warn,
         &[
@@ -313,11 +311,9 @@ const CASES: &[Case] = &[
         "everything is on one machine, as `okapifs up` has it",
         |now| {
             for server in &mut now.servers {
-                server.node.clear();
                 server.status.address = "192.0.2.1:7002".to_owned();
             }
             now.monitors.truncate(1);
-            now.monitors[0].node.clear();
         },
         Health::Ok,
         &[],
@@ -329,7 +325,7 @@ fn what_is_wrong_is_said_all_of_it_and_the_worst_first() {
     for (what, happens, health, expected) in CASES {
         let mut now = well();
         happens(&mut now);
-        let (worst, reasons) = judge(&now);
+        let (worst, reasons, _) = judge(&now);
         let are_said = reasons.iter().zip(*expected).all(|(said, begins)| said.starts_with(begins));
         assert!(
             worst == *health && reasons.len() == expected.len() && are_said,
@@ -346,7 +342,7 @@ fn a_machine_is_needed_when_it_has_the_majority_of_the_monitors() {
     let mut now = well();
     assert_eq!(beside(&now, &["a"]), [""; 0]);
     assert_eq!(beside(&now, &["a", "b"]), ["monitor-a", "monitor-b"]);
-    now.monitors[2].status.state = ServerState::Down;
+    now.monitors[2].state = ServerState::Down;
     assert_eq!(beside(&now, &["a"]), ["monitor-a"], "another is away already");
     assert_eq!(to_spare(&now.monitors), 0);
     now.monitors.truncate(1);
@@ -357,28 +353,35 @@ fn a_machine_is_needed_when_it_has_the_majority_of_the_monitors() {
 #[test]
 fn a_successor_is_placed_on_a_machine_without_a_vote() {
     let mut now = well();
-    now.monitors[1].status.state = ServerState::Down;
+    now.monitors[1].state = ServerState::Down;
     now.servers.extend(["d", "e"].map(server));
     now.servers[4].status.duty = ServerDuty::Drain;
     let advice = |now: &Snapshot| judge(now).1.join("\n");
     assert!(advice(&now).contains("replace monitor-b` on host2 or host4"), "{}", advice(&now));
     now.monitors.push(monitor("d", "d"));
-    now.monitors[3].status.role = MonitorRole::Learner;
+    now.monitors[3].role = MonitorRole::Learner;
     assert!(advice(&now).contains("remove monitor-b`, and monitor-d takes"), "{}", advice(&now));
 }
 
 #[test]
-fn machines_are_told_apart_despite_cloned_ids_and_second_addresses() {
-    let mut cloned = well();
-    cloned.monitors.truncate(1);
-    cloned.monitors[0].node.clear();
-    cloned.servers.iter_mut().for_each(|server| server.node.clear());
-    assert!(judge(&cloned).1[0].ends_with("`okapifs monitor add` on host2 and host3"));
-    assert_eq!(needed_beside(&cloned, &["a".to_owned()]), ["monitor-a"]);
-    assert_eq!(needed_beside(&cloned, &["b".to_owned()]), [""; 0]);
+fn machines_are_told_apart_despite_reused_and_second_addresses() {
+    let mut now = well();
+    now.monitors.truncate(1);
+    now.registry = samples::registry(&[("host1", &["a", "monitor-a"]), ("host2", &["b"])]);
+    now.servers[0].status.address = "198.51.100.1:7002".to_owned();
+    now.servers[1].status.address = "192.0.2.1:7002".to_owned();
+    assert!(judge(&now).1[0].ends_with("`okapifs monitor add` on host2 and host3"));
+    assert_eq!(needed_beside(&now, &["a".to_owned()]), ["monitor-a"]);
+    assert_eq!(needed_beside(&now, &["b".to_owned()]), [""; 0]);
+}
 
-    let mut forwarded = well();
-    forwarded.monitors.truncate(1);
-    forwarded.servers[0].status.address = "198.51.100.1:7002".to_owned();
-    assert_eq!(needed_beside(&forwarded, &["a".to_owned()]), ["monitor-a"]);
+#[test]
+fn the_keys_change_with_a_new_problem_but_not_with_a_count() {
+    let mut now = well();
+    (now.stripes.at_risk, now.servers[0].status.used_bytes) = (9, 86 << 30);
+    let before = judge(&now);
+    now.stripes.at_risk = 1;
+    assert!(judge(&now).1 != before.1 && judge(&now).2 == before.2);
+    now.servers[1].status.used_bytes = 86 << 30;
+    assert_eq!(judge(&now).2.difference(&before.2).count(), 1);
 }

@@ -262,6 +262,21 @@ impl Servers {
         }
     }
 
+    /// Stops all use of a server whose certificate was revoked, although it may still answer.
+    pub(crate) fn revoked(&mut self, id: ServerId) {
+        if let Some(server) = self.servers.get_mut(&id) {
+            (server.given_up, server.goodbye) = (true, None);
+            server.set_state(ServerState::Down, &mut self.revisions);
+            self.revisions.bump(Outdated::Losses);
+        }
+    }
+
+    /// Returns the time of a server's last heartbeat, if it counts as up.
+    pub(crate) fn last_heard(&self, id: ServerId) -> Option<Duration> {
+        let server = self.servers.get(&id)?;
+        (server.entry.state == ServerState::Up).then_some(server.heartbeat)
+    }
+
     /// Servers that are still waited for and have been silent for so long (`None`: that does not count), or will never
     /// come back.
     pub(crate) fn silent_for(

@@ -1,0 +1,110 @@
+//! Moves servers to this node with their data, when their disk comes from another path or machine.
+//!
+//! The monitors record the move before the server is linked into the node. From then on, removing its
+//! old machine leaves it alone, and an interrupted move can be repeated.
+
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+
+use super::disks::{self, DiskServer, Readmitted};
+use super::{new_server, ports};
+use crate::admin::agent_link::AgentLink;
+use crate::admin::fleet::Fleet;
+use crate::admin::{self, Admin, unexpected};
+use crate::agent::stages::Role;
+use crate::config::node_dir::NodeDir;
+use crate::config::{ConfigFile, ServerFile, find};
+use crate::text::print;
+use crate::types::level::MACHINES_LEVEL;
+use crate::types::{ServerDuty, ServerState};
+use crate::wire::machines::host;
+use crate::wire::metadata::{Refusal, Request, Response};
+
+/// Moves the servers on `disk` into the node. Returns false if the disk has none to move.
+pub(crate) fn take_in(dir: &NodeDir, disk: &Path, listen: Option<&str>) -> anyhow::Result<bool> {
+    let cluster = find::configured(&dir.client())?;
+    let mut found = disks::servers_on(disk)?;
+    found.retain(|server| {
+        let (theirs, ours) = (&server.credentials, &cluster.credentials);
+        // A disk that was away during a recovery needs a certificate of the new authority.
+        let is_at_home = server.is_in(dir) && theirs.authority() == ours.authority();
+        theirs.identity().cluster == ours.identity().cluster && !is_at_home
+    });
+    if found.is_empty() {
+        return Ok(false);
+    }
+    ensure!(
+        listen.is_none() || found.len() == 1,
+        "{} has several servers: omit --listen, or name one server's directory",
+        disk.display()
+    );
+    admin::run(&cluster, async |admin| {
+        for server in &found {
+            move_here(admin, dir, server, listen, cluster.monitors.clone()).await?;
+        }
+        match AgentLink::connect(dir).await? {
+            Some(agent) => agent.refresh().await?,
+            None => print::line(format_args!("next: okapifs agent {}", dir.root().display())),
+        }
+        Ok(true)
+    })
+}
+
+async fn move_here(
+    admin: &Admin,
+    dir: &NodeDir,
+    server: &DiskServer,
+    listen: Option<&str>,
+    monitors: Vec<String>,
+) -> anyhow::Result<()> {
+    let (fleet, name) = (Fleet::of(admin).await?, server.name());
+    let known = fleet.status.servers.iter().find(|one| one.name == name);
+    // From level 5 on, the monitors check this themselves.
+    let is_up = admin.level() < MACHINES_LEVEL
+        && known.with_context(|| removed(server))?.state == ServerState::Up;
+    ensure!(
+        !is_up && !server.is_running(),
+        "{name} is running, and a server must not run twice: stop it, then run this command again"
+    );
+    server.refuse_second_directory(dir)?;
+    let (file, port) = (ServerFile::load(&server.home)?, ports::next_in_row(dir, Role::Server)?);
+    let was_here = dir.of(name).is_symlink() && host(&file.listen) == host(port.address());
+    let listen = listen.unwrap_or(if was_here { &file.listen } else { port.address() }).to_owned();
+    claim(admin, server).await?;
+    if let Some(domain) = new_server::known_domain(&fleet, name) {
+        ServerFile { domain, ..file }.save(&server.home)?;
+    }
+    server.attach(dir, listen, monitors)?;
+    print::line(format_args!("{name} has moved to {}, with its data", server.home.display()));
+    if known.is_some_and(|known| known.duty == ServerDuty::Drain) {
+        print::note(format_args!(
+            "it is being drained: `okapifs server drain {name} --undo` ends that"
+        ));
+    }
+    Ok(())
+}
+
+/// Has the monitors record that the server is on this machine, if their level allows.
+pub(super) async fn claim(admin: &Admin, server: &DiskServer) -> anyhow::Result<()> {
+    if admin.level() < MACHINES_LEVEL {
+        return Ok(());
+    }
+    let (name, request) = (server.name().to_owned(), server.credentials.request()?);
+    match admin.call(&Request::MoveServer { name, request }).await {
+        Ok(Response::Readmitted(enrolled, notice)) => {
+            Readmitted { enrolled, notice }.save(&server.home)
+        }
+        Ok(_) => Err(unexpected()),
+        Err(error) if error.downcast_ref() == Some(&Refusal::Revoked) => bail!(removed(server)),
+        Err(error) => Err(error),
+    }
+}
+
+fn removed(server: &DiskServer) -> String {
+    format!(
+        "{} was removed from the cluster, and cannot return: remove {} or name another directory, to get a new server on that disk",
+        server.name(),
+        server.home.display()
+    )
+}
