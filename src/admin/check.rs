@@ -71,7 +71,8 @@ impl Check {
     pub(crate) async fn begin(cluster: &find::Cluster, deep: bool) -> anyhow::Result<Self> {
         let admin = Admin::connect(cluster).await?;
         wait_for_scans(&admin).await?;
-        let servers = Servers::new(cluster.credentials.clone(), admin.placement().await?, deep);
+        let mut servers = Servers::new(cluster.credentials.clone(), admin.placement().await?, deep);
+        servers.connect_all(&admin).await?;
         Ok(Self {
             admin,
             servers,

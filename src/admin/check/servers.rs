@@ -64,7 +64,20 @@ impl Servers {
         admin: &Admin,
         stripes: impl Iterator<Item = &'a StripeRecord>,
     ) -> anyhow::Result<HashMap<(ServerId, ShardId), Verdict>> {
-        let mut wanted = shards_by_server(stripes);
+        self.collect(admin, shards_by_server(stripes)).await
+    }
+
+    /// Connects to all servers, so that the unreachable ones are named before the long passes.
+    pub(super) async fn connect_all(&mut self, admin: &Admin) -> anyhow::Result<()> {
+        let nothing = self.placement.servers.iter().map(|server| (server.id, Vec::new())).collect();
+        self.collect(admin, nothing).await.map(drop)
+    }
+
+    async fn collect(
+        &mut self,
+        admin: &Admin,
+        mut wanted: BTreeMap<ServerId, Vec<ShardId>>,
+    ) -> anyhow::Result<HashMap<(ServerId, ShardId), Verdict>> {
         wanted.retain(|server, _| self.silent.get(server).is_none_or(|at| *at <= Instant::now()));
         let answered_before = BTreeSet::from_iter(self.links.keys().copied());
         let (mut all, mut deadline) = (HashMap::new(), None);
