@@ -119,7 +119,7 @@ impl Add {
     }
 
     fn refuse_crowding(&self, fleet: &Fleet, replaced: Option<&str>) -> anyhow::Result<()> {
-        match machines::crowding(fleet, replaced) {
+        match machines::crowding(fleet, self.listen.as_deref(), replaced) {
             Some(why) if !self.force => bail!("{why}, or add --force"),
             _ => Ok(()),
         }

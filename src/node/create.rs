@@ -195,7 +195,7 @@ pub(crate) fn refuse_unless_empty(dir: &Path) -> anyhow::Result<()> {
         fs::read_dir(dir).with_context(|| format!("{} cannot be read", dir.display()))?;
     if dir.join(AGENT).join(AgentFile::NAME).exists() {
         bail!(
-            "this machine is a member of a cluster already (see {}): `okapifs status` shows it; to leave it, see `okapifs server drain`, then remove that directory",
+            "this machine is a member of a cluster already (see {}): to leave it, run `okapifs machine remove` on another machine; once it is removed, run `okapifs down` with that directory, and move the directory away",
             dir.display()
         );
     }

@@ -1,9 +1,10 @@
 //! Finds the servers on data disks that come from another path or machine, and links them into a node.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
 use super::new_server;
 use crate::agent::stages::Role;
@@ -37,6 +38,24 @@ pub(crate) fn servers_on(disk: &Path) -> anyhow::Result<Vec<DiskServer>> {
     homes.into_iter().map(server).collect()
 }
 
+/// Fails if two directories hold the same server, because one of them may be outdated.
+pub(crate) fn refuse_copies<'a>(
+    all: impl IntoIterator<Item = &'a DiskServer>,
+) -> anyhow::Result<()> {
+    let mut homes = BTreeMap::new();
+    for server in all {
+        if let Some(other) = homes.insert(server.name(), &server.home) {
+            bail!(
+                "both {} and {} hold {}: name only the one that has run last",
+                other.display(),
+                server.home.display(),
+                server.name()
+            );
+        }
+    }
+    Ok(())
+}
+
 impl DiskServer {
     pub(crate) fn name(&self) -> &str {
         &self.credentials.identity().name
@@ -56,7 +75,7 @@ impl DiskServer {
     pub(crate) fn refuse_second_directory(&self, dir: &NodeDir) -> anyhow::Result<()> {
         let link = dir.of(self.name());
         ensure!(
-            link.is_symlink() || !link.exists(),
+            link.is_symlink() || !link.exists() || self.is_in(dir),
             "{} exists already: remove it if {} is that server's directory",
             link.display(),
             self.home.display()
@@ -77,6 +96,9 @@ impl DiskServer {
         let domain = new_server::domain_beside(dir, self.name())?.unwrap_or(old.domain);
         let advertise = old.advertise.filter(|_| old.listen == listen);
         ServerFile { listen, advertise, domain, monitors, ..old }.save(&self.home)?;
+        if self.is_in(dir) {
+            return Ok(());
+        }
         remove_if_exists(&link)?;
         std::os::unix::fs::symlink(&self.home, &link)
             .with_context(|| format!("{} cannot be created", link.display()))

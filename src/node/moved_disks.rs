@@ -14,7 +14,7 @@ use crate::admin::fleet::Fleet;
 use crate::admin::{self, Admin, unexpected};
 use crate::agent::stages::Role;
 use crate::config::node_dir::NodeDir;
-use crate::config::{ConfigFile, ServerFile, find};
+use crate::config::{AgentFile, ConfigFile, ServerFile, find};
 use crate::text::print;
 use crate::types::level::MACHINES_LEVEL;
 use crate::types::{ServerDuty, ServerState};
@@ -25,10 +25,14 @@ use crate::wire::metadata::{Refusal, Request, Response};
 pub(crate) fn take_in(dir: &NodeDir, disk: &Path, listen: Option<&str>) -> anyhow::Result<bool> {
     let cluster = find::configured(&dir.client())?;
     let mut found = disks::servers_on(disk)?;
+    let agent = AgentFile::load(&dir.agent())?.listen;
     found.retain(|server| {
         let (theirs, ours) = (&server.credentials, &cluster.credentials);
-        // A disk that was away during a recovery needs a certificate of the new authority.
-        let is_at_home = server.is_in(dir) && theirs.authority() == ours.authority();
+        // A disk may return to its old link with another machine's address, or after a recovery with a
+        // certificate of the old authority.
+        let has_address =
+            ServerFile::load(&server.home).is_ok_and(|it| host(&it.listen) == host(&agent));
+        let is_at_home = server.is_in(dir) && has_address && theirs.authority() == ours.authority();
         theirs.identity().cluster == ours.identity().cluster && !is_at_home
     });
     if found.is_empty() {
@@ -39,6 +43,7 @@ pub(crate) fn take_in(dir: &NodeDir, disk: &Path, listen: Option<&str>) -> anyho
         "{} has several servers: omit --listen, or name one server's directory",
         disk.display()
     );
+    disks::refuse_copies(&found)?;
     admin::run(&cluster, async |admin| {
         for server in &found {
             move_here(admin, dir, server, listen, cluster.monitors.clone()).await?;

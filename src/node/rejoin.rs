@@ -76,6 +76,7 @@ pub(crate) fn sort_disks(monitor: &str, token: &Token, given: &[PathBuf]) -> any
         }
         sorted.fresh.extend((sorted.returning.len() == before).then(|| disk.clone()));
     }
+    disks::refuse_copies(sorted.returning.iter().map(|(server, _)| server))?;
     Ok(sorted)
 }
 

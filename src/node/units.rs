@@ -155,7 +155,8 @@ fn sentence(error: anyhow::Error) -> String {
 fn launch(dir: &NodeDir, unit: &Unit) -> anyhow::Result<Launch> {
     match (unit.role == Role::Server).then(|| absence(dir, &unit.name)).flatten() {
         Some(Absence::DiskAway(disk)) => bail!(
-            "its disk is missing: mount it ({disk}), or name its new path with `okapifs server add --disk DIR`"
+            "its disk is missing: mount it ({disk}), or name its new path with `okapifs server add --disk DIR`. If it has moved to another machine, remove {}",
+            dir.of(&unit.name).display()
         ),
         Some(_) => bail!("its directory {} is missing", dir.of(&unit.name).display()),
         None => {}

@@ -21,6 +21,8 @@ pub(crate) struct Machine<'a> {
     pub(crate) id: &'a str,
     /// The name in messages and tables.
     pub(crate) name: &'a str,
+    /// `pc` for the ID `pc-2`, if `pc` was taken and no agent has reported the host name.
+    requested_name: Option<&'a str>,
     /// Its address without a port; empty if it has no server or monitor.
     pub(crate) host: &'a str,
     pub(crate) entry: Option<&'a Entry>,
@@ -69,6 +71,15 @@ pub(crate) fn machine_names<'a>(
     domains.into_iter().filter_map(own).collect()
 }
 
+fn is_number(text: &str) -> bool {
+    text.parse::<u32>().is_ok()
+}
+
+/// Removes the number that the monitors append to a name that is taken.
+fn without_number(name: &str) -> Option<&str> {
+    name.rsplit_once('-').filter(|(_, end)| is_number(end)).map(|(stem, _)| stem)
+}
+
 /// Assigns members to machines, servers first.
 struct Grouping<'a> {
     registry: &'a Registry,
@@ -95,10 +106,8 @@ impl<'a> Grouping<'a> {
     /// and the first machine for `server-1`.
     fn candidates(&self, member: &'a str) -> Vec<&'a str> {
         let Some((_, rest)) = member.split_once('-') else { return Vec::new() };
-        let is_number = |text: &str| text.parse::<u32>().is_ok();
-        let stem = rest.rsplit_once('-').filter(|(_, end)| is_number(end)).map(|(stem, _)| stem);
         let first = rest.split('-').all(is_number).then_some(FIRST_MACHINE);
-        let all = [Some(rest), stem, first].into_iter().flatten();
+        let all = [Some(rest), without_number(rest), first].into_iter().flatten();
         all.filter(|id| self.machines.contains_key(id)).collect()
     }
 
@@ -107,8 +116,8 @@ impl<'a> Grouping<'a> {
         let is_up = server.state == ServerState::Up;
         let described = self.registry.described.get(&server.id).map(Option::as_deref);
         match (self.recorded.get(&*server.name), described, &self.candidates(&server.name)[..]) {
-            // Its directory was moved by hand, and its new agent has not reported that yet.
-            (Some(id), Some(Some(other)), _) => (id, is_up && *id != other),
+            // If the two disagree, its directory was moved by hand.
+            (Some(id), Some(own), _) if !server.is_lent() => (id, is_up && Some(*id) != own),
             (Some(&id), ..) | (None, Some(Some(id)), _) => (id, false),
             // The monitors name a lent server after the client that enrolls it.
             (None, _, [id, more @ ..]) if server.is_lent() => (id, !more.is_empty()),
@@ -119,10 +128,12 @@ impl<'a> Grouping<'a> {
 
     /// Returns a monitor's machine, and whether that is doubtful.
     fn owner_of_monitor(&self, monitor: &'a MonitorStatus) -> (&'a str, bool) {
-        if let Some(id) = self.recorded.get(&*monitor.name) {
-            return (id, false);
-        }
         let (at, is_up) = (host(&monitor.address), monitor.state == ServerState::Up);
+        // One machine may have enrolled a monitor that another runs without an agent.
+        let is_outside = self.machines.get(at).is_some_and(|other| other.is_up());
+        if let Some(id) = self.recorded.get(&*monitor.name) {
+            return (id, is_up && is_outside);
+        }
         let candidates = self.candidates(&monitor.name);
         // Two processes that run at one address at the same time are on one machine.
         let is_beside = |id: &&&str| {
@@ -155,7 +166,9 @@ impl<'a> Grouping<'a> {
                 FIRST_MACHINE => domain.or(machine.host_name()).or(machine.addresses().next()),
                 _ => domain.filter(is_own),
             };
-            Machine { host, name: name.unwrap_or(machine.id), ..machine.clone() }
+            let requested_name = without_number(machine.id)
+                .filter(|stem| machine.host_name().is_none() && self.machines.contains_key(stem));
+            Machine { host, name: name.unwrap_or(machine.id), requested_name, ..machine.clone() }
         };
         let mut machines = Vec::from_iter(all().filter(|one| !one.id.is_empty()).map(named));
         machines.sort_by_key(|machine| (machine.host.is_empty(), machine.host));
@@ -234,7 +247,11 @@ impl<'a> Machine<'a> {
     pub(crate) fn names(&self) -> impl Iterator<Item = &'a str> {
         // A node's client configuration may have been copied to other hosts.
         let mounts = self.mounts.iter().filter(|_| !self.serves()).map(|mount| &*mount.host);
-        [self.id, self.name].into_iter().chain(self.host_name()).chain(mounts)
+        [self.id, self.name]
+            .into_iter()
+            .chain(self.host_name())
+            .chain(self.requested_name)
+            .chain(mounts)
     }
 
     /// Returns everything by which a user may refer to it.

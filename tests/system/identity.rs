@@ -242,9 +242,20 @@ fn disks_move_to_a_new_machine_with_their_data() {
     let shards = || shell(&dir, "find ?/server-*/shards -type f -printf '%i %f\n' | sort");
     let before = shards();
 
+    let refused = text(&room.run("machine remove three --yes"));
+    assert!(
+        refused.contains("add a machine") && room.members().contains("monitor-three"),
+        "{refused}"
+    );
+    room.done("server drain three --undo");
+
     room.kill("three");
     room.wait_until_said("status", "okapifs machine remove three");
-    shell(&dir, "mv a c; mv b d");
+    shell(&dir, "mv a c; mv b d; cp -a c copy");
+    let token = room.done("token new --role node");
+    let refused =
+        text(&room.run(&format!("join 10.77.7.1 {token} --dir four --disk c --disk copy")));
+    assert!(refused.contains("hold server-three"), "{refused}");
     room.join("four", (4, "four"), "--disk c --disk d");
     room.done("machine remove id:three --yes");
     room.wait_until_said("status", "any 1 of 3 machines");
@@ -275,4 +286,15 @@ fn disks_move_to_a_new_machine_with_their_data() {
     success(&mut room.on("two", "server add --disk e"));
     room.wait_until_said("server list", "10.77.7.2:7004  two");
     assert!(fs::read_dir(dir.join("e")).expect("listed").count() == 1, "a second server was made");
+
+    room.start("four");
+    success(&mut room.on("two", "down two"));
+    shell(&dir, "mv e c");
+    wait_until("the disk returns to its old link", SLOW, || {
+        let output = room.on("four", "server add --disk c").output().expect("run");
+        output.status.success().then_some(()).ok_or(text(&output))
+    });
+    room.start("two");
+    room.wait_until_known("four");
+    assert_eq!(room.done("server list").matches("10.77.7.4:").count(), 2);
 }

@@ -380,8 +380,8 @@ fn a_reinstalled_machine_keeps_its_data() {
     machines.wait_until_said(1, "is down or cut off");
 
     return_with_disk(&mut machines, 3);
-    machines.wait_until_said(3, "okapifs monitor replace monitor-host3");
-    machines.have_done(3, &["monitor", "replace", "monitor-host3"]);
+    machines.wait_until_said(3, "okapifs machine remove id:host3");
+    machines.have_done(3, &["machine", "remove", "id:host3", "--yes"]);
     wait_for_members(&machines, 3, 3);
     let (after, events) = (inodes(), machines.have_done(1, &["events"]));
     assert!(!before.is_empty() && before.lines().all(|shard| after.contains(shard)), "{after}");

@@ -93,7 +93,7 @@ fn a_stolen_machine_loses_its_tokens_and_its_lent_server() {
     lend(&cluster);
 
     let said = text(&cluster.okapifs(&["machine", "remove", "laptop", "--stolen", "--yes"]));
-    for words in ["id:friend and id:stranger", "Its disks may hold", "removed lent-laptop"] {
+    for words in ["id:friend and id:stranger", "the files in /v,", "removed lent-laptop"] {
         assert!(said.contains(words), "{words}: {said}");
     }
     for token in [used, created] {
@@ -108,6 +108,8 @@ fn a_lender_and_an_absent_disk_return_under_a_new_authority() {
     shell(&laptop, "echo lent > v/file; sync v/file");
     cluster.have_done(&["up", &root, "--servers", "4", "--detach"]);
     success(Command::new(OKAPIFS).arg("umount").arg(&laptop));
+    // This waits for the metadata backups.
+    cluster.have_done(&["client", "set", "laptop", "--rw"]);
     cluster.down();
     shell(
         &scratch,

@@ -13,7 +13,7 @@ use super::fleet::Fleet;
 use crate::env::system::node;
 use crate::types::{ServerDuty, ServerState};
 use crate::wire::admin::{MonitorStatus, ServerStatus, any_of, listed};
-use crate::wire::machines::{ID_PREFIX, Liveness, Machine};
+use crate::wire::machines::{ID_PREFIX, Liveness, Machine, host};
 
 /// The one machine that a destructive command applies to.
 #[derive(Debug)]
@@ -294,9 +294,15 @@ pub(crate) fn client_to_revoke<'a>(
 }
 
 /// Says why a new monitor on this machine would make the cluster depend on it, if it would.
-pub(crate) fn crowding(fleet: &Fleet, replaced: Option<&str>) -> Option<String> {
+/// `listen` may be the address of another host, to which the user will move the monitor's directory.
+pub(crate) fn crowding(
+    fleet: &Fleet,
+    listen: Option<&str>,
+    replaced: Option<&str>,
+) -> Option<String> {
     let machines = fleet.serving();
-    let here = machines.iter().find(|machine| machine.id == fleet.own_id)?;
+    let found = listen.map_or_else(|| machines.clone(), |address| matching(fleet, host(address)));
+    let here = found.iter().find(|machine| machine.id == fleet.own_id)?;
     let others = Vec::from_iter(here.monitors.iter().map(|one| &*one.name));
     if machines.len() < 2 || others.is_empty() || replaced.is_some_and(|it| others.contains(&it)) {
         return None;

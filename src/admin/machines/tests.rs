@@ -168,15 +168,27 @@ fn a_member_whose_machine_is_a_guess_is_removed_only_by_its_name() {
 }
 
 #[test]
+fn a_laptop_that_is_switched_off_still_has_its_host_name() {
+    for is_revoked in [false, true] {
+        let mut fleet = three_machines();
+        fleet.registry.machines.insert("pc".to_owned(), Entry { is_revoked, ..Entry::default() });
+        target(&fleet, "pc", true).expect("there is only one");
+        fleet.registry.machines.insert("pc-2".to_owned(), Entry::default());
+        assert!(target(&fleet, "pc", true).is_err() && target(&fleet, "pc", false).is_err());
+    }
+}
+
+#[test]
 fn a_new_monitor_does_not_crowd_a_machine() {
     let (mut fleet, old) = (three_machines(), Some("monitor-1"));
-    assert!(crowding(&fleet, old).is_some_and(|why| why.contains("Add a machine")));
-    assert_eq!(crowding(&fleet, None), None, "five monitors on three machines");
-    assert_eq!(crowding(&fleet, Some("monitor-host2")), None);
+    assert!(crowding(&fleet, None, old).is_some_and(|why| why.contains("Add a machine")));
+    assert_eq!(crowding(&fleet, None, None), None, "five monitors on three machines");
+    assert_eq!(crowding(&fleet, None, Some("monitor-host2")), None);
+    assert_eq!(crowding(&fleet, Some("192.0.2.9:7001"), old), None, "it is for another host");
     join(&mut fleet, 4, "host4");
     fleet.status.monitors.pop();
-    assert!(crowding(&fleet, None).is_some_and(|why| why.ends_with("on host4")));
+    assert!(crowding(&fleet, None, None).is_some_and(|why| why.ends_with("on host4")));
     readdress(&mut fleet, 1, 4);
     fleet.own_id = "host4".to_owned();
-    assert_eq!(crowding(&fleet, None), None, "another machine has had its address");
+    assert_eq!(crowding(&fleet, None, None), None, "another machine has had its address");
 }

@@ -7,8 +7,10 @@ use crate::admin::fleet::Fleet;
 use crate::admin::volumes::Volume;
 use crate::admin::{Admin, tokens};
 use crate::env::clock::{Clock, SystemClock};
+use crate::types::StorageClass;
 use crate::types::level::MACHINES_LEVEL;
 use crate::wire::admin::listed;
+use crate::wire::lending;
 use crate::wire::machines::ID_PREFIX;
 use crate::wire::registry::{FIRST_MACHINE, Registry};
 
@@ -29,20 +31,25 @@ pub(super) async fn list(admin: &Admin, id: &str, held: &Inventory) -> anyhow::R
     let (fleet, volumes) = (Fleet::of(admin).await?, Volume::all(admin).await?);
     let facts = fleet.registry.machines.get(id).map(|it| it.facts.clone()).unwrap_or_default();
     // Earlier commands may have removed its members.
-    let had_server = !servers.is_empty() || !facts.former_labels.is_empty();
+    let had =
+        |prefix: &str| servers.iter().chain(&facts.former_labels).any(|it| it.starts_with(prefix));
+    let (had_server, has_lent) = (had("server-"), had(lending::PREFIX));
     let had_monitor =
         !monitors.is_empty() || facts.members.iter().any(|it| it.starts_with("monitor-"));
     let is_admin = client.as_ref().is_some_and(|client| client.policy.admin);
-    let plain = volumes.iter().filter(|volume| volume.sealing().is_none());
+    let plain = volumes.iter().filter(|volume| {
+        let is_lent = volume.status.class == StorageClass::LENT.name();
+        volume.sealing().is_none() && if is_lent { has_lent } else { had_server }
+    });
     let plain = Vec::from_iter(plain.map(|volume| volume.status.path.as_str()));
-    let is_any_encrypted = plain.len() < volumes.len();
+    let is_any_encrypted = volumes.iter().any(|volume| volume.sealing().is_some());
 
     let mut lines =
         vec!["Whatever was in its memory, and the data that its mounts had parked.".to_owned()];
     let mut add = |applies: bool, line: &str| lines.extend(applies.then(|| line.to_owned()));
     let paths = listed(&plain);
     add(
-        had_server && !plain.is_empty(),
+        !plain.is_empty(),
         &format!("Its disks may hold parts of the files in {paths}, which are not encrypted."),
     );
     add(

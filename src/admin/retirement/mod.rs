@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the command waits for a step that makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long it waits once the monitors say that the remaining shards have no other place.
+/// How long it waits once the monitors say that the remaining shards have no other place, or no source.
 const PLACELESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Retirement<'a> {
@@ -88,11 +88,9 @@ impl<'a> Retirement<'a> {
         if held.liveness == Liveness::Dead {
             self.retire_node().await?;
             self.move_monitors(&held.monitors, false).await?;
-            self.drain(&held.servers).await?;
-        } else {
-            self.drain(&held.servers).await?;
-            self.move_monitors(&held.monitors, false).await?;
         }
+        self.drain(&held.servers).await?;
+        // A working monitor stays until it is certain that the removal can finish.
         self.wait_until_drained().await?;
         self.retire_node().await?;
         self.finish().await
@@ -273,12 +271,19 @@ impl<'a> Retirement<'a> {
             let shards = counted(left, "shard");
             let is_placeless =
                 status.rebuild.is_some_and(|rebuild| rebuild.shards_without_place >= left);
-            if is_placeless && since.elapsed() > PLACELESS_TIMEOUT {
-                bail!(
-                    "no other machine can take {shards} of {}: add a machine (okapifs join), then run this command again",
-                    self.name
-                );
-            }
+            let (name, is_stalled) = (&self.name, since.elapsed() > PLACELESS_TIMEOUT);
+            ensure!(
+                !is_stalled || status.stripes.unreadable < left,
+                "{shards} of {name} cannot be rebuilt while stripes are unreadable: start the servers that are down, or remove the files that `okapifs check` lists; then run this command again"
+            );
+            let remedy = match machine.servers.iter().any(|one| one.shards_left != Some(0)) {
+                true => "add a machine (okapifs join)",
+                false => "lend space on another computer (okapifs lend SIZE)",
+            };
+            ensure!(
+                !is_stalled || !is_placeless,
+                "no other machine can take {shards} of {name}: {remedy}, then run this command again"
+            );
             ensure!(
                 since.elapsed() < STALL_TIMEOUT,
                 "{shards} cannot be moved at the moment: see `okapifs status`, then run this command again"
@@ -313,7 +318,6 @@ impl<'a> Retirement<'a> {
             tokens: _,
             mirrors,
         } = self.inventory().await?;
-        // During a long drain, the machine may have replaced a monitor.
         self.move_monitors(&monitors, false).await?;
         self.forget(&mirrors).await?;
         for name in &unstarted {

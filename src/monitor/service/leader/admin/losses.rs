@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use super::exposure::REQUEST_PATIENCE;
 use super::health;
+use crate::crypto::Role;
 use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::query::{self, Outage};
 use crate::monitor::service::leader::Leadership;
@@ -154,6 +155,13 @@ impl Leadership {
             return self.submit_about(action).await;
         }
         let server = self.server_named(&name)?;
+        if changes.duty != Some(ServerDuty::Drain)
+            && query::member(&*self.store, Role::Server, &name)?.is_some_and(|it| it.revoked)
+        {
+            return Err(Refusal::Malformed(format!(
+                "{name} was revoked, and cannot return: finish its removal (okapifs machine remove {name})"
+            )));
+        }
         if changes
             .class
             .is_some_and(|new| (new == StorageClass::LENT) != name.starts_with(lending::PREFIX))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::health::{self, Snapshot};
 use super::losses::not_counted_on;
-use crate::crypto::Identity;
+use crate::crypto::{Identity, Role};
 use crate::monitor::counted::View;
 use crate::monitor::namespace::query;
 use crate::monitor::namespace::records::{self, MonitorState};
@@ -252,9 +252,11 @@ impl Leadership {
             let following = descriptions.get(&id).and_then(|description| description.following);
             let may_spare = awaited.contains(&id) || following.is_some_and(|one| one.spares);
             let spares = !status.deletes && may_spare;
-            health::Server { status, absence, is_presumed, is_away, spares }
+            let member = query::member(&*self.store, Role::Server, &status.name)?;
+            let is_revoked = member.is_some_and(|member| member.revoked);
+            Ok(health::Server { status, absence, is_presumed, is_away, spares, is_revoked })
         };
-        Ok(servers.into_iter().map(status).collect())
+        servers.into_iter().map(status).collect()
     }
 
     fn client_status(&self, node: &str) -> Result<Vec<ClientStatus>, Refusal> {

@@ -7,10 +7,13 @@ use crate::wire::admin::{ServerStatus, listed};
 use crate::wire::machines::Machine;
 
 /// Returns the machines on which nothing answers. A machine whose agent reports why a server does
-/// not run is not down.
+/// not run is not down, and a revoked server has a sentence of its own.
 pub(super) fn down<'a>(snapshot: &Snapshot, all: &'a [Machine<'a>]) -> Vec<&'a Machine<'a>> {
     let is_explained = |status: &&ServerStatus| {
-        snapshot.servers.iter().any(|one| one.status.name == status.name && one.absence.is_some())
+        snapshot
+            .servers
+            .iter()
+            .any(|one| one.status.name == status.name && (one.absence.is_some() || one.is_revoked))
     };
     let is_down = |machine: &&Machine<'_>| {
         !machine.is_up()
@@ -52,7 +55,7 @@ pub(super) fn reasons(snapshot: &Snapshot, all: &[Machine<'_>]) -> Vec<Reason> {
         let clone = |name: &str| snapshot.clones.get(name);
         if let Some(addresses) = servers.find_map(clone).or(clone(id)) {
             let text = format!(
-                "machine {name} or one of its disks was cloned, and runs at {} with the same keys: stop the copy, and remove its OkapiFS directories; it can then join as a new machine",
+                "machine {name} or one of its disks was cloned, and runs at {} with the same keys: `okapifs server list` shows which one serves. Stop the other, and remove its OkapiFS directories; it can then join as a new machine",
                 listed(addresses)
             );
             reasons.push(Reason::warn("cloned", text).about([id]));

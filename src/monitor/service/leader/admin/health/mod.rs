@@ -88,6 +88,8 @@ pub(crate) struct Server {
     pub(crate) is_away: bool,
     /// Whether it keeps all shards from before the recovery.
     pub(crate) spares: bool,
+    /// Whether its certificate was revoked, so that it can never return.
+    pub(crate) is_revoked: bool,
 }
 
 #[derive(Clone, Debug)]

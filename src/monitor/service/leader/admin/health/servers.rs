@@ -94,6 +94,9 @@ fn absence(server: &Server) -> Option<String> {
     };
     let is_lost = server.absence == Some(Absence::Lost);
     Some(match (state, duty, shards_left) {
+        _ if server.is_revoked => format!(
+            "server {name} was revoked: its data is rebuilt on other servers where possible; then finish the removal (okapifs machine remove {name})"
+        ),
         (Some(_), _, Some(0)) if is_lost => format!(
             "server {name} is lost, because its directory {dir} is gone; all its data has been rebuilt: remove it (okapifs server remove {name})"
         ),

@@ -17,6 +17,7 @@ fn server(name: &str) -> Server {
         is_presumed: false,
         is_away: false,
         spares: false,
+        is_revoked: false,
     }
 }
 
@@ -240,6 +241,15 @@ const CASES: &[Case] = &[
             "machine host2 (192.0.2.2) is down or cut off: no answer from b and monitor-b. Start it, or check its network and its agent. If it is gone for good, run `okapifs machine remove host2`",
             "no other monitor may fail: of the 3 that vote, 2 must answer",
         ],
+    ),
+    (
+        "it was stolen, and its data has no other place yet",
+        |now| {
+            (now.servers[1].status.state, now.servers[1].is_revoked) = (ServerState::Down, true);
+            now.monitors[1] = monitor("d", "d");
+        },
+        Health::Warn,
+        &["server b was revoked"],
     ),
     (
         "it is off for maintenance",
