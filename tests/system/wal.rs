@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::{Child, ChildStdout};
 use std::time::Duration;
@@ -18,6 +18,7 @@ use crate::common::wait_for;
 tests![
     a_database_moves_when_its_holder_ends,
     a_holder_keeps_its_database_while_daemons_are_replaced,
+    a_chown_to_the_same_owner_leaves_an_index_alone,
     nowalguard_lets_a_second_mount_in,
     a_refused_connection_works_once_the_holder_has_closed,
     a_holder_that_was_cut_off_overwrites_no_commit
@@ -145,6 +146,18 @@ fn a_holder_keeps_its_database_while_daemons_are_replaced() {
     holder.close();
     rival.finish_insert();
     rival.has_rows(4);
+}
+
+/// SQLite repeats this call while it is refused, and each real change would stall the holder.
+fn a_chown_to_the_same_owner_leaves_an_index_alone() {
+    let (_cluster, here, there) = two_mounts();
+    for (name, uid, is_changed) in [("a-shm", 0, false), ("b-shm", 7, true), ("c", 0, true)] {
+        fs::write(there.join(name), "").expect("written");
+        let ctime = || fs::metadata(here.join(name)).map(|it| (it.ctime(), it.ctime_nsec()));
+        let before = ctime().expect("there");
+        chown(here.join(name), Some(uid), Some(0)).expect("changed");
+        assert_eq!(ctime().expect("there") != before, is_changed, "{name}");
+    }
 }
 
 fn nowalguard_lets_a_second_mount_in() {

@@ -200,7 +200,7 @@ impl WalGuard {
         self.log(ino, "another mount has it open; close it there, or use journal_mode=DELETE");
     }
 
-    fn is_marked(&self, ino: Ino, kind: WalFile) -> bool {
+    pub(crate) fn is_marked(&self, ino: Ino, kind: WalFile) -> bool {
         self.marks.lock().get(&ino) == Some(&kind)
     }
 
