@@ -381,8 +381,11 @@ impl Filesystem for Adapter {
         let (ino, author) = (self.ino(node), Author::by_user(by));
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
             let first = ContentChange(&my.fs, ino, author);
-            let allocated =
-                my.fs.fallocate_after(Some(&first), Handle(handle.0), offset, length, what);
+            let allocated = async {
+                my.fs.fallocate_after(Some(&first), Handle(handle.0), offset, length, what).await?;
+                // The edges of a hole are buffered like writes, and the kernel does not sync them.
+                if my.fs.is_dirsync() { my.fs.fsync(Handle(handle.0)).await } else { Ok(()) }
+            };
             answer!(reply, allocated.await, |()| {
                 match what.keeps_size() {
                     true => reply.ok(),

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::io::Write;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
+
+use rustix::fs::{FallocateFlags, fallocate, fgetxattr};
 
 use crate::common::cluster::{Cluster, OKAPIFS, is_stopped, send, success, text};
 use crate::common::daemons::Mount;
@@ -72,6 +75,7 @@ fn synchronous_changes_wait_for_the_monitors() {
     let monitor = cluster.unit_pid(&cluster.leader());
     for option in ["dirsync", "sync"] {
         let dir = cluster.mount_root_with(option).join(option);
+        let path = dir.join("file");
         fs::create_dir(&dir).expect("made");
         fs::create_dir(dir.join("first")).expect("made");
         fs::metadata(dir.join("second")).expect_err("the mount knows that the name is free");
@@ -81,6 +85,14 @@ fn synchronous_changes_wait_for_the_monitors() {
         stays("mkdir waits", A_WHILE, || !change.is_finished());
         send(monitor, libc::SIGCONT);
         change.join().expect("no panic").expect("made");
+
+        let mut file = File::create(&path).expect("created");
+        file.write_all(b"content").expect("written");
+        let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fallocate(&file, punch, 1, 2).expect("punched");
+        let mut dirty = [0_u8];
+        fgetxattr(&file, "user.okapifs.dirty", &mut dirty).expect("read");
+        assert_eq!(&dirty, b"0", "the hole is not durable with {option}");
     }
 }
 

@@ -196,9 +196,14 @@ impl Fs {
         self.started.get().map_or(SNAPDIR, |started| &started.snapdir).as_bytes()
     }
 
+    /// Returns true if the mount has the option `dirsync` or `sync`.
+    pub(crate) fn is_dirsync(&self) -> bool {
+        self.started().view.dirsync
+    }
+
     /// Returns true if a change of names or attributes may return before the monitors have it.
     pub(super) fn may_defer(&self) -> bool {
-        !self.started().view.dirsync && self.session.allows_deferring()
+        !self.is_dirsync() && self.session.allows_deferring()
     }
 
     fn must_be_writable(&self) -> Result<(), Errno> {
