@@ -62,8 +62,9 @@ impl Filesystem for Adapter {
     }
 
     fn getattr(&self, by: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        let ino = self.ino(node);
+        let (ino, thread) = (self.ino(node), by.pid());
         self.inspect(node, by, reply, move |my, reply| async move {
+            my.follow_moved_dir(thread, None).await;
             answer!(reply, my.fs.getattr(ino).await, |attr| {
                 // The kernel passes a handle for a `read` or a seek, which use its cached size.
                 match handle {

@@ -3,8 +3,8 @@
 //! **The lookup count.** The kernel keeps the same count, and reports it as *forgotten* when
 //! nothing refers to the inode any more: no cached name, open file, mount or working directory.
 //!
-//! **The last two names by which the kernel found the inode.** [`renames`](super::renames) needs
-//! them.
+//! **The last two names by which the kernel found the inode.** [`renames`](super::renames) and
+//! [`moved_dirs`](super::moved_dirs) need them.
 //!
 //! **The kernel's cached file size.** A write to a file with O_APPEND has that size as its offset,
 //! unless the program has marked the write as not appending (RWF_NOAPPEND of pwritev2(2), which
@@ -220,6 +220,15 @@ impl Known {
     pub(super) fn renamed(&self, node: INodeNo, name: NameKey) {
         self.change(node, |Inode { names, .. }| {
             *names = [name, if names[0] == names[1] { name } else { names[0] }];
+        });
+    }
+
+    /// Records that the kernel has dropped a directory's old name, unless it has moved again since.
+    pub(super) fn has_only_name(&self, node: INodeNo, name: NameKey) {
+        self.change(node, |Inode { names, .. }| {
+            if names[0] == name {
+                names[1] = name;
+            }
         });
     }
 

@@ -436,9 +436,9 @@ pub(super) fn begin<T>(
     let (invalidations, queue) = std::sync::mpsc::channel();
     let notifier = Arc::new(Notifier::new(fuse_device.try_clone()?.into()));
     let listening = Listening::new(fuse_device.try_clone()?.into(), connection.try_clone()?);
-    let numbers = (number.to_owned(), options.numbers);
+    let (numbers, at) = ((number.to_owned(), options.numbers), options.mountpoint.clone());
     let shared =
-        Arc::new(Shared::new(Arc::clone(&fs), numbers, Arc::clone(&notifier), invalidations));
+        Arc::new(Shared::new(Arc::clone(&fs), numbers, at, Arc::clone(&notifier), invalidations));
     let (allows_idmap, threads) = (options.flags.0 & IDMAP != 0, threads());
     let adapter = Adapter {
         mine: Arc::clone(&shared),

@@ -5,6 +5,7 @@
 //! writing and changing attributes involve extra work, which [`super::cache_mode`] and
 //! [`super::privileges`] explain.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{SendError, Sender};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use super::failed_writes::FailedWrites;
 use super::inode_table::{Known, NameKey};
 use super::invalidate::Invalidation;
 use super::metrics;
+use super::moved_dirs::MovedDirs;
 use super::notify::Notifier;
 use super::pause::Pause;
 use super::privileges::{self, Author, ContentChange, OwnerChange};
@@ -64,6 +66,8 @@ pub(super) struct Shared {
     pub removals: Removals,
     /// Renames that another mount made first.
     pub lost_renames: LostRenames,
+    /// Directories that another mount has moved.
+    pub moved_dirs: MovedDirs,
     /// Sends notifications to the kernel.
     pub notifier: Arc<Notifier>,
     /// Ends the waits of programs that die.
@@ -134,6 +138,7 @@ impl Shared {
     pub(super) fn new(
         fs: Arc<Fs>,
         (device, numbers): (String, Numbers),
+        mountpoint: PathBuf,
         notifier: Arc<Notifier>,
         invalidations: Sender<Invalidation>,
     ) -> Self {
@@ -149,6 +154,7 @@ impl Shared {
             retries: Arc::default(),
             removals: Removals::new(journal),
             lost_renames: LostRenames::new(journal),
+            moved_dirs: MovedDirs::new(mountpoint),
             failed_writes: FailedWrites::default(),
             notifier,
             watch: Arc::new(Watch::new()),

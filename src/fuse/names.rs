@@ -27,6 +27,7 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
     on.mine.lost_renames.forget(thread);
     on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
         let named = (dir, name.as_slice());
+        my.follow_moved_dir(thread, Some(named)).await;
         // If the kernel has no such entry left to drop, the program would get the error. Another
         // mount may have replaced the file, or its recall may just be pruning the entry.
         let has_entry = |attr: &Attr| {
@@ -48,6 +49,7 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
             if let Err(errno) = checked.await {
                 return reply.error(errno);
             }
+            my.note_moved_dir(thread, named, &attr).await;
             my.tell_growth(&attr).await;
             // The lookup is counted before the lease is checked, so a later recall pins the file.
             let entry = my.named(named, &attr);

@@ -1,10 +1,12 @@
-//! Reads from `/proc` which rename a thread is making, for [`renames`](super::renames).
+//! Reads from `/proc` which rename a thread is making, for [`renames`](super::renames) and
+//! [`moved_dirs`](super::moved_dirs).
 //!
 //! Everything here can block and can send requests to this same mount, so it runs on a thread for
 //! blocking calls.
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -48,6 +50,16 @@ pub(super) fn source(
     }
     let dir = resolve(thread, device, from.start, from_dir)?;
     Ok(dir.map(|dir| Source { dir, name: from_name.to_vec() }))
+}
+
+/// Makes the kernel look up the target of the rename that `thread` is making, if there is one.
+pub(super) fn look_up_target(thread: u32, device: &str, patience: Duration) -> io::Result<()> {
+    let Some([_, to]) = parse(&system_call(thread, patience)?) else { return Ok(()) };
+    let path = read_path(&File::open(format!("/proc/{thread}/mem"))?, to)?;
+    match resolve(thread, device, to.start, &path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        found => found.map(drop),
+    }
 }
 
 /// The system call in which a thread sleeps. A thread that has just sent its request may not be
@@ -123,7 +135,14 @@ fn resolve(thread: u32, device: &str, start: i32, path: &[u8]) -> io::Result<Opt
             opened => break opened?,
         }
     };
-    let found = statx(dir, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
+    node_at(&dir, b"", device)
+}
+
+/// The inode that has `name` in `dir`, if it is on the filesystem numbered `device`. An empty name
+/// stands for `dir` itself.
+pub(super) fn node_at(dir: &OwnedFd, name: &[u8], device: &str) -> io::Result<Option<INodeNo>> {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
+    let found = statx(dir, name, flags, StatxFlags::INO)?;
     let is_ours = format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) == device;
     Ok(is_ours.then_some(INodeNo(found.stx_ino)))
 }

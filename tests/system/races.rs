@@ -27,6 +27,7 @@ tests![
     racing_with_a_removal_gives_no_stale_handle,
     a_removed_file_is_freed_after_its_last_use,
     a_rename_works_after_an_exchange,
+    a_directory_that_another_mount_has_moved_can_be_moved_again,
     a_listing_that_waits_installs_no_old_mode,
     setuid_that_is_set_just_before_a_change_is_cleared,
     a_file_in_use_outlives_its_lease_and_its_handles,
@@ -172,6 +173,24 @@ fn a_rename_works_after_an_exchange() {
         fs::rename(&b, &a).expect("renamed");
         assert_eq!(fs::read_to_string(&a).expect("read"), "a");
     }
+}
+
+fn a_directory_that_another_mount_has_moved_can_be_moved_again() {
+    let (_cluster, one, two) = two_mounts();
+    shell(&one, "mkdir -p old/closed/child old/open old/left old/right new last");
+    shell(&two, "ls -lR");
+    let [root, last, open] =
+        ["", "last", "old/open"].map(|name| File::open(two.join(name)).expect("opened"));
+    shell(&one, "mv old/closed old/left new; mv old/open .; mv old/right last");
+
+    fs::rename(two.join("new/closed"), two.join("last/closed")).expect("moved");
+    // The kernel has no path to walk again, and has the attributes of both directories.
+    root.metadata().and(last.metadata()).expect("there");
+    renameat_with(&root, "open", &last, "open", RenameFlags::empty()).expect("moved");
+    let path = fs::read_link(format!("/proc/self/fd/{}", open.as_raw_fd())).expect("read");
+    assert_eq!(path, two.join("last/open"));
+    fs::rename(two.join("new/left"), two.join("last/right")).expect("both names have moved");
+    assert_eq!(shell(&one, "echo */*"), "last/closed last/open last/right\n");
 }
 
 fn a_file_in_use_outlives_its_lease_and_its_handles() {
