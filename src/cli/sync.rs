@@ -1,10 +1,11 @@
 //! `okapifs sync`: makes all of a mount's buffered writes durable.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context, bail};
 
+use crate::client::fs::REVOKED_ATTRIBUTE;
 use crate::config::xattr;
 
 /// Flush a mount's buffered writes and wait until they are durable.
@@ -20,6 +21,24 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let path = &arguments.mountpoint;
+    let synced = sync(path);
+    if synced.is_err() && is_revoked(&path::absolute(path)?) {
+        bail!(
+            "{} cannot be synced, because this machine was revoked: see the mount's log for any \
+             data that it has parked, then unmount it and join with a new token",
+            path.display()
+        );
+    }
+    synced
+}
+
+/// A revoked mount cannot look up names, so only its mountpoint may answer.
+fn is_revoked(path: &Path) -> bool {
+    let answer = path.ancestors().find_map(|dir| xattr::get(dir, REVOKED_ATTRIBUTE).ok());
+    answer.flatten().is_some_and(|value| value == b"1")
+}
+
+fn sync(path: &Path) -> anyhow::Result<()> {
     if xattr::get(path, "user.okapifs.config")?.is_none() {
         bail!("{} is not on an OkapiFS mount", path.display());
     }
@@ -27,5 +46,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         bail!("{} is not a directory", path.display());
     }
     let written = File::open(path).and_then(|dir| dir.sync_data());
-    written.with_context(|| format!("not everything written to {} is durable", path.display()))
+    written.with_context(|| {
+        format!("not everything written to {} is durable (see the mount's log)", path.display())
+    })
 }

@@ -5,12 +5,12 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use crate::cli::new_token;
-use crate::common::cluster::{Cluster, OKAPIFS, success};
+use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::mounts::shell;
 use crate::common::runner::tests;
 use crate::common::wait_for;
@@ -69,6 +69,19 @@ fn a_revoked_mount_parks_its_data_and_fails_syncs() {
     let parked = cluster.scratch().join(format!("parked/inode-{ino}-0"));
     assert_eq!(fs::read(&parked).expect("parked"), b"unsaved");
     assert!(!parked.with_file_name(format!("inode-{ino}-1")).exists(), "it was parked twice");
+
+    for path in [&guest, &guest.join("done")] {
+        let synced = cluster.okapifs(&["sync", &path.to_string_lossy()]);
+        assert_eq!(synced.status.code(), Some(1));
+        assert!(text(&synced).contains("this machine was revoked"), "{}", text(&synced));
+    }
+    let since = Instant::now();
+    for _ in 0..10 {
+        fs::metadata(guest.join("done")).expect_err("the client is revoked");
+        file.sync_all().expect_err("the client is revoked");
+        fs::metadata(&guest).expect("`umount` needs the root's attributes");
+    }
+    assert!(since.elapsed() < Duration::from_secs(15), "calls wait for a new session");
 }
 
 fn du_omits_history_from_outside_the_subtree() {

@@ -51,9 +51,9 @@ impl Fs {
         self.or_last_seen(ino, &self.root_seen.space, self.space_now(ino)).await
     }
 
-    /// Falls back to the last `seen` value for the root while the cluster is unreachable.
-    /// Unmounting and listing mounts ask for the root's attributes and free space, and must not
-    /// hang.
+    /// Falls back to the last `seen` value for the root while the cluster is unreachable or the
+    /// client is revoked. Unmounting and listing mounts ask for the root's attributes and free
+    /// space, and must neither hang nor fail.
     async fn or_last_seen<T: Clone + PartialEq>(
         &self,
         ino: Ino,
@@ -77,7 +77,8 @@ impl Fs {
                 if let Ok(news) = &answer {
                     seen.lock().insert((), Seen(news.clone()));
                 }
-                return answer;
+                let last = || seen.lock().get(&()).cloned().filter(|_| self.session.is_revoked());
+                return answer.or_else(|errno| last().map(|Seen(last)| last).ok_or(errno));
             }
             let last =
                 seen.lock().get(&()).cloned().filter(|_| self.session.shared_term().is_none());

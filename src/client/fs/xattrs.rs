@@ -18,6 +18,9 @@ use crate::wire::survey;
 
 /// The prefix of the virtual attributes.
 const OURS: &[u8] = b"user.okapifs.";
+/// `1` if the mount's client was revoked, and otherwise `0`. For a name in `user.`, the kernel would
+/// first check permissions, which a revoked mount cannot fetch.
+pub(crate) const REVOKED_ATTRIBUTE: &str = "system.okapifs.revoked";
 /// The namespaces that programs may use.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 /// The attribute in which SELinux stores a file's label. With SELinux enabled, the kernel never
@@ -31,6 +34,9 @@ impl Fs {
     pub async fn getxattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, Errno> {
         if let Some(ours) = name.strip_prefix(OURS) {
             return self.our_attribute(ino, ours).await;
+        }
+        if name == REVOKED_ATTRIBUTE.as_bytes() {
+            return Ok(vec![if self.session.is_revoked() { b'1' } else { b'0' }]);
         }
         if name == survey::INODE_ATTRIBUTE.as_bytes()
             && let Some((_, real)) = self.session.past.origin(ino)

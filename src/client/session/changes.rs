@@ -77,7 +77,7 @@ impl Session {
 
     /// Waits for the end of a recovery, if the mount needs one, and returns the current session.
     pub(crate) async fn when_recovered(&self) -> SessionId {
-        if self.lease().is_none() {
+        if self.lease().is_none() && !self.is_revoked() {
             // A change that was sent in a session which ended long ago would have an unknown outcome.
             self.renew().await;
         }

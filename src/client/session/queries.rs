@@ -106,11 +106,15 @@ impl Session {
                 Response::CommonAnswers(answers, leased, common) if answers.len() == count => {
                     return Ok((answers, leased, common));
                 }
+                // Each attempt to reopen takes seconds, and only one runs at a time.
+                Response::Refused(Refusal::SessionClosed) if self.is_revoked() => {
+                    self.when(|contact| !contact.is_forgetting()).await;
+                    return Err(Errno::Stale);
+                }
                 Response::Refused(Refusal::SessionClosed) => {
                     self.reopen(session).await;
                     if self.id() == session {
-                        // No new session could be opened, for example because this client was
-                        // revoked.
+                        // No new session could be opened.
                         return Err(Errno::Stale);
                     }
                     session = self.id();
