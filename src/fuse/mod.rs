@@ -93,6 +93,7 @@ mod mount;
 mod mount_state;
 mod mountinfo;
 mod mountpoint;
+mod moved_dir_table;
 mod moved_dirs;
 mod names;
 mod nfs;

@@ -24,7 +24,7 @@ use super::failed_writes::FailedWrites;
 use super::inode_table::{Known, NameKey};
 use super::invalidate::Invalidation;
 use super::metrics;
-use super::moved_dirs::MovedDirs;
+use super::moved_dir_table::MovedDirs;
 use super::notify::Notifier;
 use super::pause::Pause;
 use super::privileges::{self, Author, ContentChange, OwnerChange};

@@ -18,58 +18,25 @@
 //!
 //! The invalidation makes the walk send a request even if the path has only one component.
 
-use std::collections::HashMap;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use fuser::INodeNo;
-use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, open};
 use tokio::time::timeout;
 
 use super::inode_table::NameKey;
 use super::mount_state::Shared;
+use super::moved_dir_table::{MOVE_TIMEOUT, Moved};
 use super::rename_call::{self, node_at};
 use super::thread::Thread;
 use crate::env::task;
 use crate::types::{Attr, FileKind, Ino};
 
-/// How long a program waits for the kernel's locks. The wait needs a limit, because their holder
-/// may be waiting for that program.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
-/// With this many records, the old ones are dropped, because their threads may have exited.
-const THREADS_MAX: usize = 1024;
-
-/// For each thread, the directory that its last lookup has found under a new name.
-pub(super) struct MovedDirs {
-    mountpoint: PathBuf,
-    found: Mutex<HashMap<u32, Moved>>,
-}
-
-struct Moved {
-    node: INodeNo,
-    parent: Ino,
-    name: Vec<u8>,
-    found_at: Instant,
-}
-
-impl MovedDirs {
-    pub(super) fn new(mountpoint: PathBuf) -> Self {
-        Self { mountpoint, found: Mutex::default() }
-    }
-
-    fn insert(&self, thread: u32, moved: Moved) {
-        let mut found = self.found.lock();
-        if found.len() >= THREADS_MAX {
-            found.retain(|_, moved| moved.found_at.elapsed() < MOVE_TIMEOUT);
-        }
-        found.insert(thread, moved);
-    }
-}
 
 impl Shared {
     /// Call this before a lookup is answered with `attr`.
@@ -104,7 +71,7 @@ impl Shared {
         thread: u32,
         wanted: Option<(Ino, &[u8])>,
     ) {
-        let Some(moved) = self.moved_dirs.found.lock().remove(&thread) else { return };
+        let Some(moved) = self.moved_dirs.take(thread) else { return };
         let named = (moved.parent, moved.name.as_slice());
         let (node, name) = (moved.node, NameKey::of(named.0, named.1));
         // The daemon's lookup would wait in the kernel for the program's lookup of the same name.
