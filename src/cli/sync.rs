@@ -5,8 +5,8 @@ use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::client::fs::REVOKED_ATTRIBUTE;
 use crate::config::xattr;
+use crate::types::limits::REVOKED_ATTRIBUTE;
 
 /// Flush a mount's buffered writes and wait until they are durable.
 ///

@@ -57,7 +57,6 @@ pub(crate) use handover::{Frozen, park};
 pub use locks::Lock;
 pub(crate) use prepare::{Preparation, Prepare};
 pub(super) use snapshots::keep_snapshots;
-pub(crate) use xattrs::REVOKED_ATTRIBUTE;
 
 pub use super::snapshot_dir::SnapshotHold;
 

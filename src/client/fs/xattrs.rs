@@ -11,6 +11,7 @@ use crate::client::file::File;
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::task;
 use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
+use crate::types::limits::REVOKED_ATTRIBUTE;
 use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino};
 use crate::wire::mutations::{AttrChanges, Op, XattrMode};
 use crate::wire::queries::{Answer, MapSlice, Query};
@@ -18,9 +19,6 @@ use crate::wire::survey;
 
 /// The prefix of the virtual attributes.
 const OURS: &[u8] = b"user.okapifs.";
-/// `1` if the mount's client was revoked, and otherwise `0`. For a name in `user.`, the kernel would
-/// first check permissions, which a revoked mount cannot fetch.
-pub(crate) const REVOKED_ATTRIBUTE: &str = "system.okapifs.revoked";
 /// The namespaces that programs may use.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 /// The attribute in which SELinux stores a file's label. With SELinux enabled, the kernel never
