@@ -102,7 +102,7 @@ pub(super) fn readability(wrong: &[Wrong], parity: u8) -> Readability {
         match &one.fault {
             Fault::OtherContent | Fault::Missing | Fault::Header => unusable += 1,
             Fault::Blocks(blocks) => {
-                blocks.iter().for_each(|block| *by_block.entry(*block).or_default() += 1)
+                blocks.iter().for_each(|block| *by_block.entry(*block).or_default() += 1);
             }
             Fault::Disk | Fault::NoAnswer => unchecked += 1,
             Fault::Repaired(_) => {}

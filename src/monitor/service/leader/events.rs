@@ -99,7 +99,7 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
                 others.push(now(&server.name, presence));
             }
             Some(presence) => {
-                by_machine.entry(machine).or_default().push(now(&server.name, presence))
+                by_machine.entry(machine).or_default().push(now(&server.name, presence));
             }
             None => drop(uncertain.insert(machine)),
         }
