@@ -9,6 +9,7 @@ use crate::env::system::lock::LockError;
 use crate::env::system::renewal::RenewError;
 use crate::env::system::rpc;
 use crate::types::Errno;
+use crate::types::Ino;
 use crate::wire::metadata::Refusal;
 
 /// A callback that saves the `host:port` addresses of the monitors that the client has reached.
@@ -49,6 +50,8 @@ pub(crate) struct View {
     pub(crate) dirsync: bool,
     /// Whether programs may open a SQLite database in WAL mode while another mount uses it.
     pub(crate) no_wal_guard: bool,
+    /// The directory that an earlier process has mounted. It may no longer have the configured path.
+    pub(crate) root: Option<Ino>,
 }
 
 /// The name of the directory that lists snapshots.

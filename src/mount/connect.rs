@@ -8,15 +8,17 @@ use anyhow::Context;
 
 use super::lifeline::State;
 use super::options::Options;
-use super::request::Request;
+use super::request::{Launch, Request};
 use crate::client::journal::Journal;
-use crate::client::{self, ConnectError, Fs};
+use crate::client::{self, ConnectError, Fs, View};
 use crate::config::find::Cluster;
 use crate::config::{ClientFile, ConfigFile, edit};
 use crate::env::system::monitors::MonitorLinks;
-use crate::types::Incarnation;
+use crate::types::{Incarnation, Ino};
 use crate::wire::metadata::Refusal;
 
+/// Tells a successor the inode of the mounted directory. An older release would refuse a new argument.
+pub(super) const ROOT_VARIABLE: &str = "OKAPIFS_PREDECESSOR_ROOT";
 /// How long the monitors may take to serve a mount that no agent supervises.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long only the monitors named in the source are tried.
@@ -54,15 +56,18 @@ pub(super) async fn connect(
     let Request { options, source, .. } = request;
     let monitors = cluster.monitors.join(", ");
     let mut config = config(request, cluster, at)?;
+    let root = std::env::var(ROOT_VARIABLE).ok().filter(|_| request.launch == Launch::Successor);
+    let view =
+        View { root: root.and_then(|ino| ino.parse().ok()).map(Ino), ..options.view.clone() };
     let cannot = || format!("{} cannot be mounted", source.text);
     if request.is_supervised() {
-        return connect_when_possible(&config, options).await.with_context(cannot);
+        return connect_when_possible(&config, &view, options).await.with_context(cannot);
     }
     let connecting = async {
         if !others.is_empty() && are_unreachable(&config).await {
             config.monitors.extend(others);
         }
-        Fs::connect_with(config, &options.view, options.memory()).await
+        Fs::connect_with(config, &view, options.memory()).await
     };
     match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connected) => connected.with_context(cannot),
@@ -129,11 +134,12 @@ fn remember_monitors(file: PathBuf) -> client::Remember {
 /// Waits for the monitors indefinitely, because the machines of a cluster boot in any order.
 async fn connect_when_possible(
     config: &client::Config,
+    view: &View,
     options: &Options,
 ) -> Result<Arc<Fs>, ConnectError> {
     let mut is_complaining = false;
     loop {
-        let error = match Fs::connect_with(config.clone(), &options.view, options.memory()).await {
+        let error = match Fs::connect_with(config.clone(), view, options.memory()).await {
             Err(error) if may_pass(&error) => error,
             connected => return connected,
         };

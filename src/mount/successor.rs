@@ -33,6 +33,7 @@ use tokio::time::timeout;
 
 use super::background::{hear, reap};
 use super::channel::Channel;
+use super::connect::ROOT_VARIABLE;
 use super::handover::{self, Prepared};
 use crate::agent::daemon::Daemon;
 use crate::agent::processes::{RenamedFiles, Running, in_own_session};
@@ -164,7 +165,7 @@ impl Predecessor {
         fs: &'a Arc<Fs>,
     ) -> anyhow::Result<Option<Ready<'a>>> {
         let _trying = self.trying.lock().await;
-        let (mut attempt, channel) = self.start_successor()?;
+        let (mut attempt, channel) = self.start_successor(fs)?;
         let report = tokio::select! {
             report = &mut attempt.report => report,
             prepared = handover::prepare(channel, mounted, fs) => match prepared? {
@@ -183,7 +184,7 @@ impl Predecessor {
         Ok(None)
     }
 
-    fn start_successor(&self) -> anyhow::Result<(Attempt, Channel)> {
+    fn start_successor(&self, fs: &Fs) -> anyhow::Result<(Attempt, Channel)> {
         let aside = match &self.daemon.run_file {
             Some(run_file) if self.daemon.start.is_some() => Some(
                 RenamedFiles::step(run_file)
@@ -194,6 +195,7 @@ impl Predecessor {
         let mut command = Command::new(&self.program);
         // The successor inherits this process's log.
         command.args(&self.arguments[..1]).arg("--replace").args(&self.arguments[1..]);
+        command.env(ROOT_VARIABLE, fs.identity().1.0.to_string());
         let (channel, theirs) = Channel::pair()?;
         command.stdin(theirs).stdout(Stdio::piped());
         in_own_session(&mut command);

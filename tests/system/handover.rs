@@ -32,6 +32,7 @@ tests![
     locks_and_their_waiters_survive_a_crash,
     a_failed_upgrade_leaves_the_mount_as_it_was,
     a_mount_without_agent_is_guarded_after_an_upgrade,
+    an_upgraded_mount_keeps_its_renamed_directory,
     either_daemon_may_die_at_each_step_of_an_upgrade,
     a_refused_call_does_not_affect_other_truncations,
     the_next_daemon_uses_the_directories_that_the_first_has_found,
@@ -256,6 +257,19 @@ fn a_mount_without_agent_is_guarded_after_an_upgrade() {
     success(Command::new(OKAPIFS).arg("umount").arg(&mnt));
     assert_eq!(shell(&cluster.mnt(), "cat file last"), "keptsaved by umount");
     wait_for("no process is left", SOON, || pids_in(&mnt).is_empty().then_some(()));
+}
+
+fn an_upgraded_mount_keeps_its_renamed_directory() {
+    let mut cluster = Cluster::new(3, 2, 1);
+    shell(&cluster.mnt(), "mkdir sub; touch sub/mine");
+    let monitor = cluster.status()["monitors"][0]["address"].as_str().expect("text").to_owned();
+    let config = cluster.root().join("client").display().to_string();
+    let mnt = cluster.mount_as(&config, &format!("{monitor}:/sub"));
+    for change in ["mv sub renamed", "mkdir sub"] {
+        shell(&cluster.mnt(), change);
+        Mount::of(&cluster, &mnt).upgrade();
+        assert_eq!(shell(&mnt, "ls"), "mine\n");
+    }
 }
 
 /// Returns a cluster whose processes die at the marks that are named in the returned directory.

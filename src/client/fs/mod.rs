@@ -165,7 +165,10 @@ impl Fs {
 
     /// Finds the root of the mount. The lock is kept for as long as the process lives.
     pub(super) async fn start(&self, view: &View, run_lock: RunLock) -> Result<(), ConnectError> {
-        let mut root = self.find_root().await?;
+        let mut root = match view.root.filter(|_| view.snapshot.is_none()) {
+            Some(root) => root,
+            None => self.find_root().await?,
+        };
         if let Some(name) = &view.snapshot {
             let found = self.mounted_snapshot(root, name).await;
             root = found.map_err(|_| ConnectError::NoSnapshot(name.clone()))?.ino;
