@@ -162,9 +162,9 @@ type Case = (fn(&mut Room), &'static str, Option<&'static str>);
 
 const CASES: [Case; 8] = [
     (replace_the_third, "10.77.7.3", Some("three")),
-    // The old machine is gone now, and its successor has both labels.
-    (|_| {}, "10.77.7.3", None),
-    (|_| {}, "three", None),
+    // The commands are repeated, while the successor has both labels.
+    (|_| {}, "10.77.7.3", Some("three")),
+    (|_| {}, "three", Some("three")),
     (|room| room.relabel(&[("three-2", 3, "debian"), ("four", 4, "debian")]), "debian", None),
     (
         |room| room.relabel(&[("three-2", 4, "four"), ("four", 3, "attic")]),
@@ -295,6 +295,8 @@ fn disks_move_to_a_new_machine_with_their_data() {
         output.status.success().then_some(()).ok_or(text(&output))
     });
     room.start("two");
-    room.wait_until_known("four");
-    assert_eq!(room.done("server list").matches("10.77.7.4:").count(), 2);
+    wait_until("both disks serve there", SLOW, || {
+        let list = text(&room.run("server list"));
+        (list.matches("10.77.7.4:").count() == 2).then_some(()).ok_or(list)
+    });
 }
