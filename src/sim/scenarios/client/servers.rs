@@ -17,7 +17,7 @@ use crate::server::metrics;
 use crate::sim::cluster::Shape;
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
-use crate::types::{Errno, ServerChanges, ShardIndex, VolumeChanges};
+use crate::types::{Errno, ServerChanges, ServerDuty, ShardIndex, VolumeChanges};
 use crate::wire::admin::Request;
 use crate::wire::shards::{Refusal, ShardId};
 
@@ -213,6 +213,29 @@ fn accepted_data_waits_for_a_server_that_is_down_while_another_is_full() {
             Fault::new(Kind::Kill, &["server-3"]).during(cluster, outage).await;
             client.fs.fsync(handle).await.unwrap();
             client.check(ino, &data).await;
+        })
+        .await;
+    });
+}
+
+#[test]
+fn writes_wait_while_all_servers_of_their_class_are_drained() {
+    scenario(Shape { mounts: 1, ..Shape::SMALL }, async |cluster| {
+        Client::with(cluster, "writer", async |client| {
+            let class = Some("ssd".parse().unwrap());
+            let set_duty = async |duty| {
+                let changes = ServerChanges { class, duty: Some(duty), ..ServerChanges::default() };
+                client
+                    .administer(Request::SetServer { name: "server-3".to_owned(), changes })
+                    .await;
+            };
+            set_duty(ServerDuty::Drain).await;
+            let changes = VolumeChanges { parity: Some(0), class, ..VolumeChanges::default() };
+            let (_, handle) = client.create_in(client.volume(changes).await, "file").await;
+            client.write(handle, 0, b"data").await;
+            waits(client.fs.fsync(handle)).await;
+            set_duty(ServerDuty::Serve).await;
+            client.fs.fsync(handle).await.unwrap();
         })
         .await;
     });

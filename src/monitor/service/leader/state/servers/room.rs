@@ -133,6 +133,11 @@ impl Servers {
         if rooms.len() < usize::from(kind.copies) {
             rooms = self.rooms(is_taken, Usage::room_bytes);
         }
+        if rooms.is_empty() {
+            // All servers of the class are out of service. They are not full, so writes must wait.
+            let servers = self.servers.values().filter(|server| is_taken(server));
+            rooms.extend(servers.map(|server| server.usage.room_bytes()).max());
+        }
         rooms
     }
 
