@@ -2,8 +2,11 @@
 //!
 //! From level 4 on, a backup holds every record that `okapifs recover` needs. Backups are kept on
 //! storage servers, so they must contain no secrets: ticket signing keys, tokens and the certificate
-//! authority's key stay on the monitors. Below level 4, a backup holds only what `okapifs rescue`
-//! needs: the directory tree, the attributes, and the extent map of each file.
+//! authority's key stay on the monitors. A machine's record has only hashes of tokens, with which no
+//! machine can join.
+//!
+//! Below level 4, a backup holds only what `okapifs rescue` needs: the directory tree, the attributes,
+//! and the extent map of each file.
 
 use std::collections::BTreeSet;
 
@@ -152,7 +155,7 @@ mod tests {
         let families = keys::TAGS.iter().copied().chain(["meta/"]);
         let left_out = families.filter(|tag| !is_backed_up(tag.as_bytes(), RECOVERY_LEVEL));
         // Before you add a family of keys, decide whether it may be stored on servers.
-        assert_eq!(keys::TAGS.len(), 44);
+        assert_eq!(keys::TAGS.len(), 45);
         assert_eq!(Vec::from_iter(left_out), ["E/ca", "E/terms/", "E/token/", "Q/"]);
     }
 
