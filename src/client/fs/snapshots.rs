@@ -90,6 +90,12 @@ impl Fs {
         if queries.is_empty() {
             return Err(Errno::Stale);
         }
+        // The leader recalls a `chmod` that another mount has not sent yet, but not this mount's own.
+        if let Query::Gates { ino, .. } = queries[0]
+            && let Some(file) = self.files.find(ino)
+        {
+            self.save_dirty_attrs(&file).await?;
+        }
         let gates = |answer: Result<Answer, Errno>| unpack!(Answer::Gates, answer);
         self.session.query_all(queries).await.into_iter().map(gates).collect()
     }

@@ -8,7 +8,9 @@ use tokio::time::sleep;
 use super::harness::{Client, until};
 use super::tap::{Stage, is_commit, ops};
 use crate::client::fs::{Changed, Handle, SetAttr};
+use crate::types::gates::{READ, User};
 use crate::types::{Attr, Errno, Ino, Timestamp};
+use crate::wire::admin;
 use crate::wire::metadata::Request;
 use crate::wire::mutations::{Op, RenameMode};
 use crate::wire::queries::Query;
@@ -36,6 +38,25 @@ stories! { dirty_attributes_reach_the_monitors_in_order:
 stories! { a_replayed_write_respects_later_times:
     a_replayed_write_keeps_the_mtime_that_another_mount_has_set,
     a_replayed_write_sets_the_mtime_after_another_mounts_chmod,
+}
+
+stories! { dirty_attributes_guard_old_versions:
+    a_chmod_that_is_not_sent_yet_locks_a_user_out,
+}
+
+async fn a_chmod_that_is_not_sent_yet_locks_a_user_out(client: &Client<'_>) {
+    let (ino, handle) = client.create_in(Ino::ROOT, "file").await;
+    let snapshot = admin::Request::CreateSnapshot { directory: Ino::ROOT, name: "old".to_owned() };
+    client.cluster.admin.change(snapshot).await.unwrap();
+    let mut old = Ino::ROOT;
+    for name in [".snapshot", "old", "file"] {
+        old = client.fs.lookup(old, name.as_bytes()).await.unwrap().ino;
+    }
+    client.write(handle, 0, b"secret").await;
+    client.fs.setattr(ino, chmod(0o600)).await.unwrap();
+    assert_eq!(client.saved(ino).mode, 0o644);
+    let user = User { uid: 1000, groups: Some(Vec::new()) };
+    assert!(!client.fs.gates(old).await.unwrap().iter().any(|gates| gates.admit(&user, READ)));
 }
 
 /// Creates a file as tar does.
