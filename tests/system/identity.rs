@@ -157,7 +157,7 @@ const COMMANDS: [&str; 7] = [
     "machine remove --yes --stolen",
 ];
 
-/// What happens, the label that every command then gets, and the only machine that may lose members.
+/// An event, the label that every command then gets, and the only machine that may lose members.
 type Case = (fn(&mut Room), &'static str, Option<&'static str>);
 
 const CASES: [Case; 8] = [

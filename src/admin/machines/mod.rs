@@ -45,7 +45,7 @@ impl<T> Chosen<T> {
     }
 }
 
-/// What a command does to servers.
+/// The kind of change that a command makes to servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Intent {
     Adjust,

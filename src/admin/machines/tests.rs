@@ -97,7 +97,7 @@ fn victims(fleet: &Fleet, typed: &str) -> [Option<String>; 6] {
     [whole(false), whole(true), servers(Intent::Drain), servers(Intent::Remove), monitor, client]
 }
 
-/// What has happened, the label, the machine that is meant, and which commands accept the label.
+/// An event, a label, the intended machine, and a `y` for each command that accepts the label.
 type Case = (fn(&mut Fleet), &'static str, &'static str, &'static str);
 
 const CASES: &[Case] = &[
