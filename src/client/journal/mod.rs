@@ -103,6 +103,8 @@ enum Word {
     LatestRequest,
     /// The ID of the process that gets the mount when the duty returns to [`Duty::Standby`].
     Successor,
+    /// The highest number of a request that had arrived when a change was last lost.
+    LatestRequestAtLoss,
 }
 
 /// The responsibility of the journal's process for the kernel connection.

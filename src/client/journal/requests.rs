@@ -332,6 +332,17 @@ impl Journal {
         }
     }
 
+    /// Records that all requests so far may depend on a change that has been lost.
+    pub(crate) fn note_loss(&self) {
+        self.store(Word::LatestRequestAtLoss, self.latest_request());
+    }
+
+    /// Returns true if a change was lost after the running request had arrived. The request may have
+    /// been waiting for its turn, or in an earlier process, and its own receipt may be for that change.
+    pub(crate) fn predates_loss(&self) -> bool {
+        current().is_some_and(|request| request <= self.load(Word::LatestRequestAtLoss))
+    }
+
     pub(crate) fn note_request(&self, unique: u64) {
         self.word(Word::LatestRequest).map(|latest| latest.fetch_max(unique & !RESENT, SeqCst));
     }

@@ -179,6 +179,7 @@ impl Recovery {
         };
         if has_lost {
             tokio::time::sleep(REFUSAL_GRACE).await;
+            self.session.journal.note_loss();
         }
         self.session.replayed(session);
     }

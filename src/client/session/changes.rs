@@ -41,6 +41,7 @@ impl Session {
     ) -> Result<T, Errno> {
         self.journal.earlier_failure()?;
         let losses_before = match self.is_recovering() {
+            _ if self.journal.predates_loss() => 0,
             true => self.losses().count_before_recovery(),
             false => self.losses().count(),
         };

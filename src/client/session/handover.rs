@@ -80,6 +80,10 @@ impl DerefMut for LossesGuard<'_> {
 
 impl Drop for LossesGuard<'_> {
     fn drop(&mut self) {
+        let [count_before, ..] = self.before;
+        if self.losses.count() > count_before {
+            self.journal.note_loss();
+        }
         if self.losses.summary() != self.before {
             self.journal.put((), &self.losses.for_successor());
         }

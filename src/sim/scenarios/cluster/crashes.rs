@@ -1,6 +1,8 @@
 //! Scenarios in which a mount's daemon is killed, and its keeper starts another.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -223,6 +225,41 @@ fn a_crash_with_an_expired_session_ends_in_a_replay_or_an_error() {
         assert_eq!(request!(mount, fsync(lost).await), Err(Errno::Io));
         assert_eq!(read(other, unchanged).await, b"kept");
         assert_eq!(read(other, changed).await, b"theirs");
+    });
+}
+
+#[test]
+fn a_resent_request_fails_if_its_deferred_change_was_lost() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (mount, other) = (&cluster.mount(1), &cluster.mount(2));
+        let (new_dir, fifo) = (|| new_inode(FileKind::Directory), || new_inode(FileKind::Fifo));
+        let dir = request!(mount, make(ROOT, Ino::ROOT, b"dir", new_dir()).await).unwrap().ino;
+        request!(mount, make(ROOT, dir, b"first", fifo()).await).unwrap();
+        request!(mount, sync_directory(dir).await).unwrap();
+        // The first daemon defers the change and dies before its reply. The second dies at once, so
+        // the third runs the request only after its replay.
+        let runs = Arc::new(AtomicU8::new(0));
+        let make = move |fs: Arc<Fs>| async move {
+            let run = runs.fetch_add(1, Relaxed);
+            if run != 1 {
+                fs.make(ROOT, dir, b"name", fifo()).await?;
+            }
+            if run < 2 {
+                process::current().unwrap().kill();
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        };
+        let ours = async {
+            sleep(Duration::from_millis(1)).await;
+            mount.thread().request(make).await
+        };
+        let theirs = async {
+            sleep(Duration::from_secs(1)).await;
+            request!(other, make(ROOT, dir, b"name", new_dir()).await).unwrap();
+        };
+        let cut = Fault::new(Kind::Cut, &["mount-1"]);
+        assert_eq!(join!(cut.during(cluster, theirs), ours).1, Err(Errno::Io));
     });
 }
 
