@@ -56,6 +56,10 @@ pub trait Kernel: Send + Sync {
         std::future::ready(Vec::new()).boxed()
     }
 
+    /// Reports a file that is being closed to [`Fs::refers`](super::Fs::refers), if the kernel may
+    /// go on using it without a handle.
+    fn closes(&self, _ino: Ino) {}
+
     /// Warns that another mount may be about to remove these inodes, which are not regular files.
     /// Those that the kernel knows are reported to [`Fs::may_lose`](super::Fs::may_lose).
     fn may_lose(&self, others: Vec<Attr>);

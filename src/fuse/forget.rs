@@ -114,6 +114,13 @@ impl Kernel for Caches {
         }
     }
 
+    fn closes(&self, ino: Ino) {
+        if let Some(mine) = self.mine.upgrade() {
+            mine.fs.refers(ino);
+            mine.release_unless_known(ino);
+        }
+    }
+
     fn may_lose(&self, others: Vec<Attr>) {
         let Some(mine) = self.mine.upgrade() else { return };
         for attr in others {

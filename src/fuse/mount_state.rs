@@ -378,14 +378,8 @@ impl Shared {
         }
     }
 
-    /// Closes a file. If only its pin protects it, the pin stays until the kernel forgets the file,
-    /// because it may also be in use without a handle.
     pub(super) async fn close(&self, ino: Ino, handle: Handle) {
         self.open_files.lock().close(ino, handle);
-        if !self.fs.is_leased(ino) || self.fs.was_removed_here(ino) {
-            self.fs.refers(ino);
-            self.release_unless_known(ino);
-        }
         self.fs.release(handle).await;
     }
 

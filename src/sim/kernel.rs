@@ -133,11 +133,13 @@ impl Kernel for SimKernel {
     }
 
     fn forget_entirely(&self, closed: Vec<Ino>) -> BoxFuture<'static, ()> {
-        let client = self.0.lock().client.upgrade();
-        if let Some(fs) = client {
-            closed.into_iter().filter(|ino| self.refers_to(*ino)).for_each(|ino| fs.refers(ino));
-        }
+        closed.into_iter().for_each(|ino| self.closes(ino));
         async {}.boxed()
+    }
+
+    fn closes(&self, ino: Ino) {
+        let client = self.0.lock().client.upgrade();
+        client.filter(|_| self.refers_to(ino)).inspect(|fs| fs.refers(ino));
     }
 
     fn evict_files(&self) -> BoxFuture<'static, Vec<Ino>> {

@@ -205,8 +205,9 @@ fn a_file_in_use_outlives_its_lease_and_its_handles() {
         File::options().read(true).custom_flags(libc::O_PATH).open(two.join(name)).expect("opened")
     };
     let closed = [("remote", &one), ("local", &two)].map(|(name, remover)| {
-        let (used, _open) = (refer(name), File::open(two.join(name)).expect("opened"));
+        let (used, open) = (refer(name), File::open(two.join(name)).expect("opened"));
         fs::remove_file(remover.join(name)).expect("removed");
+        open.metadata().expect("the mount may lease the file again");
         (name, used)
     });
     let (silent, daemon) = (refer("silent"), Mount::of(&cluster, &two).daemon());

@@ -195,6 +195,11 @@ impl Files {
         self.handles.read().contains_key(&handle.0)
     }
 
+    /// Returns the inode of a handle, even after [`Self::lose`].
+    pub(crate) fn ino_of(&self, handle: Handle) -> Option<Ino> {
+        self.handles.read().get(&handle.0).map(|open| open.file.ino)
+    }
+
     /// Returns the handle that an earlier process has opened for the running request.
     pub(crate) fn opened_earlier(&self) -> Option<Arc<OpenFile>> {
         let number = requests::current().filter(|_| requests::is_resent())?;

@@ -182,6 +182,7 @@ impl Fs {
         if let Ok((_, ino)) = self.file_of(handle) {
             self.locks.closed(ino, handle).await;
         }
+        self.files.ino_of(handle).inspect(|ino| self.keep_pin_after_close(*ino));
         let Some(file) = self.files.close(handle, self.session.monotonic()) else {
             return;
         };

@@ -21,6 +21,16 @@ impl Fs {
             || !leases.is_leaving.load(Ordering::SeqCst) && leases.cache.lock().contains(ino)
     }
 
+    /// If only its pin protects a file, keeps the pin until the kernel forgets the file. A lease does
+    /// not protect a file that has no name left.
+    pub(super) fn keep_pin_after_close(&self, ino: Ino) {
+        let leases = &self.session.leases;
+        let is_nameless = leases.cache.lock().attr(ino).is_some_and(|attr| attr.nlink == 0);
+        if is_nameless || !self.is_leased(ino) || self.was_removed_here(ino) {
+            leases.kernel.get().inspect(|kernel| kernel.closes(ino));
+        }
+    }
+
     /// Pins a file until [`Self::forget`]. Returns false if another mount has removed it.
     pub(crate) async fn pin_for_use(&self, ino: Ino) -> bool {
         self.refers(ino);

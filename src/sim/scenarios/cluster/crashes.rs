@@ -304,3 +304,25 @@ fn a_write_during_a_restart_does_not_split_a_hole_punch() {
         .await;
     });
 }
+
+#[test]
+fn a_removed_file_in_use_outlives_its_last_handle() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (mount, other) = (&cluster.mount(1), &cluster.mount(2));
+        for is_leased_again in [false, true] {
+            let (ino, handle) = create(mount, Ino::ROOT, "file").await;
+            append(mount, handle, b"content", true).await;
+            let bound = async {
+                request!(other, unlink(Ino::ROOT, b"file").await).unwrap();
+                sleep(Duration::from_secs(5)).await;
+                if is_leased_again {
+                    request!(mount, getattr(ino).await).unwrap();
+                }
+                mount.thread().release(handle).await;
+                sleep(Duration::from_secs(30)).await;
+                assert_eq!(read(mount, ino).await, b"content");
+            };
+            mount.referring_to(ino, bound).await;
+        }
+    });
+}
