@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::files::Files;
 use super::{MIB, assert_stays, server, wait_for_status};
@@ -136,5 +136,21 @@ fn writes_survive_a_registration_that_arrives_late() {
         Fault::new(Kind::Cut, &["server-1"]).from(&["monitor-1"]).during(cluster, write).await;
         Files::on(cluster, 2).assert_filled("new", 100_000).await;
         check_at_rest(cluster).await;
+    });
+}
+
+#[test]
+fn a_server_that_restarts_twice_is_not_taken_for_its_own_copy() {
+    scenario(Shape::SMALL, async |cluster| {
+        for pause_ms in (100..1000).step_by(57) {
+            for kind in [Kind::PowerCut, Kind::Kill] {
+                Fault::new(kind, &["server-1"])
+                    .during(cluster, sleep(Duration::from_millis(10)))
+                    .await;
+                sleep(Duration::from_millis(pause_ms)).await;
+            }
+            sleep(Duration::from_secs(15)).await;
+            assert_stays(cluster, 1, |status| status.health == Health::Ok).await;
+        }
     });
 }

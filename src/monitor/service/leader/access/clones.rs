@@ -45,7 +45,14 @@ impl Leadership {
             let is_connected = state.registered.values().any(|(server, _)| server == id);
             state.servers.last_heard(*id).filter(|_| is_connected || has_moved)
         };
-        if !is_known_copy && !self.answers_again(last_heard).await {
+        let is_copy = is_known_copy || self.answers_again(last_heard).await;
+        // After two quick restarts, a dead process may have registered meanwhile, which proves
+        // nothing. Only a process that lives asks again.
+        let current = query::server(&*self.store, *id)?;
+        if current.is_some_and(|it| it.info.instance.abs_diff(info.instance) > 1) {
+            return Err(Refusal::NoLeader);
+        }
+        if !is_copy {
             return Ok(());
         }
         if !caller.is_closed() {
