@@ -17,6 +17,7 @@ mod outage;
 mod rebuild;
 mod risk;
 mod shards;
+mod subtree;
 mod survey;
 mod trust;
 mod volumes;
@@ -72,6 +73,8 @@ pub(crate) use shards::{
 pub use shards::{
     garbage, is_deleting, leased_stripes, missing, open_stripes, range_closed, reap_list, surplus,
 };
+pub(crate) use subtree::has_name_in;
+pub use subtree::lies_in;
 pub(crate) use survey::{survey_within, volumes_under};
 pub(crate) use trust::{authority, client_policy, clients, may_monitor, member, terms, tokens};
 pub(crate) use volumes::{Fullness, space_of, usage, volume_entries, volumes};
@@ -254,21 +257,4 @@ pub(crate) fn kind_of(read: &dyn Read, ino: Ino) -> Result<Option<FileKind>, Sto
 /// Returns the volume of an inode, whether or not it has a name, or `None` if it is gone.
 pub fn volume_of(read: &dyn Read, ino: Ino) -> Result<Option<VolumeId>, StoreError> {
     Ok(get(read, &keys::inode(ino))?.map(|inode| inode.volume))
-}
-
-/// Returns true if an inode is that directory or is below it. A nameless inode also counts, because
-/// only a client that had it open knows about it. If `dir` is `None`, only nameless inodes count.
-pub fn lies_in(read: &dyn Read, ino: Ino, dir: Option<Ino>) -> Result<bool, StoreError> {
-    let mut at = ino;
-    for _ in 0..limits::COMMAND_RECORDS_MAX {
-        if Some(at) == dir {
-            return Ok(true);
-        }
-        match get(read, &keys::inode(at))? {
-            Some(inode) if inode.nlink > 0 && at != Ino::ROOT => at = inode.parent,
-            Some(inode) if inode.nlink > 0 => return Ok(false),
-            _ => return Ok(at == ino),
-        }
-    }
-    Ok(false)
 }

@@ -11,13 +11,12 @@
 //! A client finds its subtree by looking up names from the root. In each directory on that path it
 //! may look up only the next name on the path.
 
-use crate::monitor::namespace::snapshot_view::Past;
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::store::{Read, StoreError};
 use crate::types::{ClientPolicy, Errno, Ino, LockMode, SessionId, VolumeId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
-use crate::wire::queries::{Answer, Query};
+use crate::wire::queries::{Answer, Query, SnapshotId};
 
 /// What the sessions of a client are kept to.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -60,7 +59,7 @@ impl Restriction {
             return Ok(Some(Errno::AccessDenied));
         }
         if let Op::CloneAsOf { snapshot, range } = op
-            && let Some(errno) = self.keeps_out(&[range.from], &Past::new(state, *snapshot))?
+            && let Some(errno) = self.keeps_out_as_of(Some(*snapshot), &[range.from], state)?
         {
             return Ok(Some(errno));
         }
@@ -85,6 +84,15 @@ impl Restriction {
         query: &Query,
         state: &dyn Read,
     ) -> Result<Option<Errno>, StoreError> {
+        self.hides_as_of(None, query, state)
+    }
+
+    fn hides_as_of(
+        &self,
+        as_of: Option<SnapshotId>,
+        query: &Query,
+        state: &dyn Read,
+    ) -> Result<Option<Errno>, StoreError> {
         if let Query::Freeing { .. } | Query::Encrypted = query {
             return Ok(None);
         }
@@ -92,16 +100,16 @@ impl Restriction {
             return Ok((!subtree.meets(*volume, state)?).then_some(Errno::AccessDenied));
         }
         if let Query::AsOf { snapshot, query } = query {
-            return self.hides(query, &Past::new(state, *snapshot));
+            return self.hides_as_of(Some(*snapshot), query, state);
         }
         if let Query::Gates { snapshot, entered, dir, ino } = query {
-            return self.keeps_out(&[*entered, *dir, *ino], &Past::new(state, *snapshot));
+            return self.keeps_out_as_of(Some(*snapshot), &[*entered, *dir, *ino], state);
         }
         if let Query::Survey(step) = query
             && let views @ [_, ..] = step.survey.snapshots().as_slice()
         {
             for view in views {
-                let errno = self.keeps_out(&[step.survey.scope()], &Past::new(state, *view))?;
+                let errno = self.keeps_out_as_of(Some(*view), &[step.survey.scope()], state)?;
                 if errno.is_some() {
                     return Ok(errno);
                 }
@@ -115,7 +123,7 @@ impl Restriction {
             Query::Attr { ino } => ino == dir,
             _ => false,
         });
-        if leads_on { Ok(None) } else { self.keeps_out(&[ino], state) }
+        if leads_on { Ok(None) } else { self.keeps_out_as_of(as_of, &[ino], state) }
     }
 
     pub(crate) fn keeps_out(
@@ -123,9 +131,18 @@ impl Restriction {
         inos: &[Ino],
         state: &dyn Read,
     ) -> Result<Option<Errno>, StoreError> {
+        self.keeps_out_as_of(None, inos, state)
+    }
+
+    fn keeps_out_as_of(
+        &self,
+        as_of: Option<SnapshotId>,
+        inos: &[Ino],
+        state: &dyn Read,
+    ) -> Result<Option<Errno>, StoreError> {
         let Some(subtree) = &self.subtree else { return Ok(None) };
         for ino in inos {
-            if !query::lies_in(state, *ino, subtree.root)? {
+            if !query::has_name_in(state, as_of, *ino, subtree.root)? {
                 return Ok(Some(Errno::AccessDenied));
             }
         }
