@@ -12,6 +12,7 @@
 //! If too few shards of a stripe can be read, it fetches the map again, because the data may have
 //! moved or the file may have changed.
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,11 +33,14 @@ use crate::client::prefetch::neighbours::{Neighbours, SMALL_FILE_MAX};
 use crate::client::prefetch::readahead::ReadAhead;
 use crate::client::session::{Session, unpack, wrong_reply};
 use crate::types::{DataVersion, Errno, StripeId};
-use crate::wire::queries::{Answer, MapSlice, Query};
+use crate::wire::queries::{Answer, MapSlice, Query, SnapshotId};
 
 /// How much of an extent map is requested at a time, in bytes of the file.
 const MAP_WINDOW: u64 = 256 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// For this long after a read in a snapshot has failed, other reads there do not wait for servers.
+/// Otherwise the timeouts of all unreadable files would add up in a backup.
+const SNAPSHOT_FAILURE_KEPT: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a read keeps requesting the lease on a file that other clients are about to change, and
 /// the delay between requests.
@@ -50,6 +54,8 @@ pub(crate) struct Reader {
     blocks: Arc<Blocks>,
     files: Arc<Files>,
     neighbours: Mutex<Neighbours<StripeId, 8>>,
+    /// When a read in each snapshot has last failed.
+    failed_snapshots: Mutex<HashMap<SnapshotId, Instant>>,
 }
 
 /// The content of a file range at one moment.
@@ -62,7 +68,13 @@ pub(crate) struct View {
 
 impl Reader {
     pub(crate) fn new(session: Arc<Session>, blocks: Arc<Blocks>, files: Arc<Files>) -> Self {
-        Self { session, blocks, files, neighbours: Mutex::default() }
+        Self {
+            session,
+            blocks,
+            files,
+            neighbours: Mutex::default(),
+            failed_snapshots: Mutex::default(),
+        }
     }
 
     pub(crate) async fn read(
@@ -98,8 +110,8 @@ impl Reader {
                 Err(Unreadable(stripe)) => {
                     // Clear the flag, because the stripe's location is queried again anyway.
                     self.blocks.fetcher.have_moved(&stripes);
-                    if since.elapsed() > READ_TIMEOUT
-                        && !self.blocks.fetcher.was_postponed_within(READ_TIMEOUT)
+                    if !self.blocks.fetcher.was_postponed_within(READ_TIMEOUT)
+                        && self.gives_up(file, since, is_first)
                     {
                         log::error!(
                             "inode {}: stripe {stripe} cannot be read: too few of its shards answer",
@@ -116,6 +128,17 @@ impl Reader {
                 }
             }
         }
+    }
+
+    /// Decides whether a read that began at `since` fails after an unsuccessful attempt.
+    fn gives_up(&self, file: &File, since: Instant, is_first: bool) -> bool {
+        let snapshot = self.session.past.origin(file.ino).map(|(snapshot, _)| snapshot);
+        let mut failed = self.failed_snapshots.lock();
+        failed.retain(|_, time| time.elapsed() < SNAPSHOT_FAILURE_KEPT);
+        let gives_up = since.elapsed() > READ_TIMEOUT
+            || !is_first && snapshot.is_some_and(|it| failed.contains_key(&it));
+        failed.extend(snapshot.filter(|_| gives_up).map(|it| (it, Instant::now())));
+        gives_up
     }
 
     /// Resolves when the range no longer uses one of these stripes. Their fetch may be waiting for a

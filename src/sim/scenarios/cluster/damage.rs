@@ -179,3 +179,22 @@ fn a_monitor_restored_from_an_old_backup_deletes_nothing() {
         check_data(cluster).await.unwrap();
     });
 }
+
+#[test]
+fn the_timeouts_of_unreadable_files_in_a_snapshot_do_not_add_up() {
+    scenario(Shape::SMALL, async |cluster| {
+        let (writer, reader) = (Files::on(cluster, 1), Files::on(cluster, 2));
+        for number in 0..5 {
+            writer.fill(&number.to_string(), MIB).await;
+        }
+        let snapshot = Request::CreateSnapshot { directory: Ino::ROOT, name: "s".to_owned() };
+        cluster.admin.change(snapshot).await.unwrap();
+        let reads = async {
+            for number in 0..5 {
+                assert_eq!(reader.read(&format!(".snapshot/s/{number}")).await, Err(Errno::Io));
+            }
+        };
+        let outage = Fault::new(Kind::PowerCut, &["server-1", "server-2"]);
+        outage.during(cluster, timeout(Duration::from_secs(60), reads)).await.unwrap();
+    });
+}
