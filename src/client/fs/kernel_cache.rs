@@ -40,7 +40,7 @@ impl Fs {
                 };
             }
             // The directory will exist as soon as a snapshot is taken.
-            None if name == self.snapdir() => return Duration::ZERO,
+            None if self.is_snapdir(name) => return Duration::ZERO,
             _ => {}
         }
         let (now, term_end) = (self.session.monotonic(), self.kernel_term_end());

@@ -182,7 +182,7 @@ impl Fs {
         let snapdir = match &view.snapdir {
             Snapdir::Usual => SNAPDIR.to_owned(),
             Snapdir::Named(name) => name.clone(),
-            Snapdir::Off => format!("{SNAPDIR}-{}", self.session.cluster),
+            Snapdir::Off => self.reserved_snapdir(),
         };
         let _hold = self.hold_snapshot(root);
         self.started.get_or_init(|| Started {

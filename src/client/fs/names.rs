@@ -41,7 +41,7 @@ impl Fs {
         let mut answer = self.session.query_cached(lookup).await;
         loop {
             let found = match self.found_in(parent, unpack!(Answer::Attr, answer)).await {
-                Err(Errno::NotFound) if name == self.snapdir() && !parent.is_past() => {
+                Err(Errno::NotFound) if self.is_snapdir(name) && !parent.is_past() => {
                     return self.snapshots_of(parent).await;
                 }
                 found => found?,
@@ -63,7 +63,7 @@ impl Fs {
         name: &[u8],
         new: NewInode,
     ) -> Result<Attr, Errno> {
-        self.must_be_writable()?;
+        self.may_create(name)?;
         let new = &new;
         let attempt = |session| async move {
             if let Some(attr) = self.changed_earlier(Step::Name).await {
@@ -86,7 +86,7 @@ impl Fs {
         mode: u16,
         open: OpenMode,
     ) -> Result<(Attr, Handle), Errno> {
-        self.must_be_writable()?;
+        self.may_create(name)?;
         let new = NewInode { kind: FileKind::Regular, mode, rdev: 0, target: Vec::new() };
         let op = |ino| creation(caller, (parent, name), ino, &new, true);
         let attempt = |session| self.create_open(session, &op, open);
@@ -165,7 +165,7 @@ impl Fs {
 
     /// Creates a hard link.
     pub async fn link(&self, ino: Ino, parent: Ino, name: &[u8]) -> Result<Attr, Errno> {
-        self.must_be_writable()?;
+        self.may_create(name)?;
         if let Some(file) = self.files.find(ino) {
             // The file may have no name yet. Keep its data even if it is closed before the reply
             // arrives.
@@ -231,7 +231,7 @@ impl Fs {
         mode: RenameMode,
         whiteout: Option<Caller>,
     ) -> Result<Vec<Ino>, Errno> {
-        self.must_be_writable()?;
+        self.may_create(names[1].1)?;
         let attempt = |session| async move {
             let Some(owner) = whiteout else { return self.rename_in(session, names, mode).await };
             if !self.session.knows_whiteouts() {

@@ -8,6 +8,7 @@ use super::{Fs, Listing};
 use crate::client::session::{Session, unpack};
 use crate::client::snapshot_dir::{Shown, SnapshotHold};
 use crate::env::sometimes;
+use crate::types::limits::SNAPDIR;
 use crate::types::{Attr, Errno, FileKind, Gates, Ino};
 use crate::wire::metadata::MUTATIONS_MAX;
 use crate::wire::mirrors::TEMPORARY;
@@ -31,6 +32,37 @@ impl Fs {
     /// Holds the snapshot that contains an inode, if any. Call this when opening the inode.
     pub fn hold_snapshot(&self, ino: Ino) -> Option<SnapshotHold> {
         self.session.past.hold(ino)
+    }
+
+    /// The name for `.snapshot` that works on every mount, and that no file can get.
+    pub(super) fn reserved_snapdir(&self) -> String {
+        format!("{SNAPDIR}-{}", self.session.cluster)
+    }
+
+    fn is_reserved(&self, name: &[u8]) -> bool {
+        name.starts_with(SNAPDIR.as_bytes()) && name == self.reserved_snapdir().as_bytes()
+    }
+
+    pub(super) fn is_snapdir(&self, name: &[u8]) -> bool {
+        name == self.snapdir() || self.is_reserved(name)
+    }
+
+    pub(super) fn may_create(&self, name: &[u8]) -> Result<(), Errno> {
+        self.must_be_writable()?;
+        if self.is_reserved(name) { Err(Errno::Exists) } else { Ok(()) }
+    }
+
+    /// Returns the name that leads to the snapshots of a directory. A real file may have the usual one.
+    pub(super) async fn snapdir_in(&self, dir: Ino) -> Result<Vec<u8>, Errno> {
+        let name = self.snapdir().to_vec();
+        if dir.is_past() {
+            return Ok(name);
+        }
+        match self.session.query_cached(Query::Lookup { parent: dir, name: name.clone() }).await {
+            Ok(_) => Ok(self.reserved_snapdir().into_bytes()),
+            Err(Errno::NotFound | Errno::NotDirectory) => Ok(name),
+            Err(errno) => Err(errno),
+        }
     }
 
     /// Returns the attributes of the `.snapshot` directory of `dir`.

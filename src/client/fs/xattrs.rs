@@ -12,7 +12,7 @@ use crate::client::session::{unpack, wrong_reply};
 use crate::env::task;
 use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
 use crate::types::limits::REVOKED_ATTRIBUTE;
-use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino};
+use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino, Sealing};
 use crate::wire::mutations::{AttrChanges, Op, XattrMode};
 use crate::wire::queries::{Answer, MapSlice, Query};
 use crate::wire::survey;
@@ -132,7 +132,21 @@ impl Fs {
                 let made = self.session.past.made(ino).ok_or(Errno::NoAttribute)?;
                 Ok(made.seconds.to_string().into_bytes())
             }
-            b"snapdir" => Ok(self.snapdir().to_vec()),
+            b"snapdir" => self.snapdir_in(ino).await,
+            b"encryption" => {
+                let volume = self.getattr(ino).await?.volume.present();
+                Ok(Vec::from(match self.session.encrypted().await?.get(&volume) {
+                    Some(Sealing::ContentsAndNames) => "names",
+                    Some(_) => "contents",
+                    None => "none",
+                }))
+            }
+            b"locked" => {
+                let volume = self.getattr(ino).await?.volume.present();
+                let is_locked = self.session.encrypted().await?.contains_key(&volume)
+                    && self.session.is_locked(volume).await?;
+                Ok(vec![if is_locked { b'1' } else { b'0' }])
+            }
             b"version" => {
                 let attr = self.committed(ino).await?;
                 let real = self.session.past.origin(ino).map_or(ino, |(_, real)| real);
