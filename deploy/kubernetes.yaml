@@ -45,6 +45,9 @@ spec:
             - name: NODE_NAME
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
+          readinessProbe:
+            exec: {command: [okapifs, csi, ready]}
+            timeoutSeconds: 10
           resources:
             requests: {cpu: 10m, memory: 64Mi}
           securityContext:
@@ -118,6 +121,8 @@ spec:
             capabilities: {drop: [ALL]}
             readOnlyRootFilesystem: true
             seccompProfile: {type: RuntimeDefault}
+            # With SELinux, an ordinary container may not use the socket of a privileged one.
+            seLinuxOptions: {type: spc_t}
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - {name: socket, mountPath: /var/lib/okapifs-csi/controller, readOnly: true}

@@ -27,6 +27,8 @@ pub(super) enum Command {
     },
     /// Provision, expand and delete the volumes of claims.
     Controller,
+    /// Succeed if the kubelet has registered this node's driver.
+    Ready,
 }
 
 #[cfg(feature = "kubernetes")]
@@ -37,6 +39,7 @@ pub(super) fn run(command: &Command) -> anyhow::Result<()> {
             csi::run(name, secret, kubelet_dir, options)
         }
         Command::Controller => kubernetes::run(),
+        Command::Ready => csi::check_ready(),
     }
 }
 

@@ -147,6 +147,8 @@ impl Plugin {
         if settings != Settings::default() && settings != volume.settings {
             return Err(Error::Exists(volume.name));
         }
+        // The volume may be filled through a mount, and must survive a prune on another machine.
+        self.volumes.change(volume.directory, Change::Use)?;
         let path = self.volumes.local_home(&listing)?.join(name);
         self.remember(|known| known.extend([(volume.name, path)]));
         Ok(json!({}))
@@ -192,7 +194,11 @@ impl Plugin {
         let path = self.volumes.local_home(&listing)?.join(name);
         self.remember(|known| known.extend([(volume.name, path.clone())]));
         let status = json!({ "path": Path::new(&listing.home).join(name), "used_bytes": volume.used_bytes, "quota_bytes": volume.quota_bytes });
-        Ok(json!({ "Name": name, "Mountpoint": path, "Status": status }))
+        let mut described = json!({ "Name": name, "Mountpoint": path, "Status": status });
+        if let Some(created) = self.volumes.created(volume.directory)? {
+            described["CreatedAt"] = created.to_string().into();
+        }
+        Ok(described)
     }
 
     fn list(&self) -> Result<Paths, Error> {

@@ -19,7 +19,7 @@ use crate::admin::{self, payload};
 use crate::config::find::Cluster;
 use crate::env::system::beneath::{Dir, if_there};
 use crate::types::Ino;
-use crate::types::level::CONTAINERS_LEVEL;
+use crate::types::level::{CONTAINERS_LEVEL, CREATED_LEVEL};
 use crate::wire::admin::{Request, Response};
 use crate::wire::containers::{self, Change, Listing, Settings, State, Volume};
 
@@ -69,6 +69,18 @@ impl Volumes {
             }
         }
         Err(Error::NotFound(name.to_owned()))
+    }
+
+    /// Returns when a volume was created, if the cluster's level is high enough.
+    pub(super) fn created(&self, directory: Ino) -> Result<Option<jiff::Timestamp>, Error> {
+        let request = Request::Containers(containers::Request::Created { directory });
+        Ok(admin::run_at(&(self.cluster)()?, CONTAINERS_LEVEL, async |admin| {
+            if admin.level() < CREATED_LEVEL {
+                return Ok(None);
+            }
+            let seconds = payload!(admin.ask(&request).await?, Response::Created)?;
+            Ok(jiff::Timestamp::from_second(seconds).ok())
+        })?)
     }
 
     /// Creates a volume, or returns the existing one whatever its settings are.

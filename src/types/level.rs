@@ -61,6 +61,8 @@ pub(crate) const CONTAINERS_LEVEL: u32 = 4;
 
 /// The state records which members and tokens each machine has, and agents send full reports.
 pub(crate) const MACHINES_LEVEL: u32 = 5;
+/// The monitors tell when a container volume was created.
+pub(crate) const CREATED_LEVEL: u32 = 5;
 /// A new leader counts its grace period from the last time that a majority supported an earlier one.
 pub(crate) const LAST_SUPPORT_LEVEL: u32 = 5;
 /// A lost master key can be replaced once no file depends on it.

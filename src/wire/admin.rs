@@ -216,6 +216,8 @@ pub enum Response {
     Containers(containers::Listing),
     /// Level 5.
     Overview(Box<Overview>),
+    /// Seconds since 1970. Level 5.
+    Created(i64),
 }
 
 /// What can be spared, everything taken together that is away or may be at any moment.

@@ -10,6 +10,8 @@ pub enum Request {
     List { name: Option<String> },
     /// A change names the inode, so a late one cannot hit a newer volume with the same name.
     Change { directory: Ino, change: Change },
+    /// Asks when a volume's directory was created. Level 5.
+    Created { directory: Ino },
 }
 
 /// Every change can be repeated.

@@ -9,11 +9,13 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
 use rustix::thread::{ThreadNameSpaceType as Namespace, move_into_thread_name_spaces};
 
 use crate::config::node_dir::make_dir;
 use crate::env::system::files::{EXECUTABLE, write_atomic};
+use crate::wire::admin::listed;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 const PRIVILEGES: &str = "the driver cannot reach its node: its pod needs hostPID and privileged";
@@ -29,6 +31,22 @@ pub(super) fn enter() -> anyhow::Result<()> {
     pidfd_open(Pid::INIT, PidfdFlags::empty())
         .and_then(|init| move_into_thread_name_spaces(init.as_fd(), all))
         .context(PRIVILEGES)
+}
+
+/// Returns the first of these directories in which a program can be installed and run.
+pub(super) fn executable_dir<'a>(dirs: &[&'a str]) -> anyhow::Result<&'a Path> {
+    let is_fit = |dir: &&Path| {
+        let unfit = StatVfsMountFlags::NOEXEC | StatVfsMountFlags::RDONLY;
+        dir.ancestors()
+            .find_map(|it| statvfs(it).ok())
+            .is_some_and(|it| !it.f_flag.intersects(unfit))
+    };
+    dirs.iter().copied().map(Path::new).find(is_fit).with_context(|| {
+        format!(
+            "the mount cannot run on this node, because {} are mounted with noexec or read-only: allow execution in one of them",
+            listed(dirs)
+        )
+    })
 }
 
 /// Copies this program to the node. An identical copy stays, because a new file upgrades the mount.

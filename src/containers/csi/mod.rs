@@ -15,9 +15,14 @@ mod node;
 mod registration;
 mod routes;
 
+pub(crate) use registration::check_ready;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::ensure;
+use futures::TryFutureExt;
+use tokio::sync::Notify;
 use tonic::Status;
 
 use super::calls::{self, InProgress};
@@ -27,9 +32,11 @@ use crate::env::system::files::remove_if_exists;
 
 /// The driver's name in Kubernetes.
 pub(super) const NAME: &str = "okapifs";
-/// Holds the node's identity and the program that its mount runs.
+/// Holds the node's identity.
 const STATE_DIR: &str = "/var/lib/okapifs-csi";
 const RUN_DIR: &str = "/run/okapifs-csi";
+/// The mount's program is in the first of these that allows execution.
+const PROGRAM_DIRS: [&str; 3] = [STATE_DIR, "/opt/okapifs-csi", RUN_DIR];
 pub(super) const CONTROLLER_SOCKET: &str = "/var/lib/okapifs-csi/controller/csi.sock";
 
 struct Driver {
@@ -37,6 +44,8 @@ struct Driver {
     node_socket: PathBuf,
     volumes: Arc<Volumes>,
     in_progress: InProgress,
+    /// The kubelet has rejected a registration.
+    rejected: Notify,
 }
 
 /// Serves until SIGTERM. The mount and the pods' bind mounts stay.
@@ -48,7 +57,13 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     let secret = membership::Secret::open(secret)?;
     host::enter()?;
-    let program = Path::new(STATE_DIR).join("okapifs");
+    let registration = kubelet_dir.join(registration::SOCKET);
+    ensure!(
+        registration.parent().is_some_and(Path::is_dir),
+        "no kubelet uses {}: set --kubelet-dir in the manifest to the kubelet's --root-dir (MicroK8s has /var/snap/microk8s/common/var/lib/kubelet)",
+        kubelet_dir.display()
+    );
+    let program = host::executable_dir(&PROGRAM_DIRS)?.join("okapifs");
     let mount =
         SharedMount::new(RUN_DIR.as_ref(), program.clone(), mount_options, host::cgroups()?)?;
     host::install(&program)?;
@@ -59,22 +74,21 @@ pub(crate) fn run(
         node_socket: kubelet_dir.join("plugins/okapifs/csi.sock"),
         volumes: Volumes::start(cluster, mount)?,
         in_progress: InProgress::default(),
+        rejected: Notify::new(),
     });
-    let registration = kubelet_dir.join(registration::SOCKET);
     calls::serve(async {
         let mut servers = Vec::new();
         for (socket, routes) in [
             (Path::new(CONTROLLER_SOCKET), routes::controller()),
             (&driver.node_socket, routes::node()),
-            (&registration, registration::routes()),
         ] {
             servers.push(
                 axum::serve(calls::listen(socket)?, routes.with_state(Arc::clone(&driver)))
                     .into_future(),
             );
         }
-        futures::future::try_join_all(servers).await?;
-        Ok(())
+        let servers = futures::future::try_join_all(servers).err_into();
+        tokio::try_join!(servers, registration::serve(&registration, &driver)).map(drop)
     })?;
     Ok(remove_if_exists(&registration)?)
 }

@@ -81,6 +81,12 @@ pub(crate) fn list(
     Ok(Ok(Listing { subtree: subtree(read, client)?, home: path, volumes }))
 }
 
+/// Returns when one of the client's volumes was created, in seconds since 1970.
+pub(crate) fn created(read: &dyn Read, client: &str, directory: Ino) -> Checked<Option<i64>> {
+    let inode = get(read, &keys::inode(directory))?.filter(|inode| inode.nlink > 0);
+    Ok(authorize(read, client, directory, &Change::Use)?.map(|()| Some(inode?.crtime.seconds)))
+}
+
 /// Checks the client's right to make a change.
 pub(crate) fn authorize(
     read: &dyn Read,

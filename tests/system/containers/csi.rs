@@ -31,13 +31,33 @@ fn csi_calls_follow_the_specification() {
         1,
         "okapifs token new --role client --reusable --subtree /k --volumes /k > secret/token",
     );
+    driver.0.fails(2, "okapifs csi node --name host2 --secret secret", "no kubelet uses");
+    driver.0.run(2, "mkdir -p /var/lib/kubelet/plugins_registry /var/lib/okapifs-csi");
+    driver.0.run(2, "mount --bind -o noexec /var/lib/okapifs-csi /var/lib/okapifs-csi");
     driver.start();
+    registration(&driver);
     descriptions(&driver);
     creation(&driver);
     expansion_and_validation(&driver);
     publication(&driver);
     overlaps_during_an_outage(&driver);
     deletion(&driver);
+}
+
+fn registration(driver: &Driver) {
+    let socket = "/var/lib/kubelet/plugins_registry/csi@okapifs.sock";
+    let notify = |is_registered: u8| {
+        let call = format!(
+            r"printf '\0\0\0\0\2\10\{is_registered}' | curl -sf --noproxy '*' --http2-prior-knowledge --unix-socket {socket} -H content-type:application/grpc --data-binary @- -o /dev/null http://localhost/pluginregistration.Registration/NotifyRegistrationStatus"
+        );
+        driver.0.eventually(2, &call);
+    };
+    driver.0.eventually(2, &format!("ln {socket} {socket}.first"));
+    notify(0);
+    driver.0.eventually(2, &format!("test -S {socket} -a ! {socket} -ef {socket}.first"));
+    driver.0.fails(2, "okapifs csi ready", "has not registered");
+    notify(1);
+    driver.0.run(2, "okapifs csi ready");
 }
 
 fn descriptions(driver: &Driver) {

@@ -29,6 +29,7 @@ struct Kubernetes(Site);
 fn the_kubernetes_manual_leads_to_a_shared_volume() {
     let Kubernetes(site) = Kubernetes::with_driver();
     site.eventually(1, "test $(wc -l < /mnt/okapi/kubernetes/pvc-*/greetings) = 2");
+    site.run(1, "kubectl -n kube-system rollout status daemonset/okapifs-node --timeout 100s");
     site.run(1, "okapifs token list | grep 'good until revoked .*volumes=/kubernetes reusable'");
 }
 

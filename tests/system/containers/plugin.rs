@@ -50,6 +50,13 @@ fn only_the_last_user_deletes_a_volume(engine: &str) {
         &format!("{engine} volume create --driver okapifs -o siez=1G other"),
         "is invalid: use size",
     );
+    site.run(3, &format!("{engine} volume create --driver okapifs unused"));
+    match engine {
+        "podman" => site.run(2, "podman volume reload"),
+        _ => site.run(2, "test $(date +%s -d $(docker volume inspect -f {{.CreatedAt}} unused)) -gt $(date +%s -d -1hour)"),
+    };
+    site.fails(2, &format!("{engine} volume rm unused"), "is also used by host3");
+    site.run(3, &format!("{engine} volume rm unused"));
     site.fails(2, &format!("{engine} volume rm photos"), "is also used by host3");
     site.run(1, "test -s /mnt/okapi/containers/photos/greeting");
     site.run(3, &format!("{engine} volume rm photos"));

@@ -23,6 +23,12 @@ impl Leadership {
                     .on_snapshot(move |read| containers::list(read, &client, name.as_deref(), now));
                 listing.await?.map(Response::Containers).map_err(Refusal::Malformed)
             }
+            Request::Created { directory } => {
+                let created = containers::created(&*self.store, &client, directory)?;
+                Ok(created
+                    .map_err(Refusal::Malformed)?
+                    .map_or(Response::NotFound, Response::Created))
+            }
             Request::Change { directory, change } => {
                 // The state machine checks this again, but only after leases have been recalled.
                 containers::authorize(&*self.store, &client, directory, &change)?
