@@ -41,7 +41,7 @@ trap 'kill -- "-$suites" 2> /dev/null || true' EXIT
 # call. The size benchmark needs curl, and the manual's notification scripts need jq too.
 # Every system has coreutils, findutils, util-linux, e2fsprogs and tar.
 missing=()
-for tool in git make rsync sqlite3 chromium npm lintian shellcheck strace curl jq; do
+for tool in git make rsync sqlite3 chromium npm lintian shellcheck strace curl jq sshfs mergerfs; do
     command -v "$tool" > /dev/null || missing+=("$tool")
 done
 command -v getfattr > /dev/null || missing+=(attr)
@@ -55,6 +55,8 @@ command -v ntfs-3g > /dev/null || missing+=(ntfs-3g)
 command -v mount.exfat-fuse > /dev/null || missing+=(exfat-fuse)
 command -v mkfs.exfat > /dev/null || missing+=(exfatprogs)
 command -v mkfs.xfs > /dev/null || missing+=(xfsprogs)
+command -v mkfs.btrfs > /dev/null || missing+=(btrfs-progs)
+[ -x /usr/lib/openssh/sftp-server ] || missing+=(openssh-sftp-server)
 command -v dh > /dev/null || missing+=(debhelper)
 command -v qemu-x86_64 > /dev/null || missing+=(qemu-user)
 # promtool alone: its package starts a server, too.

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::tables;
 use crate::env::clock::{Clock, SystemClock};
-use crate::text::print;
+use crate::text::{duration, print};
 use crate::wire::mirrors::Mirror;
 
 /// Returns the age of a mirror's last complete copy in seconds, if it has one.
@@ -40,7 +40,7 @@ pub(crate) fn table(mirrors: &[Mirror]) -> Vec<Vec<String>> {
             mirror.source.clone(),
             format!("{}:{}", mirror.host, mirror.destination),
             age_s(mirror).map_or("incomplete".to_owned(), print::seconds),
-            every.map_or("-".to_owned(), print::seconds),
+            every.map_or("-".to_owned(), duration::exact),
             mirror.trouble.clone().unwrap_or_default(),
         ]
     };

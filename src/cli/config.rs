@@ -7,7 +7,8 @@ use anyhow::{Context, bail, ensure};
 use crate::config::node_dir::AGENT;
 use crate::config::overrides::{Origin, Setting};
 use crate::config::{
-    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find,
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MirrorsFile, MonitorFile, MountsFile,
+    ServerFile, find,
 };
 use crate::mount::options::Options;
 use crate::text::print;
@@ -16,7 +17,7 @@ use crate::text::print;
 ///
 /// DIR is the directory of a monitor, server, client or agent, or a directory that contains several
 /// of them, such as the one that `okapifs up` creates. Without DIR, the command shows this
-/// machine's client configuration, agent and mounts.
+/// machine's client configuration, agent, mounts and mirrors.
 ///
 /// From lowest to highest precedence, a value comes from the default, the configuration file in
 /// DIR, the environment (for example, OKAPIFS_SERVER_LISTEN sets a server's `listen`), or the
@@ -56,9 +57,11 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         rows.extend(show::<AgentFile>(home, &[])?);
         rows.extend(show::<ClusterFile>(home, &[])?);
         rows.extend(mounts(home)?);
+        rows.extend(mirrors(home)?);
     }
     if let Some(node) = node {
         rows.extend(mounts(node)?);
+        rows.extend(mirrors(node)?);
     }
     if rows.len() == 1 {
         bail!(
@@ -99,6 +102,23 @@ fn mounts(home: &Path) -> anyhow::Result<Vec<Vec<String>>> {
     }
     if rows.is_empty() {
         rows.push([&path.to_string_lossy(), "mount", "[]", "default"].map(str::to_owned).to_vec());
+    }
+    Ok(rows)
+}
+
+/// Lists the schedule of mirrors, if this user may read it, and refuses one with a mistake.
+fn mirrors(home: &Path) -> anyhow::Result<Vec<Vec<String>>> {
+    let (path, mut rows) = (home.join(MirrorsFile::NAME), Vec::new());
+    if rustix::fs::access(&path, rustix::fs::Access::READ_OK).is_err() {
+        return Ok(rows);
+    }
+    let (entries, mistakes) = MirrorsFile::load(home)?.validate();
+    ensure!(mistakes.is_empty(), "{}, {}", path.display(), mistakes.join("; "));
+    for (entry, number) in entries.iter().zip(1..) {
+        for (key, value) in entry.check()? {
+            let from = format!("[[mirror]] {number}");
+            rows.push(vec![path.display().to_string(), key, value.to_string(), from]);
+        }
     }
     Ok(rows)
 }

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, bail, ensure};
 
-use crate::config::MirrorEntry;
 use crate::config::find::{self, Cluster};
 use crate::config::node_dir::NodeDir;
+use crate::config::{MirrorEntry, MirrorsFile};
 use crate::env::clock::{Clock, SystemClock};
 use crate::mirror::{self, Job};
 use crate::node::mirrors::reschedule;
@@ -72,47 +72,89 @@ pub(super) fn run(arguments: &Arguments, chosen: Option<&str>) -> anyhow::Result
     let (Some(source), Some(destination)) = (&arguments.source, &arguments.destination) else {
         return forget(arguments.forget.expect("clap requires paths or an ID"), chosen);
     };
-    let (source, destination) = (absolute(source)?, absolute(destination)?);
-    let schedule = |entry: Option<MirrorEntry>| {
-        let node = node_of(&find::cluster_of(&source, chosen)?);
-        node.map(|node| reschedule(&node, |path| path == destination, entry)).transpose()
-    };
-    if arguments.every == Some(0) {
-        schedule(None)?;
-        mirror::unschedule(&find::cluster_of(&source, chosen)?, &destination)?;
-        print::line(format_args!("{} is no longer updated", quoted(&destination)));
-        return Ok(());
-    }
-    let accepted = || {
-        let Some(every_s) = arguments.every else { return Ok(()) };
-        let (source, destination, in_place) =
-            (source.clone(), destination.clone(), arguments.in_place);
-        let by = schedule(Some(MirrorEntry { source, destination, every_s, in_place }))?;
-        let by = by.map_or("this machine has no agent, so this command", |()| "the agent");
-        print::note(format_args!("{by} repeats this every {}", print::seconds(every_s)));
-        Ok(())
-    };
+    refuse_remote(destination)?;
     let job = Job {
-        source: source.clone(),
-        destination: destination.clone(),
+        source: absolute(source)?,
+        destination: absolute(destination)?,
         cluster: chosen,
         every_s: arguments.every.or(arguments.scheduled),
+        is_scheduled: arguments.scheduled.is_some(),
         verify: arguments.verify,
         in_place: arguments.in_place,
         new_source: arguments.new_source,
         new_destination: arguments.new_destination,
-        accepted: &accepted,
+        accepted: &|_| Ok(()),
     };
-    let began = Instant::now();
-    once(&job)?;
     match arguments.every {
-        Some(every_s) if node_of(&find::cluster_of(&source, chosen)?).is_none() => {
-            let (verify, new_source, new_destination) = (false, false, false);
-            let job = Job { verify, new_source, new_destination, accepted: &|| Ok(()), ..job };
-            repeat(&job, began, Duration::from_secs(every_s))
-        }
-        _ => Ok(()),
+        None => once(&job),
+        Some(0) => unschedule(&job),
+        Some(every_s) => schedule(job, every_s),
     }
+}
+
+/// Refuses the `host:path` of rsync and rclone, which would name a new local directory.
+fn refuse_remote(destination: &Path) -> anyhow::Result<()> {
+    let first = destination.iter().next().unwrap_or_default();
+    let is_remote =
+        first.as_encoded_bytes().contains(&b':') || first.as_encoded_bytes().starts_with(br"\\");
+    ensure!(
+        !is_remote || mirror::exists(destination),
+        "{} looks like a remote place: mount the share (with NFS, SMB or sshfs) and name a directory in it, or begin a local path with ./",
+        quoted(destination)
+    );
+    Ok(())
+}
+
+/// Makes the first run, and has the agent or else this command repeat it.
+fn schedule(job: Job<'_>, every_s: u64) -> anyhow::Result<()> {
+    let (source, destination) = (job.source.clone(), job.destination.clone());
+    let entry = MirrorEntry { source, destination, every_s, in_place: job.in_place };
+    let node = node_of(&job.any_cluster()?);
+    if let Some(node) = &node {
+        MirrorsFile::load_or_empty(node.root())?.add(&entry)?;
+    }
+    let accepted = |recorded: &Path| {
+        let is_replaced = |path: &Path| path == recorded || path == entry.destination;
+        let by = match &node {
+            Some(node) => reschedule(node, is_replaced, Some(&entry)).map(|_| "the agent")?,
+            None => "this machine has no agent, so this command",
+        };
+        print::note(format_args!("{by} repeats this every {}", duration::exact(every_s)));
+        Ok(())
+    };
+    let (job, began) = (Job { accepted: &accepted, ..job }, Instant::now());
+    once(&job)?;
+    if node.is_none() {
+        let (verify, new_source, new_destination, is_scheduled) = (false, false, false, true);
+        let job =
+            Job { verify, new_source, new_destination, is_scheduled, accepted: &|_| Ok(()), ..job };
+        repeat(&job, began, Duration::from_secs(every_s));
+    }
+    Ok(())
+}
+
+fn unschedule(job: &Job<'_>) -> anyhow::Result<()> {
+    let (cluster, shown) = (job.any_cluster()?, quoted(&job.destination));
+    let had_entry = remove_entry(&cluster, &shown)?;
+    let (had_entry, had_period) = match mirror::unschedule(&cluster, &job.destination)? {
+        Some(known) => {
+            (remove_entry(&cluster, &known.destination)? || had_entry, known.every_s > 0)
+        }
+        None if had_entry => (true, false),
+        None => bail!("this machine has no mirror at {shown}: `okapifs status` lists all mirrors"),
+    };
+    print::line(match (had_entry, had_period) {
+        (true, _) => format!("{shown} is no longer updated"),
+        (false, true) => format!("{shown} is no longer watched: stop any command that repeats it"),
+        (false, false) => format!("{shown} has no schedule"),
+    });
+    Ok(())
+}
+
+/// Takes a quoted destination off this machine's schedule. Returns true if it was on it.
+fn remove_entry(cluster: &Cluster, destination: &str) -> anyhow::Result<bool> {
+    let is_meant = |path: &Path| quoted(&PathBuf::from_iter(path)) == destination;
+    node_of(cluster).map_or(Ok(false), |node| reschedule(&node, is_meant, None))
 }
 
 /// Makes one run, and prints its result.
@@ -139,13 +181,11 @@ fn forget(id: u32, chosen: Option<&str>) -> anyhow::Result<()> {
     let cluster = find::cluster(chosen)?;
     let (mirror, is_own) = mirror::forget(&cluster, id)?;
     let (host, destination) = (&mirror.host, &mirror.destination);
-    match node_of(&cluster).filter(|_| is_own) {
-        _ if mirror.every_s == 0 => {}
-        Some(node) => reschedule(&node, |path| quoted(path) == *destination, None)?,
-        None => print::note(format_args!(
+    if mirror.every_s > 0 && !(is_own && remove_entry(&cluster, destination)?) {
+        print::note(format_args!(
             "if {host} still runs, end the schedule there: okapifs mirror {} {destination} --every off",
             mirror.source
-        )),
+        ));
     }
     print::line(format_args!("forgot the mirror at {host}:{destination}; its files stay"));
     Ok(())

@@ -31,6 +31,7 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
     const ROLE: &'static str;
     /// The keys that variables and flags may set.
     const KEYS: &'static [Key];
+    const MODE: u32 = PUBLIC;
 
     /// Loads the file from `dir` and applies the overrides from the environment and from `flags`
     /// (`KEY=VALUE`). Also returns every setting with its origin.
@@ -65,7 +66,7 @@ pub(crate) trait ConfigFile: Serialize + DeserializeOwned {
     fn save(&self, dir: &Path) -> anyhow::Result<()> {
         let about: String = Self::ABOUT.lines().map(|line| format!("# {line}\n")).collect();
         let text = format!("{about}\n{}", toml::to_string(self)?);
-        Ok(write_atomic(&dir.join(Self::NAME), text.as_bytes(), PUBLIC)?)
+        Ok(write_atomic(&dir.join(Self::NAME), text.as_bytes(), Self::MODE)?)
     }
 }
 
@@ -327,33 +328,6 @@ impl ConfigFile for MountsFile {
     const ABOUT: &'static str = "The mounts that this machine's agent keeps. Each has a [[mount]] table with at = \"/mnt/okapi\", and\n\
         optionally subdir = \"DIRECTORY\" of the filesystem and options = \"ro\", as for mount -o.";
     const ROLE: &'static str = "MOUNTS";
-    const KEYS: &'static [Key] = &[];
-}
-
-/// `mirrors.toml`: the mirrors that a node keeps up to date.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct MirrorsFile {
-    #[serde(default)]
-    pub(crate) mirror: Vec<MirrorEntry>,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct MirrorEntry {
-    /// Both paths are absolute.
-    pub(crate) source: PathBuf,
-    pub(crate) destination: PathBuf,
-    /// The time between two runs.
-    pub(crate) every_s: u64,
-    #[serde(default)]
-    pub(crate) in_place: bool,
-}
-
-impl ConfigFile for MirrorsFile {
-    const NAME: &'static str = "mirrors.toml";
-    const ABOUT: &'static str = "The mirrors that this machine's agent keeps up to date. `okapifs mirror --every` changes this file.";
-    const ROLE: &'static str = "MIRRORS";
     const KEYS: &'static [Key] = &[];
 }
 

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `files` | defines, reads and writes the TOML files |
 //! | `overrides`, `values`, `edit` | environment and flags, values with units, in-place edits |
+//! | `mirrors` | the schedule of mirrors, and its validator |
 //! | [`node_dir`] | the directory of a node, and the members in it |
 //! | [`address`] | the addresses at which a node's processes listen |
 //! | [`find`] | finds the cluster by a flag, a mounted path (`xattr`) or a process (`running`) |
@@ -14,6 +15,7 @@ mod agent_settings;
 pub(crate) mod edit;
 mod files;
 pub(crate) mod find;
+mod mirrors;
 pub(crate) mod node_dir;
 pub(crate) mod overrides;
 pub(crate) mod running;
@@ -21,6 +23,6 @@ mod values;
 pub(crate) mod xattr;
 
 pub(crate) use files::{
-    AgentFile, ClientFile, ClusterFile, ConfigFile, MirrorEntry, MirrorsFile, MonitorFile,
-    MountEntry, MountsFile, ServerFile,
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, MountEntry, MountsFile, ServerFile,
 };
+pub(crate) use mirrors::{MirrorEntry, MirrorsFile};

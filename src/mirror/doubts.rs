@@ -70,6 +70,18 @@ impl Doubts {
         dir.ancestors().filter_map(|above| self.0.get(above)?.below).max()
     }
 
+    /// Returns true if this very path was put in doubt.
+    pub(super) fn has(&self, path: &Path) -> bool {
+        self.0.contains_key(path)
+    }
+
+    /// Returns true if more than the attributes of a path may differ.
+    pub(super) fn reach_into(&self, path: &Path) -> bool {
+        self.check(path) == Check::Content
+            || self.below(path).is_some()
+            || self.under(path).any(|(rest, _)| rest != Path::new(""))
+    }
+
     pub(super) fn check(&self, path: &Path) -> Check {
         let own = self.0.get(path).map(|doubt| doubt.itself);
         own.max(self.below(path)).unwrap_or(Check::Times)

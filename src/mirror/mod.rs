@@ -14,67 +14,57 @@
 //!    of times, so the run after an interrupted one is an ordinary run with more doubts.
 //! 5. It syncs the destination, and clears the doubts except those that failed.
 //!
-//! Nothing is overwritten or deleted: the old file is [set aside](replaced) for a week.
+//! Nothing is overwritten or deleted: the old file is set aside for a week. [`destination`] hides
+//! the differences between filesystems, and [`ledger`] notices changes that other programs made there.
 
-mod content;
 mod destination;
 mod doubts;
 mod files;
+mod job;
+mod ledger;
 mod moves;
+mod notes;
+mod original;
 mod reconcile;
 mod record;
 mod refusals;
-mod replaced;
 mod report;
 mod source;
 mod state;
+mod trouble;
 
-pub(crate) use record::{forget, unschedule};
+pub(crate) use job::Job;
+pub(crate) use record::{forget, is_recorded, unschedule};
 pub(crate) use report::{Progress, Report};
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, ensure};
 use rustix::io::Errno;
 
-use self::destination::{Destination, InUse};
-use self::doubts::{Check, Doubts};
+use self::destination::{Destination, InUse, Neighbours};
+use self::doubts::{Check, Doubts, Rename};
+use self::ledger::Ledger;
 use self::reconcile::Reconciler;
 use self::record::Record;
 use self::source::Source;
 use self::state::{Origin, State};
+use self::trouble::Trouble;
 use crate::config::find;
 use crate::env::system::beneath::{Dir, PathError};
-use crate::survey::diff::{self, Diff, Renames};
+use crate::survey::diff::Diff;
 use crate::survey::view::View;
-use crate::survey::{SnapshotGone, Tree, Volume};
+use crate::survey::{SnapshotGone, Tree};
 use crate::text::path::quoted;
 use crate::text::print;
 use crate::wire::metadata::Refusal;
-
-/// The paths and options of a run.
-pub(crate) struct Job<'a> {
-    /// Both paths are absolute.
-    pub(crate) source: PathBuf,
-    pub(crate) destination: PathBuf,
-    /// As `--cluster`.
-    pub(crate) cluster: Option<&'a str>,
-    /// The time between runs, if it changes.
-    pub(crate) every_s: Option<u64>,
-    pub(crate) verify: bool,
-    pub(crate) in_place: bool,
-    pub(crate) new_source: bool,
-    pub(crate) new_destination: bool,
-    /// Is called once the source and the destination have passed all checks.
-    pub(crate) accepted: &'a (dyn Fn() -> anyhow::Result<()> + Sync),
-}
 
 /// Brings a mirror up to date, and tells the monitors how that went.
 pub(crate) fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     let done = attempt(job, progress).map_err(explain_timeout);
     if let Err(error) = &done
         && !error.is::<InUse>()
-        && let Err(unrecorded) = record::failure(job, error)
+        && let Err(unrecorded) = record::failure(job, Trouble::of(error))
     {
         // A revoked machine's mount fails in many ways, none of which names the cause.
         if unrecorded.downcast_ref() == Some(&Refusal::Revoked) {
@@ -85,26 +75,30 @@ pub(crate) fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Repor
     done
 }
 
-fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
-    // This comes first, so that an interrupted run leaves nothing out of place if the source is lost.
-    let existing = Destination::open(&job.destination)?;
-    let earlier = existing.as_ref().map(Destination::load).transpose()?.flatten();
-    if let Some((destination, state)) = existing.as_ref().zip(earlier.as_ref()) {
-        moves::finish(destination, &state.moves).with_context(|| unplugged(job))?;
-    }
+/// Returns true if a directory holds a mirror.
+pub(crate) fn exists(destination: &Path) -> bool {
+    destination::peek(destination).is_some()
+}
 
-    let tree = Tree::new(&Dir::open(&job.source)?)?;
+fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
+    let neighbours = || record::neighbours(job);
+    // This comes first, so that an interrupted run leaves nothing out of place if the source is lost.
+    let existing = Destination::open(&job.destination, &neighbours)?;
+    let earlier = existing.as_ref().map(|it| resume(job, it)).transpose()?.flatten();
+
+    let tree = Dir::open(&job.source).map_err(Into::into).and_then(|dir| Tree::new(&dir));
+    let tree = tree.map_err(|error| Trouble::Source.with(format!("{error:#}")))?;
     let cluster = find::cluster_of(&job.source, job.cluster)?;
-    let record = Record { cluster: &cluster, job };
+    let record = Record::new(&cluster, job, earlier.as_ref())?;
     refusals::check_places(job, &tree)?;
-    if earlier.is_none() {
-        refusals::check_new(job, existing.is_some(), record.exists()?)?;
-    }
-    let destination = existing.map_or_else(|| Destination::create(&job.destination), Ok)?;
+    let destination = match existing {
+        Some(destination) if earlier.is_some() => destination,
+        existing => begin(job, existing, &record, &neighbours)?,
+    };
 
     let name = tree.take_snapshot(&cluster, "mirror")?;
     let volumes = tree.volumes()?;
-    let mut target = View::named(&tree, &volumes, &name)?;
+    let target = View::named(&tree, &volumes, &name)?;
     let snapshot = target.own().cloned().ok_or(SnapshotGone)?;
     let cluster_id = cluster.credentials.identity().cluster;
     let origin = Origin { cluster: cluster_id, top: tree.top, op: snapshot.id.op };
@@ -112,43 +106,37 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     if let Some(state) = earlier.as_ref().filter(|_| !has_base) {
         refusals::check_new_source(job, state.origin, origin)?;
     }
-    let mut state = earlier.unwrap_or_else(|| State::new(origin, snapshot.time.seconds));
-    let source = Source::open(&tree, &mut target, &volumes, &name)?;
+    let source = Source::open(&tree, target, &volumes, &name)?;
+    let mut state = match earlier {
+        Some(state) => record.claim(state, &name, |state| destination.save(state))?,
+        None => State::new(origin, snapshot.time.seconds),
+    };
 
     let mut diff = Diff::default();
     if has_base {
-        record.update(&state, &[&state.base, &name])?;
-        let mut base = View::named(&tree, &volumes, &state.base)?;
         let found = |count: usize| progress(&format_args!("found {count} changes"));
-        diff = diff::compare((&mut base, &mut target), Renames::Detect, &found)?;
-        note_lost_bases(&diff);
+        diff = source.since(View::named(&tree, &volumes, &state.base)?, &found)?;
+        note_lost_bases(&diff, &source);
     }
-    if destination.is_empty()? {
+    if destination.names(Path::new(""))?.is_empty() {
         // Files appear only when they are complete, so their sizes and mtimes can be trusted.
         state.doubts.add_tree(Path::new(""), Check::Times);
     } else if !has_base {
         state.doubts.add_tree(Path::new(""), Check::Content);
     }
-    note_plaintext(job, &volumes);
-    let (mut work, renames) = doubts::plan(&state.doubts, &diff);
-    state.doubts = doubts::while_moving(&work, &renames);
-    if job.verify {
-        state.doubts.add_tree(Path::new(""), Check::Times);
-        work.add_tree(Path::new(""), Check::Content);
-    }
-    state.moves = renames.iter().map(|rename| rename.to.clone()).collect();
+    notes::print(job, &destination, &volumes)?;
+    let (ledger, renames) = plan(job, &destination, &diff, &mut state);
     (state.origin, state.base) = (origin, name);
     destination.save(&state)?;
     record.update(&state, &[&state.base])?;
-    (job.accepted)()?;
+    (job.accepted)(&record.path)?;
 
-    let renamed =
-        moves::perform(&destination, &renames, &mut work).with_context(|| unplugged(job))?;
-    let reconciler = Reconciler::new(job, progress, &source, &destination, &work, state.copied);
-    let (mut report, failed): (Report, Doubts) = reconciler.run(&mut target)?;
+    let renamed = moves::perform(&ledger, &source, &renames).with_context(|| job.unplugged())?;
+    let (mut report, failed): (Report, Doubts) =
+        Reconciler::new(job, progress, &source, &ledger).run()?;
     report.renamed = renamed;
     report.shortcomings().iter().for_each(print::note);
-    destination.sync().with_context(|| unplugged(job))?;
+    destination.sync().with_context(|| job.unplugged())?;
     (state.doubts, state.moves) = (failed, Vec::new());
     if report.failed == 0 {
         state.copied = Some(snapshot.time.seconds);
@@ -156,8 +144,57 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     destination.save(&state)?;
     ensure!(report.failed == 0, report.failure());
     record.complete(&state)?;
-    destination.replaced.expire()?;
+    destination.expire()?;
     Ok(report)
+}
+
+/// Loads the state, and finishes the renames of an interrupted run.
+fn resume(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<Option<State>> {
+    let Some(state) = destination.load()? else { return Ok(None) };
+    let ledger = Ledger::new(destination, state.doubts);
+    moves::finish(&ledger, &state.moves).with_context(|| job.unplugged())?;
+    Ok(Some(State { doubts: ledger.into_doubts(), ..state }))
+}
+
+/// Accepts a destination that has no state.
+fn begin<'a>(
+    job: &Job<'_>,
+    existing: Option<Destination<'a>>,
+    record: &Record<'_>,
+    neighbours: Neighbours<'a>,
+) -> anyhow::Result<Destination<'a>> {
+    let checked = refusals::check_new(job, existing.is_some(), record.is_expected);
+    if let Some(destination) = existing {
+        return checked.map(|()| destination);
+    }
+    // Another run may have created it meanwhile, and is then the true reason for a refusal.
+    let destination = match checked {
+        Ok(()) => Destination::create(&job.destination, neighbours)?,
+        Err(refusal) => Destination::open(&job.destination, neighbours)?.ok_or(refusal)?,
+    };
+    let shown = quoted(&job.destination);
+    ensure!(destination.load()?.is_none(), "another run has just created {shown}: try again");
+    Ok(destination)
+}
+
+/// Puts the changes in doubt. Returns the renames, and the work that remains after them.
+fn plan<'a>(
+    job: &Job<'_>,
+    destination: &'a Destination<'a>,
+    diff: &'a Diff,
+    state: &mut State,
+) -> (Ledger<'a>, Vec<Rename>) {
+    let (work, renames) = doubts::plan(&state.doubts, diff);
+    let earlier = std::mem::replace(&mut state.doubts, doubts::while_moving(&work, &renames));
+    let mut ledger = Ledger::new(destination, work);
+    ledger.expect(&diff.changes, &earlier);
+    if job.verify {
+        state.doubts.add_tree(Path::new(""), Check::Times);
+        ledger.add_tree(Path::new(""), Check::Content);
+        destination.drop_disk_cache();
+    }
+    state.moves = renames.iter().map(|rename| rename.to.clone()).collect();
+    (ledger, renames)
 }
 
 /// A mount reports a missing key as a timeout, which alone would point to the network.
@@ -170,25 +207,11 @@ fn explain_timeout(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-fn unplugged(job: &Job<'_>) -> String {
-    let shown = quoted(&job.destination);
-    format!("{shown} has stopped working: check its disk, mount it again, and repeat the command")
-}
-
-fn note_lost_bases(diff: &Diff) {
-    if let Some(first) = diff.unknown.iter().min() {
+fn note_lost_bases(diff: &Diff, source: &Source<'_>) {
+    if let Some(first) = diff.unknown.iter().filter(|path| source.at(path).is_ok()).min() {
         print::note(format_args!(
             "the previous run's snapshot does not show {}, so all files in it are compared",
             quoted(first)
-        ));
-    }
-}
-
-fn note_plaintext(job: &Job<'_>, volumes: &[Volume]) {
-    if volumes.iter().any(|volume| volume.is_encrypted) {
-        print::note(format_args!(
-            "the copy of an encrypted volume is plain, unless {} is on an encrypted disk or volume",
-            quoted(&job.destination)
         ));
     }
 }

@@ -5,69 +5,131 @@
 //! directory belongs, and the next run finishes the second half if this one is interrupted.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use super::destination::{Destination, HOME};
-use super::doubts::{Check, Doubts, Rename};
+use super::doubts::{Check, Rename};
+use super::ledger::Ledger;
+use super::source::Source;
 use crate::env::system::beneath::PathError;
+
+/// The renames of a run, in both directions.
+struct Paths<'a> {
+    forth: HashMap<&'a Path, &'a Path>,
+    back: HashMap<&'a Path, &'a Path>,
+}
 
 /// Performs the renames, and returns how many succeeded. The others are put in doubt.
 pub(super) fn perform(
-    destination: &Destination,
+    ledger: &Ledger<'_>,
+    source: &Source<'_>,
     renames: &[Rename],
-    doubts: &mut Doubts,
 ) -> Result<u64, PathError> {
-    let mut order = Vec::from_iter(renames.iter().enumerate());
-    order.sort_by_key(|(_, rename)| Reverse(rename.from.iter().count()));
-    let mut failed = Vec::new();
-    for (number, Rename { from, to }) in order {
-        let take = || {
-            let is_there =
-                !from.starts_with(HOME) && !to.starts_with(HOME) && destination.has(from)?;
-            let slot = OsString::from(number.to_string());
-            is_there.then(|| destination.take(from, &destination.moving, &slot)).transpose()
-        };
-        if unless_failed(destination, take())?.flatten().is_none() {
-            failed.push(number);
+    let (destination, pairs) = (ledger.destination, renames.iter().map(|it| (&*it.from, &*it.to)));
+    let back = pairs.clone().map(|(from, to)| (to, from)).collect();
+    let paths = Paths { forth: pairs.collect(), back };
+    let (mut ready, mut failed, mut restricted) = (Vec::new(), Vec::new(), HashSet::new());
+    for (number, rename) in renames.iter().enumerate() {
+        let prepared = paths.prepare(ledger, source, rename, &mut restricted);
+        match unless_failed(destination, prepared)? {
+            Some(true) => ready.push(number),
+            _ => failed.push(number),
         }
     }
+    ready.sort_by_key(|number| Reverse(renames[*number].from.iter().count()));
+    for number in ready {
+        let held = destination.hold(&renames[number].from, number.to_string().as_ref());
+        failed.extend(unless_failed(destination, held)?.is_none().then_some(number));
+    }
     let targets = Vec::from_iter(renames.iter().map(|rename| rename.to.clone()));
-    failed.extend(finish(destination, &targets)?);
+    failed.extend(finish(ledger, &targets)?);
     // A failed rename leaves its source behind, possibly in a directory that was itself renamed.
-    let moved: HashMap<&Path, &Path> = renames.iter().map(|it| (&*it.from, &*it.to)).collect();
     for Rename { from, to } in failed.iter().map(|number| &renames[*number]) {
-        let taken = |above: &Path| Some(moved.get(above)?.join(from.strip_prefix(above).ok()?));
+        let taken =
+            |above: &Path| Some(paths.forth.get(above)?.join(from.strip_prefix(above).ok()?));
         for path in from.ancestors().skip(1).filter_map(taken).chain([from.clone(), to.clone()]) {
-            doubts.add_tree(&path, Check::Content);
+            ledger.add_tree(&path, Check::Content);
         }
     }
     Ok((renames.len() - failed.len()) as u64)
 }
 
+impl<'a> Paths<'a> {
+    /// Makes sure that a rename shows no user more than the source does, even if the next run
+    /// finishes it without the source. Returns false if the file has to be copied instead.
+    fn prepare(
+        &self,
+        ledger: &Ledger<'_>,
+        source: &Source<'_>,
+        Rename { from, to }: &'a Rename,
+        restricted: &mut HashSet<&'a Path>,
+    ) -> Result<bool, PathError> {
+        let destination = ledger.destination;
+        if from.starts_with(HOME) || to.starts_with(HOME) {
+            return Ok(false);
+        }
+        let old_parent = follow(&self.forth, from.parent().unwrap_or(from));
+        let Some(copy) = destination.exact(from)? else {
+            return ledger.suspect(&old_parent).map(|()| false);
+        };
+        destination.try_name(to)?;
+        if follow(&self.forth, to) == *to {
+            ledger.may_replace(to)?;
+        }
+        for dir in to.ancestors().skip(1) {
+            let now = follow(&self.back, dir);
+            if !restricted.contains(dir)
+                && follow(&self.forth, &now) == dir
+                && destination.exact(&now)?.is_some_and(|found| found.is_dir())
+            {
+                destination.restrict(source.at(dir)?, &now)?;
+            }
+            restricted.insert(dir);
+        }
+        // After a kill, it can land in a directory that should have moved away.
+        let may_stray = to.ancestors().skip(1).any(|dir| self.forth.contains_key(dir));
+        if !may_stray && to.parent() == Some(&old_parent) {
+            return Ok(true);
+        }
+        // Its old directory may have hidden content that has been removed since.
+        let must_close = may_stray || ledger.doubts().reach_into(to);
+        match must_close {
+            true if destination.abilities.may_be_shared(&copy) => return Ok(false),
+            true => destination.close(from)?,
+            false => destination.restrict(source.at(to)?, from)?,
+        }
+        Ok(true)
+    }
+}
+
+/// Returns where some renames take a path.
+fn follow(renames: &HashMap<&Path, &Path>, path: &Path) -> PathBuf {
+    let taken = |above: &Path| {
+        Some(renames.get(above)?.iter().chain(path.strip_prefix(above).ok()?).collect())
+    };
+    path.ancestors().find_map(taken).unwrap_or_else(|| path.to_owned())
+}
+
 /// Empties the holding directory. Returns the numbers of the entries that could not be put in their
 /// places, and were set aside instead.
-pub(super) fn finish(
-    destination: &Destination,
-    targets: &[PathBuf],
-) -> Result<Vec<usize>, PathError> {
+pub(super) fn finish(ledger: &Ledger<'_>, targets: &[PathBuf]) -> Result<Vec<usize>, PathError> {
+    let destination = ledger.destination;
     let number = |slot: &OsString| slot.to_str()?.parse().ok().filter(|it| *it < targets.len());
-    let slots = destination.moving.names()?.into_iter();
-    let mut slots: Vec<(Option<usize>, OsString)> =
-        slots.map(|(it, _)| (number(&it), it)).collect();
+    let slots = destination.held()?.into_iter();
+    let mut slots: Vec<(Option<usize>, OsString)> = slots.map(|it| (number(&it), it)).collect();
     slots.sort_by_key(|(number, _)| number.map(|number| targets[number].iter().count()));
     let mut failed = Vec::new();
     for (number, slot) in slots {
         let put = |to: &Path| {
             let above = Vec::from_iter(to.ancestors().skip(1));
-            above.into_iter().rev().try_for_each(|dir| destination.ensure_dir(dir))?;
-            destination.put(&destination.moving, &slot, to)
+            above.into_iter().rev().try_for_each(|dir| ledger.ensure_dir(dir).map(drop))?;
+            destination.place(&slot, to)
         };
         let placed = number.map(|number| put(&targets[number])).transpose();
         if unless_failed(destination, placed)?.flatten().is_none() {
-            let (keeper, name) = destination.replaced.place_for(slot.as_ref())?;
-            destination.moving.move_to(&slot, &keeper, name)?;
+            destination.give_up(&slot, number.map_or(slot.as_ref(), |it| &targets[it]))?;
             failed.extend(number);
         }
     }
@@ -76,7 +138,7 @@ pub(super) fn finish(
 
 /// Returns `None` for a failure that concerns only one path. The copy that follows reports it.
 fn unless_failed<T>(
-    destination: &Destination,
+    destination: &Destination<'_>,
     done: Result<T, PathError>,
 ) -> Result<Option<T>, PathError> {
     match done {

@@ -5,25 +5,27 @@
 //! Files with several names wait until the walk has found them all, and directories get their times
 //! last. A path that fails stays in doubt, and does not stop the others.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use super::destination::{Destination, HOME, if_missing};
+use super::destination::HOME;
 use super::doubts::Doubts;
 use super::files::Files;
-use super::report::{Progress, Report, Tally};
+use super::job::Job;
+use super::ledger::{Ledger, in_the_way};
+use super::report::{Loss, Progress, Report, Tally};
 use super::source::Source;
-use super::{Job, unplugged};
-use crate::env::system::beneath::PathError;
+use super::trouble::Trouble;
+use crate::env::system::beneath::{PathError, if_missing};
 use crate::env::system::side_by_side::{each_side_by_side, side_by_side};
-use crate::survey::view::View;
 
-pub(super) struct Reconciler<'a> {
-    job: &'a Job<'a>,
+pub(super) struct Reconciler<'a, 'b> {
+    source: &'a Source<'b>,
     files: Files<'a>,
     /// The directories that were entered.
     directories: Mutex<Vec<PathBuf>>,
@@ -32,144 +34,172 @@ pub(super) struct Reconciler<'a> {
     failed: Mutex<Doubts>,
 }
 
-impl<'a> Reconciler<'a> {
-    /// `copied` is the time of the last complete copy.
+impl<'a, 'b> Reconciler<'a, 'b> {
     pub(super) fn new(
         job: &'a Job<'a>,
         progress: Progress<'a>,
-        source: &'a Source,
-        destination: &'a Destination,
-        doubts: &'a Doubts,
-        copied: Option<i64>,
+        source: &'a Source<'b>,
+        ledger: &'a Ledger<'a>,
     ) -> Self {
-        let (tally, large) = (Tally::new(progress), Mutex::default());
-        let files =
-            Files { source, destination, doubts, tally, in_place: job.in_place, copied, large };
-        let (directories, linked, failed) = Default::default();
-        Self { job, files, directories, linked, failed }
+        let (large, directories, linked, failed) = Default::default();
+        let (destination, tally) = (ledger.destination, Tally::new(progress));
+        let files = Files { job, destination, ledger, tally, large };
+        Self { source, files, directories, linked, failed }
     }
 
     /// Returns what was done, and the doubts that remain.
-    pub(super) fn run(self, view: &mut View<'_>) -> anyhow::Result<(Report, Doubts)> {
-        side_by_side([PathBuf::new()], |path| {
-            let below = self.visit(&path, view)?;
-            Ok::<_, anyhow::Error>(self.unless_failed(&[path], below)?.unwrap_or_default())
+    pub(super) fn run(self) -> anyhow::Result<(Report, Doubts)> {
+        side_by_side([PathBuf::new()], |path| self.visit(&path))?;
+        let groups = std::mem::take(&mut *self.linked.lock()).into_values();
+        each_side_by_side(groups, |found| {
+            let all = self.unless_failed(&found, self.all_names(&found))?;
+            all.map_or(Ok(()), |(metadata, names)| self.mirror(&metadata, &names))
         })?;
-        let mut groups = Vec::new();
-        for found in std::mem::take(&mut *self.linked.lock()).into_values() {
-            groups.extend(self.all_names(found, view)?);
-        }
-        each_side_by_side(groups, |names| {
-            self.unless_failed(&names, self.files.mirror(&names)).map(drop)
-        })?;
-        let directories = BTreeSet::from_iter(self.directories.lock().drain(..));
+        let directories = std::mem::take(&mut *self.directories.lock());
+        let outdated = self.above_old_copies();
         each_side_by_side(directories, |path| {
-            let finished = self.files.finish_directory(&path);
-            self.unless_failed(&[path], finished).map(drop)
+            self.unless_failed(&[&path], self.finish(&path, outdated.contains(&path))).map(drop)
         })?;
         Ok((self.files.tally.finish(), self.failed.into_inner()))
+    }
+
+    /// Returns the directories that hold an old copy which could not be replaced or removed.
+    fn above_old_copies(&self) -> HashSet<PathBuf> {
+        let (failed, destination) = (self.failed.lock(), self.files.destination);
+        let old = failed.0.keys().filter(|path| !matches!(destination.exact(path), Ok(None)));
+        old.flat_map(|path| path.ancestors().skip(1)).map(Path::to_owned).collect()
+    }
+
+    /// An outdated directory stays restricted, because its old content may have been private.
+    fn finish(&self, dir: &Path, is_outdated: bool) -> Result<(), PathError> {
+        let Files { destination, tally, .. } = &self.files;
+        if !is_outdated {
+            tally.lose(dir, destination.set_attributes(self.source.at(dir)?, dir)?);
+        }
+        destination.sync_dir(dir)
     }
 
     /// Returns `None` for a failure that concerns only these paths, and keeps them in doubt.
     fn unless_failed<T>(
         &self,
-        paths: &[PathBuf],
+        paths: &[impl AsRef<Path>],
         done: Result<T, PathError>,
     ) -> anyhow::Result<Option<T>> {
-        match done {
-            Ok(done) => Ok(Some(done)),
-            Err(error) if self.files.destination.is_broken_by(&error) => {
-                Err(anyhow::Error::from(error).context(unplugged(self.job)))
-            }
-            Err(error) if Source::is_broken_by(&error) => Err(anyhow::Error::from(error).context(
-                "the source's mount or snapshot is gone: check `okapifs status`, and repeat the command",
-            )),
-            Err(error) => {
-                let mut failed = self.failed.lock();
-                for path in paths {
-                    failed.carry(self.files.doubts, path, path);
-                    failed.add(path, self.files.doubts.check(path));
-                }
-                self.files.tally.fail(&paths[0], &error);
-                Ok(None)
-            }
-        }
-    }
-
-    /// Handles a path that the snapshot has. Returns the paths to visit below it. The outer error
-    /// ends the run.
-    fn visit(
-        &self,
-        path: &Path,
-        view: &View<'_>,
-    ) -> anyhow::Result<Result<Vec<PathBuf>, PathError>> {
-        let (present, absent) = match self.enter(path) {
-            Ok(names) => names,
-            Err(error) => return Ok(Err(error)),
+        let error = match done {
+            Ok(done) => return Ok(Some(done)),
+            Err(error) => error,
         };
-        if !absent.is_empty() {
-            // A name counts as absent only in a snapshot that still exists.
-            view.confirm(self.files.source.at(path).volume)?;
+        if self.files.destination.is_broken_by(&error) {
+            return Err(anyhow::Error::from(error).context(self.files.job.unplugged()));
         }
-        // Removals come first, because the destination may not tell `a` from `A`.
-        for path in absent.into_iter().map(|name| path.join(name)) {
-            let removed = self.files.remove(&path);
-            self.unless_failed(&[path], removed)?;
+        if self.source.is_broken_by(&error) {
+            return Err(anyhow::Error::from(error).context(Trouble::Source.with(
+                "the source's mount or snapshot is gone: check `okapifs status`, and repeat the command",
+            )));
         }
-        Ok(Ok(present.into_iter().map(|name| path.join(name)).collect()))
+        let (mut failed, doubts) = (self.failed.lock(), self.files.ledger.doubts());
+        for path in paths.iter().map(AsRef::as_ref) {
+            failed.carry(&doubts, path, path);
+            failed.add(path, doubts.check(path));
+            self.files.tally.fail(path, &error);
+        }
+        Ok(None)
     }
 
-    /// Mirrors a file, or makes sure that a directory exists. For a directory, returns the names in
-    /// doubt that the snapshot has, and those that it does not have.
-    fn enter(&self, path: &Path) -> Result<(Vec<OsString>, Vec<OsString>), PathError> {
-        let Files { source, destination, doubts, tally, .. } = &self.files;
-        let original = source.at(path).metadata()?;
-        tally.count(|report| report.checked += 1);
-        if !original.is_dir() {
-            if original.nlink() > 1 && destination.has_hard_links {
-                self.linked.lock().entry(original.ino()).or_default().push(path.to_owned());
-            } else {
-                self.files.mirror(&[path.to_owned()])?;
+    /// Handles a path that the snapshot has. Returns the paths to visit below it.
+    fn visit(&self, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+        let Some(metadata) = self.unless_failed(&[path], self.metadata(path))? else {
+            return Ok(Vec::new());
+        };
+        self.files.tally.count(|report| report.checked += 1);
+        if metadata.is_dir() {
+            let (present, absent) =
+                self.unless_failed(&[path], self.enter(path))?.unwrap_or_default();
+            // Removals come first, because the destination may not tell `a` from `A`.
+            for path in absent.into_iter().map(|name| path.join(name)) {
+                self.unless_failed(&[&path], self.files.remove(&path))?;
             }
-            return Ok(Default::default());
+            return Ok(present.into_iter().map(|name| path.join(name)).collect());
         }
-        destination.ensure_dir(path)?;
-        self.directories.lock().push(path.to_owned());
+        if metadata.nlink() > 1 && self.files.destination.abilities.hard_links {
+            self.linked.lock().entry(metadata.ino()).or_default().push(path.to_owned());
+        } else {
+            self.files.tally.lose(path, (metadata.nlink() > 1).then_some(Loss::HardLink));
+            self.mirror(&metadata, &[path.to_owned()])?;
+        }
+        Ok(Vec::new())
+    }
+
+    fn mirror(&self, metadata: &Metadata, names: &[PathBuf]) -> anyhow::Result<()> {
+        let mirrored =
+            self.source.at(&names[0]).and_then(|it| self.files.mirror((it, metadata), names));
+        for (path, error) in self.unless_failed(names, mirrored)?.unwrap_or_default() {
+            self.unless_failed::<()>(&[path], Err(error))?;
+        }
+        Ok(())
+    }
+
+    fn metadata(&self, path: &Path) -> Result<Metadata, PathError> {
+        self.source.at(path)?.metadata()
+    }
+
+    /// Any other error is met again, and reported, when the path is visited.
+    fn exists(&self, path: &Path) -> bool {
+        !matches!(if_missing(self.metadata(path)), Ok(None))
+    }
+
+    /// Prepares a directory for its new entries. Returns the names in doubt that the snapshot has,
+    /// and those that it does not have.
+    fn enter(&self, path: &Path) -> Result<(Vec<OsString>, Vec<OsString>), PathError> {
+        let Files { destination, ledger, tally, .. } = &self.files;
+        let (is_top, home) = (path.as_os_str().is_empty(), path.join(HOME));
+        if ledger.ensure_dir(path)? {
+            if !is_top
+                && destination.is_mirror(path)
+                && ledger.is_foreign(path)
+                && !self.exists(&home)
+            {
+                return Err(in_the_way(path.to_owned()));
+            }
+            destination.restrict(self.source.at(path)?, path)?;
+            ledger.check_expected(path)?;
+        }
         let (mut present, mut absent): (Vec<OsString>, Vec<OsString>);
-        if doubts.below(path).is_some() {
-            (present, absent) = (source.at(path).names()?, destination.names(path)?);
+        if ledger.doubts().below(path).is_some() {
+            (present, absent) = (self.source.names(path)?, destination.names(path)?);
+            // The listing omits names such as `.Trash-1000`, which the source may have had.
+            absent.extend(is_top.then(|| ledger.doubts().names_in(path)).into_iter().flatten());
             let wanted: HashSet<&OsString> = present.iter().collect();
             absent.retain(|name| !wanted.contains(name));
         } else {
-            // Any other error is met again, and reported, when the name is visited.
-            let exists = |name: &OsString| {
-                !matches!(if_missing(source.at(&path.join(name)).metadata()), Ok(None))
-            };
-            (present, absent) = doubts.names_in(path).into_iter().partition(exists);
+            let names = ledger.doubts().names_in(path);
+            (present, absent) = names.into_iter().partition(|name| self.exists(&path.join(name)));
         }
-        if path.as_os_str().is_empty() {
+        if is_top {
             absent.retain(|name| name != HOME);
             let skipped = present.extract_if(.., |name| name == HOME).count();
             tally.count(|report| report.has_skipped_home = skipped > 0);
         }
+        if !absent.is_empty() {
+            // A name counts as absent only in a snapshot that still exists.
+            self.source.confirm(path)?;
+        }
+        self.directories.lock().push(path.to_owned());
         Ok((present, absent))
     }
 
     /// Adds the names of a file that are not in doubt, because one of them may have the right copy.
-    fn all_names(
-        &self,
-        mut names: Vec<PathBuf>,
-        view: &mut View<'_>,
-    ) -> anyhow::Result<Option<Vec<PathBuf>>> {
-        let original = self.files.source.at(&names[0]);
-        let found = original.metadata().and_then(|it| Ok((it.nlink(), original.inode()?)));
-        let Some((links, ino)) = self.unless_failed(&names, found)? else { return Ok(None) };
-        if links > names.len() as u64 {
-            let others = view.file(original.volume, ino)?;
-            names.extend(others.into_iter().filter(|path| !path.starts_with(HOME)));
+    fn all_names(&self, found: &[PathBuf]) -> Result<(Metadata, Vec<PathBuf>), PathError> {
+        let (metadata, mut names) = (self.metadata(&found[0])?, found.to_vec());
+        if metadata.nlink() > names.len() as u64 {
+            let (others, failed) = (self.source.links(&found[0])?, self.failed.lock());
+            let is_reachable = |path: &PathBuf| {
+                !path.starts_with(HOME) && !path.ancestors().any(|above| failed.has(above))
+            };
+            names.extend(others.into_iter().filter(is_reachable));
             names.sort();
             names.dedup();
         }
-        Ok(Some(names))
+        Ok((metadata, names))
     }
 }

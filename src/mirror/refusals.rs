@@ -6,9 +6,10 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 
-use super::Job;
-use super::destination::is_content;
+use super::destination::{HOME, is_content, peek};
+use super::job::Job;
 use super::state::Origin;
+use super::trouble::Trouble;
 use crate::env::system::beneath::Dir;
 use crate::survey::Tree;
 use crate::text::path::quoted;
@@ -21,7 +22,8 @@ const MOUNT_PLACES: [&str; 3] = ["/mnt", "/media", "/run/media"];
 fn nearest<'a>(job: &'a Job<'_>) -> anyhow::Result<&'a Path> {
     job.destination.ancestors().take(2).find(|dir| dir.is_dir()).with_context(|| {
         let parent = quoted(job.destination.parent().unwrap_or(&job.destination));
-        format!("{parent} does not exist: mount the disk, or create that directory")
+        Trouble::Missing
+            .with(format!("{parent} does not exist: mount the disk, or create that directory"))
     })
 }
 
@@ -34,7 +36,7 @@ pub(super) fn check_places(job: &Job<'_>, tree: &Tree) -> anyhow::Result<()> {
         "{destination} is inside {source}: choose a destination outside it"
     );
     ensure!(
-        !job.destination.is_dir() || !contains(&nearest, &tree.dir)?,
+        nearest.path_of("") != job.destination || !contains(&nearest, &tree.dir)?,
         "{source} is inside {destination}: choose another destination"
     );
     Ok(())
@@ -58,6 +60,15 @@ fn contains(outer: &Dir, inner: &Dir) -> anyhow::Result<bool> {
 /// of a mirror at its path.
 pub(super) fn check_new(job: &Job<'_>, has_home: bool, is_known: bool) -> anyhow::Result<()> {
     let shown = quoted(&job.destination);
+    ensure!(
+        !job.is_scheduled || has_home,
+        Trouble::Missing.with(format!(
+            "the mirror in {shown} is not there: mount the disk, or start a new mirror by hand with --new-destination"
+        ))
+    );
+    if !has_home {
+        check_not_nested(job)?;
+    }
     let mut names = Vec::new();
     if job.destination.is_dir() {
         names = Dir::open(&job.destination)?.names()?;
@@ -71,7 +82,10 @@ pub(super) fn check_new(job: &Job<'_>, has_home: bool, is_known: bool) -> anyhow
         ),
         (true, false) if !job.new_destination => {
             let advice = "mount the disk, or add --new-destination to start a new mirror there";
-            ensure!(!is_known, "the mirror in {shown} is not there: {advice}");
+            ensure!(
+                !is_known,
+                Trouble::Missing.with(format!("the mirror in {shown} is not there: {advice}"))
+            );
             let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
             let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
             let nearest = nearest(job)?.canonicalize()?;
@@ -81,6 +95,17 @@ pub(super) fn check_new(job: &Job<'_>, has_home: bool, is_known: bool) -> anyhow
             );
         }
         (true, _) => {}
+    }
+    Ok(())
+}
+
+fn check_not_nested(job: &Job<'_>) -> anyhow::Result<()> {
+    let nearest = nearest(job)?.canonicalize()?;
+    if let Some(outer) = nearest.ancestors().find(|dir| peek(dir).is_some()).map(quoted) {
+        bail!(
+            "{} is inside the mirror {outer}: choose a directory outside it, or remove its {HOME} if it is no longer a mirror",
+            quoted(&job.destination)
+        );
     }
     Ok(())
 }
@@ -101,11 +126,15 @@ pub(super) fn check_new_source(job: &Job<'_>, base: Origin, now: Origin) -> anyh
     let (source, destination) = (quoted(&job.source), quoted(&job.destination));
     ensure!(
         job.new_source || base.is_same_directory(now),
-        "{destination} is a mirror of another directory than {source}: choose another destination, or add --new-source to replace its files"
+        Trouble::OtherSource.with(format!(
+            "{destination} is a mirror of another directory than {source}: choose another destination, or add --new-source to replace its files"
+        ))
     );
     ensure!(
         job.new_source,
-        "the cluster was recovered since the last run, so {destination} may have newer files than {source}: copy back what you need, and then add --new-source"
+        Trouble::OtherSource.with(format!(
+            "the cluster was recovered since the last run, so {destination} may have newer files than {source}: copy back what you need, and then add --new-source"
+        ))
     );
     Ok(())
 }

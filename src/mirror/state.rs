@@ -74,6 +74,10 @@ impl State {
         Self { id, origin, base, created, copied, doubts, moves }
     }
 
+    pub(super) fn draw_new_id(&mut self) {
+        self.id = SystemRandom.u128() as u32;
+    }
+
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let bytes = |path: &Path| path.as_os_str().as_bytes().to_vec();
         let Self { id, origin, created, copied, .. } = *self;

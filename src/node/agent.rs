@@ -46,7 +46,8 @@ pub(crate) async fn serve(
         }
         None => Notifier::default(),
     };
-    let notifications = Arc::new(Notifications::new(dir.clone()));
+    let troubles = watch::Sender::default();
+    let notifications = Arc::new(Notifications::new(dir.clone(), troubles.subscribe()));
     let config = Config {
         dir: dir.agent(),
         listen,
@@ -68,7 +69,7 @@ pub(crate) async fn serve(
             company.spawn(exporter::keep(dir.clone(), file));
         }
         company.spawn(notifications.watch());
-        company.spawn(mirrors::keep(dir.clone()));
+        company.spawn(mirrors::keep(dir.clone(), troubles));
         company.spawn(agent::logs::rotate_all(dir.logs()));
         daemon.announce(address);
     };

@@ -4,17 +4,24 @@
 //! any local directory. Each run is a separate `okapifs mirror`, so a disk that hangs blocks only
 //! its own mirror.
 
-use std::collections::HashMap;
-use std::fs::File;
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, File, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use tokio::sync::watch;
 
 use super::units;
+use crate::admin::Admin;
 use crate::config::node_dir::NodeDir;
-use crate::config::{ConfigFile, MirrorEntry, MirrorsFile};
+use crate::config::{ConfigFile, MirrorEntry, MirrorsFile, find};
+use crate::env::system::files::SECRET;
+use crate::mirror;
+use crate::text::path::quoted;
 
 /// How often the schedule is read.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -25,27 +32,35 @@ const RETRY_DELAY: Duration = Duration::from_secs(300);
 /// The log is emptied when it has grown to this size.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 
-fn load(node: &NodeDir) -> anyhow::Result<Vec<MirrorEntry>> {
-    match node.root().join(MirrorsFile::NAME).exists() {
-        true => Ok(MirrorsFile::load(node.root())?.mirror),
-        false => Ok(Vec::new()),
-    }
-}
+/// The mistakes in a schedule for `status`, each under a key that stays while the mistake does.
+pub(super) type Troubles = BTreeMap<String, String>;
 
-/// Takes the mirrors with these destinations off the schedule, and adds one if it is given.
+/// Takes the mirrors with these destinations off the schedule, and adds one if it is given. Returns
+/// true if it has removed any.
 pub(crate) fn reschedule(
     node: &NodeDir,
     is_removed: impl Fn(&Path) -> bool,
-    added: Option<MirrorEntry>,
-) -> anyhow::Result<()> {
-    let mut mirror = load(node)?;
-    mirror.retain(|entry| !is_removed(&entry.destination));
-    mirror.extend(added);
-    MirrorsFile { mirror }.save(node.root())
+    added: Option<&MirrorEntry>,
+) -> anyhow::Result<bool> {
+    // Two commands must not overwrite each other's entries.
+    let lock = File::open(node.client())?;
+    lock.lock()?;
+    let mut file = MirrorsFile::load_or_empty(node.root())?;
+    let has_removed = file.remove(is_removed);
+    added.map(|entry| file.add(entry)).transpose()?;
+    if has_removed || added.is_some() {
+        file.save(node.root())?;
+    }
+    Ok(has_removed)
 }
 
 /// The runs of one mirror.
 struct Runs {
+    entry: MirrorEntry,
+    /// Whether the monitors have a record of the mirror. Without one, it would never be overdue.
+    is_recorded: bool,
+    must_ask: bool,
+    has_run: bool,
     /// When the last run began, or when the agent first saw the mirror.
     since: Instant,
     /// If set, the next run is due after this time even if its period is longer.
@@ -64,38 +79,98 @@ impl Drop for Runs {
 }
 
 /// Runs the scheduled mirrors for as long as it is polled.
-pub(super) async fn keep(node: NodeDir) {
-    let mut all: HashMap<PathBuf, Runs> = HashMap::new();
-    // A mirror that is added later has just been run by the command that added it.
-    let (mut hurry, mut complaint) = (Some(FIRST_DELAY), String::new());
-    loop {
-        match load(&node) {
-            Ok(entries) => {
-                all.retain(|path, _| entries.iter().any(|entry| entry.destination == *path));
-                for entry in entries {
-                    let new = || Runs { since: Instant::now(), hurry, running: None };
-                    all.entry(entry.destination.clone()).or_insert_with(new).advance(&node, &entry);
-                }
-                hurry = None;
+pub(super) async fn keep(node: NodeDir, reported: watch::Sender<Troubles>) {
+    let (path, mut all) = (node.root().join(MirrorsFile::NAME), HashMap::<PathBuf, Runs>::new());
+    // Version 0.2.0 has left both files readable by all users.
+    for file in [&path, &node.log_file("mirror")] {
+        match fs::set_permissions(file, Permissions::from_mode(SECRET)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                log::warn!("other users may be able to read {}: {error}", file.display());
             }
-            Err(error) if complaint != error.to_string() => {
-                log::error!("no mirror is updated until this is corrected: {error:#}");
-                complaint = error.to_string();
-            }
-            Err(_) => {}
+            _ => {}
         }
+    }
+    // A mirror that is added later has just been run by the command that added it.
+    let mut hurry = Some(FIRST_DELAY);
+    loop {
+        let mut mistakes = match MirrorsFile::load_or_empty(node.root()).map(|it| it.validate()) {
+            Ok((entries, mistakes)) => {
+                follow(&mut all, entries, hurry.take());
+                Vec::from_iter(mistakes.iter().map(|it| format!("{}, {it}", path.display())))
+            }
+            // The last valid schedule goes on.
+            Err(error) => vec![format!("{error:#}")],
+        };
+        for runs in all.values_mut() {
+            runs.advance(&node);
+            runs.look_up_record(&node).await;
+            mistakes.extend((runs.has_run && !runs.is_recorded).then(|| format!(
+                "{} has a schedule for {}, but no such mirror of its source is known: see logs/mirror.log, and correct the entry or run `okapifs mirror` once by hand",
+                path.display(),
+                quoted(&runs.entry.destination)
+            )));
+        }
+        for mistake in mistakes.iter().filter(|it| !reported.borrow().contains_key(*it)) {
+            log::error!("{mistake}");
+        }
+        let trouble = |it: String| (it.clone(), format!("a setting needs correcting: {it}"));
+        reported.send_replace(mistakes.into_iter().map(trouble).collect());
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
+fn follow(all: &mut HashMap<PathBuf, Runs>, entries: Vec<MirrorEntry>, hurry: Option<Duration>) {
+    all.retain(|path, _| entries.iter().any(|entry| entry.destination == *path));
+    for entry in entries {
+        let runs = all.entry(entry.destination.clone()).or_insert_with(|| Runs {
+            entry: entry.clone(),
+            is_recorded: true,
+            must_ask: true,
+            has_run: false,
+            since: Instant::now(),
+            hurry,
+            running: None,
+        });
+        if runs.entry != entry {
+            (runs.entry, runs.must_ask, runs.has_run) = (entry, true, false);
+        }
+    }
+}
+
 impl Runs {
+    /// Asks the monitors after each change and each run, and for as long as the record is missing.
+    async fn look_up_record(&mut self, node: &NodeDir) {
+        if self.is_recorded && !self.must_ask {
+            return;
+        }
+        let MirrorEntry { source, destination, .. } = &self.entry;
+        let asked = async {
+            let admin = Admin::connect(&find::configured(&node.client())?).await?;
+            mirror::is_recorded(
+                &admin,
+                &PathBuf::from_iter(source),
+                &PathBuf::from_iter(destination),
+            )
+            .await
+        };
+        match asked.await {
+            Ok(is_recorded) => (self.is_recorded, self.must_ask) = (is_recorded, false),
+            Err(error) => log::debug!("a mirror's record is unknown: {error:#}"),
+        }
+        // An entry that was edited by hand is tried at once, so that a mistake shows.
+        if !self.is_recorded && !self.has_run && self.running.is_none() {
+            self.hurry = Some(Duration::ZERO);
+        }
+    }
+
     /// Notices the end of a run, and starts the next one when it is due.
-    fn advance(&mut self, node: &NodeDir, entry: &MirrorEntry) {
+    fn advance(&mut self, node: &NodeDir) {
         if let Some(child) = &mut self.running {
             let Some(ended) = child.try_wait().transpose() else { return };
             self.hurry = (!ended.is_ok_and(|status| status.success())).then_some(RETRY_DELAY);
-            self.running = None;
+            (self.running, self.has_run, self.must_ask) = (None, true, true);
         }
+        let entry = &self.entry;
         let period = Duration::from_secs(entry.every_s);
         if self.since.elapsed() >= self.hurry.unwrap_or(period).min(period) {
             (self.since, self.hurry) = (Instant::now(), Some(RETRY_DELAY));
@@ -103,6 +178,7 @@ impl Runs {
                 Ok(child) => self.running = Some(child),
                 Err(error) => {
                     log::error!("{} is not updated: {error:#}", entry.destination.display());
+                    self.has_run = true;
                 }
             }
         }
@@ -110,7 +186,8 @@ impl Runs {
 }
 
 fn start(node: &NodeDir, entry: &MirrorEntry) -> anyhow::Result<Child> {
-    let log = File::options().create(true).append(true).open(node.log_file("mirror"))?;
+    let log =
+        File::options().create(true).append(true).mode(SECRET).open(node.log_file("mirror"))?;
     if log.metadata()?.len() > LOG_BYTES_MAX {
         log.set_len(0)?;
     }

@@ -132,6 +132,15 @@ impl Tree {
         self.rows(Survey::Volumes { top: self.top })?.into_iter().map(volume).collect()
     }
 
+    /// Returns false if the names in the top directory are certainly stored in plain text.
+    pub(crate) fn may_encrypt_names(&self) -> anyhow::Result<bool> {
+        Ok(match self.dir.attribute("", "user.okapifs.encryption")? {
+            Some(encryption) => encryption == "names",
+            // A mount of version 0.2.0 does not tell.
+            None => self.volumes()?.iter().any(|it| it.id == self.volume && it.is_encrypted),
+        })
+    }
+
     /// Returns the snapshots of one of its volumes, oldest first.
     fn snapshots(&self, volume: VolumeId) -> anyhow::Result<Vec<SnapshotEntry>> {
         let rows = self.rows(Survey::Snapshots { dir: self.top_of(volume) })?;

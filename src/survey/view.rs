@@ -148,14 +148,30 @@ impl<'a> View<'a> {
         Ok(&self.linked[&volume])
     }
 
-    /// Opens a volume's part of the tree as a snapshot shows it. The view must be of the present.
-    pub(crate) fn open_snapshot(&mut self, volume: VolumeId, name: &str) -> anyhow::Result<Dir> {
-        let moved = "a volume was moved or removed meanwhile: run the command again";
+    /// Treats these volumes as if no snapshot showed them.
+    pub(crate) fn ignore(&mut self, volumes: &[VolumeId]) {
+        for id in volumes {
+            self.volumes.entry(*id).and_modify(|(_, state)| *state = State::Unknown);
+        }
+    }
+
+    /// Opens a volume's part of the tree. The view must be of the present.
+    pub(crate) fn open(&mut self, volume: VolumeId) -> anyhow::Result<Dir> {
+        let moved = "the volume was moved or removed meanwhile, or another mount covers it";
         let (path, top) = self.root(volume)?.context(moved)?;
         let dir = self.tree.dir.dir(path).context(moved)?;
         ensure!(dir.number("", "user.okapifs.ino")? == Some(top.0), moved);
-        let snapdir = dir.attribute("", "user.okapifs.snapdir")?;
-        Ok(dir.dir(snapdir.as_deref().unwrap_or(SNAPDIR))?.dir(name)?)
+        Ok(dir)
+    }
+
+    /// Like [`Self::open`], as a snapshot shows it.
+    pub(crate) fn open_snapshot(&mut self, volume: VolumeId, name: &str) -> anyhow::Result<Dir> {
+        let dir = self.open(volume)?;
+        let snapdir = dir.attribute("", "user.okapifs.snapdir")?.unwrap_or(SNAPDIR.to_owned());
+        let hidden = || format!("its snapshot is gone, or a real {snapdir} hides it");
+        let shown = dir.dir(&snapdir).and_then(|list| list.dir(name)).with_context(hidden)?;
+        shown.number("", "user.okapifs.made")?.with_context(hidden)?;
+        Ok(shown)
     }
 
     /// Fails if the snapshot of that volume was deleted.

@@ -3,6 +3,7 @@
 use jiff::{Span, SpanRelativeTo, Unit};
 
 use super::words;
+use crate::wire::admin::counted;
 
 const DAY_S: u64 = 24 * 60 * 60;
 
@@ -27,6 +28,16 @@ pub(crate) fn days(text: &str) -> Result<u32, String> {
     seconds.and_then(|seconds| u32::try_from(seconds / DAY_S).ok()).ok_or_else(|| {
         format!("{text:?} is not a whole number of days: write 30d, 2 weeks, 6 months or off")
     })
+}
+
+/// Prints a duration without rounding it.
+pub(crate) fn exact(mut seconds: u64) -> String {
+    let mut parts = Vec::new();
+    for (unit_s, unit) in [(DAY_S, "day"), (3600, "hour"), (60, "minute"), (1, "second")] {
+        parts.extend((seconds >= unit_s).then(|| counted(seconds / unit_s, unit)));
+        seconds %= unit_s;
+    }
+    parts.join(" ")
 }
 
 /// A month counts as 30 days, and a year as 365.

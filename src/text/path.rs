@@ -1,7 +1,8 @@
 //! Prints paths so that no name can pass for another, for two names, or for a message.
 
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use serde_json::Value;
@@ -15,6 +16,32 @@ pub(crate) fn quoted(path: &Path) -> String {
         Some(text) if escaped.len() == text.len() + 2 && !text.contains(' ') => text.to_owned(),
         _ => escaped,
     }
+}
+
+/// Reverses [`quoted`].
+pub(crate) fn unquoted(text: &str) -> Option<PathBuf> {
+    let Some(inner) = text.strip_prefix('"') else { return Some(text.into()) };
+    let (mut chars, mut bytes) = (inner.strip_suffix('"')?.chars(), Vec::new());
+    while let Some(first) = chars.next() {
+        let char = match (first == '\\').then(|| chars.next()).flatten() {
+            None => first,
+            Some('n') => '\n',
+            Some('r') => '\r',
+            Some('t') => '\t',
+            Some('u') => {
+                let hex = String::from_iter(chars.by_ref().skip(1).take_while(|it| *it != '}'));
+                char::from_u32(u32::from_str_radix(&hex, 16).ok()?)?
+            }
+            Some('x') => {
+                bytes
+                    .push(u8::from_str_radix(&String::from_iter(chars.by_ref().take(2)), 16).ok()?);
+                continue;
+            }
+            Some(escaped) => escaped,
+        };
+        bytes.extend(char.encode_utf8(&mut [0; 4]).bytes());
+    }
+    Some(OsString::from_vec(bytes).into())
 }
 
 /// Adds a path to a JSON object. JSON has no strings of bytes, so a path that is not UTF-8 is also
@@ -35,7 +62,11 @@ mod tests {
 
     #[test]
     fn unusual_names_are_quoted() {
-        let shown = |bytes: &[u8]| quoted(OsStr::from_bytes(bytes).as_ref());
+        let shown = |bytes: &[u8]| {
+            let path = Path::new(OsStr::from_bytes(bytes));
+            assert_eq!(unquoted(&quoted(path)).as_deref(), Some(path));
+            quoted(path)
+        };
         assert_eq!(shown("photos/Zoë.jpg".as_bytes()), "photos/Zoë.jpg");
         assert_eq!(shown(b"a -> b"), r#""a -> b""#);
         assert_eq!(shown(b"a\nremoved b"), r#""a\nremoved b""#);

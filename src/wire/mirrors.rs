@@ -13,6 +13,9 @@ pub(crate) const TEMPORARY: char = '_';
 pub(crate) const TOO_MANY_SNAPSHOTS: &str =
     "`okapifs diff` and `okapifs mirror` have made too many snapshots: try again in ten minutes";
 
+/// The beginning of the refusal to change another client's record.
+pub(crate) const OF_ANOTHER_MACHINE: &str = "another machine has recorded this mirror";
+
 /// The most bytes that each text in a [`Mirror`] may have.
 pub(crate) const TEXT_BYTES_MAX: usize = 1024;
 
@@ -30,6 +33,8 @@ pub enum Request {
     Forget {
         id: u32,
     },
+    /// Lists the mirrors that the client itself has recorded. Level 5.
+    ListOwn,
 }
 
 /// A copy of a directory outside the cluster.

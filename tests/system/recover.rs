@@ -256,6 +256,16 @@ fn the_only_monitor_and_the_key_file_are_lost() {
             let source = mnt.join("names").display().to_string();
             refused(&["mirror", &source], &root.with_file_name("locked"), "okapifs status");
         });
+        scope.spawn(|| {
+            let copy = root.with_file_name("partial");
+            fs::write(mnt.join("beside"), "plain").expect("written");
+            refused(
+                &["mirror", &mnt.to_string_lossy()],
+                &copy,
+                "cannot copy names: the encrypted volume is locked",
+            );
+            assert_eq!(fs::read(copy.join("beside")).expect("copied"), b"plain");
+        });
         refused(&["key", "save"], &new_key, "okapifs volume delete");
     });
     refused(&["volume", "delete", "--yes"], &mnt.join("names"), "is protected");

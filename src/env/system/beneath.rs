@@ -43,10 +43,24 @@ impl PathError {
     }
 }
 
+impl From<PathError> for io::Error {
+    fn from(error: PathError) -> Self {
+        error.error
+    }
+}
+
 /// `None` in the place of an [absence](PathError::is_absence).
 pub(crate) fn if_there<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
     match found {
         Err(error) if error.is_absence() => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Returns `None` only for a name that certainly does not exist.
+pub(crate) fn if_missing<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
+    match found {
+        Err(error) if error.is(Errno::NOENT) => Ok(None),
         found => found.map(Some),
     }
 }
@@ -141,7 +155,12 @@ impl Dir {
             let entry = entry.map_err(self.error(""))?;
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
             if name != "." && name != ".." {
-                visit(name, entry.file_type() == FileType::Directory);
+                let is_directory = match entry.file_type() {
+                    // Some filesystems list no types. The user of the name meets any error again.
+                    FileType::Unknown => self.metadata(name).is_ok_and(|found| found.is_dir()),
+                    kind => kind == FileType::Directory,
+                };
+                visit(name, is_directory);
             }
         }
         Ok(())
@@ -174,11 +193,6 @@ impl Dir {
             Err(error) if !error.is(Errno::EXIST) => Err(error),
             _ => self.dir(name),
         }
-    }
-
-    /// Makes the directory's entries durable.
-    pub(crate) fn sync(&self) -> Result<(), PathError> {
-        self.file("", OFlags::DIRECTORY)?.sync_all().map_err(self.error(""))
     }
 
     /// Makes a directory that nobody else may enter, and opens it.
@@ -291,7 +305,7 @@ impl AsFd for Dir {
 }
 
 /// A path that leads to the very inode that is open, for calls that take no [handle](Dir::handle).
-pub(super) fn by_descriptor(file: &File) -> PathBuf {
+pub(crate) fn by_descriptor(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 

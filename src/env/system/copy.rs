@@ -114,14 +114,14 @@ pub(crate) fn xattrs(file: &File) -> io::Result<BTreeMap<OsString, Vec<u8>>> {
         .collect()
 }
 
-fn xattr(path: &Path, name: &OsStr) -> io::Result<Vec<u8>> {
+pub(crate) fn xattr(path: &Path, name: &OsStr) -> io::Result<Vec<u8>> {
     let mut value = Vec::with_capacity(XATTR_BYTES_MAX);
     rustix::fs::getxattr(path, name, spare_capacity(&mut value))?;
     value.shrink_to_fit();
     Ok(value)
 }
 
-fn xattr_names(path: &Path) -> io::Result<BTreeSet<OsString>> {
+pub(crate) fn xattr_names(path: &Path) -> io::Result<BTreeSet<OsString>> {
     let mut list = Vec::with_capacity(XATTR_BYTES_MAX);
     match rustix::fs::listxattr(path, spare_capacity(&mut list)) {
         Ok(_) | Err(Errno::NOTSUP) => {}

@@ -7,6 +7,7 @@ pub(crate) mod copy;
 pub(crate) mod credentials;
 mod descriptors;
 pub(crate) mod disk;
+pub(crate) mod extents;
 pub(crate) mod files;
 pub(crate) mod lock;
 pub(crate) mod memory;

@@ -20,15 +20,15 @@ use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use self::changes::{Changes, Keys, UNKNOWN};
+use super::mirrors::Troubles;
 use crate::admin::Admin;
 use crate::admin::report::Report;
 use crate::agent::Alerts;
 use crate::config::node_dir::NodeDir;
-use crate::config::{
-    AgentFile, ClientFile, ConfigFile, MirrorsFile, MonitorFile, MountsFile, ServerFile, find,
-};
+use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find};
 use crate::env::system::files::{SECRET, write_atomic};
 use crate::env::task;
 
@@ -42,6 +42,7 @@ const OUTPUT_BYTES_MAX: usize = 4096;
 pub(super) struct Notifications {
     node: NodeDir,
     failure: Mutex<Option<Failure>>,
+    of_mirrors: watch::Receiver<Troubles>,
 }
 
 /// The last delivery, if it has failed.
@@ -52,8 +53,8 @@ struct Failure {
 }
 
 impl Notifications {
-    pub(super) fn new(node: NodeDir) -> Self {
-        Self { node, failure: Mutex::default() }
+    pub(super) fn new(node: NodeDir, of_mirrors: watch::Receiver<Troubles>) -> Self {
+        Self { node, failure: Mutex::default(), of_mirrors }
     }
 
     /// Watches the status for as long as it is polled.
@@ -154,14 +155,13 @@ impl Alerts for Notifications {
             invalid(&node.agent(), AgentFile::load_valid),
             invalid(&node.client(), ClientFile::load),
             invalid(node.root(), MountsFile::load),
-            invalid(node.root(), MirrorsFile::load),
             self.failure.lock().as_ref().map(|it| ("delivery".to_owned(), it.why.clone())),
         ];
         for name in [node.servers(), node.monitors()].into_iter().flatten().flatten() {
             let home = node.of(&name);
             found.extend([invalid(&home, ServerFile::load), invalid(&home, MonitorFile::load)]);
         }
-        found.into_iter().flatten().collect()
+        found.into_iter().flatten().chain(self.of_mirrors.borrow().clone()).collect()
     }
 
     fn test(&self) -> BoxFuture<'_, Result<String, String>> {

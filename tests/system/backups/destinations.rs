@@ -2,68 +2,30 @@
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use super::disks::Disk;
 use super::mirror::prepare;
-use super::{HOME, PausedRun, assert_fails, assert_mirrored, mirror, mirror_command, mirror_fails};
-use crate::common::cluster::{Cluster, success};
+use super::{
+    HOME, PausedRun, assert_fails, assert_mirrored, killed_at, mirror, mirror_command, mirror_fails,
+};
+use crate::common::cluster::Cluster;
 use crate::common::files::make_tree;
 use crate::common::mounts::shell;
-use crate::common::runner::skip;
 use crate::common::tools::need;
 use crate::common::wait_for;
 
 /// EXT4_IOC_SHUTDOWN, and its flag that discards the journal's unwritten part.
 const SHUTDOWN: (libc::Ioctl, u32) = (0x8004_587d, 2);
 
-/// A filesystem on a loop device.
-struct Disk {
-    at: PathBuf,
-    device: String,
-    kind: &'static str,
-}
-
 impl Disk {
-    fn new(cluster: &Cluster, kind: &'static str, mib: u64) -> Self {
-        let mkfs = format!("mkfs.{}", kind.trim_end_matches("-fuse"));
-        need(&["losetup", &mkfs]);
-        let (at, image) = (cluster.scratch().join(kind), cluster.scratch().join("disk.img"));
-        File::create(&image).and_then(|file| file.set_len(mib << 20)).expect("made");
-        fs::create_dir(&at).expect("made");
-        success(Command::new(mkfs).arg(&image));
-        let found = Command::new("losetup").args(["--find", "--show"]).arg(image).output();
-        let device = String::from_utf8(found.expect("run").stdout).expect("text").trim().to_owned();
-        if device.is_empty() {
-            skip("there is no loop device");
-        }
-        let disk = Self { at, device, kind };
-        disk.mount();
-        disk
-    }
-
-    fn mount(&self) {
-        success(Command::new("mount").args(["-t", self.kind, &self.device]).arg(&self.at));
-    }
-
-    fn unmount(&self) {
-        success(Command::new("umount").arg(&self.at));
-    }
-
     /// Loses all that has not reached the disk, and makes every further call fail.
     fn unplug(&self) {
         let root = File::open(&self.at).expect("opened");
         // SAFETY: this ioctl reads one u32, which outlives the call.
         assert_eq!(unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN.0, &SHUTDOWN.1) }, 0);
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        drop(Command::new("umount").arg("-l").arg(&self.at).status());
-        drop(Command::new("losetup").args(["--detach", &self.device]).status());
     }
 }
 
@@ -153,8 +115,11 @@ pub(super) fn exfat_gets_the_content_and_a_list_of_what_it_cannot_hold() {
         shell(dir, &format!("grep -r --exclude-dir={HOME} -D skip . | LC_ALL=C sort | xargs"))
     };
     let said = mirror(&source, &disk.at, &[]);
-    for lack in ["the owner, mode", "hard links, so 2 names", "special files, so it lacks 2 files"]
-    {
+    for lack in [
+        "the owner or group of 2 files",
+        "hard links, so 2 names",
+        "special files, so it lacks 2 files",
+    ] {
         assert!(said.contains(lack), "{said}");
     }
     assert_eq!(list(&disk.at), "Dir/file:1 Name:2 hard:2\n");
@@ -195,6 +160,17 @@ pub(super) fn only_changed_blocks_are_written_to_a_clone_or_in_place() {
         assert_mirrored(&source, copy);
         assert_eq!(shell(&copy.join(HOME), "find replaced -type f | wc -l"), kept);
     }
+
+    // The old version shares most of its blocks, so neither deleting it nor writing in place helps.
+    shell(
+        &disk.at.join(HOME),
+        "mv replaced/* replaced/2001-01-01_00.00.00Z; fallocate -l $(($(stat -fc '%a * %S' .) - 2000000)) ballast",
+    );
+    let sums = || shell(&disk.at, "find . -name image -exec md5sum {} +");
+    let before = sums();
+    shell(&source, "yes no | dd of=image bs=1M seek=1 count=3 iflag=fullblock");
+    mirror_fails(&source, &disk.at, &["--in-place"], "the destination is full");
+    assert_eq!(sums(), before);
 }
 
 pub(super) fn a_second_cluster_holds_everything() {
@@ -219,4 +195,52 @@ pub(super) fn a_second_cluster_holds_everything() {
     second.kill_everything();
     assert_mirrored(&source, &second.add_mount().join("copy"));
     assert_eq!(shell(&copy.join(HOME), "cat replaced/*/file"), "old\n");
+}
+
+pub(super) fn files_that_are_missing_from_a_copy_return() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, copy) = prepare(
+        &cluster,
+        "mkdir a b c; for n in $(seq 20); do touch a/$n b/$n c/$n; done; touch x",
+    );
+    shell(cluster.scratch(), "mkdir -p 'copy/System Volume Information'");
+    mirror(&source, &copy, &[]);
+    shell(&copy, "rmdir System* && rm -r a b/* c");
+    shell(&source, "echo new | tee a/1 b/1; mv x c");
+    mirror(&source, &copy, &[]);
+    assert_mirrored(&source, &copy);
+
+    // The disk was mounted in a way that kept no owners.
+    shell(&copy, &format!("chown 5 a/2; sed -i s/1/0/ {HOME}/abilities"));
+    assert!(mirror(&source, &copy, &[]).contains(" 0 copied"));
+    assert_mirrored(&source, &copy);
+}
+
+pub(super) fn old_versions_of_any_mirror_give_way_only_if_that_helps() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, _) = prepare(&cluster, "mkdir one two; truncate -s 20M one/file");
+    let disk = Disk::new(&cluster, "exfat-fuse", 32);
+    let [one, two] =
+        ["one", "two"].map(|name| (source.join(name), disk.at.join(format!("my {name}"))));
+    mirror(&one.0, &one.1, &[]);
+    shell(&source, "rm one/file; truncate -s 1G two/file");
+    mirror(&one.0, &one.1, &[]);
+    let kept = || shell(&one.1, "find . -name file | wc -l");
+    mirror_fails(&two.0, &two.1, &[], "the destination is full");
+    assert_eq!(kept(), "1\n");
+    shell(&source, "truncate -s 20M two/file");
+    mirror(&two.0, &two.1, &[]);
+    assert_eq!(kept(), "0\n");
+}
+
+pub(super) fn a_damaged_copy_stays_in_doubt_after_a_kill() {
+    need(&["strace"]);
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, copy) = prepare(&cluster, "yes | head -c 2M > file; touch -d @9 file");
+    mirror(&source, &copy, &[]);
+    shell(&copy, "printf x | dd of=file conv=notrunc; touch -d @9 file");
+    let killed = killed_at(&mirror_command(&source, &copy, &["--verify"]), "pwrite64", 2).output();
+    assert_eq!(killed.expect("run").status.code(), None);
+    assert!(mirror(&source, &copy, &[]).contains(" 1 copied"));
+    assert_mirrored(&source, &copy);
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{
-    HOME, PausedRun, assert_fails, assert_mirrored, killed_at, mirror, mirror_command, mirror_fails,
+    HOME, PausedRun, assert_fails, assert_mirrored, join_guest, killed_at, mirror, mirror_command,
+    mirror_fails,
 };
 use crate::common::cluster::{Cluster, OKAPIFS, success, text};
 use crate::common::files::make_tree;
@@ -190,13 +191,7 @@ pub(super) fn a_restricted_client_mirrors_only_its_subtree() {
     let (source, copy) =
         prepare(&cluster, "echo x > file; mkdir ../private; ln file ../private/secret");
     mirror(&cluster.mnt().join("private"), &cluster.scratch().join("private"), &[]);
-    let flags = ["token", "new", "--role", "client", "--ro", "--subtree", "/source"];
-    let token = String::from_utf8(cluster.okapifs(&flags).stdout).expect("text");
-    let token = token.split_whitespace().max_by_key(|word| word.len()).expect("a token");
-    let address = cluster.status()["monitors"][0]["address"].as_str().expect("text").to_owned();
-    let config = cluster.scratch().join("guest").display().to_string();
-    success(Command::new(OKAPIFS).args(["join", &address, token, "--dir", &config]));
-    let guest = cluster.mount_as(&config, &format!("{address}:/source"));
+    let (config, guest) = join_guest(&mut cluster);
     mirror(&guest, &copy, &[]);
     shell(&source, "echo y >> ../private/secret; touch ../private/new");
     let listed = success(Command::new(OKAPIFS).args(["diff", "--from", "1 hour ago"]).arg(&guest));

@@ -1,21 +1,27 @@
 //! Tests of `okapifs diff`, `du` and `mirror`.
 
+mod conformance;
 mod destinations;
+mod disks;
+mod identity;
 mod mirror;
 mod model;
+mod sources;
 mod surveys;
 
 use std::ffi::OsStr;
-use std::path::Path;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::common::cluster::{OKAPIFS, send, success, text};
+use crate::common::cluster::{Cluster, OKAPIFS, send, success, text};
 use crate::common::runner::tests;
 use crate::common::tools::need;
 use crate::common::wait_for;
 
 tests![
+    conformance::mirrors_keep_their_rules_on_every_filesystem,
     model::killed_runs_lose_nothing_and_the_next_run_repairs_them,
     mirror::a_run_copies_only_what_changed_and_keeps_what_it_replaces: Quick,
     mirror::renames_are_finished_after_a_kill_even_without_the_source,
@@ -24,6 +30,19 @@ tests![
     mirror::the_agent_repeats_runs_and_status_warns_when_they_fail,
     mirror::a_run_does_not_undo_every_off_or_forget,
     mirror::a_restricted_client_mirrors_only_its_subtree,
+    identity::a_copy_of_a_mirror_gets_its_own_record,
+    identity::a_host_name_does_not_identify_a_mirror,
+    identity::a_mirror_inside_another_is_refused_or_left_alone,
+    identity::a_second_run_names_the_first,
+    identity::mistakes_in_a_schedule_show_in_the_status,
+    sources::no_user_or_mount_stops_the_rest_of_a_mirror,
+    sources::a_restricted_client_reads_a_file_whose_first_name_is_elsewhere,
+    sources::a_copy_is_closed_before_it_gets_private_content,
+    sources::records_and_logs_keep_encrypted_names_private,
+    sources::the_manual_restores_a_mirror_into_a_new_cluster,
+    destinations::files_that_are_missing_from_a_copy_return,
+    destinations::old_versions_of_any_mirror_give_way_only_if_that_helps,
+    destinations::a_damaged_copy_stays_in_doubt_after_a_kill,
     destinations::ext4_that_is_unplugged_during_a_run_or_not_mounted,
     destinations::a_full_destination_keeps_the_last_complete_copy,
     destinations::exfat_gets_the_content_and_a_list_of_what_it_cannot_hold,
@@ -63,6 +82,18 @@ fn assert_fails(output: &Output, why: &str) {
     assert!(output.status.code() == Some(1) && text(output).contains(why), "{}", text(output));
 }
 
+/// Joins a read-only client that is restricted to the source. Returns its configuration and mount.
+fn join_guest(cluster: &mut Cluster) -> (String, PathBuf) {
+    let flags = ["token", "new", "--role", "client", "--ro", "--subtree", "/source"];
+    let token = String::from_utf8(cluster.okapifs(&flags).stdout).expect("text");
+    let token = token.split_whitespace().max_by_key(|word| word.len()).expect("a token");
+    let address = cluster.status()["monitors"][0]["address"].as_str().expect("text").to_owned();
+    let config = cluster.scratch().join("guest").display().to_string();
+    success(Command::new(OKAPIFS).args(["join", &address, token, "--dir", &config]));
+    let guest = cluster.mount_as(&config, &format!("{address}:/source"));
+    (config, guest)
+}
+
 /// Returns what rsync would change in a mirror.
 fn rsync_changes(source: &Path, destination: &Path, flags: &[impl AsRef<OsStr>]) -> String {
     let mut rsync = Command::new("rsync");
@@ -79,7 +110,7 @@ fn killed_at(command: &Command, calls: &str, nth: u64) -> Command {
     signaled_at(command, "KILL", calls, nth)
 }
 
-fn signaled_at(command: &Command, signal: &str, calls: &str, nth: u64) -> Command {
+fn signaled_at(command: &Command, signal: &str, calls: &str, nth: impl Display) -> Command {
     let mut strace = Command::new("strace");
     // With -D, the program keeps the pid of the spawned process.
     strace.args(["-D", "-f", "-o", "/dev/null", "-e", &format!("trace={calls}"), "-e"]);
@@ -92,7 +123,7 @@ fn signaled_at(command: &Command, signal: &str, calls: &str, nth: u64) -> Comman
 struct PausedRun(Option<Child>);
 
 impl PausedRun {
-    fn spawn(command: &Command, calls: &str, nth: u64) -> Self {
+    fn spawn(command: &Command, calls: &str, nth: impl Display) -> Self {
         need(&["strace"]);
         let mut command = signaled_at(command, "STOP", calls, nth);
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -100,9 +131,15 @@ impl PausedRun {
     }
 
     /// Lets the run continue to its end. Each of its threads may stop it once more.
-    fn finish(mut self) -> Output {
+    fn finish(self) -> Output {
+        self.finish_with(|| {})
+    }
+
+    /// Calls `check` each time before it lets the run continue.
+    fn finish_with(mut self, check: impl Fn()) -> Output {
         let child = self.0.as_mut().expect("it has not finished");
         wait_for("the run has ended", Duration::from_secs(120), || {
+            check();
             send(child.id(), libc::SIGCONT);
             child.try_wait().expect("it is our child")
         });

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,28 +20,22 @@ use crate::common::runner::long;
 use crate::common::tools::need;
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
-/// The calls at which a run may be killed, each with how many of them may pass first.
-const KILLS: [(&str, u64); 6] = [
-    ("?renameat,renameat2", 14),
-    ("?renameat,renameat2", 5),
-    ("linkat", 3),
-    ("mkdirat", 8),
-    ("fsync", 5),
-    ("utimensat", 2),
+/// The calls at which a run may be killed, each with the range of its number. The probe makes the
+/// first few of most kinds.
+const KILLS: [(&str, Range<u64>); 7] = [
+    ("?renameat,renameat2", 1..15),
+    ("?renameat,renameat2", 1..6),
+    ("linkat", 1..4),
+    ("mkdirat", 4..16),
+    ("fsync", 1..7),
+    ("pwrite64", 2..3),
+    ("utimensat", 4..6),
 ];
 
 pub(super) fn killed_runs_lose_nothing_and_the_next_run_repairs_them() {
     need(&["rsync", "strace", "setfacl"]);
-    let seed = std::env::var("OKAPIFS_SEED").map_or(1, |seed| seed.parse().expect("a number"));
-    println!("mirrors: OKAPIFS_SEED={seed}");
     let cluster = Cluster::new(3, 2, 1);
-    let (top, copy) = (cluster.mnt().join("all"), cluster.scratch().join("copy"));
-    let source = top.join("source");
-    for dir in ["source/a", "source/b", "outside"] {
-        fs::create_dir_all(top.join(dir)).expect("made");
-    }
-    let mut story = Story { random: Random::new(seed), top, volumes: 0 };
-    story.create_volume(&source.join("a/c"));
+    let ((mut story, source), copy) = (Story::begin(&cluster), cluster.scratch().join("copy"));
     let (mut kills, mut base) = (0, None::<String>);
     for round in 0..if long() { 200 } else { 16 } {
         story.change(if round == 0 { 60 } else { 25 });
@@ -48,11 +43,10 @@ pub(super) fn killed_runs_lose_nothing_and_the_next_run_repairs_them() {
             assert_diff_is_complete(&source, &copy, &base);
         }
         let before = contents(&copy);
-        let (calls, most) = KILLS[story.random.below(KILLS.len() as u64) as usize];
+        let (calls, nth) = story.draw_kill();
         let is_killed = round % 4 != 3 && {
             let run = mirror_command(&source, &copy, &[]);
-            let output =
-                killed_at(&run, calls, 1 + story.random.below(most)).output().expect("run");
+            let output = killed_at(&run, calls, nth).output().expect("run");
             assert!(output.status.code() != Some(1), "round {round}: {}", text(&output));
             !output.status.success()
         };
@@ -120,8 +114,9 @@ fn walk(top: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the contents of all files in a mirror, including those that were set aside.
-fn contents(copy: &Path) -> BTreeSet<Vec<u8>> {
-    let own = ["state", "lock", "new"].map(|name| copy.join(HOME).join(name));
+pub(super) fn contents(copy: &Path) -> BTreeSet<Vec<u8>> {
+    let own =
+        ["state", "suspects", "abilities", "lock", "new"].map(|name| copy.join(HOME).join(name));
     let mut paths = walk(copy);
     paths.retain(|path| is_file(path) && !own.iter().any(|own| path.starts_with(own)));
     paths.iter().map(|path| fs::read(path).expect("read")).collect()
@@ -135,7 +130,7 @@ fn is_dir(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|found| found.is_dir())
 }
 
-struct Story {
+pub(super) struct Story {
     random: Random,
     /// Contains `source` and `outside`.
     top: PathBuf,
@@ -143,12 +138,31 @@ struct Story {
 }
 
 impl Story {
+    /// Returns the story and the directory to mirror.
+    pub(super) fn begin(cluster: &Cluster) -> (Self, PathBuf) {
+        let seed = std::env::var("OKAPIFS_SEED").map_or(1, |seed| seed.parse().expect("a number"));
+        println!("mirrors: OKAPIFS_SEED={seed}");
+        let top = cluster.mnt().join("all");
+        let source = top.join("source");
+        for dir in ["source/a", "source/b", "outside"] {
+            fs::create_dir_all(top.join(dir)).expect("made");
+        }
+        let mut story = Self { random: Random::new(seed), top, volumes: 0 };
+        story.create_volume(&source.join("a/c"));
+        (story, source)
+    }
+
+    pub(super) fn draw_kill(&mut self) -> (&'static str, u64) {
+        let (calls, numbers) = KILLS[self.random.below(KILLS.len() as u64) as usize].clone();
+        (calls, numbers.start + self.random.below(numbers.end - numbers.start))
+    }
+
     fn create_volume(&mut self, path: &Path) {
         self.volumes += 1;
         success(Command::new(OKAPIFS).args(["volume", "create"]).arg(path));
     }
 
-    fn change(&mut self, steps: u32) {
+    pub(super) fn change(&mut self, steps: u32) {
         let mut paths = Vec::new();
         for step in 0..steps {
             if step % 5 == 0 {

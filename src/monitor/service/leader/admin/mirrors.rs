@@ -9,7 +9,7 @@ use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
 use crate::wire::admin::Response;
 use crate::wire::metadata::Refusal;
-use crate::wire::mirrors::{Mirror, Request, TEMPORARY, TOO_MANY_SNAPSHOTS};
+use crate::wire::mirrors::{Mirror, OF_ANOTHER_MACHINE, Request, TEMPORARY, TOO_MANY_SNAPSHOTS};
 use crate::wire::queries::Query;
 
 /// The shares of the cluster's limits that clients without the right to administer may use. They
@@ -27,8 +27,9 @@ impl Leadership {
         let policy = self.policy_of(&by.name)?;
         let mut records = query::mirrors(&*self.store)?;
         let action = match request {
-            Request::List => {
-                let sees_all = policy.admin || policy.subtree.is_empty();
+            Request::List | Request::ListOwn => {
+                let sees_all =
+                    request == Request::List && (policy.admin || policy.subtree.is_empty());
                 records.retain(|record| sees_all || record.owner == by.name);
                 return Ok(Response::Mirrors(records.into_iter().map(|it| it.mirror).collect()));
             }
@@ -58,7 +59,7 @@ impl Leadership {
                     && records.iter().any(|it| it.mirror.id == id && it.owner != by.name) =>
             {
                 return Err(Refusal::Malformed(format!(
-                    "another machine has recorded this mirror: run `okapifs mirror --forget {id:08x}` there, or as an administrator"
+                    "{OF_ANOTHER_MACHINE}: run `okapifs mirror --forget {id:08x}` there, or as an administrator"
                 )));
             }
             Request::Record(Mirror { id, .. })

@@ -2,20 +2,21 @@
 //! ransomware.
 //!
 //! They keep their paths, below a directory that is named after the time of the run. Such a
-//! directory is deleted after a week. It goes earlier if the space is needed, but only once its run
-//! or a later one has completed: until then it holds a part of the last complete copy.
+//! directory is deleted after a week. It goes earlier if the space is needed. It does so only once
+//! its run or a later one has completed: until then it holds a part of the last complete copy.
 
+use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use jiff::fmt::strtime;
-use parking_lot::Mutex;
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use super::destination::if_missing;
 use crate::env::clock::{Clock, SystemClock};
-use crate::env::system::beneath::{Dir, PathError};
+use crate::env::system::beneath::{Dir, PathError, if_missing};
+use crate::env::system::extents::shared_bytes;
 use crate::text::path::quoted;
 
 const KEPT_S: i64 = 7 * 24 * 3600;
@@ -26,13 +27,24 @@ pub(super) struct Replaced {
     dir: Dir,
     /// When this run began, in seconds since 1970.
     began: i64,
-    /// The result of [`Self::held_bytes`]. It is locked while a run is deleted.
-    held: Mutex<Option<u64>>,
+    /// Whether this run adds files. Its own directory is then never deleted.
+    is_own: bool,
+    /// The time of the last complete copy.
+    copied: Option<i64>,
 }
 
 impl Replaced {
-    pub(super) fn new(dir: Dir) -> Self {
-        Self { dir, began: SystemClock::new().now().seconds, held: Mutex::default() }
+    pub(super) fn new(dir: Dir, copied: Option<i64>) -> Self {
+        Self { dir, began: SystemClock::new().now().seconds, is_own: true, copied }
+    }
+
+    /// Marks the files of another mirror, to which this run adds none.
+    pub(super) fn without_run(self) -> Self {
+        Self { is_own: false, ..self }
+    }
+
+    pub(super) fn path_of(&self, run: impl AsRef<Path>) -> PathBuf {
+        self.dir.path_of(run)
     }
 
     /// Returns a directory and a free name in it for the file that had this path. If the run has
@@ -60,7 +72,7 @@ impl Replaced {
         let time = |name: &OsStr| {
             let (time, _) = strtime::BrokenDownTime::parse_prefix(NAME, name.to_str()?).ok()?;
             let utc = time.to_datetime().ok()?.to_zoned(jiff::tz::TimeZone::UTC).ok()?;
-            Some(utc.timestamp().as_second()).filter(|time| *time != self.began)
+            Some(utc.timestamp().as_second()).filter(|time| !self.is_own || *time != self.began)
         };
         let names = self.dir.names()?.into_iter();
         let mut runs = Vec::from_iter(names.filter_map(|(name, _)| Some((time(&name)?, name))));
@@ -81,7 +93,7 @@ impl Replaced {
     }
 
     /// Returns false if the directory stays. That must not keep the mirror from being updated.
-    fn delete(&self, run: &OsStr) -> bool {
+    pub(super) fn delete(&self, run: &OsStr) -> bool {
         let deleted =
             self.dir.remove_all(run, &|| {}).inspect_err(|PathError { error, .. }| {
                 log::warn!("remove {} by hand: {error}", quoted(&self.dir.path_of(run)));
@@ -89,22 +101,15 @@ impl Replaced {
         deleted.is_ok()
     }
 
-    /// Returns the runs that may go early. `copied` is the time of the last complete copy.
-    fn dispensable(&self, copied: Option<i64>) -> Result<Vec<OsString>, PathError> {
-        let runs = self.runs()?.into_iter();
-        let runs = runs.filter(|(time, _)| self.is_expired(*time) || Some(*time) <= copied);
-        Ok(runs.map(|(_, name)| name).collect())
+    /// Returns the runs that may go early, with their times.
+    pub(super) fn dispensable(&self) -> Result<Vec<(i64, OsString)>, PathError> {
+        let mut runs = self.runs()?;
+        runs.retain(|(time, _)| self.is_expired(*time) || Some(*time) <= self.copied);
+        Ok(runs)
     }
 
-    /// Deletes the oldest run that may go early. Returns false if there is none.
-    pub(super) fn delete_oldest(&self, copied: Option<i64>) -> Result<bool, PathError> {
-        let mut held = self.held.lock();
-        if !self.dispensable(copied)?.iter().any(|run| self.delete(run)) {
-            return Ok(false);
-        }
-        *held = None;
-        // Some filesystems free the space only at their next commit.
-        rustix::fs::syncfs(self.dir.opened()?).map_err(self.dir.error("")).map(|()| true)
+    pub(super) fn sync(&self) -> Result<(), PathError> {
+        rustix::fs::syncfs(self.dir.opened()?).map_err(self.dir.error(""))
     }
 
     /// Returns the free bytes. Some network filesystems do not tell, and count as never full.
@@ -113,29 +118,25 @@ impl Replaced {
         Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
     }
 
-    /// Deletes old runs until that many bytes are free, unless even all of them are not enough.
-    /// Returns true if the bytes are free.
-    pub(super) fn make_room(&self, bytes: u64, copied: Option<i64>) -> Result<bool, PathError> {
-        let missing = bytes.saturating_sub(self.free_bytes()?);
-        if missing > 0 && self.held_bytes(copied)? >= missing {
-            while self.free_bytes()? < bytes && self.delete_oldest(copied)? {}
-        }
-        Ok(missing == 0 || self.free_bytes()? >= bytes)
-    }
-
-    /// Returns the size of the runs that may go early, as far as they can be read.
-    fn held_bytes(&self, copied: Option<i64>) -> Result<u64, PathError> {
-        let mut held = self.held.lock();
-        let mut left = Vec::from_iter(self.dispensable(copied)?.into_iter().map(PathBuf::from));
-        Ok(*held.get_or_insert_with(|| {
-            let mut bytes = 0;
-            while let Some(path) = left.pop() {
-                bytes += self.dir.metadata(&path).map_or(0, |found| found.blocks() * 512);
+    /// Returns the bytes that only this run's files use, as far as they can be read.
+    pub(super) fn size_of(&self, run: &OsStr) -> u64 {
+        let (mut left, mut bytes) = (vec![PathBuf::from(run)], 0);
+        let mut links: HashMap<u64, u64> = HashMap::new();
+        while let Some(path) = left.pop() {
+            let Ok(found) = self.dir.metadata(&path) else { continue };
+            if found.is_dir() {
                 let names = self.dir.dir(&path).and_then(|dir| dir.names()).unwrap_or_default();
                 left.extend(names.into_iter().map(|(name, _)| path.join(name)));
+            } else if found.nlink() > 1
+                && *links.entry(found.ino()).and_modify(|seen| *seen += 1).or_insert(1)
+                    < found.nlink()
+            {
+                continue;
             }
-            bytes
-        }))
+            let shared = self.dir.regular(&path, OFlags::RDONLY).map_or(0, |it| shared_bytes(&it));
+            bytes += (found.blocks() * 512).saturating_sub(shared);
+        }
+        bytes
     }
 }
 
@@ -146,7 +147,7 @@ mod tests {
     #[test]
     fn old_files_are_kept_for_a_week_and_never_overwritten() {
         let top = tempfile::tempdir().unwrap();
-        let at = |began| Replaced { began, ..Replaced::new(Dir::open(top.path()).unwrap()) };
+        let at = |began| Replaced { began, ..Replaced::new(Dir::open(top.path()).unwrap(), None) };
         let keep = |replaced: &Replaced, path: &str| {
             let (dir, name) = replaced.place_for(path.as_ref()).unwrap();
             dir.create(name).unwrap();

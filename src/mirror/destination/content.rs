@@ -24,11 +24,12 @@ fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
     match seek(file, SeekFrom::Data(offset)) {
         Ok(start) => Ok(Some(start..seek(file, SeekFrom::Hole(start))?)),
         Err(Errno::NXIO) => Ok(None),
+        Err(Errno::INVAL | Errno::NOTSUP) => Ok(Some(offset..u64::MAX)),
         Err(errno) => Err(errno.into()),
     }
 }
 
-/// Visits the source's bytes wherever it has data, or a copy of the same size has. Stops and returns
+/// Visits the source's bytes wherever it has data, or the copy has. Stops and returns
 /// false as soon as `visit` does.
 fn each_chunk(
     (source, size): (&File, u64),
@@ -68,29 +69,86 @@ pub(super) fn copy(source: (&File, u64), copy: &File, wrote: &dyn Fn(u64)) -> Re
         wrote(chunk.len() as u64);
         Ok(true)
     })?;
-    copy.set_len(source.1).map_err(Failure::Copy)
+    resize(copy, source.1)
 }
 
-/// Gives an older copy the source's bytes, and writes only the blocks that differ.
-pub(super) fn patch(source: (&File, u64), copy: &File, wrote: &dyn Fn(u64)) -> Result<(), Failure> {
-    copy.set_len(source.1).map_err(Failure::Copy)?;
-    let mut buffer = vec![0; BLOCK_BYTES];
-    let patch_chunk = |start: u64, chunk: &[u8]| {
-        for (offset, block) in (start..).step_by(BLOCK_BYTES).zip(chunk.chunks(BLOCK_BYTES)) {
-            let (present, length) = (&mut buffer[..block.len()], block.len() as u64);
-            copy.read_exact_at(present, offset)?;
-            let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            let punch = || {
-                block.iter().all(|byte| *byte == 0) && fallocate(copy, hole, offset, length).is_ok()
-            };
-            if present != block && !punch() {
-                copy.write_all_at(block, offset)?;
-                wrote(length);
+/// Some filesystems cannot truncate, so this avoids it where possible.
+fn resize(copy: &File, size: u64) -> Result<(), Failure> {
+    let resized = || if copy.metadata()?.len() == size { Ok(()) } else { copy.set_len(size) };
+    resized().map_err(Failure::Copy)
+}
+
+/// The blocks in which an older copy differs from its source.
+pub(super) struct Patch {
+    ranges: Vec<Range<u64>>,
+    size: u64,
+    /// The bytes for which the copy may have no space allocated.
+    pub(super) new_bytes: u64,
+}
+
+impl Patch {
+    /// Reads both files, and changes neither. `found` gets the source's bytes of each such block.
+    pub(super) fn of(
+        source: (&File, u64),
+        copy: &File,
+        mut found: impl FnMut(&[u8]),
+    ) -> Result<Self, Failure> {
+        let old_size = copy.metadata().map_err(Failure::Copy)?.len();
+        let (mut patch, mut old) = (Self { ranges: vec![], size: source.1, new_bytes: 0 }, vec![]);
+        each_chunk(source, Some(copy), |start, chunk| {
+            old.resize(old_size.saturating_sub(start).min(chunk.len() as u64) as usize, 0);
+            copy.read_exact_at(&mut old, start)?;
+            old.resize(chunk.len(), 0);
+            let pairs = chunk.chunks(BLOCK_BYTES).zip(old.chunks(BLOCK_BYTES));
+            for (offset, (block, old)) in (start..).step_by(BLOCK_BYTES).zip(pairs) {
+                if block != old {
+                    patch.add(offset..offset + block.len() as u64, is_zero(old));
+                    found(block);
+                }
+            }
+            Ok(true)
+        })?;
+        Ok(patch)
+    }
+
+    fn add(&mut self, range: Range<u64>, was_hole: bool) {
+        self.new_bytes += if was_hole { range.end - range.start } else { 0 };
+        match self.ranges.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => self.ranges.push(range),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.ranges.iter().map(|range| range.end - range.start).sum()
+    }
+
+    /// Writes the blocks in order, and truncates last. `read` fills a block for its offset.
+    pub(super) fn apply(
+        &self,
+        mut read: impl FnMut(&mut [u8], u64) -> Result<(), Failure>,
+        copy: &File,
+        wrote: &dyn Fn(u64),
+    ) -> Result<(), Failure> {
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let mut buffer = vec![0; BLOCK_BYTES];
+        for range in &self.ranges {
+            for offset in range.clone().step_by(BLOCK_BYTES) {
+                let length = (range.end - offset).min(BLOCK_BYTES as u64);
+                let block = &mut buffer[..length as usize];
+                read(block, offset)?;
+                if !is_zero(block) || fallocate(copy, hole, offset, length).is_err() {
+                    copy.write_all_at(block, offset).map_err(Failure::Copy)?;
+                    wrote(length);
+                }
             }
         }
-        Ok(true)
-    };
-    each_chunk(source, Some(copy), patch_chunk).map(drop)
+        resize(copy, self.size)
+    }
+}
+
+fn is_zero(block: &[u8]) -> bool {
+    block.iter().all(|byte| *byte == 0)
 }
 
 #[cfg(test)]
@@ -121,7 +179,9 @@ mod tests {
 
         assert!(!is_same(source, &sparse(&[(1, 1), (2, 2), (3, 3), (4, 4)])).unwrap());
         let old = sparse(&[(0, 9), (1, 1), (2, 9)]);
-        patch(source, &old, &wrote).unwrap();
+        let read =
+            |block: &mut [u8], at| source.0.read_exact_at(block, at).map_err(Failure::Source);
+        Patch::of(source, &old, |_| {}).unwrap().apply(read, &old, &wrote).unwrap();
         assert_eq!(written.take(), 2 * BLOCK_BYTES as u64);
         assert!(is_same(source, &old).unwrap());
     }

@@ -1,0 +1,42 @@
+//! A file that is read in order to copy it.
+
+use std::ffi::OsString;
+use std::fs::{File, Metadata};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+
+use crate::env::system::beneath::{Dir, PathError};
+
+#[derive(Clone, Copy)]
+pub(super) struct Original<'a> {
+    pub(super) dir: &'a Dir,
+    pub(super) path: &'a Path,
+}
+
+impl Original<'_> {
+    pub(super) fn error(self, error: impl Into<io::Error>) -> PathError {
+        self.dir.error(self.path)(error)
+    }
+
+    pub(super) fn metadata(self) -> Result<Metadata, PathError> {
+        self.dir.metadata(self.path)
+    }
+
+    pub(super) fn handle(self) -> Result<File, PathError> {
+        self.dir.handle(self.path)
+    }
+
+    pub(super) fn open(self) -> Result<File, PathError> {
+        self.dir.regular(self.path, OFlags::RDONLY)
+    }
+
+    pub(super) fn read_link(self) -> Result<PathBuf, PathError> {
+        self.dir.read_link(self.path)
+    }
+
+    pub(super) fn names(self) -> Result<Vec<OsString>, PathError> {
+        Ok(self.dir.dir(self.path)?.names()?.into_iter().map(|(name, _)| name).collect())
+    }
+}
