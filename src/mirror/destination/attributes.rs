@@ -180,6 +180,8 @@ impl Destination<'_> {
         let is_safe = |name: &OsStr| name != ACL || is.gid() == wanted.file.gid();
         let mut extra = unless_refused(xattr_names(&path))?.unwrap_or_default();
         extra.retain(|name| !self.abilities.own_xattrs.contains(name));
+        // XFS lists its ACLs a second time.
+        extra.retain(|name| !name.as_encoded_bytes().starts_with(b"trusted.SGI_ACL_"));
         extra.retain(|name| !wanted.xattrs.contains_key(name) || !is_safe(name));
         if !self.abilities.is_privileged && extra.len() + wanted.xattrs.len() > 0 {
             self.set_mode(copy, is.mode() | 0o600)?;

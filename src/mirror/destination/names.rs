@@ -16,6 +16,9 @@ use crate::env::system::beneath::{Dir, PathError, hidden_name, if_missing};
 use crate::mirror::doubts::Check;
 use crate::mirror::original::Original;
 
+/// To rename over a file, ntfs-3g adds a suffix to its name, and leaves a stray if that is too long.
+const REPLACED_NAME_MAX: usize = 230;
+
 /// A name leads to a file with another spelling.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -166,7 +169,10 @@ impl Destination<'_> {
             let Some(old) = old else { return rename() };
             let (keeper, kept) = self.room.replaced.place_for(path)?;
             let are_files = !old.is_dir() && !from.metadata(staged)?.is_dir();
-            if are_files && keeper.link(&parent.handle(name)?, kept).is_ok() {
+            if are_files
+                && name.len() <= REPLACED_NAME_MAX
+                && keeper.link(&parent.handle(name)?, kept).is_ok()
+            {
                 rename().or_else(|error| keeper.remove(kept, false).and(Err(error)))?;
                 // A rename between two names of one file leaves both.
                 return if_missing(from.remove(staged, false)).map(drop);

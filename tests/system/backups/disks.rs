@@ -82,12 +82,14 @@ pub(super) const FILESYSTEMS: [Filesystem; 14] = [
         needs: "command -v mkfs.xfs && has xfs",
         mib: 320,
         make: "mkfs.xfs $DEV",
+        rsync: "-aHAX --modify-window=-1 --filter=-x_system.* --filter=-x_trusted.SGI_ACL_*",
         ..WHOLE
     },
     Filesystem {
         name: "btrfs",
         needs: "command -v mkfs.btrfs && has btrfs",
-        make: "mkfs.btrfs --mixed $DEV",
+        mib: 256,
+        make: "mkfs.btrfs $DEV",
         ..WHOLE
     },
     Filesystem {
@@ -125,7 +127,7 @@ pub(super) const FILESYSTEMS: [Filesystem; 14] = [
     SSHFS,
     Filesystem {
         name: "sshfs-as-user",
-        make: "back; chown 900:900 back; echo \"cd $PWD/back; exec setpriv --reuid 900 --regid 900 --clear-groups /usr/lib/openssh/sftp-server\" > ssh",
+        make: "back; chown 65534:65534 back; echo \"cd $PWD/back; exec setpriv --reuid 65534 --regid 65534 --clear-groups /usr/lib/openssh/sftp-server\" > ssh",
         mount: "sshfs -o \"ssh_command=sh $PWD/ssh\" localhost: at > log 2>&1",
         lacks: "owners, ACLs, extended attributes, special files or holes",
         ..SSHFS
