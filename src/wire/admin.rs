@@ -26,75 +26,82 @@ use crate::types::{
     StorageClass, StripeId, StripeRecord, VolumeChanges, VolumeId, Weight, Width,
 };
 
-/// A question of an administrator.
+/// An administrator's query or command.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
-    /// How is everything? Answered by [`Response::Status`].
+    /// Get the cluster's status. Answered by [`Response::Status`].
     Status {
-        /// The asker's node (machine id): processes of that node are answered with their pid.
+        /// The caller's node (machine id). The reply includes the pids of that node's processes.
         node: String,
     },
-    /// A part of a file's map, whoever holds it. Answered by [`Response::Map`].
+    /// Read part of a file's extent map, even if a client holds the file's grant. Answered by
+    /// [`Response::Map`].
     Where {
         ino: Ino,
         /// First byte.
         offset: u64,
     },
-    /// Where are the servers? Answered by [`Response::Placement`].
+    /// Get the placement map, which has the servers' addresses. Answered by
+    /// [`Response::Placement`].
     Placement,
-    /// What shows the servers that the asker may read all shards. Answered by [`Response::Tickets`].
+    /// Get tickets that let the caller read all shards. Answered by [`Response::Tickets`].
     Tickets,
     /// Live stripes in ascending order. Answered by [`Response::Stripes`].
     Stripes {
-        /// Only those above this one.
+        /// Only stripes with a higher id are listed.
         after: StripeId,
-        /// At most this many, at most 1,024.
+        /// The maximum number of stripes to return, up to 1,024.
         limit: u32,
     },
     /// Check references, link counts and maps of a part of the namespace. Answered by [`Response::Checked`].
     Check {
-        /// Where the part before ended; empty at the beginning.
+        /// The cursor from the previous reply; empty in the first request.
         cursor: Vec<u8>,
     },
     /// Paths of inodes. Answered by [`Response::Paths`].
     Paths(Vec<Ino>),
-    /// Let a monitor go. Answered by [`Response::Done`]: it will, and [`Request::Status`] shows when it has.
+    /// Remove a monitor. Answered by [`Response::Done`] as soon as the request is accepted.
+    /// [`Request::Status`] shows when the monitor has left.
     RemoveMonitor {
         name: String,
-        /// Not before another can take its place.
+        /// Delay the removal until another monitor can take its place.
         once_replaced: bool,
     },
-    /// Make a new or empty directory a volume, with the policy of the volume it lies in but for the changes.
-    /// Answered by [`Response::Done`].
+    /// Turn a new or empty directory into a volume. It gets the enclosing volume's policy, with
+    /// `changes` applied. Answered by [`Response::Done`].
     CreateVolume { directory: Ino, changes: VolumeChanges },
     /// Change the policy of a volume. Answered by [`Response::Done`].
     SetVolume { directory: Ino, changes: VolumeChanges },
     /// All volumes. Answered by [`Response::Volumes`].
     Volumes,
-    /// What has happened. Answered by [`Response::Events`].
+    /// Read the event log. Answered by [`Response::Events`].
     Events {
         /// Only events with higher numbers.
         after: u64,
     },
-    /// About tokens and clients. Answered by [`Response::Trust`].
+    /// Manage tokens and clients. Answered by [`Response::Trust`].
     Trust(trust::Request),
-    /// Say what a server is there for. Answered by [`Response::Done`].
+    /// Change a server's duty, weight or class. Answered by [`Response::Done`].
     SetServer { name: String, changes: ServerChanges },
-    /// Let a server go for good, which has no shards any more. Answered by [`Response::Done`].
+    /// Permanently remove a server that no longer has any shards. Answered by [`Response::Done`].
     RemoveServer { name: String },
-    /// Have a server delete what it is told to, although it has seen a later state of the metadata, or that is a good part of
-    /// what it has. Answered by [`Response::Done`] when it says that it does.
+    /// Make a server obey deletion orders, even though it has seen newer metadata than the monitors
+    /// have, or the orders cover a large share of its shards. Answered by [`Response::Done`] once
+    /// the server confirms.
     AllowDeleting { name: String },
-    /// What would be lost, or be at risk, if these servers were away too? Answered by [`Response::Losses`].
+    /// Count the data that would be unreadable or at risk if these servers were also down. Answered
+    /// by [`Response::Losses`].
     Losses {
-        /// Their names.
+        /// The servers' names.
         servers: Vec<String>,
     },
-    /// Which shards of these stripes are damaged or gone on servers that answer? Answered by [`Response::Lost`].
+    /// List the shards of these stripes that are damaged or missing on reachable servers. Answered
+    /// by [`Response::Lost`].
     Lost(Vec<StripeId>),
-    /// What can be spared, now or without these servers? Answered by [`Response::Outlook`]. Level 3.
+    /// Ask which failures the cluster can tolerate, now or without these servers. Answered by
+    /// [`Response::Outlook`]. Level 3.
     Outlook {
-        /// Their names.
+        /// The servers' names.
         without: Vec<String>,
     },
     /// Make a snapshot of a volume. Answered by [`Response::Done`]. Level 3.
@@ -111,25 +118,28 @@ pub enum Request {
         /// The snapshot's name.
         name: String,
     },
-    /// Have snapshots of a volume made by themselves, and kept for so many days; none for 0. Answered by [`Response::Done`]. Level 3.
+    /// Configure a volume's automatic snapshots. Answered by [`Response::Done`]. Level 3.
     SetHistory {
         /// The volume's directory.
         directory: Ino,
-        /// That.
+        /// The number of days to keep them; 0 turns them off.
         days: u32,
     },
     /// All snapshots. Answered by [`Response::Snapshots`]. Level 3.
     Snapshots,
-    /// The master key, which is drawn when it is first asked for. Answered by [`Response::MasterKey`]. Level 3, as those below.
+    /// Get the master key, which is generated on the first request. Answered by
+    /// [`Response::MasterKey`]. Level 3, like the next four requests.
     MasterKey,
-    /// The asker has this master key in a safe place. Monitors that have lost too many of its parts take it. Answered by
-    /// [`Response::Done`].
+    /// Confirm that the caller has stored this master key safely. If the monitors have lost too
+    /// many of the key's shares, they restore it from this request. Answered by [`Response::Done`].
     KeyIsSaved(Secret),
-    /// [`CreateVolume`](Self::CreateVolume), encrypted. Answered by [`Response::Done`].
+    /// Like [`CreateVolume`](Self::CreateVolume), but the volume is encrypted. Answered by
+    /// [`Response::Done`].
     CreateEncrypted { directory: Ino, changes: VolumeChanges, sealing: Sealing },
-    /// Encrypt the contents of a volume that has none yet. Answered by [`Response::Done`].
+    /// Turn on content encryption for a volume that has no file contents yet. Answered by
+    /// [`Response::Done`].
     Encrypt { directory: Ino },
-    /// Seal the contents of a volume with another key. Answered by [`Response::Done`].
+    /// Rotate the key that encrypts a volume's contents. Answered by [`Response::Done`].
     NewKey { directory: Ino },
     /// Protect the daily snapshots of a volume for this many days; 0 ends that. Answered by
     /// [`Response::SnapshotCreated`]. Level 4.
@@ -142,16 +152,17 @@ pub enum Request {
     /// [`Response::Done`] once it has been enrolled, or by [`Response::NotFound`] if no node is
     /// willing. Level 4.
     ReplaceMonitor { name: String },
-    /// About mirrors and temporary snapshots. Answered by [`Response::Mirrors`],
+    /// Manage mirrors and temporary snapshots. Answered by [`Response::Mirrors`],
     /// [`Response::SnapshotCreated`] or [`Response::Done`]. Level 4.
     Mirror(mirrors::Request),
-    /// About container volumes. Answered by [`Response::Containers`] or [`Response::Done`]. Level 4.
+    /// Manage container volumes. Answered by [`Response::Containers`] or [`Response::Done`].
+    /// Level 4.
     Containers(containers::Request),
     /// Like [`Self::Status`], but answered by [`Response::Overview`]. Level 5.
     Overview { node: String },
 }
 
-/// A snapshot.
+/// An entry in the list of snapshots.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct SnapshotStatus {
     /// Path of the volume, from the root.
@@ -168,34 +179,34 @@ pub enum Response {
     Status(Box<Status>),
     Map(MapSlice),
     Placement(PlacementMap),
-    /// See [`Request::Tickets`]: one a server.
+    /// See [`Request::Tickets`]: one ticket per server.
     Tickets(Vec<SignedTicket>),
     Stripes {
         /// The stripes, each with the inodes of files that have bytes in it (at most 16).
         stripes: Vec<(StripeRecord, Vec<Ino>)>,
-        /// Whether there are no more after them.
+        /// True if no more stripes follow.
         end: bool,
     },
     Checked {
-        /// Records looked at.
+        /// The number of records checked.
         records: u64,
-        /// What is wrong, a sentence each.
+        /// One sentence for each problem found.
         problems: Vec<String>,
-        /// Where to go on; `None` at the end.
+        /// The cursor for the next request; `None` at the end.
         cursor: Option<Vec<u8>>,
     },
-    /// By inode asked for: its path from the root, `None` when it has no name.
+    /// The path from the root of each requested inode; `None` for an inode without a name.
     Paths(Vec<Option<Vec<u8>>>),
-    /// See [`Request::Volumes`]: by path.
+    /// See [`Request::Volumes`]: sorted by path.
     Volumes(Vec<VolumeStatus>),
     /// See [`Request::Events`]: the oldest first.
     Events(Vec<Event>),
     Trust(trust::Response),
     Losses(Losses),
     Lost(Vec<ShardId>),
-    /// It does not exist.
+    /// The subject of the request does not exist.
     NotFound,
-    /// It is decided.
+    /// The monitors have accepted the change.
     Done,
     Outlook(Outlook),
     /// See [`Request::Snapshots`]: volume by volume, the oldest first.
@@ -220,61 +231,65 @@ pub enum Response {
     Created(i64),
 }
 
-/// What can be spared, everything taken together that is away or may be at any moment.
+/// The further failures that the cluster can tolerate, counting all members that are down or may go
+/// down at any moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct Outlook {
-    /// How many failure domains of servers can be lost, whichever they are, and everything can still be read.
+    /// All data stays readable after the loss of this many failure domains, whichever they are.
     pub domains_to_spare: u8,
-    /// How many monitors can fail, whichever they are, and names and data can still be changed.
+    /// The filesystem stays writable after the failure of this many monitors, whichever they are.
     pub monitors_to_spare: u8,
-    /// Names of the monitors that run on the machines of the servers that were asked about, if no majority would be left without
-    /// them: these machines are not to be stopped as a whole.
+    /// The monitors that share a machine with the servers in the request, if the cluster would lose
+    /// its quorum without them. Those machines must not be shut down.
     pub monitors_beside: Vec<String>,
-    /// How the volumes are, by id.
+    /// The state of each volume, sorted by id.
     pub volumes: Vec<VolumeOutlook>,
-    /// Servers that have yet to say what they have: it is taken to be what it was.
+    /// Servers that have not listed their shards yet. Their shards are assumed to be unchanged.
     pub unsure: Vec<String>,
     /// Lent servers that are expected back.
     pub away: Vec<Away>,
 }
 
-/// What can be written to a volume.
+/// A volume's free space, writability, history and encryption.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct VolumeOutlook {
     /// Inode number of its directory.
     pub id: VolumeId,
-    /// Bytes of files that still fit: what is left of its quota, or of the servers' room where that is less.
+    /// Bytes of file data that still fit: the rest of the quota or the servers' free space,
+    /// whichever is less.
     pub free_bytes: u64,
-    /// Whether writes are taken; else they wait for servers.
+    /// True if the volume accepts writes; false if writes are waiting for servers.
     pub takes_writes: bool,
-    /// Snapshots are made by themselves, and the oldest is kept for so many days; 0: none are made.
+    /// The number of days for which automatic snapshots are kept; 0 if they are turned off.
     pub history_days: u32,
-    /// Bytes of files that only snapshots show.
+    /// Bytes of file data that only snapshots hold.
     pub kept_bytes: u64,
-    /// When the oldest of the snapshots was made that were made by themselves, in seconds since 1970.
+    /// The time of the oldest automatic snapshot, in seconds since 1970.
     pub history_since: Option<i64>,
-    /// What of it is encrypted.
+    /// The parts of the volume that are encrypted, if any.
     pub encrypted: Option<Sealing>,
-    /// Stripes that are sealed with another than its newest key.
+    /// The number of stripes that are still encrypted with an older key.
     pub old_key_stripes: u64,
 }
 
-/// Begins the refusal of a request whose answer needs more time. The progress follows, up to a
-/// semicolon. The leader resumes the work if the request is repeated on the same connection.
+/// The prefix of the refusal that the leader sends when it needs more time to answer. The progress
+/// follows, up to a semicolon. The leader resumes the work if the request is repeated on the same
+/// connection.
 pub(crate) const STILL_COUNTING: &str = "the monitors are still counting the affected stripes";
 
-/// What would be lost without some servers.
+/// The consequences of losing some servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct Losses {
-    /// Stripes that could not be read.
+    /// The number of stripes that would be unreadable.
     pub unreadable: u64,
-    /// Stripes that could be read, and not without another server.
+    /// The number of stripes that would be readable, but would not survive the loss of another
+    /// server.
     pub at_risk: u64,
     /// Some of the files with unreadable stripes.
     pub files_unreadable: Vec<Ino>,
     /// Some of the files with stripes at risk.
     pub files_at_risk: Vec<Ino>,
-    /// Servers that have not yet said what they have: they were taken to have nothing.
+    /// Servers that have not listed their shards yet. They were counted as empty.
     pub unsure: Vec<String>,
     /// Paths of volumes to which writes would wait: too few failure domains would be left for them.
     pub volumes_waiting: Vec<String>,
@@ -283,7 +298,8 @@ pub struct Losses {
 }
 
 impl Losses {
-    /// Why that is too much, and what helps; `None` when everything could be read and written.
+    /// Explains why these losses are unacceptable, and suggests a remedy. Returns `None` if all
+    /// data would stay readable and writable.
     pub fn objection(&self) -> Option<String> {
         self.objection_given(true)
     }
@@ -316,12 +332,12 @@ impl Losses {
         (!reasons.is_empty()).then(|| reasons.join("; and "))
     }
 
-    /// Why a server is not to be changed like that, if these would be lost without it. What is so already (`now`) is no reason
-    /// to keep it.
+    /// Returns the reason to refuse `changes` to a server, given that `self` describes the losses
+    /// without that server. Losses that exist already (`now`) are not a reason.
     pub fn objection_to(&self, name: &str, changes: ServerChanges, now: &Self) -> Option<String> {
         let are_writes_missed = self.volumes_full != now.volumes_full
             || self.volumes_waiting.iter().any(|volume| !now.volumes_waiting.contains(volume));
-        // As long as somebody has yet to report, both numbers are too high.
+        // Until every server has listed its shards, both counts of unreadable stripes are too high.
         let is_unsure = self.unreadable > 0 && !self.unsure.is_empty();
         match changes.duty {
             Some(ServerDuty::Maintenance) => {
@@ -360,17 +376,17 @@ impl Losses {
     }
 }
 
-/// A number of things as people say it: `1 stripe`, `2 stripes`.
+/// Formats a count with its noun: `1 stripe`, `2 stripes`.
 pub(crate) fn counted(count: u64, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Names as people list them: `a, b and c`.
+/// Formats names as a list: `a, b and c`.
 pub(crate) fn listed(names: &[impl Borrow<str>]) -> String {
     joined(names, "and")
 }
 
-/// Names as a choice: `a, b or c`.
+/// Formats names as alternatives: `a, b or c`.
 pub(crate) fn any_of(names: &[impl Borrow<str>]) -> String {
     joined(names, "or")
 }
@@ -383,30 +399,31 @@ fn joined(names: &[impl Borrow<str>], word: &str) -> String {
     }
 }
 
-/// How everything is.
+/// The state of the whole cluster, as `okapifs status` shows it.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Status {
     /// The cluster's id, 32 hex digits.
     #[serde(with = "cluster_hex")]
     pub cluster: ClusterId,
-    /// The worst of what follows.
+    /// The severity of the cluster's worst problem.
     pub health: Health,
-    /// Why it is not `ok`, a sentence each, worst first.
+    /// One sentence for each reason why the health is not `ok`, worst first.
     pub reasons: Vec<String>,
     /// Width of stripes when every server is up.
     pub width: StatusWidth,
-    /// The level of the cluster.
+    /// The cluster's compatibility level.
     pub level: u32,
-    /// Who is to be upgraded before it rises; `None` when nobody can do more.
+    /// The upgrades that are needed before the level can rise; `None` if no member supports a
+    /// higher level.
     pub rise: Option<RiseStatus>,
     pub monitors: Vec<MonitorStatus>,
     pub servers: Vec<ServerStatus>,
     /// The mounts.
     pub clients: Vec<ClientStatus>,
     pub stripes: StripesStatus,
-    /// What is being made anew; `None` when there is nothing to do.
+    /// The progress of rebuilding; `None` if no shard has to be rebuilt or moved.
     pub rebuild: Option<RebuildStatus>,
-    /// What moves from fuller servers to emptier ones; `None` when they are even, or something else comes first.
+    /// The progress of rebalancing; `None` if the servers are balanced, or other work has priority.
     pub balance: Option<BalanceStatus>,
 }
 
@@ -419,45 +436,45 @@ pub struct Overview {
     pub registry: Registry,
 }
 
-/// How far rebuilding is.
+/// The progress of rebuilding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct RebuildStatus {
-    /// Shards that are to be made anew or moved, those without a place included.
+    /// Shards that still have to be rebuilt or moved, including `shards_without_place`.
     pub shards_left: u64,
-    /// Of them, those for which there is no server: each that is up has another shard of the stripe in its failure domain,
-    /// or no room.
+    /// Shards that no server can take. Each server that is up is full, or its failure domain
+    /// already has another shard of the stripe.
     pub shards_without_place: u64,
-    /// Shards that were made since it began.
+    /// Shards completed since rebuilding began.
     pub shards_done: u64,
-    /// Bytes made a second, lately.
+    /// The recent rebuild rate.
     pub bytes_per_second: u64,
-    /// How long it will take at this pace; `None` when that cannot be told.
+    /// The estimated time left at this rate; `None` if there is no estimate.
     pub seconds_left: Option<u64>,
 }
 
-/// How far evening out is.
+/// The progress of rebalancing, which moves data from fuller servers to emptier ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct BalanceStatus {
-    /// About how many bytes have yet to move.
+    /// An estimate of the bytes that still have to move.
     pub bytes_left: u64,
-    /// Bytes that have moved since it began.
+    /// Bytes moved since rebalancing began.
     pub bytes_done: u64,
-    /// Bytes moved a second, lately.
+    /// The recent transfer rate.
     pub bytes_per_second: u64,
-    /// How long it will take at this pace; `None` when that cannot be told.
+    /// The estimated time left at this rate; `None` if there is no estimate.
     pub seconds_left: Option<u64>,
 }
 
-/// What the cluster's level could rise to.
+/// A pending rise of the cluster's compatibility level.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct RiseStatus {
-    /// The highest level that somebody can do.
+    /// The highest level that any member supports.
     pub to: u32,
-    /// Who cannot, a few words each.
+    /// A short description of each member that does not support that level.
     pub waits_for: Vec<String>,
 }
 
-/// k and m of the root volume.
+/// The stripe width (k+m) of the root volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct StatusWidth {
     /// Data shards.
@@ -472,19 +489,19 @@ pub struct MonitorStatus {
     pub name: String,
     /// `host:port`.
     pub address: String,
-    /// What it does in the group.
+    /// The monitor's role in the Raft group.
     pub role: MonitorRole,
-    /// Whether it answers the leader.
+    /// Whether the monitor responds to the leader.
     pub state: ServerState,
     /// The last entry of the log that it has applied, as far as the leader knows.
     pub applied: u64,
-    /// How many entries that is behind the leader.
+    /// The number of log entries by which the monitor trails the leader.
     pub lag: u64,
-    /// How much room its disk has, as far as the leader knows.
+    /// The free space on the monitor's disk, as far as the leader knows.
     pub room: DiskRoom,
-    /// Its process, when it runs on the asker's node.
+    /// The monitor's process id, if it runs on the caller's node.
     pub pid: Option<u32>,
-    /// What it runs.
+    /// The monitor's release and level.
     pub program: Program,
 }
 
@@ -496,18 +513,18 @@ pub struct ServerStatus {
     pub address: String,
     /// Its failure domain.
     pub domain: String,
-    /// How it is doing.
+    /// Whether the server responds to the leader.
     pub state: ServerState,
     pub duty: ServerDuty,
-    /// How much of the data it is to get, in per cent of what its size gives it.
+    /// The server's share of the data, as a percentage of the normal share for its size.
     pub weight: Weight,
-    /// Which kind of storage it is, if it was said.
+    /// The server's storage class, if it has one.
     pub class: Option<String>,
-    /// Shards that it still has, if all are to be elsewhere.
+    /// The number of shards that the server still holds, if it is being emptied.
     pub shards_left: Option<u64>,
-    /// Its process, when it runs on the asker's node.
+    /// The server's process id, if it runs on the caller's node.
     pub pid: Option<u32>,
-    /// What it runs.
+    /// The server's release and level.
     pub program: Program,
     pub dir: String,
     /// Bytes that its shards take.
@@ -522,20 +539,20 @@ pub struct ServerStatus {
         deserialize_with = "TroubleJson::deserialize_into"
     )]
     pub trouble: Option<String>,
-    /// Whether it deletes what it is told to. Not when it has seen a later state of the metadata than the monitors have, or
-    /// was told to delete a good part of what it has.
+    /// True if the server obeys deletion orders. It stops when it has seen newer metadata than the
+    /// monitors have, or is told to delete a large share of its shards.
     pub deletes: bool,
-    /// What it has found by reading all that it has.
+    /// The results of the server's scrubs.
     pub scrub: Scrubbed,
 }
 
 impl ServerStatus {
-    /// Its class, as a value.
+    /// Returns the parsed form of `class`.
     pub fn storage_class(&self) -> StorageClass {
         self.class.as_ref().and_then(|name| name.parse().ok()).unwrap_or_default()
     }
 
-    /// Returns the progress of its scan, if it is up and has not finished that.
+    /// Returns the progress of the server's scan, if the server is up and still scanning.
     pub(crate) fn scan(&self) -> Option<ScanProgress> {
         let trouble = self.trouble.as_deref().filter(|_| self.state == ServerState::Up);
         ScanProgress::from_trouble(trouble?)
@@ -546,7 +563,7 @@ impl ServerStatus {
         self.state == ServerState::Up && self.duty == ServerDuty::Serve
     }
 
-    /// Whether it is on a computer that comes and goes.
+    /// Returns true if this is a lent server, whose computer is sometimes switched off.
     pub fn is_lent(&self) -> bool {
         self.storage_class() == StorageClass::LENT
     }
@@ -562,9 +579,9 @@ pub struct ClientStatus {
     pub host: String,
     /// Where it is mounted.
     pub mountpoint: String,
-    /// Its process, when it runs on the asker's node.
+    /// The mount's process id, if it runs on the caller's node.
     pub pid: Option<u32>,
-    /// What it runs.
+    /// The mount's release and level.
     pub program: Program,
 }
 
@@ -572,19 +589,20 @@ pub struct ClientStatus {
 pub struct VolumeStatus {
     /// Inode number of its directory.
     pub id: VolumeId,
-    /// Its directory's path from the root; bytes that are no UTF-8 are replaced.
+    /// The directory's path from the root. Bytes that are not valid UTF-8 are replaced.
     pub path: String,
     /// Data shards of new stripes.
     pub data: u8,
     /// Parity shards of new stripes.
     pub parity: u8,
-    /// Fewest copies with which a write is taken.
+    /// The minimum number of copies with which a write is accepted.
     pub min_copies: u8,
-    /// Its data lie on servers of this class; `None`: on any.
+    /// The class of the servers that store the volume's data; `None` for any server that is not
+    /// lent.
     pub class: Option<String>,
-    /// Most bytes of content; `None`: no quota.
+    /// The quota for bytes of content, if there is one.
     pub quota_bytes: Option<u64>,
-    /// Most inodes; `None`: no quota.
+    /// The quota for inodes, if there is one.
     pub quota_files: Option<u64>,
     /// Bytes of content, holes not counted.
     pub used_bytes: u64,
@@ -598,12 +616,12 @@ pub struct VolumeStatus {
 pub struct StripesStatus {
     /// Live stripes.
     pub total: u64,
-    /// Of them, those with a shard that is missing or on a server that is not up, or written with less
-    /// parity than the volume asks for.
+    /// Live stripes that have a shard missing or on a server that is not up, or that have less
+    /// parity than their volume requires.
     pub at_risk: u64,
     /// Shards missing or on servers that are not up.
     pub missing_shards: u64,
-    /// Stripes of which more shards are so than there is parity.
+    /// Stripes with more missing or unreachable shards than parity shards.
     pub unreadable: u64,
 }
 

@@ -10,25 +10,27 @@ use bincode::{Decode, Encode};
 /// A call to an agent.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum Request {
-    /// How are the processes? For monitors, agents and clients. Answered by [`Response::Status`].
+    /// Get the status of all processes. For monitors, agents and clients. Answered by
+    /// [`Response::Status`].
     Status,
-    /// Start this process again, unless that has happened since. For monitors and administrators.
-    /// Answered by [`Response::Restart`].
+    /// Restart a process, unless it has been restarted since `seen_start`. For monitors and
+    /// administrators. Answered by [`Response::Restart`].
     Restart {
-        /// Its name on its node, which for monitors and servers is the one in their certificates.
+        /// The process's name on its node. For monitors and servers, this is the name in the
+        /// certificate.
         unit: String,
-        /// The start that the asker saw last.
+        /// The latest start number that the caller has seen.
         seen_start: u64,
     },
-    /// Look at the node's directory again, and start now whatever should run and does not. For administrators.
-    /// Answered by [`Response::Done`].
+    /// Reread the node's directory, and immediately start any process that should be running. For
+    /// administrators. Answered by [`Response::Done`].
     Refresh,
     /// Run the notification program once. For administrators. Answered by [`Response::Notified`].
     /// Level 5.
     TestNotification,
 }
 
-/// What an agent answers.
+/// An agent's reply to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum Response {
     /// See [`Request::Status`]: the processes, in the order in which they start.
@@ -41,39 +43,41 @@ pub(crate) enum Response {
     Notified(Result<String, String>),
 }
 
-/// What became of a [`Request::Restart`].
+/// The result of a [`Request::Restart`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum Outcome {
-    /// This request had it started, under this number.
+    /// This request started the unit. Contains the new start number.
     Started(u64),
-    /// The unit was started since, under this number, or the agent is about to start it.
+    /// The unit has already been restarted, or is about to be. Contains its start number.
     Already(u64),
-    /// The unit runs and answers the agent, so it was left alone. This is its start.
+    /// The unit is running and responds to the agent, so it was left alone. Contains its start
+    /// number.
     Alive(u64),
     /// No process of that name belongs to this node.
     NotMine,
 }
 
-/// How one process is.
+/// The status of one supervised process.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct UnitStatus {
     /// Its name: `monitor-1`, `server-2`, `mount-mnt-okapi`.
     pub name: String,
-    /// What it does at the moment.
+    /// The process's current lifecycle state.
     pub state: UnitState,
     /// The number of its latest start; 0 if it was never started.
     pub start: u64,
     /// Its process id, while there is a process.
     pub pid: Option<u32>,
-    /// `host:port` where it serves, or a mount's directory; once it was ready.
+    /// The process's `host:port`, or a mount's directory. Known once the process has become ready.
     pub address: Option<String>,
     /// How often it failed in the last ten minutes.
     pub failures: u32,
-    /// Why it failed last or is not started any more, a sentence; empty if there is nothing to say.
+    /// A sentence that explains the last failure, or why the process is no longer started. Empty if
+    /// there is no problem.
     pub trouble: String,
 }
 
-/// What a process does at the moment.
+/// The lifecycle state of a supervised process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum UnitState {
     /// The unit does not run, and will be started.
@@ -82,11 +86,12 @@ pub(crate) enum UnitState {
     Starting,
     /// The unit runs and answers.
     Up,
-    /// The unit answered no more, was killed, and has not died yet.
+    /// The unit stopped responding and was killed, but has not exited yet.
     Killed,
-    /// The unit ended and stays so until somebody asks for it.
+    /// The unit has exited, and is restarted only on request.
     Ended,
-    /// The cluster has let it go for good: it is not started any more, and its directory may be removed.
+    /// The unit was permanently removed from the cluster. It is no longer started, and its
+    /// directory may be deleted.
     Retired,
 }
 
@@ -102,7 +107,7 @@ pub(crate) enum Refusal {
     /// The node's directory cannot be used; the text says why.
     #[error("{0}")]
     Directory(String),
-    /// The agent is about to end.
+    /// The agent is shutting down.
     #[error("the agent is shutting down; try again when it is back")]
     Ending,
 }

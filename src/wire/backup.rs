@@ -21,57 +21,58 @@ use crate::types::{OpSeq, ServerId, Timestamp};
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Ask {
     pub server: ServerId,
-    /// Whether it has a whole backup, however old.
+    /// True if the server has a complete backup, however old.
     pub is_holder: bool,
-    /// How far the one has come that it writes; `None` when it wants to begin anew.
+    /// The progress of the backup that the server is writing; `None` if it wants to start over.
     pub progress: Option<Progress>,
 }
 
-/// What a server is to do for the backup.
+/// The leader's instruction to a server about its backup.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Turn {
-    /// Nothing, for now.
+    /// Do nothing for now.
     Later,
-    /// Nothing: up to there, all that is backed up is as it was. Said again later, it tells a monitor that remembers little
-    /// that nothing is missing.
+    /// No backed-up data has changed up to this mark. The server reports the mark in later
+    /// requests, so that a leader that remembers only recent changes can tell that the backup has
+    /// no gap.
     Unchanged(Mark),
-    /// Begin anew, with this.
+    /// Start a new backup with this part.
     First(Part),
-    /// Add this.
+    /// Append this part.
     Next(Part),
-    /// Remove what it has: enough others have a newer one.
+    /// Delete the backup, because enough other servers have a newer one.
     Elsewhere,
 }
 
-/// How far a backup has come.
+/// The progress of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Progress {
-    /// All changes up to there are in it.
+    /// The backup contains all changes up to this mark.
     pub at: Mark,
-    /// The copy has all pairs below this key; `None`: all.
+    /// The initial copy has all pairs below this key; `None` once the copy is complete.
     pub copied: Option<Vec<u8>>,
 }
 
-/// A place in the history of the metadata. The changes of one state may be many, and come in several parts.
+/// A position in the history of the metadata. A state with many changes is sent in several parts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode)]
 pub struct Mark {
     pub state: OpSeq,
-    /// Which part of its changes; [`Mark::LAST`] for the last.
+    /// The number of the part within the state's changes; [`Mark::LAST`] for the last part.
     pub part: u32,
 }
 
-/// A step of a backup.
+/// One increment of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Part {
-    /// What to write over what was there, in this order.
+    /// The changes to apply on top of the earlier parts, in order.
     pub changes: Vec<Change>,
-    /// How far the backup has come with it.
+    /// The backup's progress after this part.
     pub progress: Progress,
-    /// When that was, by the leader's clock.
+    /// The time of this part, by the leader's clock.
     pub time: Timestamp,
 }
 
-/// A key and its value; `None` where it was removed.
+/// A key and its value; `None` if the key was removed.
 pub(crate) type Change = (Vec<u8>, Option<Vec<u8>>);
 
 impl Mark {
@@ -84,7 +85,7 @@ impl Mark {
 }
 
 impl Progress {
-    /// Whether everything is there, as it was at one state.
+    /// Returns true if the backup is a complete, consistent copy of one state.
     pub fn is_whole(&self) -> bool {
         self.copied.is_none() && self.at.part == Mark::LAST
     }

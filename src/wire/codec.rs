@@ -16,7 +16,7 @@ const CONFIG: Configuration<LittleEndian, Fixint, Limit<LIMIT>> = bincode::confi
     .with_fixed_int_encoding()
     .with_limit::<LIMIT>();
 
-/// Bytes that are not what they should be: cut off, too long, or of another version.
+/// The input cannot be decoded: it is truncated, too long, or from another version.
 #[derive(Debug, thiserror::Error)]
 #[error("undecodable message or record: {0}")]
 pub struct DecodeError(String);
@@ -30,17 +30,18 @@ pub fn encode<T: Encode>(value: &T) -> Vec<u8> {
     try_encode(value).expect("messages and records are bounded by their senders")
 }
 
-/// [`encode`] for what no sender has bounded: `None` when it is too long.
+/// Like [`encode`], for values whose size the sender has not limited. Returns `None` if the
+/// encoding is too long.
 pub fn try_encode<T: Encode>(value: &T) -> Option<Vec<u8>> {
-    // The encoder itself knows no limit, and what is longer could never be decoded.
+    // The encoder does not enforce the limit, and a longer encoding could never be decoded.
     bincode::encode_to_vec(value, CONFIG).ok().filter(|bytes| bytes.len() <= LIMIT)
 }
 
-/// Encodes a record behind what a buffer in memory holds already: one buffer, one pass.
+/// Appends an encoded record to an in-memory buffer, in one pass and without a second buffer.
 ///
 /// # Panics
 ///
-/// When a length in it does not fit the encoding: it was bounded when it arrived.
+/// If a length in the record does not fit the encoding. Lengths are checked when a record arrives.
 pub fn encode_behind<T: Encode>(buffer: &mut impl std::io::Write, value: &T) {
     bincode::encode_into_std_write(value, buffer, CONFIG).expect("memory takes everything");
 }
@@ -70,7 +71,8 @@ pub(crate) fn decode_unbounded<T: Decode<()>>(bytes: &[u8]) -> Result<T, DecodeE
     decode_all(bytes, CONFIG.with_no_limit())
 }
 
-/// Reads a value from numbers that are made up meanwhile: `number` gets the width of each read, in bytes.
+/// Decodes a value from generated input. For each read, `number` receives the width in bytes and
+/// returns the number to decode.
 #[cfg(test)]
 pub(super) fn dictate<T: Decode<()>>(number: impl FnMut(usize) -> u32) -> Result<T, NoValue> {
     struct ValueSource<F>(F);
@@ -92,14 +94,14 @@ pub(super) fn dictate<T: Decode<()>>(number: impl FnMut(usize) -> u32) -> Result
     })
 }
 
-/// What [`dictate`] stopped at.
+/// The reason why [`dictate`] failed.
 #[cfg(test)]
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoValue {
-    /// No variant of an enum.
+    /// The number is not a variant of the enum being decoded.
     #[error("{of} has the variants {all:?}")]
     Variant { of: &'static str, all: std::ops::RangeInclusive<u32> },
-    /// No value of another type.
+    /// The number is invalid for a type other than an enum.
     #[error("{0}")]
     Value(String),
 }

@@ -22,17 +22,19 @@ use bincode::{Decode, Encode};
 
 use crate::types::{Epoch, Extent, Ino, StripePiece, StripeRecord, VolumeId};
 
-/// Extents that are to be written anew, together.
+/// A batch of extents for the janitor to rewrite together.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Portion {
     pub volume: VolumeId,
-    /// They, each with its file; those that only snapshots show with its number [marked](Ino::past).
+    /// Each extent with its file's inode number, which is [marked](Ino::past) if only snapshots
+    /// hold the extent.
     pub extents: Vec<(Ino, Extent)>,
-    /// Every stripe that they lie in, once, in ascending order.
+    /// The stripes that contain the extents, in ascending order and without duplicates.
     pub stripes: Vec<StripeRecord>,
-    /// Data are at risk, or the servers' room runs out: nobody is to be spared for it.
+    /// Data is at risk or the servers are running out of space, so the janitor should not slow down
+    /// for clients.
     pub is_urgent: bool,
-    /// Programs read or write: they are to be spared, unless it is urgent.
+    /// Programs are reading or writing, so the janitor should slow down unless the work is urgent.
     pub is_busy: bool,
 }
 
@@ -41,18 +43,19 @@ pub struct Portion {
 pub struct Relocate {
     /// The stripe; its id is from a range leased to the session.
     pub stripe: StripeRecord,
-    /// By shard index: the epoch of the server at which it acknowledged the shard.
+    /// The epoch at which each server acknowledged its shard, by shard index.
     pub epochs: Vec<Epoch>,
     /// The pieces, at least 1, at most `STRIPE_PIECES_MAX`.
     pub pieces: Vec<Moved>,
 }
 
-/// One piece of it. It becomes one extent, unless snapshots tell apart what it replaces.
+/// One piece of the new stripe. It becomes a single extent, unless the extents that it replaces
+/// belong to different snapshots.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Moved {
-    /// Which bytes of which file, marked as in the portion.
+    /// The file and byte range. The inode number is marked as it was in the portion.
     pub piece: StripePiece,
-    /// The extents in whose place it comes, exactly as they were told. Each begins in the file where the one before
-    /// it ends, and all together are the piece.
+    /// The extents that the piece replaces, exactly as the leader sent them. They are contiguous in
+    /// the file, and together they cover the piece.
     pub replaces: Vec<Extent>,
 }

@@ -14,10 +14,10 @@ pub enum Request {
     Created { directory: Ino },
 }
 
-/// Every change can be repeated.
+/// A change to a container volume. Every change is safe to repeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Change {
-    /// Turns an empty directory into a container volume, unless it is one.
+    /// Turns an empty directory into a container volume, unless it already is one.
     Create(Settings),
     /// Raises the quota to at least this many bytes.
     Grow(u64),
@@ -35,7 +35,7 @@ pub struct Settings {
     pub sealing: Option<Sealing>,
     pub history_days: Option<u32>,
     pub protect_days: Option<u32>,
-    /// The owner, group and mode are those of the volume's directory.
+    /// The owner, group and mode apply to the volume's directory.
     pub uid: Option<u32>,
     pub gid: Option<u32>,
     pub mode: Option<u16>,
@@ -64,8 +64,8 @@ pub struct Volume {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum State {
     Live,
-    /// It is deleted, and the caller should remove its files.
+    /// The volume is deleted, and the caller should remove its files.
     DeletedHere,
-    /// It has just been deleted, and another process is removing its files.
+    /// The volume has just been deleted, and another process is removing its files.
     DeletedElsewhere,
 }

@@ -42,7 +42,7 @@ pub struct Named {
 }
 
 impl DeferredOp {
-    /// Returns the inode that it creates, changes or removes.
+    /// Returns the inode that this operation creates, changes or removes.
     pub fn ino(&self) -> Ino {
         match self {
             Self::Make { create, .. } => create.ino,
@@ -51,7 +51,7 @@ impl DeferredOp {
         }
     }
 
-    /// Returns the directory in which it changes names.
+    /// Returns the directory whose entries this operation changes.
     pub fn parent(&self) -> Option<Ino> {
         self.made().map(|create| create.parent).or(self.left().map(|entry| entry.parent))
     }
@@ -72,7 +72,7 @@ impl DeferredOp {
         }
     }
 
-    /// Returns the name that it removes.
+    /// Returns the name that this operation removes.
     pub fn left(&self) -> Option<&Named> {
         match self {
             Self::Remove { entry, .. } | Self::Rename { entry, .. } => Some(entry),
@@ -80,7 +80,7 @@ impl DeferredOp {
         }
     }
 
-    /// Returns the name that it adds.
+    /// Returns the name that this operation adds.
     pub(crate) fn new_name(&self) -> Option<&[u8]> {
         match self {
             Self::Make { create, .. } => Some(&create.name),
@@ -89,7 +89,7 @@ impl DeferredOp {
         }
     }
 
-    /// Returns the names that it removes and adds.
+    /// Returns the names that this operation removes and adds.
     pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.left().map(|entry| &entry.name[..]).into_iter().chain(self.new_name())
     }

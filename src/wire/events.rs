@@ -3,7 +3,7 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// What kind of thing has happened.
+/// The type of an event.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode, Serialize, Deserialize,
 )]
@@ -12,33 +12,33 @@ pub enum EventKind {
     ServerStarted,
     /// A server does not answer: it gets no new data.
     ServerSilent,
-    /// A server has been silent for long.
+    /// A server has been silent for long enough to count as down.
     ServerDown,
-    /// A server has been silent for so long that what it had is made anew elsewhere.
+    /// A server has been silent for so long that its shards are being rebuilt elsewhere.
     ServerGivenUp,
     /// A server answers again.
     ServerBack,
     /// The disk of a server is full.
     DiskFull,
-    /// The disk has room again.
+    /// A full disk has free space again.
     DiskHasRoom,
     /// Shards were found damaged or gone.
     ShardsDamaged,
-    /// A monitor was elected.
+    /// A monitor was elected leader.
     MonitorLeads,
     /// A monitor does not answer.
     MonitorMissed,
     /// A monitor answers again.
     MonitorBack,
-    /// A mount was given up.
+    /// A mount's session was evicted.
     ClientEvicted,
-    /// Some servers are much fuller than others: data moves from them to these.
+    /// Rebalancing has started, because some servers are much fuller than others.
     Rebalancing,
-    /// Nothing moves any more.
+    /// Rebalancing has ended.
     Rebalanced,
     /// An administrator was given the master key. Level 3.
     KeyGiven,
-    /// A lent server has said goodbye. Level 3.
+    /// A lent server has announced that it is going offline. Level 3.
     ServerAway,
     /// A machine has joined with a token, as a node or as a client. Level 4.
     ClientJoined,
@@ -68,17 +68,17 @@ impl EventKind {
     }
 }
 
-/// One thing that has happened.
+/// An entry in the event log.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Event {
     /// Rises with every event.
     pub number: u64,
-    /// When, in seconds since 1970, by the leader's clock.
+    /// The time in seconds since 1970, by the leader's clock.
     pub time: i64,
-    /// What kind of thing.
+    /// The type of the event.
     pub kind: EventKind,
     /// The subject: a server's or monitor's name, a mount's host and directory.
     pub subject: String,
-    /// A sentence.
+    /// A sentence that describes the event.
     pub text: String,
 }

@@ -26,9 +26,9 @@ use crc_fast::{CrcAlgorithm, checksum};
 use super::codec::{NoValue, dictate};
 use crate::types::Levels;
 
-/// Set to anything, it rewrites the newest level in each table.
+/// If this environment variable is set, the tests rewrite the newest level in each table.
 const WRITE: &str = "OKAPIFS_WRITE_FORMATS";
-/// A number that is no variant of any enum.
+/// A number that is not a variant of any enum.
 const NO_VARIANT: u32 = u32::MAX;
 
 /// How many variants each enum within a type has, by the enum's name.
@@ -65,7 +65,7 @@ macro_rules! formats {
 }
 pub(crate) use formats;
 
-/// Compares formats with the table in that file, below `src/`.
+/// Compares `formats` with the file `table`, whose path is relative to `src/`.
 pub(crate) fn check(table: &str, formats: &[(&str, Format)]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(table);
     let known = fs::read_to_string(&path).expect("the table can be read");
@@ -159,13 +159,14 @@ pub(crate) fn variants<T: Decode<()>>() -> Vec<T> {
     (0..count).map(|variant| sample([(0, variant)].into()).0).collect()
 }
 
-/// Not a CRC32C, because all samples that end with their own CRC32C would have the same one.
+/// Returns a sample's checksum. It is not a CRC32C, because all samples that end with their own
+/// CRC32C would get the same value.
 fn of_bytes(sample: &[u8]) -> u32 {
     u32::try_from(checksum(CrcAlgorithm::Crc32IsoHdlc, sample)).expect("it has 32 bits")
 }
 
-/// The value that is read when these numbers are asked for at these places, and 1 (or 0, where there is no 1)
-/// elsewhere.
+/// Decodes a sample value. Reads at the positions in `asked` get the given numbers. All other reads
+/// get 1, or 0 if 1 is invalid.
 fn sample<T: Decode<()>>(asked: BTreeMap<usize, u32>) -> (T, ValueSource) {
     let mut dictation = ValueSource { asked, widths: Vec::new() };
     loop {
@@ -179,7 +180,8 @@ fn sample<T: Decode<()>>(asked: BTreeMap<usize, u32>) -> (T, ValueSource) {
     }
 }
 
-/// If an enum is read at that place, returns its name and the number of its variants.
+/// If read number `at` selects an enum's variant, returns the enum's name and its number of
+/// variants.
 fn enum_at<T: Decode<()>>(
     before: &BTreeMap<usize, u32>,
     at: usize,
@@ -199,9 +201,9 @@ fn enum_at<T: Decode<()>>(
     }
 }
 
-/// What a value is read from.
+/// The generated input from which a sample is decoded.
 struct ValueSource {
-    /// By number of the read: the number that it gets.
+    /// The number that each read returns, by the read's position.
     asked: BTreeMap<usize, u32>,
     /// How long each read was, in bytes.
     widths: Vec<usize>,

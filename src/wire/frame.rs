@@ -19,14 +19,14 @@ pub(crate) const PREFIX_BYTES: usize = 24;
 const MAGIC: [u8; 4] = *b"OKFR";
 const VERSION: u8 = 1;
 
-/// What a frame is for.
+/// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// A call; it will be answered.
     Request,
     /// The answer to the call with the same id.
     Response,
-    /// A notice of the accepting end; it is not answered, and its id is 0.
+    /// A message that the accepting end pushes. It is not answered, and its id is 0.
     Notice,
 }
 
@@ -34,7 +34,7 @@ pub(crate) enum Kind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Prefix {
     pub kind: Kind,
-    /// Which call it belongs to.
+    /// The call that the frame belongs to.
     pub id: u64,
     /// Bytes of encoded header that follow.
     pub header_len: u32,
@@ -42,18 +42,18 @@ pub(crate) struct Prefix {
     pub payload_len: u32,
 }
 
-/// Bytes on a connection that are no frame: the connection cannot go on.
+/// The received bytes are not a valid frame, so the connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("received data that is not an OkapiFS frame: another program is using this port")]
     Garbage,
-    /// Longer than we take.
+    /// The header or the payload exceeds its size limit.
     #[error("a frame of {0} bytes was announced, which is more than allowed")]
     TooLong(u32),
 }
 
 impl Prefix {
-    /// The bytes on the connection.
+    /// Encodes the prefix for sending.
     pub(crate) fn to_bytes(self) -> [u8; PREFIX_BYTES] {
         let mut bytes = [0; PREFIX_BYTES];
         bytes[..4].copy_from_slice(&MAGIC);

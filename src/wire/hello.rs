@@ -16,34 +16,34 @@ use bincode::{Decode, Encode};
 
 use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 
-/// How far the clocks of two ends may be apart.
+/// The maximum clock skew between the two ends of a connection.
 pub(crate) const CLOCKS_APART_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// What a connecting process says of itself.
+/// The connecting process's first message.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Hello {
-    /// What the sender can speak.
+    /// The levels that the sender supports.
     pub levels: Levels,
-    /// The cluster it belongs to.
+    /// The sender's cluster.
     pub cluster: ClusterId,
     /// The cluster's incarnation as the sender knows it; 0 when it does not know it yet.
     pub incarnation: Incarnation,
     pub time: Timestamp,
 }
 
-/// What the accepting process answers.
+/// The accepting process's reply to a [`Hello`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum Welcome {
-    /// Go on.
+    /// The handshake has succeeded.
     Accepted {
-        /// What both speak from here on.
+        /// The level that both ends use from now on.
         level: u32,
         /// The cluster's incarnation as the acceptor knows it.
         incarnation: Incarnation,
     },
-    /// The two have no level in common.
+    /// The two ends have no level in common.
     OtherLevels {
-        /// What the acceptor can speak, or, being a monitor, what its cluster speaks.
+        /// The levels that the acceptor supports. A monitor reports its cluster's levels instead.
         ours: Levels,
     },
     /// The acceptor belongs to another cluster.
@@ -52,7 +52,7 @@ pub(crate) enum Welcome {
     OtherIncarnation { ours: Incarnation },
     /// The clocks of the two ends are further apart than [`CLOCKS_APART_MAX`].
     OtherTime {
-        /// What time it is at the acceptor.
+        /// The time by the acceptor's clock.
         ours: Timestamp,
     },
 }

@@ -5,36 +5,37 @@ use bincode::{Decode, Encode};
 
 use crate::types::{KeyId, MonitorId, Secret};
 
-/// What a client is lent of a volume.
+/// The keys of a volume, as the monitors lend them to a client.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Lent {
     pub id: KeyId,
-    /// The key with that id.
+    /// The content key that `id` identifies.
     pub contents: Secret,
-    /// Where names are sealed.
+    /// The key for names, if the volume encrypts them.
     pub names: Option<Secret>,
 }
 
-/// One splitting of the master key. Later ones are greater.
+/// Identifies one split of the master key into shares. Later splits compare as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode)]
 pub(crate) struct Dealing {
-    /// Of the leader that dealt.
+    /// The term of the leader that split the key.
     pub term: u64,
     pub number: u64,
 }
 
-/// What one monitor has of the master key.
+/// One monitor's share of the master key.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Part {
     pub dealing: Dealing,
-    /// Who got a part of that dealing, in the order of the parts.
+    /// The monitors that received a share of this split, in the order of the shares.
     pub holders: Vec<MonitorId>,
-    /// Of the master key.
+    /// The master key's fingerprint.
     pub fingerprint: u128,
     pub secret: Secret,
 }
 
-/// What a leader has a monitor do with its parts. It answers with those that it has afterwards.
+/// The leader's instruction to a monitor about its key shares. The monitor replies with the shares
+/// that it holds afterwards.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum PartsOrder {
     Tell,

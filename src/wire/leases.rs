@@ -38,35 +38,35 @@ use crate::types::{Attr, Errno, FileKind, Ino, LeaseStamp, SessionId};
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct GiveBack {
     pub session: SessionId,
-    /// Inodes, and when the client last heard of a lease of each: one that was given later stays. At most
-    /// [`PINS_MAX`](super::metadata::PINS_MAX).
+    /// Each inode, with the stamp of the latest lease that the client knows of. A lease that was
+    /// granted later stays valid. At most [`PINS_MAX`](super::metadata::PINS_MAX).
     pub leases: Vec<(Ino, LeaseStamp)>,
-    /// Those of them that are open, which the lease made known so far, with a generation as in
-    /// [`Query::Open`].
+    /// The inodes in `leases` that are still open, each with a generation as in [`Query::Open`].
+    /// Until now, the lease has served as their pin.
     pub pins: Vec<(Ino, u64)>,
 }
 
-/// What a client may believe of what it was answered. With each answer come **shared leases** of the inodes it
-/// tells of ([`told_of`] says which): as long as a client has one, nobody changes that inode.
+/// The **shared leases** that come with a reply and allow the client to cache it. [`told_of`] lists
+/// the inodes that they cover. An inode does not change while a client has a lease on it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Leased {
-    /// When the last of them was given.
+    /// The stamp of the last of these leases.
     pub stamp: LeaseStamp,
     /// Inodes that came without a lease: they are being changed.
     pub except: Vec<Ino>,
 }
 
-/// What the author of changes may believe after them, so that it need not ask: how the inodes are now that they
-/// [leave](left_by). What others have changed meanwhile is included.
+/// The current attributes of the inodes that a batch of mutations has [affected](left_by), so that
+/// the client need not query them. They include any changes that other clients have made meanwhile.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Aftermath {
-    /// Each inode once; none that is gone again.
+    /// One entry per inode, omitting inodes that no longer exist.
     pub attrs: Vec<Attr>,
     pub leased: Leased,
 }
 
-/// The inodes of which the author of that change is told how they are now: directories in which it has changed
-/// names, and what it has made, moved or changed.
+/// Returns the inodes whose current attributes accompany the reply to `op`: the directories whose
+/// entries it changed, and the inodes that it created, moved or changed.
 pub fn left_by(op: &Op, reply: &Result<Reply, Errno>) -> Vec<Ino> {
     match (op, reply) {
         (Op::Create(create), Ok(Reply::Inode(attr) | Reply::HeldDirectory(attr))) => {
@@ -85,10 +85,10 @@ pub fn left_by(op: &Op, reply: &Result<Reply, Errno>) -> Vec<Ino> {
     }
 }
 
-/// The inodes of which that answer to that question tells.
+/// Returns the inodes that the answer to a query describes.
 pub fn told_of(query: &Query, answer: &Result<Answer, Errno>) -> Vec<Ino> {
     match (query, answer) {
-        // What was does not change.
+        // Snapshots never change, so they need no leases.
         (Query::AsOf { .. }, _) => Vec::new(),
         (Query::Lookup { parent, .. }, Ok(Answer::Attr(attr))) => vec![*parent, attr.ino],
         (Query::Lookup { parent, .. }, Err(Errno::NotFound)) => vec![*parent],
@@ -107,7 +107,8 @@ pub fn told_of(query: &Query, answer: &Result<Answer, Errno>) -> Vec<Ino> {
     }
 }
 
-/// The directories of which that answer to that question tells names: where they lead, or that there are none.
+/// Returns the directories whose entries the answer to a query reveals. That includes showing that
+/// a name is absent, or that a directory is empty.
 pub fn names_told_by(query: &Query, answer: &Result<Answer, Errno>) -> Vec<Ino> {
     if let Query::AsOf { .. } = query {
         return Vec::new();

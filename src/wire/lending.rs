@@ -10,26 +10,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Epoch;
 
-/// What the names of lent servers begin with.
+/// The prefix of every lent server's name.
 pub(crate) const PREFIX: &str = "lent-";
 
-/// What a lent server says of itself.
+/// A lent server's announcement to the monitors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Lending {
-    /// Its process of that epoch ends, and another will come with the same shards.
+    /// The process with this epoch is exiting. The server will return with the same shards.
     Goodbye(Epoch),
-    /// It is to be drained, and removed when it is empty. Asked until it is.
+    /// Drain the server, and remove it once it is empty. The server repeats this until it is
+    /// removed.
     End,
-    /// It is to stay after all.
+    /// Cancel the drain, and keep the server.
     Stay,
 }
 
-/// A server that has said goodbye.
+/// A lent server that has announced that it is going offline.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Away {
     pub name: String,
-    /// In seconds since 1970.
+    /// When the server left, in seconds since 1970.
     pub since: i64,
-    /// When what it has will be rebuilt elsewhere; `None`: never.
+    /// When its shards will be rebuilt elsewhere; `None` for never.
     pub until: Option<i64>,
 }

@@ -21,13 +21,13 @@ use bincode::{Decode, Encode};
 
 use crate::types::{Errno, Ino, LockRequest};
 
-/// Most waits in one request.
+/// The maximum number of waits in one request.
 pub(crate) const WAITS_MAX: usize = 512;
 
-/// Take or give up a lock.
+/// A request to acquire or release a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct SetLock {
-    /// What is wanted.
+    /// The lock to acquire or release.
     pub request: LockRequest,
     /// The caller's number for its wait; `None` when it does not want to wait.
     pub ticket: Option<u64>,
@@ -36,22 +36,22 @@ pub struct SetLock {
 /// A waiting lock request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct LockWait {
-    /// The caller's number for it, never used twice in a session.
+    /// The caller's number for this wait, never reused within a session.
     pub ticket: u64,
-    /// What is wanted.
+    /// The lock that the caller is waiting for.
     pub request: LockRequest,
 }
 
-/// What came of announcing a wait.
+/// The leader's reply to one [`LockWait`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Awaited {
     /// The ticket is in the queue; a notice follows.
     Waiting,
-    /// Try now.
+    /// The caller should try to take the lock now.
     Free,
-    /// There is nothing to wait for.
+    /// The wait fails with this error.
     Refused(Errno),
 }
 
-/// A ticket that nobody waits with any more, and the file that it was for.
+/// The file and the ticket of an abandoned wait.
 pub(crate) type Forgotten = (Ino, u64);

@@ -1,4 +1,4 @@
-//! Attribute changes that a mount replays, and the rule for those that other clients have overtaken.
+//! Attribute changes that a mount replays, and how they merge with other clients' later changes.
 
 use bincode::{Decode, Encode};
 

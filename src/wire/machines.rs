@@ -12,7 +12,7 @@ use super::admin::{ClientStatus, MonitorStatus, ServerStatus, Status};
 use super::registry::{Entry, FIRST_MACHINE, Facts, Registry};
 use crate::types::{MonitorRole, ServerState};
 
-/// Begins a machine's ID on the command line.
+/// The prefix that marks a machine's ID on the command line.
 pub(crate) const ID_PREFIX: &str = "id:";
 
 #[derive(Clone, Debug, Default)]
@@ -31,16 +31,17 @@ pub(crate) struct Machine<'a> {
     pub(crate) lent: Vec<&'a ServerStatus>,
     pub(crate) monitors: Vec<&'a MonitorStatus>,
     pub(crate) mounts: Vec<&'a ClientStatus>,
-    /// The members that may belong to another machine. Only their own names can remove them.
+    /// The members that may belong to another machine. A command removes them only if it names them
+    /// explicitly.
     pub(crate) doubtful: BTreeSet<&'a str>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Liveness {
     Running,
-    /// Nothing answers, but it has only just fallen silent, or need not run at all.
+    /// No process responds, but the machine has only just fallen silent, or is allowed to be off.
     Unknown,
-    /// It is a node that is down, or it was removed.
+    /// The machine is a node that is down, or it was removed.
     Dead,
 }
 
@@ -49,8 +50,8 @@ pub(crate) fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// Returns the failure domain of each machine that has one to itself, which is usually its host name.
-/// Each server comes as its machine, its name and its failure domain.
+/// Returns the failure domain, usually the host name, of each machine that has a domain to itself.
+/// Each item of `servers` is a server's machine, name and failure domain.
 pub(crate) fn machine_names<'a>(
     servers: impl Iterator<Item = (&'a str, &'a str, &'a str)>,
 ) -> BTreeMap<&'a str, &'a str> {
@@ -116,7 +117,7 @@ impl<'a> Grouping<'a> {
         let is_up = server.state == ServerState::Up;
         let described = self.registry.described.get(&server.id).map(Option::as_deref);
         match (self.recorded.get(&*server.name), described, &self.candidates(&server.name)[..]) {
-            // If the two disagree, its directory was moved by hand.
+            // If the registry and the description disagree, the directory was moved by hand.
             (Some(id), Some(own), _) if !server.is_lent() => (id, is_up && Some(*id) != own),
             (Some(&id), ..) | (None, Some(Some(id)), _) => (id, false),
             // The monitors name a lent server after the client that enrolls it.
@@ -236,8 +237,8 @@ impl<'a> Machine<'a> {
         all.filter(|address| !address.is_empty()).map(|address| host(address))
     }
 
-    /// A machine without servers keeps their labels, so that a repeated command finds it again, and
-    /// not its successor.
+    /// Returns the labels of the machine's former servers, if it has no servers left. A repeated
+    /// command then finds this machine again, and not its successor.
     fn former_labels(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         let facts = self.facts().filter(|_| self.servers.is_empty());
         facts.into_iter().flat_map(|facts| &facts.former_labels).map(String::as_str)
@@ -254,7 +255,7 @@ impl<'a> Machine<'a> {
             .chain(mounts)
     }
 
-    /// Returns everything by which a user may refer to it.
+    /// Returns every label by which a user may refer to this machine.
     pub(crate) fn labels(&self) -> impl Iterator<Item = &'a str> {
         let domains = self.disks().map(|one| &*one.domain);
         self.names().chain(self.addresses()).chain(domains).chain(self.former_labels())

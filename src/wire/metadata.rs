@@ -28,38 +28,40 @@ use crate::types::{
 /// A call to a monitor.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
-    /// A client begins. Answered by [`Response::Session`].
+    /// Open a session for a client. Answered by [`Response::Session`].
     OpenSession {
-        /// What the client says of itself.
+        /// The client's description of itself.
         client: ClientInfo,
-        /// Drawn for this session: asked again with the same one, because the answer was lost, it gets the same
-        /// session.
+        /// Chosen at random for this session. If the reply is lost, a retry with the same nonce
+        /// gets the same session.
         nonce: u128,
     },
-    /// A client that was connected before goes on with its session on this connection, and says again what
-    /// a leader keeps only in memory. Answered by [`Response::Session`], or by [`Response::Done`] as long as
-    /// [`Attach::more`] is to come.
+    /// Resume an existing session on this connection, and resend the state that the leader keeps
+    /// only in memory. Answered by [`Response::Session`], or by [`Response::Done`] if
+    /// [`Attach::more`] is set.
     Attach(Attach),
-    /// A client ends; everything of it is committed and released. Answered by [`Response::Done`].
+    /// Close a session, with all its data committed and its grants released. Answered by
+    /// [`Response::Done`].
     CloseSession(SessionId),
-    /// A client lives. Sent every 0.5 to 2 s. Answered by [`Response::Renewed`].
+    /// Keep a session alive. Sent every 0.5 to 2 s. Answered by [`Response::Renewed`].
     Renew(Renew),
-    /// Changes, done in this order, each by itself. Answered by [`Response::Mutated`].
+    /// Apply mutations in order. Each succeeds or fails independently. Answered by
+    /// [`Response::Mutated`].
     Mutate {
         session: SessionId,
-        /// What is to be done, at most [`MUTATIONS_MAX`].
+        /// At most [`MUTATIONS_MAX`].
         mutations: Vec<Mutation>,
     },
-    /// What became of changes that this process has sent in a session that was evicted meanwhile? Answered by
-    /// [`Response::OldReplies`], or refused if the replies are no longer kept.
+    /// Get the results of mutations that this process sent in a session that has since been
+    /// evicted. Answered by [`Response::OldReplies`], or refused if the replies are no longer kept.
     OldReplies {
         session: SessionId,
-        /// The session before.
+        /// The process's previous session.
         evicted: SessionId,
-        /// Slots and numbers of the changes, at most [`MUTATIONS_MAX`].
+        /// The slot and sequence number of each mutation, at most [`MUTATIONS_MAX`].
         operations: Vec<(Slot, SlotSeq)>,
     },
-    /// Questions. Answered by [`Response::Answers`].
+    /// Run a batch of queries. Answered by [`Response::Answers`].
     Query {
         session: SessionId,
         /// At most [`MUTATIONS_MAX`].
@@ -68,12 +70,12 @@ pub enum Request {
     /// These inodes are not open any more. Answered by [`Response::Done`].
     Unpin {
         session: SessionId,
-        /// The inode, and the `generation` of its latest [`Query::Open`]: an unpin that crosses a newer
-        /// open does nothing.
+        /// Each inode, with the `generation` of its latest [`Query::Open`]. An unpin that races
+        /// with a newer open has no effect.
         pins: Vec<(Ino, u64)>,
     },
-    /// Shared leases that the client gives back, because it was asked to or has no use for them: nothing of these
-    /// inodes is believed any more. Answered by [`Response::Done`].
+    /// Return shared leases that were recalled or are no longer needed. The client has stopped
+    /// using its cached data for these inodes. Answered by [`Response::Done`].
     GiveBack(GiveBack),
     /// Programs wait for these locks (see [`super::locks`]). Answered by [`Response::LocksAwaited`].
     AwaitLocks {
@@ -81,62 +83,68 @@ pub enum Request {
         /// At most [`WAITS_MAX`](super::locks::WAITS_MAX).
         waits: Vec<LockWait>,
     },
-    /// Nobody waits with these tickets any more. Answered by [`Response::Done`].
+    /// Cancel the lock waits with these tickets. Answered by [`Response::Done`].
     ForgetLocks {
         session: SessionId,
         /// At most [`WAITS_MAX`](super::locks::WAITS_MAX).
         tickets: Vec<Forgotten>,
     },
-    /// The caller's sessions on a node, so that a new process of that node can close those of processes that
-    /// died. Answered by [`Response::Sessions`].
+    /// List the caller's sessions on a node, so that a new process there can close the sessions of
+    /// dead processes. Answered by [`Response::Sessions`].
     SessionsOfNode { node: String },
-    /// The process of that session is dead (its run-lock is free, or the node has booted since).
+    /// Evict a session whose process is dead: its run-lock is free, or its node has rebooted.
     /// Answered by [`Response::Done`].
     EvictDead {
         session: SessionId,
-        /// The node that says so; must be the session's own, as the caller must be the session's owner.
+        /// The caller's node. It must be the session's node, and the caller must own the session.
         node: String,
     },
-    /// Is there anything to compact (see [`super::compaction`])? Answered by [`Response::Compaction`].
+    /// Ask for compaction work (see [`super::compaction`]). Answered by [`Response::Compaction`].
     Compaction,
-    /// A server starts. Answered by [`Response::Registered`].
+    /// Register a server that has started. Answered by [`Response::Registered`].
     Register(Register),
-    /// A server lives. Sent every second. Answered by [`Response::HeartbeatReply`].
+    /// A server's heartbeat, sent every second. Answered by [`Response::HeartbeatReply`].
     Heartbeat(Heartbeat),
-    /// A server lists what it has, in ascending order, in portions. Answered by
+    /// One portion of a server's list of its shards, in ascending order. Answered by
     /// [`Response::Compared`].
     Inventory(Inventory),
-    /// What is a server to do for the backup of the metadata? Answered by [`Response::Backup`].
+    /// A server asks for the next step of its metadata backup. Answered by [`Response::Backup`].
     Backup(backup::Ask),
     /// A command of an administrator. Answered by [`Response::Admin`].
     Admin(admin::Request),
-    /// Are you there? Answered by [`Response::Alive`], by any monitor for itself.
+    /// Check that a monitor is alive. Answered by [`Response::Alive`], and never forwarded to the
+    /// leader.
     Ping,
-    /// Somebody without a certificate has a token. Answered by [`Response::Joined`].
+    /// Join the cluster with a token. The caller needs no certificate. Answered by
+    /// [`Response::Joined`].
     Join(trust::Join),
-    /// A node is to run a monitor, too. Answered by [`Response::Enrolled`].
+    /// Add a monitor or a server to an existing node. Answered by [`Response::Enrolled`].
     Enroll(trust::Enroll),
-    /// An agent lives. Sent every few seconds. Answered by [`Response::AgentHeartbeatReply`].
+    /// An agent's heartbeat, sent every few seconds. Answered by [`Response::AgentHeartbeatReply`].
     AgentHeartbeat(AgentHeartbeat),
     /// The caller's certificate has expired or soon will. Answered by [`Response::Certificate`].
     RenewCertificate {
         /// The request (PKCS#10, DER), for the same key.
         request: Vec<u8>,
     },
-    /// What was closed when [`Notice::LocksDoubted`] came has no locks any more. Answered by [`Response::Done`]. Since level 3.
+    /// Confirm that the client has released the locks of all files that were already closed when
+    /// [`Notice::LocksDoubted`] arrived. Answered by [`Response::Done`]. Since level 3.
     LocksLookedAt {
         session: SessionId,
-        /// The number of the question.
+        /// The number from the notice.
         doubt: u64,
     },
-    /// [`Request::AgentHeartbeat`] with what the agent knows of its node's servers. Answered likewise. Level 3.
+    /// Like [`Request::AgentHeartbeat`], and with the same reply, but also reports on the node's
+    /// servers. Level 3.
     NodeHeartbeat(NodeHeartbeat),
-    /// A client is to run a lent server. Answered by [`Response::Enrolled`]. Level 3.
+    /// Enroll a lent server that the calling client will run. Answered by [`Response::Enrolled`].
+    /// Level 3.
     EnrollLent {
-        /// For its certificate (PKCS#10, DER).
+        /// The request for the server's certificate (PKCS#10, DER).
         request: Vec<u8>,
     },
-    /// From a lent server. Answered by [`Response::Done`], or by [`Response::ShardsLeft`] while it cannot end yet. Level 3.
+    /// A lent server's announcement. Answered by [`Response::Done`], or by [`Response::ShardsLeft`]
+    /// while the server is still being drained. Level 3.
     Lending(Lending),
     /// [`Request::Admin`] for a change that may be sent again. It is applied once, and each
     /// repetition gets the first outcome. Level 4.
@@ -164,7 +172,7 @@ pub enum Request {
     /// leader waits briefly for that commit. The reply is [`Errno::Busy`] unless the file that the
     /// rename moves then contains the piece. Level 4.
     RenameAfter { session: SessionId, mutations: Vec<Mutation>, piece: LastPiece },
-    /// Answered by [`Response::Recovery`], by any monitor for itself. Level 4.
+    /// Answered by [`Response::Recovery`], and never forwarded to the leader. Level 4.
     Recovery(recovery::Request),
     /// A server describes itself. Answered by [`Response::Done`]. Level 4.
     Describe { server: ServerId, description: Description },
@@ -198,31 +206,32 @@ pub struct TakeOver {
     pub pins_from: u64,
 }
 
-/// Most mutations or queries in one request.
+/// The maximum number of mutations or queries in one request.
 pub const MUTATIONS_MAX: usize = 512;
 
-/// Most pins in one [`Attach`]: what has more open says it in parts.
+/// The maximum number of pins in one [`Attach`]. A client with more open inodes sends several
+/// parts.
 pub const PINS_MAX: usize = 65_536;
 
-/// What a monitor answers.
+/// A monitor's reply to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Response {
     Session(SessionOpened),
-    /// Nothing more to say.
+    /// The request has succeeded.
     Done,
-    /// See [`Request::Ping`]: the room that the monitor's disk has.
+    /// See [`Request::Ping`]. Reports the free space on the monitor's disk.
     Alive(DiskRoom),
     Renewed(Renewed),
-    /// One a mutation, in order.
+    /// One result per mutation, in order.
     Mutated(Vec<Result<Reply, Errno>>, Aftermath),
-    /// One an operation, in order.
+    /// One result per operation, in order.
     OldReplies(Vec<OldReply>),
-    /// One a query, in order; and what of them may be believed for how long.
+    /// One result per query, in order, and the leases under which the client may cache them.
     Answers(Vec<Result<Answer, Errno>>, Leased),
-    /// One a wait, in order.
+    /// One result per wait, in order.
     LocksAwaited(Vec<Awaited>),
     Sessions(Vec<SessionEntry>),
-    /// See [`Request::Compaction`]; `None`: nothing, or another janitor is at it.
+    /// See [`Request::Compaction`]. `None` if there is no work, or another janitor is doing it.
     Compaction(Option<Box<Portion>>),
     Registered(Registered),
     HeartbeatReply(HeartbeatReply),
@@ -232,13 +241,13 @@ pub enum Response {
     Joined(trust::Joined),
     Enrolled(trust::Enrolled),
     AgentHeartbeatReply(AgentHeartbeatReply),
-    /// See [`Request::RenewCertificate`]: the new one, in PEM.
+    /// See [`Request::RenewCertificate`]: the new certificate, in PEM.
     Certificate(String),
     /// The call was refused as a whole.
     Refused(Refusal),
     /// [`Self::Answers`], and which directories are [common](super::leases::names_told_by). Since level 3.
     CommonAnswers(Vec<Result<Answer, Errno>>, Leased, Vec<Ino>),
-    /// [`Self::Mutated`], and the same. Since level 3.
+    /// [`Self::Mutated`], and which directories are common. Since level 3.
     CommonMutated(Vec<Result<Reply, Errno>>, Aftermath, Vec<Ino>),
     /// See [`Request::Lending`].
     ShardsLeft(u64),
@@ -254,7 +263,8 @@ pub enum Response {
 }
 
 impl Response {
-    /// Answers to questions; `common` is empty as long as the cluster does not know it.
+    /// Builds the reply to a batch of queries. `common` is empty until the cluster's level supports
+    /// common directories.
     pub fn answers(answers: Vec<Result<Answer, Errno>>, leased: Leased, common: Vec<Ino>) -> Self {
         match common.is_empty() {
             true => Self::Answers(answers, leased),
@@ -262,7 +272,7 @@ impl Response {
         }
     }
 
-    /// Replies to changes; likewise.
+    /// Builds the reply to a batch of mutations. `common` is as in [`Self::answers`].
     pub fn mutated(replies: Vec<Result<Reply, Errno>>, after: Aftermath, common: Vec<Ino>) -> Self {
         match common.is_empty() {
             true => Self::Mutated(replies, after),
@@ -270,7 +280,8 @@ impl Response {
         }
     }
 
-    /// The longer form of both, which says it all.
+    /// Converts `Answers` and `Mutated` to their `Common` variants, so that callers handle only one
+    /// form.
     #[must_use]
     pub fn in_full(self) -> Self {
         match self {
@@ -281,7 +292,7 @@ impl Response {
     }
 }
 
-/// What an evicted session was answered; `None`: it was not done, and cannot be any more.
+/// The result of an evicted session's mutation; `None` if it was not applied, and never will be.
 pub type OldReply = Option<Result<Reply, Errno>>;
 
 /// Why a monitor refused a call.
@@ -290,7 +301,7 @@ pub enum Refusal {
     /// There is no leader, or this monitor cannot reach it: ask again in a moment.
     #[error("the monitors have no leader at the moment")]
     NoLeader,
-    /// The session is not attached on this connection, or is not any more: attach it, then ask again.
+    /// The session is not attached to this connection: attach it, then retry.
     #[error("this mount's session is not attached to this connection")]
     NotAttached,
     /// The session is closed or was evicted: open a new one.
@@ -299,12 +310,12 @@ pub enum Refusal {
     /// The caller's certificate does not allow it.
     #[error("that certificate does not allow this")]
     Forbidden,
-    /// The session or server that is named is not the caller's: it belongs to the holder of another certificate.
+    /// The session or server in the request belongs to the holder of another certificate.
     #[error(
         "that session or server belongs to the holder of another certificate: mount again, or start the server with the certificate its directory was made with"
     )]
     NotOwner,
-    /// The caller's certificate has expired: it may only renew it.
+    /// The caller's certificate has expired, and can only be used to request its renewal.
     #[error("this machine's certificate has expired and is not renewed yet; see its log")]
     Expired,
     /// The caller was revoked.
@@ -322,21 +333,21 @@ pub enum Refusal {
     Detached(LeaseStamp),
 }
 
-/// What an agent says of its node.
+/// An agent's periodic report on its node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct AgentHeartbeat {
-    /// The node has no monitor and would run one.
+    /// The node has no monitor and is willing to run one.
     pub is_standby: bool,
 }
 
-/// What an agent says of its node, and of the servers there that do not run.
+/// An agent's periodic report on its node, including the servers that are not running.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct NodeHeartbeat {
-    /// The node has no monitor and would run one.
+    /// The node has no monitor and is willing to run one.
     pub is_standby: bool,
     /// The node (machine id).
     pub node: String,
-    /// Names of those servers, and why that is so.
+    /// The name of each server that is not running, with the reason.
     pub absent: Vec<(String, Absence)>,
 }
 
@@ -355,39 +366,39 @@ pub struct AgentReport {
 /// Why a server does not run, as its agent sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Absence {
-    /// Its directory is gone, and what was in it.
+    /// The server's directory and its contents are gone.
     Lost,
-    /// Its directory is on a disk that is not there: where that was.
+    /// The disk with the server's directory is missing. The text says where it was.
     DiskAway(String),
-    /// The server fails again and again; why, the last time.
+    /// The server keeps failing. The text gives the latest reason.
     Failing(String),
 }
 
-/// What an agent is told.
+/// The leader's reply to an agent's heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct AgentHeartbeatReply {
     /// `host:port` of the monitors.
     pub monitors: Vec<String>,
-    /// Make a monitor that takes the place of this one ([`Request::Enroll`]).
+    /// Tells the agent to create a monitor that replaces this one ([`Request::Enroll`]).
     pub replace: Option<MonitorId>,
 }
 
-/// What a client says of itself.
+/// A client's description of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct ClientInfo {
     /// The node (machine id).
     pub node: String,
-    /// The node's boot id: another one means that all its processes are dead.
+    /// The node's boot id. If it has changed, all of the node's earlier processes are dead.
     pub boot: String,
     /// Path, on the node, of a file locked for as long as the process lives.
     pub run_lock: String,
-    /// Host name, for people.
+    /// The host name, for display.
     pub host: String,
-    /// Where it is mounted; empty for a janitor, which is mounted nowhere.
+    /// The mountpoint; empty for a janitor, which has no mount.
     pub mountpoint: String,
     /// Process id on the node.
     pub pid: u32,
-    /// What it runs.
+    /// The client's release and level.
     pub program: Program,
 }
 
@@ -418,7 +429,7 @@ pub struct SessionEntry {
     pub client: ClientInfo,
 }
 
-/// What a client needs to begin.
+/// The information that a client needs to start using its session.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct SessionOpened {
     pub session: SessionId,
@@ -427,45 +438,47 @@ pub struct SessionOpened {
     pub monitors: Vec<String>,
     /// Milliseconds from the sending of a renewal until the client must stop using its grants and locks.
     pub lease_ms: u64,
-    /// Where new data may go.
+    /// The servers and volumes, for placing new data.
     pub placement: PlacementMap,
-    /// What the client may have buffered and not committed.
+    /// The limits on the uncommitted data that the client may buffer.
     pub credits: Vec<Credit>,
-    /// What the client may do. The monitors hold it to most of that; as whom its users count is for the client
-    /// itself to see to.
+    /// The client's permissions. The monitors enforce most of them, but the client maps user and
+    /// group ids itself.
     pub policy: ClientPolicy,
-    /// What shows the servers that the client may read, and put the stripes whose ids are leased to it.
+    /// The tickets that let the client read shards, and write the stripes whose ids it has leased.
     pub tickets: Vec<SignedTicket>,
 }
 
-/// Room that a client may fill.
+/// An amount of free space that a client may fill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Credit {
-    /// With data of volumes that need such room.
+    /// The credit applies to volumes that need this kind of space.
     pub kind: RoomKind,
-    /// Raw bytes, parity counted.
+    /// Raw bytes, including parity.
     pub bytes: u64,
 }
 
-/// What a client holds that a leader keeps only in memory.
+/// The session state that the leader keeps only in memory, and that a client resends when it
+/// reconnects.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Attach {
     pub session: SessionId,
     /// Inodes that are open, with the generation of the latest open; at most [`PINS_MAX`].
     pub pins: Vec<(Ino, u64)>,
-    /// Whether further parts follow: only with the last the session is attached.
+    /// True if more parts follow. Only the last part attaches the session.
     pub more: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Renew {
-    /// Who lives.
+    /// The session to renew.
     pub session: SessionId,
-    /// The placement map that the client has.
+    /// The version of the client's placement map.
     pub placement_version: u64,
     /// Servers that stalled this client lately.
     pub stalled: Vec<ServerId>,
-    /// Whether the client wants new tickets: its own grow old, do not cover what it leased last, or were refused.
+    /// True if the client wants new tickets, because its current ones will soon expire, do not
+    /// cover its newest stripe ids, or were refused.
     pub tickets: bool,
 }
 
@@ -473,43 +486,46 @@ pub struct Renew {
 pub struct Renewed {
     /// The placement map, if the client's is not current.
     pub placement: Option<PlacementMap>,
-    /// What the client may have buffered and not committed.
+    /// The limits on the uncommitted data that the client may buffer.
     pub credits: Vec<Credit>,
     /// How full the root volume is.
     pub space: Space,
-    /// Whether the lease is prolonged; it is not while the client sits on what others wait for.
+    /// True if the lease was extended. It is not extended while the client fails to return
+    /// something that other clients are waiting for.
     pub prolonged: bool,
-    /// All the client's tickets, if it wants new ones or the placement map is another.
+    /// A full set of tickets, if the client asked for them or the placement map has changed.
     pub tickets: Option<Vec<SignedTicket>>,
 }
 
-/// What a monitor tells unasked.
+/// A message that a monitor pushes without a request.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Notice {
-    /// To a client: somebody else wants these inodes; commit what is buffered and release them.
+    /// To a client: another session needs these inodes. Commit their buffered changes and release
+    /// their grants.
     Recall(Vec<Ino>),
-    /// To a client: these inodes are about to change. Whatever it believes of them without asking it must
-    /// stop to believe, and then give their leases back ([`Request::GiveBack`]) up to that stamp.
+    /// To a client: these inodes are about to change. Invalidate their cached data, then return
+    /// their leases up to `stamp` ([`Request::GiveBack`]).
     Invalidate {
-        /// When it was said.
+        /// The leader's lease stamp when it sent this notice.
         stamp: LeaseStamp,
         inos: Vec<Ino>,
     },
-    /// To a client: these tickets may try now ([`super::locks`]).
+    /// To a client: the waits with these tickets may retry their locks now ([`super::locks`]).
     LocksFree(Vec<u64>),
-    /// To everybody: who leads, as that monitor sees it. Of several the highest term is right.
+    /// To all callers: the current leader, as the sending monitor sees it. If notices disagree, the
+    /// highest term wins.
     Leader {
         term: u64,
         /// `host:port`.
         address: String,
     },
-    /// To everybody: where the monitors are, `host:port` each; again whenever that changes.
+    /// To all callers: the `host:port` of each monitor. Sent again whenever the list changes.
     Monitors(Vec<String>),
-    /// To a client: locks that it has on this file are in somebody's way. If they belong to a file that was closed they are to be given up
-    /// first; then [`Request::LocksLookedAt`]. Since level 3.
+    /// To a client: its locks on this file are blocking another request. Release any that belong to
+    /// a closed file, then send [`Request::LocksLookedAt`]. Since level 3.
     LocksDoubted {
         ino: Ino,
-        /// The number of the question.
+        /// Identifies this notice in the client's confirmation.
         doubt: u64,
     },
 }

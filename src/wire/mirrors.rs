@@ -1,7 +1,8 @@
 //! The monitors' record of a mirror, and the requests of `okapifs mirror`. Level 4.
 //!
-//! `diff` and `mirror` read *temporary snapshots*. Such a snapshot gives way like history, but is
-//! not part of it. It is deleted about ten minutes after its last use, unless it is a mirror's base.
+//! `diff` and `mirror` read *temporary snapshots*. Like history, such a snapshot is dropped when
+//! space is short, but it is not part of the history. It is deleted about ten minutes after its
+//! last use, unless it is a mirror's base.
 
 use bincode::{Decode, Encode};
 
@@ -16,7 +17,7 @@ pub(crate) const TOO_MANY_SNAPSHOTS: &str =
 /// The beginning of the refusal to change another client's record.
 pub(crate) const OF_ANOTHER_MACHINE: &str = "another machine has recorded this mirror";
 
-/// The most bytes that each text in a [`Mirror`] may have.
+/// The maximum length of each string in a [`Mirror`], in bytes.
 pub(crate) const TEXT_BYTES_MAX: usize = 1024;
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]

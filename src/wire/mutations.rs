@@ -24,9 +24,9 @@ use crate::types::{
 pub struct Mutation {
     /// The slot, below `SESSION_SLOTS`. Only one operation at a time is in flight in it.
     pub slot: Slot,
-    /// One more than the slot's last operation, or the same when it is sent again.
+    /// One higher than the slot's previous sequence number, or unchanged for a retry.
     pub seq: SlotSeq,
-    /// What is to be done.
+    /// The change to apply.
     pub op: Op,
 }
 
@@ -42,12 +42,14 @@ pub struct LastPiece {
 /// A change to the namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Op {
-    /// A new inode and its entry. Answered by [`Reply::Inode`], or by [`Reply::HeldDirectory`].
+    /// Create an inode and its directory entry. Answered by [`Reply::Inode`], or by
+    /// [`Reply::HeldDirectory`].
     Create(Create),
-    /// A regular file without a name (`O_TMPFILE`). It goes with its creator's pin. Answered by [`Reply::Inode`].
+    /// Create a regular file without a name (`O_TMPFILE`). It is deleted when its creator unpins
+    /// it. Answered by [`Reply::Inode`].
     TmpFile(TmpFile),
-    /// One more name for a file; the first one, for one that the session has made without. Answered by
-    /// [`Reply::Inode`].
+    /// Add a hard link to a file, or give a first name to a temporary file that this session has
+    /// created. Answered by [`Reply::Inode`].
     Link {
         /// The file (not a directory).
         ino: Ino,
@@ -59,37 +61,39 @@ pub enum Op {
     Unlink { parent: Ino, name: Vec<u8> },
     /// Remove an empty directory. Answered by [`Reply::Removed`].
     Rmdir {
-        /// The directory it is in.
+        /// The parent directory.
         parent: Ino,
         name: Vec<u8>,
     },
-    /// Rename, replacing what has the new name unless told otherwise. Answered by [`Reply::Renamed`].
+    /// Rename an entry. By default, it replaces any entry that has the new name. Answered by
+    /// [`Reply::Renamed`].
     Rename(Rename),
     /// Change attributes other than the size; the ctime becomes the command's time. Answered by [`Reply::Inode`].
     SetAttr { ino: Ino, changes: AttrChanges },
-    /// The file was read: if that is to be written down ([`Attr::is_access_due`]), its atime becomes that time. The
-    /// ctime stays. Answered by [`Reply::Inode`].
+    /// Report that a file was read. If an update is due ([`Attr::is_access_due`]), the atime is set
+    /// to `time`. The ctime does not change. Answered by [`Reply::Inode`].
     Accessed {
         ino: Ino,
-        /// When, by the clock of whoever read: what was shown there is not to change a moment later. Where it
-        /// contradicts the monitors' clock, theirs counts.
+        /// The time of the read by the reader's clock, so that the atime that its programs have
+        /// seen does not change a moment later. If it contradicts the monitors' clock, their time
+        /// is used.
         time: Timestamp,
     },
-    /// Set the size: what is beyond it goes; a longer file gets a hole. The caller holds the exclusive grant.
-    /// Answered by [`Reply::Inode`].
+    /// Set a file's size. Shrinking discards the data beyond it, and growing adds a hole. The
+    /// caller holds the exclusive grant. Answered by [`Reply::Inode`].
     Truncate {
         ino: Ino,
         size: u64,
-        /// The new mtime; `None` leaves it (as `fallocate` does).
+        /// The new mtime; `None` leaves it unchanged (as `fallocate` does).
         mtime: Option<Timestamp>,
     },
-    /// Make a hole; whole blocks only, the caller has written zeros over ragged edges. The caller holds the
-    /// exclusive grant. The size stays. Answered by [`Reply::Inode`].
+    /// Punch a hole of whole blocks, without changing the size. The caller holds the exclusive
+    /// grant, and has zeroed any partial blocks at the edges. Answered by [`Reply::Inode`].
     Punch {
         ino: Ino,
-        /// First byte, a multiple of the block.
+        /// The hole's offset, a multiple of the block size.
         offset: u64,
-        /// Bytes, a multiple of the block.
+        /// The hole's length in bytes, a multiple of the block size.
         length: u64,
         mtime: Timestamp,
     },
@@ -103,9 +107,10 @@ pub enum Op {
         /// The attribute.
         name: Vec<u8>,
         value: Vec<u8>,
-        /// What must be the case before.
+        /// Whether the attribute must or must not exist already.
         mode: XattrMode,
-        /// Whether setgid goes when this is an ACL: the caller is not of the file's group.
+        /// True if setting an ACL clears the setgid bit, because the caller is not in the file's
+        /// group.
         takes_setgid: bool,
     },
     /// Remove an extended attribute. Answered by [`Reply::Inode`].
@@ -114,48 +119,55 @@ pub enum Op {
         /// The attribute.
         name: Vec<u8>,
     },
-    /// A stripe is born: all its shards are durable, these are its pieces. Answered by [`Reply::Committed`].
+    /// Add a new stripe's pieces to their files. All its shards are already durable. Answered by
+    /// [`Reply::Committed`].
     Commit(Commit),
-    /// A stripe is born that takes the place of extents of others: maps name it instead, and nothing else of their
-    /// files changes. Answered by [`Reply::Relocated`]; by [`Errno::TooBig`] when it would change too many records.
+    /// Replace existing extents with the pieces of a new stripe. Only the files' extent maps
+    /// change. Answered by [`Reply::Relocated`], or by [`Errno::TooBig`] if too many records would
+    /// change.
     Relocate(Relocate),
     /// Take the exclusive grant of a file. When another session holds it, the monitor recalls it first.
     /// Answered by [`Reply::Inode`].
     Acquire { ino: Ino },
-    /// Give the exclusive grant back: everything is committed. Answered by [`Reply::Done`].
+    /// Return the exclusive grant, after all changes have been committed. Answered by
+    /// [`Reply::Done`].
     Release { ino: Ino },
     /// The MD5 of the whole content, computed at that version; ignored when the content has changed since.
     /// Answered by [`Reply::Done`].
     SetMd5 { ino: Ino, dv: DataVersion, md5: [u8; 16] },
-    /// Room in a volume with a quota, for bytes that are to be buffered: the session has so many reserved from now
-    /// on, whatever it had before. Answered by [`Reply::Reserved`].
+    /// Reserve quota in a volume for data that the client is about to buffer. This replaces the
+    /// session's previous reservation. Answered by [`Reply::Reserved`].
     Reserve(Reserve),
-    /// Take or give up a lock, at once or not at all. Answered by [`Reply::Done`]; by [`Errno::WouldBlock`] when
-    /// somebody else holds what excludes it.
+    /// Acquire or release a lock without waiting. Answered by [`Reply::Done`], or by
+    /// [`Errno::WouldBlock`] if another owner holds a conflicting lock.
     Lock(SetLock),
     /// A fresh range of `INODE_RANGE` inode numbers. Answered by [`Reply::Range`].
     LeaseInodes,
     /// A fresh range of `STRIPE_RANGE` stripe ids. Answered by [`Reply::Range`].
     LeaseStripes {
-        /// Every stripe id of this session below this one was answered or given up: those ranges close, and
-        /// shards without a record in them are garbage.
+        /// For each of the session's stripe ids below this one, the commit was answered or the id
+        /// was abandoned. Those ranges are closed, and their shards without a stripe record are
+        /// garbage.
         done_below: StripeId,
     },
-    /// The session will commit none of its stripe ids below that: what servers have of them and no file needs is garbage.
-    /// Answered by [`Reply::Done`].
+    /// Promise that the session will commit no more stripes below `done_below`. Shards of those
+    /// stripes that no file needs are garbage. Answered by [`Reply::Done`].
     CloseStripes {
-        /// Every id of the session below this one was answered or given up.
+        /// For each of the session's stripe ids below this one, the commit was answered or the id
+        /// was abandoned.
         done_below: StripeId,
     },
-    /// [`Clone`](Self::Clone) from a file as a snapshot of the same volume shows it: the caller holds the exclusive grant of
-    /// `to` alone. When the snapshot was deleted, the answer is [`Errno::Stale`](crate::types::Errno::Stale).
+    /// Like [`Clone`](Self::Clone), but the source is a file in a snapshot of the same volume. The
+    /// caller needs only the exclusive grant of `to`. Fails with
+    /// [`Errno::Stale`](crate::types::Errno::Stale) if the snapshot was deleted.
     CloneAsOf {
         /// The snapshot.
         snapshot: SnapshotId,
         range: CloneRange,
     },
-    /// Attributes that the holder of these files has shown to its programs already; at most `STRIPE_PIECES_MAX`. A file that the
-    /// caller does not hold is left out, as its pieces are by the commit that follows. Answered by [`Reply::Done`].
+    /// Save attribute changes that the holder of the files' grants has already shown to its
+    /// programs; at most `STRIPE_PIECES_MAX`. A file that the caller does not hold is skipped, just
+    /// as the following commit skips its pieces. Answered by [`Reply::Done`].
     SetHeld(Vec<HeldAttrs>),
     /// At most `DEFERRED_OPS_MAX` deferred operations, in directories that are delegated to the
     /// caller. All are applied or none. The caller gets leases on the inodes that they create.
@@ -165,19 +177,20 @@ pub enum Op {
     /// its inode number, which an evicted session of the same client may have leased. Answered by
     /// [`Reply::Done`].
     Redo(DeferredOp),
-    /// Hold a directory that is there already, to remove and rename in it. Answered by [`Reply::Held`]; by [`Errno::Busy`] if others
-    /// use it. [`Self::Release`] must follow either way.
+    /// Request the delegation of an existing directory, in order to remove and rename its entries.
+    /// Answered by [`Reply::Held`], or by [`Errno::Busy`] if other clients use it.
+    /// [`Self::Release`] must follow either way.
     Hold { dir: Ino },
     /// Takes the place of a mutation whose process has died. Answered by that mutation's reply if
     /// it was applied. Otherwise it never will be, and the answer is [`Errno::Stale`]. Level 4.
     Cancel,
-    /// Replays a deferred change of attributes, as far as no other client has overtaken it. Answered
-    /// by [`Reply::Inode`]. Level 5.
+    /// Replays a deferred change of attributes, except for attributes that another client has set
+    /// since. Answered by [`Reply::Inode`]. Level 5.
     RedoAttrs(Box<LostAttrs>),
 }
 
 impl Op {
-    /// From which level on there is such an operation.
+    /// Returns the lowest level that supports this operation.
     pub fn since(&self) -> u32 {
         match self {
             Self::CloneAsOf { .. }
@@ -232,7 +245,8 @@ impl Op {
         self.deferred_ops()
     }
 
-    /// Whether it gives something back that others may wait for. It needs nobody's permission.
+    /// Returns true if the operation releases something that other sessions may be waiting for.
+    /// Such an operation needs no other session's permission.
     pub fn gives_back(&self) -> bool {
         match self {
             Self::Release { .. }
@@ -256,7 +270,7 @@ pub struct Create {
     pub kind: FileKind,
     /// Permission, setuid, setgid and sticky bits, as asked for.
     pub mode: u16,
-    /// Permissions that are not given, unless the directory has a default ACL.
+    /// The permission bits to clear, unless the directory has a default ACL.
     pub umask: u16,
     /// Owner.
     pub uid: u32,
@@ -266,8 +280,8 @@ pub struct Create {
     pub rdev: u32,
     /// Target of a symbolic link, else empty.
     pub target: Vec<u8>,
-    /// Whether the creator gets the exclusive grant and a pin (generation 1) with it: for regular files that
-    /// are opened by the same call. Of a directory: whether its maker would like to hold it.
+    /// For a regular file: the same call opens it, so the creator gets the exclusive grant and a
+    /// pin (generation 1). For a directory: the creator requests its delegation.
     pub open: bool,
 }
 
@@ -276,8 +290,9 @@ impl Create {
         self.open && self.kind == FileKind::Directory
     }
 
-    /// The new inode, but for umask and ACLs. Clients show it before the monitors have made it, so both ask here. Under a
-    /// directory with the setgid bit the group comes from the directory, and directories hand the bit on.
+    /// Returns the new inode's attributes, before the umask and ACLs are applied. Clients show the
+    /// inode before the monitors have created it, so both use this function. In a setgid directory,
+    /// the inode inherits the group, and a subdirectory also inherits the bit.
     pub(crate) fn attr(&self, parent: &Attr, time: Timestamp) -> Attr {
         const SETGID: u16 = 0o2000;
         let inherits = parent.mode & SETGID != 0;
@@ -305,7 +320,7 @@ impl Create {
         }
     }
 
-    /// Refuses what no directory could take.
+    /// Rejects a request that would be invalid in any directory.
     pub(crate) fn check(&self, is_sealed: bool) -> Result<(), Errno> {
         check_name(&self.name)?;
         let target_fits = match self.kind {
@@ -321,12 +336,12 @@ impl Create {
     }
 }
 
-/// Whether no directory has a name as long, even where names are sealed.
+/// Returns true if the name is too long for any directory, even one with encrypted names.
 pub(crate) fn is_too_long(name: &[u8]) -> bool {
     name.len() > limits::NAME_MAX && !sealed::is_name(name)
 }
 
-/// Refuses what cannot be a name of a directory entry.
+/// Rejects a name that is not valid for a directory entry.
 pub(crate) fn check_name(name: &[u8]) -> Result<(), Errno> {
     if is_too_long(name) {
         return Err(Errno::NameTooLong);
@@ -341,42 +356,43 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), Errno> {
 /// See [`Op::TmpFile`]. The creator gets the exclusive grant and a pin (generation 1) with it.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct TmpFile {
-    /// The directory whose volume, group and default ACL count, as if the file had a name in it.
+    /// The directory from which the file gets its volume, group and default ACL, as if it had a
+    /// name there.
     pub parent: Ino,
     /// The new inode's number, from a range leased to the session.
     pub ino: Ino,
     /// Permission, setuid, setgid and sticky bits, as asked for.
     pub mode: u16,
-    /// Permissions that are not given, unless the directory has a default ACL.
+    /// The permission bits to clear, unless the directory has a default ACL.
     pub umask: u16,
     /// Owner.
     pub uid: u32,
     /// Group; a directory with the setgid bit overrides it.
     pub gid: u32,
-    /// Whether its creator may give it a name ([`Op::Link`]) as long as it has it open.
+    /// True if the creator may give the file a name ([`Op::Link`]) while the file is open.
     pub linkable: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Rename {
-    /// The directory the entry is in.
+    /// The source directory.
     pub parent: Ino,
     pub name: Vec<u8>,
-    /// The directory it goes to.
+    /// The destination directory.
     pub new_parent: Ino,
-    /// The name it gets.
+    /// The name in the destination directory.
     pub new_name: Vec<u8>,
-    /// What to do with what has that name.
+    /// How to treat an existing entry with the new name.
     pub mode: RenameMode,
 }
 
-/// What a rename does with what has the new name.
+/// How a rename treats an existing entry with the new name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum RenameMode {
     Replace,
     /// Refuse (`RENAME_NOREPLACE`).
     NoReplace,
-    /// Let the two change places (`RENAME_EXCHANGE`).
+    /// Swap the two entries (`RENAME_EXCHANGE`).
     Exchange,
     /// Leave a whiteout under the old name (`RENAME_WHITEOUT`). Level 4.
     Whiteout(Whiteout),
@@ -385,7 +401,7 @@ pub enum RenameMode {
 /// A character device with the number 0:0, by which overlayfs hides a name of a lower layer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Whiteout {
-    /// Its number, from a range leased to the session.
+    /// The whiteout's inode number, from a range leased to the session.
     pub ino: Ino,
     pub uid: u32,
     pub gid: u32,
@@ -451,7 +467,8 @@ impl AttrChanges {
 pub struct HeldAttrs {
     pub ino: Ino,
     pub changes: AttrChanges,
-    /// By the holder's clock, as with writes: git takes a file for changed whose ctime is not the one that it saw.
+    /// The ctime by the holder's clock, as for writes. It must not change later, or git would
+    /// consider the file modified.
     pub ctime: Timestamp,
 }
 
@@ -465,9 +482,10 @@ impl HeldAttrs {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Reserve {
     pub volume: VolumeId,
-    /// Bytes that are wanted in all; no fewer are of use. Less than before gives the difference back.
+    /// The total number of bytes needed; a partial reservation is of no use. A lower value than
+    /// before releases the difference.
     pub bytes: u64,
-    /// Bytes beyond those that are welcome, if there is plenty.
+    /// Extra bytes to reserve if plenty of quota is left.
     pub ahead: u64,
 }
 
@@ -475,9 +493,9 @@ pub struct Reserve {
 pub enum XattrMode {
     /// Create or replace.
     Set,
-    /// Refuse when it exists.
+    /// Fail if the attribute exists.
     Create,
-    /// Refuse when it does not.
+    /// Fail if the attribute does not exist.
     Replace,
 }
 
@@ -485,13 +503,13 @@ pub enum XattrMode {
 pub struct CloneRange {
     /// The file that is read.
     pub from: Ino,
-    /// Where, a multiple of the block.
+    /// The offset in `from`, a multiple of the block size.
     pub from_offset: u64,
     /// The file that is written.
     pub to: Ino,
-    /// Where, a multiple of the block.
+    /// The offset in `to`, a multiple of the block size.
     pub to_offset: u64,
-    /// Bytes.
+    /// The length in bytes.
     pub length: u64,
     /// The new mtime of `to`.
     pub mtime: Timestamp,
@@ -507,24 +525,24 @@ pub struct Commit {
     pub pieces: Vec<CommitPiece>,
 }
 
-/// One piece of a stripe that is born. Its file's size becomes at least the piece's end, its `dv` rises by
-/// one.
+/// One piece of a stripe that is being committed. Its file grows to at least the piece's end, and
+/// the file's `dv` rises by one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct CommitPiece {
-    /// Which bytes of which file.
+    /// The file and byte range.
     pub piece: StripePiece,
-    /// When they were written; `None` when the program has set the mtime itself since.
+    /// The time of the write; `None` if the program has since set the mtime explicitly.
     pub mtime: Option<Timestamp>,
     /// MD5 of the whole file after this piece, when the writer knows it.
     pub md5: Option<[u8; 16]>,
-    /// Whether the writer gives the exclusive grant back with it (if the piece is accepted).
+    /// True if the writer also returns the exclusive grant, provided that the piece is accepted.
     pub release: bool,
 }
 
-/// What became of a piece.
+/// The result of committing one piece.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum PieceOutcome {
-    /// The piece is part of the file, whose version is now this.
+    /// The piece is now part of the file.
     Accepted {
         /// The file's new version.
         dv: DataVersion,
@@ -539,43 +557,45 @@ pub enum PieceOutcome {
     OverQuota,
 }
 
-/// What became of a change that was done.
+/// The result of a successful mutation.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Reply {
-    /// Done; nothing more to say.
+    /// The operation has no result to return.
     Done,
-    /// Done; the inode is now this.
+    /// The inode's attributes after the change.
     Inode(Attr),
-    /// A name is gone.
+    /// An entry was removed.
     Removed(Removed),
-    /// A name is another.
+    /// An entry was renamed.
     Renamed {
-        /// What has another name now: one inode, two where they changed places, none where both names were of one.
+        /// The renamed inodes: usually one, two after an exchange, and none if both names referred
+        /// to the same inode.
         moved: Vec<Attr>,
-        /// What lost its name for it.
+        /// The inode that previously had the new name, if it was replaced.
         replaced: Option<Removed>,
     },
-    /// One a piece, in order.
+    /// One outcome per piece, in order.
     Committed(Vec<PieceOutcome>),
-    /// This many pieces are part of their files. The extents that the others were to replace are not what they were.
+    /// The number of pieces that were applied. The others were skipped, because the extents that
+    /// they should replace have changed.
     Relocated { pieces: u32 },
-    /// Bytes that are reserved for the session now. When they are fewer than it asked for, there are no more,
-    /// and it has what it had before.
+    /// The session's reservation. If it is smaller than requested, too little quota is left, and
+    /// the previous reservation still applies.
     Reserved {
-        /// Bytes.
+        /// The total number of bytes now reserved.
         bytes: u64,
     },
-    /// The numbers `first .. first + count` are the session's.
+    /// The numbers `first .. first + count` are leased to the session.
     Range {
-        /// The first.
+        /// The first number in the range.
         first: u64,
         count: u64,
     },
-    /// A directory is made, and its maker holds it until [`Op::Release`].
+    /// A directory was created, and is delegated to its creator until [`Op::Release`].
     HeldDirectory(Attr),
-    /// The caller holds a directory until [`Op::Release`].
+    /// The directory is delegated to the caller until [`Op::Release`].
     Held {
-        /// Where the directory lies.
+        /// The directory's parent.
         parent: Ino,
     },
 }
@@ -585,7 +605,8 @@ pub enum Reply {
 pub struct Removed {
     /// The inode as it is now; [`Attr::nlink`] counts the names that are left.
     pub attr: Attr,
-    /// Whether other sessions have it open: what is written to it is not in vain, even if it has no name left.
+    /// True if other sessions have the inode open. Writes to it then still matter, even if it has
+    /// no name left.
     pub open_elsewhere: bool,
 }
 

@@ -21,58 +21,61 @@ use super::keys::{Part, PartsOrder};
 use super::recovery;
 use crate::types::{DiskRoom, MonitorId, OpSeq, Position, Program, VolumeId};
 
-/// What one monitor asks another.
+/// A call from one monitor to another.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum Request {
-    /// A message of Raft, between two members. Answered by [`Response::Raft`].
+    /// A Raft message between two members. Answered by [`Response::Raft`].
     Raft {
-        /// The asker.
+        /// The sender.
         from: MonitorId,
-        /// Whom it means: the address may belong to another member by now.
+        /// The intended recipient. Its address may belong to another member by now.
         to: MonitorId,
         /// The message.
         ask: Ask,
     },
-    /// Who are you, and who leads? Answered by [`Response::Who`].
+    /// Ask for the monitor's identity and the current leader. Answered by [`Response::Who`].
     Who,
-    /// A monitor without an id wants to become a member, known by the name in its certificate. Only the leader
-    /// can do it. Answered by [`Response::Joined`].
+    /// A monitor without an id asks to become a member, under the name in its certificate. Only the
+    /// leader can admit it. Answered by [`Response::Joined`].
     Join(Profile),
-    /// A member has started and says where it is now. Only the leader can note it. Answered by
-    /// [`Response::Introduced`].
+    /// A member has started, and reports its current address. Only the leader can record it.
+    /// Answered by [`Response::Introduced`].
     Introduce {
         id: MonitorId,
-        /// This start of it, see [`Response::Who`].
+        /// Identifies this run of the member's process; see [`Response::Who`].
         instance: u128,
-        /// What it says of itself.
+        /// The member's description of itself.
         profile: Profile,
     },
-    /// A call of somebody else, an encoded [`super::metadata::Request`], is the payload of this frame. Answered
-    /// by [`Response::Forwarded`].
+    /// Forward another process's call. The frame's payload is an encoded
+    /// [`super::metadata::Request`]. Answered by [`Response::Forwarded`].
     Forward(Forward),
-    /// A call of somebody without a valid certificate, an encoded [`super::metadata::Request`], is the payload of
-    /// this frame. It has no origin: nothing is kept about guests. Answered by [`Response::Forwarded`].
+    /// Forward the call of a guest, which has no valid certificate. The frame's payload is an
+    /// encoded [`super::metadata::Request`]. There is no origin, because no state is kept for
+    /// guests. Answered by [`Response::Forwarded`].
     ForwardGuest {
-        /// Who it was until its certificate expired, as in [`Forward::identity`]; `None` if it has none.
+        /// The identity in the guest's expired certificate, as in [`Forward::identity`]; `None` if
+        /// it has no certificate.
         identity: Option<String>,
     },
-    /// The connection of that origin is gone; the number is not used again. Answered by [`Response::Done`].
+    /// An origin has disconnected. Its number is never reused. Answered by [`Response::Done`].
     ForwardClosed { origin: u64 },
-    /// About the parts of the master key that `to` has; only the leader is obeyed. Answered by [`Response::Parts`]. Level 3.
+    /// Manage the master key shares that `to` holds. Accepted only from the leader. Answered by
+    /// [`Response::Parts`]. Level 3.
     Parts { to: MonitorId, order: PartsOrder },
-    /// Root on the asker's machine votes to lift the protection of a volume. Only the leader can
+    /// Root on the caller's machine votes to lift the protection of a volume. Only the leader can
     /// count the vote. Answered by [`Response::Done`]. Level 4.
     LiftProtection { volume: VolumeId },
     /// Answered by [`Response::Recovery`]. Level 4.
     Recovery(recovery::Request),
 }
 
-/// Whose call is passed on.
+/// Identifies the original caller of a forwarded request.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Forward {
     /// The caller's number, unique on this connection.
     pub origin: u64,
-    /// Who it is, by its certificate: `<name>.<role>.<cluster>.okapifs`.
+    /// The identity in the caller's certificate: `<name>.<role>.<cluster>.okapifs`.
     pub identity: String,
 }
 
@@ -81,64 +84,67 @@ pub(crate) struct Forward {
 pub(crate) enum Response {
     /// The answer, an encoded [`super::metadata::Response`], is the payload of this frame.
     Forwarded,
-    /// Nothing more to say.
+    /// The request has succeeded.
     Done,
     Raft(Answer),
     Who {
-        /// Its id, if it is a member.
+        /// The monitor's id, if it is a member.
         id: Option<MonitorId>,
-        /// Drawn at its start: two processes that say the same id and another instance are the same member
-        /// started twice.
+        /// Chosen at random when the process starts. Two processes with the same id and different
+        /// instances are one member that was started twice.
         instance: u128,
-        /// Who leads, as far as it knows, and where it is reached.
+        /// The leader's id and address, if known.
         leader: Option<(MonitorId, String)>,
     },
     /// The monitor is a member now.
     Joined {
         id: MonitorId,
-        /// What opens the authority's key in the state, in hex; none in a cluster whose state has no such key.
+        /// The key that decrypts the authority's key in the replicated state, in hex; `None` if the
+        /// state has no such key.
         seal_key: Option<String>,
     },
-    /// The monitor was noted.
+    /// The leader has recorded the monitor's profile.
     Introduced,
     /// Ask the leader.
     NotLeader {
-        /// Who answers, if it is a member: so that the asker knows where it is.
+        /// The id of the responding monitor, if it is a member. It tells the caller which member
+        /// has this address.
         here: Option<MonitorId>,
-        /// Who that is, as far as it is known, and where it is reached.
+        /// The leader's id and address, if known.
         leader: Option<(MonitorId, String)>,
     },
-    /// The monitor that asks was removed from the cluster, and never comes back: it ends. Nothing else ends one that
-    /// takes part.
+    /// The calling monitor was permanently removed from the cluster, and must exit. No other reply
+    /// makes an active member exit.
     Removed {
         id: MonitorId,
-        /// The command by which it left.
+        /// The command that removed it.
         by: OpSeq,
     },
-    /// A [`Request::Join`] or [`Request::Introduce`] is refused for good: a sentence for the administrator of the
-    /// asker.
+    /// A [`Request::Join`] or [`Request::Introduce`] is permanently refused. The text is a sentence
+    /// for the caller's administrator.
     Refused(String),
-    /// That cannot be answered here, or not now, or not by this version; a sentence.
+    /// The request cannot be answered by this monitor, at this time, or by this version. The text
+    /// says why.
     Unable(String),
     Parts(Vec<Part>),
     /// Level 4.
     Recovery(Box<recovery::Response>),
 }
 
-/// What a monitor says of itself.
+/// A monitor's description of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Profile {
-    /// `host:port` where it is reached.
+    /// The monitor's `host:port`.
     pub address: String,
     /// `host:port` of the agent that starts it, if there is one.
     pub agent: Option<String>,
-    /// The number of this start, counted by its agent; 0 where nobody counts.
+    /// The start number that the agent has assigned to this process; 0 without an agent.
     pub start: u64,
-    /// What it runs.
+    /// The monitor's release and level.
     pub program: Program,
     /// The node it runs on (machine id).
     pub node: String,
-    /// Its process on that node.
+    /// Its process id on that node.
     pub pid: u32,
 }
 
@@ -159,79 +165,82 @@ pub(crate) struct Vote {
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Entry {
     pub position: Position,
-    /// What it says, as the log has it.
+    /// The entry's content, encoded as in the log.
     pub body: Vec<u8>,
 }
 
-/// A question of Raft.
+/// A Raft request.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum Ask {
-    /// Put these entries behind that one. Answered by [`Answer::Appended`].
+    /// Append `entries` after `previous`. Answered by [`Answer::Appended`].
     Append {
-        /// By which right.
+        /// The vote that makes the sender the leader.
         vote: Vote,
-        /// The entry before them.
+        /// The position of the entry that precedes `entries`.
         previous: Option<Position>,
-        /// The entries, without a gap; none when only `committed` is told.
+        /// Consecutive entries; empty if the message only updates `committed`.
         entries: Vec<Entry>,
-        /// Up to where all is committed.
+        /// The position of the last committed entry.
         committed: Option<Position>,
     },
-    /// Vote for me. Answered by [`Answer::Voted`].
+    /// Request a vote for the sender. Answered by [`Answer::Voted`].
     Vote {
         /// The vote that is asked for.
         vote: Vote,
         /// The candidate's last entry.
         last: Option<Position>,
     },
-    /// Would you vote for me? It binds nobody and changes no term. Answered by [`Answer::Polled`].
+    /// A pre-vote: ask whether the member would vote for the sender. It is not binding and changes
+    /// no term. Answered by [`Answer::Polled`].
     Poll {
-        /// The asker's last entry.
+        /// The sender's last entry.
         last: Option<Position>,
     },
-    /// The leader lives. Answered by [`Answer::HeartbeatReply`].
+    /// The leader's heartbeat. Answered by [`Answer::HeartbeatReply`].
     Heartbeat(Heartbeat),
-    /// A part of the leader's whole state. Answered by [`Answer::Spooled`].
+    /// One chunk of a Raft snapshot, which is the leader's whole state. Answered by
+    /// [`Answer::Spooled`].
     Chunk(Chunk),
     /// Asks when the member last counted towards a majority for a leader of a term below `term`.
     /// Answered by [`Answer::LastSupport`]. Level 5.
     LastSupport { term: u64 },
 }
 
-/// A leader's sign of life.
+/// The message with which a leader shows that it is alive.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Heartbeat {
     pub term: u64,
     /// An entry whose state hash the leader wants to know.
     pub check: Option<u64>,
-    /// The state hash that most members have at that entry: who has another one must stop.
+    /// The state hash that a majority has at an entry. A member with a different hash there must
+    /// stop.
     pub majority_hash: Option<StateHash>,
 }
 
 /// The hash of the state after an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct StateHash {
-    /// The entry.
+    /// The entry's index in the log.
     pub index: u64,
     pub hash: u64,
 }
 
-/// A part of a state that is sent whole: pairs in the order of their keys.
+/// One chunk of a Raft snapshot, which consists of all key-value pairs in key order.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Chunk {
-    /// By which right.
+    /// The vote that makes the sender the leader.
     pub vote: Vote,
-    /// Which sending of a state this belongs to.
+    /// Identifies the transfer that this chunk belongs to.
     pub transfer: u64,
-    /// Bytes of it that were sent before.
+    /// The number of bytes sent before this chunk.
     pub offset: u64,
-    /// The next ones.
+    /// The chunk's data.
     pub bytes: Vec<u8>,
-    /// The description of the whole, in the last part.
+    /// Describes the whole snapshot. Only the last chunk has this.
     pub end: Option<StateEnd>,
 }
 
-/// What a state that was sent whole is.
+/// The description of a Raft snapshot, sent with its last chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct StateEnd {
     /// The last entry that it covers.
@@ -247,23 +256,24 @@ pub(crate) struct StateEnd {
 pub(crate) enum Answer {
     Appended(Appended),
     Voted {
-        /// The voter's vote after the question.
+        /// The voter's vote after it has handled the request.
         vote: Vote,
-        /// Whether it is the one that was asked for.
+        /// True if the vote went to the candidate.
         granted: bool,
         /// The voter's last entry.
         last: Option<Position>,
     },
-    /// Whether it would.
+    /// True if the member would vote for the sender.
     Polled(bool),
     HeartbeatReply {
-        /// The follower's term; when it is newer, the asker leads no more.
+        /// The follower's term. If it is newer, the sender is no longer the leader.
         term: u64,
         /// The last entry that it has applied.
         applied: u64,
-        /// Its state hash where the leader wanted it, if it still has it or has it already.
+        /// The follower's state hash at the requested entry, if it has reached that entry and still
+        /// has the hash.
         hash: Option<StateHash>,
-        /// How much room its disk has.
+        /// The free space on the follower's disk.
         room: DiskRoom,
     },
     Spooled(Spooled),
@@ -275,34 +285,35 @@ pub(crate) enum Answer {
     },
 }
 
-/// What became of an [`Ask::Append`].
+/// The result of an [`Ask::Append`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum Appended {
-    /// All of it is durable.
+    /// All the entries are durable.
     Done,
-    /// The entry before them is not the one that this member has there.
+    /// This member's log does not match at `previous`.
     Conflict,
     /// This member has seen a newer vote.
     Newer(Vote),
 }
 
-/// What became of an [`Ask::Chunk`].
+/// The result of an [`Ask::Chunk`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) enum Spooled {
-    /// The part is kept; go on.
+    /// The chunk was stored: send the next one.
     More,
-    /// The part does not follow what is here: begin anew.
+    /// The chunk does not continue the data received so far: restart the transfer.
     Restart,
-    /// All is here and is being put in the place of the old state: ask again.
+    /// The snapshot is complete and is replacing the old state: ask again.
     Installing,
-    /// The snapshot is the state now, or never will be, because this member has seen a newer vote: its vote.
+    /// The snapshot was installed, or was rejected because this member has seen a newer vote.
+    /// Contains the member's vote.
     Installed(Vote),
 }
 
-/// What a leader has to tell a caller of the monitor at the other end.
+/// A notice from the leader, which a follower relays to one of its callers.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub(crate) struct Notice {
-    /// Which caller.
+    /// The caller that should receive the notice.
     pub origin: u64,
     /// An encoded [`super::metadata::Notice`], to be passed on as it is.
     pub notice: Vec<u8>,

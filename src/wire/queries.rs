@@ -14,18 +14,19 @@ use crate::types::{
     SessionId, StripeRecord, Timestamp, VolumeId,
 };
 
-/// So often a mount lists something of each snapshot in which it has had something open. That keeps the snapshot.
+/// The interval at which a mount sends a listing query for each snapshot in which it has had a file
+/// open. The query keeps the snapshot from being dropped.
 pub const OPEN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A question.
+/// A request to read metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Query {
     /// The inode with that name. Answered by [`Answer::Attr`].
     Lookup { parent: Ino, name: Vec<u8> },
     /// An inode's attributes. Answered by [`Answer::Attr`].
     Attr { ino: Ino },
-    /// Keep this inode although its last name may go: it is open. Answered by [`Answer::Map`] of its
-    /// beginning.
+    /// Pin an open inode, so that it survives the removal of its last name. Answered by
+    /// [`Answer::Map`] for the beginning of the file.
     Open {
         ino: Ino,
         /// Rises with each open of the inode by this session.
@@ -36,7 +37,7 @@ pub enum Query {
         ino: Ino,
         /// First byte.
         offset: u64,
-        /// Bytes.
+        /// The length in bytes.
         length: u64,
         /// The version that the client has cached: if it is still current, no extents are sent.
         known: Option<DataVersion>,
@@ -46,7 +47,7 @@ pub enum Query {
         dir: Ino,
         /// [`DirEntry::next`] of the last entry that was read, 0 at the beginning.
         after: u64,
-        /// Most entries wanted, at most 1,024.
+        /// The maximum number of entries to return, up to 1,024.
         limit: u32,
         /// Whether attributes are wanted too.
         attrs: bool,
@@ -64,31 +65,33 @@ pub enum Query {
     },
     /// The names of all extended attributes. Answered by [`Answer::Names`].
     ListXattr { ino: Ino },
-    /// What keeps a lock from being taken. Answered by [`Answer::Lock`].
+    /// Find a lock that conflicts with a request. Answered by [`Answer::Lock`].
     Lock {
-        /// Who asks: its owner's own locks are in nobody's way.
+        /// The caller's session. An owner's own locks never conflict with its request.
         session: SessionId,
-        /// What it would like.
+        /// The lock to test.
         request: LockRequest,
     },
     /// How full the volume of an inode is. Answered by [`Answer::Space`].
     Space { ino: Ino },
     /// The snapshots of the volume that an inode lies in. Answered by [`Answer::Snapshots`].
     Snapshots { ino: Ino },
-    /// Whether room for the volume of an inode is being made: what was removed is still on servers, or a history gives way.
-    /// Answered by [`Answer::Freeing`].
+    /// Whether space is being freed for an inode's volume: servers still have removed data to
+    /// delete, or history is being dropped. Answered by [`Answer::Freeing`].
     Freeing { ino: Ino },
-    /// Another question (about names, inodes, attributes or maps), answered as it was when a snapshot was made. When that
-    /// was deleted, the answer is [`Errno::Stale`](crate::types::Errno::Stale).
+    /// Run a query about names, inodes, attributes or maps against a snapshot. Fails with
+    /// [`Errno::Stale`](crate::types::Errno::Stale) if the snapshot was deleted.
     AsOf {
         /// The snapshot.
         snapshot: SnapshotId,
-        /// The question.
+        /// The query to run.
         query: Box<Self>,
     },
-    /// Which volumes are encrypted. That stays true until the session has to attach itself again. Answered by [`Answer::Encrypted`].
+    /// The list of encrypted volumes. It stays valid until the session has to attach again.
+    /// Answered by [`Answer::Encrypted`].
     Encrypted,
-    /// A key of an encrypted volume: that one, or the newest. Answered by [`Answer::Key`].
+    /// The key of an encrypted volume with the given `birth`, or the newest key for `None`.
+    /// Answered by [`Answer::Key`].
     Key { volume: VolumeId, birth: Option<OpSeq> },
     /// The permissions that guard an inode in a snapshot. Answered by [`Answer::Gates`]. Level 4.
     Gates {
@@ -103,19 +106,19 @@ pub enum Query {
     Survey(Step),
 }
 
-/// Which snapshot.
+/// Identifies a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode)]
 pub struct SnapshotId {
     /// The volume.
     pub volume: VolumeId,
-    /// The action after which it was made.
+    /// The last command that the snapshot includes.
     pub op: OpSeq,
 }
 
 /// A snapshot of a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct SnapshotEntry {
-    /// Which it is.
+    /// The snapshot's id.
     pub id: SnapshotId,
     /// Its name.
     pub name: String,
@@ -134,20 +137,20 @@ pub enum Answer {
         /// The directory's own parent.
         parent: Ino,
         entries: Vec<DirEntry>,
-        /// Whether there are no more after them.
+        /// True if no more entries follow.
         end: bool,
     },
-    /// A value.
+    /// A symbolic link's target, or an extended attribute's value.
     Bytes(Vec<u8>),
-    /// Several values.
+    /// The names of an inode's extended attributes.
     Names(Vec<Vec<u8>>),
-    /// The first lock in the way, if there is one.
+    /// The first conflicting lock, if there is one.
     Lock(Option<Conflict>),
     /// How full a volume is.
     Space(Space),
     /// The snapshots of a volume, the oldest first.
     Snapshots(Vec<SnapshotEntry>),
-    /// Whether that is so.
+    /// True if space is being freed.
     Freeing(bool),
     Encrypted(Vec<(VolumeId, Sealing)>),
     Key(Lent),
@@ -158,23 +161,23 @@ pub enum Answer {
 /// A part of a file's map.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct MapSlice {
-    /// The file as it is now.
+    /// The file's current attributes.
     pub attr: Attr,
     /// `None` when the version that the client named is still current.
     pub extents: Option<Extents>,
 }
 
-/// Extents and the stripes they lie in.
+/// Extents and the stripes that contain them.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Extents {
-    /// The map is told from here (the offset asked for) ...
+    /// The start of the range that this reply covers, which is the requested offset.
     pub from: u64,
-    /// ... to here: extents that begin at or after it were left out. At least one extent is told, and
-    /// `u64::MAX` means that there are no more.
+    /// The end of that range: extents that begin at or after it were omitted. The range includes at
+    /// least one extent, and `u64::MAX` means that there are no more.
     pub to: u64,
     /// The extents in ascending order; the first may begin before `from`.
     pub extents: Vec<Extent>,
-    /// Every stripe that they name, once, in ascending order.
+    /// The stripes that contain the extents, in ascending order and without duplicates.
     pub stripes: Vec<StripeRecord>,
 }
 
@@ -185,21 +188,22 @@ pub struct DirEntry {
     pub ino: Ino,
     /// Its type.
     pub kind: FileKind,
-    /// Where to go on reading after this entry; always above 2.
+    /// The position at which a listing resumes after this entry; always above 2.
     pub next: u64,
-    /// Its attributes, if they were asked for and nobody else holds it.
+    /// The inode's attributes, if they were requested and no other session holds its grant.
     pub attr: Option<Attr>,
 }
 
 /// How full a volume is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Space {
-    /// Bytes that are there and bytes that can be written: of the volume, if it has a quota, else of all that its servers hold.
+    /// Used plus free bytes. This refers to the volume if it has a quota, and otherwise to all data
+    /// on its servers.
     pub total_bytes: u64,
     /// Bytes of user data that can still be written.
     pub free_bytes: u64,
-    /// The volume's inodes.
+    /// The number of inodes in the volume.
     pub inodes: u64,
-    /// How many more it may have; `None`: there is no limit.
+    /// The number of inodes that can still be created; `None` if there is no limit.
     pub inodes_free: Option<u64>,
 }

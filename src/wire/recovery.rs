@@ -25,7 +25,8 @@ pub enum Request {
         /// The key prefixes of the [`Roster`]. A server does not interpret its backups.
         roster: Vec<Vec<u8>>,
     },
-    /// Reads on in a backup of the latest survey. Answered by [`Response::Changes`].
+    /// Reads the next changes from a backup that the latest survey reported. Answered by
+    /// [`Response::Changes`].
     Read { backup: OpSeq, offset: u64 },
 }
 
@@ -35,7 +36,7 @@ pub enum Response {
     Report(Report),
     Changes {
         changes: Vec<Change>,
-        /// The offset at which to read on.
+        /// The offset for the next read.
         next: u64,
     },
     /// A sentence that says why the request cannot be answered.

@@ -8,9 +8,9 @@ use bincode::{Decode, Encode};
 
 use crate::types::{ServerId, TokenHash};
 
-/// The ID of the machine that has created the cluster.
+/// The ID of the machine that created the cluster.
 pub(crate) const FIRST_MACHINE: &str = "admin";
-/// The name of its agent. Every other agent has the name of its machine.
+/// The name of the first machine's agent. Every other agent has the name of its machine.
 const FIRST_AGENT: &str = "agent";
 
 pub(crate) fn machine_of_agent(agent: &str) -> &str {

@@ -51,7 +51,7 @@ impl fmt::Display for Weakening {
     }
 }
 
-/// Says how long a timer still runs, rounded up: `5 hours`, `7 days`.
+/// Formats the time left on a timer, rounded up: `5 hours`, `7 days`.
 pub(crate) fn time_left(seconds: u64) -> String {
     match seconds.div_ceil(3600) {
         hours @ ..48 => counted(hours, "hour"),

@@ -24,13 +24,13 @@ pub(crate) enum ScanStage {
     Heads,
 }
 
-/// How far a scan is. The numbers refer to its present stage.
+/// The progress of a scan. The numbers refer to its current stage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ScanProgress {
     pub(crate) stage: ScanStage,
     pub(crate) done: u64,
     pub(crate) total: u64,
-    /// `None` until the stage has a pace.
+    /// `None` until the stage's rate is known.
     pub(crate) seconds_left: Option<u64>,
 }
 

@@ -18,30 +18,31 @@ use crate::types::{
     TicketKey,
 };
 
-/// The part of a server's capacity that is kept for rebuilding: one in so many.
+/// A server reserves `1 / KEPT_PART` of its capacity for rebuilding.
 const KEPT_PART: u64 = 20;
 
 /// See [`Request::Register`](super::metadata::Request::Register). The server's name is the one in its certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Register {
-    /// `host:port` where it serves.
+    /// The server's `host:port`.
     pub address: String,
     /// Its failure domain.
     pub domain: String,
     /// The node it runs on (machine id).
     pub node: String,
-    /// Its process on that node.
+    /// Its process id on that node.
     pub pid: u32,
-    /// Drawn at the start of its process: what is sent again, because its answer was lost, is known by it and raises
-    /// no epoch. A server that has registered during its scan adds one when the scan ends.
+    /// Chosen at random when the process starts. It identifies a retry after a lost reply, which
+    /// must not raise the epoch. A server that has registered during its scan increments it when
+    /// the scan ends.
     pub instance: u64,
     /// Its directory on that node.
     pub dir: String,
-    /// How full it is.
+    /// The server's used space and capacity.
     pub usage: Usage,
-    /// What it runs.
+    /// The server's release and level.
     pub program: Program,
-    /// What it knows from before.
+    /// The latest cluster state that the server remembers.
     pub witnessed: Witnessed,
 }
 
@@ -57,13 +58,13 @@ pub struct Description {
     pub following: Option<Following>,
 }
 
-/// What a server has seen of the cluster, in its whole life. Monitors that were restored from an older state know by it
-/// that they were, and give no number out again.
+/// The highest numbers that a server has ever seen in the cluster. They let monitors detect that
+/// they were restored from an older state, and avoid reusing numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Witnessed {
     /// The id that it was given, and its latest epoch.
     pub member: Option<(ServerId, Epoch)>,
-    /// The latest metadata state that it was told.
+    /// The latest metadata state that the monitors have reported to the server.
     pub state: OpSeq,
     /// The latest stripe of which it has a shard.
     pub stripe: StripeId,
@@ -79,52 +80,53 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Bytes that new data may take in all. The rest is kept for the shards of servers that will be lost: a cluster
-    /// whose users have filled it has to be able to heal.
+    /// Returns the capacity that new data may use. The rest is reserved for rebuilding the shards
+    /// of lost servers, so that even a full cluster can heal.
     pub fn open_bytes(self) -> u64 {
         self.capacity_bytes - self.capacity_bytes / KEPT_PART
     }
 
-    /// Bytes of shards that there is room for: what is kept from new data is for those that are made anew.
+    /// Returns the free bytes, including the reserve that only rebuilt shards may use.
     pub fn free_bytes(self) -> u64 {
         self.capacity_bytes.saturating_sub(self.used_bytes)
     }
 
-    /// Bytes of new data that there is room for.
+    /// Returns the free bytes that new data may use.
     pub fn room_bytes(self) -> u64 {
         self.open_bytes().saturating_sub(self.used_bytes)
     }
 
-    /// Bytes from which on new data is refused: some more than [`Self::open_bytes`], so that what clients had taken from
-    /// programs before they heard that there is no room finds its place still.
+    /// Returns the usage at which the server refuses new data. It is somewhat above
+    /// [`Self::open_bytes`], so that clients can still store the writes that they accepted before
+    /// they learned that the server is full.
     pub fn refused_bytes(self) -> u64 {
         self.capacity_bytes - self.capacity_bytes / KEPT_PART / 2
     }
 }
 
-/// What a server has found by looking at all that it has, again and again.
+/// The results of a server's scrubs, which periodically read all its blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct Scrubbed {
-    /// When every block had last been read, in seconds since 1970; `None`: not yet.
+    /// When the last complete scrub ended, in seconds since 1970; `None` before the first.
     pub ended: Option<i64>,
-    /// Shards that were found damaged or gone, ever.
+    /// The total number of shards ever found damaged or missing.
     pub damaged: u64,
-    /// The damaged shards of the last 30 days ...
+    /// The number of shards found damaged in the last 30 days.
     pub damaged_lately: u64,
-    /// ... and on how many of these days there were any.
+    /// The number of days in that period on which damage was found.
     pub damaged_days: u32,
 }
 
 /// See [`Request::Register`](super::metadata::Request::Register).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Registered {
-    /// The server's id: the same for the same name, for ever.
+    /// The server's id. A name always gets the same id.
     pub server: ServerId,
     /// Its epoch from now on.
     pub epoch: Epoch,
-    /// The key with which the monitors sign what others may ask of this server: the same for ever.
+    /// The key with which the monitors sign tickets for this server. It never changes.
     pub key: TicketKey,
-    /// The metadata state that the monitor is at: a server that has seen a later one deletes nothing.
+    /// The monitor's current metadata state. A server that has seen a later state deletes nothing.
     pub state: OpSeq,
     /// Addresses (`host:port`) of all monitors.
     pub monitors: Vec<String>,
@@ -133,70 +135,72 @@ pub struct Registered {
 /// See [`Request::Heartbeat`](super::metadata::Request::Heartbeat).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Heartbeat {
-    /// Who lives.
+    /// The sender.
     pub server: ServerId,
     pub epoch: Epoch,
-    /// How full it is.
+    /// The server's used space and capacity.
     pub usage: Usage,
     /// Why it accepts no writes, unless it is merely full: its disk's error, or the progress of its
     /// scan (`wire::scan`).
     pub trouble: Option<String>,
-    /// Shards that it was told to delete and that are gone for good.
+    /// Shards that the server has permanently deleted, as ordered.
     pub reaped: Vec<ShardId>,
     /// Shards that it found damaged or gone.
     pub lost: Vec<ShardId>,
-    /// Shards that it was to restore and that are durably there.
+    /// Shards that the server has rebuilt as ordered, and that are now durable.
     pub restored: Vec<ShardId>,
-    /// Shards that it was to restore and could not.
+    /// Shards that the server has failed to rebuild.
     pub unrestored: Vec<ShardId>,
-    /// Whether it deletes what it is told to: not when it has seen a later state of the metadata than the monitors have.
+    /// True if the server obeys deletion orders. It stops when it has seen newer metadata than the
+    /// monitors have.
     pub deletes: bool,
-    /// What it has found in all.
+    /// The cumulative results of the server's scrubs.
     pub scrub: Scrubbed,
-    /// Whether programs read or write there.
+    /// True if programs are reading from or writing to this server.
     pub serves_clients: bool,
 }
 
 /// See [`Request::Heartbeat`](super::metadata::Request::Heartbeat).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct HeartbeatReply {
-    /// Shards to delete (again, until they are reported as reaped).
+    /// Shards to delete. The order is repeated until the server reports them in `reaped`.
     pub reap: Vec<ShardId>,
-    /// Shards to restore: all that are wanted of this server at the moment. What is not among them any more, and was not
-    /// begun, is not wanted any more.
+    /// All the shards that this server should rebuild at the moment. An earlier order that is no
+    /// longer listed is cancelled, unless work on it has begun.
     pub restore: Restores,
-    /// An administrator says that this state of the metadata is the one that counts, though the server knows of a later.
+    /// An administrator has confirmed that the monitors' metadata is authoritative, although the
+    /// server has seen a later state.
     pub allow_deleting: bool,
-    /// What the server is to list of what it has.
+    /// The range of shards that the server should list, if any.
     pub list: Option<Listing>,
-    /// The server must register again: it is not known at that epoch.
+    /// The server must register again, because the monitors do not know it at this epoch.
     pub register: bool,
-    /// The metadata state that the monitor is at.
+    /// The monitor's current metadata state.
     pub state: OpSeq,
     /// Addresses (`host:port`) of all monitors.
     pub monitors: Vec<String>,
 }
 
-/// What a server has was compared with what it should have.
+/// The result of comparing a server's inventory with the shards that it should have.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Compared {
     /// The first shard that was not compared: where the next portion begins.
     pub to: ShardId,
-    /// The shards that are to be deleted, of those that were compared.
+    /// The compared shards that the server should delete.
     pub garbage: Vec<ShardId>,
 }
 
-/// Shards that a server is to list: those of the stripes `from` up to but without `to`.
+/// The range of stripes, `from..to`, whose shards a server should list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Listing {
     /// The first stripe.
     pub from: StripeId,
-    /// The one after the last.
+    /// The end of the range (exclusive).
     pub to: StripeId,
 }
 
 impl Listing {
-    /// Everything.
+    /// The range of all stripes.
     pub const ALL: Self = Self { from: StripeId(0), to: StripeId(u64::MAX) };
 
     /// The first shard.
@@ -204,31 +208,34 @@ impl Listing {
         ShardId { stripe: self.from, index: ShardIndex(0) }
     }
 
-    /// The first shard behind it.
+    /// Returns the first shard after the range.
     pub fn end(self) -> ShardId {
         ShardId { stripe: self.to, index: ShardIndex(0) }
     }
 }
 
-/// Shards that a server is to make from others, and what it needs to read those.
+/// The shards that a server should rebuild, and the information that it needs to read their
+/// sources.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Restores {
     pub shards: Vec<Restore>,
-    /// `host:port` of each server that has some of what is needed.
+    /// The `host:port` of each server that holds a source shard.
     pub sources: Vec<(ServerId, String)>,
-    /// What shows them that this server may read.
+    /// The tickets that let this server read from those servers.
     pub tickets: Vec<SignedTicket>,
 }
 
-/// A shard that a server is to make from others.
+/// An order to rebuild one shard from the other shards of its stripe.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Restore {
-    /// Its stripe, as it is now.
+    /// The stripe's current record.
     pub stripe: StripeRecord,
     pub index: ShardIndex,
-    /// Shards of the stripe that can probably be read. If the wanted one is among them it can be copied.
+    /// The stripe's shards that are probably readable. If they include the wanted shard, it can
+    /// simply be copied.
     pub readable: Vec<ShardIndex>,
-    /// Whether the stripe cannot lose a shard more: nothing else comes first, clients included.
+    /// True if the stripe cannot survive the loss of another shard. The rebuild then takes priority
+    /// over all other work, including clients.
     pub urgent: bool,
 }
 
@@ -241,16 +248,16 @@ impl Restore {
 /// See [`Request::Inventory`](super::metadata::Request::Inventory).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Inventory {
-    /// Who lists.
+    /// The sender.
     pub server: ServerId,
     pub epoch: Epoch,
-    /// The metadata state ([`HeartbeatReply::state`]) that the server knew of before it began to list: what was
-    /// committed later may be missing from the list without being lost.
+    /// The metadata state ([`HeartbeatReply::state`]) that the server knew before it began listing.
+    /// Shards that were committed later may be absent from the list without being lost.
     pub as_of: OpSeq,
-    /// Everything it has from here (the end of the portion before) ...
+    /// The start of the range that this portion covers, which is the end of the previous portion.
     pub from: ShardId,
-    /// ... up to but without this.
+    /// The end of the range (exclusive).
     pub to: ShardId,
-    /// The shards in between, ascending. A damaged shard has the zero hash.
+    /// All the server's shards in the range, in ascending order. A damaged shard has the zero hash.
     pub shards: Vec<(ShardId, ShardHash)>,
 }

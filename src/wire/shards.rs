@@ -17,8 +17,8 @@ pub struct ShardId {
 /// A call to a server.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
-    /// What the monitors allow the caller here: all the tickets that it has for this server, at most `TICKETS_MAX`.
-    /// They are good on this connection, in place of those shown before. Answered by [`Response::Admitted`].
+    /// Present all the caller's tickets for this server, at most `TICKETS_MAX`. They apply to this
+    /// connection, and replace any earlier tickets. Answered by [`Response::Admitted`].
     Admit(Vec<SignedTicket>),
     /// Store this shard durably; needs a ticket to write. The payload is the shard's whole image (see `codec::shard`), header
     /// included: the server checks it and writes it as it came. Answered by [`Response::Stored`] once the
@@ -32,51 +32,53 @@ pub enum Request {
         /// How many blocks, at least 1, all within the shard.
         count: u32,
     },
-    /// Read a whole shard, as it was put, to make another of its stripe from it (a damaged one as far as its disk gives it); needs a
-    /// ticket to read. Answered by [`Response::Image`], when the clients that the server serves can spare the disk for that.
+    /// Read a whole shard as it was stored, in order to rebuild another shard of its stripe; needs
+    /// a ticket to read. For a damaged shard, the server returns as much as it can read. Answered
+    /// by [`Response::Image`] once the server's clients can spare the disk.
     Image {
         shard: ShardId,
-        /// The stripe cannot lose a shard more: no client comes first.
+        /// The stripe cannot survive the loss of another shard, so this read does not wait for
+        /// clients.
         urgent: bool,
     },
-    /// Say of each of these shards whether it is there; needs a ticket to read; with `deep`, read and check every block.
-    /// Answered by [`Response::Verdicts`] in the same order. At most 4,096 at a time (64 when deep).
+    /// Check that each of these shards exists; needs a ticket to read. Answered by
+    /// [`Response::Verdicts`] in the same order. At most 4,096 at a time (64 when deep).
     Verify {
         shards: Vec<ShardId>,
-        /// Whether to read them.
+        /// Also read and check every block.
         deep: bool,
     },
-    /// Are you there? Answered by [`Response::Alive`].
+    /// Check that the server is alive. Answered by [`Response::Alive`].
     Ping,
     /// Answered by [`Response::Recovery`]. Level 4.
     Recovery(recovery::Request),
 }
 
-/// What a server answers.
+/// A server's reply to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Response {
-    /// The tickets are good.
+    /// The tickets are valid.
     Admitted,
     /// The shard is durable.
     Stored {
-        /// What was stored.
+        /// The hash of the stored shard.
         hash: ShardHash,
-        /// The server's epoch at which it was: named in the commit.
+        /// The server's epoch when it stored the shard. The client includes it in the commit.
         epoch: Epoch,
     },
     /// The blocks are the payload; here are their checksums as the writer made them (CRC32C seeded with
     /// stripe, index and block number: `codec::checksum`). The reader checks them.
     Blocks {
-        /// One a block.
+        /// One checksum per block.
         checksums: Vec<u32>,
     },
     /// The payload is the shard's whole image. The reader checks it.
     Image,
-    /// One a shard asked for.
+    /// One verdict per requested shard.
     Verdicts(Vec<Verdict>),
-    /// Here I am.
+    /// The reply to [`Request::Ping`].
     Alive {
-        /// Who answers.
+        /// The responding server.
         server: ServerId,
         epoch: Epoch,
     },
@@ -92,10 +94,10 @@ pub enum Refusal {
     /// There is no such shard here.
     #[error("no such shard on this server")]
     NotFound,
-    /// The shard is here, but what the disk gave back is not what was written.
+    /// The shard exists, but its data on disk is corrupt.
     #[error("the shard is damaged on disk")]
     Damaged,
-    /// Another content was stored under that id before.
+    /// Different content is already stored under that id.
     #[error("different content is stored under that stripe id")]
     OtherContent,
     /// The image or the range does not make sense.
@@ -107,15 +109,16 @@ pub enum Refusal {
     /// The disk failed.
     #[error("the server's disk failed")]
     Disk,
-    /// The server has not heard of a leader for ~10 s, and only reads; or it is not registered yet, and cannot
-    /// tell good tickets from bad ones; or it is still scanning its disk. The caller should ask again.
+    /// The caller should retry later, for one of three reasons. The server has not reached a leader
+    /// for ~10 s and serves only reads; it has not registered yet and cannot verify tickets; or it
+    /// is still scanning its disk.
     #[error("the server is still starting, or has lost touch with the monitors")]
     NoLeader,
-    /// The caller has shown no ticket for that, or one that the monitors have not made for it: it is to ask them
-    /// for new ones.
+    /// The caller has presented no ticket for this request, or a ticket that was not issued to it.
+    /// It should ask the monitors for new tickets.
     #[error("the monitors have not allowed that")]
     NoTicket,
-    /// The caller's ticket has expired: it is to ask the monitors for a new one.
+    /// The caller's ticket has expired. It should ask the monitors for a new one.
     #[error("the ticket from the monitors has expired")]
     Expired,
     /// The caller's certificate does not allow it.
@@ -123,18 +126,19 @@ pub enum Refusal {
     Forbidden,
 }
 
-/// How a shard is.
+/// The result of verifying one shard.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Verdict {
-    /// The shard is there (and, when asked, every block agrees with its checksum).
+    /// The shard exists. After a deep check, every block also matches its checksum.
     Present {
         hash: ShardHash,
     },
     Missing,
     Damaged {
-        /// Blocks whose checksum is wrong; empty when the header or the checksum table is.
+        /// The blocks with a wrong checksum; empty if the damage is in the header or the checksum
+        /// table.
         blocks: Vec<u32>,
     },
-    /// The disk could not be asked.
+    /// The disk could not be read.
     Unknown,
 }

@@ -12,8 +12,9 @@ use bincode::{Decode, Encode};
 use super::queries::{SnapshotEntry, SnapshotId};
 use crate::types::{FileKind, Ino, OpSeq, Timestamp, VolumeId};
 
-/// The monitors do not check a user's permissions. The kernel restricts the namespace `trusted` to
-/// root, and keeps unprivileged containers out of it.
+/// The prefix of the attribute that carries a survey. The monitors do not check a user's
+/// permissions, so it is in the namespace `trusted`, which the kernel restricts to root outside
+/// unprivileged containers.
 pub(crate) const ATTRIBUTE: &str = "trusted.okapifs.survey.";
 
 /// The real inode number of a file in a snapshot. Unlike `user.okapifs.version`, the kernel allows
@@ -130,10 +131,10 @@ pub struct Name {
 /// How two versions of an inode differ.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Encode, Decode)]
 pub enum Difference {
-    /// In the mode, the owner, the extended attributes or a file's mtime. The content of a file is
-    /// the same, but the entries of a directory may differ too.
+    /// The mode, the owner, the extended attributes or a file's mtime differ. A file's content is
+    /// the same, but a directory's entries may differ too.
     Attributes,
-    /// In the content of a file. For a directory, only the entries or the mtime may differ.
+    /// A file's content differs. For a directory, only the entries or the mtime may differ.
     Content,
 }
 
@@ -142,7 +143,7 @@ pub enum Difference {
 pub struct Total {
     /// Bytes of content, not counting holes.
     pub bytes: u64,
-    /// Names of anything but directories.
+    /// The number of entries that are not directories.
     pub files: u64,
     /// Bytes that only snapshots hold.
     pub history_bytes: u64,

@@ -1,7 +1,7 @@
-//! Who may join the cluster, how, and what clients may do there.
+//! Messages for joining the cluster, and for managing tokens and client permissions.
 //!
-//! [`Join`] is the one thing that somebody without a certificate may ask a monitor; [`Request`] is what
-//! administrators ask about tokens and clients.
+//! A machine without a certificate sends [`Join`] to a monitor. Administrators manage tokens and
+//! clients with [`Request`].
 
 use std::collections::BTreeMap;
 
@@ -16,22 +16,23 @@ use crate::types::{
 pub struct Join {
     /// The secret of its token.
     pub secret: Vec<u8>,
-    /// What it would like to be called: its host name.
+    /// The name that the machine requests, which is its host name.
     pub name: String,
-    /// Requests for certificates (PKCS#10, DER), in this order: of a node for its agent, its server, its
-    /// client and, if it would run one, its monitor; of a client for itself.
+    /// Certificate requests (PKCS#10, DER). A node sends them for its agent, its server, its client
+    /// and optionally its monitor, in this order. A client sends only its own.
     pub requests: Vec<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Joined {
     pub cluster: ClusterId,
-    /// The name that the machine got; its server's is [`server_name`] of it, its monitor's [`monitor_name`].
+    /// The name assigned to the machine. [`server_name`] and [`monitor_name`] derive its members'
+    /// names from it.
     pub name: String,
     /// The authority's certificate, in PEM.
     pub authority: String,
-    /// The certificates, in the order of the requests, in PEM. One for a monitor is missing if the node is to run
-    /// none.
+    /// The certificates in PEM, in the order of the requests. The monitor's is omitted if the node
+    /// should not run a monitor.
     pub certificates: Vec<String>,
     /// `host:port` of the monitors.
     pub monitors: Vec<String>,
@@ -60,23 +61,24 @@ pub struct Readmit {
     pub request: Vec<u8>,
 }
 
-/// What the server of a node is called.
+/// Returns the name of a node's server.
 pub(crate) fn server_name(node: &str) -> String {
     format!("server-{node}")
 }
 
-/// What the monitor of a node is called.
+/// Returns the name of a node's monitor.
 pub(crate) fn monitor_name(node: &str) -> String {
     format!("monitor-{node}")
 }
 
-/// A node that is a member wants to run a monitor, too, or another storage server. For administrators, and for an agent that
-/// was told to run a monitor ([`super::metadata::AgentHeartbeatReply`]). Answered by [`Enrolled`].
+/// Adds a monitor or another storage server to an existing node. For administrators, and for an
+/// agent that was told to run a monitor ([`super::metadata::AgentHeartbeatReply`]). Answered by
+/// [`Enrolled`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Enroll {
-    /// Which of the two.
+    /// The kind of member to add.
     pub what: Enrolling,
-    /// What it is to be called.
+    /// The requested name for the new member.
     pub name: String,
     /// The request for its certificate (PKCS#10, DER).
     pub request: Vec<u8>,
@@ -85,7 +87,7 @@ pub struct Enroll {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Enrolling {
     Monitor {
-        /// Which other it takes the place of.
+        /// The monitor that the new one replaces, if any.
         replaces: Option<MonitorId>,
     },
     /// A storage server.
@@ -94,7 +96,7 @@ pub enum Enrolling {
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Enrolled {
-    /// What it is called.
+    /// The name assigned to the new member.
     pub name: String,
     /// The authority's certificate, in PEM.
     pub authority: String,
@@ -120,15 +122,15 @@ pub enum TokenRefusal {
         .0.name, .0.time
     )]
     Used(TokenUse),
-    /// The token is for another role than the requests are for.
+    /// The token's role does not match the certificate requests.
     #[error("this token is for another role: make another with `okapifs token new --role`")]
     OtherRole,
 }
 
-/// A question or command of an administrator.
+/// An administrator's query or command about tokens and clients.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Request {
-    /// A new token. Answered by [`Response::TokenAdded`].
+    /// Adds a token. Answered by [`Response::TokenAdded`].
     AddToken {
         /// The hash of the token's secret.
         hash: TokenHash,
@@ -138,17 +140,17 @@ pub enum Request {
     },
     /// All tokens that are still remembered. Answered by [`Response::Tokens`].
     Tokens,
-    /// A token is not to be redeemed. Answered by [`Response::Done`].
+    /// Revokes a token, so that it can no longer be redeemed. Answered by [`Response::Done`].
     RevokeToken(TokenHash),
     /// All clients with a policy of their own. Answered by [`Response::Clients`].
     Clients,
-    /// What a client may do from its next mount on. Answered by [`Response::Done`].
+    /// Sets a client's policy, which applies from its next mount. Answered by [`Response::Done`].
     SetClient {
         name: String,
-        /// What it may do.
+        /// The client's new permissions.
         policy: ClientPolicy,
     },
-    /// A client may do nothing any more, for ever. Answered by [`Response::Done`].
+    /// Permanently revokes all of a client's access. Answered by [`Response::Done`].
     RevokeClient { name: String },
     /// Revokes a member for ever, if the cluster knows it. Answered by [`Response::Done`]. Level 4.
     Revoke { kind: MemberKind, name: String },
@@ -188,7 +190,7 @@ pub struct AllTerms {
 /// The answer to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Response {
-    /// Nothing more to say.
+    /// The request has succeeded.
     Done,
     TokenAdded {
         /// When it expires, by the leader's clock.
@@ -206,9 +208,9 @@ pub struct TokenEntry {
     /// The hash of the token's secret; its first digits are its id.
     pub hash: TokenHash,
     pub grant: TokenGrant,
-    /// Until when.
+    /// The token's expiry time.
     pub expires: Timestamp,
-    /// By whom it was redeemed.
+    /// The machine that redeemed the token, if any.
     pub used: Option<TokenUse>,
 }
 
@@ -216,7 +218,7 @@ pub struct TokenEntry {
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct ClientEntry {
     pub name: String,
-    /// What it may do.
+    /// The client's permissions.
     pub policy: ClientPolicy,
     pub revoked: bool,
 }
