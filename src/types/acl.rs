@@ -18,9 +18,9 @@
 
 use super::gates::User;
 
-/// The extended attribute that holds an inode's own list.
+/// The extended attribute that holds an inode's access ACL.
 pub(crate) const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
-/// The extended attribute of a directory that holds the list of what is made in it.
+/// The extended attribute that holds a directory's default ACL, which new inodes in it inherit.
 pub(crate) const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 
 const VERSION: u32 = 2;
@@ -33,11 +33,11 @@ const GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
 
-/// Read, write and execute of one class.
+/// The read, write and execute bits of one class.
 const RIGHTS: u16 = 0o7;
 const ALL_CLASSES: u16 = 0o777;
 
-/// A list whose entries are valid and in order.
+/// An ACL whose entries are valid and sorted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Acl {
     entries: Vec<Entry>,
@@ -51,8 +51,9 @@ struct Entry {
 }
 
 impl Acl {
-    /// Takes apart the value of the extended attribute; `None` when it is no valid list: one owner, named users,
-    /// one group, named groups, a mask if anybody is named, others, in this order.
+    /// Parses the value of the extended attribute, or returns `None` if it is invalid. A valid ACL
+    /// has, in this order: the owner, named users, the owning group, named groups, a mask (required
+    /// if there are named entries), and others.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let (version, rest) = bytes.split_first_chunk::<4>()?;
         let (entries, ragged) = rest.as_chunks::<ENTRY_BYTES>();
@@ -67,14 +68,15 @@ impl Acl {
         Some(Self { entries: entries.collect() }).filter(Self::is_valid)
     }
 
-    /// The list that says the same as a mode.
+    /// Returns the ACL that is equivalent to `mode`.
     pub(crate) fn of_mode(mode: u16) -> Self {
         let entry = |(tag, shift): (u16, u16)| Entry { tag, rights: mode >> shift & RIGHTS, id: 0 };
         Self { entries: [(OWNER, 6), (OWNING_GROUP, 3), (OTHER, 0)].map(entry).to_vec() }
     }
 
-    /// Returns true if a user other than the owner has these permission bits on an inode of that
-    /// group (`posix_acl_permission`). A user with unknown groups must pass in any of them.
+    /// Returns true if a user other than the owner has these permission bits on an inode of
+    /// `owning_group` (`posix_acl_permission`). If the user's groups are unknown, access must be
+    /// allowed whatever they are.
     pub(crate) fn admits(&self, user: &User, owning_group: u32, bits: u16) -> bool {
         let mask = self.rights_of(self.group_class());
         let grants = |entry: &Entry| entry.rights & mask & bits == bits;
@@ -89,7 +91,7 @@ impl Acl {
         if joined.peek().is_some() { joined.any(grants) } else { others_may }
     }
 
-    /// The value of the extended attribute.
+    /// Encodes the ACL as the value of its extended attribute.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
         for entry in &self.entries {
@@ -100,17 +102,18 @@ impl Acl {
         bytes
     }
 
-    /// Whether it says more than a mode can.
+    /// Returns true if a mode alone cannot express this ACL.
     pub(crate) fn is_extended(&self) -> bool {
         self.entries.iter().any(|entry| matches!(entry.tag, USER | GROUP | MASK))
     }
 
-    /// The nine bits of a mode that say the same; its group bits are the mask, where there is one.
+    /// Returns the corresponding nine permission bits. The group bits come from the mask, if there
+    /// is one.
     pub(crate) fn mode(&self) -> u16 {
         self.rights_of(OWNER) << 6 | self.rights_of(self.group_class()) << 3 | self.rights_of(OTHER)
     }
 
-    /// Makes it say the same as the nine lower bits of `mode`, which was set (`posix_acl_chmod`).
+    /// Updates the ACL to match the nine permission bits of a new `mode` (`posix_acl_chmod`).
     pub(crate) fn set_mode(&mut self, mode: u16) {
         let group_class = self.group_class();
         for entry in &mut self.entries {
@@ -120,8 +123,9 @@ impl Acl {
         }
     }
 
-    /// This was a directory's default list: makes it the own list of what is made there with `mode`, and gives the
-    /// mode that it gets (`posix_acl_create`). Neither allows what the other does not.
+    /// Turns a directory's default ACL into the access ACL of an inode created with `mode`, and
+    /// returns that inode's mode (`posix_acl_create`). Only permissions that both the ACL and
+    /// `mode` allow remain.
     pub(crate) fn restrict(&mut self, mode: u16) -> u16 {
         let group_class = self.group_class();
         let mut left = mode & !ALL_CLASSES;
@@ -134,7 +138,7 @@ impl Acl {
         left
     }
 
-    /// Whose rights are the group bits of the mode.
+    /// Returns the tag of the entry that corresponds to the mode's group bits.
     fn group_class(&self) -> u16 {
         let has_mask = self.entries.iter().any(|entry| entry.tag == MASK);
         if has_mask { MASK } else { OWNING_GROUP }
@@ -155,7 +159,8 @@ impl Acl {
     }
 }
 
-/// Where the rights of an entry are in a mode, if they are.
+/// Returns the bit position of an entry's permissions in a mode, or `None` if the mode does not
+/// include them.
 fn shift_of(tag: u16, group_class: u16) -> Option<u16> {
     match tag {
         OWNER => Some(6),

@@ -64,12 +64,12 @@ pub struct Attr {
     pub uid: u32,
     /// Group, unmapped.
     pub gid: u32,
-    /// Bytes up to the end of file; of a symbolic link the length of its target; of a directory the number
-    /// of its entries.
+    /// A file's length in bytes, the length of a symbolic link's target, or a directory's number of
+    /// entries.
     pub size: u64,
     /// Bytes that extents cover (holes not counted): `st_blocks` × 512.
     pub stored: u64,
-    /// Hard links; of a directory 2 + its subdirectories.
+    /// The number of hard links. For a directory, 2 plus its number of subdirectories.
     pub nlink: u32,
     /// Device number of a device node, as in `st_rdev`.
     pub rdev: u32,
@@ -81,24 +81,24 @@ pub struct Attr {
     pub ctime: Timestamp,
     /// Creation.
     pub crtime: Timestamp,
-    /// Version of the content: a cached map or block is valid for exactly this one.
+    /// The version of the content. A cached map or block is valid for only one version.
     pub dv: DataVersion,
-    /// When this record was last written; a directory's changes with every entry.
+    /// The command that last wrote this record. For a directory, it changes whenever an entry does.
     pub birth: OpSeq,
-    /// The volume it lies in.
+    /// The volume that contains the inode.
     pub volume: VolumeId,
     /// MD5 of the whole content, where it is known for the current `dv`.
     pub md5: Option<[u8; 16]>,
-    /// Bytes of the list of its extended attributes, as `listxattr` hands it out: 0 if it has none.
+    /// The length of the list that `listxattr` returns, in bytes; 0 without extended attributes.
     pub xattrs: u32,
 }
 
-/// A file that is read and never changed shows so once in this time, in seconds.
+/// The interval between atime updates for a file that is read but never changed, in seconds.
 const ACCESS_SHOWN_EVERY: i64 = 24 * 3600;
 
 impl Attr {
-    /// Whether a read at `now` is to be written down, as `relatime` has it: the last one that was is not after the
-    /// last change, or a day ago.
+    /// Returns true if a read at `now` should update the atime. As with `relatime`, it should if
+    /// the atime is no later than the last change, or is at least a day old.
     pub fn is_access_due(&self, now: Timestamp) -> bool {
         self.atime <= self.mtime
             || self.atime <= self.ctime

@@ -6,11 +6,11 @@ use std::str::FromStr;
 use bincode::{Decode, Encode};
 
 const BYTES_MAX: usize = 16;
-/// How having no class is written.
+/// The text form of "no class".
 const NONE: &str = "none";
 
-/// What servers are of, and volumes ask for: `ssd`, `archive`. Usually none: such a server is of no class, and such a
-/// volume takes any server that is not [lent](Self::LENT).
+/// A label that servers have and volumes ask for, such as `ssd` or `archive`. The default is no
+/// class. A volume without a class uses any server that is not [lent](Self::LENT).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode)]
 pub struct StorageClass([u8; BYTES_MAX]);
 
@@ -23,10 +23,10 @@ impl Default for StorageClass {
 impl StorageClass {
     /// No class.
     pub const NONE: Self = Self([0; BYTES_MAX]);
-    /// Of servers on computers that come and go (`okapifs lend`).
+    /// The class of servers on computers that are sometimes switched off (`okapifs lend`).
     pub const LENT: Self = Self(*b"lent\0\0\0\0\0\0\0\0\0\0\0\0");
 
-    /// Whether a volume that asks for this class may have data on a server of that one.
+    /// Returns true if a volume of this class may store data on a server of the class `server`.
     pub fn takes(self, server: Self) -> bool {
         self == server || (self == Self::NONE && server != Self::LENT)
     }

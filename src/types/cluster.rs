@@ -6,34 +6,36 @@ use serde::{Deserialize, Serialize};
 
 use super::{Epoch, ServerId, StorageClass, StripeRecord, VolumeEntry, VolumeId};
 
-/// How a server is doing, as the leader sees it.
+/// A server's liveness, as the leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServerState {
-    /// Answers.
+    /// The server is responding.
     Up,
-    /// Has been silent for ~5 s: gets no new data, reads from it are hedged.
+    /// The server has been silent for ~5 s. It gets no new data, and reads from it are hedged.
     Suspect,
-    /// Has been silent for ~15 s.
+    /// The server has been silent for ~15 s.
     Down,
 }
 
-/// What an administrator wants of a server.
+/// The operating mode that an administrator has set for a server.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, Hash, Default, Encode, Decode, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum ServerDuty {
-    /// To store what it is given.
+    /// The server stores data normally.
     #[default]
     Serve,
-    /// To give all that it has to others, and take nothing new.
+    /// The server's shards move to other servers, and it gets no new data.
     Drain,
-    /// To be away for a while: it takes nothing new, and what it has is not made anew elsewhere.
+    /// The server may be down for a while. It gets no new data, and its shards are not rebuilt
+    /// elsewhere.
     Maintenance,
 }
 
-/// How much of the data a server is to get, in per cent of what its size gives it: 100 is usual. With 0 it gets nothing new.
+/// A server's share of the data, as a percentage of the normal share for its size. The default
+/// weight is 100. With 0, the server gets no new data.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode, Serialize, Deserialize,
 )]
@@ -46,45 +48,45 @@ impl Default for Weight {
 }
 
 impl Weight {
-    /// The largest.
+    /// The largest allowed weight.
     pub const MAX: Self = Self(1000);
 
-    /// So much, if it is of a server with this weight.
+    /// Scales `amount` by this weight.
     pub fn of(self, amount: u64) -> u64 {
         amount.saturating_mul(self.0.into()) / 100
     }
 }
 
-/// What an administrator changes of a server; `None` leaves it as it is.
+/// An administrator's changes to a server. `None` leaves a setting unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct ServerChanges {
     pub duty: Option<ServerDuty>,
-    /// How much of the data it is to get.
+    /// The server's relative share of the data.
     pub weight: Option<Weight>,
-    /// Which kind of storage it is.
+    /// The server's storage class.
     pub class: Option<StorageClass>,
 }
 
 impl ServerChanges {
-    /// Whether the server gets no new data from then on.
+    /// Returns true if these changes stop the server from getting new data.
     pub fn takes_less(self) -> bool {
         matches!(self.duty, Some(ServerDuty::Drain | ServerDuty::Maintenance))
             || self.weight == Some(Weight(0))
     }
 }
 
-/// The place of an entry in the log that all monitors share. Ordered as the entries are.
+/// The position of an entry in the monitors' Raft log. Positions compare in log order.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode, Serialize, Deserialize,
 )]
 pub struct Position {
-    /// The term of the leader that put it there; a term has one leader.
+    /// The term of the leader that appended the entry. Each term has one leader.
     pub term: u64,
-    /// Its number: one more than that of the entry before.
+    /// The entry's index, one higher than the previous entry's.
     pub index: u64,
 }
 
-/// What a monitor does in the Raft group.
+/// A monitor's role in the Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MonitorRole {
@@ -96,24 +98,24 @@ pub enum MonitorRole {
     Learner,
 }
 
-/// How much room the disk of a monitor has.
+/// The amount of free space on a monitor's disk.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, Hash, Default, Encode, Decode, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum DiskRoom {
-    /// More than it keeps for when there is none.
+    /// More than the emergency reserve is free.
     #[default]
     Enough,
-    /// Only what it keeps: with that, deleting goes on.
+    /// Only the reserve is free, which still allows deletions.
     Reserve,
-    /// Nothing: it adds nothing to its log until there is room again.
+    /// The disk is full. The monitor appends nothing to its log until space is freed.
     Full,
 }
 
 impl DiskRoom {
-    /// What is to be done about the disk of that monitor, which is called so and is on that machine; `None` when it
-    /// has room.
+    /// Returns advice for the administrator about the disk of `monitor` on `machine`, or `None` if
+    /// it has enough space.
     pub fn advice(self, monitor: &str, machine: &str) -> Option<String> {
         match self {
             Self::Enough => None,
@@ -127,7 +129,7 @@ impl DiskRoom {
     }
 }
 
-/// Overall health, worst reason first.
+/// The cluster's overall health, which its worst problem determines.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode, Serialize, Deserialize,
 )]
@@ -141,30 +143,30 @@ pub enum Health {
     Error,
 }
 
-/// A server as a client needs to know it to place shards on it and to read them.
+/// The information that a client needs to place shards on a server and to read them.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct ServerEntry {
     pub id: ServerId,
     /// Its current epoch; acks of older ones are refused at commit.
     pub epoch: Epoch,
-    /// `host:port` where it serves.
+    /// The server's `host:port`.
     pub address: String,
     /// Its failure domain: no two shards of a stripe share one.
     pub domain: String,
-    /// How it is doing.
+    /// Whether the server responds to the leader.
     pub state: ServerState,
-    /// What it is there for: new data goes only to those that serve.
+    /// The server's operating mode. Only servers with the duty `Serve` get new data.
     pub duty: ServerDuty,
-    /// How much of the data it is to get.
+    /// The server's relative share of the data.
     pub weight: Weight,
-    /// Which kind of storage it is.
+    /// The server's storage class.
     pub class: StorageClass,
     /// Bytes it can still take.
     pub free_bytes: u64,
 }
 
-/// Where new data may go. Changes when a server comes, goes, or changes its state, and when the policy of a volume
-/// changes.
+/// The servers and volumes, from which clients decide where to put new data. It changes when a
+/// server joins, leaves or changes its state, and when a volume's policy changes.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct PlacementMap {
     /// Rises with every change.
@@ -176,19 +178,20 @@ pub struct PlacementMap {
 }
 
 impl ServerEntry {
-    /// Whether it is there for new data, when it answers.
+    /// Returns true if the server's duty and weight allow new data, whether or not it is up.
     pub fn is_for_data(&self) -> bool {
         self.duty == ServerDuty::Serve && self.weight > Weight(0)
     }
 
-    /// Whether new data may go there now.
+    /// Returns true if the server can get new data now.
     pub fn takes_data(&self) -> bool {
         self.state == ServerState::Up && self.is_for_data()
     }
 }
 
 impl PlacementMap {
-    /// Whether more shards of a stripe are on lent servers that are down than it has parity.
+    /// Returns true if the stripe has more shards on offline lent servers than its parity can
+    /// replace.
     pub fn is_away(&self, stripe: &StripeRecord) -> bool {
         let away = self.servers.iter().filter(|server| {
             let has_shard = stripe.shards.iter().any(|place| place.server == server.id);
@@ -197,7 +200,7 @@ impl PlacementMap {
         away.count() > stripe.width.parity.into()
     }
 
-    /// What is known of a volume; `None` when it is younger than the map.
+    /// Returns a volume's entry, or `None` if the volume is newer than this map.
     pub fn volume(&self, id: VolumeId) -> Option<&VolumeEntry> {
         let found = self.volumes.binary_search_by_key(&id, |volume| volume.id);
         found.ok().map(|at| &self.volumes[at])

@@ -16,7 +16,7 @@ macro_rules! errno_table {
             /// Every row of the table.
             pub const ALL: &'static [Self] = &[$(Self::$name),*];
 
-            /// The number the kernel knows it by.
+            /// Returns the kernel's errno number.
             pub fn code(self) -> i32 {
                 match self { $(Self::$name => libc::$code,)* }
             }

@@ -42,7 +42,8 @@ id_type! {
     Ino(u64)
 }
 id_type! {
-    /// A stripe: one id, one content, for ever. From a range leased to a session.
+    /// Identifies a stripe, and never refers to any other content. It comes from a range leased to
+    /// a session.
     StripeId(u64)
 }
 id_type! {
@@ -66,8 +67,9 @@ id_type! {
     Epoch(u32)
 }
 id_type! {
-    /// Rises when a cluster is brought back from a disaster, or its monitors from an older state. The numbers that are
-    /// given out say in which one that was. Connections name the one that the cluster was founded in.
+    /// Rises when a cluster is recovered after a disaster, or its monitors are restored from an
+    /// older state. Each allocated number encodes its incarnation. Handshakes name the incarnation
+    /// in which the cluster was founded or last recovered.
     Incarnation(u32)
 }
 id_type! {
@@ -75,17 +77,17 @@ id_type! {
     DataVersion(u64)
 }
 id_type! {
-    /// Which shard of a stripe: data shards are 0..k, parity shards k..k+m.
+    /// A shard's position in its stripe: data shards are 0..k, parity shards k..k+m.
     ShardIndex(u8)
 }
 id_type! {
-    /// A moment in a leader's table of shared leases: rises with everything that happens there. Worth nothing in
-    /// another leadership.
+    /// A logical time in the leader's table of shared leases, which rises with every change to the
+    /// table. It is meaningless after a change of leader.
     LeaseStamp(u64)
 }
 id_type! {
-    /// Who holds a lock on a file, among those of one session: a process or an open file, as the kernel of its host
-    /// numbers them.
+    /// The owner of a file lock within one session: a process or an open file, as the client's
+    /// kernel identifies it.
     LockOwner(u64)
 }
 id_type! {
@@ -125,18 +127,19 @@ impl Ino {
     /// The root directory of the filesystem (and of its first volume). The kernel calls it 1 as well.
     pub const ROOT: Self = Self(1);
 
-    /// Names what only snapshots show: content of that file, or an inode.
+    /// Returns this number with a mark that refers to content, or an inode, that exists only in
+    /// snapshots.
     #[must_use]
     pub fn past(self) -> Self {
         Self(self.0 | PAST)
     }
 
-    /// Whether only snapshots show what is named so.
+    /// Returns true if this number has the mark of [`Self::past`].
     pub fn is_past(self) -> bool {
         self.0 & PAST != 0
     }
 
-    /// The file itself.
+    /// Returns this number without the mark of [`Self::past`].
     #[must_use]
     pub fn present(self) -> Self {
         Self(self.0 & !PAST)
@@ -147,7 +150,7 @@ impl VolumeId {
     /// The volume that every cluster starts with, mounted at `/`.
     pub const ROOT: Self = Self(Ino::ROOT.0);
 
-    /// The volume whose own directory that is, if it is one.
+    /// Returns the id of the volume whose root is `directory`, without checking that there is one.
     pub fn of(directory: Ino) -> Self {
         Self(directory.0)
     }
@@ -157,22 +160,23 @@ impl VolumeId {
     }
 }
 
-/// Marks what only snapshots show: no inode and no volume has a number with that bit.
+/// The bit that marks data that exists only in snapshots. No real inode or volume number has it
+/// set.
 const PAST: u64 = 1 << 63;
 
 impl VolumeId {
-    /// Where counts what only snapshots of it show.
+    /// Returns the id under which data that exists only in this volume's snapshots is counted.
     #[must_use]
     pub fn past(self) -> Self {
         Self::of(self.directory().past())
     }
 
-    /// Whether only snapshots show what counts there.
+    /// Returns true if this id has the mark of [`Self::past`].
     pub fn is_past(self) -> bool {
         self.directory().is_past()
     }
 
-    /// The volume itself.
+    /// Returns this id without the mark of [`Self::past`].
     #[must_use]
     pub fn present(self) -> Self {
         Self::of(self.directory().present())
@@ -180,13 +184,14 @@ impl VolumeId {
 }
 
 impl OpSeq {
-    /// The one after this.
+    /// Returns the position of the next command.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// The one in which it was given out. What two incarnations say of the same past may differ.
+    /// Returns the incarnation in which this number was allocated. Two incarnations may disagree
+    /// about the history.
     pub fn incarnation(self) -> Incarnation {
         Incarnation(u32::try_from(self.0 >> INCARNATION_SHIFT).expect("it has 20 bits"))
     }
@@ -205,8 +210,8 @@ impl SessionId {
 }
 
 impl Incarnation {
-    /// The first number of each kind that is given out in it: no number of an earlier one returns. `None` when there are no
-    /// more.
+    /// Returns the first number of each kind that this incarnation allocates, which is above all
+    /// numbers of earlier incarnations. Returns `None` if the numbers are exhausted.
     pub fn first_number(self) -> Option<u64> {
         u64::from(self.0).checked_mul(1 << INCARNATION_SHIFT)
     }

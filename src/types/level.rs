@@ -40,7 +40,7 @@ pub(crate) const RETENTION_LEVEL: u32 = 4;
 /// The monitors record and report the [`Gates`](super::Gates) of old versions.
 pub(crate) const GATES_LEVEL: u32 = 4;
 /// The leader relies on the short term of shared leases. The level cannot rise while an older
-/// client has a session, so no longer lease is outstanding then.
+/// client has a session, so no lease with the old, long term remains by then.
 pub(crate) const SHORT_TERM_LEVEL: u32 = 4;
 /// A client can send a rename before the last piece of its file is accepted.
 pub(crate) const RENAME_AFTER_LEVEL: u32 = 4;
@@ -61,7 +61,7 @@ pub(crate) const CONTAINERS_LEVEL: u32 = 4;
 
 /// The state records which members and tokens each machine has, and agents send full reports.
 pub(crate) const MACHINES_LEVEL: u32 = 5;
-/// The monitors tell when a container volume was created.
+/// The monitors report when a container volume was created.
 pub(crate) const CREATED_LEVEL: u32 = 5;
 /// A new leader counts its grace period from the last time that a majority supported an earlier one.
 pub(crate) const LAST_SUPPORT_LEVEL: u32 = 5;
@@ -74,12 +74,12 @@ pub(crate) const PARTIAL_CUT_LEVEL: u32 = 5;
 /// A move replaces a deletion order that has been withheld since a recovery.
 pub(crate) const WITHHELD_ORDERS_LEVEL: u32 = 5;
 
-/// The levels that a program knows, both ends included.
+/// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Levels {
-    /// The lowest.
+    /// The lowest supported level.
     pub oldest: u32,
-    /// The highest.
+    /// The highest supported level.
     pub newest: u32,
 }
 
@@ -91,19 +91,19 @@ impl Levels {
         Self { oldest: level, newest: level }
     }
 
-    /// The highest that both know.
+    /// Returns the highest level that both ranges include.
     pub fn common(self, other: Self) -> Option<u32> {
         let newest = self.newest.min(other.newest);
         (newest >= self.oldest.max(other.oldest)).then_some(newest)
     }
 }
 
-/// The program that somebody runs, as the others know it.
+/// The version of the program that a member runs, as it reports it to other members.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Program {
-    /// Its release, for people.
+    /// The release number, for display.
     pub release: String,
-    /// The highest level up to which it goes.
+    /// The highest level that the program will use.
     pub level: u32,
 }
 
@@ -113,7 +113,7 @@ impl Program {
         Self { release: env!("CARGO_PKG_VERSION").to_owned(), level: Levels::OURS.newest }
     }
 
-    /// The same, kept at that level or below.
+    /// Returns this version with its level capped at `level`.
     pub fn held_at(self, level: u32) -> Self {
         Self { level: self.level.min(level), ..self }
     }

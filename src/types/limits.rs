@@ -4,15 +4,15 @@
 /// Unit of checksums, of extents' starts and of shard lengths, in bytes (*format*).
 pub const BLOCK: u32 = 4096;
 
-/// Most bytes of user data in one stripe. Large enough that a disk spends its time writing rather than
-/// seeking, small enough that a few of them fit in memory while they travel.
+/// The maximum user data in one stripe, in bytes. It is large enough that a disk spends its time
+/// writing rather than seeking, and small enough that a few stripes in flight fit in memory.
 pub const STRIPE_BYTES_MAX: u32 = 8 << 20;
 
-/// Most pieces (of the same or of different files) in one stripe: every piece begins on a block, so this
-/// many one-block pieces fill a stripe exactly.
+/// The maximum number of pieces in one stripe, from any files. Every piece begins on a block
+/// boundary, so this many one-block pieces fill a stripe exactly.
 pub const STRIPE_PIECES_MAX: usize = (STRIPE_BYTES_MAX / BLOCK) as usize;
 
-/// Most data shards and most parity shards of a stripe.
+/// The maximum number of data shards in a stripe.
 pub const DATA_SHARDS_MAX: u8 = 32;
 pub const PARITY_SHARDS_MAX: u8 = 8;
 
@@ -26,10 +26,10 @@ pub const XATTR_NAME_MAX: usize = 255;
 pub const XATTR_VALUE_MAX: usize = 64 << 10;
 /// Largest file, in bytes (16 TiB, sparse).
 pub const FILE_BYTES_MAX: u64 = 16 << 40;
-/// Most hard links of one inode.
+/// The maximum number of hard links to one inode.
 pub const LINKS_MAX: u32 = 1 << 20;
 
-/// Most locks on one file, those of all owners together.
+/// The maximum number of locks on one file, across all owners.
 pub const LOCKS_MAX: usize = 4096;
 
 /// Reply slots of a session: how many mutations it may have in flight.
@@ -39,7 +39,8 @@ pub const INODE_RANGE: u64 = 64;
 /// How many stripe ids a session leases at a time.
 pub const STRIPE_RANGE: u64 = 1024;
 
-/// Most records one replicated command may touch, so that nobody stalls behind one.
+/// The maximum number of records that one replicated command may touch, so that it cannot stall the
+/// commands behind it.
 pub const COMMAND_RECORDS_MAX: usize = 8192;
 
 /// Largest encoded header of a frame, in bytes: bounds what a peer can make us allocate.

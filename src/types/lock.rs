@@ -12,56 +12,57 @@ use bincode::{Decode, Encode};
 
 use super::{Ino, LockOwner, SessionId};
 
-/// The two kinds of locks that Linux has. They know nothing of one another, as on a local filesystem.
+/// Linux's two kinds of file locks. They do not interact, as on a local filesystem.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode)]
 pub enum LockKind {
-    /// fcntl(2): of ranges. What belongs to a process goes when it closes any descriptor of the file.
+    /// An fcntl(2) byte-range lock. A process loses its locks when it closes any descriptor of the
+    /// file.
     Posix,
-    /// flock(2): of whole files, belonging to an open file.
+    /// A flock(2) lock, which covers the whole file and belongs to an open file.
     Flock,
 }
 
-/// Who else may have the same bytes.
+/// Whether other owners may lock the same bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode)]
 pub enum LockMode {
-    /// Others that are shared.
+    /// Other owners may hold shared locks.
     Shared,
-    /// Nobody.
+    /// No other owner may hold a lock.
     Exclusive,
 }
 
-/// Bytes of a file, both ends included, at most [`LockRange::LAST`].
+/// An inclusive range of bytes in a file, up to [`LockRange::LAST`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode)]
 pub struct LockRange {
-    /// The first.
+    /// The first byte.
     pub start: u64,
-    /// The last; [`LockRange::LAST`] is however far the file will ever reach.
+    /// The last byte. [`LockRange::LAST`] means the end of the file, however much it grows.
     pub end: u64,
 }
 
-/// What a program wants of a file's locks.
+/// A program's request to lock or unlock a range of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct LockRequest {
     pub ino: Ino,
     pub kind: LockKind,
-    /// Who is to have it, among the owners of one session.
+    /// The lock's owner within the session.
     pub owner: LockOwner,
-    /// The process, as its own host knows it.
+    /// The process id on the owner's host.
     pub pid: u32,
-    /// Which bytes.
+    /// The bytes to lock or unlock.
     pub range: LockRange,
-    /// How to lock them; `None` unlocks.
+    /// The lock mode; `None` unlocks.
     pub mode: Option<LockMode>,
 }
 
-/// A lock in somebody's way.
+/// A lock that blocks a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Conflict {
     pub session: SessionId,
     pub owner: LockOwner,
-    /// The process, as its own host knows it.
+    /// The process id on the owner's host.
     pub pid: u32,
-    /// Which bytes it is on.
+    /// The locked bytes.
     pub range: LockRange,
     pub mode: LockMode,
 }
@@ -74,26 +75,26 @@ impl LockRange {
     /// The last byte that can be locked (`OFFSET_MAX` of Linux).
     pub const LAST: u64 = i64::MAX as u64;
 
-    /// All that there is of a file.
+    /// The whole file.
     pub const WHOLE: Self = Self { start: 0, end: Self::LAST };
 
-    /// Whether it is one: what comes from elsewhere may be nonsense.
+    /// Returns true if the range is valid. A range from another process may not be.
     pub fn is_sound(self) -> bool {
         self.start <= self.end && self.end <= Self::LAST
     }
 
-    /// Whether they have a byte in common.
+    /// Returns true if the two ranges have a byte in common.
     pub fn overlaps(self, other: Self) -> bool {
         self.start <= other.end && other.start <= self.end
     }
 
-    /// What they have in common.
+    /// Returns the intersection of the two ranges.
     pub fn shared(self, other: Self) -> Option<Self> {
         let shared = Self { start: self.start.max(other.start), end: self.end.min(other.end) };
         (shared.start <= shared.end).then_some(shared)
     }
 
-    /// What of it lies before `other`, and what behind.
+    /// Returns the parts of this range before and after `other`.
     fn outside(self, other: Self) -> impl Iterator<Item = Self> {
         let before =
             other.start.checked_sub(1).map(|last| Self { end: self.end.min(last), ..self });
@@ -103,14 +104,14 @@ impl LockRange {
 }
 
 impl LockMode {
-    /// Whether two owners may not have the same byte in these ways.
+    /// Returns true if two owners cannot lock the same byte in these modes.
     pub fn excludes(self, other: Self) -> bool {
         self == Self::Exclusive || other == Self::Exclusive
     }
 }
 
 impl LockRequest {
-    /// Whether another owner's request cannot be met together with this one.
+    /// Returns true if this request conflicts with another owner's request.
     pub fn excludes(&self, other: &Self) -> bool {
         let modes = self.mode.zip(other.mode);
         self.ino == other.ino
@@ -121,7 +122,7 @@ impl LockRequest {
 }
 
 impl HeldRanges {
-    /// Locks a range, whatever was held of it before, or unlocks it.
+    /// Locks a range, replacing any existing locks within it, or unlocks it if `mode` is `None`.
     pub fn set(&mut self, range: LockRange, mode: Option<LockMode>) {
         let mut parts: Vec<_> = mode.map(|mode| (range, mode)).into_iter().collect();
         for (held, mode) in self.0.drain(..) {
@@ -138,21 +139,21 @@ impl HeldRanges {
         }
     }
 
-    /// What is held of a range, ascending.
+    /// Returns the locked parts of `range`, in ascending order.
     pub fn within(&self, range: LockRange) -> impl Iterator<Item = (LockRange, LockMode)> {
         let first = self.0.partition_point(|(held, _)| held.end < range.start);
         let parts = self.0[first..].iter();
         parts.map_while(move |(held, mode)| held.shared(range).map(|part| (part, *mode)))
     }
 
-    /// The first lock that keeps another owner from locking `range` in that way.
+    /// Returns the first lock that prevents another owner from locking `range` in `mode`.
     pub fn against(&self, range: LockRange, mode: LockMode) -> Option<(LockRange, LockMode)> {
         let first = self.0.partition_point(|(held, _)| held.end < range.start);
         let parts = self.0[first..].iter().take_while(|(held, _)| held.start <= range.end);
         parts.copied().find(|(_, held)| held.excludes(mode))
     }
 
-    /// Whether a range is held exactly so already.
+    /// Returns true if all of `range` is already locked in `mode`, or unlocked if `mode` is `None`.
     pub fn is(&self, range: LockRange, mode: Option<LockMode>) -> bool {
         let mut within = self.within(range);
         match mode {
@@ -195,7 +196,7 @@ mod tests {
         LockRange { start, end }
     }
 
-    /// The same, a byte at a time.
+    /// A model of `HeldRanges` that stores the mode of each byte.
     type Bytes = [Option<LockMode>; BYTES as usize];
 
     fn bytes_of(held: &HeldRanges) -> Bytes {

@@ -8,13 +8,13 @@ use super::{ClusterId, Incarnation, OpSeq, StripeId, Timestamp};
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct RecoveryNotice {
     pub cluster: ClusterId,
-    /// Drawn at random for each attempt to recover.
+    /// Chosen at random for each recovery attempt.
     pub id: u128,
     /// The incarnation that the new group names in its handshakes. It lies a random step above all
     /// known ones, so that two attempts that know nothing of each other use different stripe IDs.
     pub incarnation: Incarnation,
     /// The incarnation from which inode numbers are taken. It rises by only one, because a mount
-    /// with `inode32` has room for few incarnations.
+    /// with `inode32` can represent only a few incarnations.
     pub inodes: Incarnation,
     /// `host:port` of the new group's first monitor.
     pub monitor: String,

@@ -39,11 +39,11 @@ pub enum Sealing {
     ContentsAndNames,
 }
 
-/// One of the keys of a volume's contents.
+/// Identifies one of a volume's content keys.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode)]
 pub struct KeyId {
     pub volume: VolumeId,
-    /// The action that made it the newest.
+    /// The command that made this key the volume's current key.
     pub birth: OpSeq,
 }
 

@@ -26,12 +26,12 @@ pub enum Codec {
     /// k' = 1: every parity shard is a copy. m = 1: XOR. Else systematic Reed-Solomon over GF(2^8)
     /// (Vandermonde, as the crate `reed-solomon-erasure` 6 builds it).
     ReedSolomon,
-    /// The same, of a payload that is [`sealed`]. Level 3.
+    /// Like `ReedSolomon`, but the payload is encrypted (see [`sealed`]). Level 3.
     Sealed(Seal),
 }
 
 impl Codec {
-    /// How the payload was sealed, if it was.
+    /// Returns the key id and the salt, if the payload is encrypted.
     pub fn seal(self) -> Option<Seal> {
         match self {
             Self::ReedSolomon => None,
@@ -45,12 +45,12 @@ impl Codec {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash, Encode, Decode)]
 pub struct ShardHash(pub [u8; 16]);
 
-/// One shard of a stripe, and where it lies.
+/// The location and hash of one shard of a stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct ShardPlace {
     /// The server that holds it.
     pub server: ServerId,
-    /// What the shard there must be.
+    /// The hash that the stored shard must have.
     pub hash: ShardHash,
 }
 
@@ -58,42 +58,46 @@ pub struct ShardPlace {
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct StripeRecord {
     pub id: StripeId,
-    /// Its shape; `shards` has `width.total()` elements.
+    /// The numbers of data and parity shards. `shards` has `width.total()` elements.
     pub width: Width,
     /// How parity was computed.
     pub codec: Codec,
-    /// Bytes of payload, 1..=[`limits::STRIPE_BYTES_MAX`] and their tags, padding to whole shards not counted.
+    /// The payload's length in bytes: 1..=[`limits::STRIPE_BYTES_MAX`], plus any encryption tags.
+    /// It excludes the padding to whole shards.
     pub length: u32,
-    /// By shard index.
+    /// The shards' locations, by shard index.
     pub shards: Vec<ShardPlace>,
 }
 
-/// A piece of a stripe as its writer names it: these bytes of that file. Also the recovery hint in every
-/// shard's header.
+/// A range of a file that a writer has put in a stripe. Every shard's header also lists the pieces,
+/// as a hint for recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct StripePiece {
-    /// The file; [marked](Ino::past) if only snapshots showed these bytes of it.
+    /// The file. The number is [marked](Ino::past) if only snapshots held this data when it was
+    /// written.
     pub ino: Ino,
-    /// Where in the file, a multiple of [`limits::BLOCK`].
+    /// The offset in the file, a multiple of [`limits::BLOCK`].
     pub file_offset: u64,
-    /// Where in the stripe's payload, a multiple of [`limits::BLOCK`].
+    /// The offset in the stripe's payload, a multiple of [`limits::BLOCK`].
     pub stripe_offset: u32,
-    /// Bytes; a multiple of [`limits::BLOCK`], or up to what was the end of file when it was written.
+    /// The length in bytes. It is a multiple of [`limits::BLOCK`], unless the piece reached the end
+    /// of the file when it was written.
     pub length: u32,
 }
 
-/// One entry of a file's map: `length` bytes at `offset` of the file are at `stripe_offset` of `stripe`.
-/// Extents of a file are disjoint; what none covers is a hole and reads as zeros.
+/// One entry of a file's map: `length` bytes at `offset` of the file are at `stripe_offset` of
+/// `stripe`. A file's extents are disjoint. A range without an extent is a hole, and reads as
+/// zeros.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Extent {
-    /// Where in the file, a multiple of [`limits::BLOCK`].
+    /// The offset in the file, a multiple of [`limits::BLOCK`].
     pub offset: u64,
-    /// Bytes, 1..=[`limits::STRIPE_BYTES_MAX`].
+    /// The length in bytes, 1..=[`limits::STRIPE_BYTES_MAX`].
     pub length: u32,
     pub stripe: StripeId,
-    /// Where in the stripe's payload, a multiple of [`limits::BLOCK`].
+    /// The offset in the stripe's payload, a multiple of [`limits::BLOCK`].
     pub stripe_offset: u32,
-    /// When this value was written.
+    /// The command that wrote this extent.
     pub birth: OpSeq,
 }
 
@@ -103,7 +107,7 @@ impl Width {
         usize::from(self.data) + usize::from(self.parity)
     }
 
-    /// Whether it is within the limits.
+    /// Returns true if both shard counts are within their limits.
     pub fn is_valid(self) -> bool {
         (1..=limits::DATA_SHARDS_MAX).contains(&self.data)
             && self.parity <= limits::PARITY_SHARDS_MAX
@@ -117,14 +121,15 @@ impl Width {
 }
 
 impl StripeRecord {
-    /// Bytes of the payload in which pieces may lie.
+    /// Returns the payload's length without encryption tags, which is the part that can hold
+    /// pieces.
     pub fn content_bytes(&self) -> u32 {
         self.codec.seal().map_or(self.length, |_| sealed::content_bytes(self.length))
     }
 }
 
 impl Extent {
-    /// First byte of the file after it.
+    /// Returns the file offset just after this extent.
     pub fn end(&self) -> u64 {
         self.offset + u64::from(self.length)
     }

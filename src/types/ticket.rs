@@ -8,14 +8,14 @@ use bincode::{Decode, Encode};
 
 use super::{ServerId, SessionId, StripeId, Timestamp};
 
-/// Most tickets that anybody has for one server.
+/// The maximum number of tickets that one holder has for one server.
 pub const TICKETS_MAX: usize = 256;
 
-/// The secret between the monitors and one storage server.
+/// The secret key that the monitors share with one storage server.
 #[derive(Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct TicketKey(pub [u8; 32]);
 
-/// What is allowed.
+/// The kind of access that a ticket allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode)]
 pub enum Operation {
     /// Read and verify shards.
@@ -24,45 +24,45 @@ pub enum Operation {
     Write,
 }
 
-/// Says that its holder may do something with some stripes on one server for a while.
+/// A temporary permission to read or write a range of stripes on one server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode)]
 pub struct Ticket {
     pub server: ServerId,
-    /// The session that it was given to; 0 when no program waits for what is done with it (an administrator's command, a
-    /// server that makes shards anew, the janitor).
+    /// The session that the ticket was issued to. It is 0 for work that no program is waiting for:
+    /// an administrator's command, a rebuild, or the janitor.
     pub session: SessionId,
     pub operation: Operation,
-    /// With the stripes from this one ...
+    /// The first stripe that the ticket covers.
     pub from: StripeId,
-    /// ... up to but without this one.
+    /// The end of the range of stripes (exclusive).
     pub to: StripeId,
-    /// Until when, by the monitors' clock.
+    /// The expiry time, by the monitors' clock.
     pub expires: Timestamp,
 }
 
-/// A ticket and the proof that the monitors wrote it, for one holder.
+/// A ticket with the proof that the monitors issued it to a particular holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode)]
 pub struct SignedTicket {
-    /// What it says.
+    /// The permission that was signed.
     pub ticket: Ticket,
     /// HMAC-SHA256 with the server's key.
     pub mac: [u8; 32],
 }
 
 impl Ticket {
-    /// Whether it is about this.
+    /// Returns true if the ticket allows `operation` on `stripe`.
     pub fn covers(&self, operation: Operation, stripe: StripeId) -> bool {
         self.operation == operation && (self.from..self.to).contains(&stripe)
     }
 
-    /// Whether it is good no more, for somebody whose clock may be off by `slack`.
+    /// Returns true if the ticket has expired, allowing for a clock skew of `slack`.
     pub fn has_expired(&self, now: Timestamp, slack: Duration) -> bool {
         let slack = i64::try_from(slack.as_secs()).unwrap_or(i64::MAX);
         now.seconds > self.expires.seconds.saturating_add(slack)
     }
 }
 
-/// Never the secret.
+/// Omits the secret.
 impl fmt::Debug for TicketKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TicketKey")

@@ -4,41 +4,43 @@ use bincode::{Decode, Encode};
 
 use super::Timestamp;
 
-/// SHA-256 of a public key (its `SubjectPublicKeyInfo`): by this the monitors know a member again.
+/// The SHA-256 of a public key (its `SubjectPublicKeyInfo`), by which the monitors recognize a
+/// member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode)]
 pub struct KeyHash(pub [u8; 32]);
 
-/// SHA-256 of a token's secret: all that the cluster keeps of it.
+/// The SHA-256 of a token's secret. The cluster never stores the secret itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode)]
 pub struct TokenHash(pub [u8; 32]);
 
-/// What whoever redeems a token becomes.
+/// The role of a machine that joins with a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Encode, Decode)]
 pub enum TokenRole {
-    /// A machine that stores shards: it gets certificates of an agent, a server, and a client that may
-    /// administrate the cluster; maybe also of a monitor ([`MonitorGrant`]).
+    /// A machine that stores shards. It gets certificates for an agent, a server, a client that may
+    /// administer the cluster, and possibly a monitor ([`MonitorGrant`]).
     Node,
     /// A machine that mounts.
     Client,
 }
 
-/// What a client may do, and as whom its users count. The default is what the one made by `okapifs init` may:
-/// everything.
+/// A client's permissions and its mapping of user and group ids. The default allows everything, and
+/// applies to the client that `okapifs init` creates.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct ClientPolicy {
-    /// Whether it may change the cluster itself: tokens, clients, members.
+    /// True if the client may administer the cluster: its tokens, clients and members.
     pub admin: bool,
-    /// Whether it may change nothing in the filesystem.
+    /// True if the client may not change the filesystem.
     pub read_only: bool,
-    /// The directory that it may see, from the root without a slash at either end; empty for everything.
+    /// The subtree to which the client is restricted, as a path from the root without a slash at
+    /// either end; empty for the whole filesystem.
     pub subtree: Vec<u8>,
-    /// Users and groups of the client that count as others in the cluster.
+    /// Maps the client's user and group ids to cluster ids.
     pub id_map: Vec<IdRange>,
-    /// Whether root of the client counts as nobody ([`NOBODY`]).
+    /// True if the client's root user is mapped to [`NOBODY`].
     pub root_squash: bool,
 }
 
-/// Whom a squashed root counts as: user and group.
+/// The user and group id to which a squashed root is mapped.
 pub const NOBODY: u32 = 65_534;
 
 /// The user and group ids `local .. local + count` of a client are `cluster .. cluster + count` in the cluster.
@@ -52,34 +54,37 @@ pub struct IdRange {
 
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct TokenGrant {
-    /// What its redeemer becomes.
+    /// The role of the joining machine.
     pub role: TokenRole,
-    /// Its redeemer's name; what it calls itself when `None`.
+    /// The name of the joining machine; `None` lets it choose its own.
     pub name: Option<String>,
-    /// What its redeemer's client may do.
+    /// The permissions of the joining machine's client.
     pub policy: ClientPolicy,
-    /// Whether its redeemer, a node, may run a monitor.
+    /// Whether a joining node may run a monitor.
     pub monitor: MonitorGrant,
 }
 
-/// Whether a node may run a monitor: a monitor holds the names of all files, and can make members of the cluster.
+/// Whether a node may run a monitor. That takes trust, because a monitor stores all metadata and
+/// can admit new members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum MonitorGrant {
     Never,
-    /// It gets one when it joins as long as the cluster has fewer than three, and later when one is lost.
+    /// The node gets a monitor if the cluster has fewer than three when it joins, or later to
+    /// replace a lost one.
     WhileFew,
-    /// It gets one when it joins.
+    /// The node gets a monitor when it joins.
     Always,
 }
 
-/// By whom and when a token was redeemed.
+/// Records which machine redeemed a token, and when.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct TokenUse {
-    /// The name that the redeemer got.
+    /// The name assigned to the machine.
     pub name: String,
-    /// When, by the leader's clock.
+    /// The time of the join, by the leader's clock.
     pub time: Timestamp,
-    /// The redeemer's public keys: who comes again with the same ones lost the answer and gets it again.
+    /// The machine's public keys. A join with the same keys is a retry after a lost reply, and is
+    /// answered again.
     pub keys: Vec<KeyHash>,
 }
 
@@ -96,7 +101,7 @@ impl Default for ClientPolicy {
 }
 
 impl ClientPolicy {
-    /// Of the users of a client: what is `local` there, in the cluster. What no range names stays as it is.
+    /// Maps a client's user or group id to a cluster id. An id outside all ranges is unchanged.
     pub fn to_cluster(&self, local: u32) -> u32 {
         if self.root_squash && local == 0 {
             return NOBODY;
@@ -105,7 +110,7 @@ impl ClientPolicy {
         range.map_or(local, |range| range.cluster + (local - range.local))
     }
 
-    /// The way back of [`Self::to_cluster`].
+    /// Maps a cluster id to the client's id: the reverse of [`Self::to_cluster`].
     pub fn to_local(&self, cluster: u32) -> u32 {
         let range = self.id_map.iter().find(|range| contains(range.cluster, range.count, cluster));
         range.map_or(cluster, |range| range.local + (cluster - range.cluster))
@@ -113,7 +118,8 @@ impl ClientPolicy {
 }
 
 impl IdRange {
-    /// Whether both ranges end below 2^32 - 1 (which stands for "leave it as it is").
+    /// Returns true if both ranges are non-empty and end below 2^32 - 1, the id that means "leave
+    /// unchanged".
     pub fn is_valid(self) -> bool {
         let fits = |first: u32| first.checked_add(self.count).is_some();
         self.count > 0 && fits(self.local) && fits(self.cluster)

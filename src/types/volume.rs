@@ -12,17 +12,17 @@ use super::{StorageClass, VolumeId, Width, limits::BLOCK};
 pub struct VolumePolicy {
     /// Width of new stripes when enough servers are up.
     pub width: Width,
-    /// Fewest copies with which a write is taken, 1..=parity + 1.
+    /// The minimum number of copies with which a write is accepted, 1..=parity + 1.
     pub min_copies: u8,
-    /// Its data lie on servers of this class.
+    /// The class of the servers that store the volume's data.
     pub class: StorageClass,
-    /// Most bytes of content, holes not counted; `None`: as many as there is room for.
+    /// The quota for bytes of content, not counting holes; `None` for no limit.
     pub bytes_max: Option<u64>,
-    /// Most inodes, the volume's own directory included; `None`: no limit.
+    /// The quota for inodes, including the volume's own directory; `None` for no limit.
     pub files_max: Option<u64>,
 }
 
-/// What an administrator changes of a policy; `None` leaves it as it is.
+/// An administrator's changes to a policy. `None` leaves a setting unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct VolumeChanges {
     /// Data shards of new stripes.
@@ -35,25 +35,27 @@ pub struct VolumeChanges {
     pub files_max: Option<Limit>,
 }
 
-/// A limit as it is asked for.
+/// A requested quota.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Limit {
-    /// There shall be none.
+    /// No limit.
     None,
-    /// At most so many, at least 1.
+    /// This maximum, which must be at least 1.
     AtMost(u64),
 }
 
 impl VolumePolicy {
-    /// What a volume of that width asks for unless told otherwise: two copies, where there is parity to make them.
+    /// Returns the default policy for a width. Writes need two copies, or one if the width has no
+    /// parity.
     pub fn of_width(width: Width) -> Self {
         let min_copies = usual_copies(width);
         let class = StorageClass::default();
         Self { width, min_copies, class, bytes_max: None, files_max: None }
     }
 
-    /// The policy with what was asked for changed. A number of copies that the new parity cannot give is lowered to
-    /// what it can, unless it was asked for.
+    /// Returns the policy with `changes` applied. If the width changes and `min_copies` is not
+    /// given, it is raised to the new width's default, or lowered to the most that the new parity
+    /// allows.
     pub fn changed(self, changes: &VolumeChanges) -> Result<Self, String> {
         let width = Width {
             data: changes.data.unwrap_or(self.width.data),
@@ -102,51 +104,54 @@ fn limited(before: Option<u64>, asked: Option<Limit>) -> Result<Option<u64>, Str
     }
 }
 
-/// What a client needs to know of a volume to write to it.
+/// The information that a client needs to write to a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct VolumeEntry {
     pub id: VolumeId,
     /// Width of new stripes when enough servers are up.
     pub width: Width,
-    /// Fewest copies with which a write is taken.
+    /// The minimum number of copies with which a write is accepted.
     pub min_copies: u8,
-    /// Its data go to servers of this class.
+    /// The class of the servers that store the volume's data.
     pub class: StorageClass,
-    /// Whether room has to be reserved before bytes are buffered.
+    /// True if the volume has a byte quota, so a client must reserve space before it buffers data.
     pub is_limited: bool,
 }
 
-/// What room for data has to be like: on servers of that class, in so many failure domains. Volumes that ask for the same share
-/// what there is of it.
+/// The kind of space that a volume needs: a storage class and a number of failure domains. Volumes
+/// that need the same kind share the same free space.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode)]
 pub struct RoomKind {
-    /// Of the servers.
+    /// The servers' storage class.
     pub class: StorageClass,
-    /// In how many domains each byte goes at most: one more than there are parity shards.
+    /// The maximum number of failure domains that each byte is written to: the number of parity
+    /// shards plus one.
     pub copies: u8,
 }
 
 impl VolumeEntry {
-    /// Which room it needs.
+    /// Returns the kind of space that this volume needs.
     pub fn room_kind(&self) -> RoomKind {
         RoomKind { class: self.class, copies: self.width.parity.saturating_add(1) }
     }
 
-    /// What is told of a volume with that policy.
+    /// Builds the placement map's entry for a volume with this policy.
     pub fn new(id: VolumeId, policy: &VolumePolicy) -> Self {
         let VolumePolicy { width, min_copies, class, bytes_max, .. } = *policy;
         Self { id, width, min_copies, class, is_limited: bytes_max.is_some() }
     }
 
-    /// Whether writes are taken when servers in so many failure domains are up: as long as there are enough for all
-    /// its parity, or at least for the fewest copies it asks for.
+    /// Returns true if the volume accepts writes while `domains_up` failure domains are up. It
+    /// needs enough domains for its full parity, or at least for `min_copies`.
     pub fn takes_writes(&self, domains_up: usize) -> bool {
         domains_up > usize::from(self.width.parity)
             || domains_up >= usize::from(self.min_copies.max(1))
     }
 
-    /// How a stripe of `length` bytes is written while servers in so many failure domains are up: as wide as they and
-    /// its length allow, with full parity; else as many copies as there are domains. `None` when those are too few.
+    /// Returns the width for a stripe of `length` bytes while `domains_up` failure domains are up.
+    /// The stripe gets full parity, and as many data shards as the domains and its length allow. If
+    /// full parity does not fit, it gets one copy per domain. Returns `None` if there are too few
+    /// domains.
     pub fn stripe_width(&self, domains_up: usize, length: u32) -> Option<Width> {
         if !self.takes_writes(domains_up) {
             return None;
