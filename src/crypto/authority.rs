@@ -24,14 +24,14 @@ pub(super) const BACKDATED: Duration = DAY;
 /// The life that the authority's certificate states: ten years. Members trust it as an anchor and
 /// ignore these dates, so a cluster outlives them, and survives being founded under a wrong clock.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(3652 * DAY.as_secs());
-/// How long a member's certificate is valid: one that was lost or stolen is of no use before long, and the
-/// member renews it at half of that time.
+/// How long a member's certificate is valid. The period is short, so that a lost or stolen
+/// certificate soon becomes useless. The member renews it halfway through.
 const MEMBER_VALIDITY: Duration = Duration::from_secs(30 * DAY.as_secs());
-/// What the authority's key is sealed as.
+/// The purpose that is authenticated with the authority's encrypted key.
 const SEALED_AS: &str = "okapifs authority key";
 
-/// Makes the certificates of one cluster. Whoever holds its key can make members: the monitors have it, sealed,
-/// in their replicated state, and the administrator a backup.
+/// Issues the certificates of one cluster. Any holder of its key can add members. The monitors
+/// store the key encrypted in their replicated state, and the administrator has a backup.
 pub(crate) struct Authority {
     cluster: ClusterId,
     cert_pem: String,
@@ -42,31 +42,31 @@ pub(crate) struct Authority {
 #[derive(Clone)]
 pub(crate) struct Issued {
     pub cert_pem: String,
-    /// Its private key: for the member's eyes only.
+    /// The private key, which only the member may see.
     pub key_pem: String,
 }
 
 /// Why a certificate authority cannot be read or used.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// The authority's certificate is damaged, or something else.
+    /// The authority's certificate is damaged, or is not a cluster authority's certificate.
     #[error("the certificate of the cluster's authority cannot be used: {0}")]
     Certificate(IdentityError),
-    /// The authority's key is damaged, or something else.
+    /// The authority's key is damaged, or is not a private key.
     #[error("the private key of the cluster's authority cannot be read: {0}")]
     Key(String),
-    /// Each is fine, but they do not belong together.
+    /// The key and the certificate are each valid, but do not match.
     #[error(
         "the private key does not match the authority's certificate: take both from the same cluster"
     )]
     KeyMismatch,
-    /// The member's name cannot stand in a certificate.
+    /// The member's name is not allowed in a certificate.
     #[error(transparent)]
     Name(IdentityError),
-    /// What asks for a certificate is no request, or not signed by the key that it names.
+    /// The certificate request is malformed, or is not signed by the key that it contains.
     #[error("that is not a certificate request, or it is not the sender's own")]
     Request,
-    /// Its key is sealed, and the sealing key does not open it.
+    /// The sealing key does not decrypt the authority's key.
     #[error(transparent)]
     Sealed(#[from] SealError),
     /// The cryptographic library failed.
@@ -102,7 +102,7 @@ impl Authority {
         Ok(Self { cluster, cert_pem: cert_pem.to_owned(), issuer })
     }
 
-    /// Reads back [`Self::cert_pem`] and [`Self::seal_key`].
+    /// Loads the authority from the output of [`Self::cert_pem`] and [`Self::encrypted_key`].
     pub(crate) fn decrypt(
         cert_pem: &str,
         sealed: &[u8],
@@ -114,7 +114,7 @@ impl Authority {
         Self::from_pem(cert_pem, &key_pem)
     }
 
-    /// Makes a member: a new key and a certificate valid for 30 days from `now`.
+    /// Creates a new member's key, and a certificate that is valid for 30 days from `now`.
     pub(crate) fn issue(
         &self,
         role: Role,
@@ -127,8 +127,8 @@ impl Authority {
         Ok(Issued { cert_pem, key_pem: key.key_pem() })
     }
 
-    /// Makes a certificate, valid for 30 days from `now`, for a member that has made its own key. Gives it in
-    /// PEM.
+    /// Issues a certificate in PEM, valid for 30 days from `now`, to a member that has generated
+    /// its own key.
     pub(crate) fn sign(
         &self,
         request: &Request,
@@ -167,12 +167,12 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    /// The authority's private key, sealed.
+    /// Returns the authority's private key, encrypted with `key`.
     pub(crate) fn encrypted_key(&self, key: &SealKey) -> Vec<u8> {
         key.encrypt(SEALED_AS, self.key_pem().as_bytes())
     }
 
-    /// By what a joiner knows the authority.
+    /// Returns the fingerprint by which a joining machine recognizes the authority.
     pub(crate) fn fingerprint(&self) -> Result<Fingerprint, AuthorityError> {
         fingerprint_of_pem(&self.cert_pem)
     }

@@ -30,8 +30,8 @@ use super::validity::Validity;
 use super::verifier::{MemberVerifier, UndatedVerifier};
 use crate::types::{ClusterId, KeyHash, SignedNotice, Timestamp};
 
-/// A process's proof of its identity: its certificate, its private key, and the certificate of the authority
-/// by which it knows its peers. Cheap to clone.
+/// A process's certificate and private key, and the authority's certificate with which it verifies
+/// its peers. Cheap to clone.
 #[derive(Clone)]
 pub struct Credentials(Arc<Inner>);
 
@@ -42,13 +42,13 @@ struct Inner {
     key: PrivateKeyDer<'static>,
     time: Arc<dyn TimeProvider>,
     current: RwLock<Current>,
-    /// The directory from which they were loaded.
+    /// The directory from which the credentials were loaded.
     home: OnceLock<PathBuf>,
     /// The recovery that this member follows; see `env::system::recovery`.
     recovery: watch::Sender<Option<SignedNotice>>,
 }
 
-/// What follows from the certificate.
+/// The state that is derived from the current certificate.
 struct Current {
     validity: Validity,
     server: Arc<ServerConfig>,
@@ -58,13 +58,13 @@ struct Current {
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// The authority's certificate is damaged or something else.
+    /// The authority's certificate is damaged, or is not a cluster authority's certificate.
     #[error("the authority's certificate cannot be used: {0}")]
     Authority(IdentityError),
-    /// The process's own certificate is damaged or something else.
+    /// The process's own certificate is damaged, or is not a member's certificate.
     #[error("the certificate cannot be used: {0}")]
     Certificate(IdentityError),
-    /// The process's own private key is damaged or something else.
+    /// The process's own key is damaged, or is not a private key.
     #[error("the private key cannot be read: copy it again, or have a new certificate issued")]
     Key,
     /// The certificate was issued by another cluster's authority.
@@ -73,29 +73,30 @@ pub enum CredentialsError {
          {authority}; take both from the same cluster"
     )]
     OtherCluster {
-        /// The certificate's.
+        /// The cluster in the process's certificate.
         certificate: ClusterId,
-        /// The authority's.
+        /// The cluster in the authority's certificate.
         authority: ClusterId,
     },
-    /// The new certificate is that of another member.
+    /// The new certificate belongs to another member.
     #[error("the new certificate belongs to {new}, not to {old}: have a new one issued")]
     OtherMember { old: Box<Identity>, new: Box<Identity> },
-    /// Each is fine, but TLS does not take them together.
+    /// The certificate and the key are each valid, but TLS rejects them as a pair.
     #[error("the certificate and the private key do not belong together: {0}")]
     Mismatch(String),
 }
 
 impl Credentials {
-    /// Reads what [`Authority::issue`](super::Authority::issue) made, all in PEM: the authority's certificate,
-    /// the process's certificate, its key.
+    /// Loads the authority's certificate, and a certificate and key from
+    /// [`Authority::issue`](super::Authority::issue), all in PEM.
     ///
-    /// Whether the certificates are still valid is found out by the first connection.
+    /// Expiry is not checked until the first connection.
     pub fn from_pem(ca_pem: &str, cert_pem: &str, key_pem: &str) -> Result<Self, CredentialsError> {
         Self::with_clock(ca_pem, cert_pem, key_pem, Arc::new(DefaultTimeProvider))
     }
 
-    /// [`Self::from_pem`], where certificates are valid or expired by that clock, and peers are told its time.
+    /// Like [`Self::from_pem`], but uses `time` to check certificates' validity and to report the
+    /// time to peers.
     pub fn with_clock(
         ca_pem: &str,
         cert_pem: &str,
@@ -133,11 +134,12 @@ impl Credentials {
         })))
     }
 
-    /// Goes on with a new certificate (in PEM) for the same member and key.
+    /// Switches to a new certificate (in PEM) for the same member and key.
     ///
     /// # Errors
     ///
-    /// [`CredentialsError`] when it is of anybody else or for another key; the old one stays then.
+    /// [`CredentialsError`] if the certificate is for another member or another key. The old
+    /// certificate then stays in use.
     pub fn replace(&self, cert_pem: &str) -> Result<(), CredentialsError> {
         let Inner { identity, authority, key, time, current, .. } = &*self.0;
         let certificate = certificate(cert_pem).map_err(CredentialsError::Certificate)?;
@@ -156,7 +158,7 @@ impl Credentials {
         request_of(&self.0.key)
     }
 
-    /// Who the process is by its certificate.
+    /// Returns the identity in the process's certificate.
     pub fn identity(&self) -> &Identity {
         &self.0.identity
     }
@@ -165,12 +167,12 @@ impl Credentials {
         self.0.key_hash
     }
 
-    /// From when until when its certificate is valid.
+    /// Returns the validity period of the current certificate.
     pub fn validity(&self) -> Validity {
         self.0.current.read().validity
     }
 
-    /// By what joiners know the cluster's authority.
+    /// Returns the fingerprint by which a joining machine recognizes the cluster's authority.
     pub fn authority(&self) -> Fingerprint {
         Fingerprint::of(&self.0.authority)
     }
@@ -228,12 +230,13 @@ impl Credentials {
         Ok(())
     }
 
-    /// For accepting connections from members of the same cluster.
+    /// Returns the TLS configuration for accepting connections from members of the same cluster.
     pub fn server_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.0.current.read().server)
     }
 
-    /// For connecting to members of the same cluster; demand [`Role::server_name`](super::Role::server_name).
+    /// Returns the TLS configuration for connecting to members of the same cluster. Use
+    /// [`Role::server_name`](super::Role::server_name) as the server name.
     pub fn client_config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.0.current.read().client)
     }
@@ -255,7 +258,8 @@ impl Current {
         let roots = Arc::new(roots);
         let verifier =
             MemberVerifier::new(Arc::clone(&roots), provider(), role).ok_or_else(unreadable)?;
-        // A joiner knows the authority only by its fingerprint, and is shown the rest.
+        // A joining machine has only the authority's fingerprint, so monitors also send the
+        // authority's certificate.
         let chain = match role {
             Role::Monitor => vec![certificate.clone(), authority.clone()],
             _ => vec![certificate.clone()],
@@ -272,22 +276,23 @@ fn certificate(pem: &str) -> Result<CertificateDer<'static>, IdentityError> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| IdentityError::Unreadable)
 }
 
-/// The time that a provider tells; 1970 when it does not know, when no certificate is valid.
+/// Returns the provider's time. If that is unknown, returns 1970, at which no certificate is valid.
 pub(super) fn time_now(time: &dyn TimeProvider) -> Timestamp {
     let since_1970 =
         time.current_time().map_or(Duration::ZERO, |time| Duration::from_secs(time.as_secs()));
     Timestamp { seconds: i64::try_from(since_1970.as_secs()).unwrap_or(i64::MAX), nanos: 0 }
 }
 
-/// Says who, and never the key.
+/// Prints the identity, and omits the key.
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Credentials").field(&self.0.identity).finish()
     }
 }
 
-/// Named here rather than taken from the process-wide default, which any dependency could have set.
-/// AES-128 comes first: it is as good as any and the fastest on machines that have the instructions for it.
+/// Returns our own provider instead of the process-wide default, which any dependency could have
+/// set. AES-128 comes first, because it is as good as the others, and the fastest on CPUs with AES
+/// instructions.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![

@@ -10,29 +10,30 @@ use crate::types::ClusterId;
 
 /// Longest label of a DNS name, and so of a member's name, in bytes.
 const LABEL_MAX: usize = 63;
-/// Longest name that a member gets when it joins: there is room for what tells it from others.
+/// The longest name that a member gets when it joins. It leaves space in the label for additions
+/// that make the name unique.
 const NAME_MAX: usize = 48;
 /// Last label of every name in our certificates.
 const SUFFIX: &str = "okapifs";
 
-/// What a process is in a cluster.
+/// A process's role in a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Encode, Decode)]
 pub enum Role {
-    /// Holds the namespace.
+    /// Stores the metadata.
     Monitor,
     /// Stores shards.
     Server,
-    /// Mounts the filesystem or administrates it; never accepts connections.
+    /// Mounts or administers the filesystem; never accepts connections.
     Client,
-    /// Looks after the processes of a node.
+    /// Supervises the processes of a node.
     Agent,
 }
 
-/// Holder of a certificate. Its certificate carries two DNS names:
+/// The holder of a certificate. The certificate carries two DNS names:
 ///
 /// ```text
-///        <role>.<cluster>.okapifs      what the connecting end demands of the accepting one
-/// <name>.<role>.<cluster>.okapifs      what either end reads back as the identity
+///        <role>.<cluster>.okapifs      the server name that the connecting end checks
+/// <name>.<role>.<cluster>.okapifs      the identity that each end reads from its peer
 /// ```
 ///
 /// where `<role>` is `monitor`, `server`, `client` or `agent` and `<cluster>` are 32 hex digits. The certificate of the
@@ -42,17 +43,17 @@ pub struct Identity {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     pub role: Role,
-    /// Its name, unique among those of its role: 1 to 63 letters, digits, `-` and `_`.
+    /// The member's name, unique within its role: 1 to 63 letters, digits, `-` and `_`.
     pub name: String,
 }
 
-/// A certificate or a name that is not of the form of [`Identity`].
+/// The reason why a certificate or a name does not yield a valid [`Identity`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The bytes are no X.509 certificate.
+    /// The bytes are not an X.509 certificate.
     #[error("it is not a readable certificate")]
     Unreadable,
-    /// The certificate is of no OkapiFS cluster.
+    /// The certificate does not belong to an OkapiFS cluster.
     #[error("it does not name a member of an OkapiFS cluster")]
     NotOurs,
     /// The name cannot be a DNS label.
@@ -67,7 +68,7 @@ impl Role {
     /// Every role.
     pub const ALL: [Self; 4] = [Self::Monitor, Self::Server, Self::Client, Self::Agent];
 
-    /// As it stands in certificates.
+    /// Returns the role's name as it appears in certificates.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Monitor => "monitor",
@@ -77,7 +78,7 @@ impl Role {
         }
     }
 
-    /// Reads [`Self::as_str`].
+    /// Parses the output of [`Self::as_str`].
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.as_str() == text)
     }
@@ -87,7 +88,7 @@ impl Role {
         format!("{self}.{}", cluster_dns_name(cluster))
     }
 
-    /// [`Self::dns_name`] in the form in which TLS demands it of the accepting end.
+    /// Returns [`Self::dns_name`] as the TLS server name that the accepting end must match.
     pub fn server_name(self, cluster: ClusterId) -> ServerName<'static> {
         ServerName::try_from(self.dns_name(cluster)).expect("a role's name is a DNS name")
     }
@@ -100,7 +101,7 @@ impl fmt::Display for Role {
 }
 
 impl Identity {
-    /// Reads the identity from a certificate. That the certificate is genuine must have been verified.
+    /// Reads the identity from a certificate, which the caller must already have verified.
     pub fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let names = dns_names(certificate)?;
         let mut members = names.iter().filter_map(|name| Self::parse(name));
@@ -118,8 +119,8 @@ impl Identity {
         Ok(vec![self.dns_name(), self.role.dns_name(self.cluster)])
     }
 
-    /// A name that can stand in certificates, as like as possible to what somebody calls itself: a host name
-    /// without its domain.
+    /// Converts a host name to the closest name that is allowed in a certificate, dropping the
+    /// domain.
     pub fn name_like(text: &str) -> String {
         let host = text.split('.').next().unwrap_or_default();
         let allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
@@ -136,7 +137,7 @@ impl Identity {
         format!("{}.{}", self.name, self.role.dns_name(self.cluster))
     }
 
-    /// Reads what [`Self::dns_name`] wrote; `None` when it is something else.
+    /// Parses the output of [`Self::dns_name`]. Returns `None` for any other name.
     pub fn parse(dns_name: &str) -> Option<Self> {
         let labels: Vec<&str> = dns_name.split('.').collect();
         let [name, role, cluster, SUFFIX] = labels[..] else {
@@ -161,7 +162,7 @@ pub(super) fn cluster_dns_name(cluster: ClusterId) -> String {
     format!("{cluster}.{SUFFIX}")
 }
 
-/// Which cluster the certificate of an authority belongs to.
+/// Returns the cluster that an authority's certificate belongs to.
 pub(super) fn cluster_of_authority(
     certificate: &CertificateDer<'_>,
 ) -> Result<ClusterId, IdentityError> {

@@ -14,8 +14,8 @@ use super::verifier::{FingerprintVerifier, find_authority};
 use super::{IdentityError, identity};
 use crate::types::{ClusterId, Timestamp};
 
-/// What a joiner knows: the fingerprint of the cluster's authority. That is enough to talk to a monitor of
-/// the cluster and to no other.
+/// A joining machine's trust anchor: the fingerprint of the cluster's authority. With it, the
+/// machine accepts that cluster's monitors and no other peer.
 #[derive(Clone)]
 pub struct Invited {
     authority: Fingerprint,
@@ -23,7 +23,7 @@ pub struct Invited {
 }
 
 impl Invited {
-    /// Invited by the cluster with that authority.
+    /// Creates a configuration that trusts the authority with this fingerprint.
     pub fn by(authority: Fingerprint) -> Self {
         let verifier = FingerprintVerifier { authority, provider: provider() };
         let mut client =
@@ -34,23 +34,24 @@ impl Invited {
                 .with_custom_certificate_verifier(Arc::new(verifier))
                 .with_no_client_auth();
         client.resumption = Resumption::disabled();
-        // The name below is nobody's.
+        // The server name is only a placeholder, so it is not sent.
         client.enable_sni = false;
         Self { authority, client: Arc::new(client) }
     }
 
-    /// For connecting to a monitor; demand [`Self::server_name`].
+    /// Returns the TLS configuration for connecting to a monitor. Use it with
+    /// [`Self::server_name`].
     pub fn client_config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.client)
     }
 
-    /// A name that TLS wants to be given and nobody looks at: the monitor's real one depends on the cluster,
-    /// which is known by the fingerprint.
+    /// Returns a placeholder name, which TLS requires but the verifier ignores. The monitor's real
+    /// name depends on the cluster, which the verifier identifies by the fingerprint.
     pub fn server_name(&self) -> ServerName<'static> {
         ServerName::try_from("monitor.okapifs").expect("it is a DNS name")
     }
 
-    /// Which cluster the other end belongs to, after the handshake has verified it.
+    /// Returns the peer's cluster, from the certificates that the handshake has verified.
     pub fn cluster(
         &self,
         certificates: Option<&[CertificateDer<'_>]>,

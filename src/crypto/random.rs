@@ -10,11 +10,11 @@ pub(crate) fn secret() -> Secret {
     secret
 }
 
-/// Fills `bytes` with random ones.
+/// Fills `bytes` with random data.
 ///
 /// # Panics
 ///
-/// When the system has none to give: nothing secure can be done then.
+/// If the system's generator fails, because nothing secure can be done without it.
 pub(crate) fn fill(bytes: &mut [u8]) {
     SystemRandom::new().fill(bytes).expect("the system gives random numbers");
 }

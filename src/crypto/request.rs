@@ -12,7 +12,7 @@ use rustls::server::ParsedCertificate;
 use super::authority::{AuthorityError, failed};
 use crate::types::KeyHash;
 
-/// A new private key that waits for its certificate.
+/// A new private key that has no certificate yet.
 pub(crate) struct NewKey {
     key: KeyPair,
 }
@@ -23,12 +23,12 @@ pub(crate) struct Request {
 }
 
 impl NewKey {
-    /// Makes a key.
+    /// Generates a random key.
     pub(crate) fn generate() -> Result<Self, AuthorityError> {
         KeyPair::generate().map(|key| Self { key }).map_err(failed)
     }
 
-    /// The key in PEM: for its owner's eyes only.
+    /// Returns the private key in PEM. Only its owner may see it.
     pub(crate) fn key_pem(&self) -> String {
         self.key.serialize_pem()
     }
@@ -52,12 +52,12 @@ impl Request {
     }
 }
 
-/// The request of somebody who has that private key.
+/// Returns a certificate request for an existing private key, in DER.
 pub(super) fn request_of(key: &PrivateKeyDer<'_>) -> Result<Vec<u8>, AuthorityError> {
     request(&KeyPair::try_from(key).map_err(failed)?)
 }
 
-/// The key in a certificate; `None` when it is no certificate.
+/// Returns the hash of a certificate's public key, or `None` if the certificate cannot be parsed.
 pub(super) fn key_of_certificate(certificate: &CertificateDer<'_>) -> Option<KeyHash> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     Some(hash(parsed.subject_public_key_info().as_ref()))

@@ -43,7 +43,7 @@ pub enum SealError {
 }
 
 impl SealKey {
-    /// A new key.
+    /// Generates a random key.
     pub(crate) fn generate() -> Self {
         let mut key = [0; KEY_BYTES];
         random::fill(&mut key);
@@ -55,7 +55,7 @@ impl SealKey {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Reads [`Self::to_hex`], white space around it allowed.
+    /// Parses the output of [`Self::to_hex`], ignoring surrounding whitespace.
     pub(crate) fn from_hex(text: &str) -> Result<Self, SealError> {
         let digits = text.trim().as_bytes();
         if digits.len() != 2 * KEY_BYTES {
@@ -105,7 +105,7 @@ impl SealKey {
     }
 }
 
-/// Never the key.
+/// Omits the key.
 impl fmt::Debug for SealKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SealKey")

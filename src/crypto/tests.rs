@@ -130,7 +130,8 @@ fn a_request_for_another_key_than_it_was_made_for_is_refused() {
     for at in 0..der.len() {
         let mut tampered = der.clone();
         tampered[at] ^= 1;
-        // How the signature is wrapped is not signed. What it is about is.
+        // The signature's wrapping is not signed, so a tampered request may still verify. Its key
+        // is signed, and must be unchanged.
         let other = Request::from_der(&tampered).ok().filter(|read| read.key_hash() != key);
         assert!(other.is_none(), "byte {at}");
     }

@@ -24,29 +24,29 @@ use ring::hmac;
 use super::{Identity, random};
 use crate::types::{Operation, SignedTicket, Ticket, TicketKey};
 
-/// So that no other use of a key could ever give the same code.
+/// A domain separator, so that no other use of the key can produce the same MAC.
 const MARK: &[u8] = b"okapifs ticket 1\n";
 
 impl TicketKey {
-    /// A new key.
+    /// Generates a random key.
     ///
     /// # Panics
     ///
-    /// When the system gives no random numbers.
+    /// If the system's random number generator fails.
     pub fn generate() -> Self {
         let mut key = [0; 32];
         random::fill(&mut key);
         Self(key)
     }
 
-    /// Makes a ticket that is good for that holder.
+    /// Signs a ticket, making it valid for `holder` only.
     pub fn sign(&self, ticket: Ticket, holder: &Identity) -> SignedTicket {
         let mac = hmac::sign(&self.prepared(), &said(&ticket, holder));
         let mac = mac.as_ref().try_into().expect("HMAC-SHA256 has 32 bytes");
         SignedTicket { ticket, mac }
     }
 
-    /// Whether who has this key made that ticket for that holder.
+    /// Returns true if the ticket was signed with this key for `holder`.
     pub fn has_signed(&self, signed: &SignedTicket, holder: &Identity) -> bool {
         hmac::verify(&self.prepared(), &said(&signed.ticket, holder), &signed.mac).is_ok()
     }
@@ -56,7 +56,8 @@ impl TicketKey {
     }
 }
 
-/// What the code is over. Only its last part varies in length: no two tickets give the same bytes.
+/// Returns the bytes that the MAC covers. Only the last part varies in length, so different tickets
+/// never give the same bytes.
 fn said(ticket: &Ticket, holder: &Identity) -> Vec<u8> {
     let Ticket { server, session, operation, from, to, expires } = ticket;
     let operation = match operation {

@@ -22,39 +22,39 @@ use rustls::pki_types::CertificateDer;
 use super::random;
 use crate::types::{Timestamp, TokenHash, TokenRole};
 
-/// What every token begins with; the digit is the version.
+/// The prefix of every token. The digit is the format version.
 const MARK: &str = "okapi1";
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 const FINGERPRINT_BYTES: usize = 16;
 const SECRET_BYTES: usize = 16;
 const CHECK_BYTES: usize = 4;
 const BODY_BYTES: usize = 1 + 8 + FINGERPRINT_BYTES + SECRET_BYTES;
-/// Letters that follow the mark.
+/// The number of characters after `MARK`.
 const LETTERS: usize = ((BODY_BYTES + CHECK_BYTES) * 8).div_ceil(5);
 
 /// First half of the SHA-256 of an authority's certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fingerprint([u8; FINGERPRINT_BYTES]);
 
-/// An invitation.
+/// An invitation to join a cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Token {
-    /// What its redeemer becomes.
+    /// The role of the machine that joins with this token.
     pub role: TokenRole,
-    /// Until when it may be redeemed.
+    /// The token cannot be redeemed after this time.
     pub expires: Timestamp,
-    /// Of the authority of the cluster that it is for.
+    /// The fingerprint of the cluster's authority.
     pub authority: Fingerprint,
     secret: [u8; SECRET_BYTES],
 }
 
-/// Why a word is no token.
+/// The reason why a text cannot be parsed as a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum TokenError {
-    /// It does not begin like one.
+    /// The text lacks a token's prefix.
     #[error("that is not a token: one begins with okapi1, and `okapifs token new` makes it")]
     NoToken,
-    /// The token is of a later version.
+    /// The token was created by a later version.
     #[error("the token was made by a later version of okapifs: update this one")]
     OtherVersion,
     /// A part is missing or wrong.
@@ -71,29 +71,29 @@ impl Fingerprint {
 }
 
 impl Token {
-    /// A new token.
+    /// Creates a token with a random secret.
     ///
     /// # Panics
     ///
-    /// When the system gives no random numbers.
+    /// If the system's random number generator fails.
     pub(crate) fn new(role: TokenRole, expires: Timestamp, authority: Fingerprint) -> Self {
         let mut secret = [0; SECRET_BYTES];
         random::fill(&mut secret);
         Self { role, expires, authority, secret }
     }
 
-    /// What the cluster keeps of it.
+    /// Returns the hash that the cluster stores instead of the secret.
     pub(crate) fn hash(&self) -> TokenHash {
         TokenHash::of_secret(&self.secret)
     }
 
-    /// What is shown to the monitors to redeem it.
+    /// Returns the secret that a joining machine presents to the monitors.
     pub(crate) fn secret(&self) -> Vec<u8> {
         self.secret.to_vec()
     }
 
-    /// Finds a token in pasted text. Line breaks, spaces and quotes may be in it, and other words
-    /// around it.
+    /// Finds a token in pasted text. The token may be broken up by line breaks, spaces and quotes,
+    /// and surrounded by other words.
     pub(crate) fn parse(text: &str) -> Result<Self, TokenError> {
         let text = text.to_ascii_lowercase();
         let words: Vec<&str> = text.split(|c: char| !c.is_ascii_alphanumeric()).collect();
@@ -153,7 +153,7 @@ impl TokenHash {
     }
 }
 
-/// The word itself: show it only to whom it is for.
+/// Prints the whole token, including its secret. Show it only to the intended recipient.
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let role = match self.role {
@@ -169,7 +169,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// Never the secret.
+/// Omits the secret.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Token").field("role", &self.role).field("expires", &self.expires).finish()
@@ -209,7 +209,7 @@ fn from_base32(text: &str) -> Option<Vec<u8>> {
             bytes.push((bits >> count & 0xff) as u8);
         }
     }
-    // What is left over is zero, so that no two words mean the same.
+    // The leftover bits must be zero, so that each value has only one encoding.
     (count < 5 && bits & ((1 << count) - 1) == 0).then_some(bytes)
 }
 

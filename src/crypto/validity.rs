@@ -8,7 +8,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::identity::IdentityError;
 use crate::types::Timestamp;
 
-/// The time in which a certificate is valid.
+/// The period during which a certificate is valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Validity {
     pub from: Timestamp,
@@ -16,7 +16,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Reads it from a certificate.
+    /// Reads a certificate's validity period.
     pub fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
@@ -35,14 +35,14 @@ impl Validity {
         now.seconds >= self.from.seconds && !self.is_over(now)
     }
 
-    /// Whether it is time for a new certificate. That is so after half of its life, which leaves
-    /// the other half for absent monitors to return. It is also so before its life begins, because
-    /// then it was issued under a clock that was ahead.
+    /// Returns true if the certificate should be renewed. Renewal is due halfway through the
+    /// period, which leaves the other half for absent monitors to return. It is also due before the
+    /// period begins, because the issuer's clock must have been ahead.
     pub fn is_due(&self, now: Timestamp) -> bool {
         !self.contains(now) || now.seconds >= self.half()
     }
 
-    /// How long until it [`Self::is_due`].
+    /// Returns the time left until [`Self::is_due`] becomes true.
     pub fn until_due(&self, now: Timestamp) -> Duration {
         if self.is_due(now) {
             return Duration::ZERO;

@@ -35,12 +35,13 @@ use crate::types::{KeyHash, Timestamp};
 pub(crate) enum Peer {
     /// A member of the cluster.
     Member(Identity),
-    /// A member whose certificate has expired or is not valid yet, or nobody yet (`None`).
+    /// A member whose certificate has expired or is not valid yet, or a caller without a
+    /// certificate (`None`).
     Guest(Option<Identity>),
 }
 
 impl Peer {
-    /// Who it is, by the certificates that a handshake has verified.
+    /// Identifies the peer from the certificates that the handshake has verified.
     pub(crate) fn of_certificates(
         certificates: Option<&[CertificateDer<'_>]>,
         now: Timestamp,
@@ -74,8 +75,8 @@ impl Certified {
     }
 }
 
-/// Demands a certificate of our authority, as everybody does; of a monitor's guests it need not be valid
-/// now, or there at all.
+/// Requires a client certificate from this cluster's authority. A monitor also admits guests, whose
+/// certificate may be missing or outside its validity period.
 #[derive(Debug)]
 pub(super) struct MemberVerifier {
     inner: Arc<dyn ClientCertVerifier>,
@@ -83,7 +84,7 @@ pub(super) struct MemberVerifier {
 }
 
 impl MemberVerifier {
-    /// For the accepting end in that role.
+    /// Creates the verifier for a process that accepts connections in this role.
     pub(super) fn new(
         roots: Arc<RootCertStore>,
         provider: Arc<CryptoProvider>,
@@ -112,7 +113,8 @@ impl ClientCertVerifier for MemberVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         match self.inner.verify_client_cert(end_entity, intermediates, now) {
-            // Everything else about it must be right, so it is checked at a time when it is valid.
+            // All other checks must still pass, so verify the certificate again at a time when it
+            // is valid.
             Err(Error::InvalidCertificate(
                 CertificateError::ExpiredContext { not_after: then, .. }
                 | CertificateError::NotValidYetContext { not_before: then, .. },
@@ -146,7 +148,7 @@ impl ClientCertVerifier for MemberVerifier {
     }
 }
 
-/// Demands a monitor of the cluster whose authority has that fingerprint.
+/// Accepts only a monitor of the cluster whose authority has the given fingerprint.
 #[derive(Debug)]
 pub(super) struct FingerprintVerifier {
     pub(super) authority: Fingerprint,
@@ -171,7 +173,7 @@ impl FingerprintVerifier {
     }
 }
 
-/// Of the certificates that were sent, the one with that fingerprint.
+/// Returns the certificate in `sent` that has this fingerprint.
 pub(super) fn find_authority(
     sent: &[CertificateDer<'_>],
     fingerprint: Fingerprint,

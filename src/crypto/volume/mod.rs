@@ -42,7 +42,8 @@ pub(crate) enum KeyFileError {
     Damaged,
 }
 
-/// The labels differ in their first bytes, and what follows them has one length (*format*).
+/// Derives a key for a purpose. Purposes cannot collide, because their labels differ in the first
+/// bytes, and the data after each label has a fixed length (*format*).
 fn derive(from: &Secret, salt: &[u8], purpose: &[&[u8]]) -> Secret {
     let mut key = Secret::default();
     let extracted = Salt::new(HKDF_SHA256, salt).extract(&from.0);
@@ -60,13 +61,14 @@ impl MasterKey {
         derive(&self.0, &[], &[b"names", &volume.0.to_le_bytes()])
     }
 
-    /// Tells this key from others, and nothing else of it.
+    /// Returns a value that identifies this key without revealing anything else about it.
     pub(crate) fn fingerprint(&self) -> u128 {
         let derived = derive(&self.0, &[], &[b"fingerprint"]);
         u128::from_be_bytes(*derived.0.first_chunk().expect("32 bytes"))
     }
 
-    /// Text, so that it can be printed and typed again: a mark, the cluster, the key, its fingerprint.
+    /// Returns the key file: a marker, the cluster, the key and its fingerprint. It is text, so
+    /// that it can be printed and typed in again.
     pub(crate) fn to_file(&self, cluster: ClusterId) -> Zeroizing<String> {
         let before = format!("{FILE_MARK}\n{:032x}", cluster.0);
         let key = Zeroizing::new(HEX.encode(&self.0.0));
@@ -75,8 +77,8 @@ impl MasterKey {
         )
     }
 
-    /// Reads the file, also after it was typed in from paper. The key is the place in the digits
-    /// where 64 of them are followed by their fingerprint, so text around it does no harm.
+    /// Parses a key file, even one that was typed in from paper. It searches for 64 digits that are
+    /// followed by their fingerprint, so surrounding text does no harm.
     pub(crate) fn from_file(text: &str) -> Result<(ClusterId, Self), KeyFileError> {
         let digits = hex_digits(text);
         let number = |digits: &[u8]| u128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();

@@ -46,7 +46,7 @@ impl StripeKey {
 
     /// Decrypts a block whose tag is lost. GCM XORs a key stream, so encrypting again decrypts.
     pub(crate) fn decrypt_unchecked(&self, number: u32, block: &mut [u8]) {
-        // A second tag under one nonce would let others forge more: it goes nowhere.
+        // The tag must be discarded, because a second tag for the same nonce would allow forgeries.
         let _tag = self.apply(number, block);
     }
 

@@ -12,7 +12,7 @@ fn master() -> MasterKey {
     MasterKey(Secret([1; 32]))
 }
 
-/// The values are OpenSSL's, by way of Python's `cryptography`.
+/// The expected values come from OpenSSL, through Python's `cryptography` package.
 #[test]
 fn formats_of_what_is_sealed_are_the_standard_constructions() {
     assert_eq!(format!("{:032x}", master().fingerprint()), "1419f280e4c4a8bbf5c78a469b7ace31");
