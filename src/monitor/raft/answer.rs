@@ -7,7 +7,8 @@ use crate::types::{MonitorId, Position};
 use crate::wire::peers::{Answer, Appended, Ask, Entry};
 
 impl Raft {
-    /// Answers what another member asks. That it is the one that it says, and means this one, has been verified.
+    /// Handles a request from another member. The caller has verified the sender's identity, and
+    /// that the request is addressed to this member.
     pub(crate) async fn answer(&self, from: MonitorId, ask: Ask) -> Answer {
         if let Some(why) = self.inner.leadership.borrow().stopped.clone() {
             return Answer::Unable(why);
@@ -67,7 +68,7 @@ impl Raft {
     }
 }
 
-/// openraft takes entries that follow one another for granted.
+/// Checks that the entries are consecutive, which openraft assumes without checking.
 fn check_gapless(previous: Option<Position>, entries: &[Entry]) -> Result<(), String> {
     let first = previous.map_or(0, |previous| previous.index + 1);
     let gap = (first..).zip(entries).find(|(next, entry)| entry.position.index != *next);

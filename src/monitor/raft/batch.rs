@@ -22,20 +22,21 @@ use crate::monitor::namespace::command::{Action, Command, Outcome};
 use crate::types::Timestamp;
 use crate::wire;
 
-/// Most actions in an entry.
+/// The maximum number of actions in an entry.
 pub(crate) const ACTIONS_MAX: usize = 512;
-/// Most bytes of encoded actions in an entry; a single action may be longer.
+/// The maximum size of an entry's encoded actions, in bytes. A single action may exceed it.
 pub(crate) const BYTES_MAX: usize = 1 << 20;
-/// Longest action that is taken, in bytes: an entry, with what is around the action, has to be encoded too.
+/// The maximum size of one action, in bytes. The entry that wraps it must still be encodable.
 pub(crate) const ACTION_BYTES_MAX: usize = 3 << 20;
-/// Longest wait for company while another entry is on its way.
+/// How long a batch waits for more actions while another entry is in flight.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
-/// Most entries on their way: one that is applied while the next is synced, and one to spare.
+/// The maximum number of entries in flight: one being applied, one being synced, and one spare.
 const IN_FLIGHT_MAX: usize = 3;
 
 type Answer = Result<Outcome, ProposeError>;
 
-/// Packs actions into commands and proposes them. Cheap to clone; ends with its last clone.
+/// Packs actions into commands and proposes them. Cheap to clone; its task ends when the last clone
+/// is dropped.
 #[derive(Clone)]
 pub(crate) struct Batcher {
     queue: mpsc::UnboundedSender<Submitted>,
@@ -44,7 +45,7 @@ pub(crate) struct Batcher {
 struct Submitted {
     term: u64,
     action: Action,
-    /// Its encoded length.
+    /// The action's encoded length.
     bytes: usize,
     answer: oneshot::Sender<Answer>,
 }
@@ -58,8 +59,8 @@ impl Batcher {
         Self { queue }
     }
 
-    /// Submits an action that was made while this monitor led in `term`, now: it is in line even if the future
-    /// is never polled.
+    /// Submits an action that was prepared while this monitor led in `term`. The action is queued
+    /// immediately, even if the future is never polled.
     ///
     /// The future resolves when the action was applied, or superseded, or with an error when this monitor does not lead
     /// or has stopped. (After an error the action may still be applied by another leader: the reply slots of the
@@ -75,7 +76,7 @@ impl Batcher {
             Some(bytes) if bytes <= ACTION_BYTES_MAX => {
                 drop(self.queue.send(Submitted { term, action, bytes, answer }));
             }
-            // The receiver is here still.
+            // This send cannot fail, because this function still holds the receiver.
             _ => drop(answer.send(Err(ProposeError::TooLong))),
         }
         async {
@@ -84,7 +85,7 @@ impl Batcher {
     }
 }
 
-/// The next entry.
+/// The actions collected for the next entry.
 struct Pack {
     term: u64,
     actions: Vec<Action>,
@@ -131,7 +132,8 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
         }
     }
 
-    /// Adds to the pack until it should go. Gives the action that did not fit.
+    /// Adds actions to the pack until it is due to be proposed. Returns the action that did not
+    /// fit, if any.
     async fn gather(&mut self, pack: &mut Pack) -> Option<Submitted> {
         let deadline = Instant::now() + BATCH_DELAY;
         let mut in_flight = self.in_flight.subscribe();
@@ -149,7 +151,7 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
                 return left;
             }
             tokio::select! {
-                // The sender is ours: it cannot be gone.
+                // This cannot fail, because the packer owns the sender.
                 _ = in_flight.changed() => {}
                 submitted = self.waiting.recv(), if !full => match submitted {
                     Some(submitted) => left = pack.add(submitted),
@@ -160,7 +162,7 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
         }
     }
 
-    /// Proposes the pack behind those before it, and lets a task wait for the outcomes.
+    /// Proposes the pack after all earlier packs, and spawns a task that waits for the outcomes.
     async fn send(&mut self, pack: Pack) {
         let command = Command { term: pack.term, time: (self.now)(), actions: pack.actions };
         let in_flight = self.in_flight.clone();
@@ -178,7 +180,7 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
     }
 }
 
-/// Gives everybody their outcome. Who does not wait any more does not get one.
+/// Sends each outcome to its submitter, unless that submitter has stopped waiting.
 fn answer(answers: Vec<oneshot::Sender<Answer>>, outcomes: Result<Vec<Outcome>, ProposeError>) {
     match outcomes {
         Ok(outcomes) => {

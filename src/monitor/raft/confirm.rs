@@ -27,12 +27,12 @@ pub(crate) enum Proof {
     Leading,
 }
 
-/// The queue of those who want to know. Ends with its last clone.
+/// The queue of callers that wait for a confirmation. Its task ends when the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct Confirm(mpsc::UnboundedSender<oneshot::Sender<Answer>>);
 
 impl Confirm {
-    /// Starts asking for `core`. Needs a tokio runtime.
+    /// Starts the task that runs confirmation rounds on `core`. Needs a tokio runtime.
     pub(super) fn start(core: Core, proof: Proof) -> Self {
         let (queue, mut waiting) = mpsc::unbounded_channel::<oneshot::Sender<Answer>>();
         drop(task::spawn(async move {
@@ -41,7 +41,7 @@ impl Confirm {
                 round.extend(std::iter::from_fn(|| waiting.try_recv().ok()));
                 let answer = ask(&core, proof).await;
                 for waiting in round {
-                    // Who has gone does not want to know any more.
+                    // The caller may have stopped waiting.
                     drop(waiting.send(answer.clone()));
                 }
             }
@@ -53,7 +53,7 @@ impl Confirm {
     /// queue's [`Proof`] holds. Returns the term in which it leads.
     pub(super) async fn confirm(&self) -> Answer {
         let (answer, waiting) = oneshot::channel();
-        // When the task is gone, so is the answer.
+        // If the task has ended, `answer` is dropped and the wait below fails.
         drop(self.0.send(answer));
         waiting.await.unwrap_or_else(|_| Err(ProposeError::Stopped("it was shut down".into())))
     }
@@ -63,7 +63,8 @@ async fn ask(core: &Core, proof: Proof) -> Answer {
     match core.get_read_log_id().await {
         Ok((Some(read), _)) if proof == Proof::Leading => Ok(read.leader_id.term),
         Ok((Some(read), _)) => applied(core.metrics(), read).await,
-        // A leader has the first entry of its term.
+        // `None` means that this member does not lead: a leader has at least its term's first
+        // entry.
         Ok((None, _)) | Err(CoreError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
             Err(ProposeError::NotLeader { leader: None })
         }
@@ -72,11 +73,12 @@ async fn ask(core: &Core, proof: Proof) -> Answer {
     }
 }
 
-/// Waits until that entry of a leader, the first of its term or a later one, is applied, for as long as it leads.
+/// Waits until the entry `read` is applied, or the leadership ends. That entry is the first of the
+/// leader's term, or a later one.
 async fn applied(mut metrics: watch::Receiver<Metrics>, read: LogId<u64>) -> Answer {
     let term = read.leader_id.term;
     let is_applied = |now: &Metrics| now.last_applied.is_some_and(|last| last.index >= read.index);
-    // What is told lags behind a little: it may be a candidate still.
+    // The metrics lag slightly, so they may still show a new leader as a candidate.
     let is_over = |now: &Metrics| {
         let leads = matches!(now.state, ServerState::Candidate | ServerState::Leader);
         now.current_term > term || (now.current_term == term && !leads)

@@ -32,18 +32,18 @@ use std::time::Duration;
 use crate::env::random::Random;
 use crate::types::{DiskRoom, Position};
 
-/// How long is long.
+/// The intervals and timeouts of heartbeats and elections.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timing {
     /// How often a leader sends heartbeats.
     pub(super) heartbeat_interval: Duration,
-    /// Who has heard a heartbeat within this time votes for nobody else.
+    /// A member that has received a heartbeat within this time supports no other candidate.
     pub(super) loyal: Duration,
-    /// After a silence between these a follower polls.
+    /// The range of the random election timeout, after which a follower without heartbeats polls.
     pub(super) silence: (Duration, Duration),
-    /// How long the answers of a poll are waited for, and how long a promise holds.
+    /// How long a member waits for the answers to its poll, and how long a promised vote holds.
     pub(super) poll: Duration,
-    /// How long votes are waited for.
+    /// How long a candidate waits for votes.
     pub(super) vote: Duration,
     /// A leader that no majority has answered for this long steps down.
     pub(super) deaf: Duration,
@@ -62,35 +62,36 @@ impl Default for Timing {
     }
 }
 
-/// What Raft says at the moment.
+/// The current Raft state, as far as elections depend on it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct View {
     /// Whether this member leads.
     pub(super) leads: bool,
-    /// The sets of voters, of each of which a majority is needed; two while the group changes.
+    /// The sets of voters: two during a membership change. A quorum needs a majority of each.
     pub(super) voters: Vec<BTreeSet<u64>>,
-    /// What room this member's disk has. Where it is full, a leader stays one: that it leads no more is written down.
+    /// The free space on this member's disk. A leader with a full disk remains the leader, because
+    /// stepping down requires a write.
     pub(super) room: DiskRoom,
-    /// Of the others, those that answer this leader and have room.
+    /// The other members that answer this leader and have enough free space.
     pub(super) roomy: BTreeSet<u64>,
 }
 
 impl View {
-    /// Whether these are a majority of every set of voters.
+    /// Returns true if `members` includes a majority of every set of voters.
     pub(super) fn is_majority(&self, members: &BTreeSet<u64>) -> bool {
         !self.voters.is_empty()
             && self.voters.iter().all(|set| 2 * set.intersection(members).count() > set.len())
     }
 }
 
-/// What is to be done.
+/// An action that the caller must carry out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Decision {
     /// Ask the other voters whether they would vote for this member.
     Poll,
     /// Raise the term and ask for votes.
     Stand,
-    /// Lead no more.
+    /// Give up the leadership.
     StepDown,
 }
 
@@ -103,13 +104,13 @@ pub(super) enum Decision {
 /// ```
 #[derive(Debug)]
 enum State {
-    /// Hears a leader, or gives the others their turn.
+    /// The member follows a leader, or lets other members stand first.
     Waiting { until: Duration },
-    /// Has asked who would vote for it.
+    /// The member has asked the others whether they would vote for it.
     Polling { yes: BTreeSet<u64>, until: Duration },
-    /// Has asked for votes.
+    /// The member is a candidate, and has requested votes.
     Standing { until: Duration },
-    /// Leads: when it last heard each of the others.
+    /// The member leads, and records when it last heard from each other member.
     Leading { heard: BTreeMap<u64, Duration> },
 }
 
@@ -121,14 +122,14 @@ pub(super) struct Elections {
     state: State,
     last_step: Duration,
     last_heartbeat: Option<Duration>,
-    /// Who was told that it would get this member's vote, and until when that holds.
+    /// The candidate to which this member has promised its vote, and when the promise expires.
     promised: Option<(u64, Duration)>,
-    /// Who was promised it since somebody last led.
+    /// The candidates that have received such a promise since there last was a leader.
     had_turn: BTreeSet<u64>,
 }
 
 impl Elections {
-    /// The timer of member `me`, at the time `now`.
+    /// Creates the timer of member `me`, starting at `now`.
     pub(super) fn new(me: u64, timing: Timing, random: Box<dyn Random>, now: Duration) -> Self {
         let state = State::Waiting { until: now };
         let mut elections = Self {
@@ -145,7 +146,7 @@ impl Elections {
         elections
     }
 
-    /// To be called often: what is to be done now?
+    /// Returns the action that is due now, if any. Must be called frequently.
     pub(super) fn step(&mut self, now: Duration, view: &View) -> Option<Decision> {
         self.excuse_pause(now);
         match (&self.state, view.leads) {
@@ -157,7 +158,7 @@ impl Elections {
             }
         }
         if let State::Leading { heard } = &mut self.state {
-            // Who has just become a voter has its time, too.
+            // A new voter also gets the full timeout to answer.
             for voter in view.voters.iter().flatten() {
                 heard.entry(*voter).or_insert(now);
             }
@@ -172,7 +173,7 @@ impl Elections {
         self.seek(now, view)
     }
 
-    /// A leader of this term, or of a newer one, has shown itself.
+    /// Records a heartbeat from a leader of this term or a newer one.
     pub(super) fn on_heartbeat(&mut self, now: Duration) {
         self.last_heartbeat = Some(now);
         self.had_turn.clear();
@@ -202,7 +203,8 @@ impl Elections {
         }
     }
 
-    /// Whether this member would vote for `from`, whose log ends with `theirs`; its own ends with `mine`.
+    /// Returns true if this member would vote for `from`. `theirs` is the last entry of the
+    /// candidate's log, and `mine` the last entry of this member's log.
     pub(super) fn would_vote(
         &mut self,
         now: Duration,
@@ -217,7 +219,7 @@ impl Elections {
             State::Polling { .. } | State::Standing { .. } => true,
             State::Waiting { .. } => false,
         };
-        // Of two that poll each other at the same time one has to give way.
+        // If two members poll each other at the same time, one must give way.
         let gives_way = !stands || (theirs, from) > (mine, self.me);
         if is_loyal || is_promised || theirs < mine || !gives_way {
             return false;
@@ -230,7 +232,7 @@ impl Elections {
         true
     }
 
-    /// Moves everything that is judged by time behind a pause of this process.
+    /// Postpones all deadlines if this process was paused since the last step.
     fn excuse_pause(&mut self, now: Duration) {
         let pause = now.saturating_sub(self.last_step);
         self.last_step = now;
@@ -244,7 +246,7 @@ impl Elections {
         }
     }
 
-    /// Follows no leader: is it time to become one?
+    /// Decides whether a voter that does not lead should poll or stand for election.
     fn seek(&mut self, now: Duration, view: &View) -> Option<Decision> {
         let alone = view.is_majority(&BTreeSet::from([self.me]));
         let turn =
@@ -276,7 +278,8 @@ impl Elections {
         let answering = heard.iter().filter(|(_, at)| now < **at + self.timing.deaf);
         let mut members: BTreeSet<u64> = answering.map(|(id, _)| *id).collect();
         members.insert(self.me);
-        // A leader that was voted out leads until that is committed; it counts only the others.
+        // A leader that is being removed from the voters leads until that change is committed. Only
+        // the other members count towards its majority.
         !view.is_majority(&members)
     }
 
@@ -291,7 +294,7 @@ impl Elections {
         self.state = State::Waiting { until };
     }
 
-    /// After a try that failed: long enough for another member to get its turn.
+    /// Backs off after a failed attempt, for long enough that another member can try.
     fn wait_a_little(&mut self, now: Duration) {
         let until = now + self.between(Duration::ZERO, self.timing.poll * 2);
         self.state = State::Waiting { until };
@@ -449,8 +452,9 @@ mod tests {
         assert_eq!(leader.step(ms(60_000), &leading), None);
     }
 
-    /// After how many milliseconds member 1 or 2 stands, when their leader, 3, fell silent at 0 and messages take
-    /// 20 ms. With `is_deaf` it lives on and polls, and no answer reaches it.
+    /// Returns the time in milliseconds at which member 1 or 2 stands, if their leader, member 3,
+    /// falls silent at time 0 and messages take 20 ms. With `is_deaf`, member 3 keeps running and
+    /// polling, but receives no answers.
     fn first_to_stand(seed: u64, is_deaf: bool) -> Option<u64> {
         let view = view(false, &[1, 2, 3]);
         let mut members: Vec<_> = (1..=2 + u64::from(is_deaf))

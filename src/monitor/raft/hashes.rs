@@ -25,7 +25,7 @@ const HASHES_KEPT: usize = 1 << 14;
 /// How long one comparison is open.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The hash after a batch, given the one before it.
+/// Returns the state hash after `batch`, given the hash before it.
 pub(super) fn chain(before: u64, batch: &Batch) -> u64 {
     let mut hash = Xxh3::with_seed(before);
     let mut field = |bytes: &[u8]| {
@@ -36,7 +36,7 @@ pub(super) fn chain(before: u64, batch: &Batch) -> u64 {
         field(key);
         match value {
             Some(value) => field(value),
-            // No value is so long.
+            // A removal is hashed as a fixed marker.
             None => field(&[0xff; 3]),
         }
     }
@@ -48,7 +48,8 @@ pub(super) fn chain(before: u64, batch: &Batch) -> u64 {
 pub(super) struct Hashes(Mutex<VecDeque<StateHash>>);
 
 impl Hashes {
-    /// Notes one. It follows the last, or the state was replaced as a whole.
+    /// Records an entry's hash. A gap in the indexes means that the whole state was replaced, so
+    /// the older hashes are dropped.
     pub(super) fn push(&self, at: StateHash) {
         let mut kept = self.0.lock();
         if kept.back().is_some_and(|last| last.index + 1 != at.index) {
@@ -60,14 +61,14 @@ impl Hashes {
         kept.push_back(at);
     }
 
-    /// The hash at an entry, if it is applied and not long ago.
+    /// Returns the hash at `index`, if that entry was applied recently.
     pub(super) fn at(&self, index: u64) -> Option<StateHash> {
         let kept = self.0.lock();
         let first = kept.front()?.index;
         kept.get(usize::try_from(index.checked_sub(first)?).ok()?).copied()
     }
 
-    /// The last one.
+    /// Returns the hash at the last applied entry.
     pub(super) fn last(&self) -> Option<StateHash> {
         self.0.lock().back().copied()
     }
@@ -88,7 +89,8 @@ struct Open {
 }
 
 impl Comparison {
-    /// Which entry to ask for. A new one, `mine`, when the last comparison has had its time.
+    /// Returns the index at which members should report their hash. Starts a new comparison at
+    /// `mine` once the previous one has expired.
     pub(super) fn question(
         &mut self,
         now: Duration,
@@ -102,7 +104,7 @@ impl Comparison {
         self.open.as_ref().map(|open| open.index)
     }
 
-    /// What a member has there.
+    /// Records the hash that a member has reported.
     pub(super) fn answered(&mut self, from: u64, theirs: StateHash, view: &View) {
         let Some(open) = self.open.as_mut().filter(|open| open.index == theirs.index) else {
             return;
@@ -115,13 +117,13 @@ impl Comparison {
         }
     }
 
-    /// What most members have, at the entry that was compared last.
+    /// Returns the most recent hash on which a majority agreed.
     pub(super) fn majority_hash(&self) -> Option<StateHash> {
         self.majority_hash
     }
 }
 
-/// What a member says that stops because its state is not that of the others.
+/// Returns the error message of a member that stops because its state has diverged.
 pub(super) fn differs(index: u64) -> String {
     format!(
         "its state at entry {index} differs from the majority's: this monitor's disk or memory is damaged, or it runs a different okapifs. Remove it from the group, and add it again with an empty directory"

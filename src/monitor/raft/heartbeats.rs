@@ -26,25 +26,25 @@ use crate::env::task::{self, JoinSet};
 use crate::types::{DiskRoom, MonitorId, Position};
 use crate::wire::peers::{Answer, Ask, Heartbeat, NOBODY, StateHash, Vote};
 
-/// A Raft that has not got through its work for this long is taken for hung.
+/// A Raft core that has not responded for this long is considered hung.
 const CORE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often that is looked at.
+/// How often the core is probed.
 const CORE_INTERVAL: Duration = Duration::from_millis(250);
-/// How often is looked how much room the disk has.
+/// How often the disk's free space is measured.
 const ROOM_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What a leader last heard of another member.
+/// The leader's latest information about another member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Heard {
-    /// The last entry that it has applied.
+    /// The last entry that the member has applied.
     pub applied: u64,
-    /// Since when it has not answered.
+    /// How long the member has been silent.
     pub silent: Duration,
-    /// How much room its disk has.
+    /// The free space on the member's disk.
     pub room: DiskRoom,
 }
 
-/// What a member said with its answer to a heartbeat.
+/// A member's reply to a heartbeat.
 struct Reply {
     /// When the heartbeat was sent.
     sent: Duration,
@@ -52,7 +52,7 @@ struct Reply {
     room: DiskRoom,
 }
 
-/// The heartbeats; shared by those who hear other members' messages.
+/// The state of heartbeats and elections, shared with the handlers of incoming messages.
 pub(super) struct Heartbeats {
     me: u64,
     core: Core,
@@ -66,9 +66,9 @@ pub(super) struct Heartbeats {
     gauge: Arc<Gauge>,
     /// The last answer of each member.
     heard: Mutex<BTreeMap<u64, Reply>>,
-    /// When the core last got through its work.
+    /// When the core last responded to a probe.
     core_seen: Mutex<Duration>,
-    /// Rings when there may be something to decide.
+    /// Notified when an election decision may be due.
     wake: Notify,
     fault: watch::Sender<Option<String>>,
 }
@@ -142,7 +142,7 @@ impl Heartbeats {
         }
     }
 
-    /// What was last heard of the others, if this member leads.
+    /// Returns the latest information about the other members, if this member leads.
     pub(super) fn heard(&self) -> BTreeMap<MonitorId, Heard> {
         let now = self.now();
         let heard = self.heard.lock();
@@ -153,12 +153,12 @@ impl Heartbeats {
         heard.collect()
     }
 
-    /// How much room this member's disk has.
+    /// Returns the last measurement of the free space on this member's disk.
     pub(super) fn room(&self) -> DiskRoom {
         self.gauge.seen()
     }
 
-    /// A leader has shown itself.
+    /// Handles a leader's heartbeat, and returns the reply.
     pub(super) fn on_heartbeat(&self, heartbeat: &Heartbeat) -> Answer {
         let (term, applied) = {
             let metrics = self.core.metrics();
@@ -179,13 +179,13 @@ impl Heartbeats {
         self.elections.lock().misses_leader(self.now())
     }
 
-    /// Whether this member would vote for that one.
+    /// Returns true if this member would vote for `from`, whose log ends at `last`.
     pub(super) fn would_vote(&self, from: u64, last: Option<Position>) -> bool {
         let mine = self.log.last();
         self.elections.lock().would_vote(self.now(), from, last, mine)
     }
 
-    /// Why this member must not go on, if so.
+    /// Returns a receiver for the reason why this member must stop, if there is one.
     pub(super) fn fault(&self) -> watch::Receiver<Option<String>> {
         self.fault.subscribe()
     }
@@ -217,12 +217,12 @@ impl Heartbeats {
         }
     }
 
-    /// Leads no more: agrees to the next term, in which it has voted for nobody yet.
+    /// Gives up the leadership by entering the next term without voting for any candidate.
     async fn step_down(&self) {
         let term = self.core.metrics().borrow().current_term + 1;
         let vote = types::openraft_vote(Vote { term, leader: NOBODY, committed: false });
         let last = self.log.last().map(types::log_id);
-        // Refused when it is out of date, and then it leads no more anyway.
+        // The vote is refused if its term is stale, but then this member no longer leads anyway.
         if let Err(error) = self.core.vote(VoteRequest::new(vote, last)).await {
             log::warn!("leadership could not be given up: {error}");
         }
@@ -243,7 +243,7 @@ impl Heartbeats {
         }
     }
 
-    /// Shows every member that this one leads.
+    /// Sends a heartbeat to every other member, unless the Raft core is hung.
     fn send_heartbeats(self: &Arc<Self>, term: u64, view: &View) {
         let sent = self.now();
         if sent > *self.core_seen.lock() + CORE_TIMEOUT {
@@ -282,7 +282,7 @@ impl Heartbeats {
         hash: Option<StateHash>,
     ) {
         if theirs > term {
-            // Somebody has been elected, or tried to be, in a newer term.
+            // Another member has started or won an election in a newer term.
             if view.leads && self.core.metrics().borrow().current_term == term {
                 self.step_down().await;
             }
@@ -295,7 +295,7 @@ impl Heartbeats {
         }
     }
 
-    /// Stops this member when most have another state.
+    /// Stops this member if its state hash differs from the majority's.
     fn obey(&self, majority_hash: StateHash) {
         let differs = self.hashes.at(majority_hash.index).is_some_and(|mine| mine != majority_hash);
         if differs && self.fault.borrow().is_none() {
@@ -319,11 +319,11 @@ impl Heartbeats {
             nodes.find(|(id, _)| **id == to).map(|(_, peer)| peer.address.clone())
         };
         let asked = self.transport.ask(MonitorId(to), &hint.unwrap_or_default(), ask, timeout);
-        // Who does not answer is silent, and that is what counts.
+        // The cause of an error does not matter: the member simply counts as silent.
         asked.await.ok()
     }
 
-    /// What elections go by.
+    /// Collects the inputs for election decisions.
     fn view(&self, metrics: &Metrics) -> View {
         let voters = metrics.membership_config.membership().get_joint_config().clone();
         let (now, heard) = (self.now(), self.heard.lock());
@@ -333,7 +333,8 @@ impl Heartbeats {
         View {
             leads: metrics.state.is_leader(),
             voters,
-            // Just now where there is little: a disk that is filled by others is full in no time.
+            // A leader that is low on space measures it now, because other programs can fill the
+            // disk very quickly.
             room: if metrics.state.is_leader() { self.gauge.glance() } else { self.room() },
             roomy: has_room.map(|(id, _)| *id).collect(),
         }
@@ -346,17 +347,17 @@ impl Heartbeats {
         metrics.membership_config.nodes().map(|(id, _)| *id).collect()
     }
 
-    /// Each once, without this member.
+    /// Returns `members` without duplicates and without this member.
     fn others<'a>(&self, members: impl Iterator<Item = &'a u64>) -> BTreeSet<u64> {
         members.copied().filter(|id| *id != self.me).collect()
     }
 }
 
-/// Looks at the disk for ever, on a thread that may wait for it.
+/// Measures the free space periodically, on a blocking thread. Never returns.
 async fn watch_room(gauge: Arc<Gauge>) {
     loop {
         let looking = Arc::clone(&gauge);
-        // The next look will do as well.
+        // If this measurement fails, the next one replaces it.
         drop(task::blocking(move || looking.look()).await);
         tokio::time::sleep(ROOM_INTERVAL).await;
     }

@@ -15,19 +15,20 @@ use super::snapshot::Transfers;
 use super::types::TypeConfig;
 use crate::env::knob;
 
-/// Persist when the log has grown by this many bytes ...
+/// The state is persisted when the log has grown by this many bytes.
 const PERSIST_BYTES: u64 = 32 << 20;
-/// ... or by anything at all since so many ticks.
+/// The state is also persisted after this many ticks, if the log has grown at all.
 const PERSIST_TICKS: u32 = 60;
-/// Bytes of log that are kept, so that a member that was away for a moment needs no whole state.
+/// How many bytes of log are kept, so that a member needs no snapshot after a short absence.
 const KEEP_BYTES: u64 = 64 << 20;
-/// The same while a whole state is sent to a member: the log behind it must stay until it has it. Not for ever: one
-/// that fails again and again, because its disk is full, say, must not fill the others'.
+/// How many bytes of log are kept during a snapshot transfer, because the receiver will need the
+/// entries after the snapshot. The limit stops a receiver that keeps failing (on a full disk, for
+/// example) from filling the other members' disks.
 const KEEP_BYTES_FOR_TRANSFER: u64 = 1 << 30;
-/// How often to look.
+/// How often the keeper checks the log.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What the keeper knows.
+/// The background task that persists the state and purges the log.
 pub(super) struct Keeper {
     raft: openraft::Raft<TypeConfig>,
     log: Arc<Log>,
@@ -57,7 +58,7 @@ impl Keeper {
         }
     }
 
-    /// With other sizes.
+    /// Overrides the size limits.
     #[cfg(test)]
     pub(super) fn with_bytes(mut self, persist: u64, keep: u64, keep_for_transfer: u64) -> Self {
         self.persist_bytes = persist;
@@ -77,7 +78,7 @@ impl Keeper {
         }
     }
 
-    /// One look.
+    /// Persists the state if that is due, and purges the entries that are no longer needed.
     pub(super) async fn tick(&mut self) -> Result<(), openraft::error::Fatal<u64>> {
         self.ticks += 1;
         let appended = self.log.appended_bytes();

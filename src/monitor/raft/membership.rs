@@ -16,36 +16,36 @@ use super::heartbeats::Heard;
 use super::types::Peer;
 use crate::types::{DiskRoom, MonitorId};
 
-/// How long one change may take before it is looked at again.
+/// How long to wait for a membership change before the caller reassesses it.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A member that lacks at most so many entries of the log has caught up: what one message carries. (In bytes that is
-/// a few at most; and whether it is there at all, and not since when, the plan of the members asks.)
+/// A member has caught up if it lacks at most this many entries, which is one message's worth and
+/// so not much data. (The membership plan checks separately that the member is reachable.)
 const CAUGHT_UP: u64 = super::MESSAGE_ENTRIES;
 
 /// The members, as a leader sees them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Group {
-    /// The sets of voters; two while they change.
+    /// The sets of voters: two during a membership change.
     pub voters: Vec<BTreeSet<MonitorId>>,
-    /// Members that are no voters.
+    /// The non-voting members.
     pub learners: BTreeSet<MonitorId>,
-    /// Members whose log is nearly the leader's.
+    /// The members whose log has nearly caught up with the leader's.
     pub caught_up: BTreeSet<MonitorId>,
-    /// What was last heard of the other members.
+    /// The latest information about the other members, from their heartbeat replies.
     pub heard: BTreeMap<MonitorId, Heard>,
     /// The last entry that this member has applied.
     pub applied: u64,
-    /// How much room this member's disk has.
+    /// The free space on this member's disk.
     pub room: DiskRoom,
 }
 
-/// A change of the members was not made, or not yet: another is under way, or no majority agrees.
+/// A membership change failed or is unfinished: another is in progress, or no majority agrees.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the group of monitors was not changed: {0}")]
 pub(crate) struct ChangeError(String);
 
 impl Raft {
-    /// The members. What is said of other members' progress is empty unless this one leads.
+    /// Returns the members. The other members' progress is known only if this member leads.
     pub(crate) fn group(&self) -> Group {
         let metrics = self.inner.metrics.borrow();
         let membership = metrics.membership_config.membership();
@@ -64,7 +64,7 @@ impl Raft {
         }
     }
 
-    /// Makes a monitor a member without a vote.
+    /// Adds a monitor as a non-voting member.
     pub(crate) async fn add_learner(
         &self,
         id: MonitorId,
@@ -74,16 +74,17 @@ impl Raft {
         self.change(ChangeMembers::AddNodes(BTreeMap::from([(id.0, peer)]))).await
     }
 
-    /// Makes these members the voters; those that are voters now and not among them become learners.
+    /// Makes `voters` the set of voters. All other current voters become learners.
     ///
     /// # Errors
     ///
-    /// [`ChangeError`]; ask again later. The group may be left in between: the same call ends it.
+    /// [`ChangeError`]; try again later. The group may be left in a joint configuration, and
+    /// repeating the call completes the change.
     pub(crate) async fn set_voters(&self, voters: &BTreeSet<MonitorId>) -> Result<(), ChangeError> {
         self.change(ChangeMembers::ReplaceAllVoters(voters.iter().map(|id| id.0).collect())).await
     }
 
-    /// Lets a member go that is no voter.
+    /// Removes a non-voting member.
     pub(crate) async fn remove_learner(&self, id: MonitorId) -> Result<(), ChangeError> {
         self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id.0]))).await
     }

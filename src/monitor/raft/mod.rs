@@ -91,18 +91,19 @@ use crate::types::MonitorId;
 type Core = openraft::Raft<TypeConfig>;
 type Metrics = RaftMetrics<u64, Peer>;
 
-/// How long a follower may take to make entries durable, and a voter to answer a reader's question, in
-/// milliseconds. (openraft takes its heartbeat interval for both.)
+/// How long a follower may take to make entries durable, and a voter to answer a `ReadIndex`
+/// request, in milliseconds. (openraft uses its heartbeat interval as the timeout for both.)
 const ANSWER_MS: u64 = 1000;
-/// How long votes are waited for, and how long openraft has a voter stay with the leader it heard of last, in
-/// milliseconds. The second is less than any silence that leads to an election.
+/// How long a candidate waits for votes, and how long openraft makes a voter reject candidates
+/// after it last heard from a leader, in milliseconds. The second value is shorter than any silence
+/// that triggers an election.
 const VOTE_MS: (u64, u64) = (500, 600);
-/// Most entries in one message to a follower.
+/// The maximum number of entries in one message to a follower.
 const MESSAGE_ENTRIES: u64 = 64;
 
-/// A state machine: what a command does to the state. Deterministic; see `namespace::apply`.
+/// A deterministic state machine, which computes the effect of a command. See `namespace::apply`.
 pub(crate) trait Machine: Send + Sync + 'static {
-    /// The answers to a command and the changes it makes.
+    /// Returns the outcomes of a command and the changes that it makes.
     ///
     /// # Errors
     ///
@@ -119,20 +120,20 @@ where
     }
 }
 
-/// Who a member is and where it keeps its log.
+/// A member's identity and the location of its log.
 #[derive(Clone, Debug)]
 pub(crate) struct RaftConfig {
-    /// Directory of the log; made if need be. One process at a time.
+    /// The log's directory, which is created if necessary. Only one process may use it at a time.
     pub dir: PathBuf,
-    /// This monitor.
+    /// This monitor's ID.
     pub id: MonitorId,
-    /// `host:port` where other monitors reach it.
+    /// The `host:port` at which other monitors reach this one.
     pub address: String,
-    /// Measures its disk.
+    /// Measures the free space on this monitor's disk.
     pub gauge: Arc<Gauge>,
 }
 
-/// Sizes and times that tests change.
+/// Sizes and timeouts that tests override.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tuning {
     log: LogConfig,
@@ -153,10 +154,10 @@ pub(crate) enum RaftError {
     StateTooOld {
         /// The last entry that the store has; 0 when it is empty.
         applied: u64,
-        /// The last entry that is not in the log any more.
+        /// The last entry that was purged from the log.
         purged: u64,
     },
-    /// The store is in use, its log is gone.
+    /// The store has applied entries, but its log is missing.
     #[error(
         "the metadata store is at entry {applied}, but there is no Raft log beside it: it was removed, or the store was copied alone. Restore this monitor's whole directory, or take it from another monitor"
     )]
@@ -164,28 +165,28 @@ pub(crate) enum RaftError {
         /// The last entry that the store has.
         applied: u64,
     },
-    /// Anything else.
+    /// Any other failure.
     #[error("Raft does not run: {0}")]
     Core(String),
 }
 
-/// A command was not proposed, or what became of it is not known.
+/// A command was not proposed, or its outcome is unknown.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum ProposeError {
-    /// Another monitor leads, or none does. A command that was on its way when leadership ended may still
-    /// be applied.
+    /// Another monitor leads, or none does. A command that was in flight when the leadership ended
+    /// may still be applied.
     #[error("this monitor is not the leader")]
     NotLeader {
-        /// Who leads, and where it is reached.
+        /// The current leader and its address, if known.
         leader: Option<(MonitorId, String)>,
     },
-    /// The action is longer than an entry of the log may be.
+    /// The action is too long for a log entry.
     #[error("that is too much for one change: send it in parts")]
     TooLong,
-    /// The cluster's level is too low for it: some monitor could not read it in the log.
+    /// The cluster's level is too low for the command: some monitor might be unable to decode it.
     #[error("this feature needs a newer okapifs: `okapifs status` says which machines to upgrade")]
     TooNew,
-    /// This monitor's Raft has stopped, in order or because its disk failed.
+    /// This monitor's Raft has stopped, because it was shut down or its disk failed.
     #[error("this monitor's Raft has stopped: {0}")]
     Stopped(String),
 }
@@ -217,12 +218,12 @@ struct Inner {
 }
 
 impl Raft {
-    /// Starts a member: reads its log, brings the store up to what is known to be committed, and takes part.
-    /// Needs a tokio runtime.
+    /// Starts a member: reads its log, applies the entries known to be committed, and begins to
+    /// take part in the group. Needs a tokio runtime.
     ///
     /// # Errors
     ///
-    /// When log or store cannot be read or do not fit together.
+    /// When the log or the store cannot be read, or they do not match.
     pub(crate) async fn start(
         config: RaftConfig,
         store: Arc<dyn Store>,
@@ -295,12 +296,14 @@ impl Raft {
         Ok((Self { inner: Arc::new(inner) }, watch_persisted))
     }
 
-    /// Whether there is a log in `dir`: the memory of a member, without which it must not take part.
+    /// Returns true if `dir` contains a log. A member that has lost its log has forgotten its votes
+    /// and entries, and must not take part in the group.
     pub(crate) fn has_log(dir: &Path) -> bool {
         log::exists(dir)
     }
 
-    /// Makes an empty log in `dir`, durably. A member that has an id has a log from then on, or has lost it.
+    /// Durably creates an empty log in `dir`. From then on, a member that has an ID but no log is
+    /// known to have lost its log.
     ///
     /// # Errors
     ///
@@ -323,7 +326,7 @@ impl Raft {
         }
     }
 
-    /// Proposes a command and waits until it is applied. Gives one outcome an action.
+    /// Proposes a command and waits until it is applied. Returns one outcome per action.
     ///
     /// # Errors
     ///
@@ -332,8 +335,8 @@ impl Raft {
         self.enqueue(command).await?.await
     }
 
-    /// Proposes a command behind all that were enqueued before; what is given back waits until it is applied.
-    /// Many may be on their way.
+    /// Proposes a command after all previously enqueued ones, and returns a future that resolves
+    /// when it is applied. Many commands may be in flight at once.
     async fn enqueue(
         &self,
         command: &Command,
@@ -350,7 +353,8 @@ impl Raft {
             let answer = tokio::select! {
                 biased;
                 answer = answer => answer,
-                // openraft answers only when the entry is applied or replaced: who is cut off waits for long.
+                // openraft replies only when the entry is applied or replaced, so a partitioned
+                // leader would wait for a long time.
                 leader = deposed(&mut leadership, term) => {
                     return Err(ProposeError::NotLeader { leader });
                 }
@@ -364,7 +368,7 @@ impl Raft {
         })
     }
 
-    /// What not every member can read must not come into the log.
+    /// Keeps a command out of the log unless every member can decode it.
     fn check_level(&self, command: &Command) -> Result<(), ProposeError> {
         let level = query::level(&*self.inner.store);
         let level = level.map_err(|error| ProposeError::Stopped(error.to_string()))?;
@@ -378,7 +382,7 @@ impl Raft {
         self.inner.heartbeats.misses_leader()
     }
 
-    /// Who leads; changes are seen in the receiver.
+    /// Returns a receiver that tracks this member's status, including the current leader.
     pub(crate) fn status(&self) -> watch::Receiver<RaftStatus> {
         self.inner.leadership.clone()
     }
@@ -400,8 +404,8 @@ impl Raft {
         }
     }
 
-    /// The term, if this is a single voter that leads and has applied everything that it found in its log.
-    /// (What it was given since is answered only when it is applied.)
+    /// Returns the term if this member is the only voter, leads, and has applied every entry that
+    /// was in its log at start-up. (Later commands are answered only once they are applied.)
     fn leads_alone(&self) -> Option<u64> {
         let metrics = self.inner.metrics.borrow();
         let mut voters = metrics.membership_config.voter_ids();
@@ -415,12 +419,12 @@ impl Raft {
         leads.then_some(metrics.current_term)
     }
 
-    /// Stops taking part, makes log and store durable, and lets go of both. What was proposed and not
-    /// answered may or may not have happened.
+    /// Stops this member, makes the log and the store durable, and releases both. Unanswered
+    /// proposals may or may not take effect.
     ///
     /// # Errors
     ///
-    /// When the store could not be made durable; the log has everything still.
+    /// When the store could not be made durable. The log still has all the changes.
     pub(crate) async fn shutdown(&self) -> Result<(), RaftError> {
         self.inner.log.stop_waiting();
         if let Err(panic) = self.inner.core.shutdown().await {
@@ -428,7 +432,7 @@ impl Raft {
         }
         let apply = self.inner.apply.lock().take();
         if let Some((ended, thread)) = apply {
-            // Nothing is ever sent: the thread drops its end when it is through.
+            // Nothing is ever sent on this channel: the thread drops the sender when it exits.
             drop(ended.await);
             thread.join();
         }
@@ -442,11 +446,12 @@ impl Raft {
     }
 }
 
-/// Opens the log and checks that it and the store fit together. Gives the last entry that is durably applied.
+/// Opens the log and checks that it matches the store. Also returns the last durably applied entry.
 ///
-/// A member that is given the whole state forgets its log before the state has taken the place of the old one. If it
-/// dies in between, its log is empty, and begins behind the state that it has. It goes on as if it had been given
-/// nothing: what it had in its log the others have without it, or they would not have had to give it the state.
+/// A member that receives a snapshot purges its log before the snapshot has replaced its old state.
+/// If it crashes in between, its log is empty and starts beyond its state. The member then
+/// continues as if it had received no snapshot. Losing the purged entries is safe: the other
+/// members already have their effects, or they would not have needed to send a snapshot.
 async fn open(
     dir: PathBuf,
     log_config: LogConfig,
@@ -487,21 +492,21 @@ fn core_config() -> openraft::Config {
         election_timeout_max: VOTE_MS.1,
         max_payload_entries: MESSAGE_ENTRIES,
         enable_elect: false,
-        // When to persist and what to purge is the keeper's business.
+        // The `Keeper` decides when to persist the state and which entries to purge.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         ..openraft::Config::default()
     }
 }
 
-/// Resolves when this member does not lead any more in that term. Gives who leads instead, if that is known.
+/// Resolves when this member is no longer the leader of `term`. Returns the new leader, if known.
 async fn deposed(
     leadership: &mut watch::Receiver<RaftStatus>,
     term: u64,
 ) -> Option<(MonitorId, String)> {
     let changed = leadership.wait_for(|now| {
         let leads = now.is_leader() && now.term == term;
-        // Why it has stopped is said by the answer.
+        // If Raft has stopped, the proposal's own result reports the reason.
         !leads && now.stopped.is_none()
     });
     let leader = changed.await.ok().map(|now| now.leader.clone());

@@ -21,29 +21,28 @@ use crate::wire::peers::{Answer, Appended, Ask};
 
 type RpcError = RPCError<u64, Peer, RaftError<u64>>;
 
-/// How long replication to a member that could not be reached rests.
+/// How long replication to an unreachable member pauses before it retries.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The ways to all members.
+/// Creates a [`Route`] to each member for openraft.
 pub(super) struct Network {
-    /// The way to them.
     pub(super) transport: Arc<dyn Transport>,
-    /// The states that are sent.
+    /// Tracks outgoing snapshot transfers.
     pub(super) transfers: Arc<Transfers>,
 }
 
-/// The way to one member.
+/// Sends requests to one member.
 #[derive(Clone)]
 pub(super) struct Route {
     transport: Arc<dyn Transport>,
     transfers: Arc<Transfers>,
     to: MonitorId,
-    /// Where the group saw it.
+    /// The member's address according to the Raft membership.
     hint: String,
 }
 
 impl Route {
-    /// See [`Transport::ask`]; a member that says it cannot answer has not answered.
+    /// Like [`Transport::ask`], but treats [`Answer::Unable`] as an error.
     pub(super) async fn ask(&self, ask: Ask, timeout: Duration) -> Result<Answer, Unreached> {
         match self.transport.ask(self.to, &self.hint, ask, timeout).await? {
             Answer::Unable(why) => Err(Unreached(format!("monitor {}: {why}", self.to))),
@@ -51,7 +50,7 @@ impl Route {
         }
     }
 
-    /// The error for an answer that belongs to another question.
+    /// Returns the error for a response that does not match its request.
     pub(super) fn nonsense(&self) -> Unreached {
         Unreached(format!("the response of monitor {} does not match the request", self.to))
     }

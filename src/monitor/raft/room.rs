@@ -22,13 +22,15 @@ use crate::env::disk::DiskSpace;
 use crate::env::system::disk;
 use crate::types::DiskRoom;
 
-/// The part of the reserve that is never written to: what the store may write of what it was given before.
+/// The log leaves the reserve divided by this number unused, so that the store can still write the
+/// changes that it has already accepted.
 const UNTOUCHED_SHARE: u64 = 8;
 
-/// So many bytes besides the reserve last until it is [looked](Gauge::look) again, however fast the disk is written to.
+/// This many free bytes beyond the reserve last until the next [measurement](Gauge::look), however
+/// fast the disk is being filled.
 const PLENTY_BYTES: u64 = 4 << 30;
 
-/// Looks at a disk, and remembers what it saw.
+/// Measures a disk's free space, and caches the result.
 pub(crate) struct Gauge {
     measure: Box<dyn Fn() -> io::Result<DiskSpace> + Send + Sync>,
     seen: AtomicU8,
@@ -36,13 +38,13 @@ pub(crate) struct Gauge {
 }
 
 impl Gauge {
-    /// For the disk of that directory.
+    /// Creates a gauge for the disk that holds `dir`.
     pub(crate) fn of(dir: &Path) -> Self {
         let disk = disk::at(dir);
         Self::new(move || disk.space())
     }
 
-    /// For a disk that is measured so.
+    /// Creates a gauge that calls `measure` to get the disk's space.
     pub(crate) fn new(measure: impl Fn() -> io::Result<DiskSpace> + Send + Sync + 'static) -> Self {
         let gauge = Self {
             measure: Box::new(measure),
@@ -53,8 +55,8 @@ impl Gauge {
         gauge
     }
 
-    /// How much room there is. A disk that does not say has what it had: what is wrong with it, it says to whoever
-    /// writes.
+    /// Measures the free space. If that fails, returns the previous result: the next write will
+    /// report the disk's error.
     pub(crate) fn look(&self) -> DiskRoom {
         if let Ok(room) = (self.measure)() {
             self.seen.store(judge(room) as u8, Ordering::Relaxed);
@@ -64,13 +66,13 @@ impl Gauge {
         self.seen()
     }
 
-    /// How much room there is, for who asks many times a second: looks only where there is not plenty. Somebody else
-    /// has to look a few times a second.
+    /// Like [`Self::look`], but returns the cached result while there is plenty of space, so it can
+    /// be called many times a second. Another task must call `look` a few times a second.
     pub(crate) fn glance(&self) -> DiskRoom {
         if self.is_plenty.load(Ordering::Relaxed) { self.seen() } else { self.look() }
     }
 
-    /// How much room there was when it was looked last.
+    /// Returns the result of the last measurement.
     pub(crate) fn seen(&self) -> DiskRoom {
         let seen = self.seen.load(Ordering::Relaxed);
         let all = [DiskRoom::Enough, DiskRoom::Reserve, DiskRoom::Full];

@@ -46,22 +46,22 @@ const MEMBERS: &[u8] = b"meta/raft/members";
 /// The hash of everything that was ever applied, see `hashes`.
 const HASH: &[u8] = b"meta/raft/hash";
 
-/// First byte of these records.
+/// The format version, which is the first byte of each record above.
 const RECORD_VERSION: u8 = 1;
 
 type AppliedState = (Option<LogId<u64>>, StoredMembership<u64, Peer>);
 type Meta = SnapshotMeta<u64, Peer>;
 
-/// Where a state is in the history.
+/// Returns a state's last applied entry and its membership.
 pub(super) fn applied_state(read: &dyn Read) -> Result<AppliedState, StoreError> {
     let applied = get(read, APPLIED)?.map(types::log_id);
     let members = get(read, MEMBERS)?.map(StoredMembers::stored);
     Ok((applied, members.unwrap_or_default()))
 }
 
-/// The members whose vote counts whatever happens next: those in every set of voters that is committed. A leader
-/// that has begun to change them, or has ended the change in its own log only, may be gone in the next moment, and
-/// then the others go by what was committed.
+/// Returns the members that are in every committed set of voters, so that their vote counts
+/// whatever happens next. A leader may fail just after it has begun a membership change, or
+/// completed the change only in its own log. The other members then use the committed membership.
 ///
 /// # Errors
 ///
@@ -79,12 +79,12 @@ pub(super) fn begin_at(at: Position, members: Membership<u64, Peer>) -> Batch {
     Batch::from([(APPLIED.into(), Some(encoded(&at))), (MEMBERS.into(), Some(encoded(&members)))])
 }
 
-/// Reads one of our records.
+/// Reads one of the `meta/raft/` records.
 fn get<T: Decode<()>>(read: &dyn Read, key: &[u8]) -> Result<Option<T>, StoreError> {
     read.get(key)?.map(|bytes| decoded(key, &bytes)).transpose()
 }
 
-/// What [`encoded`] wrote.
+/// Decodes a record that [`encoded`] wrote.
 fn decoded<T: Decode<()>>(key: &[u8], bytes: &[u8]) -> Result<T, StoreError> {
     let undecodable = |what: String| {
         let key = String::from_utf8_lossy(key);
@@ -98,7 +98,7 @@ fn decoded<T: Decode<()>>(key: &[u8], bytes: &[u8]) -> Result<T, StoreError> {
     }
 }
 
-/// One of our records.
+/// Encodes a `meta/raft/` record, with its version byte.
 fn encoded(record: &impl Encode) -> Slice {
     [&[RECORD_VERSION], wire::encode(record).as_slice()].concat().into()
 }
@@ -109,22 +109,23 @@ fn meta(read: &dyn Read) -> Result<Meta, StoreError> {
     Ok(SnapshotMeta { last_log_id, last_membership, snapshot_id })
 }
 
-/// The state in openraft's hands.
+/// openraft's handle to the store and the apply thread.
 pub(super) struct StateMachine {
     store: Arc<dyn Store>,
     persisted: watch::Sender<Option<LogId<u64>>>,
     jobs: Queue<Job>,
 }
 
-/// What the thread that applies is asked for.
+/// A request to the apply thread.
 enum Job {
     Apply(Vec<Entry>, oneshot::Sender<Result<Vec<Vec<Outcome>>, StorageError>>),
     Install(Box<Meta>, Box<StateImage>, oneshot::Sender<Result<(), StorageError>>),
 }
 
 impl StateMachine {
-    /// Starts the thread. It ends, and drops `ended`, when openraft has dropped the state machine.
-    /// `persisted` is told up to where the state is durable, `hashes` every entry's hash.
+    /// Starts the apply thread, which exits and drops `ended` when openraft drops the state
+    /// machine. `persisted` receives the last entry that is durable in the store, and `hashes`
+    /// receives the state hash after each entry.
     pub(super) fn start(
         store: Arc<dyn Store>,
         machine: Arc<dyn Machine>,
@@ -196,7 +197,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// "Builds a snapshot": makes the state durable, so that the log up to it may go.
+/// openraft's snapshot builder. It only persists the store, so that the log can be purged.
 pub(super) struct Persister {
     store: Arc<dyn Store>,
     persisted: watch::Sender<Option<LogId<u64>>>,
@@ -206,7 +207,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Persister {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
         let store = self.store.clone();
         let persisted = task::blocking(move || {
-            // What is told is read before the persist begins: all of it is covered.
+            // Read the position before persisting, so that the persist is certain to cover it.
             let frozen = store.snapshot();
             let meta = meta(frozen.as_ref())?;
             store.persist()?;
@@ -221,11 +222,11 @@ impl RaftSnapshotBuilder<TypeConfig> for Persister {
     }
 }
 
-/// What the thread owns.
+/// The state of the apply thread.
 struct Applier {
     store: Arc<dyn Store>,
     machine: Arc<dyn Machine>,
-    /// After the last entry.
+    /// The state hash after the last applied entry.
     hash: u64,
     hashes: Arc<Hashes>,
     _ended: oneshot::Sender<()>,
@@ -303,12 +304,12 @@ pub(super) fn effect(
     Ok((outcomes, batch))
 }
 
-/// What comes of a command that was made under another term than it came into the log.
+/// Returns the outcomes of a command that was prepared in one term but logged in another.
 fn superseded(command: &Command) -> Vec<Outcome> {
     vec![Outcome::Superseded; command.actions.len()]
 }
 
-/// The hash of the state as it is; tells the others of this process.
+/// Reads the current state hash from the store, and also records it in `hashes`.
 fn load_hash(read: &dyn Read, hashes: &Hashes) -> Result<u64, StoreError> {
     let hash = get(read, HASH)?.unwrap_or(0);
     if let Some(at) = get::<Position>(read, APPLIED)? {
@@ -317,12 +318,12 @@ fn load_hash(read: &dyn Read, hashes: &Hashes) -> Result<u64, StoreError> {
     Ok(hash)
 }
 
-/// A membership as it is in the state.
+/// Encodes a membership in the store's format.
 pub(super) fn encoded_members(members: &StoredMembership<u64, Peer>) -> Slice {
     encoded(&StoredMembers::of(members))
 }
 
-/// What [`encoded_members`] wrote.
+/// Decodes the output of [`encoded_members`].
 pub(super) fn decoded_members(bytes: &[u8]) -> Result<StoredMembership<u64, Peer>, StoreError> {
     decoded(MEMBERS, bytes).map(StoredMembers::stored)
 }

@@ -11,15 +11,15 @@ use super::{Core, Metrics};
 use crate::env::task;
 use crate::types::{MonitorId, MonitorRole};
 
-/// Who leads, as this monitor sees it.
+/// This monitor's view of the leadership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct RaftStatus {
-    /// What this monitor does.
+    /// This monitor's role in the group.
     pub role: MonitorRole,
-    /// Who leads, and where it is reached; it may be this monitor.
+    /// The leader and its address. The leader may be this monitor.
     pub leader: Option<(MonitorId, String)>,
-    /// The term. A term has one leader, and one process of it: who leads in another term than before may have
-    /// been replaced in between.
+    /// The current term. Only one process of one monitor leads in a term. If the same monitor leads
+    /// in a later term, another may have led in between.
     pub term: u64,
     /// Why Raft has stopped, if it has: the process cannot go on.
     pub stopped: Option<String>,
@@ -49,7 +49,7 @@ impl RaftStatus {
     }
 }
 
-/// Where a member is reached: as the transport knows it, or where it was when it became a member.
+/// Returns a member's address according to the transport, or else the address with which it joined.
 fn address(metrics: &Metrics, transport: &dyn Transport, id: MonitorId) -> String {
     let known = || {
         let mut nodes = metrics.membership_config.nodes();
@@ -58,7 +58,8 @@ fn address(metrics: &Metrics, transport: &dyn Transport, id: MonitorId) -> Strin
     transport.address(id).or_else(known).unwrap_or_default()
 }
 
-/// Follows who leads; openraft's metrics change with every entry, this does not.
+/// Returns a receiver that is notified only when the status changes, unlike openraft's metrics,
+/// which change with every entry.
 pub(super) fn follow(
     core: &Core,
     mut fault: watch::Receiver<Option<String>>,

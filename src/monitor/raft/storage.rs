@@ -13,10 +13,11 @@ use super::log::{Done, Log, LogError, Record};
 use super::types::{self, Entry, StorageError, TypeConfig};
 use crate::env::task;
 
-/// Entries in a message to a follower have no more bytes than this together, unless it is one.
+/// The maximum size of the entries in one message to a follower, in bytes. A single entry may
+/// exceed it.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// The log of a member, by its id, in openraft's hands.
+/// openraft's handle to the log. The second field is this member's ID.
 #[derive(Clone)]
 pub(super) struct LogStorage(pub(super) Arc<Log>, pub(super) u64);
 
@@ -36,9 +37,9 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         records.into_iter().map(types::entry).collect()
     }
 
-    /// What one message to a follower carries. openraft purges nothing that it is sending; but a member that was
-    /// deposed may purge while the last task of its leadership still reads. It gets nothing then, never entries behind
-    /// a gap.
+    /// Returns the entries for one message to a follower. openraft never purges entries that it is
+    /// sending, but a deposed leader may purge while one of its replication tasks is still reading.
+    /// That task then gets no entries, and never entries that follow a gap.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
@@ -104,8 +105,9 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         Ok(saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?)
     }
 
-    /// That this member had won is forgotten: openraft would let it lead on in the term of the process before
-    /// it, whose last commands may still be under way. A term is led by one process; the next has to be elected.
+    /// Returns the saved vote, but hides that this member had won the election. Otherwise openraft
+    /// would resume leading in the term of the previous process, whose last commands may still be
+    /// in flight. Only one process leads in a term, so a new process must be elected again.
     async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, StorageError> {
         let vote = self.0.vote().map(types::openraft_vote);
         let is_mine = |vote: &Vote<u64>| vote.leader_id.voted_for == Some(self.1);
@@ -148,11 +150,11 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 }
 
-/// Asks the log's thread for something and waits until it is durable.
+/// Submits a job to the log's writer thread, and waits until the job is durable.
 async fn durable(ask: impl FnOnce(Done)) -> io::Result<()> {
     let (done, waiting) = oneshot::channel();
     ask(Box::new(|result| {
-        // Nobody waits any more when openraft was shut down meanwhile.
+        // The receiver is gone if openraft has shut down in the meantime.
         drop(done.send(result));
     }));
     waiting.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log is closed")))

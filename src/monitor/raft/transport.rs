@@ -14,13 +14,13 @@ use crate::wire::peers::{Answer, Ask};
 #[error("{0}")]
 pub(crate) struct Unreached(pub String);
 
-/// The way from this member to the others.
+/// Carries this member's requests to the other members.
 pub(crate) trait Transport: Send + Sync + 'static {
-    /// Asks member `to` and waits at most `timeout` for its answer. `hint` is where the group saw it when it
-    /// became a member; the transport may know better.
+    /// Sends a request to the member `to`, and waits at most `timeout` for the answer. `hint` is
+    /// the address with which the member joined; the transport may know a newer one.
     ///
-    /// A member that cannot be reached must not keep questions to others waiting, and questions to the same
-    /// member are under way side by side.
+    /// An unreachable member must not delay requests to other members, and requests to the same
+    /// member run concurrently.
     fn ask(
         &self,
         to: MonitorId,
@@ -29,6 +29,7 @@ pub(crate) trait Transport: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Answer, Unreached>>;
 
-    /// Where that member is reached, `host:port`, if it is known better than by the group.
+    /// Returns the member's `host:port`, if the transport knows a better address than the one in
+    /// the Raft membership.
     fn address(&self, member: MonitorId) -> Option<String>;
 }

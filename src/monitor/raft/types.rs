@@ -28,7 +28,7 @@ use crate::wire::peers::{self, NOBODY, Vote};
 use crate::wire::{self, DecodeError};
 
 openraft::declare_raft_types!(
-    /// OkapiFS in the words of openraft.
+    /// The types with which OkapiFS instantiates openraft.
     pub(super) TypeConfig:
         D = Proposal,
         R = Vec<Outcome>,
@@ -52,7 +52,7 @@ pub(super) struct Peer {
     pub(super) address: String,
 }
 
-/// A command on its way through the log.
+/// An encoded command, as it passes through the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Proposal(Bytes);
 
@@ -62,13 +62,13 @@ impl Proposal {
         Self([&[COMMAND], wire::encode(command).as_slice()].concat().into())
     }
 
-    /// The command.
+    /// Decodes the command.
     pub(super) fn command(&self) -> Result<Command, DecodeError> {
         wire::decode(&self.0[1..])
     }
 }
 
-/// Who is a member, as bytes.
+/// The serializable form of a membership.
 #[derive(Debug, Encode, Decode)]
 pub(super) struct Members {
     /// Sets of voters; two while the group changes.
@@ -78,7 +78,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// Openraft's membership.
+    /// Converts from openraft's membership.
     pub(super) fn of(membership: &Membership<u64, Peer>) -> Self {
         let configs = membership.get_joint_config().iter();
         Self {
@@ -87,7 +87,7 @@ impl Members {
         }
     }
 
-    /// Openraft's membership.
+    /// Converts to openraft's membership.
     pub(super) fn membership(self) -> Membership<u64, Peer> {
         let configs: Vec<BTreeSet<u64>> =
             self.configs.into_iter().map(|set| set.into_iter().collect()).collect();
@@ -97,7 +97,7 @@ impl Members {
     }
 }
 
-/// The membership that the state has, as bytes in the store.
+/// The last applied membership and its log position, in the store's format.
 #[derive(Debug, Encode, Decode)]
 pub(super) struct StoredMembers {
     at: Option<Position>,
@@ -105,19 +105,19 @@ pub(super) struct StoredMembers {
 }
 
 impl StoredMembers {
-    /// Of openraft's membership.
+    /// Converts from openraft's stored membership.
     pub(super) fn of(stored: &StoredMembership<u64, Peer>) -> Self {
         Self { at: stored.log_id().map(position), members: Members::of(stored.membership()) }
     }
 
-    /// Openraft's membership.
+    /// Converts to openraft's stored membership.
     pub(super) fn stored(self) -> StoredMembership<u64, Peer> {
         let at = self.at.map(log_id);
         StoredMembership::new(at, self.members.membership())
     }
 }
 
-/// The record of an entry.
+/// Encodes an openraft entry as a log record.
 pub(super) fn record(entry: Entry) -> Record {
     let body = match entry.payload {
         EntryPayload::Blank => Bytes::from_static(&[BLANK]),
@@ -130,7 +130,7 @@ pub(super) fn record(entry: Entry) -> Record {
     Record { position: position(entry.log_id), body }
 }
 
-/// The entry of a record.
+/// Decodes a log record into an openraft entry.
 pub(super) fn entry(record: Record) -> Result<Entry, StorageError> {
     let payload = match record.body.first() {
         Some(&BLANK) => EntryPayload::Blank,
@@ -147,13 +147,13 @@ pub(super) fn entry(record: Record) -> Result<Entry, StorageError> {
     Ok(Entry { log_id: log_id(record.position), payload })
 }
 
-/// An entry as it is sent.
+/// Converts an entry to its wire format.
 pub(super) fn sent_entry(entry: Entry) -> peers::Entry {
     let Record { position, body } = record(entry);
     peers::Entry { position, body: body.to_vec() }
 }
 
-/// An entry as it was sent.
+/// Converts an entry from its wire format.
 pub(super) fn received_entry(sent: peers::Entry) -> Result<Entry, StorageError> {
     entry(Record { position: sent.position, body: sent.body.into() })
 }
@@ -172,13 +172,13 @@ pub(super) fn log_id(at: Position) -> LogId<u64> {
     LogId::new(CommittedLeaderId::new(at.term, NOBODY), at.index)
 }
 
-/// Openraft's vote as bytes know it.
+/// Converts openraft's vote to our serializable form.
 pub(super) fn vote(vote: &openraft::Vote<u64>) -> Vote {
     let leader = vote.leader_id.voted_for.unwrap_or(NOBODY);
     Vote { term: vote.leader_id.term, leader, committed: vote.committed }
 }
 
-/// A vote as openraft knows it.
+/// Converts our serializable vote to openraft's form.
 pub(super) fn openraft_vote(vote: Vote) -> openraft::Vote<u64> {
     let voted_for = (vote.leader != NOBODY).then_some(vote.leader);
     let leader_id = LeaderId { term: vote.term, voted_for };

@@ -17,11 +17,11 @@ use std::path::Path;
 use super::files::Files;
 use crate::env::disk::is_full;
 
-/// The copy's name until it takes the file's place.
+/// The copy's temporary name, until it replaces the original.
 const NAME: &str = "again";
 
-/// Makes sure that the disk has what a file reads as. With `lays_out` the zeros at its end are written too, if there is
-/// room, and not left out as a hole.
+/// Ensures that a file's content on disk matches the content that reads return. With `lays_out`,
+/// trailing zeros are written too if there is space, instead of becoming a hole.
 pub(super) fn write_again(files: &Files, name: &str, lays_out: bool) -> io::Result<()> {
     let bytes = files.read(name)?;
     let written = without_zeros(&bytes);
@@ -42,7 +42,7 @@ pub(super) fn write_again(files: &Files, name: &str, lays_out: bool) -> io::Resu
     files.forget_pages(name)
 }
 
-/// [`write_again`] for a file of any directory. The zeros at its end take no room.
+/// Like [`write_again`], for a file in any directory. Trailing zeros become a hole.
 pub(in crate::monitor) fn write_file_again(path: &Path) -> io::Result<()> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -50,7 +50,8 @@ pub(in crate::monitor) fn write_file_again(path: &Path) -> io::Result<()> {
     write_again(&Files::open(dir)?, &name.to_string_lossy(), false)
 }
 
-/// All but the zeros at the end: most of a file that is laid out ahead, so they are compared a block at a time.
+/// Strips trailing zeros. They make up most of a preallocated file, so they are compared a block at
+/// a time.
 fn without_zeros(bytes: &[u8]) -> &[u8] {
     const ZEROS: [u8; 4096] = [0; 4096];
     let blocks = bytes.rchunks(ZEROS.len()).take_while(|block| **block == ZEROS[..block.len()]);

@@ -21,7 +21,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct FullDisk {
     gauge: Arc<Gauge>,
-    /// A log that is closing waits for nothing.
+    /// Set when the log is closing, after which jobs no longer wait for space.
     is_closing: Arc<AtomicBool>,
     is_waiting: bool,
 }
@@ -31,7 +31,7 @@ impl FullDisk {
         Self { gauge, is_closing, is_waiting: false }
     }
 
-    /// Fails like a write if only the last of the disk is free.
+    /// Fails with `StorageFull`, as a write would, if the disk is almost completely full.
     pub(super) fn check(&self) -> io::Result<()> {
         let is_full = self.gauge.seen() == DiskRoom::Full && self.gauge.look() == DiskRoom::Full;
         if is_full && self.may_wait() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }

@@ -25,11 +25,11 @@ struct Slot {
     length: usize,
 }
 
-/// Where an entry can be had.
+/// The location of an entry.
 pub(super) enum Place {
-    /// Here it is.
+    /// The entry is cached in memory.
     Memory(Record),
-    /// On disk.
+    /// The entry must be read from a segment file.
     Disk(Span),
 }
 
@@ -39,12 +39,12 @@ impl Segment {
         Self { first, bytes: SEGMENT_HEAD as u64, entries: Vec::new() }
     }
 
-    /// The index of the entry that would follow its last.
+    /// Returns the index that the segment's next entry would have.
     pub(super) fn next(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    /// Notes its next entry.
+    /// Records the location of the segment's next entry.
     pub(super) fn push(&mut self, position: Position, offset: u64, length: usize) {
         assert_eq!(position.index, self.next(), "a segment's entries must be consecutive");
         self.entries.push(Slot { term: position.term, offset, length });
@@ -73,7 +73,7 @@ impl Segment {
         })
     }
 
-    /// Forgets the entries from `first` on; its length is then where the first of them began.
+    /// Drops the entries from `first` on, and shortens the segment to the offset of entry `first`.
     fn truncate(&mut self, first: u64) {
         if let Some(slot) = self.slot(first) {
             self.bytes = slot.offset;
@@ -82,12 +82,12 @@ impl Segment {
     }
 }
 
-/// The whole log at a glance.
+/// The in-memory state of the whole log.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// Oldest first; entries that are not written yet are in none of them.
+    /// The segments, oldest first. They do not include entries that have not been written yet.
     pub(super) segments: VecDeque<Segment>,
-    /// The newest entries, without a gap up to the last.
+    /// The newest entries, consecutive up to the end of the log.
     cache: VecDeque<Record>,
     cache_bytes: usize,
     cache_bytes_max: usize,
@@ -136,7 +136,7 @@ impl Index {
         self.segments.back().map_or(0, Segment::next)
     }
 
-    /// Drops the oldest entries from memory that are in segments, until it is no more than it should be.
+    /// Evicts the oldest entries until the cache is within its limit. Unwritten entries stay.
     pub(super) fn shrink_cache(&mut self) {
         let written = self.written();
         while self.cache_bytes > self.cache_bytes_max
@@ -165,8 +165,9 @@ impl Index {
         }
     }
 
-    /// Forgets the entries up to `upto`; gives the segments that hold no others. The newest stays, unless
-    /// the whole log ends before `upto` (a snapshot took its place).
+    /// Drops the entries up to and including `upto`, and returns the first index of each segment
+    /// that is now obsolete. The newest segment stays, unless the whole log ends before `upto`
+    /// because a snapshot has replaced it.
     pub(super) fn purge(&mut self, upto: Position) -> Vec<u64> {
         self.purged = later(self.purged, Some(upto));
         while let Some(oldest) = self.cache.front()
@@ -212,7 +213,7 @@ impl Index {
         self.cache.get(at).cloned()
     }
 
-    /// Where the entries of a range are, as far as they exist.
+    /// Returns the locations of the existing entries in `range`.
     pub(super) fn places(&self, range: Range<u64>) -> Vec<Place> {
         self.existing(range)
             .filter_map(|index| match self.cached_one(index) {

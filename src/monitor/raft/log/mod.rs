@@ -70,12 +70,12 @@ use spare::Spare;
 pub(super) use vote::Vote;
 use writer::{Job, Writer};
 
-/// Sizes of the log.
+/// The log's size limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogConfig {
-    /// A segment file that has reached this many bytes is followed by the next.
+    /// A new segment is started when the current one reaches this many bytes.
     pub(super) segment_bytes: u64,
-    /// Most bytes of entries kept in memory besides those that are not written yet.
+    /// The maximum size of the cached entries in bytes, not counting unwritten entries.
     pub(super) cache_bytes: usize,
 }
 
@@ -91,7 +91,7 @@ pub(crate) enum LogError {
     /// The disk failed.
     #[error("the Raft log cannot be read or written: {0}")]
     Io(#[from] io::Error),
-    /// Bytes that were acknowledged are not what was written.
+    /// Acknowledged data is corrupt or missing.
     #[error(
         "the Raft log is damaged: {0}. Nothing was changed; restore this monitor from another one or from a backup"
     )]
@@ -103,18 +103,19 @@ pub(super) fn exists(dir: &Path) -> bool {
     Files::on(disk::at(dir)).list().is_ok_and(|names| names.iter().any(|name| name == vote::NAME))
 }
 
-/// Makes an empty log in `dir`, durably.
+/// Durably creates an empty log in `dir`.
 pub(super) fn make(dir: &Path) -> Result<(), LogError> {
     let files = Files::open(dir)?;
     Ok(vote::save(&files, None, None)?)
 }
 
-/// Makes an empty log in `dir` that begins behind `at`, durably, with this vote.
+/// Durably creates an empty log in `dir` that starts after the entry `at` and has this vote.
 pub(super) fn make_behind(dir: &Path, at: Position, vote: Vote) -> Result<(), LogError> {
     Ok(vote::save(&Files::open(dir)?, Some(vote), Some(at))?)
 }
 
-/// Has the log in `dir` begin behind `at`, durably: of what was in it only the vote stays. Nobody may have it open.
+/// Durably resets the log in `dir` so that it starts after the entry `at`. Only the vote is kept.
+/// The log must not be open.
 pub(super) fn begin_behind(dir: &Path, at: Option<Position>) -> Result<(), LogError> {
     let files = Files::open(dir)?;
     let (vote, _) = vote::load(&files)?;
@@ -125,15 +126,15 @@ pub(super) fn begin_behind(dir: &Path, at: Option<Position>) -> Result<(), LogEr
     Ok(vote::save(&files, vote, at)?)
 }
 
-/// What is called when a change of the log is durable, or will never be.
+/// The callback that runs when a change to the log has become durable, or has failed.
 pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The log. All changes happen in the order in which they are asked for.
+/// The Raft log. Changes are made in the order in which they are requested.
 pub(super) struct Log {
     files: Arc<Files>,
     index: Arc<Mutex<Index>>,
     jobs: Queue<Job>,
-    /// Whether it is about to be closed: nobody waits for room any more.
+    /// Set when the log is about to be closed, so that jobs stop waiting for free space.
     is_closing: Arc<AtomicBool>,
     thread: Mutex<Option<Thread>>,
 }
@@ -176,22 +177,22 @@ impl Log {
         self.send(Job::Append { records, done });
     }
 
-    /// Removes the entries from `first` on: another leader has put others in their place.
+    /// Removes the entries from `first` on, because a new leader has replaced them.
     pub(super) fn truncate(&self, first: u64, done: Done) {
         self.send(Job::Truncate { first, done });
     }
 
-    /// Forgets the entries up to and with `upto`. Their space is freed by whole segments.
+    /// Drops the entries up to and including `upto`. Space is freed only in whole segments.
     pub(super) fn purge(&self, upto: Position, done: Done) {
         self.send(Job::Purge { upto, done });
     }
 
-    /// Remembers for whom this member has voted.
+    /// Saves this member's vote.
     pub(super) fn save_vote(&self, vote: Vote, done: Done) {
         self.send(Job::Vote { vote, done });
     }
 
-    /// Remembers, sooner or later, that all up to here is committed.
+    /// Records the commit position. It reaches the disk later, with the next entries.
     pub(super) fn save_committed(&self, committed: Option<Position>) {
         self.index.lock().committed = committed;
     }
@@ -201,7 +202,7 @@ impl Log {
         self.index.lock().vote
     }
 
-    /// What is known to be committed; possibly less than what is.
+    /// Returns the last entry known to be committed. Later entries may be committed too.
     pub(super) fn committed(&self) -> Option<Position> {
         self.index.lock().committed
     }
@@ -226,19 +227,19 @@ impl Log {
         self.index.lock().appended_bytes
     }
 
-    /// The entries of a range, as far as they exist, if all of them are in memory.
+    /// Returns the existing entries in `range`, or `None` unless all of them are in memory.
     pub(super) fn cached(&self, range: Range<u64>) -> Option<Vec<Record>> {
         self.index.lock().cached(range)
     }
 
-    /// The entries of a range, as far as they exist; may read from disk.
+    /// Returns the existing entries in `range`. May read from disk.
     pub(super) fn read(&self, range: Range<u64>) -> Result<Vec<Record>, LogError> {
         let places = self.index.lock().places(range);
         places.into_iter().map(|place| self.read_one(place)).collect()
     }
 
-    /// The first entries of a range: at least one, and no more than have `bytes_max` bytes together. None when the
-    /// first was purged.
+    /// Returns the first entries in `range`, up to a total of `bytes_max` bytes, but at least one.
+    /// Returns no entries if the first one was purged.
     pub(super) fn read_some(
         &self,
         range: Range<u64>,
@@ -265,12 +266,12 @@ impl Log {
         }
     }
 
-    /// What waits for room waits no longer, but fails: the log is about to be closed.
+    /// Makes jobs that wait for free space fail, because the log is about to be closed.
     pub(super) fn stop_waiting(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
     }
 
-    /// Writes what was asked for and ends the log's thread.
+    /// Finishes the pending jobs, and stops the writer thread.
     pub(super) fn close(&self) {
         self.stop_waiting();
         self.send(Job::Close);
@@ -284,10 +285,10 @@ impl Log {
     }
 }
 
-/// End of the names of segments.
+/// The file name suffix of segments.
 const SEGMENT: &str = ".log";
 
-/// The name of the segment whose first entry has that index.
+/// Returns the file name of the segment that starts at the index `first`.
 fn segment_name(first: u64) -> String {
     format!("{first:020}{SEGMENT}")
 }

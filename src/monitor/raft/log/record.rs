@@ -21,39 +21,39 @@ pub(crate) use crate::types::Position;
 const MAGIC: &[u8; 8] = b"OKAPILOG";
 const VERSION: u32 = 1;
 
-/// Bytes of a segment's header.
+/// The size of a segment's header, in bytes.
 pub(super) const SEGMENT_HEAD: usize = 24;
 const HEAD: usize = 33;
 const DURABLE_AT: usize = 24;
 const ALIGN: usize = 8;
-/// No body is longer, in bytes: a command is bounded far below (one frame's header).
+/// The maximum size of a body, in bytes. Commands have a far lower limit (one frame's header).
 const BODY_MAX: usize = 64 << 20;
 
 const ENTRY: u8 = 0;
 const COMMITTED: u8 = 1;
 
-/// An entry.
+/// A log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Record {
-    /// Where it is.
+    /// The entry's term and index.
     pub(crate) position: Position,
-    /// What it says.
+    /// The entry's encoded payload.
     pub(crate) body: Bytes,
 }
 
-/// The header of a segment.
+/// Encodes the header of a segment that starts at the index `first`.
 pub(super) fn segment_head(first: u64) -> Vec<u8> {
     let rest = first.to_le_bytes();
     [&MAGIC[..], &VERSION.to_le_bytes(), &crc(&rest).to_le_bytes(), &rest].concat()
 }
 
-/// What the header of a segment says.
+/// The result of parsing a segment's header.
 pub(super) enum SegmentHead {
-    /// The index of its first entry.
+    /// A valid header, with the index of the segment's first entry.
     First(u64),
-    /// It was written by a version that we do not know.
+    /// The segment has an unknown format version.
     Version(u32),
-    /// It is no header.
+    /// The bytes are not a valid header.
     Bad,
 }
 
@@ -74,12 +74,12 @@ pub(super) fn parse_segment_head(bytes: &[u8]) -> SegmentHead {
     }
 }
 
-/// Appends an entry to `out`; gives its span within `out`.
+/// Appends an entry to `out`, and returns its offset and length within `out`.
 pub(super) fn write_entry(out: &mut Vec<u8>, record: &Record, durable: u64) -> (usize, usize) {
     write(out, record.position, durable, ENTRY, &record.body)
 }
 
-/// Appends, to `out`, that all up to `committed` is committed.
+/// Appends a commit marker to `out`, which covers all entries up to `committed`.
 pub(super) fn write_committed(out: &mut Vec<u8>, committed: Position, durable: u64) {
     write(out, committed, durable, COMMITTED, &[]);
 }
@@ -109,17 +109,17 @@ fn write(
 
 /// A record found in a segment.
 pub(super) struct Found<'a> {
-    /// The entry, or the one that is committed.
+    /// The entry's position or, for a commit marker, the last committed position.
     pub(super) position: Position,
-    /// The body of an entry; `None` for a record that says what is committed.
+    /// The entry's body, or `None` for a commit marker.
     pub(super) body: Option<&'a [u8]>,
-    /// Bytes up to the next record.
+    /// The record's length in bytes, including padding.
     pub(super) bytes: usize,
-    /// Bytes without the zeros at the end.
+    /// The record's length in bytes, without padding.
     pub(super) span: usize,
 }
 
-/// Reads the record at the beginning of `bytes`; `None` when there is no whole one.
+/// Parses the record at the start of `bytes`. Returns `None` if it is incomplete or damaged.
 pub(super) fn parse(bytes: &[u8]) -> Option<Found<'_>> {
     let head = bytes.first_chunk::<HEAD>()?;
     let length = u32_at(head, 0) as usize;
@@ -144,28 +144,28 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Found<'_>> {
     })
 }
 
-/// Looks, behind a place where no whole record is, for one that knows entry `index` to have been durable: then
-/// the place is not the end of the log, but damage.
+/// Searches the bytes after an unreadable record for a record which proves that entry `index` was
+/// durable, and returns that record's index. If there is one, the log is corrupt, not just torn.
 pub(super) fn witness(bytes: &[u8], index: u64) -> Option<u64> {
     (0..bytes.len())
         .step_by(ALIGN)
         .filter(|at| {
-            // The cheap test first: this runs over every byte behind a torn end.
+            // Do the cheap test first, because this loop covers everything after a torn record.
             let rest = &bytes[*at..];
             rest.len() >= HEAD && u64_at(rest, DURABLE_AT) > index
         })
         .find_map(|at| parse(&bytes[at..]).map(|found| found.position.index))
 }
 
-/// Where an entry's record is.
+/// The location of an entry's record on disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Span {
-    /// The entry.
+    /// The entry's term and index.
     pub(super) position: Position,
     pub(super) segment: String,
-    /// Where it begins, in bytes.
+    /// The record's byte offset in the segment.
     pub(super) offset: u64,
-    /// Its length in bytes.
+    /// The record's length in bytes.
     pub(super) length: usize,
 }
 

@@ -13,15 +13,15 @@ use super::record::{self, Position, SegmentHead};
 use super::{LogError, again, segment_name, spare, vote};
 use crate::env::sometimes;
 
-/// What a segment holds.
+/// The result of scanning a segment.
 struct Scanned {
     segment: Segment,
     committed: Option<Position>,
-    /// Whether there is anything behind its last whole record but the zeros of a file that was laid out ahead.
+    /// True if anything other than preallocated zeros follows the last intact record.
     torn: bool,
 }
 
-/// Reads the log, and cuts off what a power cut left behind its end.
+/// Reads the log, and truncates any torn tail that a power cut has left.
 pub(super) fn recover(files: &Files, cache_bytes: usize) -> Result<Index, LogError> {
     spare::forget(files)?;
     let (vote, purged) = vote::load(files)?;
@@ -69,8 +69,9 @@ pub(super) fn recover(files: &Files, cache_bytes: usize) -> Result<Index, LogErr
     Ok(index)
 }
 
-/// The first indices of all segments that hold more than purged entries, ascending; the others are removed. (A
-/// purge is durable before its segments go, and their names may go in any order.)
+/// Removes the segments that hold only purged entries, and returns the first indexes of the others
+/// in ascending order. (A purge is durable before its segments are removed, and the removals may
+/// reach the disk in any order.)
 fn live_segments(files: &Files, purged: Option<Position>) -> Result<Vec<u64>, LogError> {
     let mut firsts: Vec<u64> =
         files.list()?.iter().filter_map(|name| name.strip_suffix(".log")?.parse().ok()).collect();
@@ -92,7 +93,7 @@ fn scan(name: &str, first: u64, bytes: &[u8], newest: bool) -> Result<Option<Sca
                 "{name} has version {version}, which this okapifs does not know (is it older than the data?)"
             )));
         }
-        // Its header is synced before an entry is written to it.
+        // The segment is unused, because a header is synced before any entry is written.
         _ if newest && record::witness(bytes, 0).is_none() => return Ok(None),
         _ => return Err(LogError::Damaged(format!("{name} has no valid header"))),
     }
@@ -111,7 +112,7 @@ fn scan(name: &str, first: u64, bytes: &[u8], newest: bool) -> Result<Option<Sca
                 segment.next()
             )));
         }
-        // The zeros at the end of the last record may be cut off.
+        // The last record's padding may be missing.
         at = bytes.len().min(at + found.bytes);
     }
     segment.bytes = (at as u64).next_multiple_of(8);
@@ -140,7 +141,7 @@ fn check_beginning(segments: &VecDeque<Segment>, purged: Option<Position>) -> Re
     }
 }
 
-/// Removes what a purge had not removed yet when the process ended.
+/// Removes the segments that an interrupted purge has left.
 fn remove_purged(files: &Files, index: &mut Index, purged: Position) -> Result<(), LogError> {
     for first in index.purge(purged) {
         files.remove(&segment_name(first))?;

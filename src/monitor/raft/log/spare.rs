@@ -19,7 +19,7 @@ use crate::env::worker::{self, Event, Next, Queue, Thread};
 
 /// The spare's name until it is a segment.
 const NAME: &str = "spare";
-/// Bytes between two syncs, so that nobody waits for many.
+/// How many bytes are written between syncs, so that other writes never wait for a large sync.
 const PORTION: usize = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,21 +27,21 @@ enum State {
     None,
     Wanted,
     Ready,
-    /// It could not be made; the next is tried again.
+    /// Preallocation failed. It is tried again for the next segment.
     Failed,
     /// The log is closed.
     Closed,
 }
 
-/// The spare of a log.
+/// A log's preallocated next segment.
 pub(super) struct Spare {
     layer: Layer,
-    /// Wakes the thread; without one, who wants a spare makes it.
+    /// Wakes the background thread. Without a thread, the caller preallocates the file itself.
     wake: Option<Queue<()>>,
     thread: Option<Thread>,
 }
 
-/// What the thread has.
+/// Writes the spare file. Shared with the background thread.
 #[derive(Clone)]
 struct Layer {
     files: Arc<Files>,
@@ -50,7 +50,7 @@ struct Layer {
 }
 
 impl Spare {
-    /// Spares of that many bytes, made by a thread.
+    /// Starts a thread that preallocates spares of `bytes` bytes on request.
     pub(super) fn ahead(files: Arc<Files>, bytes: u64) -> io::Result<Self> {
         let layer = Layer { files, bytes, state: Arc::new(Mutex::new(State::None)) };
         let writer = layer.clone();
@@ -63,14 +63,14 @@ impl Spare {
         Ok(Self { layer, wake: Some(wake), thread: Some(thread) })
     }
 
-    /// Spares that are made in the moment in which they are wanted.
+    /// Preallocates spares synchronously, without a thread.
     #[cfg(test)]
     pub(super) fn at_once(files: Arc<Files>, bytes: u64) -> Self {
         let layer = Layer { files, bytes, state: Arc::new(Mutex::new(State::None)) };
         Self { layer, wake: None, thread: None }
     }
 
-    /// Has one made, unless that was tried.
+    /// Requests a spare, unless one was already requested for the next segment.
     pub(super) fn want(&self) {
         {
             let mut state = self.layer.state.lock();
@@ -80,13 +80,14 @@ impl Spare {
             *state = State::Wanted;
         }
         match &self.wake {
-            // A thread that is gone was told to end.
+            // The send fails only if the thread was told to stop.
             Some(wake) => wake.send(()).unwrap_or(()),
             None => self.layer.lay_out(),
         }
     }
 
-    /// Gives the spare the name of a segment, if there is one. The name is durable when the directory is.
+    /// Renames the spare to `name`, if it is ready. The rename is durable once the directory is
+    /// synced.
     pub(super) fn become_segment(&self, name: &str) -> io::Result<()> {
         let is_ready = {
             let mut state = self.layer.state.lock();

@@ -54,10 +54,10 @@ fn entries(range: Range<u64>, term: u64) -> Vec<Record> {
     range.map(|index| entry(index, term)).collect()
 }
 
-/// Asks for something; the receiver tells when it is durable.
+/// Submits a job, and returns a receiver that reports when the job is durable.
 fn ask(ask: impl FnOnce(Done)) -> Receiver<io::Result<()>> {
     let (done, waiting) = mpsc::channel();
-    // A test that has seen enough does not wait for the rest.
+    // The test may have dropped the receiver already.
     ask(Box::new(move |result| drop(done.send(result))));
     waiting
 }
@@ -97,7 +97,7 @@ fn entries_are_read_back_from_memory_and_from_disk() {
 fn entries_can_be_read_before_they_are_durable_and_share_a_sync() {
     let disk = new_disk();
     let log = open(&disk).unwrap();
-    // While the thread is held in the first callback, the others wait.
+    // While the first callback blocks the writer thread, the other appends queue up.
     let (release, held) = mpsc::channel::<()>();
     log.append(
         entries(0..1, 1),
@@ -152,7 +152,7 @@ fn purged_entries_are_gone_and_their_segments_too() {
     assert_eq!(log.purged(), Some(purgeable));
     assert_eq!(all(&log), entries(kept..62, 1));
     assert_eq!(log.purgeable(1 << 30), None);
-    // A state was taken over from another member: it is beyond the whole log.
+    // A snapshot from another member causes a purge beyond the end of the log.
     ask(|done| log.purge(at(500, 3), done)).recv().unwrap().unwrap();
     assert_eq!(log.last(), Some(at(500, 3)));
     append(&log, entries(501..503, 3)).unwrap();
@@ -182,10 +182,10 @@ fn the_vote_is_durable_and_what_is_committed_is_remembered() {
     }
 }
 
-/// What the log promised: all that was acknowledged, and of the rest a prefix.
+/// A model of the log's guarantee: all acknowledged entries survive, and a prefix of the others.
 #[derive(Default)]
 struct Promised {
-    /// What was asked for, in order.
+    /// The submitted entries, in order.
     asked: Vec<Record>,
     /// How many of them were acknowledged.
     acknowledged: usize,
@@ -207,7 +207,7 @@ impl Promised {
         assert!(log.vote() == self.vote || log.vote() == self.asked_vote, "seed {seed}: the vote");
     }
 
-    /// Does something to the log; false when the power is gone.
+    /// Runs a random operation on the log. Returns false once the power is cut.
     fn step(&mut self, log: &Log, random: &SeededRandom) -> bool {
         match random.below(8) {
             0 => {
@@ -271,7 +271,7 @@ fn whatever_sync_the_power_goes_at_all_that_was_acknowledged_is_there() {
         for _ in 0..4 {
             let log = open(&disk).unwrap();
             promised.check(&log, seed);
-            // What was found is durable from now on, whatever it was before.
+            // Everything recovered is now durable, even if it was never acknowledged.
             promised.acknowledged = log.last().map_or(0, |last| last.index as usize + 1);
             promised.asked.truncate(promised.acknowledged);
             promised.vote = log.vote();
@@ -311,7 +311,8 @@ fn damage_to_what_was_acknowledged_is_told_not_cut() {
                     told += 1;
                 }
                 Err(other) => panic!("{other}"),
-                // Either the byte is between records, or it is the very last record, which nothing witnesses.
+                // The byte is either padding, or in the last record, which no later record proves
+                // durable.
                 Ok(log) => {
                     let left = all(&log).len();
                     assert!(
@@ -346,7 +347,7 @@ fn what_a_failed_sync_has_lost_is_not_believed_by_the_next_process() {
         let disk = new_disk();
         let log = open(&disk).unwrap();
         let acknowledged = 1 + random.below(30);
-        // Its end is no different from that of a file that was laid out ahead.
+        // This entry ends in zeros, just like a preallocated file.
         let zeros = Record { position: at(acknowledged, 1), body: Bytes::from_static(&[0; 9]) };
         let mut expected = entries(0..acknowledged, 1);
         expected.push(zeros);
@@ -356,7 +357,7 @@ fn what_a_failed_sync_has_lost_is_not_believed_by_the_next_process() {
         append(&log, entries(acknowledged..acknowledged + 3, 1)).unwrap_err();
         log.close();
 
-        // The machine may die at any moment in which the next process puts things right.
+        // The machine may crash at any point during the next process's recovery.
         let disk = disk.copy();
         disk.fail_after(seed / 2 % 10);
         drop(open(&disk));
@@ -404,7 +405,7 @@ fn a_segment_that_was_laid_out_ahead_is_filled_before_and_after_a_restart() {
     let newest = |disk: &SimDisk| files_on(disk).read(&name_of_newest(disk)).unwrap();
     let ends_with_zeros = |bytes: &[u8]| bytes.ends_with(&[0; 512]);
     let mut end = 0;
-    // The first segment grows; the second was laid out meanwhile.
+    // The first segment grows as it is written, while the second is preallocated.
     while disk.files().iter().filter(|name| name.ends_with(".log")).count() < 2 {
         append(&log, entries(end..end + 1, 1)).unwrap();
         end += 1;
@@ -421,7 +422,8 @@ fn a_segment_that_was_laid_out_ahead_is_filled_before_and_after_a_restart() {
         end += 1;
         log.close();
     }
-    // Anything else behind the end is cut off: what is written later must not run into it.
+    // Non-zero bytes after the last record are truncated, so that later records cannot run into
+    // them.
     let torn = disk.copy();
     torn.flip(&name_of_newest(&torn), SMALL.segment_bytes as usize - 8, 6);
     let log = open(&torn).unwrap();
@@ -434,7 +436,7 @@ fn name_of_newest(disk: &SimDisk) -> String {
     names.into_iter().rfind(|name| name.ends_with(".log")).unwrap()
 }
 
-/// Long enough for the log's thread to have tried, and for nothing else.
+/// Just long enough for the writer thread to attempt a job.
 const A_MOMENT: Duration = Duration::from_millis(300);
 
 #[test]

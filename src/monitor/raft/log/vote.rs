@@ -17,7 +17,7 @@ use super::{LogError, Position};
 use crate::wire;
 pub(crate) use crate::wire::peers::Vote;
 
-/// The file.
+/// The name of the vote file.
 pub(super) const NAME: &str = "vote";
 const NEW: &str = "vote.new";
 const MAGIC: &[u8; 8] = b"OKAPIVOT";
@@ -30,7 +30,7 @@ struct Saved {
     purged: Option<Position>,
 }
 
-/// Saves both durably.
+/// Durably saves the vote and the purge position.
 pub(super) fn save(files: &Files, vote: Option<Vote>, purged: Option<Position>) -> io::Result<()> {
     let rest = wire::encode(&Saved { vote, purged });
     let crc = u32::try_from(checksum(CrcAlgorithm::Crc32Iscsi, &rest)).expect("32 bits");
@@ -44,7 +44,7 @@ pub(super) fn save(files: &Files, vote: Option<Vote>, purged: Option<Position>) 
     files.sync_dir()
 }
 
-/// Reads what was saved last.
+/// Reads the saved vote and purge position.
 pub(super) fn load(files: &Files) -> Result<(Option<Vote>, Option<Position>), LogError> {
     let bytes = match files.read(NAME) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, None)),

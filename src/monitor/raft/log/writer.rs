@@ -16,10 +16,10 @@ use super::{Done, segment_name};
 use crate::env::worker::{Event, Next};
 use crate::monitor::metrics;
 
-/// Most bytes of entries that are written with one sync.
+/// The maximum number of entry bytes that share one sync.
 const GROUP_BYTES: usize = 8 << 20;
 
-/// What is asked of the thread.
+/// A request to the writer thread.
 pub(super) enum Job {
     /// See [`super::Log::append`].
     Append {
@@ -32,20 +32,20 @@ pub(super) enum Job {
     Truncate {
         /// The first entry to remove.
         first: u64,
-        /// Called when they are gone for good.
+        /// Called when the truncation is durable.
         done: Done,
     },
     /// See [`super::Log::purge`].
     Purge {
         /// The last entry to forget.
         upto: Position,
-        /// Called when that is durable.
+        /// Called when the purge is durable.
         done: Done,
     },
     /// See [`super::Log::save_vote`].
     Vote {
         vote: Vote,
-        /// Called when it is durable.
+        /// Called when the vote is durable.
         done: Done,
     },
     /// End the thread.
@@ -53,7 +53,7 @@ pub(super) enum Job {
 }
 
 impl Job {
-    /// Tells who waits for it.
+    /// Passes the result to the job's callback.
     pub(super) fn finish(self, result: &io::Result<()>) {
         match self {
             Self::Append { done, .. }
@@ -65,7 +65,7 @@ impl Job {
     }
 }
 
-/// The same result once more: an I/O error cannot be cloned.
+/// Copies a result by hand, because `io::Error` cannot be cloned.
 fn again(result: &io::Result<()>) -> io::Result<()> {
     match result {
         Ok(()) => Ok(()),
@@ -73,7 +73,7 @@ fn again(result: &io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// What the thread owns.
+/// The state of the writer thread.
 pub(super) struct Writer {
     files: Arc<Files>,
     spare: Spare,
@@ -82,7 +82,7 @@ pub(super) struct Writer {
     full_disk: FullDisk,
     /// Entries below this index are durable.
     durable: u64,
-    /// What was last written about what is committed.
+    /// The position in the last commit marker that was written.
     committed: Option<Position>,
     /// Bytes of the group that is being written.
     buffer: Vec<u8>,
@@ -92,7 +92,8 @@ pub(super) struct Writer {
     postponed: Vec<Job>,
     /// The segments that a purge has yet to remove.
     obsolete: Vec<u64>,
-    /// After an error nothing is known of the file's pages any more: no later write can be trusted.
+    /// The first error. After it the state of the file's pages is unknown, so no later write can be
+    /// trusted.
     failed: Option<String>,
 }
 
@@ -125,7 +126,7 @@ impl Writer {
         }
     }
 
-    /// Does the jobs that wait, in their order, until none is left or the disk is full.
+    /// Runs the pending jobs in order, until none is left or the disk is full.
     pub(super) fn step(&mut self, event: Event<Job>, waiting: &mpsc::Receiver<Job>) -> Next {
         let mut jobs = std::mem::take(&mut self.postponed);
         if let Event::Job(job) = event {
@@ -251,7 +252,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Begins a segment. Its header is durable before anything is written behind it.
+    /// Starts a segment. Its header is made durable before any record is written.
     fn begin_segment(&self, first: u64) -> io::Result<()> {
         let previous_end = self.index.lock().segments.back().map(Segment::next);
         if let Some(end) = previous_end {
@@ -289,7 +290,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Where the log begins is durable before any segment goes.
+    /// Makes the log's new start durable before it removes any segment.
     fn purge(&mut self, upto: Position) -> io::Result<()> {
         assert!(self.buffer.is_empty(), "a purge must not interrupt an append");
         let (vote, purged) = {

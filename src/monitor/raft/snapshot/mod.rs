@@ -33,31 +33,31 @@ use tokio::time::Instant;
 
 use crate::monitor::store::{Incoming, Read, StoreError, prefix_end};
 
-/// A transfer that has not got on for this long does not count any more.
+/// A transfer that has made no progress for this long no longer counts as active.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What this member is sending to others. The log behind a state that is under way must stay, or the receiver would
-/// lag behind the log again as soon as it has the state.
+/// Tracks this member's outgoing snapshot transfers. The entries after a snapshot must be kept
+/// while it is sent, or the receiver would immediately need another snapshot.
 #[derive(Default)]
 pub(super) struct Transfers(Mutex<Option<Instant>>);
 
 impl Transfers {
-    /// One of them has got on.
+    /// Records that a transfer has made progress.
     pub(super) fn advanced(&self) {
         *self.0.lock() = Some(Instant::now());
     }
 
-    /// Whether one is under way, or was a moment ago.
+    /// Returns true if a transfer has made progress recently.
     pub(super) fn are_under_way(&self) -> bool {
         self.0.lock().is_some_and(|last| last.elapsed() < STALL_TIMEOUT)
     }
 }
 
-/// All pairs at one moment.
+/// A point-in-time image of all key-value pairs.
 pub(super) enum StateImage {
-    /// Of this member's own store.
+    /// A frozen view of this member's own store.
     Frozen(Box<dyn Read + Send>),
-    /// As another member sent them.
+    /// The pairs received from another member.
     Spooled(Spool),
 }
 

@@ -19,23 +19,23 @@ use crate::wire::peers::{Answer, Chunk, Spooled, StateEnd, Vote};
 
 const SPOOL: &str = "state.spool";
 
-/// Takes states that are sent whole, one at a time.
+/// Receives snapshots, one at a time.
 pub(in super::super) struct Receiver {
     path: PathBuf,
     gauge: Arc<Gauge>,
     current: Mutex<Option<Transfer>>,
 }
 
-/// The transfer that was heard of last.
+/// The most recent incoming transfer.
 struct Transfer {
     id: u64,
     progress: Progress,
 }
 
 enum Progress {
-    /// More is to come.
+    /// More chunks are expected.
     Spooling(Spool),
-    /// Everything came; what became of it.
+    /// All chunks have arrived. The receiver reports the result of the installation.
     Installing(watch::Receiver<Option<Result<Vote, String>>>),
 }
 
@@ -48,13 +48,13 @@ pub(crate) fn remove_spool(dir: &Path) -> io::Result<()> {
 }
 
 impl Receiver {
-    /// Spools into `dir`. What a process that ended left there is removed.
+    /// Creates a receiver that spools into `dir`, and removes any earlier process's spool file.
     pub(in super::super) fn new(dir: &Path, gauge: Arc<Gauge>) -> io::Result<Self> {
         remove_spool(dir)?;
         Ok(Self { path: dir.join(SPOOL), gauge, current: Mutex::new(None) })
     }
 
-    /// Takes a chunk.
+    /// Handles one chunk, and returns the reply to the sender.
     pub(in super::super) async fn take(&self, core: &Core, chunk: Chunk) -> Answer {
         let ours = types::vote(&core.metrics().borrow().vote);
         if ours.term > chunk.vote.term {
@@ -73,7 +73,7 @@ impl Receiver {
         let mut current = self.current.lock().await;
         let progress = match current.take() {
             Some(Transfer { id, progress }) if id == chunk.transfer => Some(progress),
-            // Another one is not thrown away half-way into the store.
+            // An earlier snapshot that is still being installed must not be abandoned.
             Some(Transfer { id, progress: Progress::Installing(outcome) })
                 if outcome.borrow().is_none() =>
             {
@@ -93,7 +93,7 @@ impl Receiver {
                 Some((spooled, Progress::Installing(outcome)))
             }
             Some(Progress::Spooling(spool)) => follow(core, spool, chunk).await?,
-            // For a while there are two states, and what was spooled.
+            // For a while the disk must hold the old state, the new state and the spool file.
             None if self.gauge.seen() != DiskRoom::Enough => {
                 return Err("its disk has no space for a whole state".into());
             }
@@ -110,7 +110,8 @@ impl Receiver {
     }
 }
 
-/// Adds a chunk to a spool; `None` when it does not follow, or the whole is not what was sent.
+/// Appends a chunk to the spool. Returns `None` if the chunk is out of sequence, or the complete
+/// spool has the wrong checksum.
 async fn follow(
     core: &Core,
     mut spool: Spool,
@@ -135,7 +136,7 @@ async fn follow(
     Ok(Some((Spooled::Installing, Progress::Installing(outcome))))
 }
 
-/// Lets the state take the place of the one before; that may take long.
+/// Starts replacing the current state with the spooled one, which may take a long time.
 fn install(
     core: Core,
     vote: Vote,
@@ -160,7 +161,7 @@ fn install(
     Ok(outcome)
 }
 
-/// Runs something that waits for the disk.
+/// Runs disk I/O on a blocking thread.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, String> {

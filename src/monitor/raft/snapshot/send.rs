@@ -16,16 +16,16 @@ use crate::env::task;
 use crate::monitor::store::{Read, StoreError, prefix_end};
 use crate::wire::peers::{Answer, Ask, Chunk, Spooled, StateEnd, Vote};
 
-/// A chunk holds at least so many bytes, unless it is the last.
+/// Every chunk except the last holds at least this many bytes.
 const CHUNK_BYTES: usize = 1 << 20;
-/// How long the answer to one chunk is waited for.
+/// How long to wait for the reply to one chunk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often one chunk is sent before the whole is given up ...
+/// How many times a chunk is sent before the transfer is abandoned.
 const TRIES_MAX: u32 = 5;
-/// ... and how long between two tries, or two questions whether it is installed.
+/// The delay between retries, and between checks of whether the snapshot is installed.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Sends a whole state; gives the receiver's vote when it is its state.
+/// Sends a snapshot, and returns the receiver's vote once the receiver has installed it.
 pub(in super::super) async fn send(
     route: Route,
     transfers: &Transfers,
@@ -86,7 +86,7 @@ fn read_chunk(
     Ok((bytes, next.map(|next| (state, next))))
 }
 
-/// A state on its way.
+/// An outgoing snapshot transfer.
 struct Transfer {
     route: Route,
     vote: Vote,
@@ -95,7 +95,7 @@ struct Transfer {
 }
 
 impl Transfer {
-    /// Sends a chunk until it has arrived. Gives the receiver's vote when there is nothing more to send.
+    /// Sends a chunk, with retries. Returns the receiver's vote if the transfer is finished.
     async fn send(
         &mut self,
         bytes: Vec<u8>,

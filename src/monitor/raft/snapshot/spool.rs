@@ -8,7 +8,8 @@ use crc_fast::{CrcAlgorithm, Digest};
 
 use crate::monitor::store::{Incoming, Pair, StoreError};
 
-/// Longest key or value that is taken, in bytes: records are bounded far below (one frame's header).
+/// The maximum size of a key or value, in bytes. Records have a far lower limit (one frame's
+/// header).
 const FIELD_MAX: u32 = 8 << 20;
 
 /// Appends a pair to `bytes`.
@@ -24,23 +25,21 @@ pub(super) fn write_pair(bytes: &mut Vec<u8>, (key, value): &Pair) {
 pub(super) struct Checksum(Box<Digest>);
 
 impl Checksum {
-    /// Of no bytes.
     pub(super) fn new() -> Self {
         Self(Box::new(Digest::new(CrcAlgorithm::Crc32Iscsi)))
     }
 
-    /// Adds bytes.
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The CRC32C.
+    /// Returns the CRC32C of the bytes so far.
     pub(super) fn value(&self) -> u32 {
         u32::try_from(self.0.finalize()).expect("CRC32C has 32 bits")
     }
 }
 
-/// The file. It goes away with its owner.
+/// A spool file, which is deleted on drop.
 pub(in super::super) struct Spool {
     path: PathBuf,
     file: File,
@@ -49,13 +48,12 @@ pub(in super::super) struct Spool {
 }
 
 impl Spool {
-    /// An empty one, in the place of an older one.
+    /// Creates an empty spool, replacing any file at `path`.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let file = File::create(path)?;
         Ok(Self { path: path.to_owned(), file, written: 0, checksum: Checksum::new() })
     }
 
-    /// Appends bytes.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;
         self.written += bytes.len() as u64;
@@ -63,17 +61,17 @@ impl Spool {
         Ok(())
     }
 
-    /// Bytes in it.
+    /// Returns the number of bytes written.
     pub(super) fn written(&self) -> u64 {
         self.written
     }
 
-    /// Their CRC32C.
+    /// Returns the CRC32C of the bytes written.
     pub(super) fn crc(&self) -> u32 {
         self.checksum.value()
     }
 
-    /// The pairs.
+    /// Reads the pairs back from the file.
     pub(super) fn pairs(&self) -> Result<Incoming<'_>, StoreError> {
         let file = File::open(&self.path).map_err(|error| self.failed(&error))?;
         let mut reader = BufReader::with_capacity(1 << 20, file);
@@ -97,7 +95,7 @@ impl Drop for Spool {
     }
 }
 
-/// Reads the next pair; an error ends the file.
+/// Reads the next pair. An error sets `left` to 0, which ends the iteration.
 fn read_pair(reader: &mut impl Read, left: &mut u64) -> io::Result<Pair> {
     let mut field = |length: u32| -> io::Result<Vec<u8>> {
         if length > FIELD_MAX || u64::from(length) > *left {

@@ -22,7 +22,7 @@ use crate::wire;
 use crate::wire::peers::{Answer, Ask};
 use crate::wire::shards::ShardId;
 
-/// No way to anybody: for groups of one.
+/// A transport that reaches no other member, for single-member groups.
 struct Nobody;
 
 impl Transport for Nobody {
@@ -46,7 +46,7 @@ fn small() -> Tuning {
     Tuning { log, timing: Timing::default() }
 }
 
-/// A disk with room.
+/// Returns a gauge that always reports enough free space.
 pub(super) fn roomy() -> Arc<Gauge> {
     Arc::new(Gauge::new(|| Ok(DiskSpace { total_bytes: 100, free_bytes: 100 })))
 }
@@ -68,7 +68,8 @@ fn command(numbers: std::ops::Range<u64>) -> Command {
     Command { term: 1, time: time(1), actions: numbers.map(action).collect() }
 }
 
-/// Writes down every action under the next number, which it reads from the store; counts commands.
+/// A state machine that records each action under a sequence number from the store, and counts
+/// commands.
 #[derive(Default)]
 struct Ledger {
     commands: AtomicU64,
@@ -96,7 +97,7 @@ impl Machine for Ledger {
     }
 }
 
-/// What the ledger has written down.
+/// Returns the actions that the ledger has recorded.
 fn ledger(read: &dyn Read) -> Vec<Action> {
     let pairs = read.scan(b"a", &prefix_end(b"a"));
     pairs.map(|pair| wire::decode(&pair.unwrap().1).unwrap()).collect()
@@ -208,7 +209,7 @@ async fn the_log_is_purged_below_what_was_persisted_only() {
     copy_dir(&live.join("store"), &dir.path().join("old/store"));
     let mut keeper = node.keeper().with_bytes(20_000, 6000, 12_000);
     let log = node.raft.inner.log.clone();
-    // A member that takes a state again and again, and never has it, holds up nothing for ever.
+    // A snapshot transfer that never finishes must not block purging forever.
     let transfers = node.raft.inner.transfers.clone();
     for number in 0..200 {
         node.propose(number * 10..number * 10 + 10).await;
@@ -275,7 +276,7 @@ async fn a_machine_that_fails_stops_the_monitor_and_says_why() {
     raft.shutdown().await.unwrap();
 }
 
-/// On one thread all that is submitted in a row waits before anything is packed.
+/// On a single thread, consecutive submissions all queue up before the packer runs.
 #[tokio::test]
 async fn actions_are_packed_and_keep_their_order() {
     let dir = TempDir::new().unwrap();
@@ -292,7 +293,7 @@ async fn actions_are_packed_and_keep_their_order() {
     let entries = node.machine.commands.load(Ordering::Relaxed) - before;
     assert_eq!(entries, 5000u64.div_ceil(ACTIONS_MAX as u64));
 
-    // Long actions fill an entry by their bytes, and one that is longer than an entry goes alone.
+    // Long actions reach an entry's byte limit, and an action over that limit gets its own entry.
     let shard = ShardId { stripe: StripeId(1), index: ShardIndex(0) };
     let long = |bytes: usize| Action::Reaped {
         server: ServerId(1),
