@@ -21,15 +21,15 @@ use super::{Batch, Incoming, Pairs, Read, Slice, Store, StoreError, io_failed};
 
 const CURRENT: &str = "current";
 
-/// Pairs in a directory.
+/// A key-value store in a directory on disk.
 pub struct DiskStore {
     dir: PathBuf,
-    /// What the keys of tables begin with that are kept in memory.
+    /// The key prefixes of the tables that are also kept in memory.
     small: &'static [&'static str],
     state: RwLock<Arc<State>>,
 }
 
-/// What counts.
+/// The current database, and the number in its directory's name.
 struct State {
     number: u64,
     tree: Tree,
@@ -45,8 +45,8 @@ impl DiskStore {
         Self::open_with(dir, &[])
     }
 
-    /// The same. Tables whose keys begin so are kept in memory as well: those that are scanned often, have few pairs at
-    /// a time, and have had many.
+    /// Like [`Self::open`], but also keeps the tables with the key prefixes `small` in memory. This
+    /// suits tables that are scanned often, and have few live pairs but many deleted ones.
     ///
     /// # Errors
     ///
@@ -139,8 +139,8 @@ fn read_current(dir: &Path) -> Result<Option<u64>, StoreError> {
     }
 }
 
-/// The state to begin with where none counts yet. A process that ended while it made the first one may have
-/// left it, finished or not.
+/// Chooses the state to open when the file `current` is missing. A process that died while creating
+/// the first state may have left that state, finished or not.
 fn first_state(dir: &Path) -> Result<u64, StoreError> {
     let failed = |error| io_failed(dir, &error);
     let mut finished = Vec::new();
@@ -167,7 +167,7 @@ fn states(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     super::numbered(dir, "state.", "")
 }
 
-/// Lets the state of that number count from now on, durably.
+/// Durably makes the state `number` the current one.
 fn switch(dir: &Path, number: u64) -> io::Result<()> {
     let new = dir.join("current.new");
     std::fs::write(&new, format!("{number}\n"))?;

@@ -15,24 +15,25 @@ use std::collections::BTreeMap;
 
 use super::{Batch, Slice};
 
-/// So many are remembered. When there are more, all are forgotten: who needs one finds it again.
+/// The maximum number of gaps. Beyond it all gaps are dropped, and scans rediscover those they
+/// need.
 const MOST: usize = 1024;
 
 #[derive(Default)]
 pub(super) struct Gaps {
-    /// Where each begins, and the first key behind it. None touches another.
+    /// Maps the start of each gap to its exclusive end. Gaps never overlap or touch.
     gaps: BTreeMap<Slice, Slice>,
     /// How many batches were written.
     written: u64,
 }
 
 impl Gaps {
-    /// How far the state is that is there now.
+    /// Returns the current state's version, which is the number of batches written.
     pub(super) fn written(&self) -> u64 {
         self.written
     }
 
-    /// A batch is written.
+    /// Advances the version, and shortens or removes the gaps into which `batch` writes.
     pub(super) fn write(&mut self, batch: &Batch) {
         self.written += 1;
         if self.gaps.is_empty() {
@@ -51,12 +52,12 @@ impl Gaps {
         }
     }
 
-    /// In the state `written` there was nothing from `from` up to `to`.
+    /// Records that `from..to` was empty at the version `written`, if that is still current.
     pub(super) fn note(&mut self, written: u64, mut from: Slice, mut to: Slice) {
         if written != self.written || from >= to {
             return;
         }
-        // Those that it touches become part of it.
+        // Merge all overlapping and adjacent gaps into the new one.
         while let Some((start, end)) = self.gaps.range::<Slice, _>(..=&to).next_back()
             && *end >= from
         {
@@ -70,7 +71,7 @@ impl Gaps {
         self.gaps.insert(from, to);
     }
 
-    /// What is left of `from..to` in the state `written` without a gap at either end.
+    /// Trims known gaps from both ends of `from..to`, for a scan of the version `written`.
     pub(super) fn narrow(&self, written: u64, from: &[u8], to: &[u8]) -> (Slice, Slice) {
         let (mut first, mut last) = (Slice::from(from), Slice::from(to));
         if written != self.written {

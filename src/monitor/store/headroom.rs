@@ -40,7 +40,7 @@ const FLOOR_EIGHTHS: u64 = 2;
 /// A compaction spends ballast to keep this many eighths free: more than the reserve, so changes go
 /// on, and less than servers leave, so they do not take the space.
 const COMPACTION_EIGHTHS: u64 = 9;
-/// The size of the tables before the database is open.
+/// The value of `table_bytes` until the database is open.
 const UNKNOWN: u64 = u64::MAX;
 
 /// The space for the compactions of one database.
@@ -72,15 +72,15 @@ impl Budget {
             >= bytes + self.space.monitors_bytes() / 8 * FLOOR_EIGHTHS
     }
 
-    /// The ballast that is left when this many bytes are to be written, and this many eighths of the
-    /// reserve are to stay free.
+    /// Returns the ballast that remains after making space for `bytes` bytes, while keeping
+    /// `eighths` eighths of the reserve free.
     fn after_spending(self, bytes: u64, eighths: u64) -> u64 {
         let wanted = bytes + self.space.monitors_bytes() / 8 * eighths;
         self.ballast.saturating_sub(wanted.saturating_sub(self.space.free_bytes))
     }
 
-    /// The ballast to hold for a compaction of this size. While it is short, it takes all but the
-    /// reserve, so the monitor refuses to let the metadata grow.
+    /// Returns the ballast to hold for a compaction of this size. A ballast that is too small takes
+    /// all free space except the reserve, so the monitor refuses to let the metadata grow.
     fn after_saving(self, bytes: u64) -> u64 {
         let spare = self.space.free_bytes.saturating_sub(self.space.monitors_bytes());
         bytes.min(self.ballast + spare)
@@ -88,7 +88,8 @@ impl Budget {
 }
 
 impl Headroom {
-    /// For the database in `dir`. Compactions wait until [`Self::set_table_bytes`] is called.
+    /// Creates the headroom for the database in `dir`. Compactions wait until
+    /// [`Self::set_table_bytes`] is called.
     pub(super) fn new(dir: &Path) -> Arc<Self> {
         Arc::new(Self {
             dir: dir.to_owned(),
@@ -120,7 +121,7 @@ impl Headroom {
         self.has_compacted.swap(false, SeqCst)
     }
 
-    /// Makes a compaction that waits fail, so that the database can be closed.
+    /// Cancels any waiting compaction, so that the database can be closed.
     pub(super) fn close(&self) {
         self.is_closing.store(true, SeqCst);
     }
@@ -166,8 +167,8 @@ impl Headroom {
         self.table_bytes.load(SeqCst).min(COMPACTION_BYTES_MAX)
     }
 
-    /// Whether a compaction may start. A disk that cannot be measured reports its trouble to the
-    /// write that follows.
+    /// Returns true if a compaction may start. It may if the disk cannot be measured, because the
+    /// next write will report the error.
     fn may_start(&self) -> bool {
         self.resize(|now| now.ballast).is_none_or(|budget| budget.fits(self.compaction_bytes()))
     }
@@ -250,7 +251,7 @@ impl Factory for Gate {
 /// One compaction. It keeps every pair.
 struct Compaction {
     headroom: Arc<Headroom>,
-    /// Taken when it starts.
+    /// Taken when the compaction starts.
     loan: Option<Loan>,
     /// How much more it may write before the disk is checked again.
     allowed_bytes: u64,

@@ -38,7 +38,8 @@ const END: u8 = 3;
 const CLEAR: u8 = 4;
 const TRAILER: &[u8] = b"FJL\x03";
 
-/// Makes sure that the disk has what the newest journal in `dir` reads as, unless another process has the database.
+/// Ensures that the newest journal in `dir` has the same content on disk as reads return. Does
+/// nothing if another process has the database open.
 pub(super) fn write_again(dir: &Path) -> io::Result<()> {
     let lock = match File::open(dir.join("lock")) {
         // There is no database yet.
@@ -46,15 +47,15 @@ pub(super) fn write_again(dir: &Path) -> io::Result<()> {
         lock => lock?,
     };
     match lock.try_lock() {
-        // Who opens it is told.
+        // Opening the database will report the conflict.
         Err(TryLockError::WouldBlock) => Ok(()),
         Err(TryLockError::Error(error)) => Err(error),
         Ok(()) => newest(dir)?.map_or(Ok(()), |path| write_file_again(&path)),
     }
 }
 
-/// Cuts the newest journal in `dir` behind its last whole batch. Says how many bytes it cut off; 0 when
-/// nothing was wrong with it (what lies behind may be zeros: the file is laid out ahead).
+/// Truncates the newest journal in `dir` after its last intact batch. Returns the number of bytes
+/// removed, or 0 if only preallocated zeros follow that batch.
 pub(super) fn mend(dir: &Path) -> io::Result<u64> {
     let Some(path) = newest(dir)? else {
         return Ok(0);
@@ -70,17 +71,17 @@ pub(super) fn mend(dir: &Path) -> io::Result<u64> {
     Ok((bytes.len() - whole) as u64)
 }
 
-/// All journals in `dir`, by their numbers.
+/// Returns the number and path of each journal in `dir`.
 pub(super) fn journals(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     super::numbered(dir, "", ".jnl")
 }
 
-/// Makes durable what has left fjall's own buffer, without the lock under which fjall does it.
+/// Syncs the journal data that has left fjall's buffer, without taking fjall's journal lock.
 pub(super) fn sync(dir: &Path) -> io::Result<()> {
     for (_, path) in journals(dir)? {
         match File::open(path) {
             Ok(file) => file.sync_data()?,
-            // Its changes are in a table by now.
+            // fjall has removed this journal, because its changes are now in a table.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -92,7 +93,7 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(journals(dir)?.into_iter().max().map(|(_, path)| path))
 }
 
-/// How many bytes the whole batches at the beginning take.
+/// Returns the total length of the intact batches at the start of `bytes`.
 fn whole_batches(bytes: &[u8]) -> usize {
     let mut rest = bytes;
     while let Some(after) = batch(rest) {
@@ -101,7 +102,7 @@ fn whole_batches(bytes: &[u8]) -> usize {
     bytes.len() - rest.len()
 }
 
-/// What follows a whole batch.
+/// Skips one batch and returns the remaining bytes, or `None` if the batch is not intact.
 fn batch(bytes: &[u8]) -> Option<&[u8]> {
     let (tag, rest) = bytes.split_first()?;
     let (count, rest) = rest.split_first_chunk::<4>()?;
@@ -121,7 +122,7 @@ fn batch(bytes: &[u8]) -> Option<&[u8]> {
     (*tag == END && u64::from_le_bytes(*expected) == checksum.digest()).then_some(rest)
 }
 
-/// The length of the item at the beginning.
+/// Returns the length of the item at the start of `bytes`.
 fn item_bytes(bytes: &[u8]) -> Option<usize> {
     const HEAD: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
     match *bytes.first()? {

@@ -17,9 +17,9 @@ use quick_cache::unsync::Cache;
 
 use super::{Slice, StoreError};
 
-/// Parts with a lock each.
+/// The number of cache shards, each with its own lock.
 const SHARDS: usize = 32;
-/// Answers that a part keeps.
+/// How many lookup results each shard holds.
 const EACH: usize = 1024;
 
 type Value = Option<Slice>;
@@ -31,18 +31,17 @@ pub(super) struct Known {
 
 struct Shard {
     answers: Cache<Slice, Value>,
-    /// How many keys of this part were changed.
+    /// Counts the changes to keys in this shard.
     changes: u64,
 }
 
 impl Known {
-    /// Nothing is known yet.
     pub(super) fn new() -> Self {
         let shard = || Mutex::new(Shard { answers: Cache::new(EACH), changes: 0 });
         Self { shards: (0..SHARDS).map(|_| shard()).collect(), hasher: RandomState::new() }
     }
 
-    /// The value of a key that was not changed lately; `look_up` finds it when it is not known.
+    /// Returns the value of a key that is not in the write buffer. Calls `look_up` on a cache miss.
     pub(super) fn get(
         &self,
         key: &[u8],
@@ -64,11 +63,11 @@ impl Known {
         Ok(answer)
     }
 
-    /// Those who look it up find this value of that key from now on.
+    /// Records a change, so that later lookups of `key` return `value`.
     pub(super) fn changed(&self, key: &Slice, value: &Value) {
         let mut shard = self.shard(key).lock();
         shard.changes += 1;
-        // Not known so far: it need not be.
+        // A key that is not cached yet need not be added.
         if let Some(mut answer) = shard.answers.peek_mut(key) {
             answer.clone_from(value);
         }
@@ -97,7 +96,7 @@ mod tests {
         change("a", "2");
         assert_eq!(known.get(b"a", unasked).unwrap(), value("2").unwrap());
         let looked_up = known.get(b"c", || {
-            // Changed while it is looked up.
+            // The key changes during the lookup.
             change("c", "4");
             value("3")
         });

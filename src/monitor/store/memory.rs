@@ -12,8 +12,8 @@ type Map = BTreeMap<Slice, Slice>;
 
 /// A sorted map that can be written like the store on disk.
 ///
-/// The map is shared, and copied only by a write that finds somebody else holding it: so a snapshot, and a
-/// scan that is under way, cost nothing and do not change.
+/// The map is copy-on-write: a write copies it only while a reader holds it. So snapshots and
+/// running scans cost nothing, and do not see later writes.
 #[derive(Default, Debug)]
 pub struct MemoryStore {
     map: RwLock<Arc<Map>>,
@@ -64,7 +64,7 @@ impl Store for MemoryStore {
     }
 }
 
-/// A scan of a map that nobody changes: each step looks up the neighbour of the pair before.
+/// A scan of an immutable map. Each step looks up the neighbour of the previous pair.
 struct Scan {
     map: Arc<Map>,
     from: Bound<Slice>,
@@ -80,7 +80,7 @@ impl Scan {
         let (Bound::Included(from) | Bound::Excluded(from)) = &self.from else {
             unreachable!("a scan always has a beginning")
         };
-        // A map refuses a range whose beginning lies behind its end.
+        // `BTreeMap::range` panics if the start is greater than the end.
         let to = (&self.to).max(from);
         let from = if to == from { Bound::Included(from) } else { self.from.as_ref() };
         self.map.range::<Slice, _>((from, Bound::Excluded(to)))

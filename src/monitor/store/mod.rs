@@ -19,7 +19,7 @@ mod write_buffer;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A key or a value. Up to 20 bytes are kept in place, longer ones are shared by all their clones.
+/// A key or a value. Up to 20 bytes are stored inline; longer data is shared between clones.
 pub use fjall::Slice;
 
 /// A key and its value.
@@ -28,7 +28,7 @@ pub type Pair = (Slice, Slice);
 /// Pairs in the order of their keys.
 pub type Pairs<'a> = Box<dyn DoubleEndedIterator<Item = Result<Pair, StoreError>> + 'a>;
 
-/// Pairs from elsewhere, in the order of their keys.
+/// Pairs to load into a store, in the order of their keys.
 pub type Incoming<'a> = Box<dyn Iterator<Item = Result<Pair, StoreError>> + 'a>;
 
 /// The store could not be read or written: the disk failed, or a file is damaged.
@@ -56,16 +56,16 @@ pub trait Read {
     /// The value of `key`.
     fn get(&self, key: &[u8]) -> Result<Option<Slice>, StoreError>;
 
-    /// Pairs with `from <= key < to`, ascending; `.rev()` walks them downwards. What is written while a scan
-    /// is under way is not in it.
+    /// Returns the pairs with `from <= key < to` in ascending order; use `.rev()` for descending
+    /// order. A scan does not see writes made while it runs.
     fn scan<'a>(&'a self, from: &[u8], to: &[u8]) -> Pairs<'a>;
 
-    /// The last pair of that scan.
+    /// Returns the last pair with `from <= key < to`.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Pair>, StoreError> {
         self.scan(from, to).next_back().transpose()
     }
 
-    /// Whether that scan has any pair.
+    /// Returns true if there is any pair with `from <= key < to`.
     fn any(&self, from: &[u8], to: &[u8]) -> Result<bool, StoreError> {
         Ok(self.scan(from, to).next().transpose()?.is_some())
     }
@@ -76,30 +76,32 @@ pub type Batch = std::collections::BTreeMap<Slice, Option<Slice>>;
 
 /// A store that can be written.
 pub trait Store: Read + Send + Sync + 'static {
-    /// Makes all changes of `batch`, atomically also with respect to a crash, but not yet durably: the Raft
-    /// log is the journal.
+    /// Applies `batch` atomically, even across a crash. The changes are not yet durable: the Raft
+    /// log serves as the write-ahead log.
     ///
     /// # Errors
     ///
-    /// When the store fails; nothing was changed then.
+    /// When the store fails, in which case nothing has changed.
     fn write(&self, batch: &Batch) -> Result<(), StoreError>;
 
-    /// Returns when all that was written before is durable. Takes a disk's time: never on the path of apply.
+    /// Blocks until all earlier writes are durable. It waits for the disk, so never call it while
+    /// applying entries.
     fn persist(&self) -> Result<(), StoreError>;
 
     /// The state as it is now, unchanged by later writes. Space is not freed while it is held.
     fn snapshot(&self) -> Box<dyn Read + Send>;
 
-    /// Replaces all pairs by these, ascending and each key once, atomically also with respect to a crash, and
-    /// durably. Nobody may write meanwhile; snapshots and scans that are under way keep the old state.
+    /// Replaces all pairs with `pairs`, whose keys must be strictly ascending. The replacement is
+    /// durable and atomic, even across a crash. No write may run concurrently. Existing snapshots
+    /// and scans keep the old state.
     ///
     /// # Errors
     ///
-    /// When the store or the source of the pairs fails; nothing was changed then.
+    /// When the store or the source of the pairs fails, in which case nothing has changed.
     fn replace(&self, pairs: Incoming<'_>) -> Result<(), StoreError>;
 }
 
-/// The smallest key above all that begin with `prefix`: the end of its scan.
+/// Returns the exclusive end of a prefix scan: the smallest key above all keys with `prefix`.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

@@ -13,48 +13,49 @@ use rpds::RedBlackTreeMapSync;
 
 use super::{Batch, Pair, Pairs, Slice, StoreError, prefix_end};
 
-/// So many pairs are looked up at a time.
+/// How many pairs a scan fetches at a time.
 const AT_ONCE: usize = 16;
 
 type Map = RedBlackTreeMapSync<Slice, Slice>;
 
-/// Costs nothing to clone.
+/// The live pairs of the resident tables. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct Small {
-    /// What the keys of each begin with.
+    /// The key prefix of each table.
     tables: &'static [&'static str],
     pairs: Map,
 }
 
 impl Small {
-    /// These tables, and nothing in them.
+    /// Creates empty tables with these key prefixes.
     pub(super) fn new(tables: &'static [&'static str]) -> Self {
         Self { tables, pairs: Map::default() }
     }
 
-    /// Where the keys of each table begin, and those behind it.
+    /// Returns each table's key range, as its start and its exclusive end.
     pub(super) fn spans(&self) -> impl Iterator<Item = (Slice, Slice)> + use<> {
         let tables = self.tables;
         tables.iter().map(|tag| (tag.as_bytes().into(), prefix_end(tag.as_bytes()).into()))
     }
 
-    /// What of a batch is in these tables is so from now on.
+    /// Applies the changes in `batch` that belong to these tables.
     pub(super) fn write(&mut self, batch: &Batch) {
         batch.iter().for_each(|(key, value)| self.set(key, value.as_ref()));
     }
 
-    /// Whether a key is in one of these tables. It is asked of every key, and most differ in their first byte.
+    /// Returns true if `key` belongs to one of these tables. This runs for every key, so it starts
+    /// with the first byte, which rules out most keys.
     fn covers(&self, key: &[u8]) -> bool {
         let mut tags = self.tables.iter().map(|tag| tag.as_bytes());
         tags.any(|tag| tag.first() == key.first() && key.starts_with(tag))
     }
 
-    /// What is under a key; `None` if it is in none of these tables.
+    /// Looks up `key`. The outer `None` means that the key does not belong to these tables.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<&Slice>> {
         self.covers(key).then(|| self.pairs.get(key))
     }
 
-    /// The value of a key, if it is in one of these tables.
+    /// Sets or removes the value of `key`, if the key belongs to one of these tables.
     pub(super) fn set(&mut self, key: &Slice, value: Option<&Slice>) {
         if !self.covers(key) {
             return;
@@ -67,7 +68,7 @@ impl Small {
         }
     }
 
-    /// Pairs with `from <= key < to`, if all of that is in one of these tables.
+    /// Returns the pairs with `from <= key < to`, if the whole range lies in one of these tables.
     pub(super) fn scan(&self, from: &[u8], to: &[u8]) -> Option<Pairs<'static>> {
         let is_inside =
             |tag: &&str| from.starts_with(tag.as_bytes()) && *to <= *prefix_end(tag.as_bytes());
@@ -79,13 +80,13 @@ impl Small {
     }
 }
 
-/// Pairs of a map that nobody changes.
+/// A scan of an immutable map.
 struct Scan {
     pairs: Map,
-    /// What was not looked up yet.
+    /// The start of the range that has not been fetched yet.
     from: Bound<Slice>,
     to: Slice,
-    /// What was, and comes before that.
+    /// Pairs that were fetched but not yet returned. They precede the remaining range.
     ahead: VecDeque<Pair>,
 }
 

@@ -18,7 +18,7 @@ type Map = BTreeMap<Slice, Slice>;
 #[derive(Clone, Debug)]
 enum Step {
     Write(Batch),
-    /// Removes all that is there, one by one.
+    /// Removes all pairs in the range, one by one.
     Clear(Slice, Slice),
     Scan(Slice, Slice),
     Snapshot,
@@ -31,7 +31,7 @@ fn key() -> impl Strategy<Value = Slice> {
     proptest::collection::vec(0u8..4, 1..4).prop_map_into()
 }
 
-/// Short ones are kept elsewhere than long ones.
+/// Generates both short values, which are stored inline, and long ones.
 fn value() -> impl Strategy<Value = Slice> {
     proptest::collection::vec(any::<u8>(), 0..40).prop_map_into()
 }
@@ -218,7 +218,7 @@ fn the_journal_of_an_earlier_process_is_written_again() {
     store.write(&numbered(3)).unwrap();
     store.persist().unwrap();
     drop(store);
-    // As long as it has a name the inode's number is not used again.
+    // The hard link keeps the old journal's inode number from being reused.
     let kept = dir.path().join("kept");
     fs::hard_link(journal(), &kept).unwrap();
     let store = DiskStore::open(dir.path()).unwrap();
@@ -275,8 +275,8 @@ fn table_bytes(dir: &Path) -> u64 {
     tables.map(|table| table.unwrap().metadata().unwrap().len()).sum()
 }
 
-/// Waits for a table with the latest version of each of the [`numbered`], and no others. (While tables are merged, both
-/// the old and the new one are there.)
+/// Waits for a table that holds only the latest version of each key of [`numbered`]. (During a
+/// compaction, both the old and the new table exist.)
 fn wait_for_a_table(dir: &Path, before: u64) {
     let since = Instant::now();
     while !(before + 20_000..before + 40_000).contains(&table_bytes(dir)) {
@@ -306,7 +306,7 @@ fn what_changes_again_and_again_is_soon_in_a_table() {
     let dir = tempfile::tempdir().unwrap();
     let store = DiskStore::open(dir.path()).unwrap();
     let before = table_bytes(dir.path());
-    // Twenty megabytes, of which twenty kilobytes are left.
+    // Write 20 MB, of which only 20 kB stay live.
     for written in 0..1000 {
         store.write(&numbered(written)).unwrap();
     }

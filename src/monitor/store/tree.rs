@@ -43,34 +43,36 @@ use super::write_buffer::{self, Recent};
 use super::{Batch, Incoming, Pair, Pairs, Read, Slice, StoreError, io_failed, journal};
 use crate::monitor::metrics::RECORDS_READ;
 
-/// Blocks read from disk that are kept in memory, in bytes. The kernel keeps more of them.
+/// The size of fjall's block cache, in bytes. The kernel's page cache holds more blocks.
 const CACHE_BYTES: u64 = 16 << 20;
-/// The latest changes are handed on when they are so many bytes.
+/// Buffered changes are passed to fjall when they reach this many bytes.
 const LATEST_BYTES: usize = 1 << 20;
-/// When they are so many, who writes waits until they were.
+/// At this many buffered bytes, writers block until the changes have been passed to fjall.
 const LATEST_MOST: usize = 8 << 20;
-/// Changes that fjall keeps in memory before they are written to a table, in bytes; up to 5 times that while the disk
-/// is behind, then handing on waits for it. Each new table, and each merge of some, stops all who read for as long as
-/// it takes fjall to sync its list of tables: the more is written at a time, the fewer wait.
+/// The maximum size of a memtable before it is written to a table, in bytes. While the disk is
+/// behind, fjall holds up to 5 times this amount, and then blocks further changes. Each new table
+/// and each compaction stalls all readers while fjall syncs its list of tables, so larger memtables
+/// mean fewer stalls.
 const MEMTABLE_BYTES_MAX: u64 = 48 << 20;
-/// They take three times their bytes of memory, and a small state is quickly written and merged. So there they are no more than
-/// this part of its tables ...
+/// A memtable is limited to the size of all tables divided by this number. It uses three times its
+/// size in memory, and a small state is quick to write and compact.
 const MEMTABLE_PART: u64 = 8;
-/// ... where that is more than this.
+/// The lower bound of that limit, in bytes.
 const MEMTABLE_BYTES_MIN: u64 = 4 << 20;
-/// What was changed up to four times (the root of this) before it was handed on counts with its own size towards a full
-/// memtable, what was changed more often with more.
+/// Data that was overwritten up to four times (the square root of this number) in the write buffer
+/// counts towards a full memtable with its own size. Data overwritten more often counts for more.
 const REWRITTEN: u64 = 16;
-/// fjall's journals on disk, in bytes.
+/// The maximum size of fjall's journals on disk, in bytes.
 const JOURNAL_BYTES: u64 = 128 << 20;
-/// fjall syncs its journal before it writes a table, and nothing can be handed on meanwhile. So that little is left to
-/// sync then, we do it each time so many bytes were handed on. Few at a time, for the Raft log's own syncs wait behind
-/// them.
+/// The journal is synced each time this many bytes have been passed to fjall. fjall accepts no
+/// changes during its own sync before it writes a table, and this keeps that sync short. The amount
+/// is small because the Raft log's syncs queue behind these syncs.
 const UNSYNCED_BYTES: u64 = 1 << 20;
-/// Threads that write tables and merge them. With more than one, fjall's first leaves merging to the others and
-/// until they have time hands it back to its queue, again and again: a whole core for as long as they merge.
+/// The number of threads that write and compact tables. With more than one, fjall's first worker
+/// leaves compactions to the others, and keeps requeuing the job while they are busy. That wastes a
+/// whole core for as long as they compact.
 const WORKERS: usize = 1;
-/// Each time so many snapshots were closed, fjall looks which versions are still read.
+/// fjall checks which versions are still in use each time this many snapshots have been closed.
 const SNAPSHOTS_PER_COLLECTION: usize = 10_000;
 /// Pairs written at a time when a whole state is written.
 const FILL_PAIRS: usize = 1024;
@@ -81,23 +83,25 @@ const SEALED_MAX: usize = 3;
 /// A key that is never stored. Removing it is a write that changes nothing.
 const NO_KEY: &[u8] = b"\0not a key";
 
-/// Its directory goes with it once it is retired and nobody reads it any more.
+/// A database with its write buffer. Its directory is removed once the tree is retired and has no
+/// readers left.
 pub(super) struct Tree {
-    /// Rings when there is something to hand on.
+    /// Wakes the background thread when there are changes to pass to fjall.
     due: Option<SyncSender<()>>,
     thread: Option<JoinHandle<()>>,
     shared: Arc<Shared>,
 }
 
-/// What the thread has as well, and who reads.
+/// The state that the tree shares with its background thread and its readers.
 struct Shared {
     dir: PathBuf,
     open: Option<Open>,
     changes: RwLock<Changes>,
-    /// Of the state with the latest changes. Locked after them.
+    /// The empty ranges of the current state, including buffered changes. Lock `changes` first.
     gaps: Mutex<Gaps>,
     known: Known,
-    /// One hands on at a time. Bytes written since the memtable was begun; what was written over and over counts more.
+    /// The bytes written to the current memtable, with extra weight for frequently overwritten
+    /// data. This lock also ensures that only one thread at a time passes changes to fjall.
     in_memtable: Mutex<u64>,
     retired: AtomicBool,
 }
@@ -109,35 +113,37 @@ struct Open {
     headroom: Arc<Headroom>,
 }
 
-/// What fjall does not have yet.
+/// The changes that have not reached fjall yet.
 #[derive(Clone, Default)]
 struct Changes {
-    /// Some tables whole, with these changes.
+    /// Complete copies of the resident tables, including the buffered changes.
     small: Small,
     latest: Recent,
-    /// Older ones, which it is being given.
+    /// Older changes, which are being passed to fjall.
     leaving: Recent,
 }
 
 impl Changes {
-    /// What is under a key; `None` if only fjall can tell.
+    /// Looks up `key`. The outer `None` means that the caller must ask fjall.
     fn get(&self, key: &[u8]) -> Option<Option<Slice>> {
         let found = self.small.get(key).or_else(|| self.latest.get(key));
         found.or_else(|| self.leaving.get(key)).map(Option::<&Slice>::cloned)
     }
 
-    /// Pairs with `from <= key < to` of what fjall has, `older`, and of these changes.
+    /// Overlays these changes on `older`, which has fjall's pairs with `from <= key < to`.
     fn over<'a>(self, older: Pairs<'a>, from: &[u8], to: &[u8]) -> Pairs<'a> {
         self.latest.over(self.leaving.over(older, from, to), from, to)
     }
 }
 
 impl Tree {
-    /// Opens the database in `dir`, or makes an empty one there. Tables whose keys begin so are kept in memory.
+    /// Opens the database in `dir`, or creates an empty one. The tables with the key prefixes
+    /// `small` are also kept in memory.
     pub(super) fn open(dir: PathBuf, small: &'static [&'static str]) -> Result<Self, StoreError> {
         let open = Open::recover(&dir, WORKERS)?;
-        // What the journal had is all the versions of each key that came since the last table, and every scan would pass
-        // over them: a monitor that is killed again and again would have ever more.
+        // The replayed journal has every version of each key since the last table was written, and
+        // every scan would step over them. They would pile up in a monitor that is killed
+        // repeatedly.
         open.begin_table_if_it_fits()?;
         open.headroom.save();
         let small = load(&open.database.snapshot(), &open.keyspace, small)?;
@@ -150,7 +156,7 @@ impl Tree {
             in_memtable: Mutex::default(),
             retired: AtomicBool::new(false),
         });
-        // One ring is enough: who finds it ringing has nothing to add.
+        // One pending wake-up is enough, because a second would add nothing.
         let (due, rings) = sync_channel(1);
         let hands_on = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
@@ -179,7 +185,7 @@ impl Tree {
         }
         shared.known.get(key, || {
             let value = shared.keyspace().get(key).map_err(failed)?;
-            // A copy: what fjall gives may hold the whole block that it was read from.
+            // Copy the value, because fjall's slice may keep its whole block in memory.
             Ok(value.map(|value| Slice::new(&value)))
         })
     }
@@ -192,7 +198,7 @@ impl Tree {
 
     /// See [`Store::write`](super::Store::write).
     pub(super) fn write(&self, batch: &Batch) -> Result<(), StoreError> {
-        // First, for if it fails nothing is to be changed.
+        // Do the fallible steps first, because a failed write must change nothing.
         let bytes = self.shared.changes.read().latest.bytes_changed();
         if bytes >= LATEST_BYTES {
             self.ring()?;
@@ -207,7 +213,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Something is to be handed on; it is too late when it was found before that this is not possible.
+    /// Wakes the background thread. Fails if that thread has exited after an earlier error.
     fn ring(&self) -> Result<(), StoreError> {
         let due = self.due.as_ref().expect("taken only when dropped");
         match due.try_send(()) {
@@ -219,9 +225,9 @@ impl Tree {
         }
     }
 
-    /// See [`Store::persist`](super::Store::persist). fjall holds the lock of its journal while it syncs, and nothing
-    /// can be handed on meanwhile. So the journal's pages are brought to disk first, without the lock: what is left for
-    /// fjall is little.
+    /// See [`Store::persist`](super::Store::persist). fjall holds its journal lock while it syncs,
+    /// and accepts no changes meanwhile. So this syncs the journal without the lock first, which
+    /// leaves little for fjall's own sync.
     pub(super) fn persist(&self) -> Result<(), StoreError> {
         self.shared.hand_on()?;
         let database = self.shared.database();
@@ -232,14 +238,15 @@ impl Tree {
 
     /// See [`Store::snapshot`](super::Store::snapshot).
     pub(super) fn snapshot(&self) -> Frozen {
-        // Under the lock: what is handed on now is in both of them, or in the changes alone.
+        // While this lock is held, changes that are being passed to fjall stay in `changes`,
+        // whether or not fjall's snapshot has them too.
         let changes = self.shared.changes.read();
         let snapshot = self.shared.database().snapshot();
         let written = self.shared.gaps.lock().written();
         Frozen { snapshot, changes: changes.clone(), written, shared: Arc::clone(&self.shared) }
     }
 
-    /// Writes pairs into an empty tree that nobody else knows.
+    /// Loads pairs into an empty tree that is not shared yet.
     pub(super) fn fill(&self, pairs: Incoming<'_>) -> Result<(), StoreError> {
         let (database, keyspace) = (self.shared.database(), self.shared.keyspace());
         let mut changes = database.batch();
@@ -256,7 +263,7 @@ impl Tree {
         changes.commit().map_err(failed)
     }
 
-    /// Another one counts from now on: removed when nobody reads it any more.
+    /// Marks the tree as obsolete, so that it is removed when its last reader is gone.
     pub(super) fn retire(&self) {
         self.shared.retired.store(true, Ordering::Relaxed);
     }
@@ -273,11 +280,11 @@ impl Drop for Tree {
     }
 }
 
-/// A tree as it was once.
+/// A point-in-time snapshot of a tree.
 pub(super) struct Frozen {
     snapshot: Snapshot,
     changes: Changes,
-    /// As [`Gaps`] count.
+    /// The snapshot's version, as counted by [`Gaps`].
     written: u64,
     shared: Arc<Shared>,
 }
@@ -294,7 +301,7 @@ impl Frozen {
         let older = self.snapshot.range(self.shared.keyspace(), first.clone()..last.clone());
         let shared = Arc::clone(&self.shared);
         let older = older.map(move |guard| {
-            // Its files are there for as long as they are read.
+            // Keep the database's files from being removed while the scan reads them.
             let _open = &shared;
             guard.into_inner().map_err(failed)
         });
@@ -306,16 +313,16 @@ impl Frozen {
         Box::new(Noting { pairs, span: Some((from.into(), to.into())), written, shared })
     }
 
-    /// Where in `from..to` there may be something.
+    /// Trims known empty ranges from both ends of `from..to`.
     fn without_gaps(&self, from: &[u8], to: &[u8]) -> (Slice, Slice) {
         self.shared.gaps.lock().narrow(self.written, from, to)
     }
 }
 
-/// Pairs before which there are many removals: notes how far there is nothing else.
+/// A scan that starts with many tombstones, and records the empty range before its first pair.
 struct Noting {
     pairs: Pairs<'static>,
-    /// What was asked for; until the first pair is found.
+    /// The requested range. The scan's first step takes it.
     span: Option<(Slice, Slice)>,
     written: u64,
     shared: Arc<Shared>,
@@ -398,14 +405,14 @@ impl Shared {
             match self.hand_on() {
                 Ok(bytes) => unsynced += bytes,
                 Err(error) => {
-                    // Who writes finds nobody here any more, and does not go on.
+                    // Writers will find that this thread has exited, and fail.
                     log::error!("{}: {error}", self.dir.display());
                     return;
                 }
             }
             if unsynced >= UNSYNCED_BYTES {
                 unsynced = 0;
-                // fjall has the file open since before, and is told of the error, too.
+                // fjall opened the file earlier, so the kernel reports the error to fjall too.
                 if let Err(error) = journal::sync(&self.dir) {
                     log::warn!("{}: the journal was not synced: {error}", self.dir.display());
                 }
@@ -434,10 +441,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Gives fjall all changes that were written so far; says how many bytes they were.
+    /// Passes all buffered changes to fjall, and returns their size in bytes.
     fn hand_on(&self) -> Result<u64, StoreError> {
         let mut in_memtable = self.in_memtable.lock();
-        // Those for which it failed the last time go first.
+        // First retry any changes that the previous call failed to pass on.
         let before = self.give(&mut in_memtable)?;
         {
             let mut changes = self.changes.write();
@@ -446,15 +453,15 @@ impl Shared {
         Ok(before + self.give(&mut in_memtable)?)
     }
 
-    /// Gives fjall those that are leaving, all at once: a crash keeps all of them or none. Who reads finds them here
-    /// until they are there.
+    /// Passes the `leaving` changes to fjall in one batch, so a crash keeps all of them or none.
+    /// Readers find them in `leaving` until fjall has them.
     fn give(&self, in_memtable: &mut u64) -> Result<u64, StoreError> {
         let leaving = self.changes.read().leaving.clone();
         if leaving.is_empty() {
             return Ok(0);
         }
         let (keyspace, mut batch) = (self.keyspace(), self.database().batch());
-        // Their map is all over the memory: it is walked once.
+        // The map's nodes are scattered in memory, so traverse it only once.
         let changes: Vec<_> = leaving.changes().collect();
         let mut bytes = 0;
         for &(key, value) in &changes {
@@ -467,16 +474,18 @@ impl Shared {
         batch.commit().map_err(failed)?;
         changes.into_iter().for_each(|(key, value)| self.known.changed(key, value));
         self.changes.write().leaving = Recent::default();
-        // What changes again and again is in fjall's memory once for each time that it was handed on, and every scan
-        // passes over all of that: then a table, which has each key once, is due the sooner.
+        // The memtable holds a version of a hot key for each time that the key was passed on, and
+        // every scan steps over them all. So hot keys make it count as full sooner, because a table
+        // holds each key only once.
         let changed = leaving.bytes_changed() as u64;
         let rewritten = changed.min(LATEST_BYTES as u64) * changed / bytes / REWRITTEN;
         let full =
             (keyspace.disk_space() / MEMTABLE_PART).clamp(MEMTABLE_BYTES_MIN, MEMTABLE_BYTES_MAX);
-        // That takes no memory, so it fills a small memtable no sooner than the largest.
+        // The extra weight uses no memory, so it is scaled to fill a small memtable no sooner than
+        // the largest.
         *in_memtable += bytes.max(rewritten / (MEMTABLE_BYTES_MAX / full));
-        // fjall lets its worker decide when a memtable is full, which it does when it has finished merging, and lets
-        // writing wait only when there are many full ones. So that there is a bound, we decide.
+        // fjall's worker checks for a full memtable only after it has finished compacting, and
+        // writers block only when many are full. Checking here keeps the memtable's size bounded.
         if *in_memtable >= full && self.open().begin_table_if_it_fits()? {
             *in_memtable = 0;
         }
@@ -486,7 +495,7 @@ impl Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        // Without it Raft would apply them again.
+        // Pass on the buffered changes, or Raft would have to apply them again.
         if let Err(error) = self.hand_on() {
             log::warn!("{}: the latest changes were not written: {error}", self.dir.display());
         }
@@ -534,10 +543,11 @@ impl Open {
             && self.headroom.make_space_for_table(self.keyspace.tree.active_memtable().size())
     }
 
-    /// Has the memtable written to a table, without the versions that nobody reads any more.
+    /// Starts writing the memtable to a table, without the versions that no reader needs.
     ///
-    /// fjall wakes its worker first, and finds out afterwards which those are: a worker that is quicker keeps them all. The only way to
-    /// have it find out before is to close snapshots, which takes a millisecond.
+    /// fjall wakes its worker before it determines which versions are obsolete, so a fast worker
+    /// would keep them all. The only way to make fjall determine them earlier is to close many
+    /// snapshots, which takes a millisecond.
     fn begin_table(&self) -> Result<(), StoreError> {
         (0..SNAPSHOTS_PER_COLLECTION).for_each(|_| drop(self.database.snapshot()));
         self.keyspace.rotate_memtable().map(drop).map_err(failed)
@@ -546,12 +556,12 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        // The database waits for its worker.
+        // Dropping the database waits for its worker, so cancel any waiting compaction first.
         self.headroom.close();
     }
 }
 
-/// What there is of some tables.
+/// Loads the tables with these key prefixes into memory.
 fn load(
     snapshot: &Snapshot,
     keyspace: &Keyspace,
@@ -561,7 +571,7 @@ fn load(
     for (from, to) in small.spans() {
         for guard in snapshot.range(keyspace, from..to) {
             let (key, value) = guard.into_inner().map_err(failed)?;
-            // Copies: see `get`.
+            // Copy the slices, for the reason given in `Tree::get`.
             small.set(&Slice::new(&key), Some(&Slice::new(&value)));
         }
     }
@@ -582,8 +592,8 @@ fn open_database(dir: &Path, workers: usize) -> Result<Open, fjall::Error> {
         KeyspaceCreateOptions::default()
             .max_memtable_size(2 * MEMTABLE_BYTES_MAX)
             .manual_journal_persist(true)
-            // A key that is looked for is in one table at most, and often in none: what says so of each table,
-            // and where in it to look, is small, and never read again from the disk.
+            // A key is in at most one table, and often in none. Each table's filter and index
+            // blocks are small, so they are pinned in memory and never read from disk again.
             .filter_block_pinning_policy(PinningPolicy::all(true))
             .filter_block_partitioning_policy(PartitioningPolicy::all(false))
             .index_block_pinning_policy(PinningPolicy::all(true))
@@ -610,7 +620,8 @@ fn explain(dir: &Path, error: fjall::Error) -> StoreError {
 mod tests {
     use super::*;
 
-    /// Removes what begins with a letter, from one end, a portion at a time. Of each scan, the removals it passes over.
+    /// Deletes all keys with one prefix in portions, starting from one end. Returns the number of
+    /// tombstones that each scan steps over.
     fn removals_passed(from_end: bool) -> Vec<usize> {
         const PORTION: usize = 10;
         let dir = tempfile::tempdir().unwrap();

@@ -15,7 +15,7 @@ use rpds::RedBlackTreeMapSync;
 
 use super::{Batch, Pair, Pairs, Slice, StoreError};
 
-/// A scan that begins with so many removals is worth remembering.
+/// A scan that starts with this many tombstones records the empty range that it finds.
 const MANY_REMOVED: usize = 4;
 
 /// The latest change of each key that was changed: its value, or `None` where it was removed.
@@ -25,7 +25,7 @@ pub(super) struct Recent {
     bytes_changed: usize,
 }
 
-/// Bytes of a change.
+/// Returns the size of a change, in bytes.
 pub(super) fn size(key: &Slice, value: Option<&Slice>) -> usize {
     key.len() + value.map_or(0, |value| value.len())
 }
@@ -38,7 +38,8 @@ impl Recent {
         }
     }
 
-    /// Bytes of all changes that were written here. What was changed again counts again: that is to be bounded, too.
+    /// Returns the total bytes written to this buffer. Each overwrite counts again, because
+    /// overwrites must be bounded too.
     pub(super) fn bytes_changed(&self) -> usize {
         self.bytes_changed
     }
@@ -51,12 +52,12 @@ impl Recent {
         self.changes.iter()
     }
 
-    /// What became of a key; `None` if it was not changed here.
+    /// Returns the latest change to `key`, or `None` if this buffer has none.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<&Slice>> {
         self.changes.get(key).map(Option::as_ref)
     }
 
-    /// Whether the first or the last changes of `from <= key < to` are many removals.
+    /// Returns true if the changes with `from <= key < to` start or end with many removals.
     pub(super) fn is_worn(&self, from: &Slice, to: &Slice) -> bool {
         let changes = || self.changes.range::<Slice, _>(from..to);
         let is_removed = |change: &(&Slice, &Option<Slice>)| change.1.is_none();
@@ -64,7 +65,8 @@ impl Recent {
             || changes().rev().take(MANY_REMOVED).take_while(is_removed).count() == MANY_REMOVED
     }
 
-    /// Pairs with `from <= key < to` of a state, `older`, and of these changes of it.
+    /// Overlays these changes on `older`, which has an earlier state's pairs with
+    /// `from <= key < to`.
     pub(super) fn over<'a>(self, older: Pairs<'a>, from: &[u8], to: &[u8]) -> Pairs<'a> {
         let (from, to) = (Bound::Included(from.into()), Bound::Excluded(to.into()));
         if self.changes.range::<Slice, _>((from.as_ref(), to.as_ref())).next().is_none() {
@@ -74,7 +76,8 @@ impl Recent {
     }
 }
 
-/// Two sorted sources as one. The older's next pair of each end waits in `first` and `last` while it is not its turn.
+/// Merges the buffered changes with an older scan. `first` and `last` hold the pairs that were
+/// taken from each end of `older` but not yet returned.
 struct Merged<'a> {
     recent: Recent,
     from: Bound<Slice>,
@@ -85,7 +88,7 @@ struct Merged<'a> {
 }
 
 impl Merged<'_> {
-    /// The outermost change that was not given yet.
+    /// Returns the next unconsumed change from the front, or from the back if `from_end` is set.
     fn change(&self, from_end: bool) -> Option<(Slice, Option<Slice>)> {
         let mut left =
             self.recent.changes.range::<Slice, _>((self.from.as_ref(), self.to.as_ref()));
@@ -110,7 +113,7 @@ impl Merged<'_> {
             match old {
                 Some(Err(error)) => return Some(Err(error)),
                 Some(Ok(pair)) if pair.0.cmp(&key) == outwards => return Some(Ok(pair)),
-                // What was changed is not as it was.
+                // The buffered change replaces the older pair.
                 Some(Ok(pair)) if pair.0 == key => {}
                 old if from_end => self.last = old,
                 old => self.first = old,
