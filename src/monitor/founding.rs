@@ -17,18 +17,18 @@ use crate::wire::{decode, encode};
 /// First byte of the file (*format*).
 const VERSION: u8 = 1;
 
-/// Leaves it for the monitor whose directory `dir` is; `dir/tls` is there.
+/// Writes the bootstrap file into the monitor directory `dir`. `dir/tls` must exist.
 ///
 /// # Errors
 ///
-/// With the path in the message.
+/// When the file cannot be written. The message includes the path.
 pub(crate) fn leave(dir: &Path, founding: &Founding) -> io::Result<()> {
     let mut bytes = vec![VERSION];
     bytes.extend(encode(founding));
     write_atomic(&path(dir), &bytes, SECRET)
 }
 
-/// What was left; `None` when there is nothing (any more).
+/// Reads the bootstrap file, or returns `None` if it does not exist.
 pub(super) fn find(dir: &Path) -> io::Result<Option<Founding>> {
     let path = path(dir);
     let bytes = match fs::read(&path) {
@@ -47,7 +47,7 @@ pub(super) fn find(dir: &Path) -> io::Result<Option<Founding>> {
     })
 }
 
-/// Removes what was left: it is part of the state now.
+/// Removes the bootstrap file, once its content is part of the replicated state.
 pub(super) fn remove(dir: &Path) -> io::Result<()> {
     fs::remove_file(path(dir))?;
     sync_dir(&dir.join("tls"))

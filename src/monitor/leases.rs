@@ -29,37 +29,39 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use crate::types::{Ino, LeaseStamp, SessionId};
 
-/// Most leases of a session; a client gives some back long before.
+/// The maximum number of leases per session. A client returns some long before it reaches this.
 const SESSION_MAX: usize = 1 << 18;
-/// The clock of term t begins at t · 2^40: what was given back to another leader before says nothing here.
+/// The clock of term t starts at t · 2^40, so a stamp from an earlier leader cannot release a lease
+/// of this term.
 const TERM_SHIFT: u32 = 40;
-/// So many of the latest changes are remembered.
+/// How many of the latest changes are remembered.
 const CHANGES_MAX: usize = 8192;
 
-/// See the module.
+/// The shared leases of all sessions during one leadership. The module's documentation explains the
+/// protocol.
 #[derive(Debug)]
 pub struct Leases {
     clock: LeaseStamp,
-    /// What each session has, and when it was given.
+    /// Each session's leases, with the stamp at which each was granted.
     sessions: BTreeMap<SessionId, HashMap<Ino, LeaseStamp>>,
     /// The same leases by inode, so that a change need not visit every session.
     holders: BTreeSet<(Ino, SessionId)>,
-    /// Inodes that are being changed, and by how many changes.
+    /// The number of changes in progress for each fenced inode.
     fences: HashMap<Ino, u32>,
     changes: Changes,
 }
 
-/// When inodes were changed, the latest changes only.
+/// The stamps of the most recent changes to inodes.
 #[derive(Default, Debug)]
 struct Changes {
     latest: HashMap<Ino, LeaseStamp>,
     order: VecDeque<(Ino, LeaseStamp)>,
-    /// Of changes up to then nothing is remembered.
+    /// Changes up to this stamp are no longer remembered.
     forgotten: LeaseStamp,
 }
 
 impl Leases {
-    /// None yet, in the leadership of that term.
+    /// Creates an empty table for the leader of `term`.
     pub fn new(term: u64) -> Self {
         let clock = LeaseStamp(term << TERM_SHIFT);
         let changes = Changes { forgotten: clock, ..Changes::default() };
@@ -67,12 +69,13 @@ impl Leases {
         Self { clock, sessions, holders, fences, changes }
     }
 
-    /// The time, by this table's own clock.
+    /// Returns the current stamp of this table's logical clock.
     pub fn now(&self) -> LeaseStamp {
         self.clock
     }
 
-    /// `session` is told of `ino` as it was at `since` or later. Whether it gets a lease.
+    /// Tries to grant `session` a lease on `ino`, whose state was read at the stamp `since` or
+    /// later. Returns true if the lease was granted.
     pub fn grant(&mut self, session: SessionId, ino: Ino, since: LeaseStamp) -> bool {
         if self.fences.contains_key(&ino) || self.changes.may_include(ino, since) {
             return false;
@@ -85,21 +88,22 @@ impl Leases {
         true
     }
 
-    /// `session` makes an inode, and believes in it already.
+    /// Grants a lease unconditionally, because `session` is creating the inode and already caches
+    /// it.
     pub fn grant_to_maker(&mut self, session: SessionId, ino: Ino) {
         self.clock.0 += 1;
         self.sessions.entry(session).or_default().insert(ino, self.clock);
         self.holders.insert((ino, session));
     }
 
-    /// These are about to be changed: nobody gets a lease of them until [`Self::unfence`].
+    /// Fences inodes that are about to change: no lease on them is granted until [`Self::unfence`].
     pub fn fence(&mut self, inos: &[Ino]) {
         for ino in inos {
             *self.fences.entry(*ino).or_default() += 1;
         }
     }
 
-    /// The change was made, or was given up.
+    /// Lifts a change's fences, after the change was applied or abandoned.
     pub fn unfence(&mut self, inos: &[Ino]) {
         for ino in inos {
             if let Some(count) = self.fences.get_mut(ino) {
@@ -113,12 +117,12 @@ impl Leases {
         }
     }
 
-    /// Who, besides `author`, has a lease of any of these.
+    /// Returns the leases on `inos` that sessions other than `author` hold.
     pub fn held_by_others(&self, author: SessionId, inos: &[Ino]) -> Vec<(Ino, SessionId)> {
         inos.iter().flat_map(|ino| self.others(author, *ino)).collect()
     }
 
-    /// Whether anybody besides `session` has a lease of `ino`.
+    /// Returns true if a session other than `session` holds a lease on `ino`.
     pub fn is_common(&self, session: SessionId, ino: Ino) -> bool {
         self.others(session, ino).next().is_some()
     }
@@ -128,12 +132,13 @@ impl Leases {
         holders.copied().filter(move |(_, holder)| *holder != session)
     }
 
-    /// Whether anybody besides `session` has a lease of anything.
+    /// Returns true if a session other than `session` holds any lease.
     pub fn have_others_any(&self, session: SessionId) -> bool {
         self.sessions.iter().any(|(other, leases)| *other != session && !leases.is_empty())
     }
 
-    /// `session` believes nothing of `ino` any more that it heard of up to `heard`.
+    /// Removes a lease that `session` has returned, unless it was granted after `heard`, the latest
+    /// stamp that the client had seen.
     pub fn given_back(&mut self, session: SessionId, ino: Ino, heard: LeaseStamp) {
         if let Some(leases) = self.sessions.get_mut(&session)
             && leases.get(&ino).is_some_and(|given| *given <= heard)
@@ -143,14 +148,14 @@ impl Leases {
         }
     }
 
-    /// `session` is gone, or believes nothing any more.
+    /// Removes all leases of a session that has ended or dropped its cache.
     pub fn forget(&mut self, session: SessionId) {
         for ino in self.sessions.remove(&session).into_iter().flat_map(HashMap::into_keys) {
             self.holders.remove(&(ino, session));
         }
     }
 
-    /// How many there are.
+    /// Returns the total number of leases.
     pub fn count(&self) -> usize {
         self.holders.len()
     }

@@ -14,10 +14,10 @@ pub(super) static RECORDS_READ: Counter = Counter::new();
 /// Whether this monitor leads.
 pub(super) static LEADS: AtomicBool = AtomicBool::new(false);
 
-/// The name of the figure that says who leads.
+/// The name of the metric that shows whether this monitor is the leader.
 pub(crate) const LEADER: &str = "leader";
 
-/// What this monitor has counted.
+/// Adds this monitor's metrics to `page`.
 pub(crate) fn page(page: &mut Page) {
     page.gauges(
         LEADER,
