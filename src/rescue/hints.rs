@@ -24,7 +24,8 @@ use super::stripes::Stripes;
 use super::{BLOCK, LOCKED, RescueError, Run};
 use crate::types::{Ino, StripeId, StripePiece};
 
-/// What stripes with these pieces hold of each inode, the newest where they overlap: disjoint, ascending.
+/// Returns each inode's runs in these stripes, disjoint and in ascending order. Where pieces
+/// overlap, the newest wins.
 fn files(stripes: impl Iterator<Item = (StripeId, Vec<StripePiece>)>) -> BTreeMap<Ino, Vec<Run>> {
     let mut runs: Vec<(Ino, Run)> = Vec::new();
     for (stripe, pieces) in stripes {
@@ -38,7 +39,7 @@ fn files(stripes: impl Iterator<Item = (StripeId, Vec<StripePiece>)>) -> BTreeMa
     files.map(|file| (file[0].0, overlay(file.iter().map(|(_, run)| *run)))).collect()
 }
 
-/// Writes a file `inode-N` for each inode of which a stripe holds something.
+/// Writes a file `inode-N` for each inode that has data in any stripe.
 pub(super) fn restore(
     stripes: &Stripes,
     out: &Path,
@@ -58,8 +59,9 @@ pub(super) fn restore(
     output.list_losses(out)
 }
 
-/// What can be found of each inode when the stripe that it should be in is gone: what is still there, but for the stripes
-/// that the backup has. What those hold of a file the backup says itself, and all else in them was overwritten.
+/// Returns each inode's runs that may stand in for a missing stripe. They come from the readable
+/// stripes that the backup does not list. The backup already locates the live data in its own
+/// stripes, and all other data in those stripes was overwritten.
 pub(super) fn whole_files(
     stripes: &Stripes,
     backed_up: &BTreeSet<StripeId>,
@@ -67,10 +69,10 @@ pub(super) fn whole_files(
     files(stripes.pieces(|stripe| !backed_up.contains(&stripe) && stripes.has(stripe)))
 }
 
-/// Where the bytes of runs are whose stripes are gone, or so much of them that the rest does not do: what was written anew
-/// after the names were backed up is in a stripe that the backup does not know, and that says itself whose bytes it has.
-/// What is nowhere stays as it was. Also, which bytes were found so: it may have been an older stripe that was not yet
-/// removed from the disks.
+/// Replaces runs whose stripe is missing, or has too few shards, with matching parts of `known`.
+/// Data that was rewritten after the backup is in a stripe that the backup does not list, but whose
+/// hints identify the file. Parts without a replacement stay unchanged. Also returns the replaced
+/// ranges, which are uncertain: they may come from an older stripe that had not yet been deleted.
 pub(super) fn found_again(
     runs: Vec<Run>,
     stripes: &Stripes,
@@ -94,8 +96,9 @@ pub(super) fn found_again(
     (found, uncertain)
 }
 
-/// What is on top when runs are laid over one another in that order: disjoint, ascending. Each covers its last block
-/// whole, for it ends where the file ended.
+/// Lays each run over the earlier ones, and returns the visible parts, disjoint and in ascending
+/// order. A run that ends within a block hides the rest of that block, because the file ended
+/// there.
 fn overlay(runs: impl Iterator<Item = Run>) -> Vec<Run> {
     let mut laid: BTreeMap<u64, Run> = BTreeMap::new();
     for run in runs {
@@ -130,7 +133,7 @@ mod tests {
         assert_eq!(laid, [run(0, 8192, 1, 8192), middle, run(12_288, 28_672, 1, 20_480)]);
         let all = run(0, 40_960, 3, 0);
         assert_eq!(overlay([old, middle, all].into_iter()), [all]);
-        // It reaches into one and over the next.
+        // This run covers part of the first run and all of the second.
         let across = run(4096, 8192, 3, 0);
         let laid = overlay([old, middle, across].into_iter());
         assert_eq!(laid, [run(0, 4096, 1, 8192), across, run(12_288, 28_672, 1, 20_480)]);
@@ -155,7 +158,7 @@ mod tests {
         for stripe in [7, 5] {
             servers.put(super::super::tests::CLUSTER, stripe, &[(11, &[1; 3 << 20])]);
         }
-        // It was moved to the other one, whose id is from a range that was begun earlier.
+        // The data was moved from stripe 7 to stripe 5, whose ID comes from an earlier range.
         servers.remove(7, 0);
         servers.remove(7, 2);
         let told = super::super::tests::Told::default();
@@ -163,7 +166,8 @@ mod tests {
         let known = &whole_files(&stripes, &BTreeSet::new())[&Ino(11)];
         let (found, _) = found_again(vec![run(0, 3 << 20, 7, 0)], &stripes, known);
         assert_eq!(found, [run(0, 3 << 20, 5, 0)]);
-        // Unless the backup has that one too: then something else of it is still in use, and this was overwritten.
+        // But if the backup lists stripe 5 too, other data in it is still live, and this piece was
+        // overwritten.
         assert_eq!(whole_files(&stripes, &BTreeSet::from([StripeId(5)])).get(&Ino(11)), None);
     }
 
@@ -180,7 +184,7 @@ mod tests {
         }
         let told = super::super::tests::Told::default();
         let stripes = Stripes::survey(&servers.dirs(), None, &told).unwrap();
-        // Counting takes reads too.
+        // Reading the counter adds to the count, so measure that overhead first.
         let (first, second) = (reads(), reads());
         assert!(whole_files(&stripes, &backed_up).is_empty());
         assert!(reads() - second < second - first + backed_up.len() as u64);

@@ -16,26 +16,26 @@ use crate::server::backup::file::{PATH, Reader};
 use crate::types::{ClusterId, Timestamp};
 use crate::wire::backup::Mark;
 
-/// A backup, up to its last whole state.
+/// A metadata backup, up to its last complete state.
 #[derive(Clone, Debug)]
 pub(super) struct Backup {
     pub(super) path: PathBuf,
     pub(super) cluster: ClusterId,
-    /// When that state was, by the clock of the monitor that led.
+    /// The time of that state, by the leader's clock.
     pub(super) time: Timestamp,
     at: Mark,
-    /// Where it ends in the file.
+    /// The file offset at which that state ends.
     end: u64,
 }
 
-/// A backup in a store of its own.
+/// A backup that has been loaded into a temporary store.
 pub(super) struct Unfolded {
     dir: PathBuf,
     /// `None` only while it is dropped.
     store: Option<DiskStore>,
 }
 
-/// The newest backup in those directories of servers.
+/// Returns the newest complete backup in these server directories.
 pub(super) fn newest(dirs: &[PathBuf]) -> Option<Backup> {
     let mut newest: Option<Backup> = None;
     for path in dirs.iter().map(|dir| dir.join(PATH)) {
@@ -51,7 +51,7 @@ pub(super) fn newest(dirs: &[PathBuf]) -> Option<Backup> {
     newest
 }
 
-/// The backup in that file.
+/// Returns the backup at `path`, or an error if it has no complete state.
 pub(super) fn whole(path: &Path) -> Result<Backup, RescueError> {
     let failed = |source| RescueError::Input { path: path.to_owned(), source };
     examine(path).map_err(failed)?.ok_or_else(|| RescueError::BadBackup(path.to_owned()))
@@ -74,7 +74,7 @@ fn examine(path: &Path) -> io::Result<Option<Backup>> {
 }
 
 impl Backup {
-    /// Writes it into a store in that directory.
+    /// Loads the backup into a temporary store under `out`.
     pub(super) fn unfold(&self, out: &Path, watch: &dyn Watch) -> Result<Unfolded, RescueError> {
         let failed = |source| RescueError::Input { path: self.path.clone(), source };
         let unfolded = Unfolded::new(out)?;
@@ -87,7 +87,7 @@ impl Backup {
             let before = reader.at;
             let part = reader.next().map_err(failed)?;
             let part = part.ok_or_else(|| RescueError::BadBackup(self.path.clone()))?;
-            // In their order: of two changes of one key the later one counts.
+            // Keep the order, so that the later of two changes to a key wins.
             let changes = part.changes.into_iter();
             let changes = changes.map(|(key, value)| (key.into(), value.map(Into::into)));
             unfolded.store().write(&changes.collect::<Batch>())?;
@@ -99,7 +99,7 @@ impl Backup {
 
 impl Unfolded {
     fn new(out: &Path) -> Result<Self, RescueError> {
-        // No file that is brought back is called so.
+        // This name will not collide with a rescued file.
         let dir = out.join(format!(".okapifs-rescue-{}", std::process::id()));
         let store = Some(DiskStore::open(&dir)?);
         Ok(Self { dir, store })
@@ -109,7 +109,7 @@ impl Unfolded {
         self.store.as_ref().expect("taken only when dropped")
     }
 
-    /// The metadata.
+    /// Returns the backup's metadata for reading.
     pub(super) fn read(&self) -> &dyn Read {
         self.store()
     }

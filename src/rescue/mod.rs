@@ -37,47 +37,47 @@ use crate::server::store::survey::is_server_dir;
 use crate::types::limits::BLOCK;
 use crate::types::{ClusterId, Extent, StripeId, Timestamp};
 
-/// What is said of that for which there is no key.
+/// The message for encrypted data when no key was given.
 const LOCKED: &str = "encrypted, and left out: pass the file from `okapifs key save` with --key";
 
-/// What is to be brought back, and where to.
+/// The inputs and the destination of a rescue.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
-    /// Directories of servers, or of nodes with servers.
+    /// Server directories, or node directories that contain them.
     pub shards: Vec<PathBuf>,
-    /// Where the names are from.
+    /// The source of the file names.
     pub metadata: Metadata,
-    /// Where the files go: a directory that is empty or not there yet.
+    /// The output directory, which must be empty or not exist yet.
     pub out: PathBuf,
-    /// What opens encrypted volumes, and of which cluster.
+    /// The master key for encrypted volumes, and the cluster to which it belongs.
     pub key: Option<(ClusterId, MasterKey)>,
 }
 
-/// Where the names of files are from.
+/// The source of the file names and other metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Metadata {
     /// The newest backup in the directories of the servers.
     Newest,
-    /// That backup.
+    /// The backup in this file.
     File(PathBuf),
-    /// From nowhere: files are called by the numbers of their inodes.
+    /// No backup: files are named after their inode numbers.
     None,
 }
 
-/// Who is told how it goes.
+/// Receives reports of a rescue's progress and problems.
 pub(crate) trait Watch {
-    /// A part of the work begins: so much of it, in bytes, if that is known.
+    /// Reports the start of a phase, with its total size in bytes if known.
     fn begins(&self, what: &str, bytes: Option<u64>);
-    /// So much more is done.
+    /// Reports that this many more bytes are done.
     fn advances(&self, bytes: u64);
-    /// Something is not as it was; a sentence.
+    /// Reports, in one sentence, something that could not be restored exactly.
     fn lacks(&self, what: &str);
 }
 
-/// What came of it.
+/// The result of a rescue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Summary {
-    /// The moment that the files are from; `None` without a backup.
+    /// The time of the backup that was used, or `None` without a backup.
     pub as_of: Option<Timestamp>,
     /// Regular files.
     pub files: u64,
@@ -85,45 +85,45 @@ pub(crate) struct Summary {
     pub directories: u64,
     /// Links, pipes, sockets and devices.
     pub others: u64,
-    /// Bytes that were brought back.
+    /// Bytes that were recovered.
     pub bytes: u64,
-    /// Files of which something is missing or wrong.
+    /// Files with missing or wrong data.
     pub incomplete: u64,
     /// Bytes that are missing.
     pub lost_bytes: u64,
-    /// How often something else is not as it was: an owner, a name.
+    /// The number of other problems, such as an owner or a name that could not be restored.
     pub lacking: u64,
 }
 
 impl Summary {
-    /// Whether everything is back as it was.
+    /// Returns true if everything was restored exactly.
     pub(crate) fn is_complete(&self) -> bool {
         self.incomplete == 0 && self.lacking == 0
     }
 }
 
-/// Why nothing could be brought back, or not all that is there.
+/// An error that prevents a rescue from starting or finishing.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RescueError {
-    /// That is no server's.
+    /// The path is not a server directory, and does not contain one.
     #[error(
         "{} is not a server's directory and contains none: a server's directory has `shards` and `packs`",
         .0.display()
     )]
     NoServerDir(PathBuf),
-    /// The directories do not belong together.
+    /// The directories belong to different clusters.
     #[error("{} belongs to cluster {theirs}, but the directories before it belong to {ours}: rescue one cluster at a time", .dir.display())]
     OtherCluster {
         dir: PathBuf,
         theirs: ClusterId,
-        /// That of the others.
+        /// The cluster of the other directories.
         ours: ClusterId,
     },
     #[error(
         "the key belongs to cluster {theirs}, but these servers belong to {ours}: give that cluster's key"
     )]
     OtherKey { theirs: ClusterId, ours: ClusterId },
-    /// There is something in it.
+    /// The output directory is not empty.
     #[error("{} is not empty: name an empty or new directory", .0.display())]
     OutNotEmpty(PathBuf),
     /// No backup was found.
@@ -131,32 +131,32 @@ pub(crate) enum RescueError {
         "none of these servers has a whole backup of the metadata (`backup/metadata`): add the directories of other servers, or bring files back without their names (--metadata none)"
     )]
     NoBackup,
-    /// What was given is none.
+    /// The given file is not a usable backup.
     #[error("{} is not a complete backup of the metadata, or another release of okapifs made it", .0.display())]
     BadBackup(PathBuf),
-    /// The output directory takes nothing more.
+    /// The output directory cannot be written.
     #[error("{} cannot be written", .path.display())]
     Output {
-        /// What was to be written.
+        /// The path that could not be written.
         path: PathBuf,
         source: io::Error,
     },
     /// A file that was given cannot be read.
     #[error("{} cannot be read", .path.display())]
     Input { path: PathBuf, source: io::Error },
-    /// The metadata could not be unfolded.
+    /// The temporary store for the metadata failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// A run of bytes of a file, and where they are.
+/// A contiguous range of a file, and its location in a stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Run {
-    /// Where in the file, a multiple of [`BLOCK`].
+    /// The offset in the file, a multiple of [`BLOCK`].
     offset: u64,
     length: u32,
     stripe: StripeId,
-    /// Where in the stripe's payload, a multiple of [`BLOCK`].
+    /// The offset in the stripe's payload, a multiple of [`BLOCK`].
     stripe_offset: u32,
 }
 
@@ -165,7 +165,8 @@ impl Run {
         self.offset + u64::from(self.length)
     }
 
-    /// The part of it within `from..to`, if there is any; `from` is a multiple of [`BLOCK`].
+    /// Returns the part of this run within `from..to`, if any. `from` must be a multiple of
+    /// [`BLOCK`].
     fn within(&self, from: u64, to: u64) -> Option<Self> {
         let (from, to) = (from.max(self.offset), to.min(self.end()));
         (from < to).then(|| Self {
@@ -185,11 +186,12 @@ impl From<Extent> for Run {
     }
 }
 
-/// Brings back everything that can be had.
+/// Writes all recoverable files to the output directory.
 ///
 /// # Errors
 ///
-/// [`RescueError`], when it could not begin or not go on. That something is missing is no error: [`Summary`] says it.
+/// [`RescueError`], when the rescue cannot start or continue. Missing data is not an error, and is
+/// reported in the [`Summary`].
 pub(crate) fn rescue(request: &Request, watch: &dyn Watch) -> Result<Summary, RescueError> {
     watch.begins("looking for shards", None);
     let dirs = server_dirs(&request.shards)?;
@@ -215,7 +217,8 @@ pub(crate) fn rescue(request: &Request, watch: &dyn Watch) -> Result<Summary, Re
     Ok(output.summary())
 }
 
-/// The directories of servers among these, and directly in them: that of a node has its server's in it.
+/// Finds the server directories among `given` and their direct children, because a node's directory
+/// contains its server's directory.
 fn server_dirs(given: &[PathBuf]) -> Result<Vec<PathBuf>, RescueError> {
     let mut found = Vec::new();
     for dir in given {
@@ -240,7 +243,7 @@ fn check_cluster(backup: Option<&Backup>, stripes: &Stripes) -> Result<(), Rescu
     }
 }
 
-/// Makes the output directory, if it is not there.
+/// Creates the output directory if necessary, and checks that it is empty.
 fn prepare(out: &Path) -> Result<(), RescueError> {
     let failed = |source| RescueError::Output { path: out.to_owned(), source };
     fs::create_dir_all(out).map_err(failed)?;

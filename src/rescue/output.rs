@@ -27,19 +27,19 @@ use super::stripes::Stripes;
 use super::{BLOCK, RescueError, Run, Summary, Watch};
 use crate::types::limits::NAME_MAX;
 
-/// End of the name of a list of what is missing.
+/// The suffix of the companion file that lists a file's missing ranges.
 const INCOMPLETE: &str = ".incomplete";
 /// How much of a file is read at a time.
 const PORTION_BYTES: usize = 1 << 20;
 
-/// Where everything goes that is brought back.
+/// Writes the recovered files, and keeps the summary.
 pub(super) struct Output<'a> {
     pub(super) watch: &'a dyn Watch,
     pub(super) summary: Summary,
     pub(super) stripes: &'a Stripes,
-    /// Files of open directories of which something is missing, and what.
+    /// The incomplete files in unfinished directories, each with the text of its companion file.
     losses: Vec<(PathBuf, String)>,
-    /// What was complained about, and would be again and again.
+    /// The problems already reported, so that they are not repeated for every file.
     said: BTreeSet<String>,
 }
 
@@ -49,23 +49,23 @@ impl<'a> Output<'a> {
         Self { watch, summary, stripes, losses, said }
     }
 
-    /// What has come of it so far.
+    /// Returns the totals so far.
     pub(super) fn summary(&self) -> Summary {
         self.summary
     }
 
-    /// Files of so many bytes follow.
+    /// Reports that writing begins, for files with this total size.
     pub(super) fn begins(&self, bytes: u64) {
         self.watch.begins("writing files", Some(bytes));
     }
 
-    /// Something is not as it was.
+    /// Counts and reports something that could not be restored exactly.
     pub(super) fn lacks(&mut self, what: impl Display) {
         self.summary.lacking += 1;
         self.watch.lacks(&what.to_string());
     }
 
-    /// The same, for what is true of many files: only the first is told.
+    /// Like [`Self::lacks`], for a problem that affects many files. Reports only the first case.
     pub(super) fn lacks_once(&mut self, what: String, why: impl Display) {
         self.summary.lacking += 1;
         if !self.said.contains(&what) {
@@ -74,7 +74,8 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// What was made; nothing, when that name cannot be. Where nothing can be made any more, there is no going on.
+    /// Checks the result of creating or writing `path`. A failure of this path alone is reported,
+    /// and returns `None`. A full or read-only filesystem, or an exceeded quota, ends the rescue.
     pub(super) fn made<T>(
         &mut self,
         path: &Path,
@@ -95,8 +96,9 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Writes a file of `size` bytes, whose content is in these runs, some of it perhaps of another time; `md5` is its
-    /// checksum, if it is known. Returns whether the file could be made.
+    /// Writes a file of `size` bytes from `runs`. The `uncertain` ranges may hold data from a
+    /// different time, and `md5` is the file's checksum, if known. Returns true if the file was
+    /// created.
     pub(super) fn file(
         &mut self,
         path: &Path,
@@ -147,7 +149,7 @@ impl<'a> Output<'a> {
         Ok(true)
     }
 
-    /// Writes the blocks of a run that can be had; the others are added to `lost`.
+    /// Writes the recoverable blocks of a run, and adds the other blocks' ranges to `lost`.
     fn run(
         &mut self,
         file: &File,
@@ -183,7 +185,7 @@ impl<'a> Output<'a> {
         self.losses.push((path.to_owned(), list));
     }
 
-    /// Writes the lists of a directory whose files are all there.
+    /// Writes the `.incomplete` lists of a directory, after all its files have been written.
     pub(super) fn list_losses(&mut self, dir: &Path) -> Result<(), RescueError> {
         while let Some((path, list)) = self.losses.pop_if(|(path, _)| path.parent() == Some(dir)) {
             let name = path.file_name().map(OsStr::as_bytes).unwrap_or_default();
@@ -206,7 +208,8 @@ fn write_beside(dir: &Path, name: &[u8], list: &str) -> io::Result<()> {
     }
 }
 
-/// What the list of a file is called: `NAME.incomplete`, `NAME.2.incomplete` … A name that is too long for it is cut.
+/// Returns the name of a file's list: `NAME.incomplete`, `NAME.2.incomplete` and so on. `NAME` is
+/// shortened if the result would be too long.
 fn incomplete_name(name: &[u8], number: u32) -> Vec<u8> {
     let end = match number {
         1 => INCOMPLETE.to_owned(),

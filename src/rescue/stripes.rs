@@ -19,22 +19,22 @@ use crate::server::store::survey::{FoundShard, OpenShard, survey};
 use crate::types::sealed::TAG_BYTES;
 use crate::types::{ClusterId, Seal, ShardIndex, StripeId, StripePiece, Width};
 
-/// Stripes kept open: files that were written together lie in the same.
+/// How many stripes are kept open. Files that were written together share a stripe.
 const OPEN_MAX: usize = 64;
 
-/// All stripes of which a shard was seen.
+/// All stripes for which at least one shard was found.
 pub(super) struct Stripes {
     dirs: Vec<PathBuf>,
-    /// Ascending: the shards of a stripe side by side, each with the number of its directory.
+    /// Each shard with its index into `dirs`, sorted so that a stripe's shards are adjacent.
     seen: Vec<(FoundShard, u16)>,
     cluster: Option<ClusterId>,
     pub(super) key: Option<MasterKey>,
     open: Cache<StripeId, Arc<Stripe>>,
 }
 
-/// A stripe, as far as it is there.
+/// The available shards of one stripe.
 struct Stripe {
-    /// Its width and how many blocks each of its shards has; `None` when none can be read.
+    /// The stripe's width and the number of blocks per shard, or `None` if no shard is readable.
     shape: Option<(Width, u32)>,
     shards: Vec<OpenShard>,
 }
@@ -43,7 +43,7 @@ struct Stripe {
 type Block = Option<Vec<u8>>;
 
 impl Stripes {
-    /// Looks at all directories of servers, and tells of what cannot be read.
+    /// Lists the shards in all server directories, and reports anything unreadable to `watch`.
     pub(super) fn survey(
         dirs: &[PathBuf],
         key: Option<MasterKey>,
@@ -65,12 +65,13 @@ impl Stripes {
         Ok(Self { dirs: dirs.to_vec(), seen, cluster, key, open: keep_open(OPEN_MAX) })
     }
 
-    /// Whose stripes they are; `None` when there are none.
+    /// Returns the cluster to which the stripes belong, or `None` if there are no stripes.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
         self.cluster
     }
 
-    /// Whether enough different shards of that stripe are there. (Some of their blocks may be damaged.)
+    /// Returns true if enough distinct shards exist to decode the stripe. (Some of their blocks may
+    /// be damaged.)
     pub(super) fn has(&self, id: StripeId) -> bool {
         self.stripe(id).is_there()
     }
@@ -89,13 +90,13 @@ impl Stripes {
         })
     }
 
-    /// Whether a stripe is sealed, and there is no key.
+    /// Returns true if the stripe is encrypted and no key was given.
     pub(super) fn is_locked(&self, id: StripeId) -> bool {
         self.key.is_none() && self.stripe(id).seal().is_some()
     }
 
-    /// The bytes of a run, block by block; the last one may be longer than the run. Also, which of them were opened without their
-    /// tags.
+    /// Returns the blocks of a run, the last of which may extend beyond the run. Also returns the
+    /// indexes of the blocks that were decrypted without their authentication tags.
     pub(super) fn read(&self, run: &Run) -> (Vec<Block>, Vec<u32>) {
         const TAGS: u32 = BLOCK / TAG_BYTES as u32;
         let (first, count) = (run.stripe_offset / BLOCK, run.length.div_ceil(BLOCK));
@@ -159,7 +160,8 @@ fn is_what_it_says(shard: &OpenShard, sighting: &FoundShard) -> bool {
 }
 
 impl Stripe {
-    /// One stripe has one content, so all its shards are of one shape. Whatever else has got under its id is left out.
+    /// A stripe is immutable, so all its shards have the same shape. Shards with the same stripe ID
+    /// but a different shape than the first are ignored.
     fn of(mut shards: Vec<OpenShard>) -> Self {
         let shape_of = |shard: &OpenShard| {
             let header = &shard.head.header;
@@ -170,9 +172,9 @@ impl Stripe {
         Self { shape, shards }
     }
 
-    /// How it was sealed, and the block at which its tags begin.
+    /// Returns the stripe's encryption parameters, and the block at which its tags begin.
     fn seal(&self) -> Option<(Seal, u32)> {
-        // One server's word that it is plain does not count.
+        // Check every shard: a single server's claim that the stripe is unencrypted is not trusted.
         let mut heads = self.shards.iter().map(|shard| &shard.head);
         heads.find_map(|head| Some((head.codec.seal()?, head.header.content_bytes() / BLOCK)))
     }
@@ -196,7 +198,7 @@ impl Stripe {
         blocks
     }
 
-    /// Blocks of a data shard, decoded where they are not whole.
+    /// Reads blocks of a data shard, and decodes damaged or missing ones from the other shards.
     fn data(&self, width: Width, column: u32, first: u32, count: u32) -> Vec<Block> {
         let Ok(index) = u8::try_from(column) else { return vec![None; count as usize] };
         let mut blocks = self.stored(ShardIndex(index), first, count);
@@ -215,7 +217,7 @@ impl Stripe {
         blocks
     }
 
-    /// Blocks of a shard, each from any copy of it in which it is whole.
+    /// Reads blocks of a shard, taking each block from any copy in which it is intact.
     fn stored(&self, index: ShardIndex, first: u32, count: u32) -> Vec<Block> {
         let mut blocks = vec![None; count as usize];
         for shard in self.shards.iter().filter(|shard| shard.head.header.index == index) {
@@ -228,7 +230,8 @@ impl Stripe {
     }
 }
 
-/// One of the blocks that lie at the same place of all shards, if enough of them are there.
+/// Returns block `index` of a row (the blocks at the same position in all shards). A missing block
+/// is decoded if enough of the others are present.
 fn decoded(width: Width, mut row: Vec<Block>, index: usize) -> Block {
     if row[index].is_none() {
         erasure::reconstruct(width, &mut row).ok()?;

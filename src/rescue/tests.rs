@@ -17,10 +17,10 @@ use crate::wire::shards::ShardId;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(9);
 const WIDTH: Width = Width { data: 2, parity: 1 };
-/// Where the data of a large shard begin in its file, for stripes with few pieces.
+/// The offset of the data in a large shard's file, for stripes with few pieces.
 const DATA_AT: usize = BLOCK as usize;
 
-/// Who remembers what was said.
+/// A [`Watch`] that records the reported problems.
 #[derive(Default)]
 pub(super) struct Told(RefCell<Vec<String>>);
 
@@ -34,7 +34,7 @@ impl Watch for Told {
     }
 }
 
-/// Three servers that do not run.
+/// The directories of three stopped servers.
 pub(super) struct Servers {
     dir: tempfile::TempDir,
 }
@@ -74,18 +74,18 @@ impl Servers {
         }
     }
 
-    /// Where a shard is that has a file of its own.
+    /// Returns the path of a shard that is stored in its own file.
     fn path(&self, stripe: u64, index: usize) -> PathBuf {
         let path = format!("shards/{:02x}/{stripe:016x}-{index:02x}.shard", stripe >> 8 & 0xff);
         self.dirs()[index].join(path)
     }
 
-    /// Removes such a shard.
+    /// Removes a shard's file.
     pub(super) fn remove(&self, stripe: u64, index: usize) {
         fs::remove_file(self.path(stripe, index)).unwrap();
     }
 
-    /// Flips a bit in a block of such a shard.
+    /// Flips a bit in one block of a shard's file.
     fn damage(&self, stripe: u64, index: usize, block: usize) {
         let path = self.path(stripe, index);
         let mut bytes = fs::read(&path).unwrap();
@@ -127,7 +127,7 @@ fn files_come_back_without_names_from_any_two_of_three_servers() {
         assert_eq!((summary.files, summary.is_complete()), (3, true), "{told:?}");
         assert!(fs::read(out.join("inode-11")).unwrap() == large);
         assert!(fs::read(out.join("inode-13")).unwrap() == other);
-        // It was longer once; nothing says that it was cut.
+        // The file used to be longer, and the hints do not record the truncation.
         assert!(fs::read(out.join("inode-12")).unwrap()[..5000] == small);
     }
 }
@@ -137,7 +137,7 @@ fn what_only_snapshots_showed_covers_nothing_and_is_no_file() {
     let servers = Servers::new();
     let newest = content(1, 5000);
     servers.put(CLUSTER, 1, &[(11, &newest)]);
-    // Written anew by the janitor, later.
+    // The janitor later rewrites data that only snapshots show.
     let (past, gone) = (Ino(11).past().0, Ino(12).past().0);
     servers.put(CLUSTER, 2, &[(past, &[7; 9000]), (gone, &[8; 100])]);
     let out = servers.dir.path().join("out");
@@ -159,12 +159,12 @@ fn a_block_is_taken_from_wherever_it_is_whole() {
     assert!(summary.is_complete(), "{told:?}");
     assert!(fs::read(servers.dir.path().join("whole/inode-11")).unwrap() == large);
 
-    // Now the second block of the first shard is nowhere.
+    // Now the second block of the first shard is unrecoverable.
     servers.damage(0x500, 0, 1);
     let out = servers.dir.path().join("out");
     let (summary, told) = servers.rescue(&servers.dirs(), &out).unwrap();
     let lost = 4096..8192;
-    // The one beside it, at the same place of the second shard, was decoded from it.
+    // The same block of the second shard is lost too, because decoding it needed that block.
     let also_lost = (3 << 19) + 4096..(3 << 19) + 8192;
     assert_eq!((summary.incomplete, summary.lost_bytes), (1, 8192), "{told:?}");
     let list = fs::read_to_string(out.join("inode-11.incomplete")).unwrap();

@@ -38,7 +38,7 @@ pub(super) fn restore(
     output.summary.as_of = Some(backup.time);
     let (links, hints) = (HashMap::new(), None);
     let root = Tree { read: unfolded.read(), output, links, hints }.fill(out)?;
-    // That changes the root once more.
+    // Removing the temporary store changes the root directory, so set its attributes afterwards.
     drop(unfolded);
     dress(&root.path, &root.inode, &root.xattrs, output);
     Ok(())
@@ -48,9 +48,9 @@ pub(super) fn restore(
 struct Tree<'t, 'a> {
     read: &'t dyn Read,
     output: &'t mut Output<'a>,
-    /// Where inodes are that have several names.
+    /// The first restored path of each inode that has several hard links.
     links: HashMap<Ino, PathBuf>,
-    /// What the stripes say of themselves; looked at when one is missing.
+    /// The runs from the stripes' hints, loaded when the first missing stripe is noticed.
     hints: Option<BTreeMap<Ino, Vec<Run>>>,
 }
 
@@ -59,12 +59,12 @@ struct Filling {
     path: PathBuf,
     inode: Inode,
     xattrs: Xattrs,
-    /// What is still to come, the last first.
+    /// The entries that remain to be written, in reverse order.
     rest: Vec<(Ino, Vec<u8>)>,
 }
 
 impl Tree<'_, '_> {
-    /// Writes everything; the root itself is still to be dressed.
+    /// Writes the whole tree, and returns the root, whose attributes the caller must still set.
     fn fill(mut self, out: &Path) -> Result<Filling, RescueError> {
         self.output.begins(backup::stored_bytes(self.read)?);
         let root = backup::inode(self.read, Ino::ROOT)?;
@@ -118,7 +118,8 @@ impl Tree<'_, '_> {
         Ok(Filling { path, inode, xattrs, rest })
     }
 
-    /// `None` where names are plain.
+    /// Returns the key for the names in the inode's volume, or `None` if they are not encrypted or
+    /// no master key was given.
     fn name_key(&self, inode: &Inode) -> Result<Option<NameKey>, StoreError> {
         let sealing = query::encryption(self.read, inode.volume)?.map(|is| is.sealing);
         let master =
@@ -126,7 +127,8 @@ impl Tree<'_, '_> {
         Ok(master.map(|master| NameKey::new(&master.of_names(inode.volume))))
     }
 
-    /// What does not open stays as it is: a file under a strange name is better than none.
+    /// Decrypts a name or value in place. On failure it stays encrypted, because a file with a
+    /// strange name is better than no file.
     fn open(&mut self, sealed: &mut Vec<u8>, at: &Path, open: impl Fn(&[u8]) -> Option<Vec<u8>>) {
         match open(sealed) {
             Some(plain) => *sealed = plain,
@@ -149,7 +151,7 @@ impl Tree<'_, '_> {
         Ok(xattrs)
     }
 
-    /// What a file consists of, and which of its bytes are from stripes that the backup does not know.
+    /// Returns a file's runs, and the ranges that come from stripes that the backup does not list.
     fn runs(&mut self, ino: Ino) -> Result<(Vec<Run>, Vec<Range<u64>>), StoreError> {
         let extents = backup::extents(self.read, ino)?;
         let runs: Vec<Run> = extents.map(|found| found.map(Run::from)).collect::<Result<_, _>>()?;
@@ -165,7 +167,7 @@ impl Tree<'_, '_> {
         Ok(hints::found_again(runs, stripes, known))
     }
 
-    /// Gives an inode that is no directory a name, and makes it, if this is its first.
+    /// Creates a non-directory inode at `path`, or a hard link if the inode was already restored.
     fn name(&mut self, ino: Ino, inode: &Inode, path: PathBuf) -> Result<(), RescueError> {
         if let Some(first) = self.links.get(&ino) {
             let linked = fs::hard_link(first, &path);
@@ -210,9 +212,9 @@ fn make_special(path: &Path, inode: &Inode) -> io::Result<()> {
     Ok(mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, inode.rdev.into())?)
 }
 
-/// Gives a file its owner, mode, extended attributes and times, in this order: a change of the owner takes setuid bits and
-/// capabilities away, and any of them changes times. Where the owner cannot be given, setuid and setgid bits would make the
-/// file run as somebody else: they are left out.
+/// Sets a file's owner, mode, extended attributes and times. The order matters: changing the owner
+/// clears setuid bits and capabilities, and each step changes timestamps. If the owner cannot be
+/// set, the setuid and setgid bits are omitted, because the file would run as the wrong user.
 fn dress(path: &Path, inode: &Inode, xattrs: &[(Vec<u8>, Vec<u8>)], output: &mut Output<'_>) {
     let owned = lchown(path, Some(inode.uid), Some(inode.gid));
     let mode = u32::from(inode.mode) & if owned.is_ok() { 0o7777 } else { 0o1777 };
