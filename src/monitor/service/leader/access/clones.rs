@@ -47,7 +47,7 @@ impl Leadership {
         };
         let is_copy = is_known_copy || self.answers_again(last_heard).await;
         // After two quick restarts, a dead process may have registered meanwhile, which proves
-        // nothing. Only a process that lives asks again.
+        // nothing. The caller must retry, which only a live process does.
         let current = query::server(&*self.store, *id)?;
         if current.is_some_and(|it| it.info.instance.abs_diff(info.instance) > 1) {
             return Err(Refusal::NoLeader);

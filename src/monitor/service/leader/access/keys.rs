@@ -17,7 +17,8 @@ use crate::wire::keys::Lent;
 use crate::wire::metadata::Refusal;
 
 impl Leadership {
-    /// No key that is still to come: whoever is revoked would have asked for it in time.
+    /// Lends a volume's key to a client. Future keys are refused, because a client could otherwise
+    /// fetch them before it is revoked.
     pub(crate) async fn lend_key(
         &self,
         volume: VolumeId,
@@ -44,7 +45,7 @@ impl Leadership {
         let key = self.master_key().await;
         vault.is_wanted.store(false, Ordering::Relaxed);
         let Some(key) = key? else { return Err(Refusal::Malformed(self.why_no_key()?)) };
-        // Written first: nobody gets it unseen.
+        // The event is written first, so that the key is never handed out without a record.
         let (subject, text) = (to.name.clone(), "it was given the master key".to_owned());
         self.submit(Action::AddEvent { kind: EventKind::KeyGiven, subject, text }).await?;
         Ok(key.0)
@@ -58,8 +59,9 @@ impl Leadership {
         Ok(())
     }
 
-    /// That volume may just have become an encrypted one. Nobody may go on taking it for plain: its commit would be refused, but
-    /// its data would be on the disks by then. So all have to attach themselves again, before they can make a file there.
+    /// Makes all sessions attach again if the volume is encrypted, so that they learn this before
+    /// they can create a file in it. A client that still treated the volume as unencrypted would
+    /// have its commit refused, but its plaintext would be on the disks by then.
     pub(crate) fn tell_encryption(&self, volume: VolumeId) -> Result<(), Refusal> {
         if query::encryption(&*self.store, volume)?.is_some() {
             self.state.lock().callers.clear();
@@ -82,7 +84,7 @@ impl Leadership {
         };
         let read = &*self.store;
         let gets_key = match query::volume_of(read, directory)? {
-            // It inherits the encryption, unless this request repeats one that was applied.
+            // The new volume inherits the encryption, unless this request was already applied.
             Some(volume) if query::encryption(read, volume)?.is_some() => {
                 volume != VolumeId::of(directory)
             }
@@ -123,7 +125,7 @@ impl Leadership {
         vault.is_locked.load(Ordering::Relaxed) && vault.key.borrow().is_none()
     }
 
-    /// Waits briefly for the key that the state names.
+    /// Waits briefly for the master key whose fingerprint is in the replicated state.
     async fn master_key(&self) -> Result<Option<MasterKey>, Refusal> {
         let key = self.member.vault.open().await;
         let named = query::master(&*self.store)?.map(|master| master.fingerprint);

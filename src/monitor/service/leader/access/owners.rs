@@ -36,7 +36,7 @@ use crate::types::ServerId;
 use crate::wire::metadata::Refusal;
 
 impl Leadership {
-    /// Refuses a caller that names what is not its own; the log says so, a line now and then.
+    /// Refuses a caller that is not the `owner`, and logs a rate-limited warning.
     pub(crate) fn check_owner(
         &self,
         caller: &Origin,
@@ -51,7 +51,8 @@ impl Leadership {
         Err(Refusal::NotOwner)
     }
 
-    /// [`Self::check_owner`] of a server. One that nobody knows is nobody's: it will be told to register.
+    /// Applies [`Self::check_owner`] to a server. An unknown server has no owner and passes the
+    /// check: it will be told to register.
     pub(crate) fn check_server(&self, caller: &Origin, server: ServerId) -> Result<(), Refusal> {
         match query::server(&*self.store, server)? {
             Some(record) => self.check_owner(caller, &record.name, format_args!("server {server}")),

@@ -35,12 +35,11 @@ impl Drop for StoppedWriters<'_> {
 }
 
 impl Leadership {
-    /// What that client may do.
     pub(crate) fn policy_of(&self, client: &str) -> Result<ClientPolicy, Refusal> {
         query::client_policy(&*self.store, client).map_err(Refusal::from)
     }
 
-    /// What the sessions of that client are kept to.
+    /// Returns the restriction that a policy puts on a client's sessions, if any.
     pub(crate) fn restriction(
         &self,
         policy: &ClientPolicy,
@@ -48,7 +47,7 @@ impl Leadership {
         Ok(Restriction::of(policy, &*self.store)?.map(Arc::new))
     }
 
-    /// Why an operation of that session is refused.
+    /// Returns the error for an operation that the session may not perform, or `None` if it may.
     pub(crate) fn forbidden(&self, session: SessionId, op: &Op) -> Result<Option<Errno>, Refusal> {
         let is_read_only = self.is_read_only.load(Ordering::Relaxed)
             || self.is_stopped(session)? && !finishes_with_grant(session, op, &*self.store)?;
@@ -68,7 +67,7 @@ impl Leadership {
             && query::session(&*self.store, session)?.is_some_and(|it| clients.contains(&it.owner)))
     }
 
-    /// Why a question of that session is refused.
+    /// Returns the error for a query that the session may not make, or `None` if it may.
     pub(crate) fn hidden(
         &self,
         session: SessionId,
@@ -117,8 +116,8 @@ impl Leadership {
         }
     }
 
-    /// The policy of a client has changed: its sessions are kept to the new one, and have to attach themselves again,
-    /// by which its mounts hear of it.
+    /// Applies a client's changed policy to its sessions. They must attach again, which is how
+    /// their mounts learn of the new policy.
     pub(crate) fn restrict_sessions_of(&self, client: &str) -> Result<(), Refusal> {
         let restriction = self.restriction(&self.policy_of(client)?)?;
         let sessions = self.sessions_of_client(client)?;
@@ -130,7 +129,6 @@ impl Leadership {
         Ok(())
     }
 
-    /// The sessions that belong to that client.
     pub(crate) fn sessions_of_client(
         &self,
         client: &str,
@@ -142,7 +140,7 @@ impl Leadership {
 }
 
 impl State {
-    /// Keeps a session to that.
+    /// Sets or clears a session's restriction.
     pub(crate) fn restrict(&mut self, session: SessionId, restriction: Option<Arc<Restriction>>) {
         match restriction {
             Some(restriction) => self.restricted.insert(session, restriction),

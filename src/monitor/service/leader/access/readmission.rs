@@ -87,7 +87,8 @@ impl Leadership {
         Ok(Response::Readmitted(Enrolled { name, authority, certificate, monitors }, notice))
     }
 
-    /// `is_of_client` says that a machine which only mounts can have such a member.
+    /// Checks that a token is valid. `is_of_client` is true if the returning member may belong to a
+    /// machine that only mounts, so that a client token is enough.
     fn check_token(&self, hash: TokenHash, is_of_client: bool) -> Result<(), Refusal> {
         self.refuse_token_from_the_future(hash)?;
         let mut tokens = query::tokens(&*self.store)?.into_iter();

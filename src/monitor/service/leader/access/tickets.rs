@@ -16,14 +16,15 @@ use crate::types::{
 };
 use crate::wire::metadata::Refusal;
 
-/// What a ticket says but for where it is good.
+/// A ticket's operation and range of stripes, without the server for which it is valid.
 type Right = (Operation, StripeId, StripeId);
 
-/// To read all stripes.
+/// The permission to read all stripes.
 const READ: Right = (Operation::Read, StripeId(0), StripeId(u64::MAX));
 
 impl Leadership {
-    /// All tickets of a session of that client. Those of a janitor are no session's: servers let it wait for programs.
+    /// Returns all tickets of a client's session. A janitor's tickets name no session, so servers
+    /// give programs priority over it.
     pub(crate) fn tickets_of(
         &self,
         client: &Identity,
@@ -35,7 +36,8 @@ impl Leadership {
         };
         let record = query::session(&*self.store, session)?;
         let is_janitor = record.is_some_and(|record| !record.client.is_mount());
-        // The youngest, should a session keep more open than anybody ever has: those are still to be put.
+        // In the unlikely case of too many open ranges, keep the newest: their stripes have yet to
+        // be written.
         let latest = leased.into_iter().rev().take(TICKETS_MAX - 1);
         let mut rights = vec![READ];
         rights.extend(latest.map(|(from, to)| (Operation::Write, from, to)));
@@ -47,8 +49,8 @@ impl Leadership {
         self.signed(client, SessionId(0), &[READ])
     }
 
-    /// The tickets of a storage server that is to make shards of these stripes anew: to read what is between the first
-    /// and the last of them.
+    /// Returns the tickets with which a storage server rebuilds shards. They allow it to read every
+    /// stripe in the range.
     pub(crate) fn tickets_to_restore(
         &self,
         server: &Identity,
@@ -58,7 +60,7 @@ impl Leadership {
         self.signed(server, SessionId(0), &[right])
     }
 
-    /// Each of these for each server.
+    /// Signs one ticket for each combination of right and server.
     fn signed(&self, holder: &Identity, session: SessionId, rights: &[Right]) -> Vec<SignedTicket> {
         let now = self.clock.now();
         let life = i64::try_from(TICKET_LIFE.as_secs()).expect("a minute");

@@ -29,14 +29,14 @@ use crate::wire::trust::{
     Terms, TokenEntry,
 };
 
-/// Most certificates that one join may ask for.
+/// The maximum number of certificates that one join may ask for.
 const REQUESTS_MAX: usize = 4;
-/// For how long a token may be redeemed at most.
+/// The maximum lifetime of a token.
 const LIFETIME_MAX_S: u64 = 30 * 24 * 60 * 60;
 
 impl Leadership {
-    /// Answers somebody who has no valid certificate. `guest` is whose certificate it was, if it has one
-    /// that has expired.
+    /// Answers a caller without a valid certificate. `guest` is the identity in its expired
+    /// certificate, if it has one.
     pub(crate) async fn answer_guest(
         &self,
         guest: Option<&Identity>,
@@ -61,7 +61,7 @@ impl Leadership {
         let requests: Result<Vec<_>, _> =
             join.requests.iter().map(|der| crypto::Request::from_der(der)).collect();
         let requests = requests.map_err(malformed)?;
-        // Whoever cannot sign must not use up the token.
+        // A monitor that cannot sign must not use up the token.
         let authority = self.authority()?;
         let hash = TokenHash::of_secret(&join.secret);
         self.refuse_token_from_the_future(hash)?;
@@ -116,7 +116,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// A node that is a member is to run a monitor, too.
+    /// Enrolls a new monitor or server on a node that is already a member.
     pub(crate) async fn enroll(&self, by: &Identity, enroll: Enroll) -> Result<Response, Refusal> {
         let Enroll { what, name, request } = enroll;
         match (what, by.role) {
@@ -129,7 +129,7 @@ impl Leadership {
         self.certify(by, what, name, &request).await
     }
 
-    /// Makes a member of that name, or of the next that is free.
+    /// Creates a member and signs its certificate. If the name is taken, uses the next free one.
     pub(crate) async fn certify(
         &self,
         by: &Identity,
@@ -156,7 +156,8 @@ impl Leadership {
         }))
     }
 
-    /// Has an action record its new member or token for the caller's machine, if the level allows.
+    /// Wraps an action so that its new member or token is recorded for the caller's machine, if the
+    /// compatibility level allows it.
     fn on_behalf_of(&self, by: &Identity, action: TrustAction) -> Result<TrustAction, Refusal> {
         if query::level(&*self.store)? < MACHINES_LEVEL {
             return Ok(action);
@@ -192,8 +193,8 @@ impl Leadership {
         signed.map(Response::Certificate).map_err(malformed)
     }
 
-    /// Refuses a member that was revoked. What it asks for every moment is not checked: a session of a client
-    /// that is revoked is closed then.
+    /// Refuses a revoked member. The frequent requests within a session are not checked, because
+    /// revoking a client closes its sessions.
     pub(crate) fn check_not_revoked(
         &self,
         member: &Identity,
@@ -229,8 +230,9 @@ impl Leadership {
         policy.admin.then_some(()).ok_or(Refusal::Forbidden)
     }
 
-    /// Refuses commands to a client that does not administrate; and, if it is kept to a directory, questions about
-    /// files and stripes too: they do not stop at its edge.
+    /// Refuses commands from a client that is not an administrator. If such a client is restricted
+    /// to a subtree, also refuses its queries about files and stripes, because their answers are
+    /// not limited to the subtree.
     pub(crate) fn check_may_ask(
         &self,
         client: &Identity,
@@ -265,7 +267,7 @@ impl Leadership {
         may.then_some(()).ok_or(Refusal::Forbidden)
     }
 
-    /// What administrators ask about tokens and clients.
+    /// Handles an administrator's request about tokens and clients.
     pub(crate) async fn administer_trust(
         &self,
         by: &Identity,
@@ -378,7 +380,7 @@ impl Leadership {
         Ok(trust::Response::Clients(clients.into_iter().map(entry).collect()))
     }
 
-    /// Who is to lose what nobody could give back.
+    /// Refuses to demote or revoke the last administrator, because no client could undo that.
     fn refuse_the_only_administrator(&self, name: &str) -> Result<(), Refusal> {
         let mut clients = query::clients(&*self.store)?;
         clients.retain(|(_, policy, revoked)| policy.admin && !revoked);
