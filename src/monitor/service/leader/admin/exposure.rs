@@ -1,4 +1,4 @@
-//! Tells requests what the absence of some servers means for the stripes.
+//! Computes how the absence of some servers affects the stripes.
 //!
 //! The counts answer most questions at once. The others need a [walk](super::super::state::walks),
 //! and there are two ways to wait for one. `status` must answer promptly, so it settles for bounds.

@@ -25,11 +25,11 @@ use crate::wire::admin::{Losses, Outlook, VolumeOutlook};
 use crate::wire::lending;
 use crate::wire::metadata::Refusal;
 
-/// How long servers are waited for that have yet to say what they have.
+/// How long to wait for servers that have not yet listed their shards.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Leadership {
-    /// What would be lost if these servers were away, too.
+    /// Returns the losses that would result if the named servers were absent too.
     pub(crate) async fn losses(
         &self,
         origin: OriginId,
@@ -47,7 +47,8 @@ impl Leadership {
         names.iter().map(|name| self.server_named(name)).collect()
     }
 
-    /// When another monitor leads, or a server has started, what servers have is known a moment later.
+    /// Waits briefly for the servers' shard listings, which are incomplete just after an election
+    /// or a server's start.
     async fn wait_for_reports(&self) -> Result<(), Refusal> {
         let all = || self.state.lock().servers.unlisted().next().is_none();
         let reported = self.wait_until(|| Ok(all().then_some(())));
@@ -79,7 +80,8 @@ impl Leadership {
     fn with_writes(&self, named: &[ServerId], losses: Losses) -> Result<Losses, Refusal> {
         let (waiting, full) = {
             let state = self.state.lock();
-            // Commands accept a wait that exists already, so one that ends with a scan must not count.
+            // Commands raise no objection for a volume whose writes already wait. So a volume that
+            // waits only for a scan must not count as waiting already.
             let mut waiting: Vec<VolumeId> = match named {
                 [] => state.servers.volumes_waiting_after_scans().collect(),
                 _ => state.servers.volumes_waiting(named).collect(),
@@ -99,7 +101,7 @@ impl Leadership {
         Ok(Losses { volumes_waiting, volumes_full, ..losses })
     }
 
-    /// What can be spared besides these servers.
+    /// Returns how many more failures the cluster could survive without the named servers.
     pub(crate) async fn outlook(&self, names: &[String]) -> Result<Outlook, Refusal> {
         let named = self.servers_named(names)?;
         let away = not_counted_on(&self.state.lock().servers, &named);
@@ -178,7 +180,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// Has the shards of a revoked server rebuilt, whether or not the cluster can spare it.
+    /// Starts rebuilding the shards of a revoked server, whether or not the cluster can spare it.
     pub(crate) async fn give_up_revoked(&self, name: &str) -> Result<(), Refusal> {
         let mut servers = query::servers(&*self.store)?.into_iter();
         let Some((server, record)) = servers.find(|(_, record)| record.name == name) else {
@@ -193,7 +195,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// Lets a server go for good, unless writes need it.
+    /// Removes a server permanently, unless writes need it.
     pub(crate) async fn remove_server(
         &self,
         id: Option<u128>,

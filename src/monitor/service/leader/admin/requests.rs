@@ -17,9 +17,9 @@ use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
 use crate::wire::{containers, mirrors};
 
-/// Most records looked at in one step of a check.
+/// The maximum number of records that one step of a check examines.
 const CHECK_RECORDS: u64 = 5_000;
-/// Most stripes told at a time.
+/// The maximum number of stripes in one response.
 const STRIPES_MAX: u32 = 1024;
 
 impl Leadership {
@@ -129,7 +129,8 @@ impl Leadership {
                 let set = self.submit(Action::SetVolume { directory, changes }.once(id)).await?;
                 let answer = self.volume_changed(set)?;
                 if let Some(Limit::AtMost(_)) = changes.files_max {
-                    // Their holders count no files, and hold the directories that they make in them.
+                    // The holder of a delegation does not count files against the limit. It also
+                    // holds the subdirectories that it creates, so recall until none is left.
                     while self.recall_in(VolumeId::of(directory), FileKind::Directory).await? {}
                 }
                 Ok(answer)
@@ -174,14 +175,15 @@ impl Leadership {
         }
     }
 
-    /// Has an action done by which an empty directory becomes a volume, or another kind of one.
+    /// Submits an action that turns an empty directory into a volume, or into another kind of
+    /// volume.
     pub(super) async fn begin_volume(
         self: &Arc<Self>,
         directory: Ino,
         action: Action,
     ) -> Result<Response, Refusal> {
         let (leader, fence) = (Arc::clone(self), self.fence_directory(directory).await?);
-        // The fence falls when it is applied, even if nobody waits for the answer any more.
+        // The task keeps the fence until the action is applied, even if the caller stops waiting.
         let begun = task::spawn(async move {
             let _alone = leader.new_volume.write().await;
             let outcome = leader.submit(action).await?;
@@ -192,7 +194,7 @@ impl Leadership {
         self.volume_changed(begun.await.unwrap_or(Err(Refusal::NoLeader))?)
     }
 
-    /// Has an action done that may take several steps, or be refused with a sentence.
+    /// Submits an action, repeatedly if it takes several steps. A refusal becomes an error message.
     pub(crate) async fn submit_about(&self, action: Action) -> Result<(), Refusal> {
         loop {
             match self.submit(action.clone()).await? {
@@ -203,7 +205,7 @@ impl Leadership {
         }
     }
 
-    /// Answers when the server itself says that it deletes.
+    /// Allows a server to delete shards, and waits until the server confirms that it does.
     async fn allow_deleting(&self, name: &str) -> Result<Response, Refusal> {
         let server = self.server_named(name)?;
         self.wait_until(|| match self.state.lock().servers.allow_deleting(server) {
@@ -231,7 +233,7 @@ impl Leadership {
         Ok(path.map(|path| String::from_utf8_lossy(&path).into_owned()))
     }
 
-    /// When this is answered, every client that asks is told of the volume as it is now.
+    /// Updates the placement map before answering, so that clients then see the changed volume.
     fn volume_changed(&self, outcome: Outcome) -> Result<Response, Refusal> {
         match outcome {
             Outcome::Refused(why) => Err(Refusal::Malformed(why)),
@@ -239,15 +241,15 @@ impl Leadership {
         }
     }
 
-    /// Clients are to be told of the volumes as they are now.
+    /// Copies the current volumes into the placement map that clients receive.
     pub(crate) fn tell_volumes(&self) -> Result<(), Refusal> {
-        // Read under the lock, so that of two that do this the later one has the newer state.
+        // Read under the lock, so that the later of two concurrent calls has the newer state.
         let mut state = self.state.lock();
         state.servers.set_volumes(query::volume_entries(&*self.store)?);
         Ok(())
     }
 
-    /// Runs something that reads a lot on a thread where that holds up nobody.
+    /// Runs read-heavy work on a blocking thread, where it delays no other request.
     pub(crate) async fn in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,

@@ -22,9 +22,9 @@ use crate::wire::admin::{
 use crate::wire::metadata::Refusal;
 use crate::wire::servers::Usage;
 
-/// A monitor that has not answered the leader for this long is suspect ...
+/// A monitor that has not answered the leader for this long is suspect.
 const MONITOR_SUSPECT: Duration = Duration::from_secs(1);
-/// ... and for this long it is down.
+/// A monitor that has not answered the leader for this long is down.
 pub(crate) const MONITOR_DOWN: Duration = Duration::from_secs(5);
 
 impl Leadership {
@@ -72,7 +72,7 @@ impl Leadership {
         })
     }
 
-    /// All that is known now, except for the stripes.
+    /// Returns a snapshot of the cluster's health, without the stripe counts.
     pub(crate) async fn snapshot(&self, node: &str) -> Result<Snapshot, Refusal> {
         let leaving = self.state.lock().servers.absent_servers().leaving;
         let held = self.shards_on(leaving).await?;
@@ -160,7 +160,8 @@ impl Leadership {
         Ok(dropped)
     }
 
-    /// Those that have a path. Where there is no server, none is full.
+    /// Returns the volumes that have a path. In a cluster without servers, no volume counts as
+    /// full.
     fn volumes_status(&self, has_servers: bool) -> Result<Vec<health::Volume>, Refusal> {
         let volumes: Vec<(VolumeEntry, bool)> = {
             let servers = &self.state.lock().servers;
@@ -288,7 +289,8 @@ impl Leadership {
     }
 }
 
-/// Who keeps the cluster's level where it is, if anybody can do more.
+/// Returns the members that keep the compatibility level from rising, if others support a higher
+/// one.
 fn rise(programs: Vec<(String, Program)>) -> Option<RiseStatus> {
     let to = programs.iter().map(|(_, program)| program.level).max()?;
     let behind = programs.into_iter().filter(|(_, program)| program.level < to);

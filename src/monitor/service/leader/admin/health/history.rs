@@ -17,7 +17,7 @@ const NAMED_MAX: usize = 5;
 #[derive(Clone, Debug)]
 pub(crate) struct Dropped {
     pub(crate) path: String,
-    /// The length of its history, as it is set.
+    /// The configured length of its history.
     pub(crate) days: u32,
     pub(crate) complete_since: Timestamp,
 }

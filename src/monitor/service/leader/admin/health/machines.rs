@@ -64,7 +64,7 @@ pub(super) fn reasons(snapshot: &Snapshot, all: &[Machine<'_>]) -> Vec<Reason> {
     reasons
 }
 
-/// A machine that is down as a whole is reported already.
+/// Warns of a silent agent, unless the whole machine is down, which is reported separately.
 fn silent_agent(machine: &Machine<'_>) -> Option<Reason> {
     let servers = machine.servers.iter().map(|server| (&*server.name, server.state));
     let monitors = machine.monitors.iter().map(|monitor| (&*monitor.name, monitor.state));

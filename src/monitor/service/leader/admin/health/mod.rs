@@ -35,21 +35,21 @@ use crate::wire::registry::Registry;
 use crate::wire::retention::Protection;
 use crate::wire::servers::Usage;
 
-/// A server is nearly full when there is room for new data in less than one part in this many ...
+/// A server is nearly full when its space for new data is below its capacity divided by this.
 const NEARLY_FULL_PART: u64 = 10;
-/// ... and full when it is not certain that one more shard fits.
+/// A server with less free space than this is full, because another shard may not fit.
 pub(crate) const FULL_BYTES: u64 = STRIPE_BYTES_MAX as u64;
-/// A disk that was found to have lost something on so many of the last 30 days is not to be trusted any more.
+/// A disk counts as failing if damage was found on this many of the last 30 days.
 const FAILING_DAYS: u32 = 3;
 
-/// All that is known at one moment.
+/// The leader's knowledge of the cluster at one moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) servers: Vec<Server>,
     pub(crate) monitors: Vec<MonitorStatus>,
     pub(crate) registry: Registry,
     pub(crate) volumes: Vec<Volume>,
-    /// As they would be if the lent servers that are away were back.
+    /// The stripe counts, computed as if the lent servers that are away were back.
     pub(crate) stripes: StripesStatus,
     /// How many of the unreadable stripes are readable if the scanning servers have their shards.
     pub(crate) unconfirmed: u64,
@@ -59,11 +59,11 @@ pub(crate) struct Snapshot {
     pub(crate) unreadable_in_maintenance: u64,
     pub(crate) rebuild: Option<RebuildStatus>,
     pub(crate) stalls: Vec<(ServerId, Stall)>,
-    /// Whether no majority of the monitors has room on its disk.
+    /// True if no majority of the monitors has free disk space.
     pub(crate) monitors_lack_room: bool,
-    /// Whether they have too few parts of the master key.
+    /// True if the monitors have too few parts of the master key.
     pub(crate) monitors_lack_key: bool,
-    /// What is wrong with the copies of the names that servers keep.
+    /// The problem with the servers' metadata backups, if any.
     pub(crate) backups: Option<String>,
     /// The IDs of the machines whose agent is silent, although it should run.
     pub(crate) without_agent: BTreeSet<String>,
@@ -80,13 +80,14 @@ pub(crate) struct Snapshot {
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
     pub(crate) status: ServerStatus,
-    /// Why it does not run, as its agent says.
+    /// The reason why the server is not running, according to its agent.
     pub(crate) absence: Option<Absence>,
-    /// Whether it is taken to have what it should have, and has yet to tell this leader.
+    /// True if the server is assumed to have its shards, but has not yet listed them for this
+    /// leader.
     pub(crate) is_presumed: bool,
-    /// Whether it has said goodbye: that is no reason for anybody to act.
+    /// True if the server has announced its shutdown, so that its absence needs no action.
     pub(crate) is_away: bool,
-    /// Whether it keeps all shards from before the recovery.
+    /// True if the server keeps all shards from before the recovery.
     pub(crate) spares: bool,
     /// Whether its certificate was revoked, so that it can never return.
     pub(crate) is_revoked: bool,
@@ -160,7 +161,7 @@ pub(crate) fn judge(snapshot: &Snapshot) -> (Health, Vec<String>, BTreeSet<Strin
     (worst, reasons.into_iter().map(|reason| reason.text).collect(), keys)
 }
 
-/// Why something new is refused, waits, or is less safe than it should be.
+/// Returns the reasons why new writes are refused, wait, or get too little redundancy.
 fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     let mut reasons = Vec::new();
     if snapshot.monitors_lack_key {
@@ -206,7 +207,7 @@ fn writes(snapshot: &Snapshot) -> Vec<Reason> {
     reasons
 }
 
-/// Returns true if a server has so little room that the status warns of it.
+/// Returns true if a server has so little free space that the status warns of it.
 pub(crate) fn is_nearly_full(usage: Usage) -> bool {
     usage.room_bytes() < FULL_BYTES.max(usage.capacity_bytes / NEARLY_FULL_PART)
 }
@@ -216,14 +217,14 @@ pub(crate) fn is_waiting(snapshot: &Snapshot, volume: &Volume) -> bool {
     !volume.entry.takes_writes(Domains::of(snapshot, volume.entry.class).up)
 }
 
-/// Failure domains with servers of some class.
+/// Counts of the failure domains that have servers of one class.
 struct Domains {
     class: StorageClass,
-    /// Those that take data now, ...
+    /// The domains that accept data now.
     up: usize,
-    /// ... and with them those that are away.
+    /// The domains that accept data now, or whose servers are away.
     expected: usize,
-    /// Those that take data now, or will when their servers have scanned their disks.
+    /// The domains that accept data now, or will when their servers have scanned their disks.
     after_scans: usize,
     all: usize,
 }
@@ -277,7 +278,7 @@ fn of_class(class: StorageClass) -> String {
     class.name().map_or_else(String::new, |name| format!(" of class {name}"))
 }
 
-/// Why writes to a volume wait, and what helps.
+/// Explains why writes to a volume wait, and how to fix that.
 fn waits(path: &str, entry: &VolumeEntry, domains: &Domains) -> String {
     let copies = entry.min_copies;
     let fewer = match domains.expected {
@@ -294,7 +295,7 @@ fn waits(path: &str, entry: &VolumeEntry, domains: &Domains) -> String {
     )
 }
 
-/// What cannot be read, or soon could not.
+/// Reports the stripes that are unreadable or at risk.
 fn stripes(snapshot: &Snapshot) -> Vec<Reason> {
     let StripesStatus { total, at_risk, missing_shards, unreadable } = snapshot.stripes;
     let mut reasons = Vec::new();

@@ -5,7 +5,7 @@ use crate::types::{MonitorRole, ServerState};
 use crate::wire::admin::{MonitorStatus, any_of, listed};
 use crate::wire::machines::Machine;
 
-/// A learner that is no more log entries behind than this can vote within a moment.
+/// A learner that lags by at most this many log entries can vote within a moment.
 const LAG_MAX: u64 = 1000;
 
 pub(super) fn reasons(
@@ -67,15 +67,15 @@ fn votes_of(monitors: &[MonitorStatus]) -> impl Iterator<Item = &MonitorStatus> 
     monitors.iter().filter(|monitor| monitor.role != MonitorRole::Learner)
 }
 
-/// How many monitors can fail, whichever they are, and a majority is left.
+/// Returns how many more monitors can fail, whichever they are, without loss of the quorum.
 pub(crate) fn to_spare(monitors: &[MonitorStatus]) -> usize {
     let all = votes_of(monitors).count();
     let answers = |monitor: &&MonitorStatus| monitor.state != ServerState::Down;
     votes_of(monitors).filter(answers).count().saturating_sub(all / 2 + 1)
 }
 
-/// Names of the monitors that run on the machines of these servers, if no majority would be left without them. (A
-/// cluster on one machine goes down with it: nobody needs to be told.)
+/// Returns the names of the monitors on these servers' machines, if the quorum depends on them.
+/// Returns none for a single-machine cluster, which obviously stops with its machine.
 pub(crate) fn needed_beside(snapshot: &Snapshot, servers: &[String]) -> Vec<String> {
     let mut stopped = snapshot.serving_machines();
     if stopped.len() < 2 {
@@ -91,8 +91,8 @@ pub(crate) fn needed_beside(snapshot: &Snapshot, servers: &[String]) -> Vec<Stri
     needed.map(|monitor| monitor.name.clone()).collect()
 }
 
-/// That the loss of one machine, or of one monitor more, would stop everything. On a single machine that cannot be
-/// helped.
+/// Warns if losing one machine, or one more monitor, would stop the cluster. A single-machine
+/// cluster cannot avoid that, and gets no warning.
 fn votes(snapshot: &Snapshot, machines: &[Machine<'_>]) -> Option<Reason> {
     if machines.len() < 2 {
         return None;

@@ -56,7 +56,8 @@ pub(super) fn reasons(snapshot: &Snapshot, down: &[&Machine<'_>]) -> Vec<Reason>
     reasons
 }
 
-/// That a server must not be stopped although it may be: something else is missing since it was said that it would be.
+/// Warns that a server in maintenance must not be stopped after all, because more shards have gone
+/// missing since its maintenance began.
 fn needed_in_maintenance(snapshot: &Snapshot) -> Option<Reason> {
     let unreadable = snapshot.unreadable_in_maintenance;
     let may_stop = |server: &&Server| {
@@ -84,7 +85,7 @@ fn kind_of_absence(server: &Server) -> &'static str {
     }
 }
 
-/// Why a server is not there, or is about to go, and what to do.
+/// Explains why a server is absent or about to leave, and what to do.
 fn absence(server: &Server) -> Option<String> {
     let ServerStatus { name, address, dir, state, duty, shards_left, .. } = &server.status;
     let state = match state {
@@ -153,7 +154,7 @@ fn absence(server: &Server) -> Option<String> {
     })
 }
 
-/// That a server has little room or none, and what helps.
+/// Returns the kind and text of the warning for a server that is full or nearly full.
 fn fullness(server: &ServerStatus) -> Option<(&'static str, String)> {
     let ServerStatus { name, used_bytes, capacity_bytes, .. } = server;
     let usage = Usage { used_bytes: *used_bytes, capacity_bytes: *capacity_bytes };

@@ -68,7 +68,8 @@ fn well() -> Snapshot {
     }
 }
 
-/// What is wrong, how bad that is, and how the sentences about it begin, all of them.
+/// A problem's name, the change that causes it, its severity, and the start of every expected
+/// reason.
 type Case = (&'static str, fn(&mut Snapshot), Health, &'static [&'static str]);
 
 const CASES: &[Case] = &[
