@@ -17,7 +17,8 @@ use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
 
 impl Leadership {
-    /// Why the grant is not even given.
+    /// Returns `Busy` if the operation asks for a delegation of a directory that other sessions
+    /// use.
     pub(super) fn must_not_hold(&self, session: SessionId, op: &Op) -> Option<Errno> {
         let Op::Hold { dir } = op else { return None };
         let mut state = self.state.lock();
@@ -26,7 +27,7 @@ impl Leadership {
         is_shared.then_some(Errno::Busy)
     }
 
-    /// Whether nobody but its holder has a lease of anything in a directory.
+    /// Returns true if no other session has a lease on any entry of the directory.
     pub(super) async fn is_alone_in(&self, session: SessionId, dir: Ino) -> Result<bool, Refusal> {
         if !self.state.lock().leases.have_others_any(session) {
             return Ok(true);

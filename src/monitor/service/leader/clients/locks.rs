@@ -20,18 +20,19 @@ use crate::wire::locks::{Awaited, Forgotten, LockWait, SetLock, WAITS_MAX};
 use crate::wire::metadata::{Notice, Refusal, Response};
 use crate::wire::mutations::Op;
 
-/// How long they may take: one that cannot hear its kernel keeps its locks.
+/// How long clients may take to check their locks. A client that cannot hear from its kernel in
+/// that time keeps them.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Leadership {
-    /// Programs of a client wait for these locks.
+    /// Queues the lock requests for which a client's programs are waiting.
     pub(crate) async fn await_locks(
         &self,
         session: SessionId,
         waits: &[LockWait],
     ) -> Result<Response, Refusal> {
         check_count(waits.len())?;
-        // Who does not lead any more may see circles where there are none.
+        // A deposed leader might report deadlocks that do not exist.
         self.confirm_leadership().await?;
         let awaited: Result<_, _> =
             waits.iter().map(|wait| self.await_lock(session, wait)).collect();
@@ -47,7 +48,8 @@ impl Leadership {
         if !self.state.lock().lock_queues.enlist(session, *wait) {
             return Ok(Awaited::Refused(Errno::NoLocks));
         }
-        // Others that it wakes hear of it by a notice, and so does this one: saying it twice does no harm.
+        // Every woken waiter gets a notice. This one also learns it from the reply, which is
+        // harmless.
         self.wake_lockers(&[request.ino])?;
         let mut state = self.state.lock();
         if state.lock_queues.is_woken(session, request.ino, ticket) {
@@ -61,7 +63,7 @@ impl Leadership {
         Ok(Awaited::Waiting)
     }
 
-    /// Nobody waits with these tickets any more.
+    /// Cancels the lock waits that have these tickets.
     pub(crate) fn forget_locks(
         &self,
         session: SessionId,
@@ -74,20 +76,21 @@ impl Leadership {
                 .iter()
                 .for_each(|(ino, ticket)| state.lock_queues.forget(session, *ino, *ticket));
         }
-        // One that was woken may have kept others waiting.
+        // A cancelled waiter that was already woken may have blocked others.
         let files: Vec<Ino> = tickets.iter().map(|(ino, _)| *ino).collect();
         self.wake_lockers(&files)?;
         Ok(Response::Done)
     }
 
-    /// Whether who is willing to wait has to, because somebody else was told to try.
+    /// Returns `WouldBlock` if a blocking lock request must yield to a waiter that was already
+    /// woken.
     pub(crate) fn must_wait(&self, session: SessionId, op: &Op) -> Option<Errno> {
         let Op::Lock(SetLock { request, ticket: Some(_) }) = op else { return None };
         let comes_first = self.state.lock().lock_queues.comes_first(session, request);
         comes_first.then_some(Errno::WouldBlock)
     }
 
-    /// A lock was tried for, or given up.
+    /// Updates the queues after an attempt to take or release a lock.
     pub(crate) fn lock_tried(&self, session: SessionId, lock: &SetLock, is_done: bool) {
         let ino = lock.request.ino;
         {
@@ -126,7 +129,7 @@ impl Leadership {
         self.wake_or_complain(&files);
     }
 
-    /// Those that were told to try and did not come lose their places.
+    /// Drops the waiters that were woken but did not retry in time.
     pub(crate) fn expire_lock_waiters(&self) {
         let files = self.state.lock().lock_queues.lapse(self.clock.monotonic());
         self.wake_or_complain(&files);
@@ -134,12 +137,12 @@ impl Leadership {
 
     fn wake_or_complain(&self, files: &[Ino]) {
         if let Err(refusal) = self.wake_lockers(files) {
-            // Whoever waits asks again after a while.
+            // The waiters ask again after a while.
             log::warn!("could not check the waiters for a lock: {refusal}");
         }
     }
 
-    /// Tells those who could have a lock on these files now to try.
+    /// Wakes the waiters that could now get their locks on these files.
     fn wake_lockers(&self, files: &[Ino]) -> Result<(), Refusal> {
         for &ino in files {
             let held = locks::of(&*self.store, ino)?;
@@ -157,7 +160,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// Who holds what excludes a request.
+    /// Returns the owners of the locks that conflict with a request.
     pub(crate) fn holders(
         &self,
         session: SessionId,
@@ -191,8 +194,9 @@ impl Drop for LockCheck<'_> {
 }
 
 impl Leadership {
-    /// Returns when the locks of other clients that exclude `request` are held by programs that have the file open, as
-    /// far as can be known, or are free.
+    /// Asks the other clients whose locks conflict with `request` to release the locks of closed
+    /// files. Afterwards, as far as can be known, any remaining conflict is with a program that has
+    /// the file open.
     pub(crate) async fn check_locks(
         &self,
         session: SessionId,
@@ -221,11 +225,11 @@ impl Leadership {
             let is_there = |holder| state.callers.contains_key(&holder);
             Ok(state.lock_checks.is_settled(check.number, is_there).then_some(()))
         });
-        // Who does not answer in time has them.
+        // A client that does not answer in time keeps its locks.
         timeout(CHECK_TIMEOUT, settled).await.unwrap_or(Ok(()))
     }
 
-    /// A client has given up the locks of closed files.
+    /// Records that a client has released the locks of its closed files.
     pub(crate) fn locks_looked_at(&self, session: SessionId, doubt: u64) {
         let ino = self.state.lock().lock_checks.answered(session, doubt);
         if let Some(ino) = ino {

@@ -34,7 +34,8 @@ use crate::wire::mutations::{Create, LastPiece, Mutation, Op, Reply};
 
 /// Generation of the pin that comes with the creation of a file.
 const CREATION: u64 = 1;
-/// Shorter than a session may keep others waiting.
+/// How often a waiting session is excused. This is shorter than the time for which a session may
+/// keep others waiting.
 const EXCUSE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a rename waits for its file's last commit. A commit that was refused never arrives.
 const LAST_PIECE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -68,8 +69,9 @@ impl Leadership {
             if !self.state.lock().callers.contains_key(&session) {
                 return Err(Refusal::NotAttached);
             }
-            // In line before the next one is looked at: tasks run in any order. Only the wait is spawned, so
-            // that it goes on, and a fence falls, even if the client goes away.
+            // Propose this change before handling the next, because spawned tasks run in any order.
+            // Only the wait is spawned, so that it finishes and lifts the fence even if the client
+            // disconnects.
             let proposed = self.propose(session, &mutation, fence, refused)?;
             drop(volumes_stay);
             let in_parts = goes_in_parts(&mutation.op);
@@ -115,8 +117,8 @@ impl Leadership {
         }
     }
 
-    /// Puts a change into the log, behind all that were put there before. What is given back waits until it
-    /// is applied, then lets the fences fall.
+    /// Appends a change to the log, after all earlier proposals. The returned future waits until
+    /// the change is applied, and then lifts the fences.
     fn propose(
         self: &Arc<Self>,
         session: SessionId,
@@ -140,7 +142,7 @@ impl Leadership {
             Some(errno) => Action::Refuse { session, slot, seq, errno },
             None => Action::mutate(session, mutation.clone(), removes, moves),
         };
-        // Before anybody can see the file, and remove it.
+        // Pin a new file before another session can see and remove it.
         let created = opened_by(&mutation.op);
         let pins = created.iter().map(|ino| (*ino, CREATION));
         for (ino, generation) in
@@ -172,15 +174,15 @@ impl Leadership {
 
     fn lease_to_maker(&self, session: SessionId, deferred: &[DeferredOp]) {
         let mut state = self.state.lock();
-        // One that is not attached forgets all that it believes before it can give a directory back.
+        // An unattached session empties its cache before it can return a delegation.
         if state.callers.contains_key(&session) {
             let made = deferred.iter().filter_map(DeferredOp::made);
             made.for_each(|create| state.leases.grant_to_maker(session, create.ino));
         }
     }
 
-    /// Waits for a change that was proposed, and proposes it again and again until it is done or refused. Gives also
-    /// what it [leaves](left_by).
+    /// Waits for a proposed change, and proposes it again until it is done or refused. Also returns
+    /// the inodes that it [leaves](left_by).
     async fn settle(
         self: Arc<Self>,
         session: SessionId,
@@ -209,7 +211,7 @@ impl Leadership {
         }
     }
 
-    /// What an applied change may set free.
+    /// Wakes the tasks and waiters that an applied change may have unblocked.
     fn after(&self, session: SessionId, op: &Op, answer: &Result<Reply, Errno>) {
         let is_done = answer.is_ok();
         if matches!(answer, Ok(Reply::Removed(_) | Reply::Renamed { replaced: Some(_), .. }))
@@ -221,7 +223,7 @@ impl Leadership {
         match op {
             Op::Lock(lock) => self.lock_tried(session, lock, is_done),
             Op::Release { ino } => self.released(session, std::iter::once(*ino)),
-            // What follows there is to be refused to its program.
+            // Recall the delegations, so that programs get an error for further changes there.
             Op::Steps(_) if self.member.short_of_room.load(Ordering::Relaxed) => {
                 if let Some(caller) = self.state.lock().callers.get(&session) {
                     caller.notify(encode(&Notice::Recall(grants::directories(op))));
@@ -238,7 +240,7 @@ impl Leadership {
         }
     }
 
-    /// A client has given up its exclusive grants of these.
+    /// Records that a session has released its exclusive grants on these inodes.
     fn released(&self, session: SessionId, inos: impl Iterator<Item = Ino>) {
         for ino in inos {
             self.state.lock().sessions.gave_back(session, ino, Wanted::Grant);
@@ -247,7 +249,7 @@ impl Leadership {
     }
 }
 
-/// Whether a change may take several commands, which none behind it may overtake.
+/// Returns true if a change may take several commands. Later changes must not overtake them.
 fn goes_in_parts(op: &Op) -> bool {
     matches!(op, Op::Truncate { .. } | Op::Punch { .. })
 }

@@ -18,7 +18,7 @@ use std::collections::HashSet;
 use crate::monitor::namespace::grants;
 use crate::wire::mutations::Mutation;
 
-/// The changes in the order in which they are to be begun, each with its place in the request.
+/// Returns the changes in the order in which to start them, each with its index in the request.
 pub(crate) fn of_work(mutations: Vec<Mutation>) -> Vec<(usize, Mutation)> {
     let mut named = HashSet::new();
     let (mut first, mut then) = (Vec::new(), Vec::new());

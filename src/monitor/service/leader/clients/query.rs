@@ -20,8 +20,8 @@ use crate::wire::queries::{Answer, Query, Space};
 /// Bytes that the maps and listings in one response may take together.
 const ANSWERS_BYTES: usize = 1 << 20;
 
-/// What a question is answered, the inodes of which nothing in it may be believed later, and the common directories of
-/// which it tells names.
+/// A query's answer, the inodes in it that the client must not cache, and the shared directories
+/// whose entries it reveals.
 type Told = (Result<Answer, Errno>, Vec<Ino>, Vec<Ino>);
 
 impl Leadership {
@@ -63,7 +63,8 @@ impl Leadership {
         Ok(Response::answers(answers, Leased { stamp: state.leases.now(), except }, common))
     }
 
-    /// Has all given back at once that is held now of what the questions touch, so that they do not wait one after another.
+    /// Recalls the current grants on all inodes that the queries touch, so that the queries do not
+    /// wait for them one after another.
     async fn recall_together(&self, session: SessionId, queries: &[Query]) -> Result<(), Refusal> {
         let mut touched = Vec::new();
         for query in queries {
@@ -75,7 +76,7 @@ impl Leadership {
         self.wait_for_holders(session, || grants::still_held(&*self.store, &grants)).await
     }
 
-    /// `budget`: bytes that a map or a listing may take.
+    /// Answers one query. A map or a listing may take up to `budget` bytes.
     async fn ask(&self, session: SessionId, query: &Query, budget: usize) -> Result<Told, Refusal> {
         match query {
             Query::Space { ino } => {
@@ -98,7 +99,7 @@ impl Leadership {
                 Ok((page, Vec::new(), Vec::new()))
             }
             Query::Open { ino, generation } => {
-                // Pinned first and looked at after, so that it cannot go in between.
+                // Pin the inode before reading it, so that it cannot be freed in between.
                 self.wait_past(|in_the_way| {
                     *in_the_way = Some(*ino);
                     Ok(self.state.lock().pins.pin(session, *ino, *generation).ok())
@@ -125,7 +126,8 @@ impl Leadership {
         let mut answer = query::answer_within(&*state, query, budget)?;
         let held = held_by_others(&*state, session, &told_of(query, &answer))?;
         if let (Query::ReadDir { .. }, Ok(Answer::Entries { entries, .. })) = (query, &mut answer) {
-            // Beside a program that makes files there may never be a moment in which none is held.
+            // While a program keeps creating files, some entry may always be held. So omit those
+            // entries' attributes instead of waiting.
             for entry in entries.iter_mut().filter(|entry| held.contains(&entry.ino)) {
                 entry.attr = None;
             }
@@ -140,7 +142,8 @@ impl Leadership {
         Ok((answer, unleased, common))
     }
 
-    /// Tells the author of changes, which are applied here, how these inodes are now.
+    /// Returns the current attributes of these inodes, for the session whose changes were just
+    /// applied.
     pub(crate) fn tell_after(
         &self,
         session: SessionId,
@@ -167,8 +170,8 @@ impl Leadership {
         Ok((Aftermath { attrs, leased: Leased { stamp, except } }, common))
     }
 
-    /// Those of the directories of which others have leases, too. To be asked after the session has got its own: so of
-    /// two that come at the same time one hears of the other.
+    /// Returns the directories on which other sessions have leases too. Call this after granting
+    /// the session's own leases, so that one of two concurrent sessions learns of the other.
     fn common(&self, session: SessionId, mut directories: Vec<Ino>) -> Result<Vec<Ino>, Refusal> {
         {
             let state = self.state.lock();
@@ -180,8 +183,9 @@ impl Leadership {
         Ok(directories)
     }
 
-    /// Gives leases of what was read from a state at `since` or later, in which others `held` some of it; those for which there is
-    /// none. There is none at all if somebody else holds by then what the call has `touched`: see [`hold`](super::hold).
+    /// Grants leases on the inodes in `told`, which were read at `since` or later, except those
+    /// that other sessions `held` then. Returns the inodes that got no lease. No lease counts if
+    /// another session now holds an inode that the call has `touched`: see [`hold`](super::hold).
     fn lease(
         &self,
         session: SessionId,
@@ -193,7 +197,7 @@ impl Leadership {
         let unleased = {
             let mut guard = self.state.lock();
             let State { callers, leases, .. } = &mut *guard;
-            // Of a session that is gone nobody would take a lease away again.
+            // A lease granted to a session that is gone would never be removed.
             let is_attached = callers.contains_key(&session);
             let refused = |ino: &Ino| {
                 !is_attached || held.contains(ino) || !leases.grant(session, *ino, since)
@@ -204,7 +208,7 @@ impl Leadership {
         Ok(if is_free { unleased } else { told })
     }
 
-    /// How full the volume of an inode is, as the servers said last.
+    /// Returns the space usage of an inode's volume, according to the servers' latest reports.
     pub(crate) fn space(&self, ino: Ino) -> Result<Result<Space, Errno>, Refusal> {
         let state = self.state.lock();
         query::space_of(&*self.store, ino, |volume| state.servers.fullness(volume))

@@ -45,7 +45,7 @@ use crate::wire::locks::SetLock;
 use crate::wire::metadata::{Notice, Refusal};
 use crate::wire::mutations::Op;
 
-/// The session of nobody: whoever holds something is another one.
+/// An ID that no session has, so that every holder counts as another session.
 const NOBODY: SessionId = SessionId(0);
 /// Removals wait while more sessions than this are detached, because each of them adds a record to
 /// every removed file.
@@ -66,12 +66,12 @@ impl Fence {
         self.moves.clone()
     }
 
-    /// Which inodes lose a name, and who has them open.
+    /// Returns the inodes that lose a name, each with the sessions that have it open.
     pub(crate) fn removes(&self) -> Vec<Removal> {
         self.removals.clone()
     }
 
-    /// Nobody gets a lease of what the operation changes, as names lead now.
+    /// Blocks new leases on the inodes that the operation changes, as its names resolve now.
     fn new(leader: &Arc<Leadership>, op: &Op) -> Result<Self, Refusal> {
         let changed = grants::changed_by_op(&*leader.store, op)?;
         let moves = grants::moved_by_op(&*leader.store, op)?;
@@ -80,7 +80,7 @@ impl Fence {
         Ok(fence)
     }
 
-    /// Nobody gets a lease of these.
+    /// Blocks new leases on these inodes.
     fn around(leader: &Arc<Leadership>, changed: Vec<Ino>) -> Self {
         leader.state.lock().leases.fence(&changed);
         Self { leader: Arc::clone(leader), changed, moves: Vec::new(), removals: Vec::new() }
@@ -127,7 +127,7 @@ impl Drop for Fence {
 }
 
 impl Leadership {
-    /// Waits until nothing is in the way of a change by `session`.
+    /// Waits until no grant or lease of another session blocks a change by `session`.
     pub(crate) async fn fence(
         self: &Arc<Self>,
         session: SessionId,
@@ -164,7 +164,7 @@ impl Leadership {
         }
     }
 
-    /// Waits until nobody at all believes anything of a directory: an administrator changes it.
+    /// Waits until no session caches a directory, so that an administrator can change it.
     pub(crate) async fn fence_directory(
         self: &Arc<Self>,
         directory: Ino,
@@ -172,12 +172,13 @@ impl Leadership {
         self.wait_for_grace().await?;
         self.wait_for_holders(NOBODY, || Ok(vec![directory])).await?;
         let fence = Fence::around(self, vec![directory]);
-        // Who holds it again meanwhile makes nothing in it.
+        // A session that gets the delegation again meanwhile creates nothing in the directory.
         self.wait_for_leases(NOBODY, &fence.changed, || Ok(Vec::new())).await?;
         Ok(fence)
     }
 
-    /// Has the files or the directories of a volume given back once that are held now. Says whether there were any.
+    /// Recalls the current grants on a volume's files or directories, once. Returns true if there
+    /// were any.
     pub(crate) async fn recall_in(
         &self,
         volume: VolumeId,
@@ -257,7 +258,8 @@ impl Leadership {
         .await
     }
 
-    /// Returns when nobody else has a shared lease of `changed`. `false`: somebody holds what is `touched`.
+    /// Waits until no other session has a shared lease on `changed`. Returns false instead if
+    /// another session holds a grant on a `touched` inode.
     async fn wait_for_leases(
         &self,
         session: SessionId,
@@ -280,20 +282,21 @@ impl Leadership {
     }
 }
 
-/// A call that waits for others. However its wait ends, they are not blamed for it any longer.
+/// A call that waits for other sessions. Dropping it withdraws its recalls, so that those sessions
+/// no longer count as blocking it.
 struct Waiting<'a> {
     leader: &'a Leadership,
     recalled: BTreeSet<(Ino, SessionId)>,
 }
 
 impl Waiting<'_> {
-    /// Asks these, and no longer those before, to release what they hold exclusively and to give back what they
-    /// believe.
+    /// Recalls these exclusive grants and shared leases, and withdraws this call's other recalls.
     fn recall(&mut self, held: &[(Ino, SessionId)], leased: &[(Ino, SessionId)]) {
         if held.is_empty() && leased.is_empty() && self.recalled.is_empty() {
             return;
         }
-        // Sets: a listing may wait for a thousand files, and looks again as they are given back.
+        // Use sets, because a listing may wait for a thousand files, and checks again as each is
+        // released.
         let [held, leased] =
             [held, leased].map(|some| some.iter().copied().collect::<BTreeSet<_>>());
         let wanted = &held | &leased;
@@ -326,7 +329,7 @@ impl State {
         self.sessions.detached().len() > if matches!(op, Op::Redo(_)) { 0 } else { DETACHED_MAX }
     }
 
-    /// Tells a session what is wanted of an inode, unless it was told a moment ago.
+    /// Sends a session the recall of an inode's grant or lease, unless it was sent a moment ago.
     fn remind(
         &mut self,
         (ino, session): (Ino, SessionId),

@@ -21,7 +21,7 @@ use crate::wire::metadata::{
     TakeOver,
 };
 
-/// Longest path or name that a client says of itself, in bytes.
+/// The maximum length in bytes of a path or name in a client's description of itself.
 const CLIENT_TEXT_MAX: usize = 8 << 10;
 
 impl Leadership {
@@ -77,14 +77,15 @@ impl Leadership {
                 self.orphaned.notify_one();
             }
         }
-        // It may have ended since it was looked at: whoever asks again hears so.
+        // The session may have ended since the check above. The client learns that when it retries.
         if !self.state.lock().sessions.is_live(session) {
             return Err(Refusal::NoLeader);
         }
         if more { Ok(Response::Done) } else { self.attached(caller, session) }
     }
 
-    /// A session is used only over the connection that it is attached to, so that nobody speaks for another.
+    /// Checks that the session is attached to the caller's connection, so that no client can act as
+    /// another.
     pub(crate) async fn check_attached(
         &self,
         caller: &Origin,
@@ -106,8 +107,8 @@ impl Leadership {
         Err(Refusal::NotAttached)
     }
 
-    /// The session is open, and the caller's. Whoever hears that its session is gone gives up what it holds: only who
-    /// leads for certain says so.
+    /// Checks that the session is open and belongs to the caller. A client gives up everything it
+    /// holds when told that its session is gone, so only a confirmed leader may say that.
     async fn check_open(&self, caller: &Origin, session: SessionId) -> Result<(), Refusal> {
         if self.open(session)?.is_none() {
             self.confirm_leadership().await?;
@@ -130,7 +131,7 @@ impl Leadership {
         let opened = {
             let mut state = self.state.lock();
             state.check_not_condemned(session)?;
-            // It may have ended since it was looked at.
+            // The session may have ended since it was checked.
             if !state.sessions.attached(session, self.clock.monotonic()) {
                 return Err(Refusal::NoLeader);
             }
@@ -176,15 +177,15 @@ impl Leadership {
         let space = query::space_of(&*self.store, Ino::ROOT, |_| root)?.map_err(|errno| {
             Refusal::from(StoreError(format!("cannot read the usage of the root volume: {errno}")))
         })?;
-        // With another map may come a server for which the client has no tickets yet.
+        // A new placement map may contain a server for which the client has no tickets yet.
         let wanted = renew.tickets || placement.is_some();
         let tickets = wanted.then(|| self.tickets_of(caller.identity(), renew.session));
         let (prolonged, tickets) = (renewal == Renewal::Prolonged, tickets.transpose()?);
         Ok(Response::Renewed(Renewed { placement, credits, space, prolonged, tickets }))
     }
 
-    /// Whether others wait for a file of that session which it cannot commit: too few servers are up for the file's
-    /// volume, or its key is not to be had.
+    /// Returns true if the session cannot commit a recalled file, because too few servers are up
+    /// for the file's volume, or because the volume's key is unavailable.
     fn cannot_commit(&self, session: SessionId) -> Result<bool, Refusal> {
         let recalled = self.state.lock().sessions.recalled_of(session);
         if recalled.is_empty() {
@@ -308,7 +309,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// What an evicted session of the same process was answered.
+    /// Returns the stored replies of an evicted session of the same process.
     pub(crate) async fn old_replies(
         &self,
         session: SessionId,
@@ -363,7 +364,7 @@ impl Leadership {
         Ok(Response::Done)
     }
 
-    /// A client believes nothing any more of these inodes.
+    /// Handles a client's report that it no longer caches these inodes.
     pub(crate) fn given_back(&self, back: GiveBack) -> Result<Response, Refusal> {
         let GiveBack { session, leases, pins } = back;
         if leases.len().max(pins.len()) > PINS_MAX {
@@ -371,7 +372,7 @@ impl Leadership {
         }
         {
             let mut state = self.state.lock();
-            // In the same moment: who waits for the lease looks at the pins next.
+            // Add the pins under the same lock: a change that waits for the lease reads them next.
             for (ino, generation) in pins {
                 state.pins.restore(session, ino, generation);
             }
@@ -386,7 +387,8 @@ impl Leadership {
         Ok(Response::Done)
     }
 
-    /// Inodes that a client has closed; those whose last name went meanwhile go now.
+    /// Unpins the inodes that a client has closed, and frees any that lost their last name
+    /// meanwhile.
     pub(crate) async fn unpin(
         &self,
         session: SessionId,
@@ -403,9 +405,9 @@ impl Leadership {
         Ok(Response::Done)
     }
 
-    /// Inodes without a name that sessions keep and have closed are freed. To be called when either comes true: a file
-    /// may be closed while the command that takes its last name is under way, and that command says who had it open
-    /// before.
+    /// Releases the nameless inodes that these sessions keep but have closed. Call this both after
+    /// a close and after a removal: a file may be closed while the command that removes its last
+    /// name is in flight, and that command still lists it as open.
     pub(crate) async fn let_go(&self, kept: Vec<(SessionId, Ino)>) -> Result<(), Refusal> {
         for (session, ino) in kept {
             let is_open = {
@@ -421,7 +423,8 @@ impl Leadership {
     }
 }
 
-/// Sessions are told of together: none may take up all the room.
+/// Limits the size of a client's description, because one response must have space for all
+/// sessions.
 fn check_client(client: &ClientInfo) -> Result<(), Refusal> {
     let ClientInfo { node, boot, run_lock, host, mountpoint, pid: _, program } = client;
     let long = [node, boot, run_lock, host, mountpoint, &program.release]
@@ -437,7 +440,8 @@ fn check_client(client: &ClientInfo) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// A session that is being ended is told so when it is true. Until then it has to ask again.
+    /// Makes the client retry while its session is being closed. It is told that the session is
+    /// closed only once that is true.
     fn check_not_condemned(&self, session: SessionId) -> Result<(), Refusal> {
         let is_condemned = self.sessions.is_condemned(session);
         (!is_condemned).then_some(()).ok_or(Refusal::NoLeader)
