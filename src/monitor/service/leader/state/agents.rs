@@ -10,7 +10,7 @@ use crate::wire::registry::Place;
 
 /// An agent has missed a heartbeat after this time.
 const LATE: Duration = Duration::from_secs(7);
-/// An agent that is silent for this long does not run.
+/// An agent that is silent for this long counts as not running.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a refused copy of a server is reported. Its agent restarts it at least every 30 s.
 const COPY_REMEMBERED: Duration = Duration::from_secs(45);
@@ -19,7 +19,7 @@ const COPY_REMEMBERED: Duration = Duration::from_secs(45);
 #[derive(Debug)]
 pub(crate) struct Agents {
     began: Duration,
-    /// By the ID of their machines.
+    /// Keyed by machine ID.
     agents: BTreeMap<String, Agent>,
     /// The addresses of each server that runs twice, and when its copy was last refused.
     cloned_servers: BTreeMap<String, ([String; 2], Duration)>,

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use crate::types::{OpSeq, ServerId};
 
-/// Backups that there are at least, where there are as many failure domains.
+/// The minimum number of backups, if there are enough failure domains.
 pub(crate) const COPIES_MIN: usize = 3;
-/// How long a new leader listens before anybody begins a backup.
+/// How long a new leader collects reports before it lets any server begin a backup.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// A newest backup that is older than this is worth a warning.
+/// `status` warns if the newest backup is older than this.
 const AGE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Deletions do not wait for a keeper that has not asked for this long. Keepers ask every second.
@@ -30,11 +30,11 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Deletions that the backups have lacked for this long are worth a warning.
 const UNCOVERED_MAX: Duration = Duration::from_secs(10);
 
-/// What the leader knows of the backups. Times are its monotonic clock.
+/// The leader's view of the backups. Times are its monotonic clock.
 #[derive(Debug)]
 pub(crate) struct Backups {
     begun: Duration,
-    /// Who has one, and until when it was up to date, as far as it is known.
+    /// The servers that have a backup, each with the last time at which it was current, if known.
     holders: BTreeMap<ServerId, Option<Duration>>,
     /// The state that each keeper with a complete backup has synced, and when it said so.
     synced: BTreeMap<ServerId, (OpSeq, Duration)>,
@@ -42,11 +42,12 @@ pub(crate) struct Backups {
     copied: Duration,
     /// The latest state that a deletion or a command needs the backups to have.
     wanted: OpSeq,
-    /// The latest order that went out before the backups had it, and since when that has gone on.
+    /// The latest deletion order that was sent before the backups had it, and the time since which
+    /// they have lagged behind such orders.
     uncovered: Option<(OpSeq, Duration)>,
 }
 
-/// What a server has to do with backups.
+/// The action that a server must take for its backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Duty {
     Keep,
@@ -55,7 +56,6 @@ pub(crate) enum Duty {
 }
 
 impl Backups {
-    /// Of a leadership that begins now.
     pub(crate) fn new(now: Duration) -> Self {
         Self {
             begun: now,
@@ -67,7 +67,8 @@ impl Backups {
         }
     }
 
-    /// A keeper has synced a complete backup of that state, or is making a new copy (`None`).
+    /// Records that a keeper has synced a complete backup of `state`, or is making a new copy
+    /// (`None`).
     pub(crate) fn kept(&mut self, server: ServerId, state: Option<OpSeq>, now: Duration) {
         if let Some(state) = state {
             self.synced.insert(server, (state, now));
@@ -85,7 +86,7 @@ impl Backups {
         answering.map(|(state, _)| *state).min()
     }
 
-    /// Backups that lack this state are due at once.
+    /// Returns the state that the backups need. A backup that lacks it must be updated at once.
     pub(crate) fn wanted(&self) -> OpSeq {
         self.wanted
     }
@@ -118,7 +119,8 @@ impl Backups {
         now.saturating_sub(self.holders.values().flatten().max().copied().unwrap_or(self.begun))
     }
 
-    /// A server says whether it has a backup, whole or not, and until when that was up to date.
+    /// Records whether a server has a backup, complete or not, and when that backup was last
+    /// current.
     pub(crate) fn heard(
         &mut self,
         server: ServerId,
@@ -133,7 +135,8 @@ impl Backups {
         }
     }
 
-    /// What that server is to do. `present` are the servers that answer, with their failure domains.
+    /// Returns a server's duty. `present` lists the servers that answer, with their failure
+    /// domains.
     pub(crate) fn duty(
         &self,
         server: ServerId,
@@ -151,7 +154,8 @@ impl Backups {
         }
     }
 
-    /// One server a domain, those that have a backup first.
+    /// Chooses at most one server per failure domain, preferring servers that already have a
+    /// backup.
     fn keepers(&self, present: &[(ServerId, &str)], copies: usize) -> BTreeSet<ServerId> {
         let mut candidates = present.to_vec();
         candidates.sort_by_key(|(server, _)| (!self.holders.contains_key(server), *server));
@@ -160,7 +164,7 @@ impl Backups {
         keepers.map(|(server, _)| server).take(copies).collect()
     }
 
-    /// How old the newest backup is, if that is worth a warning.
+    /// Returns a warning if the newest backup is too old, or if the backups lag behind deletions.
     pub(crate) fn complaint(&self, now: Duration) -> Option<String> {
         let age = self.age(now);
         if age < AGE_MAX && self.uncovered.is_some_and(|(_, since)| now >= since + UNCOVERED_MAX) {
@@ -205,7 +209,7 @@ mod tests {
         assert_eq!(backups.duty(id(1), &present, COPIES, at(60)), Duty::Wait);
         assert_eq!(backups.duty(id(4), &present, COPIES, at(0)), Duty::Keep, "it need not wait");
 
-        // One was away, and another has begun meanwhile.
+        // Server 4 is away, so server 1 begins a backup.
         let without = &present[..3];
         assert_eq!(backups.duty(id(1), without, COPIES, at(60)), Duty::Keep);
         backups.heard(id(1), true, None);
@@ -224,7 +228,7 @@ mod tests {
         backups.heard(id(1), true, Some(at(400)));
         backups.heard(id(2), true, Some(at(200)));
         assert_eq!(backups.complaint(at(699)), None);
-        // A copy that is begun anew says nothing of the one that is there.
+        // Starting a new copy does not change the age of the existing backup.
         backups.heard(id(1), true, None);
         assert!(backups.complaint(at(1000)).unwrap().contains("for 10 minutes"));
     }

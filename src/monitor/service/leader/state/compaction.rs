@@ -28,7 +28,7 @@ use crate::types::{OpSeq, StorageClass, StripeId, VolumeEntry, VolumeId, Width};
 
 /// How long a janitor may be at work on a portion before another is asked.
 const JANITOR_TIMEOUT: Duration = Duration::from_secs(60);
-/// What nobody has written to for so long is quiet.
+/// Data that has not been written for this long counts as idle.
 const QUIET_TIME: Duration = Duration::from_secs(5);
 /// Each search of a thorough pass that finds nothing delays the next thorough pass by this long.
 /// An idle janitor asks once a second, so thorough passes take a tenth of the time.
@@ -55,9 +55,11 @@ pub(crate) struct Conditions {
 /// Whether a pass opens the windows of all stripes.
 #[derive(Clone, Copy, Debug)]
 enum Depth {
-    /// It does. When it began, data up to `quiet` was idle. It has earned this much `rest` so far.
+    /// The pass opens all windows. When it began, data up to `quiet` was idle. It has earned this
+    /// much `rest` so far.
     Thorough { quiet: OpSeq, rest: Duration },
-    /// It skips the stripes that the last thorough pass saw, as do all that begin before `until`.
+    /// The pass skips the stripes that the last thorough pass saw, as do all passes that begin
+    /// before `until`.
     Light { seen: OpSeq, until: Duration },
 }
 
@@ -70,12 +72,12 @@ impl Default for Depth {
 /// Times are the leader's monotonic clock.
 #[derive(Debug, Default)]
 pub(crate) struct Compaction {
-    /// Who is at work, and until when nobody else is.
+    /// The working janitor, and the time until which no other janitor gets work.
     worker: Option<(OriginId, Duration)>,
-    /// When which action was the latest, for as long as [`QUIET_TIME`] reaches back.
+    /// Samples of the time and the latest action, covering the last [`QUIET_TIME`].
     moments: VecDeque<(Duration, OpSeq)>,
     conditions: Conditions,
-    /// How far the pass has come; the rest of it is told anew each time.
+    /// The position of the pass. The other fields of the outlook are filled in for each search.
     pass: Outlook,
     depth: Depth,
     /// The stripes of the second walk, or `None` before a janitor has asked this leader.
@@ -87,17 +89,17 @@ pub(crate) struct Compaction {
     /// The latest action, if the pass can prove that there is no work: it is thorough, all data was
     /// idle when it began, and it has found nothing.
     nothing_since: Option<OpSeq>,
-    /// At that action there was nothing to do.
+    /// The action at which a pass proved that there was no work.
     tidy_at: Option<OpSeq>,
 }
 
 impl Compaction {
-    /// Whether that caller is the janitor at work.
+    /// Returns true if the caller is the working janitor.
     pub(crate) fn is_worker(&self, who: OriginId) -> bool {
         self.worker.is_some_and(|(worker, _)| worker == who)
     }
 
-    /// A caller is gone.
+    /// Lets another janitor take over if the disconnected caller was the worker.
     pub(crate) fn gone(&mut self, who: OriginId) {
         self.worker.take_if(|(worker, _)| *worker == who);
     }
@@ -205,7 +207,7 @@ impl Compaction {
 
     fn note(&mut self, now: Duration, latest: OpSeq) {
         self.moments.push_back((now, latest));
-        // The last that is old enough stays.
+        // Keep the newest sample that is old enough.
         let quiet_time = knob(QUIET_TIME, Duration::from_secs(1));
         while self.moments.get(1).is_some_and(|(then, _)| *then + quiet_time <= now) {
             self.moments.pop_front();
@@ -229,7 +231,8 @@ fn advance(mut outlook: Outlook, next: StripeId) -> Outlook {
     Outlook { from: next, handed, ..outlook }
 }
 
-/// How wide the stripes of each volume are when so many domains of its class have room. (Short ones follow from that.)
+/// Returns the width of each volume's full stripes, given the number of domains with free space in
+/// each class. The widths of short stripes follow from it.
 pub(crate) fn widths(
     volumes: &[VolumeEntry],
     domains: &BTreeMap<StorageClass, usize>,
@@ -251,7 +254,7 @@ mod tests {
     const ONE: OriginId = OriginId::Direct(1);
     const TWO: OriginId = OriginId::Direct(2);
 
-    /// Of a volume that is 2+1 where it can be, with so many domains.
+    /// Returns the conditions for a 2+1 volume with this many failure domains.
     fn with(domains: usize) -> Conditions {
         let policy = VolumePolicy::of_width(Width { data: 2, parity: 1 });
         let domains = BTreeMap::from([(StorageClass::default(), domains)]);
@@ -259,7 +262,7 @@ mod tests {
         Conditions { widths, cramped: BTreeSet::new() }
     }
 
-    /// Nothing was found, to the end or up to that stripe.
+    /// Returns the result of a search that found nothing, up to stripe `next` or to the end.
     fn nothing(next: Option<u64>) -> Looked {
         Looked { portion: None, next: next.map(StripeId) }
     }

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use crate::types::Ino;
 
-/// They are remembered for so long at least.
+/// A recall is remembered for at least this long.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
 #[derive(Default, Debug)]
 pub(crate) struct Contended {
-    /// Since `turned`, and in the time before.
+    /// The inodes recalled since `turned`, and those recalled in the period before.
     recalled: [HashSet<Ino>; 2],
     turned: Duration,
 }

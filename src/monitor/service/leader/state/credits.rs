@@ -13,7 +13,7 @@ use crate::monitor::service::origin::Origin;
 use crate::types::VolumeId;
 use crate::wire::metadata::Credit;
 
-/// Of the free raw bytes, one part in this many is kept back for what mmap may have dirtied.
+/// The free raw bytes divided by this are reserved for pages that were dirtied through mmap.
 const RESERVE_PART: u64 = 32;
 /// A result is reused for one millisecond per this many servers, rounded down.
 const SERVERS_PER_MILLISECOND: usize = 10;
@@ -52,7 +52,7 @@ impl State {
         let sessions = self.sessions.count().saturating_sub(janitors).max(1);
         let sessions = u64::try_from(sessions).expect("few");
         let kinds = self.servers.room_kinds();
-        // One server may have room of several kinds.
+        // One server's free space may count towards several kinds.
         let parts = sessions * u64::try_from(kinds.len()).expect("few");
         let credit = |kind| {
             let free = self.servers.raw_room(kind);

@@ -15,13 +15,13 @@ use crate::types::ServerState;
 use crate::wire::admin::listed;
 use crate::wire::events::{Event, EventKind};
 
-/// Most events that are written each second; each is a command to all monitors.
+/// The maximum number of events written per second. Each is a command to all monitors.
 const EVENTS_PER_TICK: usize = 3;
 
 /// How many ticks the processes of a returning machine get to answer, one after the other.
 const RETURN_TICKS: u32 = 20;
 
-/// What can be so or otherwise of somebody.
+/// A part of a subject's status that changes independently of the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Aspect {
     Presence,
@@ -30,7 +30,7 @@ enum Aspect {
     Balance,
 }
 
-/// What was told, and what is to be told.
+/// The last logged status of each subject, and the events that have yet to be written.
 #[derive(Debug, Default)]
 pub(crate) struct EventLog {
     told: BTreeMap<(String, Aspect), EventKind>,
@@ -40,7 +40,7 @@ pub(crate) struct EventLog {
     returning: BTreeMap<String, u32>,
 }
 
-/// What is the case with one member now.
+/// The current status of one member.
 pub(crate) struct Now {
     pub(crate) kind: EventKind,
     pub(crate) subject: String,
@@ -73,7 +73,7 @@ fn aspect(kind: EventKind) -> Option<Aspect> {
     }
 }
 
-/// Whether it is worth telling only after the contrary.
+/// Returns true for a normal status, which is logged only after an abnormal one.
 fn is_usual(kind: EventKind) -> bool {
     matches!(
         kind,
@@ -86,7 +86,7 @@ fn is_usual(kind: EventKind) -> bool {
 }
 
 impl EventLog {
-    /// What was told so far.
+    /// Rebuilds the last status of each subject from the logged events.
     pub(crate) fn recover(events: &[Event]) -> Self {
         let mut event_log = Self::default();
         for Event { kind, subject, .. } in events {
@@ -97,12 +97,12 @@ impl EventLog {
         event_log
     }
 
-    /// Something has happened.
+    /// Queues an event to be written.
     pub(crate) fn note(&mut self, kind: EventKind, subject: &str, text: String) {
         self.waiting.entry(kind).or_default().insert(subject.to_owned(), text);
     }
 
-    /// This is how it is with somebody.
+    /// Queues an event if a subject's status differs from the last one logged.
     pub(crate) fn observe(&mut self, Now { kind, subject, text }: Now) {
         let Some(aspect) = aspect(kind) else { return };
         let key = (subject, aspect);
@@ -141,7 +141,7 @@ impl EventLog {
         }
     }
 
-    /// What is to be written now: kind, subject, sentence.
+    /// Takes the events to write now, each as its kind, subject and text.
     pub(crate) fn take(&mut self) -> Vec<(EventKind, String, String)> {
         let mut taken = Vec::new();
         while taken.len() < EVENTS_PER_TICK
@@ -162,8 +162,8 @@ impl EventLog {
     }
 }
 
-/// What there is to say of a server in that state. A new leader takes everybody for alive until it has waited for them:
-/// that is no news.
+/// Returns the event for a server's state. A new leader assumes that servers are up until they time
+/// out, so an up server that it has not heard from gets no event.
 pub(crate) fn presence(state: ServerState, is_heard: bool) -> Option<(EventKind, &'static str)> {
     match state {
         ServerState::Up => is_heard.then_some((EventKind::ServerBack, "it answers again")),

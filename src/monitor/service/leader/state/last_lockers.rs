@@ -12,7 +12,7 @@ const FILES_MAX: usize = 100_000;
 
 #[derive(Default, Debug)]
 pub(crate) struct LastLockers {
-    /// The last session, and the last other one before it.
+    /// For each file, the last session that locked it, and the last different session before that.
     files: HashMap<Ino, (SessionId, Option<SessionId>)>,
 }
 

@@ -17,7 +17,7 @@ use std::collections::HashMap;
 
 use crate::types::{Ino, SessionId};
 
-/// Which file is in doubt, and who was asked and has not answered yet.
+/// The checks in progress, each with its file and the sessions that have not answered yet.
 #[derive(Default, Debug)]
 pub(crate) struct LockChecks {
     last: u64,
@@ -31,14 +31,14 @@ impl LockChecks {
         self.last
     }
 
-    /// A session has looked: at which file.
+    /// Records a session's answer, and returns the file that the check is about.
     pub(crate) fn answered(&mut self, session: SessionId, doubt: u64) -> Option<Ino> {
         let (ino, holders) = self.open.get_mut(&doubt)?;
         holders.retain(|holder| *holder != session);
         Some(*ino)
     }
 
-    /// Whether nobody who is there still has to look.
+    /// Returns true if every session that is still connected has answered.
     pub(crate) fn is_settled(&self, doubt: u64, is_there: impl Fn(SessionId) -> bool) -> bool {
         let (_, holders) = &self.open[&doubt];
         !holders.iter().any(|holder| is_there(*holder))

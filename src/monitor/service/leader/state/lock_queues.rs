@@ -31,24 +31,24 @@ use crate::wire::locks::LockWait;
 /// How long a woken waiter may take until it tries.
 pub(crate) const WOKEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Most waiters of one session: what a client could fill the leader's memory with.
+/// The maximum number of waiters per session, so that a client cannot fill the leader's memory.
 const WAITERS_MAX: usize = 1 << 16;
 
-/// Everybody who waits. Times are the leader's monotonic clock.
+/// The lock waiters of all files. Times are the leader's monotonic clock.
 #[derive(Default, Debug)]
 pub(crate) struct LockQueues {
     queues: BTreeMap<Ino, Vec<Waiter>>,
     counts: BTreeMap<SessionId, usize>,
 }
 
-/// Who has locks.
+/// The cluster-wide identity of a lock's owner.
 pub(crate) type Owner = (SessionId, LockOwner);
 
 #[derive(Clone, Copy, Debug)]
 struct Waiter {
     session: SessionId,
     wait: LockWait,
-    /// Since when it may try.
+    /// The time at which the waiter was told to retry.
     woken: Option<Duration>,
 }
 
@@ -63,7 +63,8 @@ impl Waiter {
 }
 
 impl LockQueues {
-    /// Somebody waits. Who is in the queue already keeps its place. `false` when the session has too many.
+    /// Adds a waiter. One that is already queued keeps its place. Returns false if the session has
+    /// too many waiters.
     pub(crate) fn enlist(&mut self, session: SessionId, wait: LockWait) -> bool {
         let queue = self.queues.entry(wait.request.ino).or_default();
         if queue.iter().any(|waiter| waiter.is(session, wait.ticket)) {
@@ -78,19 +79,19 @@ impl LockQueues {
         true
     }
 
-    /// It waits no more.
+    /// Removes a waiter.
     pub(crate) fn forget(&mut self, session: SessionId, ino: Ino, ticket: u64) {
         self.remove(ino, |waiter| waiter.is(session, ticket));
     }
 
-    /// The session is gone; nobody of it waits.
+    /// Removes all waiters of a session.
     pub(crate) fn closed(&mut self, session: SessionId) {
         for ino in self.files() {
             self.remove(ino, |waiter| waiter.session == session);
         }
     }
 
-    /// It has tried. When it was done it leaves the queue, else it goes on waiting at its place.
+    /// Records a waiter's attempt. It leaves the queue on success, and otherwise keeps its place.
     pub(crate) fn tried(&mut self, session: SessionId, ino: Ino, ticket: u64, is_done: bool) {
         if is_done {
             self.forget(session, ino, ticket);
@@ -99,23 +100,24 @@ impl LockQueues {
         }
     }
 
-    /// Files for which somebody waits.
+    /// Returns the files that have waiters.
     pub(crate) fn files(&self) -> Vec<Ino> {
         self.queues.keys().copied().collect()
     }
 
-    /// Whether anybody waits for a lock on that file.
+    /// Returns true if the file has waiters.
     pub(crate) fn is_awaited(&self, ino: Ino) -> bool {
         self.queues.contains_key(&ino)
     }
 
-    /// Whether that ticket may try now.
+    /// Returns true if the waiter with this ticket may retry now.
     pub(crate) fn is_woken(&self, session: SessionId, ino: Ino, ticket: u64) -> bool {
         let mut queue = self.queues.get(&ino).into_iter().flatten();
         queue.any(|waiter| waiter.is(session, ticket) && waiter.woken.is_some())
     }
 
-    /// The locks on a file have changed: who may try now, as far as locks that are held are concerned (`is_free`)?
+    /// Wakes and returns the waiters that may retry after a file's locks have changed. `is_free`
+    /// returns true if no held lock conflicts with a request.
     pub(crate) fn wake(
         &mut self,
         ino: Ino,
@@ -141,7 +143,8 @@ impl LockQueues {
         woken
     }
 
-    /// Whether somebody else was told that it may have what excludes this: who is willing to wait does so.
+    /// Returns true if another owner was woken for a conflicting lock. A blocking request must then
+    /// wait.
     pub(crate) fn comes_first(&self, session: SessionId, request: &LockRequest) -> bool {
         let queue = self.queues.get(&request.ino).into_iter().flatten();
         let mut woken = queue.filter(|waiter| waiter.woken.is_some());
@@ -150,7 +153,8 @@ impl LockQueues {
         })
     }
 
-    /// Drops those that were woken and did not come. The files on which others may try now.
+    /// Drops the woken waiters that did not retry in time. Returns their files, on which other
+    /// waiters may now be woken.
     pub(crate) fn lapse(&mut self, now: Duration) -> Vec<Ino> {
         let is_late = |waiter: &Waiter| {
             waiter.woken.is_some_and(|since| now.saturating_sub(since) > WOKEN_TIMEOUT)
@@ -163,8 +167,8 @@ impl LockQueues {
         late
     }
 
-    /// Whether a wait would never end, because who is in its way waits, directly or through others, for who wants
-    /// it. `in_the_way` says who holds what excludes a request.
+    /// Returns true if the owner of a conflicting lock waits, directly or indirectly, for the
+    /// requester. `in_the_way` returns the owners of the locks that conflict with a request.
     pub(crate) fn would_deadlock<E>(
         &self,
         session: SessionId,

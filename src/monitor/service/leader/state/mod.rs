@@ -76,24 +76,25 @@ pub(crate) struct State {
     pub(crate) compaction: Compaction,
     pub(crate) snapshot_reads: SnapshotReads,
     pub(crate) event_log: EventLog,
-    /// Where each attached session is.
+    /// The connection of each attached session.
     pub(crate) callers: HashMap<SessionId, Origin>,
-    /// Where each made its last call. A client empties its cache before it attaches, but its leases end only with its first call
-    /// elsewhere: the attachment may be one that it gave up on long ago.
+    /// The connection on which each session made its last call. A client empties its cache before
+    /// it attaches, but its leases end only with its first call on another connection: the
+    /// attachment may be one that it abandoned long ago.
     pub(crate) last_called: HashMap<SessionId, OriginId>,
-    /// What attached sessions are kept to, of those that may not do everything.
+    /// The restrictions of the attached sessions that have any.
     pub(crate) restricted: HashMap<SessionId, Arc<Restriction>>,
     /// Clients that get no new grants, because they are about to lose the right to write. Each is
     /// listed once for each command that waits for it.
     pub(crate) becoming_read_only: Vec<String>,
-    /// What tickets for each server are signed with.
+    /// The key that signs the tickets for each server.
     pub(crate) ticket_keys: BTreeMap<ServerId, TicketKey>,
-    /// Which server speaks at a connection.
+    /// The server that uses each connection.
     pub(crate) registered: HashMap<OriginId, (ServerId, Epoch)>,
 }
 
 impl State {
-    /// What a new leader knows from the replicated state.
+    /// Builds a new leader's state from the replicated state.
     pub(crate) fn recover(store: &dyn Store, term: u64, now: Duration) -> Result<Self, StoreError> {
         let volumes = query::volume_entries(store)?;
         if volumes.is_empty() {

@@ -17,19 +17,20 @@ use smallvec::SmallVec;
 
 use crate::types::{Ino, SessionId};
 
-/// What was closed is remembered so long, at most twice. A call whose client has given up its connection comes within
-/// moments of the one that replaces it.
+/// A close is remembered for this long, or up to twice as long. A call on an abandoned connection
+/// arrives within moments of the call that replaces it.
 const REMEMBERED: Duration = Duration::from_secs(30);
 
 /// The open inodes of all sessions.
 #[derive(Default, Debug)]
 pub(crate) struct Pins {
-    /// What each session has open, and the generation of its newest open.
+    /// Each session's open inodes, with the generation of the newest open.
     sessions: HashMap<SessionId, HashMap<Ino, u64>>,
-    /// Who has it open: mostly one.
+    /// The sessions that have each inode open. There is usually only one.
     keepers: HashMap<Ino, SmallVec<[SessionId; 1]>>,
     fences: HashMap<Ino, u32>,
-    /// Up to which generation inodes were closed: since `turned`, and in the time before.
+    /// The newest closed generation of each inode and session: first since `turned`, then in the
+    /// period before.
     closed: [HashMap<(Ino, SessionId), u64>; 2],
     turned: Duration,
 }
@@ -53,7 +54,7 @@ impl Pins {
         Ok(())
     }
 
-    /// `session` has it open, and says so after a failover, say.
+    /// Pins an inode that the session already has open, for example after a failover.
     pub(crate) fn restore(&mut self, session: SessionId, ino: Ino, generation: u64) {
         let closed = self.closed.iter().filter_map(|closed| closed.get(&(ino, session))).max();
         if closed >= Some(&generation) {
@@ -66,7 +67,8 @@ impl Pins {
         *newest = generation.max(*newest);
     }
 
-    /// `session` says that it has closed `ino`: see [`Self::unpin`]. Nothing opens it again that was said before.
+    /// Like [`Self::unpin`], but remembers the close, so that a delayed earlier open cannot pin the
+    /// inode again.
     pub(crate) fn close(
         &mut self,
         session: SessionId,
@@ -84,8 +86,9 @@ impl Pins {
         self.unpin(session, ino, generation)
     }
 
-    /// `session` does not have `ino` open, unless it has opened it again since. Whether there is no pin (any more: the
-    /// leader before may have taken it away and not have come further).
+    /// Removes a pin, unless the session has reopened the inode since `generation`. Returns true if
+    /// no pin is left, even if there was none: the previous leader may have removed the pin without
+    /// finishing the close.
     pub(crate) fn unpin(&mut self, session: SessionId, ino: Ino, generation: u64) -> bool {
         let Some(open) = self.sessions.get_mut(&session) else { return true };
         if open.get(&ino).is_some_and(|newest| *newest > generation) {
@@ -113,7 +116,8 @@ impl Pins {
         }
     }
 
-    /// A name of `ino` is about to be removed: who has it open? Nobody new can until [`Self::unfence`].
+    /// Blocks new opens of `ino` until [`Self::unfence`], because one of its names is about to be
+    /// removed. Returns the sessions that have it open.
     pub(crate) fn fence(&mut self, ino: Ino) -> Vec<SessionId> {
         *self.fences.entry(ino).or_default() += 1;
         let mut keepers =
@@ -122,12 +126,11 @@ impl Pins {
         keepers
     }
 
-    /// Whether `session` has `ino` open.
     pub(crate) fn is_open(&self, session: SessionId, ino: Ino) -> bool {
         self.sessions.get(&session).is_some_and(|open| open.contains_key(&ino))
     }
 
-    /// The removal was applied, or given up.
+    /// Lifts a fence, after the removal was applied or abandoned.
     pub(crate) fn unfence(&mut self, ino: Ino) {
         if let Some(count) = self.fences.get_mut(&ino) {
             *count -= 1;
@@ -137,7 +140,7 @@ impl Pins {
         }
     }
 
-    /// `session` is gone.
+    /// Drops all pins of a closed session.
     pub(crate) fn closed(&mut self, session: SessionId) {
         for ino in self.sessions.remove(&session).into_iter().flat_map(HashMap::into_keys) {
             self.forget_keeper(session, ino);

@@ -18,24 +18,24 @@ use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query, SnapshotId};
 
-/// What the sessions of a client are kept to.
+/// The limits that a client's policy puts on its sessions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Restriction {
     read_only: bool,
     subtree: Option<Subtree>,
 }
 
-/// A directory, and the way there.
+/// A directory, and the path that leads to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Subtree {
-    /// The directories above it, from the root on, and the name in each that leads on.
+    /// The ancestor directories from the root down, each with the next name on the path.
     way: Vec<(Ino, Vec<u8>)>,
-    /// `None` when it is not there (any more).
+    /// `None` if the directory does not exist.
     root: Option<Ino>,
 }
 
 impl Restriction {
-    /// What that policy means at the moment; `None` when it allows everything.
+    /// Resolves a policy against the current state. Returns `None` if it allows everything.
     pub(crate) fn of(policy: &ClientPolicy, state: &dyn Read) -> Result<Option<Self>, StoreError> {
         let subtree = match policy.subtree.as_slice() {
             [] => None,
@@ -78,7 +78,7 @@ impl Restriction {
         self.subtree.is_some()
     }
 
-    /// Why a question is refused.
+    /// Returns the error with which a query is refused, or `None` if it is allowed.
     pub(crate) fn hides(
         &self,
         query: &Query,
@@ -151,7 +151,8 @@ impl Restriction {
 }
 
 impl Subtree {
-    /// Whether it lies in that volume, or the volume in it. (One that has lost its name lies nowhere.)
+    /// Returns true if the subtree lies in the volume, or the volume in the subtree. A volume that
+    /// has lost its name lies in no subtree.
     fn meets(&self, volume: VolumeId, state: &dyn Read) -> Result<bool, StoreError> {
         let (Some(root), dir) = (self.root, volume.directory()) else { return Ok(false) };
         Ok(query::volume_of(state, root)? == Some(volume)
@@ -216,7 +217,7 @@ pub(crate) fn serves_grant(
     }
 }
 
-/// Whether an operation changes what others see, or keeps them from writing.
+/// Returns true if an operation is visible to other clients, or keeps them from writing.
 pub(crate) fn changes(op: &Op) -> bool {
     if let Op::Lock(lock) = op {
         return lock.request.mode == Some(LockMode::Exclusive);
@@ -234,7 +235,7 @@ pub(crate) fn changes(op: &Op) -> bool {
     )
 }
 
-/// The inodes that an operation names and that are there already.
+/// Returns the existing inodes that an operation names.
 fn named_by_op(op: &Op) -> Vec<Ino> {
     let mut named = grants::directories(op);
     match op {
@@ -245,7 +246,6 @@ fn named_by_op(op: &Op) -> Vec<Ino> {
     named
 }
 
-/// The inode that a question names.
 fn named_by_query(query: &Query) -> Ino {
     match query {
         Query::Lookup { parent, .. } => *parent,

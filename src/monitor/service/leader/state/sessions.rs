@@ -39,7 +39,7 @@ use crate::types::{Ino, LeaseStamp, SessionId};
 /// A new leader gives live mounts at least this long to attach, even if all leases have lapsed.
 pub(crate) const GRACE_MIN: Duration = Duration::from_secs(1);
 
-/// How often a holder is told that an inode is recalled: each time somebody looks would be too much.
+/// The minimum interval between notices of one recall. A notice at every check would be too many.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The sessions of the cluster as the leader sees them. Times are the leader's monotonic clock.
@@ -50,12 +50,12 @@ pub(crate) struct Sessions {
     detached: BTreeMap<SessionId, LeaseStamp>,
 }
 
-/// What a renewal brings.
+/// The outcome of a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Renewal {
-    /// The lease begins anew.
+    /// The lease is extended for a full term.
     Prolonged,
-    /// It goes on to run out: others wait for what the session does not release.
+    /// The lease is not extended, because the session is ignoring a recall that others wait for.
     Withheld,
     /// There is no such session.
     Gone,
@@ -63,23 +63,23 @@ pub(crate) enum Renewal {
 
 #[derive(Debug)]
 struct Live {
-    /// When its lease was prolonged last.
+    /// When the session's lease was last extended.
     renewed: Duration,
     /// When it last renewed or asked for a grant, successfully or not.
     heard: Duration,
     progressed: Duration,
-    /// Inodes that it was asked to release and that somebody still waits for.
+    /// The inodes that the session was asked to release, and that calls are still waiting for.
     recalled: BTreeMap<Ino, Recall>,
     /// Whether the grace period is waiting for it.
     is_awaited: bool,
     /// The part of the grace period that had passed before this leadership began.
     grace_passed: Duration,
-    /// Whether it is being ended: nothing brings it back, or its client would trust its cache again, for a whole
-    /// lease, while others are given what it held.
+    /// True while the session is being closed. It must not be revived, or its client would trust
+    /// its cache for another whole lease while other sessions are given what it held.
     condemned: bool,
 }
 
-/// What a session is asked to give back of an inode.
+/// The permission on an inode that a recall asks a session to return.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Wanted {
     /// The exclusive grant.
@@ -91,19 +91,20 @@ pub(crate) enum Wanted {
 #[derive(Default, Debug)]
 struct Recall {
     since: Duration,
-    /// When the session was told last that its grant is wanted.
+    /// When the session was last told to return its grant.
     told_grant: Option<Duration>,
-    /// Likewise its lease. Apart: a holder that has just released takes a lease right then, and who waits for both must
-    /// not wait for the next notice.
+    /// When the session was last told to return its lease. This is tracked separately, because a
+    /// holder takes a lease as it releases its grant, and a call that needs both must not wait for
+    /// the next notice.
     told_lease: Option<Duration>,
     /// Whether a change is waiting for the shared lease, and not only for the grant.
     is_for_lease: bool,
-    /// Calls that wait for it.
+    /// The number of calls that wait for this recall.
     waiting: usize,
 }
 
 impl Sessions {
-    /// What a new leader begins with: the sessions of the replicated state, none of them attached.
+    /// Starts a new leader with the sessions from the replicated state, none of them attached.
     pub(crate) fn recover(ids: impl IntoIterator<Item = SessionId>, now: Duration) -> Self {
         let awaited = |id| (id, Live { is_awaited: true, ..Live::new(now) });
         Self { live: ids.into_iter().map(awaited).collect(), detached: BTreeMap::new() }
@@ -118,17 +119,19 @@ impl Sessions {
         }
     }
 
-    /// Whether it was there when this leadership began, or was opened since, and has not ended.
+    /// Returns true if this leader knows the session, and it has not ended.
     pub(crate) fn is_live(&self, id: SessionId) -> bool {
         self.live.contains_key(&id)
     }
 
-    /// A session was opened, or needs no grace because it cannot have anything open or cached.
+    /// Adds a session that needs no grace period, because it is new or cannot have anything open or
+    /// cached.
     pub(crate) fn opened(&mut self, id: SessionId, now: Duration) {
         self.live.entry(id).or_insert_with(|| Live::new(now));
     }
 
-    /// A session has told (again) what it has open, if there is such a session. What it was told before is told again.
+    /// Records that a session has attached and reported its open files. Its pending recalls will be
+    /// sent again. Returns false if there is no such session.
     pub(crate) fn attached(&mut self, id: SessionId, now: Duration) -> bool {
         let Some(live) = self.live.get_mut(&id) else { return false };
         live.is_awaited = false;
@@ -187,12 +190,13 @@ impl Sessions {
         self.live.get(&id).is_some_and(|live| now > live.heard + SHARED_TIMEOUT)
     }
 
-    /// Files that others wait for it to give up.
+    /// Returns the inodes that other sessions are waiting for this session to release.
     pub(crate) fn recalled_of(&self, id: SessionId) -> Vec<Ino> {
         self.live.get(&id).into_iter().flat_map(|live| live.recalled.keys().copied()).collect()
     }
 
-    /// A renewal arrived. Who waits for servers itself (`is_excused`) is not blamed for it.
+    /// Handles a renewal. A session that is itself waiting for servers (`is_excused`) is not blamed
+    /// for its unanswered recalls.
     pub(crate) fn renewed(&mut self, id: SessionId, now: Duration, is_excused: bool) -> Renewal {
         self.heard(id, now);
         match self.live.get_mut(&id) {
@@ -205,7 +209,7 @@ impl Sessions {
         }
     }
 
-    /// The session has committed or released something.
+    /// Records that the session has committed or released something.
     pub(crate) fn progressed(&mut self, id: SessionId, now: Duration) {
         if let Some(live) = self.live.get_mut(&id) {
             live.progressed = now;
@@ -227,7 +231,7 @@ impl Sessions {
         }
     }
 
-    /// Whether the session should be told (again) what is wanted of an inode; it counts as told then.
+    /// Returns true if a recall notice should be sent to the session now, and counts it as sent.
     pub(crate) fn wants_notice(
         &mut self,
         id: SessionId,
@@ -249,7 +253,8 @@ impl Sessions {
         })
     }
 
-    /// It has given that back; whether others wait for it. If it takes it again, it is told again, at once.
+    /// Records that the session has returned a grant or lease. If it takes it again, it gets a new
+    /// notice at once. Returns true if calls are waiting for the inode.
     pub(crate) fn gave_back(&mut self, id: SessionId, ino: Ino, what: Wanted) -> bool {
         let recall = self.live.get_mut(&id).and_then(|live| live.recalled.get_mut(&ino));
         let Some(recall) = recall else { return false };
@@ -260,7 +265,8 @@ impl Sessions {
         true
     }
 
-    /// A call waits no more for the session to release that inode: it has, or the call was given up.
+    /// Records that a call has stopped waiting, because the session released the inode or the call
+    /// was abandoned.
     pub(crate) fn settled(&mut self, id: SessionId, ino: Ino) {
         if let Some(live) = self.live.get_mut(&id)
             && let Some(recall) = live.recalled.get_mut(&ino)
@@ -272,7 +278,7 @@ impl Sessions {
         }
     }
 
-    /// This process stood still for a while, and could hear nobody: that is held against nobody.
+    /// Discounts a time in which this process was stalled and could not receive renewals.
     pub(crate) fn excuse(&mut self, pause: Duration) {
         for live in self.live.values_mut() {
             live.renewed += pause;
@@ -281,33 +287,33 @@ impl Sessions {
         }
     }
 
-    /// [`Self::expired`]; all of them are being evicted from now on.
+    /// Marks the [`Self::expired`] sessions as being evicted, and returns them.
     pub(crate) fn condemn_expired(&mut self, now: Duration) -> Vec<SessionId> {
         let expired = self.expired(now);
         expired.iter().for_each(|id| self.condemn(*id));
         expired
     }
 
-    /// It is being ended from now on.
+    /// Marks a session as being closed.
     pub(crate) fn condemn(&mut self, id: SessionId) {
         if let Some(live) = self.live.get_mut(&id) {
             live.condemned = true;
         }
     }
 
-    /// Whether it is being ended: it can be neither attached nor renewed.
+    /// Returns true if the session is being closed, so that it can neither attach nor renew.
     pub(crate) fn is_condemned(&self, id: SessionId) -> bool {
         self.live.get(&id).is_some_and(|live| live.condemned)
     }
 
-    /// Its end failed; it may come back before the next try.
+    /// Records that closing the session has failed. It may come back before the next attempt.
     pub(crate) fn pardon(&mut self, id: SessionId) {
         if let Some(live) = self.live.get_mut(&id) {
             live.condemned = false;
         }
     }
 
-    /// The session is gone.
+    /// Forgets a closed session.
     pub(crate) fn closed(&mut self, id: SessionId) {
         self.live.remove(&id);
         self.detached.remove(&id);
@@ -318,12 +324,11 @@ impl Sessions {
         self.live.values().any(|live| live.is_awaited)
     }
 
-    /// How many there are.
     pub(crate) fn count(&self) -> usize {
         self.live.len()
     }
 
-    /// Sessions to evict now: what they held is not served by them any more.
+    /// Returns the sessions to evict now. Their clients have stopped using their grants and leases.
     fn expired(&self, now: Duration) -> Vec<SessionId> {
         let silent = |live: &Live| now.saturating_sub(live.renewed) > SESSION_TIMEOUT;
         self.live.iter().filter(|(_, live)| silent(live)).map(|(id, _)| *id).collect()
@@ -354,7 +359,7 @@ impl Live {
         is_needed.then_some(self.renewed + SHARED_TIMEOUT)
     }
 
-    /// Whether it sits on a recall without any progress.
+    /// Returns true if the session has left a recall unanswered for too long, without any progress.
     fn is_stuck(&self, now: Duration) -> bool {
         let oldest = self.recalled.values().map(|recall| recall.since).min();
         !self.is_awaited
@@ -464,13 +469,13 @@ mod tests {
 
     #[test]
     fn nobody_is_given_what_a_client_holds_that_may_still_serve_it() {
-        // Cut off right after a renewal, and recalled.
+        // The client is cut off right after a renewal, and then its file is recalled.
         let mut sessions = Sessions::default();
         sessions.opened(ONE, at(0));
         assert_eq!(sessions.renewed(ONE, at(10), false), Renewal::Prolonged);
         sessions.recalled(ONE, FILE, at(10));
         assert_eq!(sessions.expired(at(10) + LEASE), []);
-        // Or it renews and does nothing else: its last prolonged lease counts.
+        // If the client renews but ignores the recall, its last extended lease counts.
         for second in 10..40 {
             if sessions.renewed(ONE, at(second), false) == Renewal::Prolonged {
                 assert_eq!(sessions.expired(at(second) + LEASE), []);

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use crate::wire::queries::{OPEN_SNAPSHOT_INTERVAL, Query, SnapshotId};
 
-/// A snapshot stays for so long after it was read: a restore looks through others before it comes back to one.
+/// A snapshot is kept for this long after a read, because a restore may search other snapshots
+/// before it returns to this one.
 const KEPT: Duration = Duration::from_secs(600);
 
 pub(crate) struct SnapshotReads {
-    /// By then every mount has told this leader what it has open.
+    /// The time by which every mount has told this leader which snapshots it has open.
     known_at: Duration,
     latest: HashMap<SnapshotId, Duration>,
 }
@@ -19,7 +20,8 @@ impl SnapshotReads {
         Self { known_at: now + 2 * OPEN_SNAPSHOT_INTERVAL, latest: HashMap::new() }
     }
 
-    /// A question was answered. Those for attributes do not count: `ls .snapshot` would keep all.
+    /// Records an answered query. Attribute queries do not count, or `ls .snapshot` would keep
+    /// every snapshot.
     pub(crate) fn note(&mut self, query: &Query, now: Duration) {
         match query {
             Query::AsOf { snapshot, query }
@@ -34,7 +36,7 @@ impl SnapshotReads {
         }
     }
 
-    /// Tells of any snapshot whether it may be in use.
+    /// Returns a predicate that is true for the snapshots that may be in use.
     pub(crate) fn at(&mut self, now: Duration) -> impl Fn(SnapshotId) -> bool + use<> {
         self.latest.retain(|_, read| now < *read + KEPT);
         let (is_unknown, read) = (now < self.known_at, self.latest.clone());

@@ -23,9 +23,10 @@ use std::time::Duration;
 use crate::monitor::namespace::records::MonitorState;
 use crate::types::MonitorId;
 
-/// Between two looks that are further apart than this, this monitor stood still, and has missed nobody.
+/// A gap this long between two ticks means that this monitor was stalled, so the others' silence
+/// does not count.
 const STALL_MIN: Duration = Duration::from_secs(5);
-/// An agent that was not heard for this long may be gone: they send a heartbeat every five seconds.
+/// An agent that is silent for this long may be gone. Agents send a heartbeat every five seconds.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an agent that has taken an order may ask again, because the answer was lost.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,14 +40,14 @@ pub(crate) struct Seen {
     pub(crate) votes: bool,
 }
 
-/// Which monitors are missed, and who could take their place.
+/// The missing monitors, and the agents that could replace them.
 #[derive(Debug, Default)]
 pub(crate) struct Replacements {
     agents: BTreeMap<String, Agent>,
     missed: BTreeMap<MonitorId, Duration>,
     ticked: Option<Duration>,
     order: Option<Order>,
-    /// Until when the order stands, if an administrator has asked for it.
+    /// The time at which the order expires, if an administrator has asked for it.
     requested: Option<Duration>,
 }
 
@@ -56,7 +57,7 @@ struct Agent {
     heard: Duration,
 }
 
-/// That agent is to make a monitor that takes the place of that one.
+/// An order for `agent` to create a monitor that replaces `lost`.
 #[derive(Clone, Debug)]
 struct Order {
     agent: String,
@@ -65,7 +66,7 @@ struct Order {
 }
 
 impl Replacements {
-    /// An agent lives. Which monitor it is to replace, if it is the one that was chosen.
+    /// Records an agent's heartbeat. Returns the monitor to replace, if this agent was chosen.
     pub(crate) fn heartbeat(
         &mut self,
         agent: &str,
@@ -90,7 +91,7 @@ impl Replacements {
         true
     }
 
-    /// An agent carries out its order. Whether it has one.
+    /// Records that an agent is carrying out its order. Returns false if it has no such order.
     pub(crate) fn take(&mut self, agent: &str, lost: MonitorId, now: Duration) -> bool {
         match &mut self.order {
             Some(order) if order.agent == agent && order.lost == lost => {
@@ -101,7 +102,8 @@ impl Replacements {
         }
     }
 
-    /// Looks at all monitors. Gives one that is to go because another that only copies can take its place.
+    /// Checks all monitors. Returns a lost monitor to remove, if a non-voting one can take its
+    /// place.
     pub(crate) fn tick(
         &mut self,
         all: &[Seen],
@@ -136,7 +138,8 @@ impl Replacements {
         let lost = all.iter().filter(is_late).filter(|seen| seen.state != MonitorState::Joining);
         let mut lost: Vec<&Seen> = lost.collect();
         lost.sort_by_key(|seen| seen.state != MonitorState::Replaced);
-        // Each gets a successor without waiting for the others: where there is a master key, votes move only when all have one.
+        // Each lost monitor gets a successor without waiting for the others. If there is a master
+        // key, votes move only when all of them have a successor.
         let (provided, rest) =
             lost.split_at(all.iter().filter(|seen| copies(seen)).count().min(lost.len()));
         if let Some(lost) = provided.iter().find(|seen| seen.state == MonitorState::Member) {
@@ -171,7 +174,7 @@ mod tests {
 
     const AFTER: Duration = Duration::from_secs(600);
 
-    /// Voters, of whom only these do not answer.
+    /// Returns voters in these states, of which only the `silent` ones do not answer.
     fn voters(states: &[MonitorState], silent: &[u64]) -> Vec<Seen> {
         let seen = |(id, state): (u64, &MonitorState)| {
             let answers = !silent.contains(&id) && *state != Joining;
@@ -180,10 +183,11 @@ mod tests {
         (1..).zip(states).map(seen).collect()
     }
 
-    /// When which agent was told to replace which monitor.
+    /// The second of an order, the agent that got it, and the monitor to replace.
     type Ordered = (u64, String, MonitorId);
 
-    /// A second a tick, while these agents offer to be it; gives the orders that they got, and who is to go.
+    /// Ticks once a second, with these agents as standbys. Returns the orders that they got, and
+    /// the monitors to remove.
     fn pass(
         replacements: &mut Replacements,
         all: &[Seen],
@@ -220,7 +224,7 @@ mod tests {
         let all = voters(&[Member, Member, Replaced, Joining], &[3]);
         let (orders, _) = pass(&mut replacements, &all, &["b", "c"], 1200);
         assert!(orders.is_empty(), "one is awaited: {orders:?}");
-        // It never came.
+        // The replacement never joined.
         let (orders, _) = pass(&mut replacements, &all, &["c"], 1220);
         assert_eq!(orders[0], (1215, "c".to_owned(), MonitorId(3)), "b is silent since 1200");
         let all = voters(&[Member, Member, Gone, Gone, Member], &[]);

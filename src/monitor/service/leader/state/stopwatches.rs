@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::monitor::namespace::command::Action;
 use crate::types::{OpSeq, VolumeId};
 
-/// How often time is reported. A leader that dies takes up to this much with it.
+/// How often elapsed time is reported. When a leader dies, up to this much goes uncounted.
 const REPORT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// For each protected volume, the state and the monotonic time at which its stretch began.

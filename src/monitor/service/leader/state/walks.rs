@@ -20,7 +20,8 @@ use crate::wire::metadata::Refusal;
 
 /// How long `status` waits for a walk.
 pub(crate) const STATUS_PATIENCE: Duration = Duration::from_secs(1);
-/// After a walk that took longer than that, `status` begins none for this many times its duration.
+/// After a walk that outlasted `STATUS_PATIENCE`, `status` begins no other for this many times that
+/// walk's duration.
 const REST: u32 = 4;
 /// A caller that has not asked again for this long is gone.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +50,7 @@ struct Series {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Walk {
     number: u64,
-    /// These two identify the lost shards that it knows of.
+    /// Together with `lost`, identifies the lost shards that the walk knows of.
     last_loss: u64,
     lost: usize,
     pub(crate) begun: Duration,

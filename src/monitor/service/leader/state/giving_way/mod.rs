@@ -31,7 +31,7 @@ const INHERITED_GROWTH_S: u64 = 30;
 const COMPACTION_WAIT: Duration = Duration::from_secs(3600);
 /// Less than this neither causes a shortage nor, on the monitors, helps against one.
 const NEGLIGIBLE: Size = Size { bytes: 1 << 20, metadata: 64 << 10 };
-/// A volume shares the blame if it has grown at least one part in this many of the largest growth.
+/// A volume shares the blame if its growth is at least the largest growth divided by this.
 const BLAME_PART: u64 = 4;
 
 /// The resource that is running out.
@@ -39,7 +39,7 @@ const BLAME_PART: u64 = 4;
 pub(crate) enum Shortage {
     /// These servers have little space left. Only history older than a day gives way.
     Low(StorageClass),
-    /// These servers have almost none.
+    /// These servers have almost no space left.
     Severe(StorageClass),
     /// The disks of the monitors are nearly full.
     Monitors,
@@ -85,7 +85,7 @@ impl Shortage {
 
 /// The planner's input at one moment.
 pub(crate) struct Situation<'a> {
-    /// For servers, each with the raw bytes that are missing to end it.
+    /// The current shortages. Each shortage on servers maps to the raw bytes needed to end it.
     pub(crate) shortages: &'a BTreeMap<Shortage, u64>,
     pub(crate) footprints: &'a [Footprint],
     /// All volumes, by id.
@@ -112,16 +112,16 @@ impl Situation<'_> {
 /// The names of the snapshots to drop, by volume.
 pub(crate) type Drops = BTreeMap<VolumeId, BTreeSet<String>>;
 
-/// A place in the line. Smaller ranks give way first.
+/// A position in the order of dropping. Snapshots with smaller ranks are dropped first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Rank {
-    /// By how many per cent of its quota.
+    /// Holds the size of the last day's history, as a percentage of the volume's quota.
     OverQuota(Reverse<u64>),
     Growing(Reverse<u64>),
     Bystander,
 }
 
-/// One snapshot in the line.
+/// A snapshot that is a candidate for dropping.
 struct Step<'a> {
     rank: Rank,
     footprint: &'a Footprint,
@@ -133,14 +133,14 @@ struct Step<'a> {
 /// The planner, with its memory of how the volumes have grown.
 #[derive(Debug, Default)]
 pub(crate) struct GivingWay {
-    /// The size of each volume at the last look.
+    /// The size of each volume at the last check.
     sizes: Option<BTreeMap<VolumeId, Size>>,
     /// The growth within [`GROWTH_WINDOW`].
     recent: VecDeque<(Duration, VolumeId, Size)>,
     /// The growth that is blamed for the present shortage, if there is one.
     blame: Option<BTreeMap<VolumeId, Size>>,
     dropped_at: BTreeMap<Shortage, Duration>,
-    /// Since when only the history of bystanders can end a shortage.
+    /// For each shortage, the time since which only the history of bystanders can end it.
     uncovered_since: BTreeMap<Shortage, Duration>,
 }
 
@@ -209,7 +209,7 @@ impl GivingWay {
         }
     }
 
-    /// Walks along the line, and returns the steps that are needed and allowed.
+    /// Goes through the candidates in order, and returns the drops that are needed and allowed.
     fn choose<'a>(
         &self,
         situation: &Situation<'a>,
@@ -286,7 +286,7 @@ impl GivingWay {
     }
 }
 
-/// Yields the first steps, until they cover that much.
+/// Yields steps from the front until they cover `wanted` bytes.
 fn covering(steps: Vec<Step<'_>>, mut wanted: u64) -> impl Iterator<Item = Step<'_>> {
     steps.into_iter().take_while(move |step| {
         let before = wanted;

@@ -38,7 +38,7 @@ impl Scene {
         });
     }
 
-    /// Looks once a second, until something is dropped or the time is up. Returns the names.
+    /// Plans once a second, until snapshots are dropped or the time is up. Returns their names.
     fn drops(&mut self, shortage: Option<(Shortage, u64)>, seconds: u64) -> Vec<String> {
         let policy = VolumePolicy::of_width(Width { data: 1, parity: 1 });
         let entry = |footprint: &Footprint| VolumeEntry::new(footprint.volume, &policy);

@@ -19,22 +19,22 @@ use crate::monitor::service::leader::state::servers::Host;
 use crate::types::{ServerId, StorageClass, Weight};
 use crate::wire::servers::Usage;
 
-/// Levels are in parts of a server's capacity, of which there are so many.
+/// The fill level of a completely full server.
 const PARTS: u64 = 10_000;
-/// Servers whose levels differ by more than this are uneven ...
+/// Rebalancing starts when fill levels differ by more than this.
 const UNEVEN: u64 = PARTS / 10;
-/// ... until they are as near each other as this.
+/// Rebalancing ends when fill levels differ by no more than this.
 const NEAR: u64 = PARTS / 50;
-/// How long it is left at that when nothing could be moved.
+/// How long rebalancing pauses after a round in which nothing could be moved.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-/// Evening out, round by round. Times are the leader's monotonic clock.
+/// The state of rebalancing, which proceeds in rounds. Times are the leader's monotonic clock.
 #[derive(Debug, Default)]
 pub(crate) struct Balance {
-    /// The servers that take part, as they will be when what was ordered in this round is done.
+    /// The fill levels that the participating servers will have after this round's ordered moves.
     servers: BTreeMap<ServerId, Level>,
     is_on: bool,
-    /// Whether it has begun and they are not near each other yet, also while something else comes first.
+    /// True from the start of rebalancing until the levels are close, even during an interruption.
     is_unfinished: bool,
     /// Whether something was moved in this round.
     has_moved: bool,
@@ -49,11 +49,12 @@ struct Level {
 }
 
 impl Balance {
-    /// A round may begin, with the servers as they are now; whether it is worth it.
+    /// Begins a round from the servers' current usage. Returns true if shards should move.
     pub(crate) fn begin(&mut self, hosts: &[Host], now: Duration) -> bool {
-        // Who deletes nothing stays as full as it is, and would be taken for a giver again and again.
+        // A server that deletes nothing never gets emptier, and would be chosen as a source
+        // forever.
         let levels = hosts.iter().filter(|host| host.takes_data && host.deletes);
-        // Which lent servers are there changes by the hour.
+        // Lent servers come and go by the hour.
         let levels = levels.filter(|host| host.entry.class != StorageClass::LENT);
         let levels = levels.map(|host| (host.entry.id, Level::of(host)));
         self.servers = levels.filter(|(_, level)| level.due_bytes() > 0).collect();
@@ -64,12 +65,13 @@ impl Balance {
         self.is_on
     }
 
-    /// Something else comes first, or is another now: this round is over, and the next goes on with it.
+    /// Ends this round early, because other work has priority or the servers have changed. The next
+    /// round continues the rebalancing.
     pub(crate) fn interrupt(&mut self) {
         (self.is_on, self.stuck_until) = (false, Duration::ZERO);
     }
 
-    /// Every stripe was looked at in this round.
+    /// Ends a round that has visited every stripe.
     pub(crate) fn end(&mut self, now: Duration) {
         if !self.has_moved {
             (self.is_on, self.is_unfinished, self.stuck_until) =
@@ -77,12 +79,13 @@ impl Balance {
         }
     }
 
-    /// Whether shards are to move.
+    /// Returns true if shards should be moved.
     pub(crate) fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// Servers that have more than others; none when all are near each other, which ends it.
+    /// Returns the servers that should give up shards. If all levels are close, there are none, and
+    /// rebalancing ends.
     pub(crate) fn givers(&mut self) -> BTreeSet<ServerId> {
         let emptiest = self.levels().min().unwrap_or(0);
         let gives = |(_, level): &(&ServerId, &Level)| level.parts() > emptiest + NEAR;
@@ -93,7 +96,8 @@ impl Balance {
         givers
     }
 
-    /// Moves a shard of so many bytes away from a server, to the emptiest that may have it; `None`: it stays.
+    /// Plans to move a shard of this size to the emptiest server that may have it. Returns that
+    /// server, or `None` if the shard should stay.
     pub(crate) fn move_on(
         &mut self,
         from: ServerId,
@@ -114,12 +118,12 @@ impl Balance {
         Some(to)
     }
 
-    /// How full a server is, to compare with others.
+    /// Returns a server's fill level, for comparison with other servers.
     pub(crate) fn level(&self, server: ServerId) -> u64 {
         self.servers.get(&server).map_or(0, Level::parts)
     }
 
-    /// About how many bytes have yet to be ordered until all servers are alike.
+    /// Estimates how many more bytes must be ordered to move until all servers are equally full.
     pub(crate) fn bytes_left(&self) -> u64 {
         if !self.is_on {
             return 0;
@@ -152,7 +156,8 @@ impl Level {
         Self { usage: Usage { used_bytes, ..self.usage }, ..*self }
     }
 
-    /// What counts as its capacity: with half the weight it is as full with half as much.
+    /// Returns the weighted capacity. With half the weight, half the data gives the same fill
+    /// level.
     fn due_bytes(&self) -> u64 {
         self.weight.of(self.usage.capacity_bytes)
     }
@@ -162,7 +167,7 @@ impl Level {
     }
 }
 
-/// `part / of` of that.
+/// Returns `whole * part / of`, without overflow.
 fn share(whole: u64, part: u64, of: u64) -> u64 {
     let share = u128::from(whole) * u128::from(part) / u128::from(of.max(1));
     u64::try_from(share).unwrap_or(u64::MAX)

@@ -13,49 +13,49 @@ use std::time::Duration;
 use crate::monitor::service::leader::state::servers::Host;
 use crate::types::ServerId;
 
-/// The pause after a look that found something is so many times as long as the look ...
+/// After a scan that found crowded shards, the pause is this many times the scan's duration.
 const PAUSES: u32 = 20;
-/// ... and no longer than this: when there was much to order, the look waited for that.
+/// The longest pause. A scan that orders many moves waits for them, which inflates its duration.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// Which server is in which failure domain.
+/// The failure domain of each server.
 pub(crate) type Domains = BTreeMap<ServerId, String>;
 
-/// The looks of a leader. Times are the leader's monotonic clock.
+/// The state of one leader's scans. Times are the leader's monotonic clock.
 #[derive(Debug, Default)]
 pub(crate) struct Crowds {
-    /// Failure domains as they were when the last look began, ...
+    /// The failure domains at the start of the last scan.
     domains: Arc<Domains>,
-    /// ... and when that was.
+    /// The start time of the last scan.
     begun: Duration,
-    /// When the next is due, though the domains be the same; `None` when the last found nothing.
+    /// When the next scan is due even if no domain changes. `None` if the last scan found nothing.
     next: Option<Duration>,
     found: u64,
     placeless: u64,
-    /// As many as the last whole look found without a place.
+    /// The number of shards for which the last complete scan found no destination.
     placeless_before: u64,
 }
 
 impl Crowds {
-    /// Begins a look, if one is due.
+    /// Begins a scan and returns true, if one is due.
     pub(crate) fn begin(&mut self, hosts: &[Host], now: Duration) -> bool {
         let domains: Domains =
             hosts.iter().map(|host| (host.entry.id, host.entry.domain.clone())).collect();
         if *self.domains == domains && self.next.is_none_or(|next| now < next) {
             return false;
         }
-        // It is due until it is over: something urgent may come between.
+        // The scan stays due until it ends, because urgent work may interrupt it.
         (self.domains, self.begun, self.next) = (Arc::new(domains), now, Some(now));
         (self.found, self.placeless) = (0, 0);
         true
     }
 
-    /// The domains that this look is for.
+    /// Returns the failure domains that the current scan checks.
     pub(crate) fn domains(&self) -> Arc<Domains> {
         Arc::clone(&self.domains)
     }
 
-    /// So many shards are to leave a domain that has another one of their stripe.
+    /// Counts shards that must move, because their domain has another shard of the same stripe.
     pub(crate) fn found(&mut self, shards: usize) {
         self.found += shards as u64;
     }
@@ -65,24 +65,24 @@ impl Crowds {
         self.placeless += 1;
     }
 
-    /// All stripes were looked at.
+    /// Ends a scan that has visited every stripe.
     pub(crate) fn end(&mut self, now: Duration) {
         let pause = (PAUSES * now.saturating_sub(self.begun)).min(PAUSE_MAX);
         self.next = (self.found > 0).then_some(now + pause);
         self.placeless_before = self.placeless;
     }
 
-    /// Shards without a place to go to.
+    /// Returns the number of crowded shards that have no destination.
     pub(crate) fn placeless(&self) -> u64 {
         self.placeless.max(self.placeless_before)
     }
 
-    /// Whether there were any when it was looked last.
+    /// Returns true if the latest scan found crowded shards.
     pub(crate) fn are_known(&self) -> bool {
         self.found > 0
     }
 
-    /// Whether nothing can be done about what is left, if anything is.
+    /// Returns true if no crowded shard is left that could be moved.
     pub(crate) fn is_calm(&self) -> bool {
         self.found == self.placeless
     }

@@ -13,7 +13,7 @@ pub(crate) use self::stalls::Stall;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{ShardIndex, StripeRecord};
 
-/// A server that shards are put on keeps so much room: several may come at a time.
+/// The free space that a destination server must keep, because several shards may arrive at once.
 const ROOM_KEPT: u64 = 2 * STRIPE_BYTES_MAX as u64;
 
 /// The indexes of a stripe's shards.

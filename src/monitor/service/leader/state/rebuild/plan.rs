@@ -38,65 +38,66 @@ use crate::wire::admin::BalanceStatus;
 use crate::wire::servers::Restore;
 use crate::wire::shards::ShardId;
 
-/// Orders that a server is given at a time, and has on average ...
+/// The maximum number of orders sent to a server at a time, and pending per server on average.
 const ORDERS_EACH: usize = 256;
-/// ... and bytes of shards in them.
+/// The limit on the bytes of shards in pending orders, per server on average.
 const BYTES_EACH: u64 = 128 << 20;
-/// One part in so many of both is for evening out.
+/// For rebalancing, both limits are divided by this.
 const UNEVEN_PART: usize = 4;
-/// Stripes that one step of a walk looks at.
+/// The maximum number of stripes that one step of a walk examines.
 const LOOKED_AT_MAX: usize = 20_000;
-/// Stripes that one step of a walk finds at most: each of their shards may have a move of its own in one command.
+/// The maximum number of stripes that one step of a walk finds. Each of their shards may need a
+/// move, and all the moves go into one command.
 const FOUND_MAX: usize = 256;
-/// After so many beginnings a pass goes on, even if more is missing, until it has looked for so long at what is not
-/// urgent.
+/// After this many restarts, a pass continues despite new losses, until it has spent
+/// `REST_TIME_MIN` on the non-urgent stripes.
 const BEGINNINGS_MAX: u32 = 3;
 const REST_TIME_MIN: Duration = Duration::from_secs(60);
-/// How long a shard is left alone that could not be made.
+/// The delay before a failed rebuild of a shard is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The same of one of which it was not certain that enough is left: this, doubled with each try up to
-/// [`DAMAGED_RETRY_DELAY_MAX`].
+/// The retry delay for a shard whose stripe may be too damaged to rebuild it. It doubles with each
+/// attempt, up to [`DAMAGED_RETRY_DELAY_MAX`].
 const DAMAGED_RETRY_DELAY: Duration = Duration::from_secs(10);
 const DAMAGED_RETRY_DELAY_MAX: Duration = Duration::from_secs(640);
-/// When a pass found nothing that can be done, and nothing changes, the next begins so much later.
+/// The pause after a pass that found nothing to do, unless something changes.
 const PASS_INTERVAL: Duration = Duration::from_secs(30);
-/// The pace is that of so long.
+/// The period over which throughput is measured.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 
 /// Times are the leader's monotonic clock.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     orders: BTreeMap<ShardId, Order>,
-    /// Shards that could not be made, and until when they are left alone.
+    /// The shards whose rebuild failed, each with the earliest time for a retry.
     failed: BTreeMap<ShardId, Duration>,
-    /// Those of them that are damaged as too many others are, each perhaps in another place: until when there is
-    /// nothing to do, and how long that was.
+    /// The failed shards whose stripes have too many damaged shards, though perhaps at different
+    /// offsets. Each has the earliest time for a retry, and the current retry delay.
     damaged: BTreeMap<ShardId, (Duration, Duration)>,
     /// The servers that must delete an earlier copy of a shard that the latest search has found.
     stale: BTreeSet<(ShardId, ServerId)>,
     stalls: Stalls,
     pass: Pass,
-    /// What is missing, as of the beginning of the pass; and which number of losses that was.
+    /// The missing servers and shards at the start of the pass. `losses` is their revision.
     absences: Arc<Absences>,
     losses: Option<u64>,
     turns: Turns,
     crowds: Crowds,
-    /// Lost shards for which there is no place.
+    /// Counts of the lost shards that no server can take.
     placeless: Placeless,
-    /// Whether nothing lost was found yet in this pass.
+    /// True while this pass has found no lost shard.
     is_calm: bool,
     balance: Balance,
-    /// What was made anew, and what was only moved to even things out.
+    /// The totals of rebuilt shards. `evened` has the totals of rebalanced shards.
     healed: Done,
     evened: Done,
 }
 
-/// Counts, each by itself: what is urgent is among all.
+/// Counts of shards without a destination. They must not be added up: `all` includes `urgent`.
 #[derive(Debug, Default)]
 struct Placeless {
     urgent: u64,
     all: u64,
-    /// All, in the last whole pass.
+    /// The value of `all` after the last complete pass.
     before: u64,
 }
 
@@ -106,13 +107,13 @@ impl Placeless {
     }
 }
 
-/// A shard that a server is to make.
+/// An order for a server to rebuild a shard.
 #[derive(Debug)]
 struct Order {
     to: ServerId,
-    /// Whether the stripe is to name another server then.
+    /// True if the stripe's record must name a different server afterwards.
     is_move: bool,
-    /// Whether that is only to even things out.
+    /// True if the move is only for rebalancing.
     evens_out: bool,
     bytes: u64,
     restore: Restore,
@@ -133,20 +134,21 @@ impl Default for Pass {
     }
 }
 
-/// When a pass may be broken off for a new one, and where the walk over what is not urgent goes on then.
+/// Decides when a pass may be restarted, and where the non-urgent walk then resumes.
 #[derive(Debug, Default)]
 struct Turns {
     beginnings: u32,
-    /// This pass goes on even if more is missing: until it has looked at what is not urgent for a while.
+    /// If true, this pass continues despite new losses, until its non-urgent walk has run for a
+    /// while.
     is_left_alone: bool,
     until: Option<Duration>,
-    /// Where that walk began in this pass, and how far it is.
+    /// The stripe at which the non-urgent walk began in this pass. `at` is its current position.
     began: StripeId,
     at: StripeId,
 }
 
 impl Turns {
-    /// A pass begins.
+    /// Records the start of a pass.
     fn begin(&mut self) {
         self.beginnings += 1;
         self.is_left_alone = self.beginnings > BEGINNINGS_MAX;
@@ -161,30 +163,31 @@ impl Turns {
         !self.is_left_alone || self.until.is_some_and(|until| now >= until)
     }
 
-    /// The walk over what is not urgent begins, where the last one was broken off.
+    /// Begins the non-urgent walk where the last one was interrupted, and returns that stripe.
     fn begin_rest(&mut self, now: Duration) -> StripeId {
         self.until = Some(now + REST_TIME_MIN);
         self.began = self.at;
         self.at
     }
 
-    /// A step of it was made, and `rest` is where the next begins, if there is more. Where the next does begin.
+    /// Records a step of the non-urgent walk that stopped at `rest`, or reached the end (`None`).
+    /// Returns the stripe at which the next step begins, if there is one.
     fn step(&mut self, rest: Option<StripeId>) -> Option<StripeId> {
         self.at = rest.unwrap_or_default();
-        // What was looked at before it was broken off may lack more since.
+        // The stripes visited before the interruption may have lost more shards since.
         let is_resumed = rest.is_none() && std::mem::take(&mut self.began) > StripeId(0);
         if is_resumed { Some(StripeId(0)) } else { rest }
     }
 }
 
-/// What a shard is made for.
+/// The reason for an order.
 #[derive(Clone, Copy, Debug)]
 struct Purpose {
     urgent: bool,
     evens_out: bool,
 }
 
-/// What was made.
+/// The totals of completed orders.
 #[derive(Debug, Default)]
 struct Done {
     shards: u64,
@@ -192,16 +195,16 @@ struct Done {
     lately: VecDeque<(Duration, u64)>,
 }
 
-/// What is to be looked for next.
+/// The next search that the plan needs.
 #[derive(Clone, Debug)]
 pub(crate) enum Look {
-    /// Stripes that lack something.
+    /// Search for stripes with shards that are missing or must move.
     For(Walk, Arc<Absences>),
-    /// Stripes with two shards in one of these domains.
+    /// Search for stripes with two shards in one of these domains.
     Crowds { domains: Arc<Domains>, from: StripeId, found_max: usize, looked_at_max: usize },
 }
 
-/// How far it is.
+/// The progress of rebuilding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Progress {
     pub(crate) shards_done: u64,
@@ -222,7 +225,8 @@ impl Plan {
         }
     }
 
-    /// What to look for now, if anything. `losses` is the number of what is missing now, which `absences` tells.
+    /// Returns the search to run now, if any. `absences` returns the missing servers and shards,
+    /// and `losses` is their revision.
     pub(crate) fn next(
         &mut self,
         now: Duration,
@@ -279,8 +283,8 @@ impl Plan {
         self.stale = stale;
     }
 
-    /// So much was found; the walk goes on at `rest`, if there is more. Returns the moves that must begin before
-    /// anything of them is ordered.
+    /// Handles the result of a search. The walk continues at `rest`, if there is more. Returns the
+    /// moves that must be recorded before their orders are sent.
     pub(crate) fn found(
         &mut self,
         look: &Look,
@@ -307,14 +311,14 @@ impl Plan {
             let mut wanted = std::mem::take(&mut stripe.wanted);
             wanted.retain(|shard| match self.orders.get_mut(shard) {
                 Some(order) => {
-                    // It may have become so since: no client comes first any more.
+                    // The order may have become urgent, so that clients no longer have priority.
                     order.restore.urgent |= urgent;
                     false
                 }
                 None => self.failed.get(shard).is_none_or(|until| now >= *until),
             });
             if evens_out {
-                // Of a stripe that only one of them can leave, it is the one on the fullest server.
+                // If only one shard of the stripe can move, prefer the one on the fullest server.
                 wanted.sort_by_key(|shard| {
                     Reverse(self.balance.level(server_of(&stripe.stripe, *shard)))
                 });
@@ -357,12 +361,12 @@ impl Plan {
         };
     }
 
-    /// Whether a server does not answer that did when the pass began.
+    /// Returns true if another server has gone missing since the pass began.
     fn misses_another(&self, hosts: &[Host]) -> bool {
         hosts.iter().any(|host| host.is_missed && !self.absences.missed.contains(&host.entry.id))
     }
 
-    /// All that might lack something was looked at.
+    /// Ends the search for degraded stripes, and begins rebalancing if that is due.
     fn end(&mut self, hosts: &[Host], now: Duration) {
         self.placeless.before = self.placeless.all;
         let is_expected = |host: &Host| {
@@ -381,11 +385,12 @@ impl Plan {
             self.pass = Pass::Uneven(StripeId(0));
             return;
         }
-        // What was ordered may fail, and what had no place may find one.
+        // Schedule another pass: orders may fail, and shards without a destination may get one.
         self.pass = Pass::Over { next: now + PASS_INTERVAL };
     }
 
-    /// Orders a shard that is missing or is to leave; returns its move if it is to be elsewhere then.
+    /// Orders the rebuild of a shard that is missing or must leave its server. Returns the move, if
+    /// the shard changes servers.
     fn heal(
         &mut self,
         impaired: &Impaired,
@@ -409,8 +414,7 @@ impl Plan {
         self.order(impaired, shard, to, Purpose { urgent, evens_out: false })
     }
 
-    /// Orders a shard of a server that has more than others elsewhere, if there is a better place for it; returns its
-    /// move.
+    /// Orders a shard to move off an overfull server, if there is a better one. Returns the move.
     fn even_out(
         &mut self,
         impaired: &Impaired,
@@ -453,10 +457,12 @@ impl Plan {
         is_move.then_some(ShardMove { shard, to })
     }
 
-    /// Where a shard can be made: where it was, if that server is well; else on one that is, of the class that the
-    /// volume asks for, in a domain without another shard of the stripe. Those with more room are taken more often.
-    /// Where it was is a place for what is lost even if another shard lies in the same domain, when there is no better
-    /// one.
+    /// Chooses the server on which to rebuild a shard.
+    ///
+    /// The shard stays on its server if that is healthy. Otherwise it goes to a healthy server of
+    /// the volume's class, in a domain without another shard of the stripe. Servers with more free
+    /// space are chosen more often. As a last resort, a lost shard stays on its server even if
+    /// another shard is in the same domain.
     fn place(
         &self,
         impaired: &Impaired,
@@ -496,14 +502,14 @@ impl Plan {
         chosen.map(|host| host.entry.id).or((can_stay && is_lost).then_some(before))
     }
 
-    /// Whether another shard of the stripe, before this one, lies in the same domain.
+    /// Returns true if a shard of the stripe with a lower index is in the same domain.
     fn is_crowded(&self, stripe: &StripeRecord, shard: ShardId, hosts: &[Host]) -> bool {
         let mine = domain_of(server_of(stripe, shard), hosts);
         let before = stripe.shards.iter().take(shard.index.0.into());
         mine.is_some() && before.into_iter().any(|place| domain_of(place.server, hosts) == mine)
     }
 
-    /// Domains of the stripe's other shards, where they are and where they are on their way to.
+    /// Returns the domains that have, or are about to receive, the stripe's other shards.
     fn taken_domains<'a>(
         &self,
         stripe: &StripeRecord,
@@ -519,7 +525,7 @@ impl Plan {
         servers.flatten().filter_map(|server| domain_of(server, hosts)).collect()
     }
 
-    /// These moves did not begin: nothing is ordered.
+    /// Withdraws the orders for moves that did not begin.
     pub(crate) fn not_begun(&mut self, shards: &[ShardId], now: Duration) {
         for shard in shards {
             self.orders.remove(shard);
@@ -527,7 +533,8 @@ impl Plan {
         }
     }
 
-    /// Orders of servers that cannot carry them out any more are no orders; returns those whose moves are to be ended.
+    /// Withdraws the orders of servers that can no longer carry them out. Returns the shards whose
+    /// moves must be cancelled.
     pub(crate) fn abandon(&mut self, hosts: &[Host]) -> Vec<ShardId> {
         let is_well = |to| hosts.iter().any(|host| host.entry.id == to && host.takes_data);
         let mut moves = Vec::new();
@@ -539,13 +546,14 @@ impl Plan {
             stays
         });
         if !moves.is_empty() {
-            // They are looked for again.
+            // Start a new pass, which finds these shards again.
             self.losses = None;
         }
         moves
     }
 
-    /// What a server is to make next, ascending: what is urgent, and the rest as far as it goes into one message.
+    /// Returns as many of a server's orders as fit in one message, preferring urgent ones. The
+    /// result is sorted by shard.
     pub(crate) fn of_server(&self, server: ServerId) -> Vec<Restore> {
         let orders = self.orders.values().filter(|order| order.to == server);
         let (mut next, rest): (Vec<&Order>, Vec<&Order>) =
@@ -556,7 +564,8 @@ impl Plan {
         next.into_iter().map(|order| order.restore.clone()).collect()
     }
 
-    /// A server has made these; those that are moves are to be finished.
+    /// Records that a server has rebuilt these shards. Returns the ones whose moves must be
+    /// finished.
     pub(crate) fn made(
         &mut self,
         server: ServerId,
@@ -578,7 +587,8 @@ impl Plan {
         moves
     }
 
-    /// A server could not make these; returns those whose moves are to be ended.
+    /// Records that a server failed to rebuild these shards. Returns the ones whose moves must be
+    /// cancelled.
     pub(crate) fn failed(
         &mut self,
         server: ServerId,
@@ -593,7 +603,8 @@ impl Plan {
                 }
                 let before = server_of(&order.restore.stripe, *shard);
                 let is_lost = self.absences.lost.contains(&(*shard, before));
-                // Else it would be made from the others alone.
+                // A damaged shard is a source for its own rebuild only if the others are not
+                // enough.
                 if is_lost && order.restore.readable.contains(&shard.index) {
                     let (until, pause) = self.damaged.entry(*shard).or_default();
                     *pause = (*pause * 2).clamp(DAMAGED_RETRY_DELAY, DAMAGED_RETRY_DELAY_MAX);
@@ -611,7 +622,7 @@ impl Plan {
         moves
     }
 
-    /// Lost shards that are being made, and their bytes.
+    /// Returns the number and total bytes of the lost shards that are being rebuilt.
     pub(crate) fn under_way(&self) -> (u64, u64) {
         self.ordered(|order| !order.evens_out)
     }
@@ -621,7 +632,6 @@ impl Plan {
         orders.fold((0, 0), |(count, bytes), order| (count + 1, bytes + order.bytes))
     }
 
-    /// How far it is.
     pub(crate) fn progress(&mut self, now: Duration) -> Progress {
         Progress {
             shards_done: self.healed.shards,
@@ -635,17 +645,17 @@ impl Plan {
         self.stalls.current(now)
     }
 
-    /// Whether stripes are known that have two shards in one failure domain.
+    /// Returns true if any stripe is known to have two shards in one failure domain.
     pub(crate) fn has_crowds(&self) -> bool {
         self.crowds.are_known()
     }
 
-    /// Whether some servers have so much more than others that shards are being moved.
+    /// Returns true while shards are being moved from fuller servers to emptier ones.
     pub(crate) fn is_balancing(&self) -> bool {
         self.balance.is_on()
     }
 
-    /// How far evening out is; `None` when there is nothing to do.
+    /// Returns the progress of rebalancing, or `None` if there is nothing to do.
     pub(crate) fn balance_status(&mut self, now: Duration) -> Option<BalanceStatus> {
         let (count, bytes) = self.ordered(|order| order.evens_out);
         let bytes_left = bytes + self.balance.bytes_left();
@@ -658,7 +668,8 @@ impl Plan {
         })
     }
 
-    /// How many orders more there may be. What is urgent does not wait behind the rest.
+    /// Returns how many more orders may be given. Non-urgent orders do not count against urgent
+    /// ones.
     fn room(&self, hosts: &[Host]) -> usize {
         let hosts = hosts.iter().filter(|host| host.takes_data).count();
         let part = if matches!(self.pass, Pass::Uneven(_)) { UNEVEN_PART } else { 1 };
@@ -685,7 +696,7 @@ impl Done {
         }
     }
 
-    /// Bytes a second, lately.
+    /// Returns the recent throughput in bytes per second.
     fn pace(&mut self, now: Duration) -> u64 {
         self.forget(now);
         let bytes: u64 = self.lately.iter().map(|(_, bytes)| bytes).sum();

@@ -34,7 +34,7 @@ fn host(id: u64, domain: u64) -> Host {
     Host { entry: entry(id, domain), takes_data: true, deletes: true, is_missed: false, usage }
 }
 
-/// Of 2+1 on the servers 1, 2 and 3, the second of which is away.
+/// Returns a 2+1 stripe on servers 1, 2 and 3, whose shard on server 2 is missing.
 fn stripe(id: u64) -> Impaired {
     let place = |id| ShardPlace { server: ServerId(id), hash: ShardHash::default() };
     let stripe = StripeRecord {
@@ -56,7 +56,7 @@ fn away(id: u64) -> Absences {
     Absences { missed: [ServerId(id)].into(), ..Absences::default() }
 }
 
-/// Has the plan look once, and finds that.
+/// Runs the plan's next search, with `found` as its result.
 fn look(plan: &mut Plan, hosts: &[Host], found: Vec<Impaired>, now: Duration) -> Vec<ShardMove> {
     let look = plan.next(now, hosts, 1, || away(2)).expect("there is room");
     plan.found(&look, (found, None), hosts, now)
@@ -138,7 +138,7 @@ fn what_may_be_lost_is_tried_ever_more_rarely() {
     let mut tries = Vec::new();
     for seconds in 1..1000 {
         while let Some(look) = plan.next(at(seconds), &hosts, 1, || lost.clone()) {
-            // Damaged, as another shard is: what is left of it is part of what can be read.
+            // This shard and another are damaged, so its intact parts count as a source.
             let found = match look {
                 Look::For(Walk { urgent: false, .. }, _) => {
                     vec![Impaired { missing: Vec::new(), ..stripe(7) }]
@@ -249,7 +249,7 @@ fn a_server_is_given_no_more_than_a_message_holds() {
     look(&mut plan, &hosts, (1..=600).map(small).collect(), at(1));
     let urgent = plan.next(at(2), &hosts, 2, || away(2)).expect("more is lost");
     plan.found(&urgent, (vec![small(900)], None), &hosts, at(2));
-    // Server 2 came back empty: all is for it.
+    // Server 2 came back empty, so all orders go to it.
     let orders = plan.of_server(ServerId(2));
     assert!(orders.len() < 300 && orders.is_sorted_by_key(|order| order.shard()));
     assert!(orders.last().is_some_and(|order| order.urgent && order.shard() == shard(900)));
@@ -298,7 +298,7 @@ fn what_is_lost_in_a_crowded_domain_is_made_there_rather_than_nowhere() {
     assert_eq!(moves, [ShardMove { shard: shard(7), to: ServerId(4) }]);
 }
 
-/// A cable that breaks each second, say, while a server is being emptied.
+/// This happens, for example, if a cable fails every second while a server is being drained.
 #[test]
 fn what_is_not_urgent_gets_its_turn_however_often_more_is_lost() {
     let hosts = [host(1, 1), host(2, 2), host(3, 3)];
@@ -337,7 +337,7 @@ fn who_has_just_died_is_looked_after_at_once_however_restless_it_was() {
     assert_eq!(urgency(Some(another)), Some((true, StripeId(0))));
 }
 
-/// Ends the two looks for what is lost, and begins that for crowds, if it is due.
+/// Finishes both walks for lost shards, and begins the scan for crowded ones if it is due.
 fn look_for_crowds(plan: &mut Plan, hosts: &[Host], now: Duration) -> Option<Look> {
     for _ in 0..2 {
         look(plan, hosts, Vec::new(), now);

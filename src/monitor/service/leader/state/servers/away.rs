@@ -11,7 +11,7 @@ use crate::env::steady::Aging;
 use crate::types::{Epoch, ServerDuty, ServerId, ServerState, StorageClass, Timestamp};
 
 impl Servers {
-    /// A server said goodbye at that time. Its next registration ends that.
+    /// Records that a server announced its shutdown at `time`. It is away until it registers again.
     pub(crate) fn said_goodbye(&mut self, id: ServerId, epoch: Epoch, time: Timestamp) {
         if let Some(server) = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch)
         {
@@ -20,7 +20,7 @@ impl Servers {
         }
     }
 
-    /// Since when a server is away.
+    /// Returns the time at which a server announced its shutdown, if it is away.
     pub(crate) fn away_since(&self, id: ServerId) -> Option<Timestamp> {
         self.servers.get(&id)?.goodbye
     }
@@ -43,7 +43,7 @@ impl Servers {
         servers.any(|server| server.entry.class == StorageClass::LENT)
     }
 
-    /// Those that said goodbye at least this many seconds ago.
+    /// Returns the servers that have been away for at least this many seconds.
     pub(crate) fn away_for(
         &self,
         seconds: i64,

@@ -17,16 +17,17 @@ use super::{Inventory, Server, Servers};
 use crate::types::{ServerId, ServerState, ShardIndex, StripeRecord};
 use crate::wire::shards::ShardId;
 
-/// Most orders to delete that are looked at together, and sent with one heartbeat.
+/// The maximum number of deletion orders that are examined and sent for one heartbeat.
 pub(crate) const ORDERS_MAX: usize = 4096;
 
 impl Servers {
-    /// After which one the next orders for a server are to be looked at.
+    /// Returns the shard after which to continue reading a server's deletion orders.
     pub(crate) fn held_up_to(&self, id: ServerId) -> Option<ShardId> {
         self.servers.get(&id)?.held_up_to
     }
 
-    /// Of the next orders for a server to delete shards, each with its stripe if that lives, those that may go out.
+    /// Returns the shards among a server's next deletion orders that may be deleted now. Each order
+    /// comes with its stripe's record, if the stripe is live.
     pub(crate) fn may_delete(
         &mut self,
         id: ServerId,
@@ -40,20 +41,21 @@ impl Servers {
             if orders.len() < ORDERS_MAX {
                 server.held_up_to = None;
             } else if free.is_empty() {
-                // Those that are held back do not hold up what comes after them.
+                // Skip the orders that are held back, so that they do not block later ones.
                 server.held_up_to = orders.last().map(|(shard, _)| *shard);
             }
         }
         free
     }
 
-    /// Whether a copy of a shard that its stripe has elsewhere is not needed.
+    /// Returns true if this copy of a shard, which the stripe's record places elsewhere, is not
+    /// needed.
     fn is_standby(&self, stripe: &StripeRecord, copy: ShardId) -> bool {
         let has = |index: ShardIndex| {
             let place = &stripe.shards[usize::from(index.0)];
             self.has(place.server, ShardId { index, ..copy })
         };
-        // Whoever put one there that the stripe has not: nobody reads it.
+        // A shard whose index the stripe does not have is never read.
         let Some(place) = stripe.shards.get(usize::from(copy.index.0)) else { return true };
         let named = place.server;
         let is_made_there = self.servers.get(&named).is_some_and(Server::takes_data);
@@ -63,7 +65,7 @@ impl Servers {
                 && indexes.filter(|index| has(*index)).count() >= usize::from(stripe.width.data))
     }
 
-    /// Whether a server has said that it has a shard that it should have.
+    /// Returns true if a server's listing has confirmed a shard that it should have.
     fn has(&self, id: ServerId, shard: ShardId) -> bool {
         self.servers.get(&id).is_some_and(|server| {
             server.entry.state != ServerState::Down

@@ -32,16 +32,17 @@ use crate::wire::scan::ScanProgress;
 use crate::wire::servers::{Listing, Scrubbed, Usage};
 use crate::wire::shards::ShardId;
 
-/// A server lists what it has when it registers, when another monitor leads, and this often besides.
+/// A server lists its shards at this interval, and also after it registers and after an election.
 const LIST_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Clients hear of a server's room when it has changed by one part in so many ...
+/// Clients are told a server's free space when it has changed by more than `1 / NEWS_PART`.
 const NEWS_PART: u64 = 8;
-/// ... and by so many bytes.
+/// Clients are not told of a change in free space that is smaller than this.
 const NEWS_BYTES_MIN: u64 = 1 << 20;
-/// A server has room for what is written anew while so many bytes are free for new data. (What it refuses for want of
-/// room, others have stored in vain.)
+/// The free space that a server needs to receive rewritten stripes. If it refused a shard for lack
+/// of space, the other servers would have stored theirs in vain.
 const ROOM_BYTES: u64 = 2 * STRIPE_BYTES_MAX as u64;
-/// Changes that a leadership may make to the map: a thousand each second for 49 days.
+/// The number of bits that count one leadership's changes to the placement map. They last for 49
+/// days at a thousand changes per second.
 const TERM_SHIFT: u32 = 32;
 
 /// The servers of the cluster as the leader sees them. Times are the leader's monotonic clock.
@@ -50,7 +51,8 @@ pub(crate) struct Servers {
     volumes: Vec<VolumeEntry>,
     servers: BTreeMap<ServerId, Server>,
     revisions: Revisions,
-    /// What the histories of volumes hold, in bytes of their users: it gives way to new data.
+    /// The bytes of user data in each volume's history that can be dropped to make space for new
+    /// data.
     yielding: BTreeMap<VolumeId, u64>,
 }
 
@@ -78,20 +80,21 @@ impl Revisions {
     }
 }
 
-/// A server that new data may be rebuilt on.
+/// A server as a possible destination for rebuilt shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Host {
     pub(crate) entry: ServerEntry,
-    /// Whether it can be given something now, if only what it has lost: how much else, its weight says.
+    /// True if the server can store shards now, at least the ones that it has lost. Its weight
+    /// decides how many others it gets.
     pub(crate) takes_data: bool,
-    /// Whether it deletes what it is told to, as far as it is known.
+    /// True unless the server is known to refuse deletion orders.
     pub(crate) deletes: bool,
-    /// Whether it is down, and should not be.
+    /// True if the server is down unexpectedly.
     pub(crate) is_missed: bool,
     pub(crate) usage: Usage,
 }
 
-/// How far a server is with listing all its shards for this leader.
+/// A server's progress in listing all its shards for this leader.
 #[derive(Clone, Copy, Debug)]
 enum Inventory {
     /// It has listed its shards from the first one up to `up_to`. Parts that it sent to an earlier
@@ -138,12 +141,12 @@ enum Contact {
 
 #[derive(Debug)]
 struct Server {
-    /// What clients are told of it.
+    /// The server's entry in the placement map that clients receive.
     entry: ServerEntry,
     usage: Usage,
-    /// What it had is made anew elsewhere; it is to register before it counts again.
+    /// True if its shards are rebuilt elsewhere. The server must register before it counts again.
     given_up: bool,
-    /// Its room for new data when the version of the map last changed for that.
+    /// Its free space for new data when that last caused a new version of the placement map.
     told_room: u64,
     heartbeat: Duration,
     inventory: Inventory,
@@ -153,7 +156,7 @@ struct Server {
     missing: ShardSet,
     /// The value of [`Revisions::losses`] when `missing` last grew.
     last_loss: u64,
-    /// Orders to delete up to there are held back (see [`copies`]).
+    /// Deletion orders up to this shard are held back (see [`copies`]).
     held_up_to: Option<ShardId>,
     /// Why it accepts no writes: its disk's error, or the progress of its scan.
     trouble: Option<String>,
@@ -162,23 +165,23 @@ struct Server {
     allow_deleting: bool,
     scrub: Scrubbed,
     serves_clients: bool,
-    /// Why it does not run, as its agent says.
+    /// The reason why the server is not running, according to its agent.
     absence: Option<Absence>,
-    /// When it said goodbye, if it is [`away`].
+    /// When the server announced its shutdown, if it is [`away`].
     goodbye: Option<Timestamp>,
 }
 
 impl Servers {
-    /// No server yet, and these volumes, by id.
+    /// Creates a view with no servers. `volumes` must be sorted by ID.
     ///
-    /// The versions begin with the `term` of this leader, so that none returns: a client that knows a version
-    /// from the leader before would take another map for the one it has.
+    /// The map's versions start from this leader's `term`, so that none is reused. Otherwise a
+    /// client could mistake a new map for the one that it got from the previous leader.
     pub(crate) fn new(volumes: Vec<VolumeEntry>, term: u64) -> Self {
         let revisions = Revisions { version: term << TERM_SHIFT, losses: 0 };
         Self { volumes, servers: BTreeMap::new(), revisions, yielding: BTreeMap::new() }
     }
 
-    /// These are the volumes now, by id.
+    /// Replaces the volumes, which must be sorted by ID.
     pub(crate) fn set_volumes(&mut self, volumes: Vec<VolumeEntry>) {
         if volumes != self.volumes {
             self.volumes = volumes;
@@ -186,12 +189,12 @@ impl Servers {
         }
     }
 
-    /// A server registered.
+    /// Adds a server that has just registered.
     pub(crate) fn registered(&mut self, id: ServerId, record: &records::Server, now: Duration) {
         self.insert(id, record, Cause::Registered, now);
     }
 
-    /// A server is known from the replicated state.
+    /// Adds a server that a new leader has found in the replicated state.
     pub(crate) fn known(&mut self, id: ServerId, record: &records::Server, now: Duration) {
         self.insert(id, record, Cause::NewLeader, now);
     }
@@ -236,13 +239,13 @@ impl Servers {
         self.revisions.bump(Outdated::Both);
     }
 
-    /// A server is gone for good.
+    /// Forgets a server that was removed from the cluster.
     pub(crate) fn removed(&mut self, id: ServerId) {
         self.servers.remove(&id);
         self.revisions.bump(Outdated::Both);
     }
 
-    /// What a server is there for is another thing now.
+    /// Changes a server's duty, weight or class.
     pub(crate) fn set(&mut self, id: ServerId, changes: ServerChanges) {
         if let Some(ServerEntry { duty, weight, class, .. }) =
             self.servers.get_mut(&id).map(|server| &mut server.entry)
@@ -253,7 +256,7 @@ impl Servers {
         }
     }
 
-    /// What a server had is made anew elsewhere from now on.
+    /// Marks a server as given up, so that its shards are rebuilt elsewhere.
     pub(crate) fn given_up(&mut self, id: ServerId, epoch: Epoch) {
         if let Some(server) = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch)
         {
@@ -277,8 +280,8 @@ impl Servers {
         (server.entry.state == ServerState::Up).then_some(server.heartbeat)
     }
 
-    /// Servers that are still waited for and have been silent for so long (`None`: that does not count), or will never
-    /// come back.
+    /// Returns the servers that should be given up now, because they are permanently lost or have
+    /// been silent for `time`. With `None`, silence alone is never enough.
     pub(crate) fn silent_for(
         &self,
         time: Option<Duration>,
@@ -327,12 +330,13 @@ impl Servers {
         absences
     }
 
-    /// Rises when [`Self::absences`] tells of more than before, or there may be a better place for it.
+    /// Returns a revision that rises when [`Self::absences`] grows, or when missing shards may have
+    /// a better destination.
     pub(crate) fn losses(&self) -> u64 {
         self.revisions.losses
     }
 
-    /// All servers, as places for what is rebuilt.
+    /// Returns all servers as possible destinations for rebuilt shards.
     pub(crate) fn hosts(&self) -> Vec<Host> {
         let host = |server: &Server| Host {
             entry: server.entry.clone(),
@@ -344,7 +348,8 @@ impl Servers {
         self.servers.values().map(host).collect()
     }
 
-    /// These shards, which were missing, are there again. (Of a server that registered meanwhile that says nothing.)
+    /// Records that these shards are no longer missing, unless the server has registered again
+    /// since.
     pub(crate) fn restored(&mut self, id: ServerId, epoch: Epoch, shards: &[ShardId]) {
         let known = self.servers.get_mut(&id).filter(|server| server.entry.epoch == epoch);
         let Some(server) = known else { return };
@@ -353,7 +358,8 @@ impl Servers {
         }
     }
 
-    /// Whether a server says that it deletes what it is told to; whether it is to be told that it may after all.
+    /// Records whether a server obeys deletion orders. Returns true if it must be told that an
+    /// administrator has allowed it to delete.
     pub(crate) fn says_deletes(&mut self, id: ServerId, deletes: bool) -> bool {
         let Some(server) = self.servers.get_mut(&id) else { return false };
         server.contact = Contact::Heard { deletes };
@@ -361,8 +367,8 @@ impl Servers {
         server.allow_deleting
     }
 
-    /// A server is to be told that it may delete after all. Whether it says that it does; `None` when it does not
-    /// answer, and cannot be told.
+    /// Arranges to tell a server that it may delete shards. Returns whether it has confirmed that
+    /// it does, or `None` if it is not up and cannot be told.
     pub(crate) fn allow_deleting(&mut self, id: ServerId) -> Option<bool> {
         let up = |server: &&mut Server| server.entry.state == ServerState::Up;
         let server = self.servers.get_mut(&id).filter(up)?;
@@ -371,12 +377,12 @@ impl Servers {
         Some(deletes)
     }
 
-    /// Whether a server deletes what it is told to, as far as it is known.
+    /// Returns true unless the server is known to refuse deletion orders.
     pub(crate) fn deletes(&self, id: ServerId) -> bool {
         self.servers.get(&id).is_none_or(Server::may_be_deleting)
     }
 
-    /// Servers that answer and have yet to say what they have.
+    /// Returns the servers that are up but have not yet listed their shards.
     pub(crate) fn unlisted(&self) -> impl Iterator<Item = ServerId> {
         let unlisted = |server: &Server| {
             matches!(server.inventory.cause(), Some(Cause::Registered | Cause::NewLeader))
@@ -385,16 +391,18 @@ impl Servers {
         self.servers.iter().filter(move |(_, server)| unlisted(server)).map(|(id, _)| *id)
     }
 
-    /// Servers that are taken to have what they should have, and have yet to tell this leader.
+    /// Returns the servers that are assumed to have their shards, but have not yet listed them for
+    /// this leader.
     pub(crate) fn presumed(&self) -> BTreeSet<ServerId> {
         let absent = self.absent();
         self.unlisted().filter(|id| !absent.contains(id)).collect()
     }
 
-    /// Why a server does not run, as its agent says: whether it can ever come back.
+    /// Records an agent's report of why a server is not running, and so whether it can come back.
     pub(crate) fn told_absent(&mut self, id: ServerId, absence: Absence) {
         let Some(server) = self.servers.get_mut(&id) else { return };
-        // What is heard of the server itself is newer. (One that this leader has not heard is only taken for up.)
+        // The server's own heartbeats are more recent than the report. Without a heartbeat to this
+        // leader, it is only assumed to be up.
         if server.is_up_and_heard() {
             return;
         }
@@ -404,27 +412,28 @@ impl Servers {
         server.absence = Some(absence);
     }
 
-    /// Why a server does not run, as its agent says.
+    /// Returns the reason why a server is not running, according to its agent.
     pub(crate) fn absence(&self, id: ServerId) -> Option<Absence> {
         self.servers.get(&id)?.absence.clone()
     }
 
-    /// Nobody can commit stripes with these ids any more: what servers have of them is theirs for good, or garbage.
+    /// Asks all servers to list these ranges of stripe IDs, which can no longer be committed. Each
+    /// shard in them is now either committed or garbage.
     pub(crate) fn closed(&mut self, ids: &[Listing]) {
         for server in self.servers.values_mut() {
             ids.iter().for_each(|ids| server.closed.add(*ids));
         }
     }
 
-    /// Has a server list its shards of one stripe.
+    /// Asks a server to list its shards of one stripe.
     pub(crate) fn list_again(&mut self, id: ServerId, stripe: StripeId) {
         if let Some(server) = self.servers.get_mut(&id) {
             server.closed.add(Listing { from: stripe, to: StripeId(stripe.0 + 1) });
         }
     }
 
-    /// A heartbeat arrived. `None` when no server has that id at that epoch, or it was given up or away; else what it is to
-    /// list, if anything.
+    /// Handles a heartbeat, and returns the range that the server must list, if any. The outer
+    /// `None` means that the ID and epoch are unknown, or that the server is given up or away.
     pub(crate) fn heartbeat(
         &mut self,
         id: ServerId,
@@ -456,8 +465,9 @@ impl Servers {
         Some(self.next_listing(id, now))
     }
 
-    /// What is wrong with a server's disk now, as its heartbeat says. (Its state stays as it is: it can be read.
-    /// Clients find out by themselves that it takes nothing, and when it does again.)
+    /// Records the disk problem that a server's heartbeat reports. The server's state does not
+    /// change, because it still serves reads. Clients find out for themselves when it stops and
+    /// resumes accepting writes.
     pub(crate) fn troubled(&mut self, id: ServerId, trouble: Option<String>) {
         let Some(server) = self.servers.get_mut(&id) else { return };
         let is_news = std::mem::replace(&mut server.trouble, trouble).is_none();
@@ -466,7 +476,7 @@ impl Servers {
         }
     }
 
-    /// What is wrong with a server's disk.
+    /// Returns the reason why a server accepts no writes, if any.
     pub(crate) fn trouble(&self, id: ServerId) -> Option<String> {
         self.servers.get(&id)?.trouble.clone()
     }
@@ -478,13 +488,14 @@ impl Servers {
         }
     }
 
-    /// What a server has found on its disk.
+    /// Returns a server's scrub results.
     pub(crate) fn scrub(&self, id: ServerId) -> Scrubbed {
         self.servers.get(&id).map(|server| server.scrub).unwrap_or_default()
     }
 
-    /// A portion of what a server has was compared with what it should have: `missing` are the shards in
-    /// `from..to` that should be there and are not. A list from before it registered again says nothing.
+    /// Records the result of comparing a portion of a server's listing with the metadata. `missing`
+    /// has the shards in `from..to` that the server should have but lacks. A listing from an
+    /// earlier epoch is ignored.
     pub(crate) fn listed(
         &mut self,
         id: ServerId,
@@ -508,7 +519,7 @@ impl Servers {
         server.note_listed(from, to, now);
     }
 
-    /// The connection of a server is gone.
+    /// Marks a server as suspect, because its connection has closed.
     pub(crate) fn disconnected(&mut self, id: ServerId, epoch: Epoch) {
         if let Some(server) = self.servers.get_mut(&id)
             && server.entry.epoch == epoch
@@ -518,14 +529,14 @@ impl Servers {
         }
     }
 
-    /// This process stood still for a while, and could hear nobody: that is held against nobody.
+    /// Discounts a time in which this process was stalled and could not receive heartbeats.
     pub(crate) fn excuse(&mut self, pause: Duration) {
         for server in self.servers.values_mut() {
             server.heartbeat += pause;
         }
     }
 
-    /// Time passes.
+    /// Marks silent servers as suspect or down.
     pub(crate) fn tick(&mut self, now: Duration) {
         for server in self.servers.values_mut() {
             let silent = now.saturating_sub(server.heartbeat);
@@ -540,7 +551,7 @@ impl Servers {
         }
     }
 
-    /// Where new data may go.
+    /// Returns the map that tells clients where new data may go.
     pub(crate) fn placement(&self) -> PlacementMap {
         PlacementMap {
             version: self.version(),
@@ -558,12 +569,12 @@ impl Servers {
         self.servers.len()
     }
 
-    /// All volumes, by id.
+    /// Returns all volumes, sorted by ID.
     pub(crate) fn volumes(&self) -> &[VolumeEntry] {
         &self.volumes
     }
 
-    /// The servers that are up and delete what they are told to.
+    /// Returns the servers that are up and obey deletion orders.
     pub(crate) fn deleting(&self) -> Vec<ServerId> {
         let deletes = |server: &&Server| {
             server.is_up_and_heard() && server.is_deleting() && !server.is_scanning()
@@ -571,22 +582,22 @@ impl Servers {
         self.servers.values().filter(deletes).map(|server| server.entry.id).collect()
     }
 
-    /// How a server is doing; one that nobody knows is down.
+    /// Returns a server's state. An unknown server counts as down.
     pub(crate) fn state(&self, id: ServerId) -> ServerState {
         self.servers.get(&id).map_or(ServerState::Down, |server| server.entry.state)
     }
 
-    /// Whether a server has said anything since this monitor leads, or since it registered.
+    /// Returns true if a server has sent this leader a heartbeat since it last registered.
     pub(crate) fn is_heard(&self, id: ServerId) -> bool {
         self.servers.get(&id).is_some_and(|server| server.contact != Contact::Unheard)
     }
 
-    /// How full a server is.
     pub(crate) fn usage(&self, id: ServerId) -> Usage {
         self.servers.get(&id).map(|server| server.usage).unwrap_or_default()
     }
 
-    /// Servers that may keep a backup of the names, and their failure domains: they are not down, and on nobody else's computer.
+    /// Returns the servers that may keep a metadata backup, with their failure domains. These are
+    /// the servers that are neither down nor lent.
     pub(crate) fn present(&self) -> impl Iterator<Item = (ServerId, &str)> {
         let present = self.servers.iter().filter(|(_, server)| {
             server.entry.state != ServerState::Down && server.entry.class != StorageClass::LENT
@@ -594,8 +605,8 @@ impl Servers {
         present.map(|(id, server)| (*id, server.entry.domain.as_str()))
     }
 
-    /// Servers whose shards do not count: those that are not up, and those that came back and have yet to say what they
-    /// have.
+    /// Returns the servers whose shards do not count, because they are not up, or have come back
+    /// and not yet listed their shards.
     pub(crate) fn absent(&self) -> BTreeSet<ServerId> {
         let is_absent = |server: &Server| {
             server.entry.state != ServerState::Up
@@ -605,7 +616,7 @@ impl Servers {
         absent.map(|(id, _)| *id).collect()
     }
 
-    /// Servers that are away, or may be at any moment: those in maintenance besides.
+    /// Returns the absent servers, and the servers in maintenance, which may stop at any moment.
     pub(crate) fn not_counted_on(&self) -> BTreeSet<ServerId> {
         let is_announced =
             |(_, server): &(&ServerId, &Server)| server.entry.duty == ServerDuty::Maintenance;
@@ -613,7 +624,7 @@ impl Servers {
         self.absent().into_iter().chain(announced).collect()
     }
 
-    /// Shards that are not where they should be.
+    /// Returns the shards that are missing from their servers.
     pub(crate) fn lost(&self) -> LostShards {
         self.lost_by(|_| true)
     }
@@ -655,7 +666,8 @@ impl Servers {
         self.servers.values().any(|server| server.missing.contains(&shard))
     }
 
-    /// Volumes for which too few servers take data, or would without these.
+    /// Returns the volumes for which too few servers accept data, not counting the servers in
+    /// `without`.
     pub(crate) fn volumes_waiting(&self, without: &[ServerId]) -> impl Iterator<Item = VolumeId> {
         self.volumes_lacking(|id, server| !without.contains(&id) && server.trouble.is_none())
     }
@@ -674,8 +686,8 @@ impl Servers {
         self.volumes.iter().filter(waits).map(|volume| volume.id)
     }
 
-    /// By class that a volume asks for: failure domains in which such a server is up that can write to its disk and has
-    /// room there. What is written anew will not be narrower than that.
+    /// Counts, for each class that a volume uses, the failure domains with a server that is up, can
+    /// write and has free space. Rewritten stripes can rely on that many domains.
     pub(crate) fn domains_with_room(&self) -> BTreeMap<StorageClass, usize> {
         self.domains(|_, server| {
             server.trouble.is_none() && server.usage.room_bytes() >= ROOM_BYTES
@@ -694,7 +706,8 @@ impl Servers {
         self.servers.values().any(is_busy)
     }
 
-    /// By class that a volume asks for: failure domains in which such a server is up.
+    /// Counts, for each class that a volume uses, the failure domains with a server that accepts
+    /// data and satisfies `counts`.
     fn domains(&self, counts: impl Fn(ServerId, &Server) -> bool) -> BTreeMap<StorageClass, usize> {
         let up = self.servers.iter();
         let up = up.filter(|(id, server)| server.entry.takes_data() && counts(**id, server));
@@ -709,8 +722,8 @@ impl Servers {
         classes.into_iter().map(count).collect()
     }
 
-    /// A stripe of new data takes room that its servers will tell of only with their next heartbeats. Who is granted
-    /// room meanwhile is not to be granted that.
+    /// Adds a new stripe to its servers' usage. They report it only with their next heartbeats, and
+    /// its space must not be granted to clients meanwhile.
     pub(crate) fn committed(&mut self, stripe: &StripeRecord) {
         let bytes = stripe.width.shard_bytes(stripe.length);
         for (place, index) in stripe.shards.iter().zip((0..).map(ShardIndex)) {
@@ -725,13 +738,13 @@ impl Servers {
         }
     }
 
-    /// Which kind of storage each server is.
     pub(crate) fn classes(&self) -> BTreeMap<ServerId, StorageClass> {
         self.servers.iter().map(|(id, server)| (*id, server.entry.class)).collect()
     }
 }
 
-/// Whether clients are to hear that a server has so much room now: the less there is, the finer.
+/// Returns true if clients should be told a server's new free space. The less is free, the smaller
+/// the changes that they are told of.
 fn is_news(told: u64, room: u64) -> bool {
     let change = told.abs_diff(room);
     change >= NEWS_BYTES_MIN && change > told.max(room) / NEWS_PART
@@ -755,28 +768,30 @@ impl Server {
         self.entry.state == ServerState::Up && self.contact != Contact::Unheard
     }
 
-    /// Whether it has confirmed that it obeys delete orders.
+    /// Returns true if the server has confirmed that it obeys deletion orders.
     fn is_deleting(&self) -> bool {
         self.contact == Contact::Heard { deletes: true }
     }
 
-    /// Whether it has not reported that it refuses delete orders.
+    /// Returns true unless the server has reported that it refuses deletion orders.
     fn may_be_deleting(&self) -> bool {
         self.contact != Contact::Heard { deletes: false }
     }
 
-    /// Whether it may be down without being missed.
+    /// Returns true if the server may be down without counting as missing.
     fn is_excused(&self) -> bool {
         self.entry.duty == ServerDuty::Maintenance || self.goodbye.is_some()
     }
 
-    /// Whether it can make shards now. (Whether it gets new ones is a matter of its weight, too.)
+    /// Returns true if the server can rebuild shards now. Getting new shards also depends on its
+    /// weight.
     fn takes_data(&self) -> bool {
         let is_up = self.entry.state == ServerState::Up && self.trouble.is_none();
         is_up && self.entry.duty == ServerDuty::Serve
     }
 
-    /// It has listed the shards in `from..to`. The last stripe may be incomplete.
+    /// Records that the server has listed the shards in `from..to`. The last stripe may be
+    /// incomplete.
     fn note_listed(&mut self, from: ShardId, to: ShardId, now: Duration) {
         match &mut self.inventory {
             Inventory::Partial { up_to, .. } if from > *up_to => {}

@@ -13,27 +13,29 @@ use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{RoomKind, ServerId, ServerState, StorageClass, VolumeEntry, VolumeId, Width};
 use crate::wire::servers::Usage;
 
-/// There is little room when less than one part in so many is free, and ...
+/// Space is low when less than the capacity divided by this is free.
 const LOW_PART: u64 = 8;
-/// ... nearly none when less than this is, or room for a few stripes only.
+/// A shortage is severe when less than the capacity divided by this, or than `SEVERE_BYTES`, is
+/// free.
 const SEVERE_PART: u64 = 32;
 const SEVERE_BYTES: u64 = 16 * STRIPE_BYTES_MAX as u64;
-/// Files are defragmented only while one part in this many is free.
+/// Files are defragmented only while more than the capacity divided by this is free.
 const CRAMPED_PART: u64 = 4;
 
 impl Servers {
-    /// The kinds of room that volumes need.
+    /// Returns the combinations of class and number of copies that the volumes need space for.
     pub(crate) fn room_kinds(&self) -> BTreeSet<RoomKind> {
         self.volumes.iter().map(VolumeEntry::room_kind).collect()
     }
 
-    /// Raw bytes of new data that there is such room for. Each byte goes into several domains: room in one of them is
-    /// of no use without room in others. Who is down, or cannot write to its disk, has none, unless writes wait for it.
+    /// Returns how many raw bytes of new data of this kind fit. Each byte goes into several
+    /// domains, so free space in one is useless without free space in others. A server that is down
+    /// or cannot write contributes nothing, unless writes wait for it.
     pub(crate) fn raw_room(&self, kind: RoomKind) -> u64 {
         self.raw_room_without(kind, &[])
     }
 
-    /// Volumes that can be written to now, and without these servers could not, because the others are full.
+    /// Returns the volumes that have free space now, but would have none without these servers.
     pub(crate) fn volumes_full(&self, without: &[ServerId]) -> impl Iterator<Item = VolumeId> {
         let is_full = |volume: &&VolumeEntry| {
             let kind = volume.room_kind();
@@ -46,7 +48,7 @@ impl Servers {
         raw_room(self.rooms_for(kind, without), usize::from(kind.copies))
     }
 
-    /// How full the servers of a volume are, in bytes of its users.
+    /// Returns the used and free space on a volume's servers, in bytes of user data.
     pub(crate) fn fullness(&self, volume: &VolumeEntry) -> Fullness {
         let taken = self.servers.values().filter(|server| volume.class.takes(server.entry.class));
         let used: u64 = taken.map(|server| server.usage.used_bytes).sum();
@@ -56,18 +58,18 @@ impl Servers {
         Fullness { used_bytes: used_bytes - yielding, free_bytes: free_bytes + yielding }
     }
 
-    /// What histories hold of the room for data of that class, in bytes of users.
+    /// Returns the bytes of user data that histories could free for this class.
     fn yielding(&self, class: StorageClass) -> u64 {
         let volumes = self.volumes.iter().filter(|volume| volume.class.overlaps(class));
         volumes.filter_map(|volume| self.yielding.get(&volume.id)).sum()
     }
 
-    /// Histories hold so much.
+    /// Records how many bytes each volume's history could free.
     pub(crate) fn histories_hold(&mut self, bytes: BTreeMap<VolumeId, u64>) {
         self.yielding = bytes;
     }
 
-    /// Whether room is being made for that volume by histories that give way.
+    /// Returns true if history is being dropped to free space for this volume.
     pub(crate) fn has_history_to_give(&self, volume: VolumeId) -> bool {
         let Some(entry) = self.volumes.iter().find(|entry| entry.id == volume) else {
             return false;
@@ -76,7 +78,7 @@ impl Servers {
         self.yielding(entry.class) > 0 && self.shortages(&BTreeMap::new()).keys().any(is_severe)
     }
 
-    /// Whether there is little room for new data of any kind.
+    /// Returns true if space is low for any kind of new data.
     pub(crate) fn is_short(&self) -> bool {
         !self.shortages(&BTreeMap::new()).is_empty()
     }
@@ -99,7 +101,7 @@ impl Servers {
     pub(crate) fn shortages(&self, garbage: &BTreeMap<ServerId, u64>) -> BTreeMap<Shortage, u64> {
         let mut shortages = BTreeMap::new();
         for RoomKind { class, copies } in self.room_kinds() {
-            // What servers have said to the leader before this one may be long ago.
+            // Usage that a server reported to an earlier leader may be long out of date.
             let counts =
                 |server: &Server| class.takes(server.entry.class) && server.is_up_and_heard();
             let of = |bytes| raw_room(self.rooms(counts, bytes), usize::from(copies));
@@ -119,7 +121,7 @@ impl Servers {
         shortages
     }
 
-    /// Room in each domain that data of that kind may go to.
+    /// Returns the free space in each domain that data of this kind may go to.
     fn rooms_for(&self, kind: RoomKind, without: &[ServerId]) -> Vec<u64> {
         let is_taken = |server: &Server| kind.class.takes(server.entry.class);
         let is_present = |server: &Server| {
@@ -141,7 +143,7 @@ impl Servers {
         rooms
     }
 
-    /// So many bytes in each domain, of those servers.
+    /// Sums `bytes` for each domain, over the servers that satisfy `counts`.
     fn rooms(&self, counts: impl Fn(&Server) -> bool, bytes: fn(Usage) -> u64) -> Vec<u64> {
         let mut rooms: BTreeMap<&str, u64> = BTreeMap::new();
         let is_for_data = |server: &&Server| server.entry.is_for_data() && counts(server);
@@ -152,8 +154,9 @@ impl Servers {
     }
 }
 
-/// How much fits into these rooms, all copies counted, when each byte is to be in so many of them. However much there
-/// is in the largest rooms, what is in them has its other copies in the rest.
+/// Returns how many raw bytes fit into domains with this much free space, if each byte is stored in
+/// `copies` of them. The largest domains can be filled only as far as the rest can hold the other
+/// copies.
 fn raw_room(mut rooms: Vec<u64>, copies: usize) -> u64 {
     rooms.sort_unstable();
     let copies = copies.min(rooms.len());
@@ -164,8 +167,8 @@ fn raw_room(mut rooms: Vec<u64>, copies: usize) -> u64 {
     (0..copies).map(without).min().unwrap_or(0)
 }
 
-/// What fits into these rooms of a volume's data: in stripes as wide as there are domains with room, and when one is
-/// full, in narrower ones.
+/// Returns how much of a volume's user data fits into domains with this much free space. Stripes
+/// are as wide as the domains allow, and get narrower as domains fill up.
 fn user_room(mut rooms: Vec<u64>, volume: &VolumeEntry) -> u64 {
     let mut sum = 0;
     loop {
@@ -181,7 +184,7 @@ fn user_room(mut rooms: Vec<u64>, volume: &VolumeEntry) -> u64 {
     }
 }
 
-/// Of raw bytes those that are no parity.
+/// Converts raw bytes to bytes of user data, by deducting the parity.
 fn user_bytes(raw: u64, width: Width) -> u64 {
     let share = u128::from(raw) * u128::from(width.data) / (width.total() as u128).max(1);
     u64::try_from(share).unwrap_or(u64::MAX)

@@ -13,7 +13,7 @@ use crate::wire::servers::{Register, Witnessed};
 
 const ONE: ServerId = ServerId(1);
 const EPOCH: Epoch = Epoch(1);
-/// Room for 2+1 on servers of any class.
+/// The kind of space for 2+1 stripes on servers of any class.
 const ANY: RoomKind = RoomKind { class: StorageClass::NONE, copies: 2 };
 const END: ShardId = ShardId { stripe: StripeId(u64::MAX), index: ShardIndex(0) };
 
@@ -82,7 +82,7 @@ fn who_can_never_come_back_is_not_waited_for() {
     servers.set(ONE, on(ServerDuty::Maintenance));
     assert_eq!(never(&servers, 1_000), [], "its directory may be on its way to another machine");
 
-    // A new leader takes it for up, and its agent knows better; not if it is heard itself.
+    // The agent's report overrides a new leader's assumption, but not the server's own heartbeat.
     let mut servers = one_server();
     servers.told_absent(ONE, Absence::Lost);
     assert_eq!((servers.state(ONE), never(&servers, 1)), (ServerState::Down, vec![(ONE, EPOCH)]));
@@ -121,7 +121,7 @@ fn what_is_left_of_closed_ids_is_listed() {
     assert_eq!(heartbeat(&mut servers), Some(ids(30, 40)));
     servers.listed(ONE, EPOCH, shard(30), shard(40), [], at(1));
     assert_eq!(heartbeat(&mut servers), None);
-    // However many there are, they become few.
+    // Adjacent ranges are merged.
     servers.closed(&[ids(50, 60), ids(70, 80), ids(60, 70)]);
     assert_eq!(heartbeat(&mut servers), Some(ids(50, 80)));
 }
@@ -330,7 +330,7 @@ fn a_listing_replaces_what_was_missing_in_its_range() {
 #[test]
 fn what_was_listed_to_the_leader_before_is_listed_again() {
     let mut servers = one_server();
-    // It had begun, and goes on where it was.
+    // The server continues a listing that it began for the previous leader.
     servers.listed(ONE, EPOCH, shard(10), END, [], at(1));
     let heartbeat = |servers: &mut Servers| {
         servers.heartbeat(ONE, EPOCH, Usage::default(), &[], at(1)).unwrap()

@@ -19,18 +19,18 @@ use crate::wire::servers::Usage;
 use crate::wire::shards::ShardId;
 
 const SHARD: u64 = 4 << 20;
-/// Heartbeats until a server's usage is what it was when a shard came or went.
+/// The number of heartbeats before a server's reported usage reflects a move.
 const LATE: usize = 2;
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
 struct World {
     now: Duration,
-    /// Rises when something else comes first for a moment.
+    /// Raising this interrupts rebalancing for a moment.
     losses: u64,
     plan: Plan,
     hosts: Vec<Host>,
     stripes: BTreeMap<StripeId, StripeRecord>,
-    /// What came to a server and left another, and is yet to be told.
+    /// The destination and source of each move that the servers have not reported yet.
     untold: VecDeque<Vec<(ServerId, ServerId)>>,
     /// How often each shard was moved.
     moved: BTreeMap<ShardId, u32>,
@@ -60,7 +60,7 @@ impl World {
         self.hosts.iter_mut().find(|host| host.entry.id == id).unwrap()
     }
 
-    /// Writes a stripe of one parity shard to these.
+    /// Writes a stripe with one parity shard to these servers.
     fn write(&mut self, servers: &[ServerId]) {
         let id = StripeId(self.stripes.len() as u64 + 1);
         let data = u8::try_from(servers.len() - 1).unwrap();
@@ -76,8 +76,8 @@ impl World {
         servers.iter().for_each(|server| self.host(*server).usage.used_bytes += SHARD);
     }
 
-    /// Fills these servers at random with stripes of that width, until one more would not fit or half of all room is
-    /// used.
+    /// Fills these servers at random with stripes of this width, until no more fit or half of the
+    /// total capacity is used.
     fn fill(&mut self, random: &SeededRandom, servers: &[ServerId], width: usize) {
         loop {
             let used: u64 = self.hosts.iter().map(|host| host.usage.used_bytes).sum();
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// What a walk over the stripes finds.
+    /// Simulates a walk over the stripes.
     fn find(&self, look: &Look) -> (Vec<Impaired>, Option<StripeId>) {
         let Look::For(Walk { from, found_max, .. }, absences) = look else {
             return (Vec::new(), None);
@@ -120,7 +120,7 @@ impl World {
         (found, None)
     }
 
-    /// Some time passes; how many shards moved.
+    /// Advances the time, and returns the number of shards that moved.
     fn step(&mut self, time: Duration) -> usize {
         self.now += time;
         if self.untold.len() >= LATE {
@@ -150,7 +150,7 @@ impl World {
         moves.len()
     }
 
-    /// Lets it go on until nothing has moved for ten minutes.
+    /// Runs until no shard has moved for ten minutes.
     fn settle(&mut self) {
         let (mut quiet, mut steps) = (0, 0);
         while quiet < 600 {
@@ -180,7 +180,7 @@ fn a_new_server_gets_its_share_and_then_nothing_moves() {
     assert!(world.moved.len() as u64 <= fair * 11 / 10, "{} for {fair}", world.moved.len());
 }
 
-/// It stopped a tenth apart when a server was missed for a moment near the end.
+/// Rebalancing used to stop with levels a tenth apart if a server was briefly missing near the end.
 #[test]
 fn what_was_interrupted_is_finished() {
     let mut world = World::new((1..=5).map(|domain| (domain, 20_000)));
@@ -227,7 +227,8 @@ fn weights_are_followed() {
     assert_eq!(world.hosts[5].usage, frozen, "it gets nothing new, and keeps what it has");
 }
 
-/// Whatever the sizes and domains: it ends, moves little more than it has to, and does not begin again.
+/// With any sizes and domains, rebalancing ends, moves little more than necessary, and does not
+/// restart.
 #[test]
 fn any_cluster_comes_to_rest() {
     let (mut moved, mut needed) = (0, 0);
