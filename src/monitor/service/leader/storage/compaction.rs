@@ -12,13 +12,13 @@ use crate::wire::metadata::{Refusal, Response};
 use crate::wire::mutations::Op;
 
 impl Leadership {
-    /// Something to tidy up, for a client that may do everything.
+    /// Returns a portion of compaction work, if there is any. Only an unrestricted client may ask.
     pub(crate) async fn find_compaction(&self, caller: &Origin) -> Result<Response, Refusal> {
         if self.restriction(&self.policy_of(&caller.identity().name)?)?.is_some() {
             return Err(Refusal::Forbidden);
         }
         if self.member.short_of_room.load(Ordering::Relaxed) {
-            // Its stripes would be refused when they are written already.
+            // The janitor would write its stripes only to have their commit refused.
             return Ok(Response::Compaction(None));
         }
         let latest = query::op_seq(&*self.store)?;

@@ -23,13 +23,14 @@ struct Doomed {
     shard: ShardId,
     /// The command that gave the order.
     by: OpSeq,
-    /// Its stripe is live. The order may block a move, or its space may be what a move was for.
+    /// True if the shard's stripe is live. Such an order is urgent: it may block a move, or a move
+    /// may have been made to free its space.
     is_copy: bool,
 }
 
 impl Leadership {
-    /// Returns the shards that a server must delete now. From the level on at which servers record
-    /// it, also returns the latest command that ordered one of these deletions.
+    /// Returns the shards that a server must delete now. Also returns the latest command that
+    /// ordered one of these deletions, if servers record it at this compatibility level.
     pub(super) async fn to_delete(
         &self,
         server: ServerId,

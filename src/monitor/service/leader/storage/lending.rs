@@ -12,7 +12,8 @@ use crate::wire::metadata::{Refusal, Response};
 use crate::wire::trust::Enrolling;
 
 impl Leadership {
-    /// Who may change everything gains nothing by holding some of it.
+    /// Enrolls a lent server for a client with full write access. Such a client gains no power by
+    /// storing some of the data.
     pub(crate) async fn enroll_lent(
         &self,
         by: &Identity,
@@ -36,7 +37,7 @@ impl Leadership {
         self.confirm_leadership().await?;
         let mut servers = query::servers(&*self.store)?.into_iter();
         let Some((server, record)) = servers.find(|(_, record)| record.name == by.name) else {
-            // It has never run.
+            // The server has never registered.
             return Ok(Response::Done);
         };
         if record.class != StorageClass::LENT {
@@ -70,7 +71,8 @@ impl Leadership {
         Ok(Response::Done)
     }
 
-    /// A volume is lent from its first file on, or never: no stripe has shards on both kinds of servers.
+    /// Refuses to change a volume's class to or from `lent`, so that no stripe has shards on both
+    /// lent and ordinary servers.
     pub(crate) fn refuse_to_mix(
         &self,
         volume: VolumeId,
@@ -80,7 +82,7 @@ impl Leadership {
         let changes = is
             .zip(class)
             .is_some_and(|(is, new)| is != new && [is, new].contains(&StorageClass::LENT));
-        // Else it is a class of that name from before there were any.
+        // Without lent servers, `lent` is an ordinary class name from before lending existed.
         let servers = query::servers(&*self.store)?;
         if changes && servers.iter().any(|(_, server)| server.name.starts_with(lending::PREFIX)) {
             return Err(Refusal::Malformed(
@@ -90,7 +92,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// Who is away, the longest first.
+    /// Returns the lent servers that are away, with the longest absence first.
     pub(crate) fn away(&self) -> Result<Vec<Away>, Refusal> {
         let servers = query::servers(&*self.store)?.into_iter();
         let (state, patience) = (self.state.lock(), self.seconds_away_max());

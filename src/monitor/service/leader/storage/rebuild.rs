@@ -32,15 +32,15 @@ use crate::wire::servers::Restores;
 use crate::wire::shards::ShardId;
 
 const TICK: Duration = Duration::from_millis(200);
-/// How long it waits after a failure.
+/// How long rebuilding pauses after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Moves that one command ends.
+/// The maximum number of moves that one command cancels.
 const ENDED_MAX: usize = 1000;
 
 /// The stripes that one search has found, and where the next one begins.
 type Found = (Vec<Impaired>, Option<StripeId>);
 
-/// Looks after lost shards until the leadership is over.
+/// Rebuilds lost shards until the leadership is over.
 pub(crate) async fn run(leader: &Leadership) {
     while let Err(why) = leader.end_old_moves().await {
         log::warn!("shard moves in progress cannot be finished yet: {why}");
@@ -59,14 +59,14 @@ pub(crate) async fn run(leader: &Leadership) {
 }
 
 impl Leadership {
-    /// What a leader before has begun: how urgent it was, and from where the shards can be read, went with it. What is
-    /// still wanted is found again.
+    /// Cancels the moves of earlier leaders, because their urgency and sources were known only to
+    /// those leaders. The moves that are still needed are found again.
     async fn end_old_moves(&self) -> Result<(), Refusal> {
         let moves = query::moves(&*self.store)?;
         self.end_moves(moves.into_iter().map(|(shard, _)| shard).collect()).await
     }
 
-    /// One step: looks for more to do where there is room for it, and orders it.
+    /// Runs one step: searches for shards to rebuild and orders them, if more orders are allowed.
     async fn rebuild(&self) -> Result<(), Refusal> {
         self.give_up_silent().await?;
         let abandoned = {
@@ -142,7 +142,7 @@ impl Leadership {
         Ok(self.state.lock().rebuild.next(now, &hosts, losses, || Absences { lost, ..absent }))
     }
 
-    /// Servers that have been away for too long, or whose directory is gone, are not waited for any more.
+    /// Gives up the servers that have been away for too long, or whose directory is gone.
     async fn give_up_silent(&self) -> Result<(), Refusal> {
         let (after, now) = (self.member.rebuild_after, self.clock.monotonic());
         let mut silent = self.state.lock().servers.silent_for(after, now);
@@ -172,7 +172,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// A server says which shards it has made, and which it could not.
+    /// Handles a server's report of the shards that it has rebuilt, or failed to rebuild.
     pub(crate) async fn heard_of_restores(
         &self,
         (server, epoch): (ServerId, Epoch),
@@ -192,7 +192,7 @@ impl Leadership {
         self.end_moves(ended).await
     }
 
-    /// What a server is to make, with all that it needs for it.
+    /// Returns a server's rebuild orders, with the addresses and tickets that it needs for them.
     pub(crate) fn restores_for(&self, caller: &Origin, server: ServerId) -> Restores {
         let state = self.state.lock();
         let shards = state.rebuild.of_server(server);
@@ -216,7 +216,7 @@ impl Leadership {
         Restores { shards, sources: addresses, tickets }
     }
 
-    /// How far rebuilding is; `None` when there is nothing to do.
+    /// Returns the progress of rebuilding, or `None` if there is nothing to do.
     pub(crate) async fn rebuild_status(&self) -> Result<Option<RebuildStatus>, Refusal> {
         let (progress, leaving, lost, under_way) = {
             let State { servers, rebuild, .. } = &mut *self.state.lock();

@@ -28,7 +28,8 @@ impl Leadership {
     ) -> Result<Response, Refusal> {
         let name = caller.identity().name.clone();
         if name.starts_with(lending::PREFIX) {
-            // Any client may have one: its word does not end everybody's sessions.
+            // Any client may run a lent server, so its claim to have seen a newer state must not
+            // end all sessions.
             register.witnessed = Witnessed::default();
         }
         log::info!("server {name} registers at {}", register.address);
@@ -80,7 +81,7 @@ impl Leadership {
             server, epoch, usage, trouble, reaped, lost, mut restored, unrestored, ..
         } = heartbeat;
         let stored = restored.clone();
-        // Made, and deleted or found damaged since: it is asked for again.
+        // A shard that was deleted or found damaged after its rebuild must be ordered again.
         restored.retain(|shard| !reaped.contains(shard) && !lost.contains(shard));
         self.confirm_leadership().await?;
         self.check_server(caller, server)?;
@@ -168,7 +169,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// Has a server list the stripes of rebuilt shards that no record places there. It may have
+    /// Asks a server to list the stripes of rebuilt shards that no record places there. It may have
     /// stored such a shard after it had carried out the order to delete it.
     fn list_unwanted(&self, server: ServerId, rebuilt: &[ShardId]) -> Result<(), Refusal> {
         for &shard in rebuilt {
@@ -179,7 +180,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// Compares a portion of what a server has with what it should have.
+    /// Compares a portion of a server's listing with the shards that it should have.
     pub(crate) async fn inventory(
         &self,
         caller: &Origin,
@@ -196,7 +197,7 @@ impl Leadership {
             log::error!("server {server} is missing {} shards that it should have", missing.len());
             self.note_damage(server, missing.len())?;
         }
-        // Where the named server does not have a shard, it may have to be moved here.
+        // If the server in the stripe's record has lost the shard, the shard may have to move here.
         let undecided = {
             let state = self.state.lock();
             Vec::from_iter(surplus.extract_if(.., |shard| state.servers.is_lost(*shard)))
@@ -241,7 +242,8 @@ impl Leadership {
 }
 
 impl State {
-    /// A server speaks on that connection. (What is told of a connection after its end would stay for ever.)
+    /// Records which server uses a connection. A closed connection is skipped, because its entry
+    /// would never be removed.
     fn registered_on(&mut self, caller: &Origin, member: (ServerId, Epoch)) {
         if !caller.is_closed() {
             self.registered.insert(caller.id(), member);
