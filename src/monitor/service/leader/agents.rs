@@ -12,7 +12,7 @@ use crate::wire::machines::Machine;
 use crate::wire::metadata::{AgentHeartbeat, AgentReport, NodeHeartbeat, Refusal, Response};
 use crate::wire::registry::{FIRST_MACHINE, Registry, machine_of_agent};
 
-/// The most troubles of one agent, and the most characters of each text, that the leader keeps.
+/// The leader keeps at most this many troubles per agent, and `TEXT_MAX` characters of each text.
 const TROUBLES_MAX: usize = 16;
 const TEXT_MAX: usize = 600;
 

@@ -23,19 +23,19 @@ use crate::wire::metadata::Refusal;
 use crate::wire::servers::Listing;
 
 const TICK: Duration = Duration::from_millis(250);
-/// A tick that comes so much too late means that this process stood still.
+/// A tick that is this late means that the process was stalled.
 const STALL_MIN: Duration = Duration::from_secs(1);
-/// Most names that are removed free their inode at once. Whether there is more to free is looked for this often at
-/// most, not after each of them.
+/// The minimum pause between searches for inodes to free. Most removals free their inode at once,
+/// so a search after each one would be wasted.
 const FREE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long freeing waits after a failure before it tries again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often it is looked for ids that were closed.
+/// How often the leader checks for newly closed stripe IDs.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
-/// How often replies of evicted sessions are looked at.
+/// How often the leader checks which evicted sessions' replies it can forget.
 const FORGET_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Does all of it until the leadership is over.
+/// Runs all periodic tasks until the leadership is over.
 pub(crate) async fn run(leader: Arc<Leadership>) {
     tokio::select! {
         () = leader.ended() => {}
@@ -55,8 +55,8 @@ pub(crate) async fn run(leader: Arc<Leadership>) {
     }
 }
 
-/// Sessions whose closing a leader before this one did not finish hold up everybody until they are gone, and so do
-/// those that ended with their incarnation.
+/// Finishes closing the sessions that an earlier leader left half closed, or that ended with their
+/// incarnation. They block all other sessions until they are gone.
 async fn close_halves(leader: &Leadership) {
     loop {
         while let Err(error) = close_all_halves(leader).await {
@@ -88,7 +88,7 @@ async fn keep_time(leader: &Leadership) {
         let expired = {
             let now = leader.clock.monotonic();
             let mut state = leader.state.lock();
-            // After a stop of the whole process, everybody gets the time to renew.
+            // After this process has stalled, give all members time to renew.
             let pause = now.saturating_sub(last).saturating_sub(TICK);
             if pause > STALL_MIN {
                 log::warn!("this monitor stalled for {} ms", pause.as_millis());
@@ -119,7 +119,7 @@ async fn keep_time(leader: &Leadership) {
     }
 }
 
-/// Replies of evicted sessions go when nobody can want them any more.
+/// Deletes the stored replies of evicted sessions once no client can need them.
 async fn forget_evicted(leader: &Leadership) {
     loop {
         if let Err(error) = forget_old(leader).await {
@@ -137,8 +137,8 @@ async fn forget_old(leader: &Leadership) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Has servers list what they have of ids that were closed since it last looked. (What was closed before this
-/// leadership is in the lists that a new leader asks for.)
+/// Asks the servers to list their shards in each newly closed range of stripe IDs. Ranges that were
+/// closed before this leadership are covered by the full listings that a new leader requests.
 async fn list_closed(leader: &Leadership) {
     let mut open = Vec::new();
     loop {
@@ -156,8 +156,8 @@ async fn list_closed(leader: &Leadership) {
     }
 }
 
-/// Returns the stripe ids that can still be committed, in ascending order. They include the ids that
-/// are not leased yet, because a range can be leased and closed between two looks.
+/// Returns the stripe IDs that can still be committed, in ascending order. They include the IDs
+/// that are not leased yet, because a range can be leased and closed between two checks.
 fn open_ids(read: &dyn Read) -> Result<Vec<Listing>, StoreError> {
     // Read first, so that a range that is leased meanwhile counts as open.
     let next = query::next_stripe(read)?;
@@ -195,7 +195,7 @@ fn look_at_room(leader: &Leadership) {
     }
 }
 
-/// Volumes go with the last of their files, without anybody saying so.
+/// Refreshes the list of volumes, because a volume disappears with its last file, without notice.
 fn look_at_volumes(leader: &Leadership) {
     if let Err(error) = leader.tell_volumes() {
         log::warn!("the volumes could not be read: {error}");
@@ -218,7 +218,8 @@ async fn free_orphans(leader: &Leadership) {
     }
 }
 
-/// What was closed when a leader before this one died may be kept still. Now everybody has told what is open.
+/// Releases the removed files that were closed just as an earlier leader died. Waits for the grace
+/// period first, in which the sessions report their open files.
 async fn close_forgotten(leader: &Leadership) -> Result<(), Refusal> {
     leader.wait_for_grace().await?;
     for (session, _) in query::sessions(&*leader.store)? {
@@ -242,7 +243,7 @@ async fn free_all(leader: &Leadership) -> Result<(), Refusal> {
             let_go_of_closed(leader, session).await?;
         }
         let orphans = query::doomed(&*leader.store, PORTION)?;
-        // What was removed is not to wait for what snapshots have kept, of which there may be much more.
+        // Removed files come first, because deleted snapshots may have left far more to free.
         if orphans.is_empty() {
             swept = leader.sweep_snapshots(swept).await?;
             if swept.is_none() {

@@ -13,10 +13,10 @@ use crate::types::{SessionId, StorageClass};
 use crate::wire::events::EventKind;
 use crate::wire::metadata::Refusal;
 
-/// How often it is looked for changes.
+/// How often the leader checks for changes of status.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Writes down what happens, until the leadership is over.
+/// Records events until the leadership is over.
 pub(crate) async fn run(leader: &Leadership) {
     let me = query::monitors(&*leader.store).unwrap_or_default().into_iter();
     for (_, monitor) in me.filter(|(id, _)| *id == leader.member.id) {
@@ -32,9 +32,9 @@ pub(crate) async fn run(leader: &Leadership) {
 }
 
 impl Leadership {
-    /// A mount is given up.
+    /// Records the eviction of a mount.
     pub(crate) fn note_eviction(&self, session: SessionId, why: &str) {
-        // Who is no mount has nothing that anybody could miss.
+        // Only a mount has data that a user could miss.
         if let Ok(Some(record)) = query::session(&*self.store, session)
             && record.client.is_mount()
         {
@@ -90,7 +90,7 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
             Some(presence) if server.class == StorageClass::LENT => {
                 others.push(now(&server.name, presence));
             }
-            // Its agent says why it does not run, so the machine does.
+            // The agent reports why the server is not running, so the machine is up.
             Some(presence) if state.servers.absence(*id).is_some() => {
                 by_machine
                     .entry(machine)
@@ -109,7 +109,7 @@ fn present(leader: &Leadership) -> Result<(Machines, Vec<Now>), Refusal> {
                 &server.name,
                 (EventKind::DiskFull, "its disk is full: it gets no new data"),
             ));
-        // With twice as much it is not full any more.
+        // Hysteresis: a disk stops being full only at twice the threshold.
         } else if is_heard && room >= 2 * FULL_BYTES {
             others
                 .push(now(&server.name, (EventKind::DiskHasRoom, "its disk has free space again")));

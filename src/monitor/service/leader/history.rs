@@ -26,7 +26,7 @@ const SURVEY_REST: u32 = 20;
 /// How often snapshots that are too old are deleted.
 const THIN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Whoever has removed a file may have it open still, for so long at most if it is about to be closed.
+/// How long a program that has removed an open file may take to close it, if it is about to.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Leadership {
@@ -58,7 +58,7 @@ impl Leadership {
         }
     }
 
-    /// Makes history give way when space is short, until the leadership is over.
+    /// Drops history whenever space is short, until the leadership is over.
     pub(super) async fn make_room(&self) {
         let (mut planner, mut surveyed) = (GivingWay::default(), None);
         loop {
@@ -103,7 +103,7 @@ impl Leadership {
             (servers.shortages(&garbage.unwrap_or_default()), servers.volumes().to_vec())
         };
         if !is_short {
-            // It began during the survey, which has not counted the garbage.
+            // Any shortage began during the survey, which therefore has not counted the garbage.
             shortages.clear();
         }
         shortages.extend(monitors_are_short.then_some((Shortage::Monitors, 0)));
@@ -129,7 +129,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// Whether room is being made in the volume of an inode.
+    /// Returns true if space is being freed in an inode's volume.
     pub(super) fn is_freeing(&self, ino: Ino) -> Result<bool, StoreError> {
         let Some(volume) = query::volume_of(&*self.store, ino)? else { return Ok(false) };
         let removed_at = *self.removed_at.lock();

@@ -41,38 +41,39 @@ pub(crate) struct Leadership {
     pub(crate) term: u64,
     pub(crate) member: Arc<Member>,
     pub(crate) store: Arc<dyn Store>,
-    /// The same store, and what has changed in it lately.
+    /// The same store, with a record of its recent changes.
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) state: Mutex<State>,
-    /// Wake calls when something that they may wait for has changed: a grant, a fence, a session, grace.
+    /// Wakes the calls that wait for a grant, a fence, a session or the end of the grace period.
     pub(crate) changed: WaitQueues,
-    /// Notified when an inode may wait to be freed.
+    /// Notified when there may be an inode to free.
     pub(crate) orphaned: Notify,
-    /// Whether servers are deleting, while there is little room.
+    /// True while space is short and servers are deleting shards.
     pub(crate) deletes: AtomicBool,
     /// Whether files must not change, because too few servers follow the recovery yet.
     pub(crate) is_read_only: AtomicBool,
-    /// When a name was removed last.
+    /// The time of the latest removal of a name.
     pub(crate) removed_at: Mutex<Duration>,
-    /// Notified when sessions may be closing that nobody has asked to.
+    /// Notified when sessions may have begun to close without a request to close them.
     pub(crate) closing: Notify,
     /// Notified when a caller needs a walk over the stripes.
     pub(crate) walk_wanted: Notify,
     /// Wakes those callers when a walk has ended.
     pub(crate) walk_ended: Notify,
-    /// Logs callers that name what is not their own.
+    /// Logs the callers that name a session or server which they do not own.
     pub(crate) refusals: LimitedLog,
-    /// Held while the duty of a server changes, so that each change is judged with the one before.
+    /// Held while a server's duty changes, so that each change's check sees the previous change.
     pub(crate) duties: tokio::sync::Mutex<()>,
-    /// Written while a volume begins, read while a file is made: see [`Self::tell_encryption`].
+    /// Write-locked while a volume is created, and read-locked while a file is created: see
+    /// [`Self::tell_encryption`].
     pub(crate) new_volume: tokio::sync::RwLock<()>,
     consensus: Arc<Consensus>,
     over: watch::Sender<bool>,
 }
 
 impl Leadership {
-    /// Begins with what the replicated state says.
+    /// Begins a leadership from the replicated state.
     pub(crate) fn recover(
         term: u64,
         member: Arc<Member>,
@@ -106,8 +107,8 @@ impl Leadership {
         })
     }
 
-    /// Puts one action into the log, now; the future waits until it is applied. In the log of another leadership it
-    /// does nothing.
+    /// Proposes an action immediately, and returns a future that waits until it is applied. The
+    /// action has no effect if it enters the log in another term.
     pub(crate) fn submit(
         &self,
         action: Action,
@@ -139,7 +140,8 @@ impl Leadership {
             log::debug!("this monitor could not confirm that it leads: {error}");
             Refusal::NoLeader
         })?;
-        // It may lead again, in another term, and this leadership not know yet that it is over.
+        // This monitor may lead again in a later term before this leadership learns that it is
+        // over.
         (confirmed == self.term).then_some(()).ok_or(Refusal::NoLeader)
     }
 
@@ -151,8 +153,8 @@ impl Leadership {
         }
     }
 
-    /// Waits until `ready` gives something; it is asked again whenever anything has [`Self::changed`], and
-    /// now and then to be safe.
+    /// Waits until `ready` returns a value. Calls it again whenever anything has [`Self::changed`],
+    /// and periodically to be safe.
     pub(crate) async fn wait_until<T>(
         &self,
         mut ready: impl FnMut() -> Result<Option<T>, Refusal>,
@@ -160,8 +162,8 @@ impl Leadership {
         self.wait_past(|_| ready()).await
     }
 
-    /// The same for who knows which inode is in the way: `ready` says so, and is asked again when something of that one
-    /// has changed.
+    /// Like [`Self::wait_until`], but `ready` names the inode that blocks it, and is called again
+    /// when that inode changes.
     pub(crate) async fn wait_past<T>(
         &self,
         ready: impl FnMut(&mut Option<Ino>) -> Result<Option<T>, Refusal>,
@@ -172,11 +174,12 @@ impl Leadership {
     /// Resolves when the leadership is over.
     pub(crate) async fn ended(&self) {
         let mut over = self.over.subscribe();
-        // The sender is in `self`: this resolves only when it says so.
+        // `self` owns the sender, so the channel cannot close during the wait.
         drop(over.wait_for(|over| *over).await);
     }
 
-    /// How old stored times are. Whatever deletes or gives up something by its age asks here.
+    /// Returns the clock reading for judging the age of stored times. All code that deletes or
+    /// gives up something because of its age uses this.
     pub(crate) fn ages(&self) -> Aging {
         let now = Reading { wall: self.clock.now(), monotonic: self.clock.monotonic() };
         self.member.steadiness.lock().observe(now)
@@ -191,18 +194,19 @@ impl Leadership {
     pub(crate) fn monitors(&self) -> Result<Vec<String>, Refusal> {
         let monitors = query::monitors(&*self.store)?;
         let is_here = |(_, monitor): &(MonitorId, records::Monitor)| {
-            // One that is awaited has no address yet.
+            // A monitor that has yet to join has no address.
             monitor.state != MonitorState::Gone && !monitor.profile.address.is_empty()
         };
         Ok(monitors.into_iter().filter(is_here).map(|(_, one)| one.profile.address).collect())
     }
 
-    /// A caller's connection is gone.
+    /// Handles the end of a caller's connection.
     pub(crate) fn closed(&self, origin: OriginId) {
         let mut state = self.state.lock();
         let State { callers, compaction, .. } = &mut *state;
         compaction.gone(origin);
-        // What its sessions may do is known as long as they are: a request may still be worked on.
+        // Restrictions stay for as long as their sessions, because a request may still be in
+        // progress.
         callers.retain(|_, attached| attached.id() != origin);
         if let Some((server, epoch)) = state.registered.remove(&origin) {
             let is_back = state.registered.values().any(|other| *other == (server, epoch));

@@ -15,15 +15,15 @@ use crate::monitor::store::{Read, StoreError};
 use crate::types::{DiskRoom, Errno, MonitorId};
 use crate::wire::mutations::Op;
 
-/// A voter that has been silent for so long is not counted on.
+/// A voter that has been silent for this long does not count towards the majority.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether what grows is to be refused. `me` leads.
+/// Returns true if changes that grow the metadata must be refused. `me` is the leader.
 pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
     let room = |id: &MonitorId| match group.heard.get(id) {
         _ if *id == me => group.room,
         Some(heard) => heard.room,
-        // A leader that has just been elected has not heard of everybody yet.
+        // A newly elected leader has not heard from every monitor yet.
         None => DiskRoom::Enough,
     };
     let counts = |id: &&MonitorId| {
@@ -35,15 +35,18 @@ pub(crate) fn is_short(me: MonitorId, group: &Group) -> bool {
     somebody_is_low && !group.voters.iter().all(is_majority)
 }
 
-/// Returns the error with which an operation is refused while the monitors are short of room.
+/// Returns the error with which an operation is refused while the monitors are short of space.
 pub(crate) fn refusal(read: &dyn Read, op: &Op) -> Result<Option<Errno>, StoreError> {
     // A mount that may not hold a directory asks for each change instead.
     let errno = if matches!(op, Op::Hold { .. }) { Errno::Busy } else { Errno::NoSpace };
     Ok((grows(op) || query::adds_to_protected(read, op)?).then_some(errno))
 }
 
-/// Whether an operation adds names, attributes or extents. (A plain rename takes as much as it gives; what punches
-/// or truncates may cut an extent in two, and frees; locks are few and go. Steps and their replays were promised to programs: their directories are recalled.)
+/// Returns true if an operation adds names, attributes or extents.
+///
+/// A plain rename removes as much as it adds. A punch or truncate may split an extent, but also
+/// frees space. Locks are few and temporary. Deferred operations and their replays have already
+/// succeeded for their programs, so their directories are recalled instead.
 fn grows(op: &Op) -> bool {
     match op {
         Op::Create(_)
@@ -86,7 +89,8 @@ mod tests {
     use super::*;
     use crate::monitor::raft::heartbeats::Heard;
 
-    /// Voters from 1 on, of which 1 leads; how long each of the others has been silent, and its room.
+    /// Builds a group of voters numbered from 1, led by monitor 1. `others` gives each follower's
+    /// seconds of silence and its disk space.
     fn group(mine: DiskRoom, others: &[(u64, DiskRoom)]) -> Group {
         let ids = (2..).map(MonitorId);
         let heard = |(id, (silent, room)): (MonitorId, &(u64, DiskRoom))| {

@@ -11,14 +11,15 @@ use crate::wire::metadata::{MUTATIONS_MAX, Refusal, Request, Response};
 use crate::wire::{decode, encode, try_encode};
 
 impl Leadership {
-    /// Answers an encoded call with an encoded answer. It has one as soon as the leadership is over.
+    /// Answers an encoded call with an encoded reply. Refuses the call as soon as the leadership
+    /// ends.
     pub(crate) async fn serve(self: &Arc<Self>, caller: &Origin, call: &[u8]) -> Vec<u8> {
         let answering = async { self.answer(caller, understood(call)?).await };
         encoded(self.while_it_lasts(answering).await)
     }
 
-    /// [`Self::serve`] for somebody without a valid certificate; `guest` is who that was until its certificate
-    /// expired, if it has one.
+    /// Like [`Self::serve`], for a caller without a valid certificate. `guest` is the identity in
+    /// its expired certificate, if it has one.
     pub(crate) async fn serve_guest(&self, guest: Option<&Identity>, call: &[u8]) -> Vec<u8> {
         let answering = async { self.answer_guest(guest, understood(call)?).await };
         let answer = self.while_it_lasts(answering).await;
@@ -116,7 +117,7 @@ impl Leadership {
             Request::AdminOnce { id, request } => {
                 self.administer(caller, Some(id), request).await.map(Response::Admin)
             }
-            // Answered by every monitor for itself, before it comes here.
+            // Every monitor answers pings itself, before they get here.
             Request::Ping => Ok(Response::Alive(self.group().room)),
             Request::RenewCertificate { request } => {
                 self.renew_certificate(caller.identity(), &request).await
@@ -154,8 +155,8 @@ fn encoded(answer: Result<Response, Refusal>) -> Vec<u8> {
     })
 }
 
-/// A call may wait long for a holder or a fence: not when nobody is there any more to be answered. What was
-/// put into the log goes on, and whoever comes back asks again.
+/// Abandons a call when its caller disconnects, because it might wait a long time for a holder or a
+/// fence. Commands already in the log are still applied, and a caller that reconnects retries.
 async fn while_connected<T>(
     caller: &Origin,
     answer: impl Future<Output = Result<T, Refusal>>,
@@ -166,7 +167,7 @@ async fn while_connected<T>(
     }
 }
 
-/// Which roles may ask what.
+/// Refuses a request that the caller's role may not make.
 fn authorize(role: Role, request: &Request) -> Result<(), Refusal> {
     let allowed = match request {
         Request::Register(_)

@@ -39,7 +39,7 @@ impl Leadership {
         action: Action,
     ) -> Result<Vec<String>, Refusal> {
         let returned = self.returned_mounts()?;
-        // Directories first: with them come files that nobody here knew of.
+        // Recall directories first, because that reveals files that the leader did not know of.
         for kind in [FileKind::Directory, FileKind::Regular] {
             try_join_all(volumes.iter().map(|volume| self.recall_in(*volume, kind))).await?;
         }
@@ -64,7 +64,7 @@ impl Leadership {
         Ok(evicted.filter(has_returned).map(|(session, _)| session).collect())
     }
 
-    /// Deletes a snapshot. What it alone has kept is freed in the background.
+    /// Deletes a snapshot. The data that only this snapshot kept is freed in the background.
     pub(super) async fn delete_snapshot(
         &self,
         id: Option<u128>,
@@ -76,7 +76,7 @@ impl Leadership {
         Ok(())
     }
 
-    /// Says for how many days a volume has a history. What is too much then goes at once.
+    /// Sets how many days of history a volume keeps, and deletes the surplus snapshots at once.
     pub(super) async fn set_history(
         &self,
         id: Option<u128>,

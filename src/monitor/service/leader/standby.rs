@@ -14,9 +14,9 @@ use crate::types::MonitorId;
 use crate::wire::admin;
 use crate::wire::metadata::{AgentHeartbeat, AgentHeartbeatReply, Refusal, Response};
 
-/// How often it is looked for lost monitors.
+/// How often the leader checks for lost monitors.
 const TICK: Duration = Duration::from_secs(1);
-/// A monitor that has not answered for this long is missed.
+/// A monitor that has not answered for this long counts as missing.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a request to replace a monitor waits for a willing node. Agents send a heartbeat every
@@ -27,7 +27,7 @@ const STANDBY_TIMEOUT: Duration = Duration::from_secs(6);
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Leadership {
-    /// An agent lives.
+    /// Handles an agent's heartbeat. The reply may order the agent to replace a monitor.
     pub(crate) fn agent_heartbeat(
         &self,
         agent: &Identity,
@@ -54,7 +54,7 @@ impl Leadership {
         is_ordered.then_some(()).ok_or(Refusal::Forbidden)
     }
 
-    /// Has a standby node replace that monitor, and waits until the new one is enrolled.
+    /// Orders a standby node to replace the named monitor, and waits until the new one is enrolled.
     pub(crate) async fn replace_monitor(&self, name: &str) -> Result<admin::Response, Refusal> {
         let find = || {
             let mut monitors = query::monitors(&*self.store)?.into_iter();

@@ -13,14 +13,14 @@ use tokio::sync::Notify;
 use crate::types::Ino;
 use crate::wire::metadata::Refusal;
 
-/// Inodes share so many queues.
+/// The number of queues that all inodes share.
 const QUEUES: u64 = 256;
-/// Who waits looks this often besides, to be safe.
+/// Waiters also check at this interval, to be safe.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct WaitQueues {
     of_inodes: Vec<Notify>,
-    /// For who does not know what is in the way: it hears everything.
+    /// The queue for waiters that name no inode. Every change wakes them.
     of_anything: Notify,
 }
 
@@ -32,13 +32,12 @@ impl Default for WaitQueues {
 }
 
 impl WaitQueues {
-    /// Something of that inode has changed that others may wait for.
+    /// Wakes the calls that may be waiting for a change to this inode.
     pub(crate) fn wake(&self, ino: Ino) {
         self.of(Some(ino)).notify_waiters();
         self.of_anything.notify_waiters();
     }
 
-    /// Something has changed that anybody may wait for.
     pub(crate) fn wake_all(&self) {
         self.of_inodes.iter().for_each(Notify::notify_waiters);
         self.of_anything.notify_waiters();
@@ -49,8 +48,9 @@ impl WaitQueues {
         queue.unwrap_or(&self.of_anything)
     }
 
-    /// Waits until `ready` gives something. It says which inode is in the way, if it is one, and is asked again when
-    /// that has changed, and now and then to be safe. Refuses when there is nothing to wait for any more.
+    /// Waits until `ready` returns a value. `ready` names the inode that blocks it, if any, and is
+    /// called again when that inode changes, and periodically to be safe. Fails once `is_over`
+    /// returns true.
     pub(crate) async fn wait<T>(
         &self,
         is_over: impl Fn() -> bool,
@@ -68,7 +68,8 @@ impl WaitQueues {
             if is_over() {
                 return Err(Refusal::NoLeader);
             }
-            // It may have changed before its queue was listened to.
+            // If another inode blocks the call now, check again at once: it may have changed before
+            // this call listened to its queue.
             if in_the_way == heard {
                 tokio::time::timeout(POLL_INTERVAL, changed).await.ok();
             }
