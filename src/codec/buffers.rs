@@ -20,26 +20,29 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Where every buffer begins: the kernel writes such memory to a disk without copying it (O_DIRECT).
+/// The alignment of every buffer. The kernel can write aligned memory to disk without copying it
+/// (`O_DIRECT`).
 pub(crate) const ALIGNMENT: usize = 4096;
 /// Smaller buffers are left to the allocator.
 const POOLED_MIN: usize = 64 << 10;
-/// How much unused memory the process keeps for reuse, in bytes: as much as a mount may have dirty.
+/// The most unused bytes that the process keeps for reuse. This equals a mount's limit on dirty
+/// data.
 const KEPT_BYTES_MAX: usize = 256 << 20;
-/// How often memory is given back that was not wanted since the last time.
+/// How often the pool frees the buffers that have not been used since its previous check.
 const GIVE_BACK_EVERY: Duration = Duration::from_secs(1);
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new());
 
-/// A writable buffer. [`Self::freeze`] makes it shareable; dropping either gives the memory back.
+/// A writable buffer, which [`Self::freeze`] makes shareable. Dropping it in either form releases
+/// the memory.
 pub(crate) struct Buffer {
     memory: Option<Memory>,
     len: usize,
 }
 
 impl Buffer {
-    /// A buffer of `len` bytes that begins on a page. Its content is arbitrary (what was in it last), never
-    /// uninitialized.
+    /// Returns a page-aligned buffer of `len` bytes. It may contain data from its previous use, but
+    /// is never uninitialized.
     pub(crate) fn new(len: usize) -> Self {
         let memory = (len > 0).then(|| {
             let capacity = capacity_for(len);
@@ -49,7 +52,7 @@ impl Buffer {
         Self { memory, len }
     }
 
-    /// Gives up writing; the memory is used again after the last clone or slice.
+    /// Makes the buffer read-only. Its memory is reused after the last clone or slice is dropped.
     pub(crate) fn freeze(self) -> Bytes {
         if self.len == 0 {
             return Bytes::new();
@@ -73,7 +76,7 @@ impl Deref for Buffer {
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
         match &mut self.memory {
-            // SAFETY: as in `deref`, and `self` is borrowed mutably, so nobody else looks at the memory.
+            // SAFETY: as in `deref`, and `self` is borrowed mutably, so the access is exclusive.
             Some(memory) => unsafe {
                 std::slice::from_raw_parts_mut(memory.start.as_ptr(), self.len)
             },
@@ -111,7 +114,7 @@ impl Drop for Buffer {
     }
 }
 
-/// Gives memory that is not wanted back to the kernel, until there is none.
+/// Starts a thread that returns unused buffers to the kernel until the pool is empty.
 fn watch() {
     let release = || {
         loop {
@@ -133,8 +136,8 @@ fn watch() {
     }
 }
 
-/// Capacities have two significant bits, so that buffers of about the same size serve one another and at
-/// most a quarter of one is unused.
+/// Rounds `len` up to one of four sizes per power of two, so that buffers of similar lengths are
+/// interchangeable and at most a quarter of each is wasted.
 fn capacity_for(len: usize) -> usize {
     let step = (len.next_power_of_two() / 8).max(ALIGNMENT);
     len.next_multiple_of(step)
@@ -144,23 +147,24 @@ fn is_pooled(capacity: usize) -> bool {
     capacity >= POOLED_MIN
 }
 
-/// Zeros from the kernel, which take no memory until they are written; null when there is no room.
+/// Maps zeroed pages, which use no memory until they are written. Returns null if the kernel is out
+/// of memory.
 pub(crate) fn map(bytes: usize) -> *mut u8 {
     let access = libc::PROT_READ | libc::PROT_WRITE;
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-    // SAFETY: a new mapping, where the kernel likes it, touches nothing that is there.
+    // SAFETY: the kernel chooses the address, so the new mapping overlaps no existing memory.
     let start = unsafe { libc::mmap(ptr::null_mut(), bytes, access, kind, -1, 0) };
     if start == libc::MAP_FAILED { ptr::null_mut() } else { start.cast() }
 }
 
-/// One allocation; it has one owner. That of the pool is mapped by itself: so it is gone when it is given back, while an allocator
-/// would keep it.
+/// An allocation with a single owner. Each pooled allocation has its own mapping, so that dropping
+/// it returns the memory to the kernel. An allocator would keep it.
 struct Memory {
     start: NonNull<u8>,
     capacity: usize,
 }
 
-// SAFETY: plain bytes with one owner; nothing about them belongs to a thread.
+// SAFETY: the memory is plain bytes with one owner, and is not tied to a thread.
 unsafe impl Send for Memory {}
 // SAFETY: shared access only reads.
 unsafe impl Sync for Memory {}
@@ -186,11 +190,12 @@ impl Memory {
 impl Drop for Memory {
     fn drop(&mut self) {
         if is_pooled(self.capacity) {
-            // SAFETY: it was mapped with this length and has one owner, who is giving it up.
+            // SAFETY: the memory was mapped with this length, and its only owner is being dropped.
             let unmapped = unsafe { libc::munmap(self.start.as_ptr().cast(), self.capacity) };
             debug_assert_eq!(unmapped, 0, "a whole mapping can be unmapped");
         } else {
-            // SAFETY: it was allocated with this layout and has one owner, who is giving it up.
+            // SAFETY: the memory was allocated with this layout, and its only owner is being
+            // dropped.
             unsafe { dealloc(self.start.as_ptr(), Self::layout(self.capacity)) };
         }
     }
@@ -200,7 +205,7 @@ impl Drop for Memory {
 struct Pool {
     free: BTreeMap<usize, SizeClass>,
     bytes: usize,
-    /// Whether a thread looks after what is not wanted.
+    /// True while the thread that frees unused buffers is running.
     is_watched: bool,
 }
 
@@ -208,7 +213,7 @@ struct Pool {
 #[derive(Default)]
 struct SizeClass {
     memory: Vec<Memory>,
-    /// Buffers that were free all the time since the last check: nobody needs them.
+    /// The number of buffers that have stayed unused since the last check.
     unwanted: usize,
 }
 
@@ -225,8 +230,8 @@ impl Pool {
         Some(memory)
     }
 
-    /// Keeps `memory`. What had to leave for it is returned, to be freed without the lock: buffers of other
-    /// sizes first, because this size is the one in use.
+    /// Adds `memory` to the pool. Returns the evicted buffers, for the caller to free outside the
+    /// lock. Other sizes are evicted first, because this size is the one in use.
     fn give_back(&mut self, memory: Memory) -> Vec<Memory> {
         let capacity = memory.capacity;
         let mut surplus = Vec::new();
@@ -246,11 +251,12 @@ impl Pool {
         surplus
     }
 
-    /// What nobody has wanted since this was last called, to be freed without the lock.
+    /// Removes the buffers that have stayed unused since the last call, for the caller to free
+    /// outside the lock.
     fn take_unwanted(&mut self) -> Vec<Memory> {
         let mut all = Vec::new();
         for shelf in self.free.values_mut() {
-            // The first ones have been there for longest.
+            // The buffers at the front have been unused the longest.
             all.extend(shelf.memory.drain(..shelf.unwanted));
             shelf.unwanted = shelf.memory.len();
         }
@@ -279,7 +285,7 @@ mod tests {
         }
     }
 
-    // Pools of their own: the process-wide one is shared with other tests.
+    // These tests create their own pools, because other tests share the process-wide one.
 
     #[test]
     fn memory_is_used_again() {
@@ -312,7 +318,7 @@ mod tests {
             pool.give_back(Memory::allocate(1 << 20));
         }
         assert!(pool.take_unwanted().is_empty(), "they have just come");
-        // A stream that uses two at a time.
+        // Simulate a stream that uses two buffers at a time.
         for _ in 0..10 {
             let two = [pool.take(1 << 20), pool.take(1 << 20)];
             two.into_iter().flatten().for_each(|memory| drop(pool.give_back(memory)));

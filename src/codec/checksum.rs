@@ -15,8 +15,8 @@ pub(crate) fn block(stripe: StripeId, index: ShardIndex, block: u32, data: &[u8]
     crc_fast::crc32_iscsi(data) ^ place(stripe, index, block)
 }
 
-/// Numbers of the blocks of `data` whose checksum is not the one expected; `data` begins with block `first`
-/// and has one block for each of `checksums`.
+/// Returns the numbers of the blocks that do not match their checksums. `data` begins with block
+/// `first`, and has one block for each element of `checksums`.
 pub(crate) fn damaged_blocks(
     stripe: StripeId,
     index: ShardIndex,
@@ -32,12 +32,13 @@ pub(crate) fn damaged_blocks(
         .collect()
 }
 
-/// CRC32C of each block of `data`, not yet bound to a place.
+/// Returns the CRC32C of each block of `data`, not yet bound to a location.
 pub(super) fn unbound(data: &[u8]) -> impl Iterator<Item = u32> {
     data.chunks(BLOCK as usize).map(crc_fast::crc32_iscsi)
 }
 
-/// The value that binds a checksum to its place: splitmix64's finish over the three numbers, folded (*format*).
+/// Returns the value that binds a checksum to its location: the splitmix64 finalizer over the three
+/// numbers, folded to 32 bits. This is part of the on-disk *format*.
 pub(super) fn place(stripe: StripeId, index: ShardIndex, block: u32) -> u32 {
     let mut x = stripe
         .0
@@ -55,7 +56,8 @@ mod tests {
 
     #[test]
     fn the_format_stays_what_it_is() {
-        // The check value of CRC32C, and places that must never change: they are on people's disks.
+        // CRC32C's standard check value, and then checksums that must never change because they are
+        // stored on users' disks.
         assert_eq!(crc_fast::crc32_iscsi(b"123456789"), 0xe306_9283);
         let zeros = [0; BLOCK as usize];
         let of = |stripe, index, number| block(StripeId(stripe), ShardIndex(index), number, &zeros);

@@ -25,22 +25,22 @@ use crate::types::Width;
 
 type ReedSolomon = reed_solomon_erasure::ReedSolomon<Galois>;
 
-/// Bytes of parity computed at a time: small enough that it stays in the processor's first cache while all
-/// data shards are added to it.
+/// The number of parity bytes computed at a time. They must stay in the L1 cache while all data
+/// shards are added to them.
 const STRIP: usize = 16 << 10;
 
-/// Fewer shards than k: what is missing cannot be brought back.
+/// Fewer than k shards are available, so the missing ones cannot be rebuilt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{present} shards of a stripe are there, {needed} are needed")]
 pub struct TooFew {
-    /// Shards that are there.
+    /// The number of shards available.
     pub present: usize,
-    /// Shards that are needed: k.
+    /// The number of shards required, which is k.
     pub needed: usize,
 }
 
-/// The parity shards of a payload: `width.parity` of them, [`Width::shard_bytes`] long. The payload is only
-/// borrowed; its last shards count as filled up with zeros.
+/// Computes the `width.parity` parity shards of a payload, each [`Width::shard_bytes`] long. The
+/// payload is only borrowed, and its last shards are treated as padded with zeros.
 pub(crate) fn encode(width: Width, payload: &[u8]) -> Vec<Bytes> {
     let shard_bytes = payload.len().div_ceil(usize::from(width.data));
     let shard_bytes = shard_bytes.next_multiple_of(crate::types::limits::BLOCK as usize);
@@ -61,16 +61,16 @@ pub(crate) fn encode(width: Width, payload: &[u8]) -> Vec<Bytes> {
     parity.into_iter().map(Buffer::freeze).collect()
 }
 
-/// Brings back what is missing. `shards` has an element for each of `width.total()` shards: the same range of
-/// bytes of each, or `None` for those that are lost. At least `width.data` must be there.
+/// Rebuilds the missing shards in place. `shards` has `width.total()` elements: the same byte range
+/// of each shard, or `None` for a lost one. At least `width.data` must be present.
 ///
 /// # Errors
 ///
-/// [`TooFew`]; nothing is changed then.
+/// Returns [`TooFew`] if too many shards are missing, and leaves `shards` unchanged.
 ///
 /// # Panics
 ///
-/// When `shards` has another length than the stripe has shards, or the ranges differ in length.
+/// If `shards` does not have one element per shard, or if the ranges differ in length.
 pub(crate) fn reconstruct(width: Width, shards: &mut [Option<Vec<u8>>]) -> Result<(), TooFew> {
     assert_eq!(shards.len(), width.total(), "one element a shard");
     let needed = usize::from(width.data);
@@ -99,8 +99,8 @@ pub(crate) fn reconstruct(width: Width, shards: &mut [Option<Vec<u8>>]) -> Resul
     Ok(())
 }
 
-/// Computes the same short range of all parity shards. `data(i, n)` gives those of the range's first `n` bytes
-/// of data shard `i` that lie before the payload's end.
+/// Computes the same short range of all parity shards. `data(i, n)` returns the first `n` bytes of
+/// that range in data shard `i`, or fewer if the payload ends earlier.
 fn encode_strip<'a>(
     width: Width,
     parity: &mut [&mut [u8]],
@@ -143,14 +143,15 @@ fn xor_all<'a>(shards: impl Iterator<Item = &'a Vec<u8>>, length: usize) -> Vec<
     sum
 }
 
-/// Adds (in GF(2), so XOR) `data` to as many bytes of `sum`.
+/// Adds `data` to the start of `sum`. Addition in GF(2) is XOR.
 fn xor(sum: &mut [u8], data: &[u8]) {
     for (sum, data) in sum.iter_mut().zip(data) {
         *sum ^= data;
     }
 }
 
-/// The code of a shape. Building one inverts a matrix, so each is built once.
+/// Returns the Reed-Solomon code for a width. Codes are cached, because building one inverts a
+/// matrix.
 fn reed_solomon(width: Width) -> Arc<ReedSolomon> {
     static CODES: LazyLock<Mutex<HashMap<Width, Arc<ReedSolomon>>>> = LazyLock::new(Mutex::default);
     let mut codes = CODES.lock();

@@ -6,7 +6,7 @@
 
 use reed_solomon_erasure::{Field, galois_8};
 
-/// Whether this processor runs the library's vector code.
+/// Returns true if this processor can run the library's SIMD code.
 pub(crate) fn has_vectors() -> bool {
     #[cfg(target_arch = "x86_64")]
     {
@@ -17,7 +17,8 @@ pub(crate) fn has_vectors() -> bool {
     cfg!(target_arch = "aarch64")
 }
 
-/// The field. Without `VECTORS` it works as on a processor that has none.
+/// The field GF(2^8). If `VECTORS` is false, it always uses the fallback for processors without
+/// SIMD.
 #[derive(Debug)]
 pub(super) struct Galois<const VECTORS: bool = true>;
 

@@ -13,18 +13,18 @@ use super::shard::{Head, ShardImage, build};
 use crate::types::limits::BLOCK;
 use crate::types::{ShardHash, ShardIndex, StripeRecord, Width};
 
-/// Why a shard could not be made again.
+/// The reason why a shard could not be rebuilt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotRestored {
-    /// Too little is left.
+    /// Too few shards or intact blocks remain.
     #[error(transparent)]
     TooFew(#[from] TooFew),
-    /// What came out is not what was lost: the others are not of one stripe.
+    /// The result differs from the lost shard: the inputs do not all belong to one stripe.
     #[error("the remaining shards do not belong together")]
     Other,
 }
 
-/// Whether an image is that shard, every block of it.
+/// Returns true if `image` is the shard with this hash, and all its blocks are intact.
 pub fn is_whole(image: &[u8], hash: ShardHash) -> bool {
     Head::parse(image).is_ok_and(|head| {
         let data = image.get(head.header.head_bytes() as usize..).unwrap_or_default();
@@ -35,7 +35,7 @@ pub fn is_whole(image: &[u8], hash: ShardHash) -> bool {
     })
 }
 
-/// Makes the shard `index` of a stripe from whole images of other shards of it ([`is_whole`]).
+/// Rebuilds shard `index` of a stripe from intact images of its other shards (see [`is_whole`]).
 pub fn restore(
     stripe: &StripeRecord,
     index: ShardIndex,
@@ -53,7 +53,7 @@ pub fn restore(
     let needed = stripe.width.data.into();
     let head = first.ok_or(TooFew { present: 0, needed })?;
     erasure::reconstruct(stripe.width, &mut shards)?;
-    // One copy for each shard: byte by byte, this would take longer than all the arithmetic.
+    // Copy a whole shard at a time. Copying byte by byte would take longer than the decoding.
     let data: Vec<&[u8]> = shards.iter().take(needed).flatten().map(Vec::as_slice).collect();
     let mut payload = data.concat();
     payload.truncate(stripe.length as usize);
@@ -67,8 +67,8 @@ pub fn restore(
     }
 }
 
-/// [`restore`] from images that may be damaged. Blocks at the same place of all shards belong together: of each such row, `k`
-/// good ones are enough.
+/// Like [`restore`], but rebuilds from images that may be damaged. The blocks at the same offset in
+/// all shards form a row, and each row needs only `k` intact blocks.
 pub fn restore_damaged(
     stripe: &StripeRecord,
     index: ShardIndex,
@@ -84,13 +84,13 @@ pub fn restore_damaged(
     restore(stripe, index, &whole.collect::<Vec<Bytes>>())
 }
 
-/// What is left of a shard whose head is whole.
+/// A shard whose head is intact, but whose data may be damaged.
 struct Remains {
     at: usize,
     image: Vec<u8>,
-    /// Where its data begin in the image.
+    /// The offset of the data in the image.
     start: usize,
-    /// Which blocks of them are not what they were.
+    /// The numbers of the damaged data blocks.
     damaged: Vec<u32>,
 }
 
@@ -110,7 +110,7 @@ impl Remains {
     }
 }
 
-/// Brings back the damaged blocks of one row.
+/// Rebuilds the damaged blocks of one row.
 fn mend(width: Width, all: &mut [Remains], row: u32) -> Result<(), TooFew> {
     let mut blocks: Vec<Option<Vec<u8>>> = vec![None; width.total()];
     for one in all.iter_mut().filter(|one| !one.damaged.contains(&row)) {

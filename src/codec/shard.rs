@@ -15,14 +15,14 @@
 //!  40   4  incarnation of the cluster
 //!  44   4  bytes of the stripe's payload
 //!  48   4  bytes of this shard's data
-//!  52   4  how many pieces
+//!  52   4  number of pieces
 //!  56  16  hash: the first 128 bits of SHA-256 over bytes 0..56, the seal, the pieces and the checksums
 //!  72   4  zero
 //!  76   4  CRC32C of bytes 8..76
 //!  80  32  only if sealed (level 3): volume u64, birth of its key u64, salt
 //!   .      pieces, 24 bytes each: inode u64, file offset u64, stripe offset u32, length u32.
 //!          The inode's top bit is set if the piece existed only in snapshots when it was written
-//!   .      checksums, 4 bytes a block of the data (see `checksum`)
+//!   .      checksums, 4 bytes per data block (see `checksum`)
 //!   .      zeros up to a whole block
 //!   .      the shard's data, whole blocks
 //! ```
@@ -47,15 +47,15 @@ use crate::types::{
     StripePiece, VolumeId, Width,
 };
 
-/// Bytes of the fixed part of a head.
+/// The length of a head's fixed part, in bytes.
 pub const HEADER_BYTES: usize = 80;
-/// Most bytes of a head: every piece and every checksum that there can be.
+/// The length in bytes of a head with the maximum number of pieces and checksums.
 pub const HEAD_BYTES_MAX: usize = (HEADER_BYTES
     + SEAL_BYTES
     + STRIPE_PIECES_MAX * PIECE_BYTES
     + (PAYLOAD_BYTES_MAX / BLOCK) as usize * 4)
     .next_multiple_of(BLOCK as usize);
-/// What is written over the first bytes of an image that is deleted where it lies.
+/// The marker that overwrites an image's first bytes to delete the image in place.
 pub const DEAD_MARK: [u8; 8] = *b"OKAPIDED";
 
 const MAGIC: [u8; 8] = *b"OKAPISHD";
@@ -67,37 +67,38 @@ const PIECE_BYTES: usize = 24;
 const HASHED: usize = 56;
 const CRC_AT: usize = 76;
 
-/// Zeros that pad the last shards of a stripe, shared by all: k shards are at most a block longer, each, than
-/// the payload.
+/// Shared zeros for padding the last shards of any stripe. The k data shards exceed the payload by
+/// at most one block each.
 static ZEROS: [u8; BLOCK as usize * (crate::types::limits::DATA_SHARDS_MAX as usize + 1)] =
     [0; BLOCK as usize * (crate::types::limits::DATA_SHARDS_MAX as usize + 1)];
 
-/// What all shards of a stripe have in common.
+/// The identifying fields that all shards of a stripe share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StripeIdent {
-    /// The cluster.
+    /// The cluster that the stripe belongs to.
     pub cluster: ClusterId,
-    /// Its incarnation.
+    /// The cluster's incarnation.
     pub incarnation: Incarnation,
-    /// The stripe.
+    /// The stripe's ID.
     pub stripe: StripeId,
-    /// Its shape.
+    /// The numbers of data and parity shards.
     pub width: Width,
 }
 
-/// A shard, ready to be put: `head` and then all of `data` are the image.
+/// A shard that is ready to be put. Its image is `head` followed by all parts of `data`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardImage {
-    /// Identity of the content.
+    /// The hash that identifies the shard's content.
     pub hash: ShardHash,
     /// Header, pieces and checksums, padded to whole blocks.
     pub head: Bytes,
-    /// The shard's data, each part whole blocks; slices of the payload wherever possible.
+    /// The shard's data, in parts of whole blocks. The parts are slices of the payload where
+    /// possible.
     pub data: Vec<Bytes>,
 }
 
 impl ShardImage {
-    /// The image in one piece.
+    /// Copies the image into one contiguous buffer.
     pub fn bytes(&self) -> Bytes {
         let parts = std::iter::once(&self.head).chain(&self.data);
         parts.map(|part| &part[..]).collect::<Vec<_>>().concat().into()
@@ -107,74 +108,75 @@ impl ShardImage {
 /// The fixed part of a head.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// Which stripe, of which shape, of which cluster.
+    /// The stripe's ID, width and cluster.
     pub ident: StripeIdent,
-    /// Which of its shards.
+    /// The shard's position in the stripe.
     pub index: ShardIndex,
-    /// Whether a seal follows.
+    /// True if the payload is encrypted, in which case a seal follows the header.
     pub is_sealed: bool,
-    /// Bytes of the stripe's payload.
+    /// The length of the stripe's payload, in bytes.
     pub stripe_length: u32,
-    /// Bytes of this shard's data.
+    /// The length of this shard's data, in bytes.
     pub shard_bytes: u32,
-    /// How many pieces follow.
+    /// The number of pieces that the head lists.
     pub pieces: u32,
-    /// Identity of the content.
+    /// The hash that identifies the shard's content.
     pub hash: ShardHash,
-    /// Whether the image was deleted where it lies.
+    /// True if the image was deleted in place.
     pub dead: bool,
 }
 
-/// Everything before the data.
+/// The part of a shard image that precedes the data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Head {
     /// The fixed part.
     pub header: Header,
-    /// What was done to the payload.
+    /// The payload's encoding, including its seal if it is encrypted.
     pub codec: Codec,
-    /// What the stripe holds: all its pieces, in every shard.
+    /// The pieces of files that the stripe holds. Every shard lists all of them.
     pub pieces: Vec<StripePiece>,
-    /// One a block of this shard's data.
+    /// One checksum for each block of this shard's data.
     pub checksums: Vec<u32>,
 }
 
-/// Bytes that are no (whole, undamaged) shard.
+/// The reason why some bytes are not a complete, intact shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadShard {
-    /// They do not even begin like one.
+    /// The magic number is wrong.
     #[error("this is not an OkapiFS shard: its magic number is wrong")]
     NotAShard,
-    /// They end too early.
+    /// The image is truncated.
     #[error("the shard is truncated: it has {have} of {need} bytes")]
     CutOff {
-        /// Bytes that are there.
+        /// The actual length, in bytes.
         have: u64,
-        /// Bytes that should be.
+        /// The required length, in bytes.
         need: u64,
     },
-    /// A later version.
+    /// The shard has a newer format version.
     #[error("the shard has format version {0}, which this okapifs does not know")]
     Version(u16),
-    /// The fixed part does not agree with its CRC.
+    /// The header does not match its CRC.
     #[error("the shard's header is damaged: its checksum is wrong")]
     Header,
-    /// The CRC is right, and yet the numbers make no sense.
+    /// The CRC is correct, but the fields are inconsistent.
     #[error("the shard's header contradicts itself: {0}")]
     Nonsense(&'static str),
-    /// Pieces or checksums do not agree with the hash.
+    /// The pieces or the checksums do not match the hash.
     #[error("the shard's list of pieces or its table of checksums is damaged")]
     Table,
-    /// The disk does not give them back.
+    /// The disk cannot read the shard.
     #[error("the disk can no longer read the shard")]
     Unreadable,
 }
 
-/// All shards of a stripe. `payload` is what the stripe holds, 1..=[`PAYLOAD_BYTES_MAX`] bytes; it is not copied,
-/// except for the last, partly filled block.
+/// Builds all shards of a stripe. `payload` must have 1 to [`PAYLOAD_BYTES_MAX`] bytes. It is not
+/// copied, except for a partly filled last block.
 ///
 /// # Panics
 ///
-/// When payload, width or the number of pieces are out of their limits: the caller packs within them.
+/// If the payload, the width or the number of pieces is out of range. The caller must pack stripes
+/// within those limits.
 pub fn build(
     ident: StripeIdent,
     codec: Codec,
@@ -189,7 +191,8 @@ pub fn build(
         .into_iter()
         .enumerate()
         .map(|(index, data)| {
-            // Copies have the same blocks: their CRCs are computed once and bound to each place.
+            // Mirrors have identical blocks, so their CRCs are computed once and then bound to each
+            // location.
             if index == 0 || ident.width.data > 1 {
                 sums = data.iter().flat_map(|part| checksum::unbound(part)).collect();
             }
@@ -200,7 +203,7 @@ pub fn build(
         .collect()
 }
 
-/// The data of every shard, parity last.
+/// Returns the data of every shard, with the parity shards last.
 fn contents(width: Width, payload: &Bytes) -> Vec<Vec<Bytes>> {
     let shard_bytes = width.shard_bytes(payload.len() as u32) as usize;
     let mut shards: Vec<Vec<Bytes>> = (0..usize::from(width.data))
@@ -216,8 +219,8 @@ fn contents(width: Width, payload: &Bytes) -> Vec<Vec<Bytes>> {
     shards
 }
 
-/// `length` bytes of the payload from `from`, zeros after its end: whole blocks as they are, the block with the
-/// end in it copied, the rest from the common zeros.
+/// Returns `length` bytes of the payload at offset `from`, padded with zeros. Whole blocks are
+/// slices of the payload, a partial last block is copied, and the rest comes from `ZEROS`.
 fn data_shard(payload: &Bytes, from: usize, length: usize) -> Vec<Bytes> {
     const BLOCK_BYTES: usize = BLOCK as usize;
     let from = from.min(payload.len());
@@ -291,7 +294,7 @@ fn hash(fixed: &[u8], tables: &[u8]) -> ShardHash {
 }
 
 impl Header {
-    /// Reads the fixed part, from the first [`HEADER_BYTES`] bytes of an image; more may follow.
+    /// Parses the first [`HEADER_BYTES`] bytes of an image, and ignores any further bytes.
     pub fn parse(bytes: &[u8]) -> Result<Self, BadShard> {
         let dead = bytes.starts_with(&DEAD_MARK);
         if !dead && !bytes.starts_with(&MAGIC) {
@@ -332,7 +335,7 @@ impl Header {
         Ok(header)
     }
 
-    /// Invariants of a header, as a list.
+    /// Checks the header's invariants. The error describes the first one that is violated.
     fn check(&self) -> Result<(), &'static str> {
         let width = self.ident.width;
         let is_bounded = width.is_valid() && (1..=STRIPE_BYTES_MAX).contains(&self.content_bytes());
@@ -349,35 +352,35 @@ impl Header {
         broken.map_or(Ok(()), |(_, claim)| Err(claim))
     }
 
-    /// Bytes of the stripe's payload in which pieces may lie.
+    /// Returns the number of payload bytes that pieces can occupy.
     pub fn content_bytes(&self) -> u32 {
         if self.is_sealed { sealed::content_bytes(self.stripe_length) } else { self.stripe_length }
     }
 
-    /// Where the pieces begin.
+    /// Returns the offset of the list of pieces in the image.
     fn pieces_at(&self) -> usize {
         HEADER_BYTES + if self.is_sealed { SEAL_BYTES } else { 0 }
     }
 
-    /// Blocks of data.
+    /// Returns the number of data blocks.
     pub fn blocks(&self) -> u32 {
         self.shard_bytes / BLOCK
     }
 
-    /// Bytes before the data: whole blocks.
+    /// Returns the length of the head in bytes, padded to whole blocks.
     pub fn head_bytes(&self) -> u32 {
         let used = self.pieces_at() as u32 + self.pieces * PIECE_BYTES as u32 + self.blocks() * 4;
         used.next_multiple_of(BLOCK)
     }
 
-    /// Bytes of the whole image.
+    /// Returns the length of the whole image in bytes.
     pub fn image_bytes(&self) -> u32 {
         self.head_bytes() + self.shard_bytes
     }
 }
 
 impl Head {
-    /// Reads and checks everything before the data; `bytes` begins with the head, more may follow.
+    /// Parses and verifies the head at the start of `bytes`, and ignores any further bytes.
     pub fn parse(bytes: &[u8]) -> Result<Self, BadShard> {
         let header = Header::parse(bytes)?;
         let need = header.head_bytes() as usize;
@@ -405,7 +408,7 @@ impl Head {
         })
     }
 
-    /// Which blocks of the shard's data are damaged. `data` begins with block `first`.
+    /// Returns the numbers of the damaged blocks in `data`, which begins with block `first`.
     pub fn damaged_blocks(&self, first: u32, data: &[u8]) -> Vec<u32> {
         let expected = self.checksums.get(first as usize..).unwrap_or_default();
         checksum::damaged_blocks(self.header.ident.stripe, self.header.index, first, data, expected)

@@ -19,7 +19,7 @@ fn width(parts: usize) -> Option<Width> {
 
 /// # Panics
 ///
-/// With more parts than a stripe has parity shards.
+/// If `parts` exceeds the maximum number of parity shards in a stripe.
 pub(crate) fn split(secret: &Secret, parts: usize, draw: impl Fn() -> Secret) -> Vec<Secret> {
     let width = width(parts).expect("at most five monitors vote");
     let mut shards = vec![Some(secret.clone())];
@@ -28,7 +28,8 @@ pub(crate) fn split(secret: &Secret, parts: usize, draw: impl Fn() -> Secret) ->
     complete(width, &shards).expect("all data shards are there")[width.data.into()..].to_vec()
 }
 
-/// `parts` has a place for each that was made. Wrong ones give a wrong secret.
+/// Recovers the secret. `parts` has one element for each original part, with `None` for the missing
+/// ones. Incorrect parts produce an incorrect secret.
 pub(crate) fn join(parts: &[Option<Secret>]) -> Option<Secret> {
     let width = width(parts.len())?;
     complete(width, &[&vec![None; width.data.into()], parts].concat())?.first().cloned()
@@ -63,7 +64,8 @@ mod tests {
         }
     }
 
-    /// Byte by byte, over all that can be drawn.
+    /// Bytes are independent of each other, so this test covers every possible pair of random
+    /// bytes.
     #[test]
     fn two_of_five_parts_take_every_value_once_whatever_the_secret() {
         let mut seen = HashSet::new();
