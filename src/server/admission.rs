@@ -24,23 +24,23 @@ use crate::wire::shards::Refusal;
 #[derive(Default)]
 pub(super) struct Admission {
     key: RwLock<Option<(ServerId, TicketKey)>>,
-    /// What was shown, by connection.
+    /// The verified tickets of each connection.
     admitted: RwLock<HashMap<u64, Vec<Ticket>>>,
 }
 
 impl Admission {
-    /// The monitors have told who this server is, and its key.
+    /// Stores the server ID and the ticket key that the monitors have sent.
     pub(super) fn learn(&self, server: ServerId, key: TicketKey) {
         *self.key.write() = Some((server, key));
     }
 
-    /// Other monitors have taken over, so no ticket that was shown so far counts any more.
+    /// Discards the key and all tickets, because other monitors have taken over.
     pub(super) fn reset(&self) {
         *self.key.write() = None;
         self.admitted.write().clear();
     }
 
-    /// The holder of these tickets shows them on that connection.
+    /// Verifies the tickets that `holder` presents, and stores them for the connection.
     pub(super) fn admit(
         &self,
         connection: u64,
@@ -66,7 +66,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Refuses what may not be done over that connection; says which session was allowed it, 0 when it was none.
+    /// Refuses the operation unless one of the connection's tickets allows it. Returns that
+    /// ticket's session, or 0 if it has none.
     pub(super) fn check(
         &self,
         connection: u64,
@@ -86,13 +87,13 @@ impl Admission {
         Err(refusal)
     }
 
-    /// A connection is gone.
+    /// Drops the tickets of a closed connection.
     pub(super) fn forget(&self, connection: u64) {
         self.admitted.write().remove(&connection);
     }
 }
 
-/// Clocks may be as far apart as two ends that talk to one another put up with.
+/// Allows for as much clock skew as the two ends of a connection tolerate.
 fn has_expired(ticket: &Ticket, now: Timestamp) -> bool {
     ticket.has_expired(now, CLOCKS_APART_MAX)
 }

@@ -12,42 +12,43 @@ use crate::env::system::disk::SystemDisk;
 use crate::types::limits::BLOCK;
 use crate::wire::admin::counted;
 
-/// What a file holds.
+/// The contents of an inspected file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Report {
     Shard(Box<ShardReport>),
     /// A pack segment.
     Segment {
-        /// Its shards, in order.
+        /// The segment's shards, in file order.
         shards: Vec<ShardReport>,
-        /// Deleted shards whose space has not been given back yet.
+        /// The number of deleted shards whose space has not been reclaimed yet.
         dead: usize,
-        /// Bytes that are no shard: debris of a crash, or damage.
+        /// The number of bytes that belong to no shard, because of a crash or damage.
         debris_bytes: u64,
-        /// Whether it ends as a full segment does. One that does not is being written, or cut off.
+        /// True if the segment ends with a seal. Otherwise it is still being written, or is
+        /// truncated.
         is_sealed: bool,
     },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ShardReport {
-    /// Where it begins in the file, in bytes.
+    /// The shard's offset in the file, in bytes.
     pub offset: u64,
-    /// The fixed part of its head.
+    /// The fixed part of the shard's head.
     pub header: Header,
-    /// Its pieces and checksums, or what is wrong with them.
+    /// The shard's pieces and checksums, or the error from parsing them.
     pub head: Result<Head, BadShard>,
-    /// Blocks of its data that are damaged.
+    /// The numbers of the damaged data blocks.
     pub damaged_blocks: Vec<u32>,
 }
 
-/// Why a file says nothing.
+/// The reason why a file could not be inspected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InspectError {
     /// The file cannot be read.
     #[error("it cannot be read")]
     Read(#[from] io::Error),
-    /// The file is no shard, or too damaged to say which.
+    /// The file is not a shard, or is too damaged to identify.
     #[error(transparent)]
     Bad(#[from] BadShard),
 }
@@ -111,7 +112,7 @@ impl Report {
         }
     }
 
-    /// What is damaged, a sentence each; empty when all is well.
+    /// Returns one sentence for each problem. The list is empty if the file is intact.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems: Vec<String> =
             self.shards().iter().filter_map(ShardReport::problem).collect();
@@ -126,7 +127,7 @@ impl Report {
 }
 
 impl ShardReport {
-    /// What is wrong with it, in a sentence.
+    /// Describes the shard's damage in one sentence, if it has any.
     pub(crate) fn problem(&self) -> Option<String> {
         let (index, stripe) = (self.header.index, self.header.ident.stripe);
         match &self.head {
@@ -228,7 +229,7 @@ mod tests {
         Store::open(Arc::new(SystemDisk::new(dir)), CLUSTER, None).unwrap()
     }
 
-    /// A store with the second shard of stripe `stripe`, of `length` bytes.
+    /// Stores the second shard of a stripe with a payload of `length` bytes.
     fn put(store: &Store, stripe: u64, length: u32) {
         let ident = ident(CLUSTER, stripe, 2, 1);
         let piece = StripePiece { ino: Ino(42), file_offset: 8192, stripe_offset: 0, length };
@@ -295,7 +296,7 @@ mod tests {
         assert_eq!(report.problems().len(), 2);
         assert!(report.to_string().starts_with("pack segment: 2 shards, 0 deleted, not sealed"));
 
-        // Cut off within the second image: it is named all the same.
+        // Truncate the file inside the second image. The report still identifies that shard.
         flip(&path, 4096 + image + 4096);
         let bytes = std::fs::read(&path).unwrap();
         std::fs::write(&path, &bytes[..4096 + image + 8192]).unwrap();

@@ -26,39 +26,40 @@ use crate::wire::shards::ShardId;
 
 /// How long the monitors may take to answer; they may have to elect a leader.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Most shards of one portion of an inventory. To compare one takes the leader some four reads, and when another leads all
-/// servers list at once.
+/// The maximum number of shards in one inventory request. Each shard costs the leader about four
+/// reads, and all servers send their inventories at once when the leader changes.
 const PORTION_SHARDS: usize = 2048;
-/// How often at most the metadata state is written down.
+/// The minimum time between two writes of the metadata state to the identity file.
 const STATE_WRITE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often at least something is written: a disk that takes no writes is to be known before somebody needs it.
+/// The identity file is rewritten at least this often, to detect an unwritable disk before a put
+/// needs it.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Why the cluster does not take a server.
+/// The reason why a server cannot join the cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JoinError {
-    /// No monitor can be talked to, and waiting will not help.
+    /// No monitor is reachable, and retrying will not help.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The server was removed from the cluster, for good.
+    /// The server was permanently removed from the cluster.
     #[error("this server was removed from the cluster for good: its directory may be removed")]
     Removed,
-    /// A monitor says no.
+    /// A monitor refused the registration.
     #[error("the monitors do not accept this server: {0}")]
     Refused(Refusal),
-    /// The directory is another server's.
+    /// The directory belongs to another server.
     #[error(
         "this directory belongs to server {of}, but the certificate is for server {ours}: start it with its original certificate, because its shards are listed under that name"
     )]
     OtherServer {
-        /// The directory's server.
+        /// The server that the directory belongs to.
         of: ServerId,
-        /// The certificate's.
+        /// The server that the certificate is for.
         ours: ServerId,
     },
 }
 
-/// What a server says of itself when it registers.
+/// The details that a server reports when it registers.
 pub(super) struct Register {
     pub(super) address: String,
     pub(super) domain: String,
@@ -67,7 +68,7 @@ pub(super) struct Register {
     pub(super) dir: String,
 }
 
-/// The task that keeps a server a member.
+/// The task that keeps a server registered.
 pub(super) struct MemberTask {
     pub(super) register: Register,
     pub(super) monitors: Vec<String>,
@@ -79,7 +80,7 @@ pub(super) struct MemberTask {
     pub(super) scanning: watch::Receiver<Option<Scanning>>,
 }
 
-/// The way to the monitors.
+/// The connections to the monitors.
 struct Link {
     monitors: Arc<MonitorLinks>,
     is_complaining: bool,
@@ -87,11 +88,11 @@ struct Link {
     described: Option<Description>,
 }
 
-/// Why a call brought no answer.
+/// The reason why a call to the monitors failed.
 enum CallFailure {
-    /// Perhaps the next try does.
+    /// A temporary failure: a retry may succeed.
     Later(String),
-    /// No try will.
+    /// A permanent failure.
     Never(JoinError),
 }
 
@@ -144,7 +145,8 @@ impl MemberTask {
                 Err(CallFailure::Later(why)) => self.retry(&mut membership, &mut link, &why),
             }
             let standing = membership.standing();
-            // The scan reads large shards once there is a standing, which must not delay `ready`.
+            // Call `ready` first. Publishing the standing lets the scan read large shards, which
+            // must not delay `ready`.
             if let Some(standing) = standing
                 && let Some(ready) = ready.take()
             {
@@ -172,7 +174,7 @@ impl MemberTask {
         Ok(())
     }
 
-    /// Leaves the present monitors if this server has recorded a recovery.
+    /// Switches to the recovered monitors if this server has recorded a recovery.
     async fn follow(&self, membership: &mut Membership) {
         let Some((notice, _)) = self.shared.followed() else { return };
         *self.shared.standing.write() = None;
@@ -417,7 +419,7 @@ impl MemberTask {
         asked.unwrap_or_else(|panic| Some(panic.to_string()))
     }
 
-    /// Asks whichever monitor leads.
+    /// Sends a request to the current leader.
     async fn call(&self, link: &mut Link, request: Request) -> Result<Response, CallFailure> {
         match link.monitors.ask(&request, ANSWER_TIMEOUT, ANSWER_TIMEOUT).await {
             Ok(response) => {
@@ -433,7 +435,7 @@ impl MemberTask {
         }
     }
 
-    /// A call failed: it will be tried again in a moment. Says so once.
+    /// Schedules a retry of a failed call. Logs only the first failure in a row.
     fn retry(&self, membership: &mut Membership, link: &mut Link, why: &impl std::fmt::Display) {
         if !std::mem::replace(&mut link.is_complaining, true) {
             log::warn!("no monitor answers, trying again until one does: {why}");
@@ -441,8 +443,9 @@ impl MemberTask {
         membership.failed(self.shared.clock.monotonic());
     }
 
-    /// Writes down what must be known after a restart, if it has changed: at once what is important, the
-    /// metadata state only now and then. So long ago (`rested`) it was written last. Says whether it was now.
+    /// Saves the identity file, which the server needs after a restart. Important changes are saved
+    /// at once, and the metadata state only periodically. `rested` is the time since the last
+    /// write. Returns true if this call attempted a write.
     async fn note(
         &self,
         membership: &Membership,
@@ -477,7 +480,8 @@ impl MemberTask {
     }
 }
 
-/// Not for long: a machine that is switched off waits for it.
+/// Tells the monitors that this server is stopping. The timeout is short, because the machine's
+/// shutdown waits for this call.
 async fn say_goodbye(link: &Link, member: Member) {
     let request = Request::Lending(Lending::Goodbye(member.epoch));
     let said = link.monitors.ask(&request, ANSWER_TIMEOUT, ANSWER_TIMEOUT);
@@ -489,7 +493,7 @@ async fn say_goodbye(link: &Link, member: Member) {
     }
 }
 
-/// Says that deleting stops, or goes on.
+/// Logs when deletions are suspended or resumed.
 fn complain_about(did: bool, does: bool) {
     match (did, does) {
         (true, false) => log::error!(

@@ -5,16 +5,16 @@ use std::time::Duration;
 use crate::env::metrics::{Counter, Durations, Page};
 use crate::wire::shards::Request;
 
-/// Calls by what they are about.
+/// Request latencies, in the order of `KINDS`.
 static CALLS: [Durations; KINDS.len()] = [const { Durations::new() }; KINDS.len()];
 const KINDS: [&str; 4] = ["put", "get", "rebuild", "verify"];
 
-/// How long the disk took to make something durable.
+/// The latency of disk syncs.
 pub(super) static SYNCS: Durations = Durations::new();
-/// Shards that were found damaged or gone.
+/// The number of shards that were found damaged or missing.
 pub(super) static DAMAGED: Counter = Counter::new();
 
-/// By what the time of a call is counted; calls that cost nothing are not.
+/// Returns the request's index in `KINDS`, or `None` for cheap requests, which are not timed.
 pub(super) fn kind(request: &Request) -> Option<usize> {
     match request {
         Request::Put(_) => Some(0),
@@ -31,7 +31,7 @@ pub(super) fn answered(kind: Option<usize>, took: Duration) {
     }
 }
 
-/// What this server has counted.
+/// Adds this server's metrics to the page.
 pub(crate) fn page(page: &mut Page) {
     page.durations(
         "shard_request_duration_seconds",

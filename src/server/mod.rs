@@ -18,7 +18,7 @@
 //!   (`sources`).
 //! * `throttle` slows such background work down while clients are being `served`.
 //! * [`backup`] keeps a copy of the metadata next to the shards, in case all monitors are lost.
-//!   `witness` records how far the monitors had come.
+//!   `witness` records the latest states that the monitors reached.
 //! * [`inspect`](mod@inspect) examines a shard file offline.
 
 mod admission;

@@ -18,7 +18,7 @@ use crate::wire::shards::ShardId;
 
 /// How many shards are deleted together, sharing syncs.
 const BATCH_SHARDS: usize = 64;
-/// How long it waits when nothing may be deleted, or something could not be.
+/// The pause when deleting is not allowed, or after a deletion has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Deletes shards in the background, until it is dropped.
@@ -48,8 +48,8 @@ impl Reaper {
         Ok(Self { state, wake })
     }
 
-    /// Deletes these, soon. What is gone already and not yet reported is not deleted a second time: the monitors
-    /// told it before they could know.
+    /// Queues shards for deletion. Skips those that are deleted but not yet reported, because the
+    /// monitors sent the order before they could know that.
     pub(super) fn delete(&self, mut shards: Vec<ShardId>) {
         let mut state = self.state.lock();
         shards.retain(|shard| !state.deleted.contains(shard));
@@ -64,7 +64,7 @@ impl Reaper {
         self.state.lock().queued.clear();
     }
 
-    /// Shards that are durably deleted since the last call.
+    /// Returns the shards that have been durably deleted since the last call.
     pub(super) fn take_deleted(&self) -> Vec<ShardId> {
         let deleted = std::mem::take(&mut self.state.lock().deleted);
         deleted.into_iter().collect()

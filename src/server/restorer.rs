@@ -29,21 +29,21 @@ use crate::types::{ServerId, ShardIndex};
 use crate::wire::servers::{Restore, Restores};
 use crate::wire::shards::{ShardId, Verdict};
 
-/// How many shards are made at a time, of those that are urgent and of the others.
+/// The number of concurrent rebuilds at each priority, urgent and normal.
 const WORKERS: usize = 4;
-/// When a source is silent for so long, another one is asked, too.
+/// If no source replies for this long, an additional one is asked.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(20);
 const UNWANTED: &str = "it is no longer needed";
-/// With fewer orders left than this the server reports at once what was done, to be given more.
+/// With fewer orders left than this, the server reports its results at once to get more orders.
 const ORDERS_MIN: usize = 16;
 
-/// A shard that was read, or what is left of it.
+/// A shard image that was read, and may be damaged.
 struct Found {
     image: Bytes,
     is_whole: bool,
 }
 
-/// Makes shards in the background, until it is dropped.
+/// Rebuilds shards in the background, until it is dropped.
 pub(super) struct Restorer {
     inner: Arc<Inner>,
     _workers: JoinSet<()>,
@@ -53,19 +53,20 @@ struct Inner {
     shared: Arc<Shared>,
     sources: Sources,
     state: Mutex<State>,
-    /// Rings when there are new orders, or the last urgent one was taken.
+    /// Notified when new orders arrive, and when an urgent order is taken, since it may be the
+    /// last.
     ordered: Notify,
-    /// Rings when something is to be told soon.
+    /// Notified when results should be reported early.
     news: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// All that is ordered now ...
+    /// All shards that the monitors currently want rebuilt.
     ordered: BTreeSet<ShardId>,
-    /// ... and what of it was not begun.
+    /// The orders that have not been started.
     wanted: BTreeMap<ShardId, Restore>,
-    /// What is being made, and whether as an urgent one.
+    /// The rebuilds in progress, each with a flag that is true if it runs as urgent.
     working: BTreeSet<(ShardId, bool)>,
     made: Vec<ShardId>,
     failed: Vec<ShardId>,
@@ -82,21 +83,21 @@ impl Restorer {
         });
         let mut workers = JoinSet::new();
         for _ in 0..WORKERS {
-            // Each for its own: what waits for clients holds nothing up that is urgent.
+            // Each priority has its own workers, so throttled rebuilds never block urgent ones.
             workers.spawn(Arc::clone(&inner).work(true));
             workers.spawn(Arc::clone(&inner).work(false));
         }
         Self { inner, _workers: workers }
     }
 
-    /// Replaces all orders by these.
+    /// Replaces all current orders.
     pub(super) fn order(&self, restores: Restores) {
         let Restores { shards, sources, tickets } = restores;
         self.inner.sources.learn(sources, &tickets);
         let mut state = self.inner.state.lock();
         state.ordered = shards.iter().map(Restore::shard).collect();
         let wanted = shards.into_iter().map(|restore| (restore.shard(), restore));
-        // What has become urgent while it gives way to clients is made a second time, at once.
+        // If a throttled rebuild becomes urgent, a second rebuild of that shard starts at once.
         let is_new = |(shard, restore): &(ShardId, Restore)| {
             !state.working.contains(&(*shard, restore.urgent))
         };
@@ -106,20 +107,21 @@ impl Restorer {
         }
     }
 
-    /// Which were made, and which could not be, since it was last asked.
+    /// Returns the successful and the failed rebuilds since the last call.
     pub(super) fn take_done(&self) -> (Vec<ShardId>, Vec<ShardId>) {
         let mut state = self.inner.state.lock();
         (std::mem::take(&mut state.made), std::mem::take(&mut state.failed))
     }
 
-    /// Resolves when there is something to tell that should not wait.
+    /// Resolves when there are results that should be reported early.
     pub(super) async fn has_news(&self) {
         self.inner.news.notified().await;
     }
 }
 
 impl State {
-    /// Takes the next that is urgent, or, when there is none, the next that is not.
+    /// Takes the next order of the given priority. Normal orders wait while any urgent one is
+    /// queued.
     fn take(&mut self, urgent: bool) -> Option<Restore> {
         let mut all = self.wanted.iter();
         let (shard, _) = match urgent {
@@ -133,7 +135,7 @@ impl State {
 }
 
 impl Inner {
-    /// Makes those that are urgent, or the others.
+    /// Runs a worker that rebuilds either only urgent shards or only normal ones.
     async fn work(self: Arc<Self>, urgent: bool) {
         loop {
             let next = self.next(urgent).await;
@@ -159,7 +161,7 @@ impl Inner {
         }
     }
 
-    /// The next shard to make that is urgent, or is not; the latter when there is none of the former.
+    /// Waits for the next order of the given priority. Normal orders wait for queued urgent ones.
     async fn next(&self, urgent: bool) -> Restore {
         loop {
             let ordered = self.ordered.notified();
@@ -190,7 +192,7 @@ impl Inner {
         self.shared.throttle.run(wanted.urgent, self.put(wanted, image)).await
     }
 
-    /// Stores a shard. One that has waited for clients may not be wanted any more.
+    /// Stores a rebuilt shard, unless its order was withdrawn while the rebuild was throttled.
     async fn put(&self, wanted: &Restore, image: Bytes) -> Result<(), String> {
         sometimes!("a shard is rebuilt");
         let shard = wanted.shard();
@@ -203,12 +205,12 @@ impl Inner {
         put.map(drop).map_err(|refusal| refusal.to_string())
     }
 
-    /// Whether it is ordered still; what is urgent is made in any case.
+    /// Returns true if the order still stands. An urgent rebuild is never cancelled.
     fn is_wanted(&self, wanted: &Restore) -> bool {
         wanted.urgent || self.state.lock().ordered.contains(&wanted.shard())
     }
 
-    /// The shard itself, if another server still has it.
+    /// Fetches the shard itself, if another server still has it intact.
     async fn copied(self: &Arc<Self>, wanted: &Restore) -> Option<Bytes> {
         let is_there = wanted.readable.contains(&wanted.index);
         let found = if is_there { self.image(wanted, wanted.index).await } else { return None };
@@ -216,7 +218,7 @@ impl Inner {
         found.is_whole.then_some(found.image)
     }
 
-    /// The shard, computed from as many others as it takes.
+    /// Computes the shard from as many of the stripe's other shards as necessary.
     async fn computed(self: &Arc<Self>, wanted: &Restore) -> Result<Bytes, String> {
         let mut others = wanted.readable.iter().copied().filter(|index| *index != wanted.index);
         let image_of = |index| self.image(wanted, index);
@@ -235,7 +237,8 @@ impl Inner {
                     log::debug!("a shard of stripe {} cannot be read: {why}", wanted.stripe.id);
                     reads.extend(others.next().map(image_of));
                 }
-                // It may wait for clients, and then only time helps; or for a disk that hangs.
+                // The source may be throttled, in which case only waiting helps, or its disk may
+                // hang.
                 Err(_) if self.is_wanted(wanted) => reads.extend(others.next().map(image_of)),
                 Err(_) => return Err(UNWANTED.to_owned()),
             }
@@ -243,7 +246,7 @@ impl Inner {
         let (stripe, index) = (wanted.stripe.clone(), wanted.index);
         let is_enough = images.len() == usize::from(stripe.width.data);
         if !is_enough && !damaged.is_empty() {
-            // What is left of the shard itself may be what the others lack.
+            // The damaged shard itself may still have the blocks that the others lack.
             let own = image_of(index).await.map(|found| found.image);
             images.extend(damaged.into_iter().chain(own));
         }
@@ -258,7 +261,7 @@ impl Inner {
         made.map_err(|error| error.to_string())
     }
 
-    /// A shard of the stripe from where it lies.
+    /// Reads one shard of the stripe from the server that stores it.
     async fn image(self: &Arc<Self>, wanted: &Restore, index: ShardIndex) -> Result<Found, String> {
         let shard = ShardId { stripe: wanted.stripe.id, index };
         let place = wanted.stripe.shards.get(usize::from(index.0)).ok_or("there is none")?;
@@ -285,7 +288,7 @@ impl Inner {
     }
 }
 
-/// Does what takes long, or waits for the disk, on a thread where it holds up nobody.
+/// Runs CPU-heavy work or disk I/O on a blocking thread, so that it delays no other task.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {

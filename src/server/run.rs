@@ -36,38 +36,39 @@ use crate::wire::servers::Description;
 
 pub(crate) use super::member::JoinError;
 
-/// How a server is set up.
+/// A server's configuration.
 pub(crate) struct Config {
-    /// Its directory, which exists.
+    /// The server's directory, which must exist.
     pub dir: PathBuf,
-    /// `HOST:PORT` to listen at; port 0 takes any free one.
+    /// The `HOST:PORT` to listen on. Port 0 selects any free port.
     pub listen: String,
-    /// `HOST:PORT` that others find it at, if it is not the one where it listens.
+    /// The `HOST:PORT` that peers connect to, if it differs from the listening address.
     pub advertise: Option<String>,
-    /// Its failure domain: no two shards of a stripe go into one.
+    /// The server's failure domain. A stripe has at most one shard in each domain.
     pub domain: String,
     /// `HOST:PORT` of the monitors.
     pub monitors: Vec<String>,
-    /// Its certificate, which also names it.
+    /// The server's certificate, which also contains its name.
     pub credentials: Credentials,
-    /// Most bytes of shards to take; as many as the disk holds when `None`.
+    /// The maximum bytes of shards to store. With `None`, only the disk's size is a limit.
     pub capacity: Option<u64>,
-    /// How many servers there are on the filesystem of its directory, itself included: each has its part of the room.
+    /// Counts the servers on the directory's filesystem, including this one. They divide its free
+    /// space.
     pub sharers: Sharers,
-    /// How much of its time it gives to work in the background while clients are served, in per cent.
+    /// The percentage of time that background work gets while clients are being served.
     pub rebuild_share: u32,
-    /// How long a scrub of all blocks takes; `None`: there is none.
+    /// The period in which all blocks are scrubbed once. `None` disables scrubbing.
     pub scrub: Option<Duration>,
-    /// Whether it is lent, and tells the monitors when it ends.
+    /// True for a lent server, which tells the monitors when it stops.
     pub says_goodbye: bool,
-    /// Its disk and its node.
+    /// Details of the server's disk and node.
     pub description: Description,
 }
 
-/// Why a server ended.
+/// The reason why a server failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
-    /// Another process has the directory.
+    /// Another process has locked the directory.
     #[error(transparent)]
     Lock(#[from] LockError),
     /// The directory cannot be used.
@@ -76,10 +77,10 @@ pub(crate) enum RunError {
     /// The address cannot be used.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The cluster does not take it.
+    /// The cluster does not accept the server.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The operating system did not give what a server needs.
+    /// The operating system could not provide a required resource.
     #[error("the server cannot run: {0}")]
     System(#[from] io::Error),
 }
@@ -142,7 +143,7 @@ pub(crate) async fn run(
     let incarnation = task.shared.store.identity().incarnation;
     let serving = listener.serve(config.credentials, incarnation, service, shutdown.clone());
     let joined = stay_member(task, renewal, |server| ready(address, server), shutdown);
-    // Serving ends by itself at the shutdown; when the membership cannot go on, neither can serving.
+    // The listener stops by itself at shutdown. If the membership fails, serving must stop too.
     tokio::pin!(serving, joined);
     tokio::select! {
         served = &mut serving => {
@@ -161,7 +162,7 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Is a member, with a valid certificate, until `shutdown` becomes true.
+/// Keeps the server registered and its certificate valid until `shutdown` becomes true.
 async fn stay_member(
     task: MemberTask,
     renewal: Renewal,
@@ -174,7 +175,8 @@ async fn stay_member(
     }
     let (credentials, known) =
         (task.shared.credentials.clone(), task.shared.store.identity().incarnation);
-    // Monitors have nothing to tell a server unasked but who leads, which the links see to.
+    // The only notices that monitors push to a server announce the leader, and the links handle
+    // those.
     let (links, _) = MonitorLinks::start(&task.monitors, credentials, known);
     let links = Arc::new(links);
     let disk = disk::at(Path::new(&task.register.dir));
@@ -196,7 +198,7 @@ async fn open_store(config: &Config) -> Result<(Store, Option<Scan>), RunError> 
     opened.map_err(|error| RunError::Store { dir: config.dir.clone(), error })
 }
 
-/// Where others find this server: by the host's name when it listens everywhere.
+/// Returns the address that peers connect to. The host name replaces a wildcard address.
 fn advertised(config: &Config, address: SocketAddr, node: &Node) -> String {
     match &config.advertise {
         Some(advertise) => advertise.clone(),

@@ -20,11 +20,11 @@ use crate::wire::scan::{ScanProgress, ScanStage};
 /// How long the registration waits for the packs and the directories. A server with little data
 /// then appears as scanning for only a moment.
 const HEAD_START: Duration = Duration::from_secs(3);
-/// How long the large shards wait for the registration, which needs the same disk. The monitors may
-/// be down, and then the time is better spent on the scan.
+/// How long the scan of large shards waits for the registration, which needs the same disk. The
+/// monitors may be down, and then the time is better spent on the scan.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How often the cache is saved at most. New damage must be in it within a minute.
+/// The minimum time between two saves of the cache. New damage must be saved within a minute.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a server that stops waits for its cache to be saved.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -119,7 +119,7 @@ impl Scanner {
 }
 
 impl Scanning {
-    /// Returns the state at this position, with the time left at the stage's pace so far.
+    /// Returns the state at this position. The time left is estimated from the stage's pace so far.
     fn at(
         (stage, done, total): (ScanStage, u64, u64),
         before: Option<Self>,

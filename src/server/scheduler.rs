@@ -44,7 +44,7 @@ pub(super) struct Running<'a> {
 struct Load {
     small: u32,
     large: u32,
-    /// Until then, another small put is expected.
+    /// Another small put is expected until this time.
     expected_until: Instant,
     /// How long the disk must stay free of large puts, as of `updated`.
     owed: Duration,

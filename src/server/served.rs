@@ -22,11 +22,11 @@ const TURNAROUND: Duration = Duration::from_millis(20);
 /// The time constant of the load's moving average.
 const LOAD_WINDOW: Duration = Duration::from_secs(1);
 
-/// Calls of clients that read or write.
+/// Tracks the read and write calls of clients.
 #[derive(Default)]
 pub(super) struct Served(Mutex<Activity>);
 
-/// Times are those of a monotonic clock.
+/// Recent client activity. Times come from a monotonic clock.
 #[derive(Default)]
 struct Activity {
     under_way: usize,
@@ -37,7 +37,7 @@ struct Activity {
     measured: Duration,
 }
 
-/// One of them, until this is dropped.
+/// A guard that counts a client's call as in progress until it is dropped.
 pub(super) struct Call<'a> {
     served: &'a Served,
     clock: &'a dyn Clock,
@@ -51,7 +51,7 @@ impl Served {
         Call { served: self, clock }
     }
 
-    /// Whether there are any, or were a moment ago.
+    /// Returns true if a call is in progress, or has ended recently.
     pub(super) fn is_busy(&self, now: Duration) -> bool {
         let activity = self.0.lock();
         activity.under_way > 0 || activity.ended.is_some_and(|ended| now < ended + IDLE_AFTER)
@@ -66,7 +66,8 @@ impl Served {
 }
 
 impl Activity {
-    /// Adds the time since the last measurement to the average: first its used part, then the rest.
+    /// Adds the time since the last measurement to the average: first the busy part, then the idle
+    /// part.
     fn advance(&mut self, now: Duration) {
         let now = now.max(self.measured);
         let used_until = match self.ended {

@@ -21,15 +21,15 @@ use crate::types::{Operation, SessionId, StripeId};
 use crate::wire::shards::{Refusal, Request, Response, ShardId, Verdict};
 use crate::wire::{decode, encode, recovery};
 
-/// Most shards of one [`Request::Verify`].
+/// The maximum number of shards in one [`Request::Verify`].
 const VERIFY_MAX: usize = 4096;
-/// Most shards of one that reads them.
+/// The maximum number of shards in a deep verification, which reads all their blocks.
 const VERIFY_DEEP_MAX: usize = 64;
-/// Threads for puts: as many shards wait for a sync together.
+/// The number of threads for puts, which is also the most shards that can share one sync.
 const WRITERS: usize = 16;
-/// Threads for reads.
+/// The number of threads for reads.
 const READERS: usize = 8;
-/// So few blocks are copied from memory in less time than it takes to wake one of them.
+/// Copying up to this many blocks from memory is faster than waking a reader thread.
 const AT_ONCE_BLOCKS_MAX: u32 = 16;
 
 #[derive(Clone, Copy)]
@@ -38,13 +38,13 @@ struct Asker<'a> {
     identity: &'a Identity,
 }
 
-/// Answers the calls of clients, servers and administration.
+/// Answers the calls of clients, other servers and administrative commands.
 pub(super) struct Service {
     shared: Arc<Shared>,
     scheduler: Scheduler,
     writers: Workers,
     readers: Workers,
-    /// Reads whole shards, one at a time, whenever the disk has nothing better to do.
+    /// The single thread for deep verifications, which reads whole shards one at a time.
     scrubber: Workers,
     unsent: Unsent,
 }
@@ -61,7 +61,8 @@ impl Service {
         })
     }
 
-    /// Answers a call; reads for it when its connection has fetched enough of what was read before.
+    /// Answers a call. A read first waits until enough of the connection's earlier replies have
+    /// been sent.
     async fn answer_within_bounds(
         &self,
         caller: &rpc::Caller,
@@ -75,13 +76,12 @@ impl Service {
             _ => return self.answer(asker, request, payload).await,
         };
         let credit = self.unsent.take(caller.id, || caller.is_closed(), count).await;
-        // Nobody hears the answer to a connection that is gone.
+        // The connection is closed, so this refusal is never delivered.
         let credit = credit.ok_or(Refusal::Forbidden)?;
         let (response, data) = self.answer(asker, request, payload).await?;
         Ok((response, hold(credit, data)))
     }
 
-    /// Answers a call.
     async fn answer(
         &self,
         asker: Asker<'_>,
@@ -95,7 +95,8 @@ impl Service {
                 Response::Admitted
             }
             Request::Put(id) => {
-                // The epoch of before: should the server register again meanwhile, the older one promises less.
+                // Take the epoch before writing. If the server registers again meanwhile, the older
+                // epoch is the safe one to report.
                 let standing = self.shared.may_put().ok_or(Refusal::NoLeader)?;
                 let holder = self.check(asker, Operation::Write, id.stripe)?;
                 let _call = self.serve(holder);
@@ -135,12 +136,13 @@ impl Service {
         Ok((response, Bytes::new()))
     }
 
-    /// A session's call begins, and ends when this is dropped. What has none is no program: nobody waits for that.
+    /// Counts a call as client activity until the guard is dropped. Calls without a session do not
+    /// count, because no user program waits for them.
     fn serve(&self, session: SessionId) -> Option<Call<'_>> {
         (session != SessionId(0)).then(|| self.shared.throttle.serve())
     }
 
-    /// Refuses what the monitors have not allowed; says which session they have allowed it.
+    /// Refuses an operation that the caller has no ticket for. Returns the ticket's session.
     fn check(
         &self,
         asker: Asker<'_>,
@@ -183,7 +185,8 @@ impl Service {
         let piece = self.shared.throttle.begin(urgent).await;
         let read = self.readers.run(move || shared.store.remains(id));
         let image = read.await.map_err(|Panicked| Refusal::Disk)??;
-        // What is in the page cache is read in no time: sending it is what clients notice.
+        // The throttled piece lasts until the image is sent. A read from the page cache is almost
+        // free, but the sending slows clients down.
         Ok((Response::Image, hold(piece, image)))
     }
 
@@ -254,7 +257,7 @@ impl rpc::Service for Service {
         let (response, payload) =
             answered.unwrap_or_else(|refusal| (Response::Refused(refusal), Bytes::new()));
         if caller.is_closed() {
-            // Its tickets may have come in after it was gone.
+            // This call may have stored tickets after the connection closed.
             self.shared.admission.forget(caller.id);
         }
         rpc::Answer { header: encode(&response), payload: vec![payload] }

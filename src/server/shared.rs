@@ -16,7 +16,7 @@ use crate::env::clock::Clock;
 use crate::types::{OpSeq, RecoveryNotice};
 use crate::wire::servers::Scrubbed;
 
-/// Counts the servers on a filesystem, the one that asks included.
+/// Counts the servers on a filesystem, including the caller.
 pub(crate) type Sharers = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 pub(super) struct Shared {
@@ -26,14 +26,14 @@ pub(super) struct Shared {
     pub(super) standing: RwLock<Option<Standing>>,
     pub(super) admission: Admission,
     pub(super) throttle: Arc<Throttle>,
-    /// What was found on the disk, as the monitors are told.
+    /// The scrubber's results, as reported to the monitors.
     pub(super) scrubbed: Mutex<Scrubbed>,
     pub(super) sharers: Sharers,
     pub(super) unlisted: Mutex<UnlistedPuts>,
     pub(super) credentials: Credentials,
     pub(super) witness: Mutex<Witness>,
     pub(super) surveyor: Surveyor,
-    /// The recovery for which the backups have made way, and the newest state that they had.
+    /// The ID of the recovery for which backups were set aside, and the newest state in them.
     pub(super) set_aside: Mutex<Option<(u128, OpSeq)>>,
 }
 
@@ -51,12 +51,12 @@ impl Shared {
         self.standing.read().is_some_and(|standing| standing.may_delete(now))
     }
 
-    /// Whether nothing is deleted until an administrator says so.
+    /// Returns true if deletions are suspended until an administrator allows them.
     pub(super) fn is_held(&self) -> bool {
         self.standing.read().is_some_and(|standing| !standing.deletes)
     }
 
-    /// The standing with which shards may be put now; `None` when they may not.
+    /// Returns the current standing if it allows puts.
     pub(super) fn may_put(&self) -> Option<Standing> {
         let now = self.clock.monotonic();
         self.standing.read().filter(|standing| standing.may_put(now))

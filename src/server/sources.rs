@@ -18,9 +18,10 @@ use crate::wire::shards::{Request, Response, ShardId};
 use crate::wire::{decode, encode};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a whole shard may take ...
+/// The timeout for an urgent read of a whole shard.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// ... and one that waits for the clients of its server, behind others that do. (Should the server die, the connection ends.)
+/// The timeout for a throttled read, which yields to the source's clients and queues behind similar
+/// reads. (If the source dies, the connection closes.)
 const QUEUED_READ_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) struct Sources {
@@ -37,13 +38,13 @@ struct Source {
 
 struct Open {
     connection: Connection,
-    /// What was last shown over it, and when.
+    /// The tickets last presented on this connection, at the time `admitted`.
     shown: Vec<SignedTicket>,
     admitted: Instant,
 }
 
 impl Open {
-    /// Whether a shard of that stripe can be asked for without showing anything more.
+    /// Returns true if the stripe can be read without presenting tickets again.
     fn may_read(&self, stripe: StripeId) -> bool {
         let covers = |signed: &SignedTicket| signed.ticket.covers(Operation::Read, stripe);
         !self.connection.is_closed()
@@ -53,12 +54,11 @@ impl Open {
 }
 
 impl Sources {
-    /// None yet.
     pub(super) fn new(credentials: Credentials) -> Self {
         Self { credentials, known: Mutex::default() }
     }
 
-    /// Where they are, and what may be read there.
+    /// Records the addresses of the source servers, and the tickets for reading from them.
     pub(super) fn learn(&self, sources: Vec<(ServerId, String)>, tickets: &[SignedTicket]) {
         let mut known = self.known.lock();
         for (server, address) in sources {
@@ -70,7 +70,8 @@ impl Sources {
         }
     }
 
-    /// The image of a shard as that server has it; unless it is `urgent`, when the clients there can spare the disk.
+    /// Fetches a shard's image as `server` has it. Unless it is `urgent`, the read yields to that
+    /// server's clients.
     pub(super) async fn image(
         &self,
         server: ServerId,
@@ -86,7 +87,7 @@ impl Sources {
 }
 
 impl Source {
-    /// A connection over which a ticket for that stripe was shown that is still good.
+    /// Returns a connection on which a valid ticket for the stripe has been presented.
     async fn admitted(
         &self,
         credentials: &Credentials,

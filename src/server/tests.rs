@@ -56,11 +56,11 @@ pub(super) fn reply(state: u64) -> HeartbeatReply {
     }
 }
 
-/// A monitor that answers what it is told to, and hands on what it is asked.
+/// A monitor that sends scripted replies, and forwards each request to the test.
 struct FakeMonitor {
     register: Mutex<metadata::Response>,
     reply: Mutex<HeartbeatReply>,
-    /// What comes next for the backup; then nothing does.
+    /// The queued replies to backup requests. When it is empty, the reply is `Turn::Later`.
     turns: Mutex<VecDeque<Turn>>,
     asked: mpsc::UnboundedSender<metadata::Request>,
 }
@@ -83,7 +83,7 @@ impl Service for FakeMonitor {
             metadata::Request::Describe { .. } => metadata::Response::Done,
             other => panic!("{other:?}"),
         };
-        // The test may have heard enough.
+        // The test may have dropped the receiver.
         drop(self.asked.send(request));
         Answer { header: encode(&response), payload: Vec::new() }
     }
@@ -132,7 +132,7 @@ async fn start(cluster: &Authority, monitor: SocketAddr, dir: &Path) -> Result<S
     start_scrubbing(cluster, monitor, dir, None).await
 }
 
-/// One that reads all that it has in so long.
+/// Starts a server that scrubs all its shards once per `scrub` period.
 async fn start_scrubbing(
     cluster: &Authority,
     monitor: SocketAddr,
@@ -172,7 +172,7 @@ async fn call(connection: &Connection, request: Request, payload: Vec<Bytes>) ->
 }
 
 impl Monitor {
-    /// Waits for a call of that kind.
+    /// Waits for a request that `wanted` accepts.
     async fn hears<T>(&mut self, wanted: impl Fn(metadata::Request) -> Option<T>) -> T {
         loop {
             let asked = tokio::time::timeout(TIMEOUT, self.asked.recv()).await;
@@ -244,14 +244,14 @@ async fn a_server_joins_stores_lists_and_reaps() {
     assert!(error.to_string().contains("directory belongs to server 7"), "{error}");
 }
 
-/// The image of that shard's stripe, which is mirrored.
+/// Returns the image of the only shard of a 1+0 stripe.
 fn image(id: ShardId, length: usize) -> Bytes {
     let ident = StripeIdent { incarnation: Incarnation(1), ..ident(CLUSTER, id.stripe.0, 1, 0) };
     let payload = Bytes::from(vec![u8::try_from(id.stripe.0).unwrap(); length]);
     build(ident, Codec::ReedSolomon, &payload, &[])[0].bytes()
 }
 
-/// Flips a bit, as rot does.
+/// Flips a bit to simulate bit rot.
 fn flip(path: &Path, offset: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
@@ -263,7 +263,7 @@ fn cut(path: &Path, length: u64) {
     File::options().write(true).open(path).unwrap().set_len(length).unwrap();
 }
 
-/// Nobody reads anything here but the server itself.
+/// No client reads in this test, so the server must find the damage by itself.
 #[tokio::test]
 async fn scrub_finds_whatever_the_disk_has_lost() {
     const PACKED: usize = 200 << 10;
@@ -272,7 +272,7 @@ async fn scrub_finds_whatever_the_disk_has_lost() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(SystemDisk::new(dir.path()));
     let store = Store::open(disk, CLUSTER, None).unwrap();
-    // Two of them fill a segment.
+    // Two of these shards fill a segment.
     for stripe in 1..=8 {
         store.put(shard(stripe), &image(shard(stripe), PACKED)).unwrap();
     }
@@ -303,7 +303,8 @@ async fn scrub_finds_whatever_the_disk_has_lost() {
     let counted = monitor.heartbeat(|sent| sent.scrub.damaged >= 8).await.scrub;
     assert_eq!((counted.damaged, counted.damaged_lately, counted.damaged_days), (8, 8, 1));
 
-    // What was found is known after a restart, though nothing is scrubbed any more, and only heads are read then.
+    // The damage is still known after a restart, although scrubbing is now off and the scan reads
+    // only heads.
     server.shutdown.send(true).unwrap();
     server.task.await.unwrap().unwrap();
     let _server = start(&cluster, monitor.address, dir.path()).await.unwrap();
@@ -313,7 +314,8 @@ async fn scrub_finds_whatever_the_disk_has_lost() {
     assert_eq!(counted.damaged, 8, "each once");
 }
 
-/// Each answer holds only so much. With a rest after each, whoever writes fast enough would leave any backup behind.
+/// Replies have a limited size. If the server paused after each one, a fast writer would outrun the
+/// backup.
 #[tokio::test]
 async fn a_backup_is_added_to_without_a_rest_while_there_is_more() {
     const PARTS: u64 = 30;

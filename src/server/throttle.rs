@@ -30,9 +30,10 @@ use crate::env::clock::Clock;
 use crate::env::system::lock::{Turn, Turns};
 use crate::env::task;
 
-/// How often it looks whether clients are served still, and whether other servers on this filesystem have rested.
+/// How often the throttle checks whether clients are still active, and whether the other servers on
+/// this filesystem have finished their rest.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long it waits for other servers on this filesystem: one of them may hang.
+/// The longest wait for the other servers on this filesystem, in case one of them hangs.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Throttle {
@@ -40,33 +41,35 @@ pub(super) struct Throttle {
     served: Served,
     /// The share of the time that background work gets under full load, in per cent, 1 to 100.
     share: u32,
-    /// Who is under way, or rests, while clients are served. The others wait in the order in which they came.
+    /// Held during a piece and the rest after it, while clients are served. Other pieces wait in
+    /// FIFO order.
     queue: Arc<Mutex<()>>,
-    /// Turns taken with the other servers on this filesystem; `None` where they cannot be.
+    /// The lock for taking turns with the other servers on this filesystem, or `None` if it is
+    /// unavailable.
     turns: Option<Turns>,
 }
 
-/// A piece of work, until it is dropped.
+/// A piece of background work, which ends when this guard is dropped.
 pub(super) struct Piece {
     clock: Arc<dyn Clock>,
-    /// Told when it ended.
+    /// Sends the piece's end time to the task that enforces the rest.
     ended: Option<oneshot::Sender<Duration>>,
 }
 
-/// Lets one piece of work disturb clients.
+/// The permission to run one piece of work while clients are served.
 struct Permit {
     _queue: OwnedMutexGuard<()>,
     _turn: Option<Turn>,
 }
 
 impl Throttle {
-    /// Gives work in the background `share` per cent of the time.
+    /// Creates a throttle that gives background work `share` per cent of the time.
     pub(super) fn new(clock: Arc<dyn Clock>, share: u32, turns: Option<Turns>) -> Self {
         let share = share.clamp(1, 100);
         Self { clock, served: Served::default(), share, queue: Arc::default(), turns }
     }
 
-    /// A client's call begins, and ends when this is dropped.
+    /// Counts a client's call as in progress until the returned guard is dropped.
     pub(super) fn serve(&self) -> Call<'_> {
         self.served.begin(&*self.clock)
     }
@@ -75,7 +78,8 @@ impl Throttle {
         self.served.is_busy(self.clock.monotonic())
     }
 
-    /// How long to rest after work in the background that took so long; not at all when no client is served.
+    /// Returns how long to rest after background work that took `worked`, or zero if no client is
+    /// served.
     pub(super) fn rest_after(&self, worked: Duration) -> Duration {
         let now = self.clock.monotonic();
         match self.served.is_busy(now) {
@@ -84,7 +88,7 @@ impl Throttle {
         }
     }
 
-    /// Does a piece of work when clients can spare the machine for it, or at once if it is urgent.
+    /// Runs a piece of work when the throttle allows it, or at once if it is urgent.
     pub(super) async fn run<T>(
         self: &Arc<Self>,
         is_urgent: bool,
@@ -94,7 +98,7 @@ impl Throttle {
         work.await
     }
 
-    /// Begins one, which lasts until what is returned is dropped.
+    /// Waits to begin a piece of work, which lasts until the returned guard is dropped.
     pub(super) async fn begin(self: &Arc<Self>, is_urgent: bool) -> Piece {
         let right = if is_urgent { None } else { self.wait().await };
         let ended = right.map(|right| {
@@ -105,7 +109,8 @@ impl Throttle {
         Piece { clock: Arc::clone(&self.clock), ended }
     }
 
-    /// Waits until a piece may begin; what it has to hold meanwhile, if there are clients.
+    /// Waits until a piece may begin. Returns the permit that it must hold, or `None` if no client
+    /// is served.
     async fn wait(&self) -> Option<Permit> {
         let queue = Arc::clone(&self.queue).lock_owned().await;
         let deadline = self.clock.monotonic() + TURN_TIMEOUT;
@@ -125,7 +130,8 @@ impl Throttle {
         None
     }
 
-    /// Leaves the machine to clients behind a piece that began then, as long as there are any.
+    /// Holds the permit during a piece and the rest after it. The rest ends early if the clients
+    /// become idle.
     async fn rest_behind(
         self: Arc<Self>,
         _right: Permit,
@@ -148,7 +154,7 @@ impl Throttle {
 impl Drop for Piece {
     fn drop(&mut self) {
         if let Some(ended) = self.ended.take() {
-            // Nobody listens when the server ends.
+            // The receiver is gone if the server is shutting down.
             ended.send(self.clock.monotonic()).ok();
         }
     }
@@ -201,7 +207,7 @@ mod tests {
         assert!(poll!(&mut first).is_pending());
         assert!(poll!(pin!(throttle.run(false, ready(())))).is_ready(), "side by side");
         assert_eq!(throttle.rest_after(SECOND), Duration::ZERO);
-        // Clients come, and go while a piece rests.
+        // A client becomes active, and then goes idle during the rest after a piece.
         let call = throttle.serve();
         clock.advance(SECOND * 60);
         assert_eq!(throttle.rest_after(SECOND), SECOND * 9);

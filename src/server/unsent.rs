@@ -17,30 +17,32 @@ use crate::types::limits::{BLOCK, STRIPE_BYTES_MAX};
 /// How much may be read for one connection and not yet sent, in bytes.
 const UNSENT_BYTES_MAX: usize = 64 << 20;
 
-/// Keeps account of what is read for each connection.
+/// Tracks how much data has been read for each connection but not yet sent.
 #[derive(Default)]
 pub(super) struct Unsent {
     connections: Mutex<HashMap<u64, Arc<Semaphore>>>,
 }
 
-/// The right to have an answer in memory, until it is sent or given up.
+/// The permission to keep a reply in memory until it is sent or discarded.
 pub(super) struct Credit {
     _permit: OwnedSemaphorePermit,
 }
 
-/// An answer, and what lasts until it is sent.
+/// A reply's payload, with a guard that lives until the payload is sent.
 struct Held<T> {
     bytes: Bytes,
     _with: T,
 }
 
-/// Keeps something until the last of the bytes is dropped: until they are sent, or nobody wants them any more.
+/// Keeps `with` alive until the last reference to the bytes is dropped, which is when they have
+/// been sent or discarded.
 pub(super) fn hold<T: Send + 'static>(with: T, bytes: Bytes) -> Bytes {
     Bytes::from_owner(Held { bytes, _with: with })
 }
 
 impl Unsent {
-    /// Waits until so many blocks may be read for that connection. `None` when it is gone, as `is_closed` says.
+    /// Waits until this many blocks may be read for the connection. Returns `None` if `is_closed`
+    /// returns true.
     pub(super) async fn take(
         &self,
         connection: u64,
@@ -49,7 +51,8 @@ impl Unsent {
     ) -> Option<Credit> {
         let room = {
             let mut connections = self.connections.lock();
-            // Asked under the lock: a connection is closed first and forgotten then.
+            // Check under the lock. A connection is closed before `forget` runs, so this cannot
+            // recreate a removed entry.
             if is_closed() {
                 return None;
             }
@@ -61,7 +64,7 @@ impl Unsent {
         Some(Credit { _permit: permit })
     }
 
-    /// A connection is gone.
+    /// Removes the entry of a closed connection.
     pub(super) fn forget(&self, connection: u64) {
         self.connections.lock().remove(&connection);
     }

@@ -31,7 +31,8 @@ pub(super) struct Witness {
     pub(super) released: Incarnation,
 }
 
-/// A state that will have settled if the monitors still answer later, and when they reported it.
+/// A reported state and the time of the report. The state becomes settled if the monitors still
+/// answer after `SETTLE_TIME`.
 pub(super) type Settling = Option<(OpSeq, Duration)>;
 
 impl Witness {
@@ -58,7 +59,7 @@ impl Witness {
         })
     }
 
-    /// The monitors have reported that state at that time.
+    /// Records that the monitors reported `state` at the time `now`.
     pub(super) fn hear(&mut self, settling: &mut Settling, state: OpSeq, now: Duration) {
         if let Some((settled, _)) = settling.take_if(|(_, since)| now >= *since + SETTLE_TIME) {
             if settled.incarnation() != self.settled.incarnation() {

@@ -11,12 +11,12 @@ use tokio::runtime::{Builder, Runtime};
 use crate::env::system::panics::contain;
 use crate::env::task;
 
-/// A thread ends when it has had nothing to do for so long.
+/// A thread exits after it has been idle for this long.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// A pool of threads with a queue before it.
+/// A thread pool with a job queue.
 pub(super) struct Workers {
-    /// Only its threads for blocking work are used.
+    /// Only the runtime's pool of blocking threads is used.
     runtime: Option<Runtime>,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Workers {
 pub(super) struct Panicked;
 
 impl Workers {
-    /// A pool of that many threads at most, named so.
+    /// Creates a pool of up to `threads` threads, each called `name`.
     pub(super) fn new(name: &str, threads: usize) -> std::io::Result<Self> {
         let runtime = Builder::new_current_thread()
             .thread_name(name)
@@ -35,7 +35,8 @@ impl Workers {
         Ok(Self { runtime: Some(runtime) })
     }
 
-    /// Does something on one of the threads. It is done even if the future is dropped, unless the pool is, too.
+    /// Runs a job on the pool. The job runs even if the future is dropped, unless the pool is
+    /// dropped too.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
@@ -46,7 +47,7 @@ impl Workers {
 }
 
 impl Drop for Workers {
-    /// Does not wait for a disk that hangs.
+    /// Does not wait for running jobs, because the disk may hang.
     fn drop(&mut self) {
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
     }

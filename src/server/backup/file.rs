@@ -28,9 +28,9 @@ use crate::types::{ClusterId, OpSeq, ServerId};
 use crate::wire::backup::{Ask, Part, Progress, Turn};
 use crate::wire::{decode, encode};
 
-/// The directory of backups, in a server's.
+/// The directory of backups, relative to the server's directory.
 pub(crate) const DIR: &str = "backup";
-/// The file with the whole one, in a server's directory.
+/// The path of the complete backup, relative to the server's directory.
 pub(crate) const PATH: &str = "backup/metadata";
 const PATH_NEW: &str = "backup/metadata.new";
 const SET_ASIDE: &str = "before-";
@@ -39,14 +39,15 @@ const MAGIC: [u8; 8] = *b"OKAPIMET";
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 32;
 const FRAME_HEAD_BYTES: usize = 8;
-/// No part is longer, with its frame.
+/// The maximum length of a part, including its framing.
 const PART_BYTES_MAX: u64 = FRAME_HEADER_MAX as u64 + FRAME_HEAD_BYTES as u64;
 
-/// A backup is begun anew when changes have made it so many times as long as its copy was, and on some servers later than on
-/// others: they all hear of the same changes, and one that is begun anew is not up to date until it is whole ...
+/// A new backup starts when changes have grown the file to this multiple of its initial copy. Each
+/// server adds an offset below `GROWTHS`, because all servers receive the same changes and must not
+/// start over together: a new backup is out of date until it is complete.
 const GROWTH: u64 = 4;
 const GROWTHS: u64 = 4;
-/// ... where a copy counts as no shorter than this.
+/// When growth is measured, an initial copy counts as at least this long.
 const SHORT_BYTES: u64 = 16 << 20;
 
 /// A monitor may share the disk, so a copy leaves this many eighths of a monitor's reserve free ...
@@ -54,7 +55,7 @@ const COPY_EIGHTHS: u64 = 9;
 /// ... and a change this many: the backup has to follow the deletions that the reserve is for.
 const CHANGE_EIGHTHS: u64 = 4;
 
-/// The backup in a server's directory, for who writes it. All calls block.
+/// The writer of the backup in a server's directory. All calls block.
 pub(super) struct Backup {
     disk: Arc<dyn Disk>,
     cluster: ClusterId,
@@ -62,7 +63,7 @@ pub(super) struct Backup {
     copying: Option<Log>,
 }
 
-/// A file that frames are added to.
+/// A backup file that is open for appending frames.
 struct Log {
     file: Arc<dyn DiskFile>,
     end: u64,
@@ -71,7 +72,8 @@ struct Log {
 }
 
 impl Backup {
-    /// Finds what is there. A copy that was not finished is removed, and so is a backup of another cluster.
+    /// Opens the existing backup, if any. Removes an unfinished copy, and ignores a backup of
+    /// another cluster.
     pub(super) fn open(disk: Arc<dyn Disk>, cluster: ClusterId) -> io::Result<Self> {
         disk.make_dir(DIR)?;
         disk.sync_dir("")?;
@@ -92,7 +94,7 @@ impl Backup {
         Ok(Self { disk, cluster, whole, copying: None })
     }
 
-    /// What to ask the leader, as that server.
+    /// Returns the next request that `server` should send to the leader.
     pub(super) fn ask(&self, server: ServerId) -> Ask {
         let growth = GROWTH + server.0 % GROWTHS;
         let may_shorten = |log: &Log| leave_free(&*self.disk, log.copy_end, COPY_EIGHTHS).is_ok();
@@ -101,12 +103,12 @@ impl Backup {
         Ask { server, is_holder: self.is_holder(), progress: log.map(|log| log.progress.clone()) }
     }
 
-    /// Whether a copy is under way.
+    /// Returns true while an initial copy is in progress.
     pub(super) fn is_copying(&self) -> bool {
         self.copying.is_some()
     }
 
-    /// Whether there is a whole one.
+    /// Returns true if this server has a complete backup.
     pub(super) fn is_holder(&self) -> bool {
         self.whole.is_some()
     }
@@ -130,7 +132,7 @@ impl Backup {
         Ok(OpSeq(states.max().unwrap_or(0)))
     }
 
-    /// Does what the leader has answered; durable on return, but for a copy that is not whole.
+    /// Applies the leader's reply. The data is durable on return, except in an unfinished copy.
     pub(super) fn take(&mut self, turn: Turn) -> io::Result<()> {
         match turn {
             Turn::Later => Ok(()),
@@ -158,7 +160,8 @@ impl Backup {
         }
     }
 
-    /// A copy to which nothing can be added, because the disk is full, say, is given up.
+    /// Appends a part to the copy in progress. Abandons the copy if that fails, for example because
+    /// the disk is full.
     fn add_to_copy(&mut self, mut log: Log, part: Part) -> io::Result<()> {
         self.copying = None;
         if let Err(error) = leave_free(&*self.disk, 0, COPY_EIGHTHS).and_then(|()| log.add(part)) {
@@ -185,7 +188,7 @@ impl Backup {
 }
 
 impl Log {
-    /// Goes on behind the last whole state; `None` when there is none.
+    /// Prepares to append after the last complete state. Returns `None` if the file has none.
     fn resume(file: Arc<dyn DiskFile>, cluster: ClusterId) -> io::Result<Option<Self>> {
         let Some(mut reader) = Reader::open(Arc::clone(&file))? else { return Ok(None) };
         let is_ours = reader.cluster == cluster;
@@ -205,8 +208,8 @@ impl Log {
         Ok(())
     }
 
-    /// A part that the disk may not have does not count, and the next one is written over it: a later sync that succeeds
-    /// says nothing of what an earlier one has lost.
+    /// Appends and syncs a part. If that fails, the next part overwrites it, because a later
+    /// successful sync does not recover the data that a failed one has lost.
     fn add_durably(&mut self, part: Part) -> io::Result<()> {
         let end = self.write(&part)?;
         self.file.sync()?;
@@ -214,7 +217,7 @@ impl Log {
         Ok(())
     }
 
-    /// Writes a part behind the last one; where it ends.
+    /// Writes a part after the last one, and returns the offset of its end.
     fn write(&self, part: &Part) -> io::Result<u64> {
         let frame = frame(self.end, part);
         self.file.write(self.end, &frame)?;
@@ -230,14 +233,14 @@ impl Log {
 pub(crate) struct Reader {
     file: Arc<dyn DiskFile>,
     length: u64,
-    /// Where the next frame begins.
+    /// The offset of the next frame.
     pub at: u64,
-    /// Whose metadata it is.
+    /// The cluster that the backup belongs to.
     pub cluster: ClusterId,
 }
 
 impl Reader {
-    /// Begins; `None` when the file is no backup that this release can read.
+    /// Reads the header. Returns `None` if the file is not a backup that this release can read.
     pub(crate) fn open(file: Arc<dyn DiskFile>) -> io::Result<Option<Self>> {
         let length = file.length()?;
         if length < HEADER_BYTES as u64 {
@@ -252,11 +255,11 @@ impl Reader {
         Ok(is_one.then_some(Self { file, length, at: HEADER_BYTES as u64, cluster }))
     }
 
-    /// The next part; `None` at the end, and where the file is torn or damaged.
+    /// Returns the next part, or `None` at the end of the file or at a torn or damaged frame.
     ///
     /// # Errors
     ///
-    /// What the disk says, but for sectors that it cannot read any more: they are damage.
+    /// Returns I/O errors, except that unreadable sectors count as damage.
     pub(crate) fn next(&mut self) -> io::Result<Option<Part>> {
         let payload = match self.payload() {
             Err(error) if is_damage(&error) => None,
@@ -304,7 +307,7 @@ fn header(cluster: ClusterId) -> Vec<u8> {
     header
 }
 
-/// A part as it lies at that offset.
+/// Encodes a part as a frame for the file offset `at`.
 fn frame(at: u64, part: &Part) -> Vec<u8> {
     let payload = encode(part);
     let length = u32::try_from(payload.len()).expect("messages are short");
@@ -364,14 +367,14 @@ mod tests {
         }
     }
 
-    /// What a reader finds in a backup.
+    /// Returns all readable parts of the backup.
     fn read(disk: &SimDisk) -> Vec<Part> {
         let file = disk.open(PATH, Access::Cached).unwrap();
         let mut reader = Reader::open(file).unwrap().expect("a backup");
         std::iter::from_fn(|| reader.next().unwrap()).collect()
     }
 
-    /// A backup of two parts and `changes` more.
+    /// Writes an initial copy in two parts, followed by `changes` further parts.
     fn written(disk: &SimDisk, changes: u64) -> Backup {
         let mut backup = Backup::open(Arc::new(disk.clone()), CLUSTER).unwrap();
         backup.take(Turn::First(part(1, Some("k")))).unwrap();
@@ -395,12 +398,13 @@ mod tests {
         let expected =
             [part(1, Some("k")), part(2, None), part(3, None), part(4, None), part(5, None)];
         assert_eq!(read(&disk), expected);
-        // Nothing is written for what has not changed.
+        // A reply without changes writes nothing.
         backup.take(Turn::Unchanged(Mark::whole(OpSeq(50)))).unwrap();
         let progress = backup.ask(ServerId(9)).progress.unwrap();
         assert_eq!(progress.at, Mark::whole(OpSeq(50)));
         assert_eq!(read(&disk), expected);
-        // Until a new copy is whole the old one counts; a server that ends meanwhile begins it anew.
+        // The old backup stays valid until the new copy is complete. A restart discards the
+        // unfinished copy.
         backup.take(Turn::First(part(6, Some("a")))).unwrap();
         assert_eq!(read(&disk), expected);
         let mut backup = Backup::open(Arc::new(disk.clone()), CLUSTER).unwrap();

@@ -28,16 +28,17 @@ use crate::env::task;
 use crate::wire::backup::Turn;
 use crate::wire::metadata::{Request, Response};
 
-/// How often a server that has a backup asks ...
+/// How often a server that has a backup polls the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// ... and one that has none.
+/// How often a server without a backup polls the leader.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long one whose disk fails waits before it tries again.
+/// The delay before a retry after a disk error.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long the monitors may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Keeps a backup on that disk for as long as it is polled, whenever the leader wants one there.
+/// Maintains a backup on `disk` whenever the leader wants one there. Runs until the future is
+/// dropped.
 pub(super) async fn keep(disk: Arc<dyn Disk>, shared: Arc<Shared>, monitors: Arc<MonitorLinks>) {
     let mut keeper = Keeper { disk, shared, monitors, backup: None };
     let mut is_complaining = false;
@@ -64,18 +65,19 @@ struct Keeper {
     disk: Arc<dyn Disk>,
     shared: Arc<Shared>,
     monitors: Arc<MonitorLinks>,
-    /// Read when it is first needed.
+    /// Opened on first use.
     backup: Option<Arc<Mutex<Backup>>>,
 }
 
 impl Keeper {
-    /// Asks the leader once and does what it answers; says how long to rest then.
+    /// Polls the leader once and applies its reply. Returns the delay until the next poll.
     async fn step(&mut self) -> io::Result<Duration> {
         let backup = self.open().await?;
         let Shared { clock, throttle, .. } = &*self.shared;
         let (clock, throttle) = (Arc::clone(clock), Arc::clone(throttle));
         let since = clock.monotonic();
-        // Nobody whose word counts, or no answer: who looks after the membership complains about that.
+        // Untrusted or unreachable monitors are not logged here, because the membership task
+        // reports them.
         let Some(request) = self.request(&backup) else { return Ok(POLL_INTERVAL) };
         let answer = self.monitors.ask(&request, ANSWER_TIMEOUT, ANSWER_TIMEOUT).await;
         let Ok(Response::Backup(turn)) = answer else { return Ok(IDLE_POLL_INTERVAL) };
@@ -86,12 +88,13 @@ impl Keeper {
                 let newest = backup.make_way(notice.first_state(), spares)?;
                 *shared.set_aside.lock() = Some((notice.id, newest));
             }
-            // One part is all that an answer holds, and more may wait.
+            // A reply holds only one part, so more may be waiting.
             let has_more = matches!(turn, Turn::First(_) | Turn::Next(_));
             backup.take(turn)?;
             Ok(match backup.is_holder() {
-                // It goes on soon, and leaves the others as much time as it takes. A copy takes long, and leaves clients more;
-                // changes have to keep up with those who make them.
+                // Pause for as long as this part took, to leave time for other work. A copy is
+                // long, so it yields more to clients. Changes cannot, because they must keep up
+                // with the writers.
                 _ if has_more => {
                     let worked = clock.monotonic() - since;
                     if backup.is_copying() {

@@ -19,7 +19,7 @@ const REPLY_BYTES: u64 = 512 << 10;
 /// A backup's file, and the offset at which its last whole state ends.
 type Found = (Arc<dyn DiskFile>, u64);
 
-/// All calls block. None of them writes, so the server may be running.
+/// Reads a server's backups. All calls block. None of them writes, so the server may be running.
 pub(crate) struct Surveyor {
     disk: Arc<dyn Disk>,
     cluster: ClusterId,
@@ -82,7 +82,7 @@ impl Surveyor {
         Ok(last.map(|(state, time, end)| State::Backup { roster, path, state, time, end }))
     }
 
-    /// Returns the next changes of a backup from the latest survey, and the offset behind them.
+    /// Returns the next changes of a backup from the latest survey, and the offset after them.
     pub(crate) fn read(&self, backup: OpSeq, offset: u64) -> io::Result<(Vec<Change>, u64)> {
         let gone = || io::Error::other("the backup has changed since it was examined");
         let (file, end) = self.found.lock().get(&backup).cloned().ok_or_else(gone)?;

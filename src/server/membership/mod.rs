@@ -45,66 +45,66 @@ use crate::types::{Epoch, Incarnation, OpSeq, RecoveryNotice, ServerId, StripeId
 use crate::wire::servers::{HeartbeatReply, Listing, Registered};
 use crate::wire::shards::ShardId;
 
-/// How soon after the last one a heartbeat comes that should not wait.
+/// The minimum time between a heartbeat and an early one that carries urgent reports.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// How soon a call that failed is tried again.
+/// The delay before a failed call is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A server whose scan does not advance for this long sends no heartbeats.
 const SCAN_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Within this time ...
+/// The period over which garbage counts towards the limit.
 const GARBAGE_PERIOD: Duration = Duration::from_secs(60 * 60);
-/// ... one part in so many of all shards may turn out to be garbage ...
+/// In each period, up to one in this many shards may be deleted as garbage without confirmation.
 const GARBAGE_PART: usize = 20;
-/// ... and so many in any case.
+/// This many garbage shards per period are always allowed, however few shards the server has.
 const GARBAGE_MIN: usize = 2000;
-/// Most shards of a kind that one heartbeat reports.
+/// The maximum number of shards in each of a heartbeat's lists.
 const REPORTED_MAX: usize = 16_384;
 
-/// What is to be said next.
+/// The server's next action.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Nothing, for so long.
+    /// Send nothing for this long.
     Wait(Duration),
     Register,
-    /// That this server lives, and this.
+    /// Send a heartbeat with these reports.
     Heartbeat {
         member: Member,
         /// Shards that are durably deleted.
         reaped: Vec<ShardId>,
-        /// Shards that were found damaged or gone.
+        /// Shards that were found damaged or missing.
         lost: Vec<ShardId>,
-        /// Shards that were made anew.
+        /// Shards that were rebuilt.
         restored: Vec<ShardId>,
-        /// Shards that could not be.
+        /// Shards that could not be rebuilt.
         unrestored: Vec<ShardId>,
-        /// Whether the monitors' word to delete is followed.
+        /// True if the server obeys the monitors' deletion orders.
         deletes: bool,
     },
-    /// List a portion of what is there.
+    /// Send one portion of the server's inventory.
     List {
         member: Member,
-        /// Where the portion begins.
+        /// The start of the portion.
         from: ShardId,
-        /// The first shard that is not asked for any more.
+        /// The exclusive end of the requested range.
         end: ShardId,
     },
 }
 
-/// Who this server is.
+/// The ID and epoch under which this server is registered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Member {
     pub server: ServerId,
     pub epoch: Epoch,
 }
 
-/// What others in the process need to know: whether this server may change anything.
+/// A summary of the membership, which tells the rest of the server whether it may make changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Standing {
-    /// Who this server is.
+    /// This server's ID and epoch.
     pub member: Member,
-    /// When the last call was sent that the monitors answered.
+    /// The time at which the last answered call was sent.
     pub heard: Duration,
-    /// Whether the monitors' word to delete is followed.
+    /// True if the server obeys the monitors' deletion orders.
     pub deletes: bool,
     /// The server registered before its scan had ended.
     pub is_scanning: bool,
@@ -116,23 +116,23 @@ pub(crate) struct Membership {
     member: Option<Member>,
     heard: Duration,
     next_call: Duration,
-    /// The last call brought no answer: nothing but a heartbeat is tried until one is answered.
+    /// True after a failed call. Listing then pauses until a heartbeat is answered.
     is_unheard: bool,
     /// When the scan last advanced; `None` once it has ended.
     scan_advanced_at: Option<Duration>,
-    /// What is still to be listed: from there, up to there.
+    /// The start and the exclusive end of the range that remains to be listed.
     listing: Option<(ShardId, ShardId)>,
-    /// What the monitors have told at most.
+    /// The latest metadata state that the monitors have reported.
     seen: OpSeq,
-    /// Nothing is deleted until an administrator says so.
+    /// True if deletions are suspended until an administrator allows them.
     is_held: bool,
     /// The incarnation of the recovery that this server follows.
     followed: Option<Incarnation>,
-    /// The shards of stripes below this one stay until an administrator says so.
+    /// Shards with lower stripe IDs are kept until an administrator allows deleting them.
     spared: Option<StripeId>,
-    /// Since when how much was found that no stripe names.
+    /// The start of the current garbage period, and the number of unreferenced shards found in it.
     garbage: (Duration, usize),
-    /// An administrator has allowed it, until everything was listed once.
+    /// True if an administrator has lifted the garbage limit. This lasts for one full listing.
     is_garbage_allowed: bool,
     reaped: Reports,
     lost: Reports,
@@ -140,7 +140,7 @@ pub(crate) struct Membership {
     unrestored: Reports,
 }
 
-/// Shards to report: not sent yet, and in the heartbeat under way.
+/// Shards to report. The first `sent` of them are in the heartbeat that is in flight.
 #[derive(Default, Debug)]
 struct Reports {
     waiting: Vec<ShardId>,
@@ -170,15 +170,15 @@ impl Standing {
 }
 
 impl Membership {
-    /// The membership of a server that starts. `seen` is the latest metadata state that it has been told in its life, `is_held` whether it
-    /// was deleting nothing.
+    /// Creates the membership at start-up. `seen` is the latest metadata state that the server has
+    /// ever seen, and `is_held` is true if its deletions were suspended.
     pub(crate) fn new(seen: OpSeq, is_held: bool) -> Self {
         Self { seen, is_held, ..Self::default() }
     }
 
     /// Switches from the present monitors to the recovered group.
     pub(crate) fn follow(&mut self, notice: &RecoveryNotice, spares: bool) {
-        // Sparing protects all that an earlier hold did.
+        // A hold from before the recovery can end, because sparing protects the same shards.
         let is_held = self.is_held && self.seen >= notice.first_state();
         *self = Self {
             followed: Some(notice.incarnation),
@@ -210,7 +210,8 @@ impl Membership {
         self.scan_advanced_at.is_some_and(|at| now.saturating_sub(at) >= SCAN_STALL_TIMEOUT)
     }
 
-    /// What to say now. Unless it is [`Step::Wait`], the outcome must be told before the next call of this.
+    /// Returns the next action. Unless it is [`Step::Wait`], the caller must report its outcome
+    /// before calling this again.
     pub(crate) fn next(&mut self, now: Duration) -> Step {
         if self.has_scan_stalled(now) {
             return Step::Wait(HEARTBEAT_INTERVAL);
@@ -231,24 +232,24 @@ impl Membership {
                 deletes: !self.is_held && !self.spares(),
             };
         }
-        // Who is too busy to compare what is here has to hear all the same that this server lives.
+        // A leader that is too busy to compare an inventory must still receive heartbeats.
         match self.listing.filter(|_| !self.is_unheard && !self.is_scanning()) {
             Some((from, end)) => Step::List { member, from, end },
             None => Step::Wait(self.next_call - now),
         }
     }
 
-    /// Shards that are durably deleted: they go with the next heartbeat.
+    /// Queues durably deleted shards for the next heartbeat.
     pub(crate) fn report_reaped(&mut self, shards: Vec<ShardId>) {
         self.reaped.waiting.extend(shards);
     }
 
-    /// Shards that were found damaged or gone: they go with the next heartbeat.
+    /// Queues damaged or missing shards for the next heartbeat.
     pub(crate) fn report_lost(&mut self, shards: Vec<ShardId>) {
         self.lost.waiting.extend(shards);
     }
 
-    /// Shards that were made anew, and others that could not be: they go with the next heartbeat.
+    /// Queues successful and failed rebuilds for the next heartbeat.
     pub(crate) fn report_restores(&mut self, restored: Vec<ShardId>, unrestored: Vec<ShardId>) {
         self.restored.waiting.extend(restored);
         self.unrestored.waiting.extend(unrestored);
@@ -262,19 +263,19 @@ impl Membership {
         }
     }
 
-    /// There is something to tell that should not wait for a second.
+    /// Brings the next heartbeat forward, for reports that should not wait a full second.
     pub(crate) fn report_soon(&mut self) {
         self.next_call = self.next_call.min(self.heard + HEARTBEAT_INTERVAL_MIN);
     }
 
-    /// [`Step::Register`], sent at `sent`, was answered at `now`.
+    /// Handles the reply to a [`Step::Register`] that was sent at the time `sent`.
     pub(crate) fn registered(&mut self, sent: Duration, now: Duration, answer: &Registered) {
         self.member = Some(Member { server: answer.server, epoch: answer.epoch });
         self.hear(sent, answer.state);
         self.next_call = now;
     }
 
-    /// [`Step::Heartbeat`] was answered. Returns the shards to delete.
+    /// Handles the reply to a [`Step::Heartbeat`]. Returns the shards to delete.
     pub(crate) fn heartbeat_answered(
         &mut self,
         sent: Duration,
@@ -284,7 +285,7 @@ impl Membership {
         let is_past = answer.state < self.seen;
         if answer.register || is_past {
             self.is_held |= is_past;
-            // Nobody has listened to what that heartbeat reported, or it is forgotten: it is said again.
+            // The monitors have ignored or forgotten this heartbeat's reports, so send them again.
             self.failed(now);
             self.member = None;
             self.listing = None;
@@ -307,8 +308,8 @@ impl Membership {
         self.if_allowed(answer.reap)
     }
 
-    /// [`Step::List`] was answered for what comes before `to`. Returns the shards to delete. There are `count` shards here
-    /// in all.
+    /// Handles the reply to a [`Step::List`], which covers the shards before `to`. `count` is the
+    /// total number of shards on this server. Returns the shards to delete.
     pub(crate) fn listed(
         &mut self,
         to: ShardId,
@@ -330,7 +331,7 @@ impl Membership {
         self.if_allowed(garbage)
     }
 
-    /// The call under way failed, or was refused: what it said is said again.
+    /// Handles a failed or refused call. Its reports will be sent again.
     pub(crate) fn failed(&mut self, now: Duration) {
         for reports in self.reports() {
             reports.sent = 0;
@@ -342,23 +343,23 @@ impl Membership {
         [&mut self.reaped, &mut self.lost, &mut self.restored, &mut self.unrestored]
     }
 
-    /// Whether the monitors' word to delete is followed.
+    /// Returns true if the server obeys the monitors' deletion orders.
     pub(crate) fn deletes(&self) -> bool {
         !self.is_held
     }
 
-    /// The latest metadata state that the monitors have told.
+    /// Returns the latest metadata state that the monitors have reported.
     pub(crate) fn seen(&self) -> OpSeq {
         self.seen
     }
 
-    /// Who this server is and what it may do; `None` before it is registered.
+    /// Returns this server's identity and permissions, or `None` if it is not registered.
     pub(crate) fn standing(&self) -> Option<Standing> {
         let (heard, deletes, is_scanning) = (self.heard, self.deletes(), self.is_scanning());
         self.member.map(|member| Standing { member, heard, deletes, is_scanning })
     }
 
-    /// The monitors have answered, and are at that state.
+    /// Records a reply in which the monitors reported `state`.
     fn hear(&mut self, sent: Duration, state: OpSeq) {
         self.heard = sent;
         let is_other = state.incarnation() != self.seen.incarnation()
@@ -367,8 +368,9 @@ impl Membership {
         self.seen = self.seen.max(state);
     }
 
-    /// What of these is to be deleted. Not what is deleted already and only not yet acknowledged: once it is, the
-    /// monitors may have the same shard put here again, and a second deletion, late, would take that one.
+    /// Returns the subset of `shards` that may be deleted. Skips shards whose deletion is done but
+    /// not yet acknowledged: after acknowledging it, the monitors may place the same shard here
+    /// again, and a late second deletion would remove the new copy.
     fn if_allowed(&self, mut shards: Vec<ShardId>) -> Vec<ShardId> {
         if self.is_held || self.is_scanning() {
             return Vec::new();

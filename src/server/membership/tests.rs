@@ -86,7 +86,8 @@ fn reports_are_repeated_until_they_are_answered() {
 fn what_is_deleted_already_is_not_deleted_again() {
     let mut membership = registered(0, 5);
     membership.next(ms(10));
-    // Deleted while that heartbeat was under way: its answer cannot know it yet, nor can a listing's.
+    // The shard is deleted while the heartbeat is in flight, so the replies to the heartbeat and to
+    // a listing still name it.
     membership.report_reaped(vec![shard(1)]);
     let reap = HeartbeatReply { reap: vec![shard(1), shard(2)], ..reply(5) };
     assert_eq!(membership.heartbeat_answered(ms(10), ms(20), reap), [shard(2)]);
@@ -106,10 +107,10 @@ fn it_lists_in_portions_between_heartbeats() {
     assert_eq!(membership.next(ms(20)), list(ShardId::default()));
     assert_eq!(membership.listed(shard(7), vec![shard(3)], 9, ms(20)), [shard(3)]);
     assert_eq!(membership.next(ms(1010)), heartbeat(&[], &[]));
-    // Asked again while it lists: it goes on.
+    // A repeated request does not restart the listing.
     membership.heartbeat_answered(ms(1010), ms(1020), answer);
     assert_eq!(membership.next(ms(1020)), list(shard(7)));
-    // Too busy to compare so much: it hears first that this server lives.
+    // The leader is too busy to compare the portion, so a heartbeat precedes the retry.
     membership.failed(ms(4020));
     assert_eq!(membership.next(ms(4020)), Step::Wait(ms(500)));
     assert_eq!(membership.next(ms(4520)), heartbeat(&[], &[]));
@@ -168,7 +169,7 @@ fn monitors_from_the_past_delete_nothing_until_somebody_says_so() {
     assert!(matches!(membership.next(ms(3010)), Step::Heartbeat { deletes: true, .. }));
     assert_eq!(membership.heartbeat_answered(ms(3010), ms(3020), reap(first + 3)), [shard(1)]);
 
-    // The next start is like any other.
+    // After a restart, the server deletes as usual.
     let mut membership = Membership::new(membership.seen(), !membership.deletes());
     membership.next(ms(0));
     membership.registered(ms(0), ms(10), &answer_at(first + 4));
@@ -199,7 +200,7 @@ fn too_much_garbage_at_once_is_asked_about() {
     assert_eq!(membership.listed(END, garbage(5000), 100_000, later).len(), 5000);
     assert_eq!(membership.listed(END, garbage(1), 100_000, later), []);
 
-    // Who allows it means all that is garbage now, however many portions it takes.
+    // The permission covers all current garbage, however many portions the listing takes.
     membership.next(later);
     membership.heartbeat_answered(
         later,

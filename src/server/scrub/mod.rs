@@ -34,17 +34,17 @@ use crate::env::worker::{self, Event, Next, Queue};
 use crate::types::ShardIndex;
 use crate::wire::shards::{ShardId, Verdict};
 
-/// Heads are looked at once in so long, or as often as blocks are read if that is more often.
+/// The period of the walk over the heads, unless the walk over the blocks has a shorter one.
 const HEADS_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
-/// The shortest time between two heads, while none is bad.
+/// The minimum time between two head checks, unless a bad head was found.
 const HEAD_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Each of the 256 directories has its names compared once a day.
 const DIRECTORY_SECONDS: i64 = 24 * 60 * 60 / 256;
-/// How often it looks at least what others have found, and whether clients are served still.
+/// The maximum time between checks for client activity and for damage that other threads found.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long it rests after a panic.
+/// The pause after a panic.
 const PANIC_DELAY: Duration = Duration::from_secs(1);
-/// How often it is written down where the walks are.
+/// How often the positions of the walks are saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Scrubs in the background, until it is dropped.
@@ -52,33 +52,35 @@ pub(super) struct Scrubber {
     _is_wanted: Queue<()>,
 }
 
-/// How closely shards are looked at.
+/// How much of each shard a walk checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Depth {
     Heads,
     Blocks,
 }
 
-/// What the thread has.
+/// The state of the scrubber's thread.
 struct Scrub {
     shared: Arc<Shared>,
     dir: String,
-    /// The paces of the walks over heads and over blocks; `None`: only what others find is counted.
+    /// The paces of the walks over heads and over blocks. `None` if scrubbing is disabled, in which
+    /// case the thread only counts damage that is found in other ways.
     paces: Option<(Pace, Pace)>,
     state: ScrubState,
-    /// What is written down, and when it was.
+    /// The last saved state, and the time of that save.
     noted: (ScrubState, Duration),
-    /// How much of the damage that the store knows of is in the state.
+    /// The part of the store's damage count that `state` already includes.
     counted: u64,
-    /// The shards that were damaged before this process began, and are looked at first. `None` until
-    /// the store's scan has ended.
+    /// The shards that were damaged before this process started, which are checked first. `None`
+    /// until the store's scan has ended.
     suspects: Option<BTreeSet<ShardId>>,
     /// The latest period of [`DIRECTORY_SECONDS`] since 1970 in which a directory was compared.
     compared: i64,
 }
 
 impl Scrubber {
-    /// Starts the thread: it reads every block of the server in `dir` once in `period`, or none.
+    /// Starts the thread, which reads every block of the server in `dir` once per `period`. `None`
+    /// disables the walks.
     pub(super) fn start(
         shared: Arc<Shared>,
         dir: String,
@@ -116,7 +118,7 @@ impl Scrub {
         Self { shared, dir, paces, noted, state, counted: 0, suspects: None, compared }
     }
 
-    /// Does what is due; how long there is nothing more to do.
+    /// Runs the checks that are due, and returns the delay until the next call.
     fn go_on(&mut self) -> Duration {
         let store = &self.shared.store;
         if store.scan_stage().is_some() {
@@ -124,7 +126,7 @@ impl Scrub {
         }
         let suspects = self.suspects.get_or_insert_with(|| {
             let is_gone = |id: &&ShardId| !store.contains(**id);
-            // The scan has found those again, and has quarantined them.
+            // The scan has found the missing suspects damaged again, and has quarantined them.
             let gone = self.state.unmended.iter().filter(is_gone).count();
             self.counted = store.damaged().min(gone as u64);
             self.state.unmended.iter().filter(|id| !is_gone(id)).copied().collect()
@@ -134,7 +136,7 @@ impl Scrub {
             if let Verdict::Damaged { blocks } = self.shared.store.verify(id, true) {
                 self.found(id, &blocks);
             }
-            // It was counted when it was found first.
+            // This damage was already counted when it was first found.
             self.counted += self.shared.store.damaged() - before;
             return Duration::ZERO;
         }
@@ -155,7 +157,7 @@ impl Scrub {
         }
     }
 
-    /// Looks at the next shard of a walk if it is due, else says how long it is until then.
+    /// Checks the walk's next shard if it is due. Otherwise returns the time until it is due.
     fn walk(&mut self, depth: Depth) -> Duration {
         let Shared { store, clock, throttle, .. } = &*self.shared;
         let Some((heads, blocks)) = &mut self.paces else { return POLL_INTERVAL };
@@ -193,7 +195,7 @@ impl Scrub {
         Duration::ZERO
     }
 
-    /// Logs a damaged shard. Without `blocks`, its head or its length is wrong.
+    /// Logs a damaged shard. An empty `blocks` means that its head or its length is wrong.
     fn found(&mut self, ShardId { stripe, index }: ShardId, blocks: &[u32]) {
         if blocks.is_empty() {
             self.hurry();
@@ -216,7 +218,7 @@ impl Scrub {
         }
     }
 
-    /// Counts what was found; the next heartbeat reports it.
+    /// Adds new damage to the totals, which the next heartbeat reports.
     fn count(&mut self) {
         // The walks skip damaged shards, so they would miss a bad head that a read has found.
         let (store, unmended) = (&self.shared.store, self.shared.store.known_damage());
@@ -239,7 +241,7 @@ impl Scrub {
         }
     }
 
-    /// Writes down what is new.
+    /// Saves the state if it has changed.
     fn note(&mut self) {
         let Shared { store, clock, .. } = &*self.shared;
         if self.state != self.noted.0

@@ -19,17 +19,17 @@
 
 use std::time::Duration;
 
-/// A walk pauses for so long at most when it has been everywhere, or nothing is there.
+/// The maximum pause after a walk has ended, or when there are no shards.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// How far apart the shards of one walk are looked at. Times are those of a monotonic clock.
+/// Spaces out the checks of one walk. Times come from a monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     /// How long a walk over all shards may take.
     period: Duration,
-    /// When the last one was begun.
+    /// The time at which the last check began.
     since: Duration,
-    /// How much that was.
+    /// The size of the last check, in the walk's unit: shards or bytes.
     amount: u64,
     /// The speed limit: the shortest time between two shards.
     interval_min: Duration,
@@ -38,7 +38,7 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// The pace of a walk that goes on soon.
+    /// Returns a pace whose first check is due after a short pause.
     pub(super) fn new(period: Duration, now: Duration) -> Self {
         Self { period, since: now, amount: 0, interval_min: Duration::ZERO, exempt: 0 }
     }
@@ -53,8 +53,8 @@ impl Pace {
         self.exempt = amount;
     }
 
-    /// How long the next shard is to wait; nothing when it is due. `total` is the amount of all that is there now, `is_busy`
-    /// whether clients are being served.
+    /// Returns the time until the next check, or zero if it is due. `total` is the current amount
+    /// of all shards, and `is_busy` is true while clients are being served.
     pub(super) fn wait(&self, now: Duration, total: u64, is_busy: bool) -> Duration {
         let share = self.share(total);
         let interval = if is_busy { share * 9 / 10 } else { share * 2 / 3 };
@@ -62,7 +62,8 @@ impl Pace {
         (self.since + interval.max(interval_min)).saturating_sub(now)
     }
 
-    /// So much is being looked at, from now on; nothing when the walk has ended.
+    /// Records that a check of size `amount` begins now. An amount of zero marks the end of the
+    /// walk.
     pub(super) fn began(&mut self, amount: u64, now: Duration) {
         self.amount = amount;
         self.since = now;
@@ -85,7 +86,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// How long a walk over so many shards takes.
+    /// Returns the duration of a walk over this many shards.
     fn walk(shards: u64, is_busy: impl Fn(Duration) -> bool) -> Duration {
         let mut pace = Pace::new(DAY, at(0));
         let mut now = at(0);

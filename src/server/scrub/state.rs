@@ -23,26 +23,27 @@ use crate::wire::shards::ShardId;
 
 pub(super) const PATH: &str = "scrub";
 const TITLE: &str = "okapifs scrub";
-/// Days that are counted apart.
+/// The number of days for which daily damage counts are kept.
 const DAYS_KEPT: i64 = 30;
 const DAY_S: i64 = 86_400;
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct ScrubState {
-    /// Where the walk over the heads is.
+    /// The position of the walk over the heads.
     pub(super) heads: ShardId,
-    /// Where the walk over all blocks is.
+    /// The position of the walk over all blocks.
     pub(super) blocks: ShardId,
-    /// When the last one over all blocks ended.
+    /// When the last walk over all blocks ended, in seconds since 1970.
     pub(super) ended: Option<i64>,
     damaged: u64,
     days: BTreeMap<i64, u64>,
-    /// Shards that are damaged still. After a restart nobody else knows of it, and the walk may be past them.
+    /// Shards that are still damaged. They are saved because a restart could otherwise forget the
+    /// damage, and the walk may already be past them.
     pub(super) unmended: BTreeSet<ShardId>,
 }
 
 impl ScrubState {
-    /// Counts shards that were found damaged or gone.
+    /// Counts shards that were found damaged or missing.
     pub(super) fn found(&mut self, shards: u64, now: Timestamp) {
         let today = now.seconds.div_euclid(DAY_S);
         self.damaged += shards;
@@ -50,9 +51,9 @@ impl ScrubState {
         self.days.retain(|day, _| *day > today - DAYS_KEPT);
     }
 
-    /// What the monitors are told.
+    /// Returns the summary that is reported to the monitors.
     pub(super) fn summary(&self, now: Timestamp) -> Scrubbed {
-        // Later days were counted while the clock was ahead.
+        // Ignore future days, which were recorded while the clock was ahead.
         let today = now.seconds.div_euclid(DAY_S);
         let lately = || self.days.range(today - DAYS_KEPT + 1..=today).map(|(_, shards)| *shards);
         Scrubbed {

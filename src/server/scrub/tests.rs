@@ -87,7 +87,7 @@ fn a_bad_head_lifts_the_limit_for_one_walk() {
     assert_eq!(server.heads_in(at(2)), 3);
     server.flip(4, 20);
     server.flip(3, 20);
-    // The walk passes the first shards again before it finds the second one.
+    // The walk must wrap around before it finds the second bad head.
     server.heads_in(2 * PERIOD);
     assert_eq!(server.scrub.shared.store.damaged(), 2);
     server.heads_in(2 * PERIOD);

@@ -7,22 +7,22 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::wire::shards::ShardId;
 
-/// Which shards are being changed.
+/// The set of shards that are being changed.
 #[derive(Default)]
 pub(super) struct Claims {
     claimed: Mutex<HashSet<ShardId>>,
     released: Condvar,
 }
 
-/// The right to change some shards, until it is dropped.
+/// An exclusive lock on some shards, which is released on drop.
 pub(super) struct Claim<'a> {
     claims: &'a Claims,
     ids: Vec<ShardId>,
 }
 
 impl Claims {
-    /// Waits until nobody else changes any of these, and claims them all at once (so nobody ever waits for
-    /// one while holding another).
+    /// Waits until all these shards are free, and claims them at once, so that no thread waits for
+    /// one shard while it holds another.
     pub(super) fn take(&self, mut ids: Vec<ShardId>) -> Claim<'_> {
         ids.sort_unstable();
         ids.dedup();

@@ -26,23 +26,23 @@ use crate::types::limits::BLOCK;
 use crate::types::{ShardIndex, StripeId};
 use crate::wire::shards::ShardId;
 
-/// Where the files are.
+/// The directory of shard files.
 pub(super) const SHARDS: &str = "shards";
-/// Where damaged ones are put aside.
+/// The directory that damaged files are moved to.
 pub(super) const QUARANTINE: &str = "quarantine";
-/// End of the name of a file that is being written.
+/// The suffix of a file that is being written.
 pub(super) const TEMPORARY: &str = ".tmp";
 const SUFFIX: &str = ".shard";
 const DIRECTORIES: usize = 256;
-/// Files kept open; each is two descriptors.
+/// The maximum number of files kept open. Each uses two descriptors.
 const OPEN_MAX: usize = 128;
 
-/// Everything before the data of the shard that begins there in a file, and nothing of the data: a sector that cannot be read
-/// costs what is in it.
+/// Reads the head of the shard at offset `at`. Reads none of the data, so that an unreadable sector
+/// in the data does not make the whole shard unusable.
 ///
 /// # Errors
 ///
-/// What the disk says. Within: that it is no shard.
+/// The outer error is an I/O error. The inner error means that the bytes are not a valid shard.
 pub(super) fn read_head(file: &dyn DiskFile, at: u64) -> io::Result<Result<Head, BadShard>> {
     let length = file.length()?.saturating_sub(at);
     let read = |bytes: u32| file.read(at, length.min(bytes.into()) as usize);
@@ -61,7 +61,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// The files on that disk, whose directories [`make_directories`] has made.
+    /// The directories on `disk` must be created separately, with [`make_directories`].
     pub(super) fn new(disk: Arc<dyn Disk>) -> Self {
         Self {
             disk,
@@ -70,8 +70,8 @@ impl Files {
         }
     }
 
-    /// Stores an image durably, and returns its inode number. `preallocate` takes space for it, or
-    /// refuses.
+    /// Stores an image durably, and returns its inode number. `preallocate` allocates the file's
+    /// space, and may fail the write.
     pub(super) fn write(
         &self,
         id: ShardId,
@@ -87,7 +87,7 @@ impl Files {
         });
         let inode = written.map_err(|error| self.discard(&temporary, error))?;
         let named = match self.disk.rename(&temporary, &path) {
-            // A damaged file has the name, and keeps it.
+            // A damaged file already has this name, and cannot be replaced.
             Err(error) if is_damage(&error) => return Err(self.discard(&temporary, error)),
             renamed => renamed.and_then(|()| self.sync_directory(directory_of(id))),
         };
@@ -96,7 +96,7 @@ impl Files {
         Ok(inode)
     }
 
-    /// Removes a file that did not get its name.
+    /// Removes the temporary file of a failed write.
     fn discard(&self, temporary: &str, error: io::Error) -> WriteFailed {
         if let Err(error) = self.disk.remove(temporary) {
             log::warn!("{temporary} stays behind until the next start: {error}");
@@ -109,17 +109,18 @@ impl Files {
         self.open.get_or_insert_with(&id, open)
     }
 
-    /// The file, if it is open.
+    /// Returns the shard's file if it is already open.
     pub(super) fn opened(&self, id: ShardId) -> Option<Arc<dyn DiskFile>> {
         self.open.get(&id)
     }
 
-    /// Opens a file anew when it is needed the next time.
+    /// Drops the cached descriptor, so that the next access reopens the file.
     pub(super) fn forget(&self, id: ShardId) {
         self.open.remove(&id);
     }
 
-    /// Removes files; one that is not there is fine. Those returned are durably gone.
+    /// Removes the shards' files, and returns the shards that are durably gone. A missing file
+    /// counts as removed.
     pub(super) fn remove(&self, ids: &[ShardId]) -> Vec<ShardId> {
         let mut unlinked = Vec::new();
         for &id in ids {
@@ -129,7 +130,8 @@ impl Files {
                 }
                 _ => unlinked.push(id),
             }
-            // Last, for a reader may have opened it meanwhile: a descriptor kept would keep the space.
+            // Drop the descriptor last, because a reader may have just reopened the file. An open
+            // descriptor would keep its space allocated.
             self.open.remove(&id);
         }
         let touched: BTreeSet<usize> = unlinked.iter().map(|id| directory_of(*id)).collect();
@@ -147,7 +149,7 @@ impl Files {
     }
 }
 
-/// Makes the directories that are missing.
+/// Creates any missing directories.
 pub(super) fn make_directories(disk: &dyn Disk) -> io::Result<()> {
     for dir in [SHARDS, QUARANTINE] {
         disk.make_dir(dir)?;
@@ -158,17 +160,17 @@ pub(super) fn make_directories(disk: &dyn Disk) -> io::Result<()> {
     disk.sync_dir(SHARDS)
 }
 
-/// Where the file of a shard is.
+/// Returns the path of a shard's file.
 pub(super) fn path_of(id: ShardId) -> String {
     path(id, SUFFIX)
 }
 
-/// Where it is put aside.
+/// Returns the path of a shard's file in quarantine.
 pub(super) fn quarantined_path_of(id: ShardId) -> String {
     format!("{QUARANTINE}/{}", name(id, SUFFIX))
 }
 
-/// The shard that a file name stands for.
+/// Parses a file name as a shard ID.
 pub(super) fn parse_name(name: &str) -> Option<ShardId> {
     let (stripe, index) = name.strip_suffix(SUFFIX)?.split_once('-')?;
     let id = ShardId {
@@ -194,7 +196,8 @@ pub(super) fn directory_of(id: ShardId) -> usize {
     (id.stripe.0 >> 8) as usize % DIRECTORIES
 }
 
-/// Returns the first ID after `id` that belongs in another directory: the one with that number.
+/// Returns the first ID after `id` that belongs in directory `number`, which must not be the
+/// directory of `id`.
 pub(super) fn next_in_directory(id: ShardId, number: usize) -> Option<ShardId> {
     let ahead = (number + DIRECTORIES - directory_of(id)) % DIRECTORIES;
     let stripe = (id.stripe.0 & !0xff).checked_add((ahead as u64) << 8)?;

@@ -18,7 +18,8 @@ pub(super) struct GroupSync {
 #[derive(Default)]
 struct State {
     is_running: bool,
-    /// Syncs are numbered from 1: the last one that began, the last that ended, the last that failed and how.
+    /// Syncs are numbered from 1. These fields hold the last sync that began, the last that ended,
+    /// and the last that failed, with its error.
     begun: u64,
     ended: u64,
     failed: u64,
@@ -26,8 +27,8 @@ struct State {
 }
 
 impl GroupSync {
-    /// Returns when a sync that began after this call has ended. `sync` does it, for everybody, if it is this
-    /// caller's turn.
+    /// Waits for the end of a sync that began after this call. If it is this thread's turn, it runs
+    /// `sync` on behalf of all waiting threads.
     pub(super) fn run(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut state = self.state.lock();
         let wanted = state.begun + 1;
@@ -53,7 +54,8 @@ impl GroupSync {
 }
 
 impl State {
-    /// How the syncs from `wanted` on went, for somebody who waited.
+    /// Returns the result for a waiting thread: an error if sync number `wanted` or a later one
+    /// failed.
     fn outcome(&self, wanted: u64) -> io::Result<()> {
         match &self.failure {
             Some((kind, text)) if self.failed >= wanted => Err(io::Error::new(*kind, text.clone())),

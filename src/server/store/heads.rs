@@ -97,7 +97,7 @@ impl Reader {
 }
 
 impl Store {
-    /// Returns true if the cache lacks enough changes to be worth rewriting.
+    /// Returns true if enough changes are unsaved to justify rewriting the cache.
     pub(crate) fn are_heads_due(&self) -> bool {
         let index = self.index.read();
         let limit = (index.len() as u64 / UNSAVED_ONE_IN).max(knob(UNSAVED_MIN, 2));

@@ -23,20 +23,20 @@ use crate::types::{ClusterId, Epoch, Incarnation, OpSeq, ServerId};
 const PATH: &str = "identity";
 const TITLE: &str = "okapifs server directory";
 
-/// What a server's directory says of itself.
+/// The contents of a server directory's identity file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The cluster it belongs to.
+    /// The cluster that the directory belongs to.
     pub cluster: ClusterId,
-    /// The cluster's incarnation when it was last heard of.
+    /// The cluster's last known incarnation.
     pub incarnation: Incarnation,
     /// The server's id, once it has one.
     pub server: Option<ServerId>,
-    /// The epoch of its latest registration.
+    /// The epoch of the server's latest registration.
     pub epoch: Epoch,
-    /// The latest metadata state that the monitors have told.
+    /// The latest metadata state that the monitors have reported.
     pub state: OpSeq,
-    /// Whether nothing is deleted until an administrator says so.
+    /// True if deletions are suspended until an administrator allows them.
     pub deleting_held: bool,
 }
 
@@ -53,7 +53,7 @@ impl Identity {
         }
     }
 
-    /// Reads it; `None` when there is none, or it is damaged.
+    /// Reads the identity file. Returns `None` if it is missing or damaged.
     pub(super) fn read(disk: &dyn Disk) -> io::Result<Option<Self>> {
         let Some(text) = notes::read(disk, PATH)? else { return Ok(None) };
         let identity = Self::parse(&text);
@@ -63,7 +63,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Writes it; durable on return.
+    /// Writes the identity file durably.
     pub(super) fn write(&self, disk: &dyn Disk) -> io::Result<()> {
         notes::write(disk, PATH, &self.text())
     }

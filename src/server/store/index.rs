@@ -12,21 +12,20 @@ use crate::types::limits::BLOCK;
 use crate::types::{ShardHash, ShardIndex, StripeId};
 use crate::wire::shards::ShardId;
 
-/// A shard that is here.
+/// The index entry of a stored shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Entry {
-    /// Identity of its content.
+    /// The hash that identifies the shard's content.
     pub(super) hash: ShardHash,
-    /// Where its image lies.
     pub(super) place: Place,
-    /// Bytes of the whole image.
+    /// The length of the whole image.
     pub(super) image_bytes: u32,
-    /// Bytes of the image before the data.
+    /// The length of the head, which precedes the data.
     pub(super) head_bytes: u32,
     pub(super) condition: Condition,
 }
 
-/// Where an image lies.
+/// The location of an image on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Place {
     /// The image has a file of its own, named after it.
@@ -36,32 +35,33 @@ pub(super) enum Place {
     Pack(Record),
 }
 
-/// A place in a pack.
+/// The location of an image in a pack segment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Record {
-    /// Number of the segment.
+    /// The segment's number.
     pub(super) segment: u32,
-    /// Where in it, in bytes.
+    /// The image's offset in the segment, in bytes.
     pub(super) offset: u32,
-    /// Bytes.
+    /// The image's length in bytes.
     pub(super) length: u32,
 }
 
-/// How a shard is.
+/// The state of a stored shard.
 ///
 /// ```text
-/// Unread ──▶ Whole ──found damaged──▶ Damaged ──put again, or read well──▶ Whole
+/// Unread ──▶ Whole ──found damaged──▶ Damaged ──put again, or verified───▶ Whole
 ///              └────────deleted───────────┴──▶ Deleting ──durably──▶ (no entry)
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
     /// The scan has seen the file's name, but not yet its head.
     Unread,
-    /// The shard is as it was put, as far as is known.
+    /// The shard has no known damage.
     Whole,
-    /// Some of the shard is not what was written. It is read block-wise all the same: most of it may be good.
+    /// Part of the shard is corrupt. Its blocks are still served, because most of them may be
+    /// intact.
     Damaged,
-    /// Being deleted: as good as gone, but not durably yet.
+    /// The shard counts as deleted, but the deletion is not durable yet.
     Deleting,
 }
 
@@ -104,7 +104,7 @@ impl Entry {
         Self { hash, place, image_bytes: 0, head_bytes: 0, condition }
     }
 
-    /// Blocks of data.
+    /// Returns the number of data blocks.
     pub(super) fn blocks(&self) -> u32 {
         (self.image_bytes - self.head_bytes) / BLOCK
     }
@@ -177,7 +177,6 @@ impl Index {
         before
     }
 
-    /// Forgets a shard.
     pub(super) fn remove(&mut self, id: ShardId) {
         if let Some(old) = self.shards.remove(id).as_ref().map(Slot::entry) {
             assert!(!old.is_readable(), "only a deletion or the scan may remove a shard");
@@ -201,22 +200,21 @@ impl Index {
         Some(entry.condition)
     }
 
-    /// The first shard from `from` on that is whole as far as is known.
+    /// Returns the first shard at or after `from` that has no known damage.
     pub(super) fn next_whole(&self, from: ShardId) -> Option<(ShardId, Entry)> {
         self.iter_from(from).find(|(_, entry)| entry.condition == Condition::Whole)
     }
 
-    /// Bytes of all images.
+    /// Returns the total length of all images.
     pub(super) fn used_bytes(&self) -> u64 {
         self.used_bytes
     }
 
-    /// How many shards there are.
     pub(super) fn len(&self) -> usize {
         self.shards.len()
     }
 
-    /// The last shard.
+    /// Returns the highest shard ID.
     pub(super) fn last(&self) -> Option<ShardId> {
         self.shards.last().map(Slot::key)
     }

@@ -65,16 +65,17 @@ use crate::wire::shards::{Refusal, ShardId, Verdict};
 
 /// Longer images get a file of their own.
 const PACKED_BYTES_MAX: usize = 256 << 10;
-/// Checksum tables kept in memory, so that a small read is one read. A table is at most 8 KiB.
+/// The number of checksum tables that are cached, so that a small read needs only one disk access.
+/// A table is at most 8 KiB.
 const TABLES_MAX: usize = 8192;
 
-/// Most damaged shards that are remembered by their ids.
+/// The maximum number of damaged shards whose IDs are remembered.
 const KNOWN_DAMAGE_MAX: usize = 64;
 
 /// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Its shards are not ours.
+    /// The directory belongs to another cluster.
     #[error(
         "this directory belongs to cluster {theirs}, and this server to cluster {ours}: give the server another \
          directory, or the certificate of that cluster"
@@ -85,7 +86,7 @@ pub enum OpenError {
         /// The cluster of the server's certificate.
         ours: ClusterId,
     },
-    /// The disk does not do what is needed.
+    /// A disk operation failed.
     #[error("the server's directory cannot be read or written: {0}")]
     Disk(#[from] io::Error),
 }
@@ -93,7 +94,7 @@ pub enum OpenError {
 #[derive(Debug)]
 struct WriteFailed {
     error: io::Error,
-    /// Whether it is certain that nothing of it will ever be found.
+    /// True if the failed write is certain to have left no shard that could reappear.
     is_undone: bool,
 }
 
@@ -110,27 +111,29 @@ pub struct Store {
     capacity: Capacity,
     tables: Cache<ShardId, Arc<Vec<u32>>>,
     lost: Mutex<Vec<ShardId>>,
-    /// How many shards were found damaged or gone that had been whole.
+    /// The number of previously intact shards that were found damaged or missing.
     damaged: AtomicU64,
-    /// Shards that were not stored and yet may be there after a crash: the disk failed in the middle.
+    /// Shards that may reappear after a crash, because the disk failed partway through a write.
     unsure: Mutex<HashSet<ShardId>>,
-    /// Held for moments only: who asks must not wait for the disk.
+    /// Never locked during I/O, so that readers do not wait for the disk.
     identity: Mutex<Identity>,
-    /// Held while it is written.
+    /// Held while the identity file is being written.
     writing_identity: Mutex<()>,
-    /// At most [`KNOWN_DAMAGE_MAX`]. During the scan, these are only suspected by a read.
+    /// Up to [`KNOWN_DAMAGE_MAX`] damaged shards. During the scan, these are unconfirmed suspects
+    /// from reads.
     known_damage: Mutex<BTreeSet<ShardId>>,
-    /// What the disk said when it last failed to take a write, until it takes one again.
+    /// The disk's last write error, until a test write succeeds.
     trouble: Mutex<Option<String>>,
 }
 
 impl Store {
-    /// Opens the store on a disk, or makes a new one there: `cluster` is the cluster that the server belongs to,
-    /// `capacity` the most bytes of shards to take.
+    /// Opens the store on a disk, or creates one. `cluster` is the server's cluster, and `capacity`
+    /// is the maximum bytes of shards to store.
     ///
     /// # Errors
     ///
-    /// [`OpenError`]; a directory of another cluster is not changed.
+    /// Returns an [`OpenError`] if the directory is unusable. Another cluster's directory is left
+    /// unchanged.
     pub fn open(
         disk: Arc<dyn Disk>,
         cluster: ClusterId,
@@ -151,12 +154,13 @@ impl Store {
         check_owner(&*disk, cluster, identity)?;
         disk.make_dir(PACKS)?;
         let identity = match identity {
-            // Not written again: a server whose disk is full can start and give out what it has.
+            // The file is not rewritten, so that a server with a full disk can start and serve
+            // reads.
             Some(identity) => identity,
             None => {
                 let new = Identity::new(cluster);
                 match new.write(&*disk) {
-                    // The file that has the name is damaged, and nothing can take its place.
+                    // The existing file is damaged, and the filesystem cannot replace it.
                     Err(error) if is_damage(&error) => {
                         log::error!(
                             "the directory's identity cannot be written, check the filesystem: {error}"
@@ -198,7 +202,7 @@ impl Store {
     fn end_scan(&self, scan::Found { segments, mut lost, quarantined }: scan::Found) {
         self.packs.adopt(&segments);
         let index = self.index.read();
-        // A damaged image is no loss if the shard was put again elsewhere.
+        // A damaged image does not count as lost if the shard was put again elsewhere.
         lost.retain(|id| index.get(*id).is_none());
         log::info!(
             "{} shards in {} bytes, {} damaged",
@@ -210,7 +214,7 @@ impl Store {
         self.damaged.store(quarantined, Ordering::Relaxed);
         let suspects = std::mem::take(&mut *self.known_damage.lock());
         *self.scan_stage.write() = None;
-        // The monitors learn of any further marks from the listing.
+        // The monitors learn of any further damage marks from the listing.
         let marked = self.confirm_marks();
         self.lost.lock().extend(lost.iter().chain(&marked));
         self.known_damage.lock().extend(marked);
@@ -220,7 +224,7 @@ impl Store {
     }
 
     /// Reads the first shards that the cache marks as damaged, and returns those that still are. If
-    /// none is, all marks are removed, because the cause was a passing one such as a loose cable.
+    /// none is, all marks are removed, because the fault was temporary, such as a loose cable.
     fn confirm_marks(&self) -> Vec<ShardId> {
         let marked = |most: usize| {
             let index = self.index.read();
@@ -240,7 +244,7 @@ impl Store {
         damaged
     }
 
-    /// Returns a shard's entry. During the scan, a large shard is described by its own file.
+    /// Returns a shard's entry. During the scan, a large shard's entry is read from its file.
     fn find(&self, id: ShardId) -> Result<Entry, Refusal> {
         let stage = self.scan_stage();
         let entry = self.index.read().get(id);
@@ -264,21 +268,22 @@ impl Store {
         }
     }
 
-    /// Stores a shard; it is durable on return. `image` is the whole image, and is checked: its head, its
-    /// cluster, every block.
+    /// Stores a shard durably. `image` is the complete image. Its head, its cluster and every block
+    /// are verified first.
     ///
     /// # Errors
     ///
-    /// [`Refusal`]; then nothing is promised about that shard.
+    /// After a [`Refusal`], the shard may or may not be stored.
     pub fn put(&self, id: ShardId, image: &Bytes) -> Result<ShardHash, Refusal> {
         self.put_for(Purpose::Healing, id, image)
     }
 
-    /// [`Self::put`] of what programs wrote just now: it gets none of the room that is kept for healing.
+    /// Like [`Self::put`], but for newly written data, which may not use the space reserved for
+    /// rebuilds.
     ///
     /// # Errors
     ///
-    /// [`Refusal`]; then nothing is promised about that shard.
+    /// After a [`Refusal`], the shard may or may not be stored.
     pub fn put_new(&self, id: ShardId, image: &Bytes) -> Result<ShardHash, Refusal> {
         self.put_for(Purpose::New, id, image)
     }
@@ -299,7 +304,7 @@ impl Store {
                 Verdict::Unknown => return Err(Refusal::Disk),
                 Verdict::Missing | Verdict::Damaged { .. } => {}
             },
-            // Its deletion did not get through to the disk: the disk is not well.
+            // An earlier deletion of this shard did not reach the disk, so the disk is faulty.
             Some(entry) if entry.condition == Condition::Deleting => return Err(Refusal::Disk),
             _ => {}
         }
@@ -319,7 +324,7 @@ impl Store {
         if let Some(Place::Pack(record)) = before.map(|entry| entry.place) {
             let dead = self.packs.mark_dead(vec![record]);
             if dead.is_empty() {
-                // The damaged image may be taken for the shard at the next start, even after its deletion.
+                // The next scan may mistake the damaged image for the shard, even after a deletion.
                 self.unsure.lock().insert(id);
             }
             self.packs.discard(&dead);
@@ -327,9 +332,9 @@ impl Store {
         Ok(hash)
     }
 
-    /// Reads whole blocks of a shard: `count` from `first`, and their checksums as the writer made them. Blocks that
-    /// do not agree with theirs are given out all the same (the reader checks too, and decodes around them), and
-    /// the shard is noted as damaged.
+    /// Reads `count` blocks of a shard, starting at block `first`, with the checksums that the
+    /// writer computed. If a block fails its checksum, the shard is marked as damaged. The block is
+    /// still returned, because the reader also checks it and can decode it from other shards.
     pub fn get(&self, id: ShardId, first: u32, count: u32) -> Result<(Vec<u32>, Bytes), Refusal> {
         let entry = self.find(id)?;
         let blocks = first..first.checked_add(count).ok_or(Refusal::Malformed)?;
@@ -354,7 +359,8 @@ impl Store {
         Ok((checksums, data))
     }
 
-    /// [`Self::get`] without blocking, if the blocks are in memory and all is well with them.
+    /// Like [`Self::get`], but never blocks. Returns `None` unless the blocks are in memory and
+    /// intact.
     pub fn try_get(&self, id: ShardId, first: u32, count: u32) -> Option<(Vec<u32>, Bytes)> {
         let entry = self.index.try_read()?.get(id)?;
         let blocks = first as usize..first.checked_add(count).filter(|_| count > 0)? as usize;
@@ -369,7 +375,7 @@ impl Store {
         damaged.is_empty().then_some((checksums, data))
     }
 
-    /// A shard as it was put, head and all.
+    /// Reads and verifies a shard's complete image, including its head.
     pub fn image(&self, id: ShardId) -> Result<Bytes, Refusal> {
         let entry = self.find(id)?;
         let image = self.read(id, &entry, 0, entry.image_bytes)?;
@@ -377,7 +383,8 @@ impl Store {
             let data = &image[entry.head_bytes as usize..];
             head.header.hash == entry.hash && head.damaged_blocks(0, data).is_empty()
         };
-        // Who wanted to heal with it finds that out, too, but only here is it known whose damage it is.
+        // A rebuilding server also detects damage, but only this check can attribute it to this
+        // disk.
         if Head::parse(&image).is_ok_and(is_whole) {
             Ok(image)
         } else {
@@ -385,11 +392,12 @@ impl Store {
         }
     }
 
-    /// [`Self::image`], or what is left of it: the reader checks. Where the disk gives nothing there are zeros.
+    /// Like [`Self::image`], but also returns a damaged image, so the caller must verify it.
+    /// Unreadable blocks are filled with zeros.
     ///
     /// # Errors
     ///
-    /// [`Refusal`]; [`Refusal::Damaged`] when its head is.
+    /// Returns a [`Refusal`], which is [`Refusal::Damaged`] if the shard's head is damaged.
     pub fn remains(&self, id: ShardId) -> Result<Bytes, Refusal> {
         match self.image(id) {
             Err(Refusal::Damaged) => {}
@@ -415,12 +423,12 @@ impl Store {
         self.index.read().get(id).is_some()
     }
 
-    /// How many shards are here.
+    /// Returns the number of stored shards.
     pub fn count(&self) -> usize {
         self.index.read().len()
     }
 
-    /// Says how a shard is; `deep` reads all of it.
+    /// Returns a shard's condition. With `deep`, reads and checks all of the shard.
     pub fn verify(&self, id: ShardId, deep: bool) -> Verdict {
         let entry = match self.find(id) {
             Ok(entry) => entry,
@@ -430,18 +438,18 @@ impl Store {
         if !deep && entry.condition == Condition::Whole {
             return Verdict::Present { hash: entry.hash };
         }
-        // A file that somebody removed is still read well through a descriptor from before.
+        // Reopen the file, because a cached descriptor can still read a file that was removed.
         self.forget_descriptor(id, &entry);
         let blocks = match self.damaged_blocks(id, &entry) {
             Ok(blocks) if blocks.is_empty() => {
-                // One that could not be read for a while is as good as any other.
+                // The shard was only temporarily unreadable, so clear its damage mark.
                 if entry.condition == Condition::Damaged {
                     self.index.write().mark(id, entry, Condition::Whole);
                 }
                 return Verdict::Present { hash: entry.hash };
             }
             Ok(blocks) => blocks,
-            // The disk could not be asked, which says nothing of the shard.
+            // This I/O error does not show whether the shard itself is damaged.
             Err(Refusal::Disk) => return Verdict::Unknown,
             Err(_) => Vec::new(),
         };
@@ -451,7 +459,7 @@ impl Store {
         }
     }
 
-    /// Says how a shard is as far as its head and its length tell.
+    /// Returns a shard's condition, judged only by its head and its length.
     pub fn look(&self, id: ShardId) -> Verdict {
         let entry = match self.find(id) {
             Ok(entry) => entry,
@@ -497,7 +505,7 @@ impl Store {
         Ok(())
     }
 
-    /// Shards that are damaged now, as far as is known: some of them, if they are many.
+    /// Returns the shards that are known to be damaged, or a subset if there are many.
     pub fn known_damage(&self) -> BTreeSet<ShardId> {
         let mut known = self.known_damage.lock();
         let index = self.index.read();
@@ -506,40 +514,41 @@ impl Store {
         known.clone()
     }
 
-    /// The first shard from `from` on that is whole as far as is known, and the bytes of its image.
+    /// Returns the first shard at or after `from` that has no known damage, and its image's length
+    /// in bytes.
     pub fn next_whole(&self, from: ShardId) -> Option<(ShardId, u64)> {
         let next = self.index.read().next_whole(from);
         next.map(|(id, entry)| (id, entry.image_bytes.into()))
     }
 
-    /// How many shards there are, and the bytes of their images.
+    /// Returns the number of shards, and the total length of their images in bytes.
     pub fn amount(&self) -> (u64, u64) {
         let index = self.index.read();
         (index.len() as u64, index.used_bytes())
     }
 
-    /// How many shards were found damaged or gone since the store was opened, or then, whoever noticed. (Not those whose put
-    /// was interrupted by a power cut.)
+    /// Returns how many shards have been found damaged or missing, by the start-up scan or by any
+    /// later access. Puts that a power cut interrupted do not count.
     pub fn damaged(&self) -> u64 {
         self.damaged.load(Ordering::Relaxed)
     }
 
-    /// Reads a note of the directory (see [`notes`]); `None` when there is none.
+    /// Reads a note (see [`notes`]). Returns `None` if it does not exist.
     pub fn note(&self, path: &str) -> io::Result<Option<String>> {
         notes::read(&*self.disk, path)
     }
 
-    /// Writes a note of the directory; durable on return.
+    /// Writes a note durably.
     ///
     /// # Errors
     ///
-    /// What the disk says; then the old note stays.
+    /// Returns the I/O error, in which case the old note remains.
     pub fn write_note(&self, path: &str, text: &str) -> io::Result<()> {
         notes::write(&*self.disk, path, text)
     }
 
-    /// Deletes shards. Those returned are durably gone (or were never here); for others it is to be tried
-    /// again, perhaps after a restart.
+    /// Deletes shards, and returns those that are durably gone or were never here. The caller must
+    /// retry the others, perhaps after a restart.
     pub fn delete(&self, ids: &[ShardId]) -> Vec<ShardId> {
         if self.scan_stage().is_some() {
             return Vec::new();
@@ -573,7 +582,8 @@ impl Store {
         gone
     }
 
-    /// At most `limit` whole shards from `from` on, ascending, and where the rest begins.
+    /// Returns up to `limit` intact shards in ascending order, starting at `from`, and the ID at
+    /// which to continue.
     pub fn list(
         &self,
         from: ShardId,
@@ -594,25 +604,27 @@ impl Store {
         self.index.read().list(from, limit)
     }
 
-    /// The latest stripe of which a shard is here.
+    /// Returns the highest stripe ID of any stored shard.
     pub fn latest_stripe(&self) -> Option<StripeId> {
         self.index.read().last().map(|shard| shard.stripe)
     }
 
-    /// How full it is, when so many servers share what is free on the disk.
+    /// Returns the used space and the capacity, with the disk's free space divided among `sharers`
+    /// servers.
     pub fn usage(&self, sharers: u64) -> io::Result<Usage> {
         let used_bytes = self.index.read().used_bytes();
         let capacity_bytes = self.capacity.capacity_bytes(&*self.disk, used_bytes, sharers)?;
         Ok(Usage { used_bytes, capacity_bytes })
     }
 
-    /// Shards found damaged since it was last asked.
+    /// Returns the shards that were found damaged since the last call.
     pub fn take_lost(&self) -> Vec<ShardId> {
         std::mem::take(&mut self.lost.lock())
     }
 
-    /// What is wrong with the disk, if it failed to take a write: it is tried again, so that the answer is true
-    /// now even if nobody writes any more. A full disk is no trouble: [`Self::usage`] says that.
+    /// Returns the disk's error if it fails writes. After a failure, each call makes a test write,
+    /// so the result is current even if no more puts arrive. A full disk does not count, because
+    /// [`Self::usage`] reports that.
     pub fn trouble(&self) -> Option<String> {
         self.trouble.lock().as_ref()?;
         let writing = self.writing_identity.lock();
@@ -623,16 +635,16 @@ impl Store {
         trouble
     }
 
-    /// What the directory says of itself.
+    /// Returns the directory's identity.
     pub fn identity(&self) -> Identity {
         *self.identity.lock()
     }
 
-    /// Changes what the directory says of itself; durable on return.
+    /// Replaces the directory's identity durably.
     ///
     /// # Errors
     ///
-    /// What the disk says; then the old identity stays in force.
+    /// Returns the I/O error, in which case the old identity stays in effect.
     pub fn set_identity(&self, to: Identity) -> io::Result<()> {
         let _writing = self.writing_identity.lock();
         to.write(&*self.disk).inspect_err(|error| {
@@ -652,8 +664,8 @@ impl Store {
                 self.capacity.preallocate(&*self.disk, file, image.len() as u64)
             };
             match self.files.write(id, image, preallocate) {
-                // A damaged file has its name, or the directory is damaged: nothing takes their places until the
-                // filesystem was checked.
+                // A damaged file has the shard's name, or the directory is damaged. Neither can be
+                // replaced until the filesystem is checked, so use a pack.
                 Err(failure) if failure.is_undone && is_damage(&failure.error) => {
                     self.packs.append(image).map(Place::Pack)
                 }
@@ -693,7 +705,8 @@ impl Store {
         Ok(head.damaged_blocks(0, &data))
     }
 
-    /// Bytes of an image. What can no longer be read is damaged, or was deleted meanwhile.
+    /// Reads a byte range of an image. If the range is unreadable, the shard is damaged or has just
+    /// been deleted.
     fn read(&self, id: ShardId, entry: &Entry, offset: u32, length: u32) -> Result<Bytes, Refusal> {
         let length = length as usize;
         let read = match entry.place {
@@ -705,7 +718,7 @@ impl Store {
         read.map_err(|error| self.unreadable(id, entry, &error))
     }
 
-    /// Whether what holds a shard is as long as it has to be.
+    /// Checks that the shard's file or segment is long enough to contain it.
     fn check_length(&self, id: ShardId, entry: &Entry) -> Result<(), Refusal> {
         let (file, end) = match entry.place {
             Place::File { .. } => (self.files.open(id), entry.image_bytes),
@@ -733,7 +746,7 @@ impl Store {
         }
     }
 
-    /// Notes that a shard is damaged, to be reported once; says what the reader is to be told.
+    /// Marks a shard as damaged, so that it is reported once. Returns the refusal for the reader.
     fn note_damage(&self, id: ShardId, seen: &Entry) -> Refusal {
         if self.scan_stage().is_some() {
             self.remember_damage(id);
@@ -743,7 +756,7 @@ impl Store {
         match before {
             None => return Refusal::NotFound,
             Some(Condition::Whole) => {
-                // Whatever becomes of it: somebody may want to know which it was.
+                // Always log the ID, so that an administrator can identify the shard later.
                 let ShardId { stripe, index } = id;
                 log::error!("shard {index} of stripe {stripe} is damaged, or some of it is gone");
                 self.lost.lock().push(id);
@@ -783,7 +796,7 @@ fn check_owner(
     }
 }
 
-/// Whether those bytes are that shard, whole.
+/// Verifies that `image` is the intact shard `id` of this cluster, and returns its head.
 fn check_image(id: ShardId, cluster: ClusterId, image: &[u8]) -> Result<Head, Refusal> {
     let head = Head::parse(image).map_err(|error| {
         log::warn!("a put of stripe {} was refused: {error}", id.stripe);
@@ -802,7 +815,7 @@ fn check_image(id: ShardId, cluster: ClusterId, image: &[u8]) -> Result<Head, Re
     if is_it && is_whole() { Ok(head) } else { Err(Refusal::Malformed) }
 }
 
-/// Logs what the disk said, and says what the caller is to be told.
+/// Converts an I/O error to a refusal, and logs it unless the disk is merely full.
 fn failed(what: &str, error: &io::Error) -> Refusal {
     if is_full(error) {
         return Refusal::Full;

@@ -6,10 +6,10 @@ use std::io;
 
 use crate::env::disk::{Access, Disk, is_damage};
 
-/// Longer files are not ours.
+/// The server never writes a longer note.
 const BYTES_MAX: u64 = 4096;
 
-/// Reads a note; `None` when there is none, or the disk cannot read it any more.
+/// Reads a note. Returns `None` if it is missing or the disk can no longer read it.
 pub(in crate::server) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<String>> {
     let bytes = disk.open(path, Access::Cached).and_then(|file| {
         let length = file.length()?.min(BYTES_MAX);
@@ -26,7 +26,7 @@ pub(in crate::server) fn read(disk: &dyn Disk, path: &str) -> io::Result<Option<
     }
 }
 
-/// Writes a note in the place of the one that has the name; durable on return.
+/// Creates or replaces a note durably.
 pub(super) fn write(disk: &dyn Disk, path: &str, text: &str) -> io::Result<()> {
     let temporary = format!("{path}.tmp");
     let file = disk.create(&temporary, Access::Cached)?;
@@ -42,7 +42,7 @@ pub(in crate::server) fn sealed(lines: String) -> String {
     format!("{lines}crc {crc:08x}\n")
 }
 
-/// The lines of a note; `None` when they are not those that were written.
+/// Returns a note's lines without the checksum, or `None` if the checksum does not match.
 pub(in crate::server) fn unsealed(text: &str) -> Option<&str> {
     let (lines, _) = text.split_at_checked(text.rfind("crc ")?)?;
     (sealed(lines.to_owned()) == text).then_some(lines)

@@ -5,8 +5,9 @@ use std::hash::Hash;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, UnitWeighter};
 
-/// A cache of few things. Half of its room is for those that are new: a stream uses each several times in a row, and then never again.
-/// (The default leaves 3 % to them, which is one of these.)
+/// Creates a small cache with half of its capacity reserved for new entries, because a stream uses
+/// each file several times in a row and then never again. (The default reserves 3%, which is a
+/// single entry here.)
 pub(crate) fn keep_open<K: Eq + Hash, V: Clone>(most: usize) -> Cache<K, V> {
     let mut options = OptionsBuilder::new();
     options.estimated_items_capacity(most).weight_capacity(most as u64).hot_allocation(0.5);

@@ -36,16 +36,18 @@ use crate::server::metrics;
 use crate::types::ClusterId;
 use crate::types::limits::BLOCK;
 
-/// Where the segments are.
+/// The directory of pack segments.
 pub(super) const PACKS: &str = "packs";
 const SUFFIX: &str = ".pack";
-/// A segment takes no more when it would grow beyond this. (Tests fill several.)
+/// A segment accepts no image that would grow it beyond this size. (Tests fill several.)
 const SEGMENT_BYTES: u32 = if cfg!(test) { 512 << 10 } else { 64 << 20 };
-/// Longer images take more time for their own bytes than zeros would save them.
+/// Zeros are written in advance only for images up to this length. For longer images, writing the
+/// bytes takes more time than the zeros would save.
 const SHORT_BYTES: u32 = 32 << 10;
-/// Most zeros ahead of the images. A segment that has less in it than this gets as many as that.
+/// The maximum length of the zeros written in advance. A segment shorter than this is doubled
+/// instead.
 const AHEAD_BYTES: u32 = 128 << 10;
-/// Segments kept open.
+/// The maximum number of segments kept open.
 const OPEN_MAX: usize = 64;
 
 /// All pack segments.
@@ -68,26 +70,27 @@ struct Writing {
     number: u32,
     file: Arc<dyn DiskFile>,
     sync: GroupSync,
-    /// A sync of it failed. The kernel says so once, and takes what it could not write for written from then on: no
-    /// later sync proves anything about an image that was written before.
+    /// True once a sync of the segment has failed. The kernel reports the error only once and then
+    /// treats the unwritten pages as clean, so no later sync proves that earlier images are
+    /// durable.
     is_failed: AtomicBool,
 }
 
-/// What is known of a segment.
+/// The bookkeeping for one segment.
 #[derive(Default)]
 struct Tally {
-    /// Where the next image goes.
+    /// The offset for the next image.
     end: u32,
-    /// Where the last zeros that were written ahead end.
+    /// The end offset of the zeros that were written in advance.
     zeroed: u32,
-    /// Images in it that are alive.
+    /// The number of live images.
     alive: u32,
-    /// Images that are being appended.
+    /// The number of appends in progress.
     appending: u32,
-    /// Takes more images.
+    /// True if the segment accepts new images.
     is_current: bool,
-    /// An append failed: what is on the disk is unknown, so it is never sealed, and the next start checks every
-    /// block.
+    /// True once an append has failed. The contents on disk are then unknown, so the segment is
+    /// left unsealed, and the next start checks every block.
     is_broken: bool,
 }
 
@@ -127,7 +130,7 @@ impl Packs {
         written.map(|()| record)
     }
 
-    /// Bytes of an image: `length` from `offset` within it.
+    /// Reads `length` bytes at `offset` within an image.
     pub(super) fn read(
         &self,
         record: Record,
@@ -140,7 +143,7 @@ impl Packs {
         file.read(u64::from(record.offset) + u64::from(offset), length)
     }
 
-    /// Marks images dead. Those returned are durably so.
+    /// Marks images as dead, and returns those whose marks are durable.
     pub(super) fn mark_dead(&self, mut records: Vec<Record>) -> Vec<Record> {
         records.sort_unstable();
         records.dedup();
@@ -152,7 +155,8 @@ impl Packs {
                 Ok(()) => marked.extend(records),
                 Err(error) => {
                     log::error!("{} cannot be changed: {error}", path(number));
-                    // It may have been opened while the disk took no writes.
+                    // The file may have been opened while the disk was read-only, so reopen it next
+                    // time.
                     self.forget(number);
                 }
             }
@@ -160,7 +164,7 @@ impl Packs {
         marked
     }
 
-    /// Gives the space of dead images back.
+    /// Returns the space of dead images to the filesystem.
     pub(super) fn discard(&self, records: &[Record]) {
         for records in records.chunk_by(|a, b| a.segment == b.segment) {
             let number = records[0].segment;
@@ -173,7 +177,8 @@ impl Packs {
                 let punched =
                     file.and_then(|f| f.punch(record.offset.into(), record.length.into()));
                 if let Err(error) = punched {
-                    // Not every filesystem can: the space comes back with the whole segment.
+                    // Not every filesystem can punch holes. The space is then freed when the
+                    // segment is removed.
                     log::debug!("no hole in {}: {error}", path(number));
                     break;
                 }
@@ -181,7 +186,8 @@ impl Packs {
         }
     }
 
-    /// Notes that images died; says whether the segment has nothing alive in it for good.
+    /// Subtracts dead images from the tally. Returns true if the segment has no live images and
+    /// will get no more.
     fn count_dead(&self, number: u32, dead: usize) -> bool {
         let mut state = self.state.lock();
         let Some(tally) = state.tallies.get_mut(&number) else {
@@ -200,16 +206,17 @@ impl Packs {
         if let Err(error) = self.disk.remove(&path(number)) {
             log::warn!("{} is dead and cannot be removed: {error}", path(number));
         }
-        // Last, for a reader may have opened it meanwhile: a descriptor kept would keep the space.
+        // Drop the descriptor last, because a reader may have just reopened the file. An open
+        // descriptor would keep its space allocated.
         self.open.remove(&number);
     }
 
-    /// Opens a segment anew when it is needed the next time.
+    /// Drops the cached descriptor, so that the next access reopens the segment.
     pub(super) fn forget(&self, number: u32) {
         self.open.remove(&number);
     }
 
-    /// A segment.
+    /// Returns a segment's file, and opens it if necessary.
     pub(super) fn file(&self, number: u32) -> io::Result<Arc<dyn DiskFile>> {
         let open = || self.disk.open(&path(number), Access::Cached);
         let file = self.open.get_or_insert_with(&number, open);
@@ -219,12 +226,13 @@ impl Packs {
         file
     }
 
-    /// The same, if it is open.
+    /// Returns a segment's file if it is already open.
     pub(super) fn opened(&self, number: u32) -> Option<Arc<dyn DiskFile>> {
         self.open.get(&number)
     }
 
-    /// A segment has no name any more: somebody removed it. What would be appended to it would be lost.
+    /// Stops appending to a segment that another program has removed, because new images would be
+    /// lost.
     fn abandon(&self, number: u32) {
         let mut state = self.state.lock();
         if let Some(current) = state.current.take_if(|current| current.number == number) {
@@ -239,7 +247,7 @@ impl Packs {
         }
     }
 
-    /// A place for an image in the current segment, or in a new one.
+    /// Reserves space for an image in the current segment, or in a new one.
     fn reserve(&self, length: u32) -> io::Result<(Arc<Writing>, u32)> {
         let mut state = self.state.lock();
         let current = match state.current.clone() {
@@ -259,7 +267,7 @@ impl Packs {
         tally.end += length;
         tally.appending += 1;
         if length <= SHORT_BYTES && tally.end > tally.zeroed {
-            // Under the lock: nobody else has a place there yet.
+            // Write the zeros under the lock, before another append can reserve that range.
             tally.zeroed = current.grow(offset, tally.end);
         }
         Ok((current, offset))
@@ -280,7 +288,8 @@ impl Packs {
         Ok(writing)
     }
 
-    /// Counts an append that ended, and seals the segment if it was the last of a full one.
+    /// Records the end of an append. Seals the segment if it is full and has no other appends in
+    /// progress.
     fn finish(&self, writing: &Arc<Writing>, is_durable: bool) {
         let mut state = self.state.lock();
         let tally = state.tallies.get_mut(&writing.number).expect("kept while appended to");
@@ -293,7 +302,7 @@ impl Packs {
         }
     }
 
-    /// Appends no more to a segment; seals it when the last append has ended.
+    /// Closes a segment to new images, and seals it if no append is in progress.
     fn retire(&self, state: &mut State, writing: &Arc<Writing>) {
         let tally = state.tallies.get_mut(&writing.number).expect("kept while appended to");
         if std::mem::take(&mut tally.is_current) {
@@ -312,8 +321,9 @@ impl Packs {
 }
 
 impl Writing {
-    /// Writes zeros ahead of the last image, which is to lie from `offset` to `end`; where they end. They begin in its place, so that
-    /// it has the last blocks of a disk and not they. Nothing depends on them.
+    /// Extends the segment with zeros beyond the next image, which will span `offset..end`. Returns
+    /// the offset at which the zeros end. They start at `offset`, so that the image gets the last
+    /// free blocks of a nearly full disk. The zeros are only an optimization.
     fn grow(&self, offset: u32, end: u32) -> u32 {
         let zeroed = (end + end.min(AHEAD_BYTES)).min(SEGMENT_BYTES);
         if let Err(error) = self.file.write(offset.into(), &vec![0; (zeroed - offset) as usize]) {
@@ -332,13 +342,12 @@ impl Writing {
     }
 }
 
-/// The segment that a file name stands for.
+/// Parses a file name as a segment number.
 pub(super) fn parse_name(name: &str) -> Option<u32> {
     let number = u32::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()?;
     (path(number) == format!("{PACKS}/{name}")).then_some(number)
 }
 
-/// Where a segment lies.
 pub(super) fn path(number: u32) -> String {
     format!("{PACKS}/{number:08x}{SUFFIX}")
 }
@@ -348,7 +357,8 @@ mod tests {
     use super::*;
     use crate::env::sim::disk::SimDisk;
 
-    /// Fills the first segment with images of that length: its file, and how many of them made it longer.
+    /// Fills the first segment with images of this length. Returns its file, and the number of
+    /// appends that extended it.
     fn fill(length: u32) -> (Arc<dyn DiskFile>, usize) {
         let disk = SimDisk::new(4 << 20);
         disk.make_dir(PACKS).unwrap();
@@ -388,11 +398,11 @@ mod tests {
         let packs = Packs::new(Arc::new(disk.clone()), ClusterId(1));
         let (writing, offset) = packs.reserve(BLOCK).unwrap();
         writing.file.write(offset.into(), &[7; BLOCK as usize]).unwrap();
-        // Somebody else's sync fails, and with it these bytes are gone.
+        // Another append's sync fails, which loses these bytes too.
         disk.lose_next_sync();
         writing.sync.run(|| writing.sync_file()).unwrap_err();
         writing.sync.run(|| writing.sync_file()).unwrap_err();
-        // Another segment is another file.
+        // The failure does not affect the next segment, which is a different file.
         packs.finish(&writing, false);
         packs.append(&[8; BLOCK as usize]).unwrap();
     }

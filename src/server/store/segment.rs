@@ -38,41 +38,41 @@ const CRC_AT: usize = 36;
 /// How much the scan reads at a time while it goes block by block.
 const WINDOW: u64 = 1 << 20;
 
-/// Everything that is in a segment.
+/// The result of scanning a segment.
 #[derive(Default)]
 pub(in crate::server) struct Contents {
-    /// Whether its seal is in place.
+    /// True if the segment ends with a seal.
     pub(in crate::server) is_sealed: bool,
-    /// Its images, in order.
+    /// The segment's images, in file order.
     pub(in crate::server) images: Vec<Image>,
-    /// Ranges in between that hold something else than zeros: debris of a crash, or damage.
+    /// Non-zero byte ranges between the images, left by a crash or by damage.
     pub(in crate::server) debris: Vec<Range<u64>>,
 }
 
 /// An image in a segment.
 pub(in crate::server) struct Image {
-    /// Where it begins.
+    /// The image's offset in the segment, in bytes.
     pub(in crate::server) offset: u64,
-    /// The fixed part of its head.
+    /// The fixed part of the image's head.
     pub(in crate::server) header: Header,
     pub(in crate::server) state: ImageState,
 }
 
-/// How an image in a segment is.
+/// The condition of an image in a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::server) enum ImageState {
     /// Deleted.
     Dead,
-    /// Its head is good, and, if that was looked at, its data.
+    /// The head is intact, and so is the data if it was checked.
     Whole(Box<Head>),
-    /// Its header is good; its tables are not, or the segment ends within it, or the disk cannot read it.
+    /// The header is intact, but the tables are damaged, or the image is truncated or unreadable.
     BadHead(BadShard),
-    /// The image is there, but for these damaged blocks of its data.
+    /// The head is intact, but the listed data blocks are damaged.
     BadBlocks(Box<Head>, Vec<u32>),
 }
 
 impl Image {
-    /// Where it lies, in the segment of that number.
+    /// Returns the image's location, given the number of its segment.
     pub(super) fn record(&self, segment: u32) -> Record {
         Record {
             segment,
@@ -92,19 +92,19 @@ pub(super) fn seal(cluster: ClusterId, number: u32) -> Vec<u8> {
     end_block(SEAL, cluster, number)
 }
 
-/// Puts the seal behind all that is in a segment.
+/// Appends the seal to a segment.
 pub(super) fn write_seal(file: &dyn DiskFile, cluster: ClusterId, number: u32) -> io::Result<()> {
     let end = file.length()? / u64::from(BLOCK) * u64::from(BLOCK);
     file.write(end, &seal(cluster, number))
 }
 
-/// Whether that is a segment's first block, and of which cluster.
+/// Returns the cluster in a segment's first block, or `None` if `block` is not a valid header.
 pub(in crate::server) fn parse_header(block: &[u8]) -> Option<ClusterId> {
     let cluster = u128::from_le_bytes(block.get(16..32)?.try_into().ok()?);
     is_end_block(block, MAGIC).then_some(ClusterId(cluster))
 }
 
-/// Kills the images at these places; durable on return.
+/// Durably marks the images at these locations as dead.
 pub(super) fn kill(file: &dyn DiskFile, records: &[Record]) -> io::Result<()> {
     for record in records {
         file.write(record.offset.into(), &DEAD_MARK)?;
@@ -122,8 +122,7 @@ pub(super) fn is_sealed(file: &dyn DiskFile) -> io::Result<bool> {
     }
 }
 
-/// Goes through a segment. `deep` checks every block of every image, seal or not; without it, only those of
-/// a segment that was not sealed are.
+/// Scans a segment. The data blocks are checked only if `deep` is true or the segment is unsealed.
 pub(in crate::server) fn scan(file: &dyn DiskFile, deep: bool) -> io::Result<Contents> {
     let block = u64::from(BLOCK);
     let mut contents = Contents { is_sealed: is_sealed(file)?, ..Contents::default() };
@@ -197,7 +196,7 @@ impl Contents {
     }
 }
 
-/// Reads single blocks in ascending order, many at a time.
+/// Reads single blocks in ascending order, with read-ahead.
 struct Blocks<'a> {
     file: &'a dyn DiskFile,
     end: u64,
@@ -212,7 +211,7 @@ impl<'a> Blocks<'a> {
         Self { file, end, from, window }
     }
 
-    /// The block at that offset; `None` when the disk cannot read it any more.
+    /// Returns the block at offset `at`, or `None` if the disk can no longer read it.
     fn at(&mut self, at: u64) -> io::Result<Option<Bytes>> {
         let block = u64::from(BLOCK);
         if at < self.from || at + block > self.from + self.window.len() as u64 {

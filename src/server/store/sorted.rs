@@ -2,7 +2,7 @@
 //!
 //! A 20 TB disk holds five million shards. A `BTreeMap` leaves its nodes half empty when keys
 //! arrive in order, as stripe IDs do. This set keeps the items in sorted arrays of a few hundred,
-//! and each array has only a few spare places.
+//! and each array has only a few unused slots.
 //!
 //! # Invariants
 //!
@@ -10,7 +10,7 @@
 //! * The keys ascend within each chunk, and from one chunk to the next.
 
 const CHUNK_MAX: usize = 512;
-/// A full chunk grows by this many places, and a chunk with twice as many to spare shrinks.
+/// A full chunk grows by this many slots, and a chunk with twice as many unused slots shrinks.
 const SPARE: usize = 8;
 
 /// An item that contains its own key.

@@ -21,34 +21,36 @@ use parking_lot::Mutex;
 use crate::env::disk::{self, Disk, DiskFile};
 use crate::wire::servers::Usage;
 
-/// The part of a disk that is kept free: one in so many bytes ...
+/// The server keeps one in this many bytes of the disk free.
 const RESERVE_SHARE: u64 = 100;
-/// ... but no more than this.
+/// The upper limit on the reserve that `RESERVE_SHARE` gives.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// More than a monitor keeps by one part in so many: for small shards on their way, and for what the monitor itself grows by.
+/// The server's reserve exceeds a monitor's by at least one part in this many, to allow for small
+/// shards in flight and for the monitor's own growth.
 const MARGIN_PART: u64 = 4;
-/// With this much more free than the reserve nothing is preallocated: all servers of a disk together have less in flight.
+/// Preallocation is skipped while this much is free beyond the reserve, because all servers on a
+/// disk together have less in flight.
 const PLENTY_BYTES: u64 = 1 << 30;
 
-/// What a shard is stored for.
+/// The reason for storing a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
-    /// Programs wrote it just now.
+    /// The shard holds data that a client has just written.
     New,
-    /// The shard is in a file already, and was lost elsewhere or is moved.
+    /// The shard holds existing file data, and is being rebuilt or moved.
     Healing,
 }
 
-/// Keeps account of the room on a disk.
+/// Tracks the available space on a disk.
 pub(super) struct Capacity {
-    /// Most bytes of shards, if somebody has set a limit.
+    /// The configured limit on the total bytes of shards, if any.
     capacity: Option<u64>,
     in_flight: AtomicU64,
-    /// One at a time takes room and looks what is left.
+    /// Lets only one thread at a time allocate space and check how much is left.
     preallocating: Mutex<()>,
 }
 
-/// Capacity taken for a shard that is being written, until this is dropped.
+/// Space that is reserved for a shard being written, and is released on drop.
 pub(super) struct Reservation<'a> {
     capacity: &'a Capacity,
     bytes: u64,
@@ -59,7 +61,8 @@ impl Capacity {
         Self { capacity, in_flight: AtomicU64::new(0), preallocating: Mutex::default() }
     }
 
-    /// Takes room for `bytes`; `None` when there is not enough. `used_bytes` are those of all shards.
+    /// Reserves `bytes`, or returns `None` if they do not fit. `used_bytes` is the total size of
+    /// all stored shards.
     pub(super) fn reserve(
         &self,
         disk: &dyn Disk,
@@ -77,8 +80,8 @@ impl Capacity {
         Ok((used_bytes + in_flight <= most).then_some(reservation))
     }
 
-    /// Takes room for a file that is about to be written from the filesystem, for all who have that to see; an error when too
-    /// little would be left. It is given back with the file.
+    /// Allocates a file's space before it is written, so that other processes on the filesystem see
+    /// the space as used. Fails if too little would be left. Removing the file frees the space.
     pub(super) fn preallocate(
         &self,
         disk: &dyn Disk,
@@ -98,7 +101,8 @@ impl Capacity {
         Ok(())
     }
 
-    /// Bytes of shards that there could be altogether, when what is free is shared among so many.
+    /// Returns the total bytes of shards that this server could hold, with the free space divided
+    /// among `sharers` servers.
     pub(super) fn capacity_bytes(
         &self,
         disk: &dyn Disk,
@@ -112,7 +116,7 @@ impl Capacity {
     }
 }
 
-/// What is left free of a disk.
+/// Returns the number of bytes that must stay free on the disk.
 fn kept_bytes(space: disk::DiskSpace) -> u64 {
     let own = (space.total_bytes / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
     let monitors = space.monitors_bytes();
@@ -139,7 +143,7 @@ mod tests {
         let last = kept_bytes(disk.space().unwrap()) + IMAGE + 1;
         file("filler").preallocate(disk.space().unwrap().free_bytes - last).unwrap();
         let servers: Vec<Capacity> = (0..4).map(|_| Capacity::new(None)).collect();
-        // Each has room as far as it knows, and nobody has written anything yet.
+        // Each server sees enough free space, because none has written anything yet.
         let takes = |capacity: &Capacity| {
             capacity.reserve(&disk, 0, IMAGE, Purpose::Healing).unwrap().is_some()
         };

@@ -19,7 +19,7 @@ use crate::env::system::disk::SystemDisk;
 use crate::types::limits::BLOCK;
 use crate::wire::shards::ShardId;
 
-/// A shard that lies in a server's directory, whole or not.
+/// A shard that was found in a server's directory. It may be damaged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct FoundShard {
     pub shard: ShardId,
@@ -33,36 +33,36 @@ enum Place {
     Pack { segment: u32, offset: u32 },
 }
 
-/// What a directory holds.
+/// The contents of a server's directory.
 #[derive(Default, Debug)]
 pub(crate) struct Survey {
-    /// Its shards, in no order.
+    /// The shards that were found, in no particular order.
     pub sightings: Vec<FoundShard>,
-    /// What could not be read, a sentence each.
+    /// One sentence for each file or directory that could not be read.
     pub problems: Vec<String>,
 }
 
 /// Why a shard cannot be read at all.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unreadable {
-    /// The disk does not give it.
+    /// A disk operation failed.
     #[error(transparent)]
     Read(#[from] io::Error),
-    /// Its head is damaged.
+    /// The shard's head is damaged.
     #[error(transparent)]
     Bad(#[from] BadShard),
 }
 
-/// A shard that is open to be read.
+/// A shard that is open for reading.
 pub(crate) struct OpenShard {
-    /// Everything before its data.
+    /// The shard's header, pieces and checksums.
     pub head: Head,
     file: Arc<dyn DiskFile>,
-    /// Where its data begins in the file.
+    /// The offset of the shard's data in the file.
     data_at: u64,
 }
 
-/// Whether that looks like a server's directory.
+/// Returns true if `dir` looks like a server's directory.
 pub(crate) fn is_server_dir(dir: &Path) -> bool {
     dir.join(SHARDS).is_dir() || dir.join(PACKS).is_dir()
 }
@@ -89,7 +89,7 @@ pub(crate) fn survey(dir: &Path) -> Survey {
 }
 
 impl Survey {
-    /// The files in a directory. One that is not there has none.
+    /// Lists the files in a directory. A missing directory counts as empty.
     fn list(&mut self, dir: &Path) -> Vec<PathBuf> {
         let entries = fs::read_dir(dir).and_then(|entries| {
             entries.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<Vec<_>>>()
@@ -121,11 +121,12 @@ impl Survey {
 }
 
 impl OpenShard {
-    /// Opens a shard that was seen in that directory.
+    /// Opens a shard that was found in `dir`.
     ///
     /// # Errors
     ///
-    /// [`Unreadable`]; damage of its data is found when that is read.
+    /// Returns [`Unreadable`] if the head cannot be read. Damaged data is detected only when it is
+    /// read.
     pub(crate) fn open(dir: &Path, sighting: FoundShard) -> Result<Self, Unreadable> {
         let (path, at) = match sighting.place {
             Place::File => (files::path_of(sighting.shard), 0),
@@ -138,7 +139,8 @@ impl OpenShard {
         Ok(Self { head, file, data_at })
     }
 
-    /// `count` blocks of its data from `first` on: those that are whole.
+    /// Reads `count` data blocks, starting at block `first`. Damaged or unreadable blocks are
+    /// `None`.
     pub(crate) fn blocks(&self, first: u32, count: u32) -> Vec<Option<Vec<u8>>> {
         let at = self.data_at + u64::from(first) * u64::from(BLOCK);
         match self.file.read(at, (count * BLOCK) as usize) {
@@ -150,7 +152,7 @@ impl OpenShard {
                 };
                 numbered.map(whole).collect()
             }
-            // One bad sector, or an end that comes too early, costs its own blocks only.
+            // Split the range, so that a bad sector or a truncation loses only the affected blocks.
             Err(_) if count > 1 => {
                 let (left, right) = (count / 2, count - count / 2);
                 [self.blocks(first, left), self.blocks(first + left, right)].concat()

@@ -25,7 +25,7 @@ pub(super) fn id(stripe: u64) -> ShardId {
     ShardId { stripe: StripeId(stripe), index: ShardIndex(1) }
 }
 
-/// The mirror shard of a stripe with that many random bytes, drawn from `seed`.
+/// Returns the mirror shard of a stripe with `length` random bytes, generated from `seed`.
 pub(super) fn image_of(stripe: u64, length: usize, seed: u64) -> Bytes {
     let payload = Bytes::from(Random(seed).bytes(length));
     build(ident(CLUSTER, stripe, 1, 1), Codec::ReedSolomon, &payload, &[])[1].bytes()
@@ -281,7 +281,7 @@ fn a_damaged_head_costs_one_shard_of_a_segment() {
     put_all(&store, 0..20, SMALL);
     assert_eq!(packs_of(&disk).len(), 2);
     let record = image(0, SMALL).len();
-    // In the header of one, in the checksums of another.
+    // Corrupt one shard's header and another shard's checksums.
     disk.flip("packs/00000000.pack", 4096 + 3 * record + 40, 0);
     disk.flip("packs/00000000.pack", 4096 + 5 * record + 90, 0);
     let store = open(&disk);
@@ -299,7 +299,7 @@ fn an_unreadable_sector_costs_one_shard_and_not_the_start() {
     put_all(&store, 0..20, SMALL);
     put_all(&store, 20..23, LARGE);
     let record = image(0, SMALL).len();
-    // A head in a sealed segment; data in the one without a seal; the head of a large shard.
+    // Break a head in a sealed segment, data in the unsealed segment, and a large shard's head.
     disk.break_sector("packs/00000000.pack", 4096 + 3 * record + 90);
     disk.break_sector("packs/00000001.pack", 4096 + 5000);
     disk.break_sector("shards/00/0000000000000015-01.shard", 7);
@@ -337,7 +337,7 @@ fn an_unreadable_sector_of_a_large_shard_is_found_and_read_around() {
 fn a_shard_that_a_failed_sync_has_lost_is_not_listed() {
     let (disk, store) = empty_store();
     store.put(id(1), &image(1, SMALL)).unwrap();
-    // The write comes through, its sync fails, and then the process is gone.
+    // The write succeeds, its sync fails, and then the process dies.
     disk.lose_next_sync();
     disk.fail_after(2);
     store.put(id(2), &image(2, SMALL)).unwrap_err();
@@ -363,10 +363,10 @@ fn what_the_filesystem_has_damaged_costs_itself_and_not_the_start() {
         let first = (512 << 10) / image(0, SMALL).len() as u64;
         assert_eq!(listed(&store), (first..21).collect::<Vec<_>>());
         assert_eq!(store.take_lost(), [id(21)], "of the others not even the names are known");
-        // Small ones go on behind the damaged segment, and not into its place.
+        // Small shards go into a new segment, which does not reuse the damaged segment's number.
         store.put(id(0), &image(0, SMALL)).unwrap();
         assert_whole(&store, id(0), &image(0, SMALL));
-        // What is made anew finds a place though its own is taken.
+        // Rebuilt large shards can be stored even though their own paths are unusable.
         put_all(&store, [21, 0x1234], LARGE);
         drop(store);
         let store = open(&disk);
@@ -401,7 +401,7 @@ fn a_full_disk_starts_and_reads() {
     store.put(id(3), &image(3, SMALL)).unwrap();
 }
 
-/// An image as a later okapifs would write it.
+/// Returns the image as a newer release would write it.
 fn of_version_2(image: &Bytes) -> Vec<u8> {
     let mut bytes = image.to_vec();
     bytes[8] = 2;
@@ -441,7 +441,7 @@ fn a_cut_off_segment_names_what_it_lost() {
     let store = open(&disk);
     assert_eq!(listed(&store), [0, 1]);
     assert_eq!(store.take_lost(), [id(2)]);
-    // Marked: the next start has nothing new to say.
+    // The truncated image is now marked as dead, so the next start does not report it again.
     assert_eq!(open(&disk).take_lost(), []);
 }
 
@@ -483,10 +483,10 @@ fn what_is_read_well_again_is_whole() {
     flip();
     assert!(matches!(store.verify(id(1), true), Verdict::Damaged { .. }));
     assert_eq!(store.take_lost(), [id(1)]);
-    // A cable was loose, say.
+    // The damage disappears, as if a loose cable had caused it.
     flip();
     assert_whole(&store, id(1), &image);
-    // Whoever looks only at what is known sees the same, and the next damage is told again.
+    // The index also shows the shard as intact, and new damage is reported again.
     assert_eq!(store.next_whole(ShardId::default()).map(|(shard, _)| shard), Some(id(1)));
     flip();
     assert!(matches!(store.verify(id(1), true), Verdict::Damaged { .. }));
@@ -508,7 +508,7 @@ fn a_dead_segment_is_removed_and_stays_away() {
     }
 }
 
-/// What the script below was promised before the disk died.
+/// The puts and deletions that the store acknowledged to `script` before the disk died.
 #[derive(Default)]
 struct Promised {
     stored: BTreeMap<ShardId, Bytes>,
@@ -522,7 +522,7 @@ static IMAGES: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
     (0..24).map(|stripe| image(stripe, length_of(stripe))).collect()
 });
 
-/// Puts and deletes.
+/// Runs a fixed sequence of puts and deletions.
 fn script(store: &Store) -> Promised {
     let mut promised = Promised::default();
     for (stripe, image) in (0..).zip(&*IMAGES) {
@@ -567,7 +567,8 @@ fn promises_hold_when_the_disk_dies_at_any_step() {
         disk.crash(step);
         let store = open(&disk);
         assert_kept(&store, &promised, &case);
-        // What was not acknowledged is put again: it must be durable now, whatever lay there.
+        // Repeat the unacknowledged puts. They must now be durable, whatever the crash left on
+        // disk.
         let mut promised = promised;
         for (id, image) in &promised.tried {
             if !promised.gone.contains(id) && !promised.stored.contains_key(id) {
@@ -580,7 +581,7 @@ fn promises_hold_when_the_disk_dies_at_any_step() {
     }
 }
 
-/// A process is killed, the next one says what is there, and then comes a power cut.
+/// The process is killed, its successor lists the shards, and then the power fails.
 #[test]
 fn what_is_found_after_a_kill_is_durable() {
     let (disk, store) = empty_store();

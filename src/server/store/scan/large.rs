@@ -63,8 +63,8 @@ pub(super) fn list_directory(store: &Store, dir: &str) -> io::Result<()> {
 pub(super) fn read_head(store: &Store, id: ShardId, place: Place) -> io::Result<bool> {
     let why = match open_by_name(store, id)? {
         Ok(entry) => {
-            // The next scan compares the number that the directory lists. On some filesystems, it
-            // differs from the number that the file reports.
+            // Keep the inode number from the directory listing, which the next scan compares. On
+            // some filesystems, it differs from the number that the file reports.
             store.index.write().insert(id, Entry { place, ..entry });
             return Ok(true);
         }
@@ -107,7 +107,7 @@ fn examine(
     let length = file.length()?;
     let head = match files::read_head(&*file, 0)? {
         Ok(head) => head,
-        // Written by a later okapifs: it is not damaged, and nothing of ours to put aside.
+        // A newer release wrote this shard. It is not damaged, so it must not be quarantined.
         Err(error @ BadShard::Version(_)) => {
             return Err(io::Error::other(format!("{path}: {error}")));
         }

@@ -62,7 +62,7 @@ pub(crate) struct Scan {
     found: Found,
 }
 
-/// A stage, with everything that it goes through.
+/// A stage of the scan, with the items that it must process.
 enum Work {
     Packs(Vec<u32>),
     Directories(Vec<String>),
@@ -76,9 +76,9 @@ enum Work {
 pub(super) struct Found {
     /// The segments, and how many images are alive in each.
     pub(super) segments: Vec<(u32, u32)>,
-    /// Shards that should be here, by their name or their header, and are damaged.
+    /// Damaged shards that could still be identified by their file name or their header.
     pub(super) lost: Vec<ShardId>,
-    /// How many of them were whole once.
+    /// The number of lost shards that were once intact.
     pub(super) quarantined: u64,
 }
 
@@ -89,15 +89,15 @@ impl Scan {
         let total = segments.len() as u64;
         let scan = Self { work: Work::Packs(segments), done: 0, total, found: Found::default() };
         if store.note(FAILED)?.is_some() {
-            // The monitors never give up a server that registers between its failures.
+            // If the server registered before each failure, the monitors would never give up on it.
             log::warn!(
                 "the last scan failed, so this server registers only after a complete one; if you have fixed the cause, delete the file {FAILED} in its directory and restart it"
             );
             scan.finish_and_save(store)?;
             return if_possible(store.disk.remove(FAILED)).map(|()| None);
         }
-        // Without an identity, only the names show whether the server is new, and whether it has
-        // seen a later state than the monitors have.
+        // Without an identity, only the shards' file names show whether the server is new, and
+        // whether it has seen a later state than the monitors have.
         let last = store.identity().server.is_none().then_some(ScanStage::Directories);
         scan.run_through(last, store)
     }
@@ -177,7 +177,7 @@ impl Scan {
                 self.done += 1;
             }
             Work::Directories(all) => {
-                // The directories that are listed already tell how large the next ones are.
+                // Estimate the size of the next directories from those already listed.
                 let most = DIRECTORIES_PER_THREAD_MAX * task::threads(THREADS);
                 let count = (NAMES_PER_STEP * done / store.count().max(1)).clamp(1, most);
                 let some = &all[done..all.len().min(done + count)];
@@ -304,7 +304,7 @@ fn in_parallel<T: Sync, R: Send>(
     })
 }
 
-/// The cluster that the first readable shard belongs to, changing nothing; `None` when there is none.
+/// Returns the cluster of the first readable shard, or `None` if there is none. Writes nothing.
 pub(super) fn peek_cluster(disk: &dyn Disk) -> io::Result<Option<ClusterId>> {
     for dir in large::directories(disk)? {
         for item in list(disk, &dir)? {
@@ -333,7 +333,7 @@ fn read_first(disk: &dyn Disk, path: &str, bytes_max: u64) -> io::Result<Bytes> 
     }
 }
 
-/// What is in a directory; nothing, where it is damaged.
+/// Lists a directory. A damaged directory counts as empty.
 pub(super) fn list(disk: &dyn Disk, dir: &str) -> io::Result<Vec<DirItem>> {
     match disk.list(dir) {
         Err(error) if is_damage(&error) => {
@@ -346,8 +346,8 @@ pub(super) fn list(disk: &dyn Disk, dir: &str) -> io::Result<Vec<DirItem>> {
     }
 }
 
-/// A change that the disk does not take, because it is read-only, damaged there or full, waits for better times: what is there
-/// is read all the same.
+/// Ignores a change that failed because the disk is read-only, damaged or full. The change can
+/// wait, and the existing shards must stay readable.
 pub(super) fn if_possible(outcome: io::Result<()>) -> io::Result<()> {
     match outcome {
         Err(error) if is_read_only(&error) => Ok(()),

@@ -27,7 +27,7 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
     let opened = disk.open(&path, Access::Cached).and_then(|file| {
         if_possible(file.sync())?;
         if !segment::is_sealed(&*file)? {
-            // A sync of it may have failed in the process that wrote it.
+            // A sync of this segment may have failed in the process that wrote it.
             file.forget_pages(0)?;
         }
         let contents = segment::scan(&*file, false)?;
@@ -38,7 +38,7 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
             log::error!(
                 "{path} cannot be read, so its shards are lost until you check the filesystem: {error}"
             );
-            // No other segment gets its number.
+            // Record the segment anyway, so that its number is not reused.
             found.segments.push((number, 0));
             return Ok(());
         }
@@ -47,7 +47,8 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
     for range in &contents.debris {
         log::warn!("{path}: bytes {} to {} are not a shard", range.start, range.end);
     }
-    // What cannot be understood may be damaged, or from a later okapifs: it is never removed.
+    // A segment with unrecognized data is never removed. The data may be damaged, or come from a
+    // newer release.
     let (mut alive, mut torn, mut is_kept) = (0, Vec::new(), !contents.debris.is_empty());
     for image in &contents.images {
         let (id, record) = (id_of(&image.header), image.record(number));
@@ -91,14 +92,16 @@ pub(super) fn scan(store: &Store, number: u32, found: &mut Found) -> io::Result<
     if !contents.is_sealed
         && let Err(error) = segment::write_seal(&*file, cluster, number).and_then(|()| file.sync())
     {
-        // The disk may be full. Without a seal the next start reads all of it again, that is all.
+        // The disk may be full. A missing seal only makes the next start read the whole segment
+        // again.
         log::warn!("{path} stays without a seal: {error}");
     }
     found.segments.push((number, alive));
     Ok(())
 }
 
-/// A shard that was found twice: it had been damaged and was put again. The older image dies.
+/// Marks the older image as dead if a shard is found twice, which happens when a damaged shard was
+/// put again.
 fn replace(
     disk: &dyn Disk,
     number: u32,

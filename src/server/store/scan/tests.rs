@@ -281,7 +281,7 @@ fn a_server_without_an_identity_knows_all_names_before_it_registers() {
     assert!(start(&SimDisk::new(1 << 30)).1.is_none(), "a new server has nothing to scan");
 }
 
-/// Otherwise each restart would register, and the monitors would never give the server up.
+/// Otherwise the server would register at each restart, and the monitors would never give up on it.
 #[test]
 fn after_a_failed_scan_a_start_waits_for_the_whole_scan() {
     let disk = cached_disk();
