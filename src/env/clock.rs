@@ -10,7 +10,7 @@ use crate::types::Timestamp;
 /// How times are shown to people: `2026-12-20 18:00:00 +01:00`.
 pub(crate) const LOCAL_FORMAT: &str = "%Y-%m-%d %H:%M:%S %:z";
 
-/// A time for people, in the zone of this machine.
+/// Formats a time for display, in this machine's time zone.
 pub(crate) fn local(time: SystemTime) -> String {
     match jiff::Zoned::try_from(time) {
         Ok(time) => time.strftime(LOCAL_FORMAT).to_string(),
@@ -18,13 +18,13 @@ pub(crate) fn local(time: SystemTime) -> String {
     }
 }
 
-/// A clock. Its twin for tests is [`ManualClock`](super::sim::ManualClock).
+/// A source of time. Tests use [`ManualClock`](super::sim::ManualClock).
 pub(crate) trait Clock: Send + Sync + 'static {
-    /// The time of day: what is written into inodes. It may jump when somebody sets it.
+    /// Returns the wall-clock time, which is stored in inodes. It jumps when the clock is set.
     fn now(&self) -> Timestamp;
 
-    /// Time since some moment in the past: what leases and time-outs are measured with. It never jumps and
-    /// never goes back.
+    /// Returns the time since an arbitrary start, for measuring leases and timeouts. It never jumps
+    /// or goes back.
     fn monotonic(&self) -> Duration;
 }
 
@@ -58,9 +58,10 @@ impl Clock for SystemClock {
     }
 }
 
-/// The machine's clock for a client: its [`Clock::monotonic`] goes on while the machine sleeps, as that of the monitors does,
-/// who give its leases to others meanwhile. (That of [`SystemClock`] stands still. For those who serve others that is right: a
-/// monitor that has slept has not heard its clients, and they are still there.)
+/// The clock for clients. Its [`Clock::monotonic`] keeps counting while the machine is suspended,
+/// because the monitors keep running and give the client's leases to other clients. [`SystemClock`]
+/// stops during a suspend, which is right for processes that serve others: a suspended monitor
+/// could not hear its clients, so it must not conclude that they are gone.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SleeplessClock;
 
@@ -76,7 +77,7 @@ impl Clock for SleeplessClock {
     }
 }
 
-/// A time of the standard library as the filesystem stores it.
+/// Converts a `SystemTime` to the form that the filesystem stores.
 pub(crate) fn timestamp(time: SystemTime) -> Timestamp {
     match time.duration_since(UNIX_EPOCH) {
         Ok(after) => Timestamp {

@@ -25,19 +25,20 @@ use bytes::Bytes;
 
 /// The files of one directory.
 pub trait Disk: Send + Sync + 'static {
-    /// Makes a directory; its parent must exist. One that exists already is fine.
+    /// Creates a directory, whose parent must exist. Succeeds if the directory already exists.
     fn make_dir(&self, dir: &str) -> io::Result<()>;
 
-    /// What is in a directory, by name, in ascending order.
+    /// Returns the entries of a directory, in ascending order of name.
     fn list(&self, dir: &str) -> io::Result<Vec<DirItem>>;
 
-    /// Makes an empty file, to be written in the given way; one that has the name is cut to nothing.
+    /// Creates an empty file, or truncates an existing one, and opens it with the given access
+    /// mode.
     fn create(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Opens a file for reading and writing; only for reading where the disk takes no writes any more.
+    /// Opens a file for reading and writing, or only for reading if the disk has become read-only.
     fn open(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Gives a file another name, replacing what has it.
+    /// Renames a file, replacing any file at `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     /// Removes a file.
@@ -47,87 +48,91 @@ pub trait Disk: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// What the operating system says; then nothing is known about what is durable.
+    /// Returns the operating system's error. It is then unknown which changes are durable.
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
 
-    /// How much there is room for.
+    /// Returns the disk's capacity and free space.
     fn space(&self) -> io::Result<DiskSpace>;
 }
 
 /// An open file. It stays usable when its name is changed or removed.
 pub trait DiskFile: Send + Sync {
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     fn length(&self) -> io::Result<u64>;
 
-    /// Its inode number.
+    /// Returns the file's inode number.
     fn inode(&self) -> io::Result<u64>;
 
-    /// Exactly `length` bytes from `offset`.
+    /// Reads exactly `length` bytes at `offset`.
     ///
     /// # Errors
     ///
-    /// `UnexpectedEof` when the file ends before, else what the operating system says.
+    /// Returns `UnexpectedEof` if the file is too short, and otherwise the operating system's
+    /// error.
     fn read(&self, offset: u64, length: usize) -> io::Result<Bytes>;
 
-    /// [`Self::read`], if the bytes are in memory. This one call does not block.
+    /// Like [`Self::read`], but returns `None` unless the bytes are in memory. This is the only
+    /// call that does not block.
     fn try_read(&self, offset: u64, length: usize) -> Option<Bytes>;
 
     /// Writes all of `bytes` at `offset`; the file grows as needed.
     ///
     /// # Errors
     ///
-    /// What the operating system says; any part may be written then.
+    /// Returns the operating system's error. Any part of the bytes may have been written.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
     /// Truncates the file, or extends it with zeros. Durable with the next [`Self::sync`].
     fn set_length(&self, length: u64) -> io::Result<()>;
 
-    /// Makes everything written before durable, the file's length included.
+    /// Makes all earlier writes and the file's length durable.
     ///
     /// # Errors
     ///
-    /// What the operating system says; then nothing is known about what is durable.
+    /// Returns the operating system's error. It is then unknown which writes are durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Lets the file read, from `offset` on, as what the disk has. After a sync that failed everybody, later processes
-    /// too, reads what was written all the same, and no later sync writes it.
+    /// Drops the cached pages from `offset` on, so that reads return the data on the disk. After a
+    /// failed sync, the page cache keeps serving the lost writes, even to later processes, and no
+    /// later sync stores them.
     fn forget_pages(&self, offset: u64) -> io::Result<()>;
 
-    /// Takes room for so many bytes in all, for everybody to see, before they are written; the file's length stays. Not every
-    /// filesystem can: then nothing happens.
+    /// Reserves space for a total of `length` bytes, which other processes then see as used. The
+    /// file's length does not change. Does nothing if the filesystem cannot preallocate.
     fn preallocate(&self, length: u64) -> io::Result<()>;
 
-    /// Gives the space of a range back; it reads as zeros. Durable with the next [`Self::sync`].
+    /// Frees the space of a range, which then reads as zeros. Durable with the next [`Self::sync`].
     ///
     /// # Errors
     ///
-    /// What the operating system says: not every filesystem can.
+    /// Returns the operating system's error. Not every filesystem can punch holes.
     fn punch(&self, offset: u64, length: u64) -> io::Result<()>;
 }
 
-/// Whether a call failed because what it asked for is damaged, a sector or a file's inode: all else may be well.
+/// Returns true if a call failed because of a damaged sector or inode. The rest of the disk may be
+/// healthy.
 ///
-/// | errno | who says so |
+/// | errno | source and meaning |
 /// |---|---|
 /// | EIO | reads through the page cache, whatever the cause; metadata that cannot be read |
-/// | ENODATA | reads past the page cache: the medium cannot read the sector |
-/// | EILSEQ | the same: the sector does not agree with its checksum (protection information) |
-/// | EREMOTEIO | the same: the device cannot do it |
+/// | ENODATA | direct reads: the medium cannot read the sector |
+/// | EILSEQ | direct reads: the sector does not match its checksum (protection information) |
+/// | EREMOTEIO | direct reads: the device cannot perform the read |
 /// | EBADMSG | ext4, XFS: the checksum of an inode or a directory is wrong |
-/// | EUCLEAN | ext4, XFS, btrfs: an inode or a directory contradicts itself |
+/// | EUCLEAN | ext4, XFS, btrfs: an inode or a directory is inconsistent |
 pub(crate) fn is_damage(error: &io::Error) -> bool {
     use libc::{EBADMSG, EILSEQ, EIO, ENODATA, EREMOTEIO, EUCLEAN};
     let damage = [EIO, ENODATA, EILSEQ, EREMOTEIO, EBADMSG, EUCLEAN];
     error.raw_os_error().is_some_and(|errno| damage.contains(&errno))
 }
 
-/// Whether the disk is well, only full.
+/// Returns true if a call failed only because the disk or a quota is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether the disk takes no writes any more, as filesystems do when their disk fails. (EBADF: the file could only be opened
-/// for reading.)
+/// Returns true if the filesystem has become read-only, which happens when its disk fails. EBADF
+/// means that the file could only be opened for reading.
 pub(crate) fn is_read_only(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EROFS | libc::EBADF))
 }
@@ -135,9 +140,10 @@ pub(crate) fn is_read_only(error: &io::Error) -> bool {
 /// How a file's bytes go between memory and disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// Through the operating system's page cache: small, repeated or unaligned.
+    /// Uses the operating system's page cache. This suits small, repeated or unaligned transfers.
     Cached,
-    /// Past it where the filesystem can and offset, length and memory are whole blocks: large and seldom twice.
+    /// Bypasses the page cache if the filesystem supports that, and the offset, length and buffer
+    /// are block-aligned. This suits large data that is seldom read twice.
     Direct,
 }
 
@@ -145,29 +151,30 @@ pub enum Access {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DirItem {
     pub name: String,
-    /// Whether it is a directory itself.
+    /// True if the entry is a directory.
     pub is_dir: bool,
     /// The inode number that the directory stores with the name.
     pub(crate) inode: u64,
 }
 
-/// How much a disk can hold.
+/// The capacity and free space of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskSpace {
-    /// Bytes of the whole filesystem.
+    /// The size of the whole filesystem, in bytes.
     pub total_bytes: u64,
     /// Bytes that can still be written.
     pub free_bytes: u64,
 }
 
-/// The part of a disk that a monitor keeps for what makes room: one in so many bytes ...
+/// A monitor reserves one in this many bytes of its disk for operations that free space.
 const MONITORS_SHARE: u64 = 8;
-/// ... but no more than this: its log and journals at their longest. (Its store holds the space
-/// for compactions itself: `monitor::store::headroom`.)
+/// The upper limit of a monitor's reserve: the maximum size of its log and journals. Its store
+/// reserves the space for compactions separately (`monitor::store::headroom`).
 const MONITORS_BYTES_MAX: u64 = 256 << 20;
 
 impl DiskSpace {
-    /// What a monitor with that disk keeps for what makes room, deleting. Whoever else has the disk leaves it that.
+    /// Returns how many bytes a monitor on this disk reserves so that it can still process
+    /// deletions. Other processes that share the disk leave this much free.
     pub fn monitors_bytes(self) -> u64 {
         (self.total_bytes / MONITORS_SHARE).min(MONITORS_BYTES_MAX)
     }

@@ -8,10 +8,10 @@ use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// What all names begin with.
+/// The prefix of all metric names.
 const PREFIX: &str = "okapifs_";
 
-/// Durations are counted by the first of these that they do not exceed, in microseconds.
+/// The inclusive upper bounds of the histogram buckets, in microseconds.
 const BOUNDS_US: [u64; 11] =
     [100, 250, 1_000, 2_500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 2_500_000, 10_000_000];
 
@@ -33,10 +33,10 @@ impl Counter {
     }
 }
 
-/// How long something took, each time.
+/// A histogram of durations.
 #[derive(Debug)]
 pub(crate) struct Durations {
-    /// By bound; those above all of them come last.
+    /// One count per bucket. The last one is for durations above all bounds.
     counts: [Counter; BOUNDS_US.len() + 1],
     nanos: Counter,
 }
@@ -52,7 +52,7 @@ impl Durations {
         self.nanos.add(nanos);
     }
 
-    /// Does something, and counts how long it took.
+    /// Runs `work` and records how long it took.
     pub(crate) fn time<T>(&self, work: impl FnOnce() -> T) -> T {
         let begun = Instant::now();
         let done = work();
@@ -61,24 +61,25 @@ impl Durations {
     }
 }
 
-/// What tells the figures of a family from one another: a name and a value. One that stands alone has none.
+/// The name and value that distinguish the samples of one metric. A metric with a single sample has
+/// no label.
 pub(crate) type Label<'a> = Option<(&'static str, &'a str)>;
 
-/// Figures as Prometheus reads them.
+/// A page of metrics in the Prometheus text format.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     text: String,
-    /// Whose figures they are; none are the cluster's.
+    /// The process that the metrics describe, or `None` for cluster-wide metrics.
     unit: Option<String>,
 }
 
 impl Page {
-    /// The figures of a process, which has a name among those of its machine.
+    /// Starts a page for one process. `unit` is the name of that process on its machine.
     pub(crate) fn of(unit: String) -> Self {
         Self { text: String::new(), unit: Some(unit) }
     }
 
-    /// Numbers that only grow.
+    /// Adds a counter metric, whose values only grow.
     pub(crate) fn counters<'a, V: Display>(
         &mut self,
         name: &str,
@@ -89,7 +90,7 @@ impl Page {
         figures.into_iter().for_each(|(label, value)| self.figure(name, &[label], value));
     }
 
-    /// Numbers as they are at the moment.
+    /// Adds a gauge metric, whose values describe the current state.
     pub(crate) fn gauges<'a, V: Display>(
         &mut self,
         name: &str,
@@ -100,7 +101,7 @@ impl Page {
         figures.into_iter().for_each(|(label, value)| self.figure(name, &[label], value));
     }
 
-    /// How long things took.
+    /// Adds a histogram metric.
     pub(crate) fn durations<'a>(
         &mut self,
         name: &str,
@@ -117,7 +118,7 @@ impl Page {
                 self.figure(&format!("{name}_bucket"), &[label, Some(("le", &bound))], so_far);
             }
             self.figure(&format!("{name}_sum"), &[label], seconds(durations.nanos.get()));
-            // What came in since does not count: the last bucket has all.
+            // The count must equal the last bucket, so it ignores durations added meanwhile.
             self.figure(&format!("{name}_count"), &[label], so_far);
         }
     }
@@ -148,12 +149,12 @@ impl Page {
     }
 }
 
-/// A label's value as it is written between quotation marks.
+/// Escapes a label's value for use between quotation marks.
 pub(crate) fn escaped(value: &str) -> String {
     value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 
-/// In seconds, exactly.
+/// Formats nanoseconds as seconds, without rounding.
 fn seconds(nanos: u64) -> String {
     let text = format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

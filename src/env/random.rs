@@ -1,6 +1,6 @@
 //! The interface to a random number generator, and its system implementation.
 
-/// A source of random bytes. Its twin for tests is [`SeededRandom`](super::sim::SeededRandom).
+/// A source of random bytes. Tests use [`SeededRandom`](super::sim::SeededRandom).
 pub trait Random: Send + Sync + 'static {
     /// Fills `bytes`.
     fn fill(&self, bytes: &mut [u8]);
@@ -18,7 +18,7 @@ pub trait Random: Send + Sync + 'static {
         self.u64() % end
     }
 
-    /// 128 random bits: enough for an identity that must never be made twice.
+    /// 128 random bits, which is enough for an ID that must be unique.
     fn u128(&self) -> u128 {
         let mut bytes = [0; 16];
         self.fill(&mut bytes);
@@ -33,7 +33,8 @@ pub struct SystemRandom;
 impl Random for SystemRandom {
     /// # Panics
     ///
-    /// When the system has no randomness to give: nothing secure can be done then.
+    /// Panics if the system cannot provide random bytes, because no secure operation is possible
+    /// without them.
     fn fill(&self, bytes: &mut [u8]) {
         crate::crypto::random::fill(bytes);
     }

@@ -39,7 +39,7 @@ impl Reading {
 pub(crate) struct Steadiness(Option<Reading>);
 
 impl Steadiness {
-    /// Records a reading, and returns the ages that it supports.
+    /// Records a reading, and returns an `Aging` that reflects how long the clock has been steady.
     pub(crate) fn observe(&mut self, now: Reading) -> Aging {
         let since = self.0.filter(|since| !now.is_stepped_since(*since)).unwrap_or(now);
         self.0 = Some(since);
@@ -56,7 +56,7 @@ pub(crate) struct Aging {
 }
 
 impl Aging {
-    /// The age of a time in seconds since 1970, in seconds.
+    /// Returns the age of `time` in seconds. `time` is in seconds since 1970.
     pub(crate) fn of(self, time: i64) -> i64 {
         let by_clock = self.now.seconds.saturating_sub(time);
         if self.is_future(time) {
@@ -77,7 +77,7 @@ impl Aging {
 
 #[cfg(test)]
 impl Aging {
-    /// The ages by a clock that is believed.
+    /// Returns an `Aging` whose clock has been steady for long enough to be trusted.
     pub(crate) fn settled(seconds: i64) -> Self {
         Self { now: Timestamp { seconds, nanos: 0 }, steady_s: SETTLED_S }
     }

@@ -36,7 +36,7 @@ impl ManualClock {
         state.now.nanos = nanos % SECOND_NANOS;
     }
 
-    /// Sets the time of day, as an administrator might; the monotonic time does not notice.
+    /// Sets the wall clock, as an administrator might. The monotonic time is not affected.
     pub fn set(&self, now: Timestamp) {
         self.0.lock().now = now;
     }

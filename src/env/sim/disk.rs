@@ -32,9 +32,9 @@ pub struct SimDisk {
 struct State {
     files: BTreeMap<u64, Contents>,
     next_file: u64,
-    /// What programs see: path to file, `None` for a directory.
+    /// The names that programs see. Each path maps to a file number, or to `None` for a directory.
     names: BTreeMap<String, Option<u64>>,
-    /// What is on the medium.
+    /// The names that are stored on the medium.
     durable_names: BTreeMap<String, Option<u64>>,
     /// Changes of names since the last sync of their directory, in order.
     name_changes: Vec<NameChange>,
@@ -44,7 +44,7 @@ struct State {
     syncs: u64,
     opens: u64,
     is_sync_lost: bool,
-    /// Directories that cannot be read, and what the filesystem says.
+    /// The unreadable directories, each with the errno that it returns.
     bad_dirs: BTreeMap<String, i32>,
     capacity: u64,
 }
@@ -57,9 +57,9 @@ struct Contents {
     preallocate: usize,
     /// Changes since the last sync, in order.
     writes: Vec<Write>,
-    /// Bytes that can no longer be read.
+    /// The offsets of bytes that can no longer be read.
     bad: Vec<usize>,
-    /// What opening, renaming and removing it says, where that is an error: its inode is damaged.
+    /// If the inode is damaged, the errno for opening, renaming or removing the file.
     bad_inode: Option<i32>,
 }
 
@@ -69,7 +69,7 @@ enum Write {
     Length(usize),
 }
 
-/// A change of names in one directory, atomic.
+/// An atomic change to the names in one directory.
 #[derive(Clone)]
 struct NameChange {
     dir: String,
@@ -78,7 +78,7 @@ struct NameChange {
 }
 
 impl SimDisk {
-    /// An empty disk for that many bytes.
+    /// Creates an empty disk that holds `capacity` bytes.
     pub fn new(capacity: u64) -> Self {
         let root = BTreeMap::from([(String::new(), None)]);
         Self {
@@ -120,13 +120,12 @@ impl SimDisk {
         state.steps_left = None;
     }
 
-    /// Lets the disk fail at the change or sync number `steps` from now on (0: the very next), and at
-    /// all after it, until it is crashed.
+    /// Allows `steps` more changes or syncs, and fails all later ones until the disk is crashed.
     pub fn fail_after(&self, steps: u64) {
         self.state.lock().steps_left = Some(steps);
     }
 
-    /// The process died, and not the disk: the next one sees all that was changed, synced or not.
+    /// Simulates that only the process died. The next process sees all changes, synced or not.
     pub fn outlive(&self) {
         self.state.lock().steps_left = None;
     }
@@ -168,11 +167,11 @@ impl SimDisk {
         }
     }
 
-    /// Flips a bit of a file, as rot does: neither seen nor synced by anybody.
+    /// Silently flips one bit of a file, both in the cache and on the medium, to simulate bit rot.
     ///
     /// # Panics
     ///
-    /// When there is no such file, or it is shorter.
+    /// Panics if the file does not exist or is too short.
     pub fn flip(&self, path: &str, byte: usize, bit: u32) {
         let mut state = self.state.lock();
         let file = state.names[path].expect("a file");
@@ -199,8 +198,8 @@ impl SimDisk {
         }
     }
 
-    /// Lets a file's inode become damaged: it can be neither opened nor renamed nor removed, and nothing takes its place. The
-    /// filesystem says so with `errno`.
+    /// Damages a file's inode, so that opening, renaming, removing or replacing the file fails with
+    /// `errno`.
     ///
     /// # Panics
     ///
@@ -211,12 +210,12 @@ impl SimDisk {
         state.files.get_mut(&file).expect("its contents").bad_inode = Some(errno);
     }
 
-    /// Lets a directory become unreadable, with all that is in it.
+    /// Makes a directory and the files in it unreadable.
     pub fn break_dir(&self, path: &str, errno: i32) {
         self.state.lock().bad_dirs.insert(path.to_owned(), errno);
     }
 
-    /// Lets a byte of a file, and whatever is read together with it, become unreadable.
+    /// Makes every read fail that includes this byte of the file.
     ///
     /// # Panics
     ///
@@ -227,7 +226,8 @@ impl SimDisk {
         state.files.get_mut(&file).expect("its contents").bad.push(byte);
     }
 
-    /// All can be read again: it was the cable.
+    /// Makes all sectors, inodes and directories readable again, as if a loose cable had been
+    /// fixed.
     pub fn mend(&self) {
         let mut state = self.state.lock();
         state.bad_dirs.clear();
@@ -237,13 +237,13 @@ impl SimDisk {
         }
     }
 
-    /// Lets the next sync of a file fail as Linux does it: what was written stays readable until a crash, and later
-    /// syncs know nothing of it.
+    /// Makes the next file sync fail as it does on Linux: the written data stays readable until a
+    /// crash, but later syncs do not store it.
     pub fn lose_next_sync(&self) {
         self.state.lock().is_sync_lost = true;
     }
 
-    /// Somebody else takes all space that is left, or with `false` gives it back.
+    /// Simulates another program that takes all free space, or releases it if `is_full` is false.
     pub fn fill(&self, is_full: bool) {
         let mut state = self.state.lock();
         let used = state.used();
@@ -259,7 +259,7 @@ impl SimDisk {
 }
 
 impl State {
-    /// Counts a change or sync; fails when the disk is to be dead by now.
+    /// Counts a change or sync, and fails if the limit set by `fail_after` has been reached.
     fn step(&mut self) -> io::Result<()> {
         self.steps += 1;
         match &mut self.steps_left {
@@ -316,7 +316,7 @@ impl NameChange {
 }
 
 impl Contents {
-    /// Bytes that it takes of the disk.
+    /// Returns the disk space that the file occupies, in bytes.
     fn allocated(&self) -> usize {
         self.seen.len().max(self.preallocate)
     }
@@ -341,7 +341,7 @@ impl Contents {
         self.seen = self.durable.clone();
     }
 
-    /// Lets any of the sectors of a write reach the medium.
+    /// Stores a random subset of a write's sectors on the medium.
     fn tear(&mut self, offset: usize, bytes: &[u8], dice: &mut Dice) {
         if dice.throw() {
             return;
@@ -357,7 +357,7 @@ impl Contents {
     }
 }
 
-/// Seeded coin throws (splitmix64).
+/// Seeded coin flips (splitmix64).
 struct Dice(u64);
 
 impl Dice {
@@ -550,7 +550,8 @@ impl DiskFile for Handle {
         self.with(false, |file, _| {
             let from = offset as usize;
             if file.bad.iter().any(|bad| (from..from + length).contains(bad)) {
-                // The page cache tells everybody the same; past it the device is heard itself.
+                // The page cache reports every failure as EIO. Direct reads get the device's own
+                // error.
                 let errno = if self.access == Access::Direct { libc::ENODATA } else { libc::EIO };
                 return Err(io::Error::from_raw_os_error(errno));
             }

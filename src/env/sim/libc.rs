@@ -19,7 +19,7 @@ const EPOCH: Duration = Duration::from_secs(1_893_456_000);
 /// The monotonic time at which every simulation begins.
 const UPTIME: Duration = Duration::from_secs(86_400);
 
-/// The answers for the simulated process that is running.
+/// The time and process ID that the running simulated process sees.
 #[derive(Clone, Copy, Default)]
 pub(super) struct View {
     pub(super) elapsed: Duration,

@@ -18,7 +18,7 @@ pub(crate) const NAME_LOST: &str = "a name is lost";
 pub(crate) const PLACED: &str = "a stripe is placed";
 pub(crate) const SENT: &str = "a change is sent";
 
-/// The marks at which a mount has something that the monitors lack.
+/// The marks at which a mount has changes that the monitors have not stored yet.
 pub(crate) const UNSAVED: &[&str] =
     &["a write is buffered", PLACED, "a rename is deferred", "deferred operations are sent", SENT];
 
@@ -68,9 +68,9 @@ pub(crate) struct Marks(Mutex<BTreeMap<&'static str, Mark>>);
 
 #[derive(Default)]
 struct Mark {
-    /// The machine that has reached it last.
+    /// The machine that reached the mark most recently.
     last: Option<String>,
-    /// How often each machine has reached it.
+    /// How often each machine has reached the mark.
     counts: BTreeMap<String, u64>,
     waiting: Vec<oneshot::Sender<String>>,
 }

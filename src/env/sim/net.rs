@@ -131,7 +131,8 @@ pub(crate) async fn time_out_connections() {
     }
 }
 
-/// Also returns the address, in which port 0 is replaced by one that was never used.
+/// Starts listening, and returns the port with its address. Port 0 is replaced by a number that was
+/// never used.
 pub(in crate::env) fn listen(process: &Process, mut address: SocketAddr) -> (Port, SocketAddr) {
     assert_eq!(address.ip(), process.machine.ip, "a process listens on its own machine");
     let ((arrivals, port), ports) = (unbounded_channel(), &mut world::get().network.lock().ports);
@@ -142,7 +143,8 @@ pub(in crate::env) fn listen(process: &Process, mut address: SocketAddr) -> (Por
     (port, address)
 }
 
-/// Waits for as long as the machines are cut apart; callers have their own timeouts.
+/// Connects to `address`, waiting for as long as the network between the machines is cut. Callers
+/// have their own timeouts.
 pub(in crate::env) async fn connect(process: &Process, address: SocketAddr) -> io::Result<Socket> {
     let (network, ends) = (&world::get().network, [process.machine.ip, address.ip()]);
     sleep(latency()).await;

@@ -127,9 +127,9 @@ pub(crate) struct Process {
 struct State {
     pauses: u32,
     is_dead: bool,
-    /// How many more kill points the process passes.
+    /// How many more kill points the process survives.
     kill_points_left: Option<u64>,
-    /// It is paused and killed together with this process.
+    /// The child process, which is paused and killed together with this one.
     child: Option<Arc<Process>>,
     tasks: BTreeMap<u64, Waker>,
 }
@@ -172,7 +172,8 @@ impl Process {
         })
     }
 
-    /// Runs a worker as a task. The result must be sent a message with each job.
+    /// Runs a worker as a task. For each queued job, the caller must wake it through the returned
+    /// sender.
     pub(crate) fn worker<J: Send + 'static>(
         self: &Arc<Self>,
         name: &str,

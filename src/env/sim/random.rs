@@ -4,12 +4,13 @@ use parking_lot::Mutex;
 
 use crate::env::random::Random;
 
-/// SplitMix64 (Steele, Lea and Flood, 2014): small, quick, well spread, and no secret at all.
+/// The `SplitMix64` generator (Steele, Lea and Flood, 2014). It is small, fast and well
+/// distributed, but not cryptographically secure.
 #[derive(Debug)]
 pub struct SeededRandom(Mutex<u64>);
 
 impl SeededRandom {
-    /// The sequence that belongs to `seed`.
+    /// Creates a generator whose sequence is determined by `seed`.
     pub fn new(seed: u64) -> Self {
         Self(Mutex::new(seed))
     }

@@ -53,7 +53,8 @@ pub(crate) fn simulate_as<F>(test: impl AsyncFnOnce() + Send + 'static) {
     run_test::<F>(false, 0..1, test);
 }
 
-/// Like [`simulate`], for a test that draws its story from the seed. It runs once for each seed.
+/// Like [`simulate`], for a test that derives its scenario from the seed. It runs once for each
+/// seed.
 pub(crate) fn simulate_seeds<F: AsyncFnOnce() + Send + 'static>(usual: Range<u64>, test: F) {
     run_test::<F>(false, usual, test);
 }

@@ -10,11 +10,12 @@ use mimalloc::MiMalloc;
 
 use crate::codec::buffers::{ALIGNMENT, map};
 
-/// So long a block is mapped by itself. mimalloc would clear a used one byte by byte, and so make all of it resident: `fuser` asks for
-/// 16 MiB of zeros for each thread, and uses 1 MiB of them.
+/// Blocks of at least this size are mapped directly. mimalloc would zero a reused block byte by
+/// byte, which makes all of it resident. `fuser` allocates 16 MiB of zeros for each thread, and
+/// uses only 1 MiB of them.
 const MAPPED_BYTES_MIN: usize = 16 << 20;
 
-/// The size of that buffer, and of the part that the largest request fills.
+/// The size of `fuser`'s buffer, and of the part that the largest request fills.
 const FUSE_BUFFER_BYTES: usize = (16 << 20) + 4096;
 const FUSE_REQUEST_BYTES: usize = (1 << 20) + 4096;
 
@@ -23,8 +24,9 @@ const FUSE_REQUEST_BYTES: usize = (1 << 20) + 4096;
 pub struct Allocator;
 
 impl Allocator {
-    /// mimalloc asks for huge pages, and spreads what each thread has over many of them: half of a process would be memory
-    /// that nobody uses. Where they cannot be refused it is only larger.
+    /// Disables transparent huge pages for this process. mimalloc requests them and spreads each
+    /// thread's allocations over many of them, so half of the process's memory would be unused. If
+    /// the call fails, the process merely uses more memory.
     pub fn refuse_huge_pages() {
         // SAFETY: it sets a flag of this process, and takes no pointers.
         unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
@@ -47,7 +49,8 @@ fn is_mapped(bytes: usize, alignment: usize) -> bool {
     bytes >= MAPPED_BYTES_MIN && alignment <= ALIGNMENT
 }
 
-// SAFETY: the layout of a block says where it is from, and it is given back there. A mapping is aligned as `is_mapped` demands.
+// SAFETY: a block's layout determines which allocator provided it, and the same allocator frees it.
+// A mapping has the alignment that `is_mapped` requires.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if is_mapped(layout.size(), layout.align()) {
@@ -85,7 +88,8 @@ unsafe impl GlobalAlloc for Allocator {
             // SAFETY: the caller's promises are passed on.
             return unsafe { MiMalloc.realloc(block, layout, bytes) };
         }
-        // SAFETY: the caller promises that this is a layout, and owns the old block; both are as long as what is copied.
+        // SAFETY: the caller guarantees that the new layout is valid, and owns the old block. Both
+        // blocks are at least as long as the copied range.
         unsafe {
             let moved = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
             if !moved.is_null() {
@@ -110,7 +114,7 @@ mod tests {
         Allocator::refuse_huge_pages();
         let long = layout(FUSE_BUFFER_BYTES);
         let mut pages = vec![0_u8; long.size() / ALIGNMENT];
-        // SAFETY: each block is given back once, with its layout; there is a byte for each page.
+        // SAFETY: each block is freed once, with its layout. `pages` has one byte for each page.
         unsafe {
             Allocator.dealloc(Allocator.alloc_zeroed(long), long);
             let block = Allocator.alloc_zeroed(long);
@@ -124,7 +128,8 @@ mod tests {
     #[test]
     fn a_block_keeps_its_bytes_as_it_grows_and_shrinks() {
         let lengths = [100, 200, MAPPED_BYTES_MIN, MAPPED_BYTES_MIN + 1, MAPPED_BYTES_MIN - 1, 100];
-        // SAFETY: the block is passed with its layout of the moment, and is never shorter than what is looked at.
+        // SAFETY: the block is always passed with its current layout, and all accesses are within
+        // it.
         unsafe {
             let mut block = Allocator.alloc(layout(100));
             block.write_bytes(7, 100);

@@ -23,7 +23,7 @@ use crate::env::random::{Random, SystemRandom};
 /// Opens a directory without the right to list it. O_DIRECTORY starts an automount, O_PATH alone would not.
 const ENTER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY);
 
-/// What the kernel said about a path.
+/// An I/O error, with the path that caused it.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {error}", path.display())]
 pub(crate) struct PathError {
@@ -36,7 +36,8 @@ impl PathError {
         self.error.raw_os_error() == Some(errno.raw_os_error())
     }
 
-    /// Whether nothing has that path, or only by a way that leads out.
+    /// Returns true if the path does not exist, or can be resolved only by a symlink or by leaving
+    /// the directory or filesystem.
     pub(crate) fn is_absence(&self) -> bool {
         let absences = [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::XDEV, Errno::STALE];
         absences.into_iter().any(|errno| self.is(errno))
@@ -49,7 +50,7 @@ impl From<PathError> for io::Error {
     }
 }
 
-/// `None` in the place of an [absence](PathError::is_absence).
+/// Converts an [absence](PathError::is_absence) error to `None`.
 pub(crate) fn if_there<T>(found: Result<T, PathError>) -> Result<Option<T>, PathError> {
     match found {
         Err(error) if error.is_absence() => Ok(None),
@@ -69,12 +70,12 @@ pub(crate) fn if_missing<T>(found: Result<T, PathError>) -> Result<Option<T>, Pa
 #[derive(Debug)]
 pub(crate) struct Dir {
     fd: OwnedFd,
-    /// Where it was when it was opened: for people, never for the kernel.
+    /// The directory's path when it was opened. It is for messages, never for system calls.
     path: PathBuf,
 }
 
 impl Dir {
-    /// Opens a path that is trusted, through links too.
+    /// Opens a trusted path, following symlinks.
     pub(crate) fn open(path: &Path) -> Result<Self, PathError> {
         match fs::open(path, ENTER | OFlags::CLOEXEC, Mode::empty()) {
             Ok(fd) => Ok(Self { fd, path: path.to_owned() }),
@@ -87,12 +88,12 @@ impl Dir {
         Self { fd: handle.into(), path }
     }
 
-    /// The path of something below, for people.
+    /// Returns the full path of `below`, for messages.
     pub(crate) fn path_of(&self, below: impl AsRef<Path>) -> PathBuf {
         self.path.join(below).components().collect()
     }
 
-    /// Makes an error one about something below.
+    /// Returns a function that attaches the full path of `below` to an error.
     pub(crate) fn error<E: Into<io::Error>>(
         &self,
         below: impl AsRef<Path>,
@@ -100,7 +101,7 @@ impl Dir {
         move |error| PathError { path: self.path_of(below), error: error.into() }
     }
 
-    /// Opens what lies below; with an empty path, the directory itself.
+    /// Opens a path beneath this directory. An empty path opens the directory itself.
     pub(crate) fn file(&self, below: impl AsRef<Path>, flags: OFlags) -> Result<File, PathError> {
         self.resolve(below.as_ref(), flags, Mode::empty()).map(File::from)
     }
@@ -109,12 +110,13 @@ impl Dir {
         Ok(Self { fd: self.file(&below, ENTER)?.into(), path: self.path_of(below) })
     }
 
-    /// The same, open as for listing. Only then does the filesystem know that it is.
+    /// Reopens this directory for listing. Only then does the filesystem know that it is open.
     pub(crate) fn opened(&self) -> Result<Self, PathError> {
         Ok(Self { fd: self.file("", OFlags::DIRECTORY)?.into(), path: self.path.clone() })
     }
 
-    /// A handle of whatever lies there, a link or a device too, which opens nothing.
+    /// Returns an `O_PATH` handle for a file of any type, even a symlink or a device, without
+    /// opening the file.
     pub(crate) fn handle(&self, below: impl AsRef<Path>) -> Result<File, PathError> {
         self.file(below, OFlags::PATH | OFlags::NOFOLLOW)
     }
@@ -123,7 +125,8 @@ impl Dir {
         self.handle(&below)?.metadata().map_err(self.error(below))
     }
 
-    /// Opens a regular file, and nothing else: opening a pipe waits, opening a device does something.
+    /// Opens a file only if it is a regular one. Opening a pipe would block, and opening a device
+    /// has side effects.
     pub(crate) fn regular(
         &self,
         below: impl AsRef<Path>,
@@ -142,21 +145,22 @@ impl Dir {
         Ok(OsString::from_vec(target.into_bytes()).into())
     }
 
-    /// The names in it, each with whether it is a directory's.
+    /// Returns the names in this directory, each with a flag that is true for a subdirectory.
     pub(crate) fn names(&self) -> Result<Vec<(OsString, bool)>, PathError> {
         let mut names = Vec::new();
         self.each_name(|name, is_directory| names.push((name.to_owned(), is_directory)))?;
         Ok(names)
     }
 
-    /// Visits the names in it as they are read.
+    /// Calls `visit` for each name in this directory as it is read.
     pub(crate) fn each_name(&self, mut visit: impl FnMut(&OsStr, bool)) -> Result<(), PathError> {
         for entry in fs::Dir::new(self.file("", OFlags::DIRECTORY)?).map_err(self.error(""))? {
             let entry = entry.map_err(self.error(""))?;
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
             if name != "." && name != ".." {
                 let is_directory = match entry.file_type() {
-                    // Some filesystems list no types. The user of the name meets any error again.
+                    // Some filesystems list no types. An error here recurs when the caller uses the
+                    // name.
                     FileType::Unknown => self.metadata(name).is_ok_and(|found| found.is_dir()),
                     kind => kind == FileType::Directory,
                 };
@@ -166,18 +170,19 @@ impl Dir {
         Ok(())
     }
 
-    /// A new file without a name. Until it is [linked](Self::link) nobody sees it, and a crash leaves nothing of it.
+    /// Creates an unnamed file. Until it is [linked](Self::link), it is invisible, and a crash
+    /// leaves no trace of it.
     pub(crate) fn nameless(&self, mode: u32) -> Result<File, PathError> {
         self.resolve(Path::new(""), OFlags::TMPFILE | OFlags::RDWR, mode.into()).map(File::from)
     }
 
-    /// Creates a file with a free name, which only its owner may use.
+    /// Creates a file that only its owner can access. Fails if the name exists.
     pub(crate) fn create(&self, name: &OsStr) -> Result<File, PathError> {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR;
         self.resolve(name.as_ref(), flags, 0o600.into()).map(File::from)
     }
 
-    /// Gives an open file a name that is free.
+    /// Links an open file into this directory. Fails if the name exists.
     pub(crate) fn link(&self, file: &File, name: &OsStr) -> Result<(), PathError> {
         fs::linkat(CWD, by_descriptor(file), self, name, AtFlags::SYMLINK_FOLLOW)
             .map_err(self.error(name))
@@ -187,7 +192,7 @@ impl Dir {
         fs::mkdirat(self, name, mode.into()).map_err(self.error(name))
     }
 
-    /// Opens a directory, and first creates it for its owner alone if the name is free.
+    /// Opens a directory, and first creates it with mode 0700 if it does not exist.
     pub(crate) fn ensure_dir(&self, name: &OsStr) -> Result<Self, PathError> {
         match self.make_dir(name, 0o700) {
             Err(error) if !error.is(Errno::EXIST) => Err(error),
@@ -195,7 +200,7 @@ impl Dir {
         }
     }
 
-    /// Makes a directory that nobody else may enter, and opens it.
+    /// Creates and opens a directory that only its owner can enter.
     pub(crate) fn make_private(&self, name: &OsStr) -> Result<Self, PathError> {
         self.make_and_open(name, 0o700)
     }
@@ -203,11 +208,13 @@ impl Dir {
     pub(crate) fn make_and_open(&self, name: &OsStr, mode: u32) -> Result<Self, PathError> {
         self.make_dir(name, mode)?;
         let made = self.dir(name)?;
-        // Else somebody has renamed another one there meanwhile, to be given that.
+        // If it is not empty, a user has swapped in another directory in order to gain access to
+        // that one.
         made.names()?.is_empty().then_some(made).ok_or(Errno::EXIST).map_err(self.error(name))
     }
 
-    /// An extended attribute of a directory below that is a number; `None` where there is no such.
+    /// Reads an extended attribute of `below` as a number. Returns `None` if it is missing or not a
+    /// number.
     pub(crate) fn number(
         &self,
         below: impl AsRef<Path>,
@@ -244,7 +251,7 @@ impl Dir {
         fs::renameat(self, name, to, new).map_err(to.error(new))
     }
 
-    /// Removes a name and all that is below it; `removed` hears of each file.
+    /// Removes a name recursively, and calls `removed` for each file below it.
     pub(crate) fn remove_all(
         &self,
         name: &OsStr,
@@ -271,7 +278,7 @@ impl Dir {
         })
     }
 
-    /// The directory in which something below has its name, and that name.
+    /// Returns the parent directory of `below`, and the last component of `below`.
     pub(crate) fn parent_of<'a>(&self, below: &'a Path) -> Result<(Self, &'a OsStr), PathError> {
         let parts = below.parent().zip(below.file_name());
         let (parent, name) = parts.ok_or(Errno::NOENT).map_err(self.error(below))?;
@@ -285,7 +292,7 @@ impl Dir {
     }
 
     fn resolve(&self, below: &Path, flags: OFlags, mode: Mode) -> Result<OwnedFd, PathError> {
-        // Without a slash at the end, which would follow a link.
+        // Drop any trailing slash, which would make the kernel follow a symlink.
         let path: PathBuf = Path::new(".").join(below).components().collect();
         let how = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         loop {
@@ -304,12 +311,13 @@ impl AsFd for Dir {
     }
 }
 
-/// A path that leads to the very inode that is open, for calls that take no [handle](Dir::handle).
+/// Returns a `/proc` path to exactly this open inode, for calls that do not accept a
+/// [handle](Dir::handle).
 pub(crate) fn by_descriptor(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// A hidden name that nobody else uses, on any machine.
+/// Returns a random hidden file name that is unique across machines.
 pub(crate) fn hidden_name(purpose: &str) -> OsString {
     format!(".{purpose}-{:032x}", SystemRandom.u128()).into()
 }

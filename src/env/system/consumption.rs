@@ -3,9 +3,10 @@
 use std::fs;
 use std::time::Duration;
 
-/// Processor time that this process has had, user and system.
+/// Returns the CPU time that this process has used, in user and system mode together.
 pub(crate) fn processor_time() -> Duration {
-    // SAFETY: zeros are a value of this struct, and it is ours to fill; the call cannot fail with these arguments.
+    // SAFETY: all zeros is a valid `rusage`, and the call writes only to this local. It cannot fail
+    // with these arguments.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
@@ -18,7 +19,7 @@ pub(crate) fn processor_time() -> Duration {
     time(usage.ru_utime) + time(usage.ru_stime)
 }
 
-/// Bytes of memory that this process has; 0 without `/proc`.
+/// Returns the resident memory of this process in bytes, or 0 without `/proc`.
 pub(crate) fn resident_bytes() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

@@ -30,7 +30,7 @@ pub(crate) fn copy_rights(from: &File, to: &File) -> io::Result<bool> {
         || is_allowed(chown(&path, Some(was.uid()), Some(was.gid())))?;
     if !has_owner {
         is_allowed(chown(&path, None, Some(was.gid())))?;
-        // It would run as another user than it did.
+        // A setuid or setgid program would run as a different user or group than before.
         mode &= if was.is_dir() { !0 } else { !(libc::S_ISUID | libc::S_ISGID) };
     }
     // Reading and setting user attributes takes the permission to read and write.
@@ -68,7 +68,8 @@ pub(crate) fn copy_times(was: &Metadata, to: &File) -> io::Result<()> {
     Ok(rustix::fs::utimensat(CWD, by_descriptor(to), &times, AtFlags::empty())?)
 }
 
-/// Gives a file that was just opened the content of another, durably. It stays the file that it is.
+/// Durably replaces the content of `to`, which must be newly opened, with the content of `from`.
+/// The inode stays the same.
 pub(crate) fn overwrite(mut from: &File, mut to: &File) -> io::Result<()> {
     from.rewind()?;
     to.set_len(0)?;
@@ -76,7 +77,7 @@ pub(crate) fn overwrite(mut from: &File, mut to: &File) -> io::Result<()> {
     to.sync_all()
 }
 
-/// Returns false instead of an error if the caller may not do it, or the filesystem cannot.
+/// Returns false instead of an error if an operation was not permitted or is not supported.
 pub(crate) fn is_allowed(done: io::Result<()>) -> io::Result<bool> {
     match done {
         Err(error)
@@ -88,7 +89,7 @@ pub(crate) fn is_allowed(done: io::Result<()>) -> io::Result<bool> {
     }
 }
 
-/// Makes the extended attributes of `to` those of `from`. Returns false if some were refused.
+/// Gives `to` exactly the extended attributes of `from`. Returns false if some were refused.
 fn copy_xattrs(from: &File, to: &File) -> io::Result<bool> {
     let (from, to) = (by_descriptor(from), by_descriptor(to));
     let (wanted, mut is_whole) = (xattr_names(&from)?, true);

@@ -26,23 +26,23 @@ pub enum LoadError {
         .0.display()
     )]
     Missing(PathBuf),
-    /// A file is there and cannot be read.
+    /// A file exists but cannot be read.
     #[error("{} cannot be read: {error}", .path.display())]
     Unreadable { path: PathBuf, error: io::Error },
-    /// The files can be read and do not fit.
+    /// The files are readable, but are invalid or do not match each other.
     #[error("the certificates in {} cannot be used: {error}", .dir.display())]
     Unusable { dir: PathBuf, error: CredentialsError },
-    /// The sealing key can be read and is none.
+    /// The sealing key's file does not contain a valid key.
     #[error("{}: {error}", .path.display())]
     SealKey { path: PathBuf, error: SealError },
 }
 
-/// Loads the credentials of the role whose directory `dir` is: the files in `dir/tls`.
+/// Loads a member's credentials from `dir/tls`.
 pub fn load_credentials(dir: &Path) -> Result<Credentials, LoadError> {
     load(&dir.join("tls"))
 }
 
-/// Loads the credentials that lie in `dir` itself.
+/// Loads credentials from the files directly in `dir`.
 pub(crate) fn load(dir: &Path) -> Result<Credentials, LoadError> {
     let authority = read(dir.join(AUTHORITY))?;
     let certificate = read(dir.join(CERTIFICATE))?;
@@ -69,14 +69,14 @@ pub(crate) fn save(dir: &Path, authority_pem: &str, issued: &Issued) -> io::Resu
     write_atomic(&dir.join(AUTHORITY), authority_pem.as_bytes(), PUBLIC)
 }
 
-/// Replaces the certificate that lies in `dir`. Two processes may do so at the same time.
+/// Replaces the certificate in `dir`. Two processes may do so at the same time.
 ///
 /// # Errors
 ///
-/// With the path in the message; the old one is there then.
+/// The message includes the path. The old certificate stays in place.
 pub(crate) fn save_certificate(dir: &Path, cert_pem: &str) -> io::Result<()> {
     let path = dir.join(CERTIFICATE);
-    // Held until the end of this function. What is locked is a file that nobody replaces.
+    // Lock the key file, because it is never replaced. The lock lasts until this function returns.
     let lock = File::open(dir.join(KEY))?;
     lock.lock()?;
     write_atomic(&path, cert_pem.as_bytes(), PUBLIC)
@@ -90,12 +90,12 @@ pub(crate) fn recertify(dir: &Path, authority_pem: &str, cert_pem: &str) -> io::
     write_atomic(&dir.join(AUTHORITY), authority_pem.as_bytes(), PUBLIC)
 }
 
-/// The certificate that lies in `dir`, in PEM.
+/// Reads the certificate in `dir`, in PEM format.
 pub(crate) fn read_certificate(dir: &Path) -> Result<String, LoadError> {
     read(dir.join(CERTIFICATE))
 }
 
-/// The sealing key of the monitor whose directory `dir` is; `None` when it has none yet.
+/// Loads the sealing key of the monitor in `dir`. Returns `None` if it has no key yet.
 pub(crate) fn load_seal_key(dir: &Path) -> Result<Option<SealKey>, LoadError> {
     let path = dir.join("tls").join(SEAL_KEY);
     match read(path.clone()) {

@@ -4,12 +4,12 @@ use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the process's limit of open descriptors as far as it may by itself. Login shells give 1,024, which a
-/// thousand connections use up.
+/// Raises the soft limit on open descriptors to the hard limit. Login shells set it to 1,024, which
+/// a thousand connections use up.
 ///
 /// # Errors
 ///
-/// What the operating system says; the limit is as it was then.
+/// Returns the operating system's error, and leaves the limit unchanged.
 pub(crate) fn raise_descriptor_limit() -> io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     Ok(setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?)

@@ -23,9 +23,9 @@ use crate::codec::buffers::Buffer;
 use crate::env::disk::{Access, DirItem, Disk, DiskFile, DiskSpace};
 use crate::env::simulated;
 
-/// Unit of direct access: offset, length and memory are multiples of it.
+/// Direct I/O needs an offset, a length and a buffer address that are multiples of this.
 const ALIGNMENT: usize = 4096;
-/// Shorter reads go through the page cache, whose read-ahead and hits outweigh its copy there.
+/// Shorter reads use the page cache, because read-ahead and cache hits outweigh the extra copy.
 const DIRECT_READ_MIN: usize = 256 << 10;
 
 /// Returns the disk whose root is `dir`.
@@ -40,12 +40,12 @@ pub(crate) struct SystemDisk {
 }
 
 impl SystemDisk {
-    /// The disk whose root is that directory, which must exist.
+    /// Creates a disk in the directory `root`, which must exist.
     pub(crate) fn new(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
 
-    /// Opens a file that is only looked at: it may be read-only, and lie anywhere.
+    /// Opens a file at any path for inspection. The file may be read-only.
     pub(crate) fn open_to_look(path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let cached = File::open(path)?;
         let direct = None;
@@ -75,9 +75,10 @@ impl Disk for SystemDisk {
         let mut items = Vec::new();
         for entry in fs::read_dir(self.root.join(dir))? {
             let entry = entry?;
-            // All our names are plain ASCII; what is not UTF-8 is not ours.
+            // All our names are ASCII, so a name that is not UTF-8 belongs to another program.
             if let Ok(name) = entry.file_name().into_string() {
-                // Where the directory does not say, the inode is asked, which may be damaged: that costs this one only.
+                // If the entry has no type, this reads the inode. A damaged inode must not fail the
+                // whole listing.
                 let is_dir = entry.file_type().is_ok_and(|of| of.is_dir());
                 items.push(DirItem { name, is_dir, inode: entry.ino() });
             }
@@ -95,7 +96,8 @@ impl Disk for SystemDisk {
     fn open(&self, path: &str, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         let opened = match self.open_with(path, access, options.read(true).write(true)) {
-            // So filesystems become when their disk fails. What is there can be read all the same, and is needed now.
+            // A filesystem becomes read-only when its disk fails. Its data can still be read, and
+            // is needed now.
             Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
                 self.open_with(path, access, options.write(false))
             }
@@ -125,7 +127,8 @@ impl Disk for SystemDisk {
     }
 }
 
-/// An open file: one descriptor through the page cache, and where wanted and possible one past it.
+/// An open file. It has a descriptor that uses the page cache, and one for direct I/O if that is
+/// requested and supported.
 struct Opened {
     cached: File,
     direct: Option<File>,
@@ -217,10 +220,10 @@ fn allocate(file: &File, mode: libc::c_int, offset: u64, length: u64) -> io::Res
     }
 }
 
-/// Writes what waits to be written to a file, and forgets what the kernel has of it in memory from `offset` on.
+/// Flushes a file's dirty pages, and drops its pages from `offset` on from the page cache.
 fn forget_pages(file: &File, offset: u64) -> io::Result<()> {
     if let Err(error) = file.sync_data() {
-        // What was lost is what is to be forgotten.
+        // Continue, because the pages of the lost writes are the ones that must be dropped.
         log::warn!("the disk did not store all data written to a file: {error}");
     }
     Ok(rustix::fs::fadvise(file, offset, None, rustix::fs::Advice::DontNeed)?)
@@ -230,7 +233,7 @@ fn signed(value: u64) -> io::Result<libc::off_t> {
     libc::off_t::try_from(value).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-/// A descriptor past the page cache; `None` where the filesystem has no such thing.
+/// Opens a file for direct I/O. Returns `None` if the filesystem does not support that.
 fn open_direct(path: &Path, options: &OpenOptions) -> io::Result<Option<File>> {
     let mut options = options.clone();
     match options.custom_flags(libc::O_DIRECT).open(path) {
@@ -240,7 +243,8 @@ fn open_direct(path: &Path, options: &OpenOptions) -> io::Result<Option<File>> {
     }
 }
 
-/// Some filesystems open a file for direct access and then refuse the transfer: do it the other way then.
+/// Falls back on `otherwise` if a direct transfer is refused. Some filesystems open a file for
+/// direct I/O and then reject the transfers.
 fn unless_refused(
     outcome: io::Result<()>,
     otherwise: impl FnOnce() -> io::Result<()>,
@@ -280,7 +284,7 @@ mod tests {
         assert_eq!(again.read(4096, 512 << 10).unwrap(), &pages[..]);
         assert_eq!(again.read(5000, 300).unwrap(), pages[904..1204]);
         assert_eq!(&again.read(0, 7).unwrap()[..], b"\0small\0");
-        // Not every filesystem can.
+        // Not every filesystem supports non-blocking reads.
         assert!(again.try_read(5000, 300).is_none_or(|bytes| bytes == pages[904..1204]));
         assert_eq!(again.try_read(512 << 10, 8192), None);
         let beyond = again.read(4096, 1 << 20).unwrap_err();

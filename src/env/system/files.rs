@@ -5,9 +5,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// Mode of files that everybody may read.
+/// The mode of files that all users may read.
 pub(crate) const PUBLIC: u32 = 0o644;
-/// The mode of a program that everybody may run.
+/// The mode of programs that all users may run.
 pub(crate) const EXECUTABLE: u32 = 0o755;
 /// Mode of files with secrets.
 pub(crate) const SECRET: u32 = 0o600;
@@ -16,12 +16,12 @@ pub(crate) const SECRET: u32 = 0o600;
 /// renamed, and then the directory is synced. The file never exists with another mode than `mode`,
 /// except on filesystems without permissions (exFAT, NTFS), where a secret causes a warning.
 ///
-/// One writer in a directory at a time, be it of another process: mounts with the same configuration learn the same at the
-/// same moment.
+/// Writers in one directory take turns, even across processes, because mounts that share a
+/// configuration all receive the same update at the same moment.
 ///
 /// # Errors
 ///
-/// With the path in the message; the old file is untouched then.
+/// The message includes the path. The old file is left unchanged.
 pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write_atomic_if(path, bytes, mode, || true)
 }
@@ -47,7 +47,7 @@ pub(crate) fn write_atomic_if(
 ///
 /// # Errors
 ///
-/// Those of unlink(2), with the path in the message.
+/// Returns the error of unlink(2), with the path in the message.
 pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -62,7 +62,7 @@ pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// Those of opening and syncing it.
+/// Fails if the directory cannot be opened or synced.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
@@ -71,7 +71,7 @@ fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let temporary = temporary_path(path)?;
     let mut file =
         OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
-    // One left over by a crash has its old mode, and the umask may have taken bits away.
+    // A temporary file left by a crash keeps its old mode, and the umask may have cleared bits.
     file.set_permissions(std::fs::Permissions::from_mode(mode))?;
     if mode == SECRET && file.metadata()?.permissions().mode() & 0o077 != 0 {
         log::warn!(
@@ -133,7 +133,7 @@ mod tests {
         });
     }
 
-    /// What whoever wrote that has written.
+    /// Returns the complete content of the writer whose letter `found` begins with.
     fn content_of(found: &str) -> String {
         let letter = found.chars().next().expect("it is never empty");
         letter.to_string().repeat(100 * letter as usize)

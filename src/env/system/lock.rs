@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 
 use crate::env::simulated;
 
-/// Longest content of a lock file that is looked at, in bytes: a process id.
+/// The maximum number of bytes read from a lock file, which contains a process ID.
 pub(crate) const PID_BYTES_MAX: u64 = 20;
 
 /// Why a lock was not taken.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process holds it.
+    /// Another process holds the lock.
     #[error(
         "{} is in use by {}: stop that process first, or choose another directory",
         .path.display(),
@@ -29,7 +29,7 @@ pub enum LockError {
     Held {
         /// The directory, or the lock file of a running process.
         path: PathBuf,
-        /// Who holds it, where that can be read.
+        /// The holder's process ID, if it can be read.
         pid: Option<u32>,
     },
     /// The lock file cannot be made or locked.
@@ -87,8 +87,9 @@ impl RunLock {
         self.is_shared = false;
     }
 
-    /// Whether nobody holds the lock at `path`, so that the process that made it is dead. What cannot be
-    /// looked at counts as held: declaring a live process dead would lose its data.
+    /// Returns true if the lock at `path` is free, which means that its process is dead. A lock
+    /// that cannot be checked counts as held, because declaring a live process dead would lose its
+    /// data.
     pub(crate) fn is_free(path: &Path) -> bool {
         match File::open(path) {
             Ok(file) => is_unlocked(&file).unwrap_or(false),
@@ -99,7 +100,8 @@ impl RunLock {
 
 impl Drop for RunLock {
     fn drop(&mut self) {
-        // Still locked: whoever opens the file from now on makes a new one. A file that stays is free.
+        // Remove the file while it is still locked, so that later processes create a new one. If it
+        // stays behind, it counts as free.
         if !self.is_shared
             && let Err(error) = fs::remove_file(&self.path)
         {
@@ -108,8 +110,8 @@ impl Drop for RunLock {
     }
 }
 
-/// Turns that processes take on one filesystem, whatever directories they have there. What is locked is its topmost
-/// directory, with flock(2): that needs no right to write there, and leaves no file behind.
+/// Lets the processes on one filesystem take turns, whichever directories they use. They lock its
+/// topmost directory with flock(2), which needs no write permission and leaves no file behind.
 #[derive(Debug)]
 pub(crate) struct Turns {
     root: PathBuf,
@@ -122,7 +124,7 @@ pub(crate) struct Turn {
 }
 
 impl Turns {
-    /// The turns of the filesystem that has `dir`.
+    /// Takes turns with all processes on the filesystem that contains `dir`.
     pub(crate) fn on_filesystem_of(dir: &Path) -> io::Result<Self> {
         simulated!(_ => Ok(Self::in_dir(dir)));
         let mut root = dir.canonicalize()?;
@@ -135,16 +137,16 @@ impl Turns {
         Ok(Self::in_dir(&root))
     }
 
-    /// The turns of everybody who names the same directory.
+    /// Takes turns with all processes that pass the same directory.
     pub(crate) fn in_dir(dir: &Path) -> Self {
         Self { root: dir.to_owned() }
     }
 
-    /// Takes the turn, unless another has it. Does not wait.
+    /// Takes the turn, or returns `None` if another process has it. Does not wait.
     ///
     /// # Errors
     ///
-    /// Those of open(2) and flock(2).
+    /// Fails if open(2) or flock(2) fails.
     pub(crate) fn try_take(&self) -> io::Result<Option<Turn>> {
         let root = File::open(&self.root)?;
         match root.try_lock() {
@@ -155,17 +157,18 @@ impl Turns {
     }
 }
 
-/// A lock that a process is born with: its parent takes it, the child inherits the descriptor, and the kernel lets
-/// go of it when the last of both is gone. So whether the child lives can be asked at any moment, also by somebody
-/// who was not there when it was started, and also if its parent died between starting it and writing that down.
+/// A lock that a child process holds from its start. The parent takes it, the child inherits the
+/// descriptor, and the kernel releases it when both have closed it. Any process can therefore check
+/// at any time whether the child is alive, even if the parent died before it could record the
+/// child.
 #[derive(Debug)]
 pub(crate) struct BirthLock {
     file: File,
 }
 
 impl BirthLock {
-    /// Makes the file and locks it, for a child that is to be started. Does not wait. Dropping it leaves the lock
-    /// to the child, if there is one.
+    /// Creates and locks the file for a child that is about to start. Does not wait. Dropping the
+    /// value leaves the lock to the child, if there is one.
     pub(crate) fn take(path: &Path) -> Result<Self, LockError> {
         let failed = |error| LockError::Failed { path: path.to_owned(), error };
         let mut file = open(path).map_err(failed)?;
@@ -181,14 +184,14 @@ impl BirthLock {
         self.file.as_raw_fd()
     }
 
-    /// To be called in the child between fork and exec, with the [`Self::descriptor`] of a lock that its parent
-    /// has taken: keeps it open beyond exec and writes the child's process id into the file. Nothing else that is
-    /// open is kept, so that a parent's own lock does not live on in its children. Calls nothing that is not
-    /// async-signal-safe and takes no memory.
+    /// Keeps the lock open across exec, and writes the child's process ID into the file. Call this
+    /// in the child between fork and exec, with the [`Self::descriptor`] of a lock that the parent
+    /// has taken. Other descriptors above 2 are closed on exec, so that children do not keep the
+    /// parent's own lock alive. This function is async-signal-safe and does not allocate.
     ///
     /// # Errors
     ///
-    /// Those of close_range(2) (Linux 5.11), fcntl(2) and write(2).
+    /// Fails if `close_range(2)` (Linux 5.11), fcntl(2) or write(2) fails.
     pub(crate) fn hand_over(descriptor: RawFd) -> io::Result<()> {
         let mut digits = [b'\n'; PID_BYTES_MAX as usize];
         let mut begin = digits.len() - 1;
@@ -200,8 +203,8 @@ impl BirthLock {
         }
         let text = &digits[begin..];
         inherit_nothing()?;
-        // SAFETY: both take numbers, and an open descriptor (else they fail); write(2) reads `text`, which lives as long as
-        // the call.
+        // SAFETY: both calls merely fail if the descriptor is not open. The only pointer is to
+        // `text`, which outlives write(2).
         let done = unsafe {
             libc::fcntl(descriptor, libc::F_SETFD, 0) == 0
                 && libc::write(descriptor, text.as_ptr().cast(), text.len()) >= 0
@@ -217,14 +220,15 @@ impl BirthLock {
     }
 }
 
-/// To be called in a child between fork and exec: no descriptor but the standard three is kept beyond exec, so that no lock of
-/// the parent lives on in it. Calls nothing that is not async-signal-safe and takes no memory.
+/// Marks all descriptors except the standard three as close-on-exec, so that a child keeps none of
+/// its parent's locks alive. Call this between fork and exec. It is async-signal-safe and does not
+/// allocate.
 ///
 /// # Errors
 ///
-/// Those of close_range(2) (Linux 5.11).
+/// Fails if `close_range(2)` (Linux 5.11) fails.
 pub(crate) fn inherit_nothing() -> io::Result<()> {
-    // SAFETY: it takes numbers, and closes nothing before exec.
+    // SAFETY: the call takes no pointers, and closes nothing before exec.
     let done =
         unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
@@ -235,8 +239,8 @@ fn take(path: &Path, subject: &Path) -> Result<File, LockError> {
     let failed = |error| LockError::Failed { path: subject.to_owned(), error };
     loop {
         let opened = open(path);
-        // On a filesystem that has become read-only, as they do when their disk fails, nobody can take it, and nobody can do
-        // harm. But who has had it since before has it still.
+        // A filesystem becomes read-only when its disk fails. No process can then take the lock or
+        // do any harm, but an earlier holder still has the lock.
         let is_read_only =
             matches!(&opened, Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem);
         let mut file = if is_read_only { File::open(path) } else { opened }.map_err(failed)?;
@@ -247,9 +251,9 @@ fn take(path: &Path, subject: &Path) -> Result<File, LockError> {
         if is_read_only {
             return Ok(file);
         }
-        // Its last holder may have removed it between our opening and locking it.
+        // The previous holder may have removed the file after we opened it and before we locked it.
         if is_at(&file, path).map_err(failed)? {
-            // It only tells others who we are, and a disk that fails may take nothing.
+            // The process ID is only informational, and a failing disk may reject all writes.
             if let Err(error) = write_pid(&mut file) {
                 log::warn!("{}: {error}", path.display());
             }
@@ -282,7 +286,7 @@ fn read_pid(file: &mut File) -> Option<u32> {
     text.trim().parse().ok()
 }
 
-/// Takes the write lock of the whole file; false when somebody else has it.
+/// Takes a write lock on the whole file. Returns false if the file is already locked.
 fn try_lock(file: &File) -> io::Result<bool> {
     match lock_call(file, libc::F_OFD_SETLK, &mut whole_file()) {
         Ok(()) => Ok(true),
@@ -293,7 +297,7 @@ fn try_lock(file: &File) -> io::Result<bool> {
     }
 }
 
-/// Whether [`try_lock`] would succeed; takes nothing.
+/// Returns true if [`try_lock`] would succeed, without taking the lock.
 fn is_unlocked(file: &File) -> io::Result<bool> {
     let mut lock = whole_file();
     lock_call(file, libc::F_OFD_GETLK, &mut lock)?;
@@ -351,7 +355,7 @@ mod tests {
         let descriptor = lock.descriptor();
         let mut sleep = std::process::Command::new("sleep");
         sleep.arg("60");
-        // SAFETY: what is called between fork and exec is async-signal-safe, and `lock` is still open then.
+        // SAFETY: `hand_over` is async-signal-safe, and `lock` is still open when it runs.
         unsafe { sleep.pre_exec(move || BirthLock::hand_over(descriptor)) };
         let mut child = sleep.spawn().expect("there is a sleep(1)");
         drop(lock);

@@ -5,15 +5,15 @@ use std::io;
 
 use crate::env::simulated;
 
-/// A machine between two boots. Two processes on the same `id` and `boot` can see one another's locks; another
-/// boot means that all earlier processes are dead.
+/// One boot of one machine. Processes with the same `id` and `boot` can see each other's locks. A
+/// different `boot` means that all earlier processes are dead.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
     /// The machine: systemd's machine id, or its host name where there is none.
     pub id: String,
-    /// This boot: another value after each.
+    /// The kernel's boot ID, which changes at each boot.
     pub boot: String,
-    /// The host's name, for people.
+    /// The host name, for display.
     pub host: String,
 }
 

@@ -14,7 +14,8 @@ use std::os::fd::OwnedFd;
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with};
 
-/// A port that no other reservation has, and at which one process may listen, as long as this lives.
+/// An exclusive reservation of a port, which lasts until it is dropped. One process may listen on
+/// the port meanwhile.
 #[derive(Debug)]
 pub(crate) struct ReservedPort {
     _socket: OwnedFd,
@@ -22,25 +23,28 @@ pub(crate) struct ReservedPort {
 }
 
 impl ReservedPort {
-    /// Reserves a port at `HOST:PORT` that nobody has to do with; port 0 is any such.
+    /// Reserves `HOST:PORT`, which no other socket may be using. Port 0 picks any unused port.
     ///
     /// # Errors
     ///
-    /// `AddrInUse` when somebody has; others when the address is not one of this machine.
+    /// Returns `AddrInUse` if a socket uses the port, and other errors if the address is not local.
     pub(crate) fn new(address: &str) -> io::Result<Self> {
         Self::take(address, false)
     }
 
-    /// Reserves the port of a process that has ended: its last connections may not have, which keeps a port for a minute.
+    /// Reserves the port of a process that has exited. Its closed connections may still occupy the
+    /// port for a minute.
     ///
     /// # Errors
     ///
-    /// `AddrInUse` when somebody listens there; others when the address is not one of this machine.
+    /// Returns `AddrInUse` if a process listens on the port, and other errors if the address is not
+    /// local.
     pub(crate) fn again(address: &str) -> io::Result<Self> {
         Self::take(address, true)
     }
 
-    /// `HOST:PORT`, with the host as it was written: a name outlives its address.
+    /// Returns `HOST:PORT` with the host as it was given, because a host name stays valid when its
+    /// IP address changes.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }
@@ -79,7 +83,7 @@ mod tests {
         drop(reserved);
         assert!(in_use(ReservedPort::new(&address)), "one listens");
 
-        // Whoever closes first keeps the port.
+        // The end that closes first keeps its port in `TIME_WAIT`.
         let client = TcpStream::connect(&address).expect("connected");
         drop(listener.accept().expect("accepted"));
         drop((listener, client));

@@ -1,10 +1,10 @@
 //! Lowers this process's CPU priority.
 
-/// How much less of a busy processor than others: nice(2) goes up to 19.
+/// The nice value for background work. The lowest priority is 19; see nice(2).
 const NICE: i32 = 10;
 
-/// From now on this process gets what others leave of the processors. To be called before there are threads: each has a
-/// priority of its own, and inherits it.
+/// Lowers the priority of this process, so that other processes get the CPU first. Call it before
+/// starting threads, because each thread has its own priority, which it inherits when it starts.
 pub(crate) fn give_way() {
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
         log::debug!("this process has its usual priority: {error}");

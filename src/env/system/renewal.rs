@@ -26,7 +26,7 @@ use crate::types::Incarnation;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::{self, DecodeError};
 
-/// How long a monitor may take to be connected to, and to answer.
+/// The timeout for connecting to a monitor, and for its answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a process checks whether its certificate is due. Timers do not notice when the clock
 /// is set or the machine sleeps, so it cannot sleep until the due date.
@@ -50,22 +50,23 @@ pub enum RenewError {
     /// A monitor was reached and did not answer.
     #[error("the monitor does not answer: {0}")]
     Call(#[from] CallError),
-    /// A monitor says no.
+    /// A monitor refused the renewal.
     #[error("the monitors do not renew this certificate: {0}")]
     Refused(Refusal),
-    /// A monitor says something else.
+    /// A monitor sent an unexpected response.
     #[error("the monitor sent an invalid response; update okapifs on both ends: {0}")]
     Answer(String),
-    /// The certificate that came cannot be used.
+    /// The new certificate cannot be used.
     #[error(transparent)]
     Unusable(#[from] CredentialsError),
-    /// Asking was not possible.
+    /// The certificate request could not be created.
     #[error(transparent)]
     Request(#[from] AuthorityError),
 }
 
 impl RenewError {
-    /// Whether trying again later can help without anybody doing anything.
+    /// Returns true if the error is transient, so that a later retry may succeed without
+    /// intervention.
     pub(crate) fn may_pass(&self) -> bool {
         match self {
             Self::Connect(error) => error.may_pass(),
@@ -87,8 +88,8 @@ impl Renewal {
         Self { credentials, dir, monitors }
     }
 
-    /// Renews the certificate now, if it is time. What fails is of no consequence as long as the certificate
-    /// is valid: it is logged then and not an error.
+    /// Renews the certificate now if it is due. While the certificate is still valid, a failure is
+    /// only logged.
     pub(crate) async fn at_start(&self) -> Result<(), RenewError> {
         match self.if_due().await {
             Err(error) if self.is_valid() => {
@@ -99,7 +100,7 @@ impl Renewal {
         }
     }
 
-    /// [`Self::at_start`], but keeps trying for that long if the certificate is not valid.
+    /// Like [`Self::at_start`], but keeps trying for `timeout` if the certificate is not valid.
     pub(crate) async fn within(&self, timeout: Duration) -> Result<(), RenewError> {
         let deadline = Instant::now() + timeout;
         loop {
@@ -125,8 +126,8 @@ impl Renewal {
         }
     }
 
-    /// Renews the certificate whenever it is time, for ever. `monitors` says where they are by then: in a month all of them may
-    /// have moved.
+    /// Renews the certificate whenever it is due, and never returns. `monitors` provides the
+    /// current addresses, because all monitors may move within a month.
     pub(crate) async fn keep(mut self, monitors: impl Fn() -> Vec<String>) {
         let mut warned: Option<Instant> = None;
         loop {
@@ -168,10 +169,10 @@ impl Renewal {
         Ok(())
     }
 
-    /// Takes over what another process of this machine has renewed in the same directory.
+    /// Loads a certificate that another process on this machine has renewed in the same directory.
     fn take_over(&self) {
         let Ok(found) = credentials::read_certificate(&self.dir) else { return };
-        // Anything else than a certificate for our key is not for us: the monitors are asked.
+        // If the file is not a certificate for our key, ignore it and ask the monitors.
         if let Err(error) = self.credentials.replace(&found) {
             log::debug!("what lies in {} is not taken over: {error}", self.dir.display());
         }

@@ -15,21 +15,21 @@ use tokio::net::{UnixListener, UnixStream};
 use super::files::remove_if_exists;
 use crate::env::task;
 
-/// What is asked of a process.
+/// The kinds of query that a process can answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Question {
-    /// Whether it is there.
+    /// A check that the process is alive.
     Alive,
-    /// What it has counted: a page for Prometheus.
+    /// The process's metrics, in the Prometheus format.
     Metrics,
     /// A link for a browser.
     Link,
 }
 
-/// Who does not fetch the answer in this time has given up.
+/// A caller that does not read the answer within this time is assumed to have given up.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A process's answering of a question; ends when it is dropped.
+/// Answers one kind of question on a socket until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Responder {
     /// `None` for an abstract socket.
@@ -38,11 +38,12 @@ pub(crate) struct Responder {
 }
 
 impl Responder {
-    /// Answers, as this process, whoever asks that in that directory. Must run in a tokio runtime.
+    /// Starts answering `question` on this process's socket in `run_dir`. Must run in a tokio
+    /// runtime.
     ///
     /// # Errors
     ///
-    /// When the socket cannot be made there; the message names it.
+    /// Fails if the socket cannot be created. The message includes its path.
     pub(crate) fn start(
         run_dir: &Path,
         question: Question,
@@ -54,7 +55,8 @@ impl Responder {
         })
     }
 
-    /// The same where the answer depends on who asks, and for what.
+    /// Like `start`, but `answer` gets the connection, so that it can check the caller and read a
+    /// request.
     pub(crate) fn converse<F: Future<Output = io::Result<()>> + Send + 'static>(
         run_dir: &Path,
         question: Question,
@@ -109,7 +111,7 @@ async fn answer_all<F: Future<Output = io::Result<()>> + Send + 'static>(
     }
 }
 
-/// Asks a process; its whole answer.
+/// Queries a process, and returns its complete answer.
 pub(crate) async fn ask(run_dir: &Path, pid: u32, question: Question) -> io::Result<Vec<u8>> {
     let mut stream = connect(run_dir, pid, question).await?;
     let mut answer = Vec::new();
@@ -126,8 +128,8 @@ pub(crate) async fn connect(
     UnixStream::connect(short(&dir, pid, question)).await
 }
 
-/// The processes that answer a question in that directory, and those that died without an end. The
-/// process that started last comes first.
+/// Returns the IDs of the processes that have a socket for `question` in `run_dir`, including any
+/// that died without removing it. The process that started last comes first.
 pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
     let entries = std::fs::read_dir(run_dir).into_iter().flatten().flatten();
     let pid = |entry: std::fs::DirEntry| {
@@ -141,7 +143,7 @@ pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
     found.into_iter().rev().map(|(_, pid)| pid).collect()
 }
 
-/// Takes the sockets of a process away that died.
+/// Removes the sockets of a dead process.
 pub(crate) fn forget(run_dir: &Path, pid: u32) {
     for question in [Question::Alive, Question::Metrics, Question::Link] {
         forget_path(&run_dir.join(name(pid, question)));
@@ -154,7 +156,8 @@ fn forget_path(socket: &Path) {
     }
 }
 
-/// By way of the open directory: a socket's path may have 107 bytes, and run directories may be deep.
+/// Returns a short path to a socket through the directory's descriptor. Socket paths are limited to
+/// 107 bytes, and the path of a run directory may be long.
 fn short(dir: &File, pid: u32, question: Question) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), name(pid, question)))
 }

@@ -15,7 +15,8 @@ struct Queue<J, E> {
     failure: Option<E>,
 }
 
-/// Does all jobs, and those that they bring. After an error no other job is begun.
+/// Runs all jobs in parallel, including the further jobs that `work` returns. No job starts after
+/// an error.
 pub(crate) fn side_by_side<J: Send, E: Send>(
     jobs: impl IntoIterator<Item = J>,
     work: impl Fn(J) -> Result<Vec<J>, E> + Sync,
@@ -56,7 +57,7 @@ fn on_threads<J: Send, E: Send>(
     queue.into_inner().failure.map_or(Ok(()), Err)
 }
 
-/// The same for jobs that bring no others.
+/// Like `side_by_side`, for jobs that produce no further jobs.
 pub(crate) fn each_side_by_side<J: Send, E: Send>(
     jobs: impl IntoIterator<Item = J>,
     work: impl Fn(J) -> Result<(), E> + Sync,

@@ -16,21 +16,21 @@ use crate::wire::{decode, encode};
 pub(crate) enum AskError {
     #[error(transparent)]
     Unreachable(#[from] ConnectError),
-    /// The one that was asked is silent.
+    /// The monitor that was asked did not answer.
     #[error("the monitor does not answer: check that it is not overloaded, and its log")]
     Silent,
     /// The monitors have not elected a leader.
     #[error("{}: check that a majority of them is running", Refusal::NoLeader)]
     NoLeader,
-    /// What was answered is no answer.
+    /// The response cannot be decoded.
     #[error("the monitor sent an invalid response: upgrade okapifs on the side that is older")]
     Garbage,
 }
 
 impl MonitorLinks {
-    /// Asks whoever leads, again and again until there is an answer. A monitor that does not answer in `attempt` is
-    /// left for another; while there is none to ask, or no leader, this goes on for `timeout`. The answer is
-    /// never `Refused(NoLeader)`.
+    /// Sends a request to the leader, and retries until it is answered. If a monitor does not
+    /// answer within `attempt`, another one is tried. While no monitor is reachable or there is no
+    /// leader, retries continue for `timeout`. The answer is never `Refused(NoLeader)`.
     pub(crate) async fn ask(
         &self,
         request: &Request,
@@ -89,9 +89,10 @@ impl MonitorLinks {
     }
 }
 
-/// Resolves when another is to be asked: the one that was is gone, or another leader was elected since. Not when it only became known
-/// who leads, or the leader can be reached directly: the call is on its way there, and is answered, if only by a refusal. To send it
-/// twice would do it twice.
+/// Resolves when the call must go to another monitor, because its connection has closed or a new
+/// leader was elected. It does not resolve when the leader merely becomes known or directly
+/// reachable. The call is then already being forwarded, and will be answered or refused. Resending
+/// it would execute it twice.
 async fn left(targets: &mut watch::Receiver<Option<Target>>, asked: &Target) {
     loop {
         changed(targets).await;
@@ -107,7 +108,7 @@ async fn left(targets: &mut watch::Receiver<Option<Target>>, asked: &Target) {
 
 async fn changed(targets: &mut watch::Receiver<Option<Target>>) {
     if targets.changed().await.is_err() {
-        // The sender is where the receiver was made: it does not go first.
+        // The sender belongs to the `MonitorLinks`, which outlives this receiver.
         std::future::pending::<()>().await;
     }
 }

@@ -14,7 +14,7 @@ use crate::types::{ClusterId, Incarnation};
 use crate::wire::metadata::{Notice, Refusal, Request, Response};
 use crate::wire::{decode, encode};
 
-/// Who has certificates for everybody.
+/// A certificate authority that issues credentials for any role.
 pub(crate) struct FakeCluster(Authority);
 
 impl FakeCluster {
@@ -39,18 +39,18 @@ impl FakeCluster {
     }
 }
 
-/// What a monitor does when it is asked.
+/// How a fake monitor responds to calls.
 #[derive(Clone, Copy)]
 pub(crate) enum Mode {
-    /// Says `Done`.
+    /// Answers with `Done`.
     Answers,
-    /// Says that there is no leader.
+    /// Answers that there is no leader.
     Refuses,
-    /// Nothing.
+    /// Never answers.
     Hangs,
 }
 
-/// A monitor that is being served until this is dropped.
+/// A fake monitor, which runs until it is dropped.
 pub(crate) struct FakeMonitor {
     pub(crate) address: String,
     pub(crate) asked: mpsc::UnboundedReceiver<Request>,
@@ -59,7 +59,7 @@ pub(crate) struct FakeMonitor {
 }
 
 impl FakeMonitor {
-    /// Tells everybody who is connected, or will be, who leads.
+    /// Announces the leader on all current and future connections.
     pub(crate) fn announce(&self, term: u64, leader: &str) {
         let notice = encode(&Notice::Leader { term, address: leader.to_owned() });
         let mut state = self.service.state.lock();
@@ -67,7 +67,7 @@ impl FakeMonitor {
         state.leader = Some(notice);
     }
 
-    /// Tells everybody who is connected where there are monitors.
+    /// Sends the addresses of the monitors on all current connections.
     pub(crate) fn introduce(&self, monitors: &[String]) {
         let notice = encode(&Notice::Monitors(monitors.to_vec()));
         let state = self.service.state.lock();
@@ -99,7 +99,7 @@ impl Service for Fake {
     }
 
     async fn call(self: Arc<Self>, _: Arc<Caller>, header: Vec<u8>, _: Bytes) -> Answer {
-        // The test may not look at it any more.
+        // The test may have dropped the receiver.
         self.asked.send(decode(&header).unwrap()).ok();
         let response = match self.mode {
             Mode::Answers => Response::Done,

@@ -44,7 +44,7 @@ use crate::wire::{decode, encode};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-/// A program may wait for it, and every failed attempt has taken its time already.
+/// Kept short, because a program may be waiting, and each failed attempt has already taken time.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The incarnation of a cluster that was never recovered.
@@ -68,23 +68,25 @@ struct Shared {
 struct State {
     route: Route,
     links: HashMap<String, Link>,
-    /// All monitors, as one of them said the last time.
+    /// The latest list of all monitors that a monitor has sent.
     named: Vec<String>,
     choice: Option<Choice>,
 }
 
 struct Link {
-    /// Whether it was named at the start: when all monitors move at the same time, that is where to find them.
+    /// True if the address was given at startup. Such addresses are kept, to find the monitors if
+    /// all of them move at once.
     is_configured: bool,
     connection: Option<Connection>,
-    /// Rings when it should be tried now.
+    /// Wakes the link's task so that it reconnects at once.
     retry_now: Arc<Notify>,
-    /// Why it could not be connected to the last time.
+    /// Why the last attempt to connect failed.
     failure: Option<ConnectError>,
 }
 
-/// Where calls should go. Whoever is told of a new one has another monitor, another connection, or another term of the same
-/// leader: what monitors keep only in memory has to be told again, and what is unanswered has to be asked again.
+/// The monitor to which calls should go. A new target means a different monitor, connection or
+/// term. The caller must then resend its unanswered requests, and any state that monitors keep only
+/// in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub connection: Connection,
@@ -94,8 +96,9 @@ pub(crate) struct Target {
 }
 
 impl MonitorLinks {
-    /// Begins to connect to `addresses` (`host:port`); more are learnt. The receiver gets what monitors say
-    /// unasked. `incarnation` is the cluster's as far as it is known, else 0. Needs a tokio runtime.
+    /// Starts connecting to `addresses` (`host:port`), and later to the monitors that they name.
+    /// The receiver gets the monitors' notices. `incarnation` is the cluster's incarnation, or 0 if
+    /// unknown. Needs a tokio runtime.
     pub(crate) fn start(
         addresses: &[String],
         credentials: Credentials,
@@ -128,19 +131,21 @@ impl MonitorLinks {
         (links, told)
     }
 
-    /// Waits until one is connected, at most for `timeout`, and no longer than there is hope.
+    /// Waits up to `timeout` for a connection to any monitor. Fails early if all monitors have
+    /// failed with permanent errors.
     pub(crate) async fn connected(&self, timeout: Duration) -> Result<(), ConnectError> {
         self.connected_unless(|error| !error.may_pass(), timeout).await
     }
 
-    /// [`Self::connected`], but for somebody who would rather know: only where nothing came back at all is there a
-    /// second attempt, for a host may be busy.
+    /// Like [`Self::connected`], but fails fast. It waits for a retry only after a timeout, because
+    /// the host may just be busy.
     pub(crate) async fn connected_at_once(&self, timeout: Duration) -> Result<(), ConnectError> {
         let is_final = |error: &ConnectError| !matches!(error, ConnectError::TimedOut { .. });
         self.connected_unless(is_final, timeout).await
     }
 
-    /// Waits until one is connected, or all have failed for a reason with which there is no point in going on.
+    /// Waits until a monitor is connected, or all have failed with errors for which `is_final` is
+    /// true.
     async fn connected_unless(
         &self,
         is_final: impl Fn(&ConnectError) -> bool,
@@ -181,17 +186,17 @@ impl MonitorLinks {
         self.0.failure.subscribe()
     }
 
-    /// `host:port` of those that were reached where the monitors say that they are.
+    /// Watches the `host:port` of the monitors that were reached at their announced addresses.
     pub(crate) fn reached(&self) -> watch::Receiver<Vec<String>> {
         self.0.reached.subscribe()
     }
 
-    /// The cluster's incarnation, as far as any monitor that was connected to knew it.
+    /// Returns the cluster's latest known incarnation.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.0.incarnation()
     }
 
-    /// `host:port` of all that are known, those that are connected first.
+    /// Returns the `host:port` of all known monitors, the connected ones first.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let state = self.0.state.lock();
         let mut links: Vec<_> = state.links.iter().collect();
@@ -199,24 +204,26 @@ impl MonitorLinks {
         links.into_iter().map(|(address, _)| address.clone()).collect()
     }
 
-    /// There are these monitors, and no others: a monitor said so.
+    /// Records a complete list of the monitors, which one of them has sent.
     pub(crate) fn learn(&self, addresses: &[String]) {
         self.0.learn_all(addresses);
     }
 
-    /// The target does not answer: its connection is made anew, and another monitor is asked meanwhile.
+    /// Reports that the target does not answer. Its connection is reopened, and calls go to another
+    /// monitor meanwhile.
     pub(crate) fn silent(&self, target: &Target) {
         target.connection.close();
         self.0.lost(&target.address, &target.connection);
     }
 
-    /// The target answered that there is no leader.
+    /// Reports that the target has answered that there is no leader.
     pub(crate) fn refused(&self, target: &Target) {
         self.0.state.lock().route.refused(&target.address);
         self.0.choose();
     }
 
-    /// If none can be connected to, all for such reasons: one of them.
+    /// Returns one of the errors if every link has failed with an error for which `is_final` is
+    /// true.
     fn all_failed(&self, is_final: impl Fn(&ConnectError) -> bool) -> Option<ConnectError> {
         let state = self.0.state.lock();
         if state.links.is_empty() {
@@ -314,8 +321,9 @@ impl Shared {
         self.tasks.lock().spawn(Arc::clone(self).keep(address.to_owned(), retry_now));
     }
 
-    /// There are these monitors. Others, learnt before, that cannot be reached were replaced, or have moved; one that can be, or
-    /// was not tried yet, may be too new for whoever told this.
+    /// Records a complete list of the monitors. An unlisted monitor that is unreachable has been
+    /// replaced or has moved, and is forgotten unless it is configured. One that is reachable or
+    /// untried is kept, because it may be newer than the list.
     fn learn_all(self: &Arc<Self>, addresses: &[String]) {
         addresses.iter().for_each(|address| self.learn(address, false));
         if addresses.is_empty() {
@@ -336,7 +344,8 @@ impl Shared {
         });
     }
 
-    /// Whether that monitor is still one to be connected to, by its link's bell.
+    /// Returns true if the link to `address` still exists. `retry_now` distinguishes it from a
+    /// later link to the same address.
     fn is_known(&self, address: &str, retry_now: &Arc<Notify>) -> bool {
         let state = self.state.lock();
         state.links.get(address).is_some_and(|link| Arc::ptr_eq(&link.retry_now, retry_now))
@@ -379,16 +388,16 @@ impl Shared {
                 Ok(Notice::Monitors(addresses)) => {
                     self.learn_all(&addresses);
                 }
-                // Nobody listens any more only while the process ends.
+                // The receiver is dropped only when the process is exiting.
                 Ok(notice) => drop(self.notices.send(notice)),
                 Err(error) => log::error!("a monitor sent an unreadable message: {error}"),
             }
         }
     }
 
-    /// Whether there still is such a monitor: it may have been forgotten meanwhile.
+    /// Records a new connection. Returns false if the monitor was forgotten or retired meanwhile.
     fn connected(&self, address: &str, connection: &Connection) -> bool {
-        // It only rises, and a monitor that has just joined does not know it yet.
+        // The incarnation only rises, and a monitor that has just joined does not know it yet.
         self.incarnation.fetch_max(connection.incarnation().0, Ordering::Relaxed);
         {
             let mut state = self.state.lock();
@@ -426,7 +435,7 @@ impl Shared {
             let mut state = self.state.lock();
             let State { route, links, .. } = &mut *state;
             let Some(link) = links.get_mut(address) else { return };
-            // Perhaps there is a new one already.
+            // The link may already have a newer connection.
             if link.connection.take_if(|known| known.is_same(connection)).is_some() {
                 route.lost(address);
             }
@@ -442,7 +451,7 @@ impl Shared {
         self.failure.send_replace(Some(error));
     }
 
-    /// A monitor says who leads.
+    /// Handles a monitor's announcement of the leader.
     fn told(self: &Arc<Self>, term: u64, address: &str) {
         self.learn(address, false);
         {
@@ -459,7 +468,7 @@ impl Shared {
         self.choose();
     }
 
-    /// Chooses the target anew, after a change of the connections or of the leader.
+    /// Updates the target after a connection or the leader has changed.
     fn choose(&self) {
         let mut state = self.state.lock();
         let choice = state.route.choose();
@@ -468,7 +477,7 @@ impl Shared {
             .as_ref()
             .and_then(|choice| links.get(&choice.address))
             .and_then(|link| link.connection.clone());
-        // Told under the lock, so that the last to be told is the last to be decided.
+        // Publish under the lock, so that an older choice cannot overwrite a newer one.
         self.target.send_if_modified(|target| {
             let same_connection = match (&*target, &connection) {
                 (Some(old), Some(new)) => old.connection.is_same(new),

@@ -12,30 +12,31 @@ use std::collections::BTreeMap;
 pub(super) struct Route {
     monitors: BTreeMap<String, Monitor>,
     leader: Option<(u64, String)>,
-    /// The one that passes calls on while the leader cannot be reached.
+    /// The monitor that forwards calls while the leader is unreachable.
     helper: Option<String>,
-    /// Counts refusals.
+    /// The total number of refusals, used to order them.
     refusals: u64,
 }
 
 #[derive(Default, Debug)]
 struct Monitor {
     is_connected: bool,
-    /// The number of its last refusal: who refused longest ago is asked first.
+    /// The sequence number of its last refusal. The monitor that refused longest ago is asked
+    /// first.
     refused: u64,
 }
 
-/// Whom to talk to, and which term we believe that this is about: what one of them was told in another term it
-/// has to be told again.
+/// The monitor to call, and the latest known term. State that was sent to a monitor in an earlier
+/// term must be sent again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Choice {
     pub(super) address: String,
-    /// 0 as long as nobody has said who leads.
+    /// 0 until a leader has been announced.
     pub(super) term: u64,
 }
 
 impl Route {
-    /// Whether that monitor was not known before.
+    /// Adds a monitor, and returns true if it was not known before.
     pub(super) fn learn(&mut self, address: &str) -> bool {
         let is_new = !self.monitors.contains_key(address);
         if is_new {
@@ -44,7 +45,6 @@ impl Route {
         is_new
     }
 
-    /// There is no such monitor any more.
     pub(super) fn forget(&mut self, address: &str) {
         self.monitors.remove(address);
         self.helper.take_if(|helper| helper == address);
@@ -55,31 +55,33 @@ impl Route {
         self.leader = None;
     }
 
-    /// There is a connection to it.
     pub(super) fn connected(&mut self, address: &str) {
         if let Some(monitor) = self.monitors.get_mut(address) {
             monitor.is_connected = true;
         }
     }
 
-    /// The connection is gone.
+    /// Records that the connection to a monitor has closed.
     pub(super) fn lost(&mut self, address: &str) {
         if let Some(monitor) = self.monitors.get_mut(address) {
             monitor.is_connected = false;
         }
     }
 
-    /// A monitor says who leads in that term. Whether that is news.
+    /// Records an announcement of the leader for `term`. Returns true if the term or the address is
+    /// new.
     pub(super) fn told(&mut self, term: u64, address: &str) -> bool {
         let is_news = self.leader.as_ref().is_none_or(|(known, before)| {
-            // The same leader may have moved, and those who say so know it one after another.
+            // The leader may have moved within its term, and the monitors learn that at different
+            // times.
             *known < term || (*known == term && before != address)
         });
         if is_news
             && let Some((_, before)) = self.leader.replace((term, address.to_owned()))
             && before != address
         {
-            // It was replaced for a reason: of those who could help it is the last to be asked.
+            // The old leader was replaced for a reason, so it is the last choice for forwarding
+            // calls.
             self.refused(&before);
         }
         is_news
@@ -95,7 +97,7 @@ impl Route {
         self.helper.take_if(|helper| helper == address);
     }
 
-    /// Whom to talk to now; nobody when none is connected.
+    /// Returns the monitor to call now, or `None` if no monitor is connected.
     pub(super) fn choose(&mut self) -> Option<Choice> {
         let term = self.leader.as_ref().map_or(0, |(term, _)| *term);
         let leader = self.leader.as_ref().map(|(_, address)| address);

@@ -11,7 +11,7 @@ use crate::crypto::Role;
 use crate::types::SessionId;
 use crate::wire::metadata::{Request, Response};
 
-/// Longer than any test may take: nothing here is found out by waiting for it.
+/// Longer than any test may take. No test relies on this timeout expiring.
 const LONG: Duration = Duration::from_secs(60);
 const QUESTION: Request = Request::CloseSession(SessionId(7));
 
@@ -20,7 +20,7 @@ fn links(cluster: &FakeCluster, monitors: &[&FakeMonitor]) -> MonitorLinks {
     MonitorLinks::start(&addresses, cluster.credentials(Role::Client), Incarnation(0)).0
 }
 
-/// An address where nobody listens.
+/// Returns an address on which no process listens.
 fn nobody() -> String {
     let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     socket.local_addr().unwrap().to_string()
@@ -106,7 +106,7 @@ async fn what_is_being_passed_on_is_not_sent_again_when_the_leader_is_reached() 
     targets.wait_for(at_leader).await.unwrap();
     let again = tokio::time::timeout(Duration::from_millis(300), leader.asked.recv()).await;
     assert!(again.is_err(), "{again:?}");
-    // It answers no ping either, and so is left in the end.
+    // The forwarding monitor ignores pings too, so its connection is eventually closed.
     first.connection.closed().await;
     assert_eq!(question.await.unwrap().unwrap(), Response::Done);
 }
@@ -147,7 +147,7 @@ async fn a_leader_whose_cable_breaks_is_asked_through_another_monitor() {
         target.as_ref().is_some_and(|target| target.address == leader.address)
     };
     links.target().wait_for(at_leader).await.unwrap();
-    // Nobody announces another leader: those who reach it have no reason to.
+    // No new leader is announced, because the other monitors can still reach this one.
     answered(&links).await;
 }
 
@@ -162,7 +162,8 @@ async fn where_waiting_will_not_help_nobody_waits() {
     let failed = links.ask(&QUESTION, LONG, LONG).await;
     assert!(matches!(failed, Err(AskError::Unreachable(_))), "{failed:?}");
     assert!(began.elapsed() < LONG / 2);
-    // A second address may be better, but for somebody who asks only once.
+    // A second address may start to work, so `connected` waits for it. `connected_at_once` does
+    // not.
     links.learn(&[nobody()]);
     let (waited, timeout) = (Instant::now(), Duration::from_millis(300));
     links.connected(timeout).await.unwrap_err();
@@ -242,7 +243,7 @@ async fn a_monitor_that_was_replaced_is_forgotten_and_a_configured_one_is_not() 
     assert!(!known(&replaced));
     assert!(known(&configured) && known(&leader.address));
     let began = Instant::now();
-    // One task for each that is known, and one that waits for a recovery.
+    // One task for each known monitor, and one that waits for a recovery.
     while links.0.tasks.lock().len() > 3 {
         assert!(began.elapsed() < LONG);
         while links.0.tasks.lock().try_join_next().is_some() {}
@@ -258,13 +259,13 @@ async fn news_that_were_overtaken_cut_nobody_off() {
     let (first, mut later) = (cluster.monitor(Mode::Answers), cluster.monitor(Mode::Answers));
     let links = links(&cluster, &[&first]);
     answered(&links).await;
-    // A monitor that lags behind tells of fewer, while there is no connection to the latest yet.
+    // A lagging monitor sends a shorter list before the newest monitor is connected.
     links.learn(&[first.address.clone(), later.address.clone()]);
     links.learn(std::slice::from_ref(&first.address));
     first.stop();
     answered(&links).await;
     assert_eq!(later.asked.recv().await, Some(QUESTION));
-    // One that was forgotten while it was being connected to is learnt like any other.
+    // A monitor that was forgotten during a connection attempt can be added again.
     let target = links.target().borrow().clone().expect("it was asked");
     let forgotten = nobody();
     assert!(!links.0.connected(&forgotten, &target.connection));

@@ -21,7 +21,7 @@ pub(super) enum Bound {
 
 /// An accepted connection.
 pub(super) enum Socket {
-    /// The error is one of setting the socket's options, and concerns only this connection.
+    /// An error means that setting the socket's options failed, and affects only this connection.
     Tcp(io::Result<Stream>),
     Unix(UnixStream),
 }

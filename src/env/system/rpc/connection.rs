@@ -25,7 +25,7 @@ use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 use crate::wire::frame::{FrameError, Kind};
 use crate::wire::hello::{Hello, Welcome};
 
-/// When the next address of a host is tried beside one that says nothing.
+/// How long to wait for one address of a host before trying the next one in parallel.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
 /// A connection to a monitor or a server, on which any number of calls can be under way. Clones are the same
@@ -40,7 +40,7 @@ struct Inner {
     agreed: Agreed,
 }
 
-/// What the two ends found out about one another.
+/// The result of the handshake.
 #[derive(Clone, Copy)]
 struct Agreed {
     level: u32,
@@ -48,8 +48,8 @@ struct Agreed {
 }
 
 impl Connection {
-    /// Connects to `address` (`HOST:PORT`), where a member of our cluster in the role `expect` must answer
-    /// within `timeout`. `incarnation` is the cluster's as far as it is known, else 0.
+    /// Connects to `address` (`HOST:PORT`), where a member of our cluster in the role `expect` must
+    /// answer within `timeout`. `incarnation` is the cluster's incarnation, or 0 if unknown.
     ///
     /// The receiver gets the notices of the other end, and ends with the connection.
     pub async fn open(
@@ -75,8 +75,8 @@ impl Connection {
         Ok((connection, notices))
     }
 
-    /// Connects to a monitor for a connection that is kept. Fails while our certificate is not
-    /// valid: the monitor would treat the connection as a guest's, even after the renewal.
+    /// Opens a long-lived connection to a monitor. Fails while our certificate is not valid,
+    /// because the monitor would treat the connection as a guest's, even after the renewal.
     pub(crate) async fn open_as_member(
         address: &str,
         credentials: &Credentials,
@@ -92,7 +92,7 @@ impl Connection {
         Err(ConnectError::CertificateOutOfDate { address: address.to_owned(), reason })
     }
 
-    /// Connects to a monitor as somebody who has no certificate yet, to join its cluster.
+    /// Connects to a monitor without a certificate, in order to join its cluster.
     ///
     /// # Errors
     ///
@@ -120,13 +120,14 @@ impl Connection {
         }
     }
 
-    /// Calls the other end and waits for its answer: an encoded header and a payload, which lies in
-    /// page-aligned memory. `timeout` covers sending, too. Dropping the future forgets the call; it may be
-    /// carried out all the same.
+    /// Sends a call and waits for the reply: an encoded header, and a payload in page-aligned
+    /// memory. `timeout` includes sending. Dropping the future abandons the call, but the peer may
+    /// still execute it.
     ///
     /// # Panics
     ///
-    /// When header or payload are longer than a frame may be: senders bound their messages.
+    /// Panics if the header or the payload exceeds the frame limits. Senders must limit their
+    /// messages.
     pub async fn call(
         &self,
         header: Vec<u8>,
@@ -149,7 +150,7 @@ impl Connection {
         self.0.agreed.incarnation
     }
 
-    /// The level that both ends speak: nothing newer may be sent.
+    /// Returns the compatibility level that both ends support. Newer messages must not be sent.
     pub fn level(&self) -> u32 {
         self.0.agreed.level
     }
@@ -164,18 +165,18 @@ impl Connection {
         self.0.link.is_closed()
     }
 
-    /// Since when the other end owes an answer and has said nothing; waits for a call if there is none. `None`
-    /// when the connection is closed.
+    /// Waits until a call is pending, and returns the time since which calls have waited without
+    /// any reply. Returns `None` if the connection is closed.
     pub(super) async fn quiet_since(&self) -> Option<Instant> {
         self.0.pending.quiet_since().await
     }
 
-    /// Whether the other end has said anything after that time.
+    /// Returns true if any reply has arrived since `time`.
     pub(super) fn heard_since(&self, time: Instant) -> bool {
         self.0.pending.heard_since(time)
     }
 
-    /// Whether they are clones of one another.
+    /// Returns true if both are clones of the same connection.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -215,7 +216,7 @@ impl Drop for Inner {
     }
 }
 
-/// A socket, TLS, hello and welcome, as a member.
+/// Connects as a member: opens a socket, starts TLS, and exchanges the hello and the welcome.
 async fn greet(
     target: Target<'_>,
     credentials: &Credentials,
@@ -248,7 +249,7 @@ async fn dial(target: Target<'_>, address: SocketAddr) -> Result<BufReader<Strea
     socket::connect(address).await.map(buffered).map_err(|error| target.failed(&error))
 }
 
-/// The same, as somebody with nothing but an invitation.
+/// Like `greet`, for a guest that has only an invitation.
 async fn greet_invited(
     target: Target<'_>,
     invited: &Invited,
@@ -277,8 +278,8 @@ async fn say_hello(
     stream: &mut impl Duplex,
     hello: Hello,
 ) -> Result<Agreed, ConnectError> {
-    // When the other end refuses our certificate it has closed already, and sending may fail: what it said
-    // before closing is the better reason.
+    // A peer that refuses our certificate has already closed the connection, so sending may fail.
+    // Its last message explains the failure better than the send error does.
     let sent = hello::send(stream, Kind::Request, &hello).await;
     let welcome = match (hello::receive(stream, Kind::Response).await, sent) {
         (Ok(welcome), _) => welcome,
@@ -291,8 +292,8 @@ async fn say_hello(
     accepted(target, &hello, welcome)
 }
 
-/// Greets whoever answers first of those at the target's addresses: one name may stand for several machines, or one of its
-/// addresses lead nowhere.
+/// Tries the handshake at each of the target's addresses, and returns the first success. A host
+/// name may stand for several machines, and some of its addresses may be unreachable.
 async fn greet_first<T, Greeted: Future<Output = Result<T, ConnectError>>>(
     target: Target<'_>,
     greet: impl Fn(SocketAddr) -> Greeted,
@@ -306,8 +307,8 @@ async fn greet_first<T, Greeted: Future<Output = Result<T, ConnectError>>>(
     greeted.unwrap_or_else(|| Err(unresolvable("the host has no address".to_owned())))
 }
 
-/// Makes the attempts one after the other, but waits for none longer than `pause` before the next begins (RFC 8305, "Happy
-/// Eyeballs"). The first success is the result, or else the most telling failure; `None` of no attempts.
+/// Starts the attempts in order, at most `pause` apart (RFC 8305, "Happy Eyeballs"). Returns the
+/// first success, or else the most informative failure. Returns `None` if there are no attempts.
 async fn first_success<T>(
     attempts: impl Iterator<Item = impl Future<Output = Result<T, ConnectError>>>,
     pause: Duration,
@@ -374,12 +375,13 @@ async fn receive_frames(
         let bulk = !payload.is_empty();
         match prefix.kind {
             Kind::Response => pending.answer(prefix.id, (header, payload)),
-            // Nobody needs to listen: the receiver may be dropped.
+            // A caller that wants no notices may have dropped the receiver.
             Kind::Notice => drop(notices.send(header)),
             Kind::Request => return Err(FrameError::Garbage.into()),
         }
         if bulk {
-            // Whoever waits for it goes first: more to read may be there for a long time.
+            // Let the waiting caller run first, because the socket may stay readable for a long
+            // time.
             tokio::task::yield_now().await;
         }
     }
@@ -391,13 +393,13 @@ type Reply = (Vec<u8>, Bytes);
 struct Pending {
     /// `None` when the connection is gone.
     waiting: Mutex<Option<Waiting>>,
-    /// Rings when the first one begins to wait, or the connection goes.
+    /// Notified when the first call begins to wait, or when the connection closes.
     changed: Notify,
 }
 
 struct Waiting {
     calls: HashMap<u64, oneshot::Sender<Reply>>,
-    /// When the first of the calls began, or something was heard since.
+    /// When the first of the calls began or the last reply arrived, whichever is later.
     quiet_since: Instant,
     heard: Instant,
 }
@@ -449,7 +451,7 @@ impl Pending {
         }
     }
 
-    /// The answer to a call that was given up goes nowhere.
+    /// Passes a reply to its caller, or drops it if the call was abandoned.
     fn answer(&self, id: u64, reply: Reply) {
         if let Some(waiting) = self.remove(id) {
             drop(waiting.send(reply));
@@ -463,7 +465,8 @@ impl Pending {
     }
 }
 
-/// Whatever ends a call, its answer or its caller's patience: nothing of it stays behind.
+/// Removes a call's pending entry and queued frame when the call ends, even by timeout or
+/// cancellation.
 struct ForgetOnDrop<'a> {
     connection: &'a Inner,
     id: u64,
@@ -487,7 +490,7 @@ mod tests {
     type Attempt = Pin<Box<dyn Future<Output = Result<u32, ConnectError>>>>;
 
     const DELAY: Duration = Duration::from_millis(5);
-    /// Whoever waits for an address that is silent waits for ever.
+    /// Fails a test that would otherwise wait forever for a silent address.
     const HANGS: Duration = Duration::from_secs(10);
 
     async fn first(attempts: Vec<Attempt>) -> Option<Result<u32, ConnectError>> {

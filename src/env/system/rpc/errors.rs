@@ -12,32 +12,32 @@ use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 /// Why a call has no answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CallError {
-    /// None came in time. The call may have been carried out all the same.
+    /// No reply arrived in time. The call may still have been executed.
     #[error("no answer in time")]
     Timeout,
-    /// The connection is gone. The call may have been carried out all the same.
+    /// The connection is closed. The call may still have been executed.
     #[error("the connection is closed")]
     Closed,
 }
 
-/// Why a port cannot be served.
+/// Why a port cannot be bound.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BindError {
     #[error(
         "port {port} of {host} is in use: choose another in `listen` of the configuration, or stop the process that has it"
     )]
     InUse {
-        /// Host as written.
+        /// The host as the caller gave it.
         host: String,
-        /// Port as written.
+        /// The port as the caller gave it.
         port: String,
     },
-    /// The address is not one of this machine, cannot be understood, or is not allowed.
+    /// The address is not local, cannot be parsed, or is not permitted.
     #[error(
         "cannot listen at {address}: {reason}: write an address of this machine, HOST:PORT, as `listen` into the configuration"
     )]
     NotPossible {
-        /// As written.
+        /// The address as the caller gave it.
         address: String,
         reason: String,
     },
@@ -56,84 +56,84 @@ impl BindError {
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The address cannot be understood or looked up.
+    /// The address cannot be parsed or resolved.
     #[error("{address} cannot be looked up: {reason}: write HOST:PORT and check the host's name")]
     Unresolvable {
-        /// As written.
+        /// The address as the caller gave it.
         address: String,
         reason: String,
     },
-    /// The host is there, but nothing listens at the port.
+    /// The host is reachable, but no process listens on the port.
     #[error("nothing listens at {address}: check the address, or start the {expect} there")]
     Refused {
         address: String,
-        /// Who should be there.
+        /// The role that the peer should have.
         expect: Role,
     },
-    /// Nothing came back in time.
+    /// The peer did not answer in time.
     #[error(
         "{address} did not answer within {} s: check that the host is up and lets this port through",
         .timeout.as_secs_f32()
     )]
     TimedOut {
         address: String,
-        /// How long it was given.
+        /// The time limit that expired.
         timeout: Duration,
     },
-    /// The network or the other end broke it off.
+    /// The network or the peer broke the connection.
     #[error(
         "the connection to {address} broke off: {reason}: check that an OkapiFS {expect} runs there, and \
          its log"
     )]
     Broken {
         address: String,
-        /// Who should be there.
+        /// The role that the peer should have.
         expect: Role,
         reason: String,
     },
-    /// Another program than OkapiFS listens there.
+    /// A program other than OkapiFS listens on the port.
     #[error("the program at {address} is not an OkapiFS {expect}: check the port ({reason})")]
     NotOkapi {
         address: String,
-        /// Who should be there.
+        /// The role that the peer should have.
         expect: Role,
-        /// What was wrong with what it said.
+        /// Why the peer's response is invalid.
         reason: String,
     },
-    /// A member of our cluster, but in another role.
+    /// The peer is a member of our cluster, but has a different role.
     #[error("what listens at {address} is a {found}, not a {expect}: check the port")]
     OtherRole {
         address: String,
-        /// Who should be there.
+        /// The role that the peer should have.
         expect: Role,
         found: Role,
     },
-    /// Its certificate is not of our cluster's authority.
+    /// The peer's certificate was not issued by our cluster's authority.
     #[error(
         "the certificate of {address} is for another cluster: check the address, and that the certificates \
          used here belong to the cluster there"
     )]
     OtherCluster { address: String },
-    /// Its certificate is of our authority but cannot be used.
+    /// The peer's certificate was issued by our authority, but cannot be used.
     #[error(
         "the certificate of {address} cannot be used: {reason}: check that the `tls` directory there \
          is the one that was made for that process"
     )]
     BadCertificate {
         address: String,
-        /// What is wrong with it.
+        /// Why the certificate was rejected.
         reason: String,
     },
-    /// The other end does not take our certificate.
+    /// The peer rejects our certificate.
     #[error(
         "{address} does not accept our certificate ({reason}): check that it was issued by the cluster there"
     )]
     NotAccepted {
         address: String,
-        /// What it said.
+        /// The TLS alert that the peer sent.
         reason: String,
     },
-    /// Another version of OkapiFS.
+    /// The two ends have no compatibility level in common.
     #[error(
         "{}: it supports levels up to {}, and the other end needs at least level {}",
         upgrade_first(address, ours, theirs),
@@ -143,10 +143,10 @@ pub enum ConnectError {
     OtherLevels {
         address: String,
         ours: Levels,
-        /// What is spoken there.
+        /// The levels that the peer supports.
         theirs: Levels,
     },
-    /// The cluster was recovered from a disaster since we last heard of it, or the other end missed that.
+    /// The cluster was recovered from a disaster, and one of the two ends does not know that yet.
     #[error(
         "{address} knows incarnation {theirs} of the cluster, this program incarnation {ours}: restart \
          whichever is older"
@@ -159,9 +159,9 @@ pub enum ConnectError {
     )]
     ClocksApart {
         address: String,
-        /// What ours says.
+        /// The time on this machine.
         ours: Timestamp,
-        /// What its clock says.
+        /// The time on the peer.
         theirs: Timestamp,
     },
     /// One end's certificate has expired, or is not valid yet, by the other end's clock.
@@ -170,7 +170,7 @@ pub enum ConnectError {
          the monitors then renew the certificate"
     )]
     CertificateOutOfDate {
-        /// As written.
+        /// The address as the caller gave it.
         address: String,
         /// Whose certificate it is, and the times as far as they are known.
         reason: String,
@@ -178,7 +178,8 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether trying again later can help without anybody doing anything.
+    /// Returns true if the error is transient, so that a later retry may succeed without
+    /// intervention.
     pub fn may_pass(&self) -> bool {
         matches!(
             self,
@@ -189,13 +190,14 @@ impl ConnectError {
         ) || self.is_about_time()
     }
 
-    /// Whether the other end answered, and only a clock or a certificate's dates are in the way.
+    /// Returns true if the peer answered, and only a clock or a certificate's dates prevent the
+    /// connection.
     pub(crate) fn is_about_time(&self) -> bool {
         matches!(self, Self::ClocksApart { .. } | Self::CertificateOutOfDate { .. })
     }
 }
 
-/// Which of two ends without a common level is to be upgraded.
+/// Returns advice on which end to upgrade when the two have no level in common.
 fn upgrade_first(address: &str, ours: &Levels, theirs: &Levels) -> String {
     if ours.newest < theirs.oldest {
         format!("upgrade okapifs on this machine, it is too old for the one at {address}")
@@ -204,7 +206,7 @@ fn upgrade_first(address: &str, ours: &Levels, theirs: &Levels) -> String {
     }
 }
 
-/// Whom we were connecting to: what every [`ConnectError`] has to say.
+/// The peer that we are connecting to, as a [`ConnectError`] describes it.
 #[derive(Clone, Copy)]
 pub(super) struct Target<'a> {
     pub(super) address: &'a str,
@@ -213,7 +215,7 @@ pub(super) struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// What an error of the socket, or of TLS (which comes wrapped in one), means.
+    /// Classifies a socket error, or a TLS error that is wrapped in one.
     pub(super) fn failed(self, error: &io::Error) -> ConnectError {
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
         match (tls, error.kind()) {

@@ -10,7 +10,8 @@ use super::link::{Duplex, frame_head};
 use crate::wire::frame::{Kind, PREFIX_BYTES, Prefix};
 use crate::wire::{decode, encode};
 
-/// Longest hello or welcome, in bytes: the other end has not said yet that it is one of us.
+/// The maximum size of a hello or welcome, in bytes. It is small because the peer is not trusted
+/// yet.
 const HELLO_BYTES_MAX: u32 = 4096;
 
 /// Sends one hello or welcome.
@@ -24,7 +25,7 @@ pub(super) async fn send<T: Encode>(
     stream.flush().await
 }
 
-/// Receives one. What is no such message is an error of kind `InvalidData`.
+/// Receives one hello or welcome. Any other data causes an `InvalidData` error.
 pub(super) async fn receive<T: Decode<()>>(stream: &mut impl Duplex, kind: Kind) -> io::Result<T> {
     let mut bytes = [0; PREFIX_BYTES];
     stream.read_exact(&mut bytes).await?;

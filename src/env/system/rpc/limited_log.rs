@@ -20,7 +20,7 @@ struct State {
 }
 
 impl LimitedLog {
-    /// Logs the line, or counts it for the next one.
+    /// Logs the line, or suppresses it. The next logged line reports how many were suppressed.
     pub(crate) fn warn(&self, line: &str) {
         match self.0.lock().admit(Instant::now()) {
             Some(0) => log::warn!("{line}"),
@@ -31,7 +31,7 @@ impl LimitedLog {
 }
 
 impl State {
-    /// How many lines were suppressed before this one, or `None` when this one is.
+    /// Returns how many lines were suppressed before this one, or `None` to suppress this one.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.last.is_some_and(|last| now < last + LOG_INTERVAL) {
             self.suppressed += 1;

@@ -39,17 +39,17 @@ pub(super) type Stream = Box<dyn Duplex>;
 
 /// Size of one read from a socket, in bytes.
 const READ_BYTES: usize = 128 << 10;
-/// How much the TLS session encrypts before it waits for the socket, in bytes. The more, the fewer times the two
-/// ends wake one another.
+/// How many bytes the TLS session encrypts before it waits for the socket. A larger buffer means
+/// fewer wake-ups at both ends.
 const ENCRYPTED_BYTES_MAX: usize = 1 << 20;
 /// How much is sent before the other direction gets its turn, in bytes.
 const TURN_BYTES: usize = 1 << 20;
-/// A frame with a longer payload is left to the pump, in bytes.
+/// The largest payload that a caller sends itself, in bytes. Larger ones are left to the pump.
 const SEND_INLINE_MAX: usize = 32 << 10;
-/// Parts of frames that one write takes.
+/// The maximum number of frame parts in one vectored write.
 const SLICES_MAX: usize = 32;
 
-/// TLS for all that follows.
+/// Prepares a stream that keeps using TLS after the handshake.
 pub(super) fn encrypted(mut stream: TlsStream<impl Duplex + 'static>) -> Stream {
     match &mut stream {
         TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(Some(ENCRYPTED_BYTES_MAX)),
@@ -87,15 +87,15 @@ struct Io {
     stream: Stream,
     /// Frames that left the queue; the first may be partly sent.
     sending: VecDeque<Bytes>,
-    /// How long they are, in bytes.
+    /// The total length of `sending`, in bytes.
     sending_bytes: usize,
-    /// Since when the socket takes none of them.
+    /// The time since which the socket has accepted no data.
     full_since: Option<Instant>,
 }
 
 struct Queued {
     id: u64,
-    /// Prefix and header in one, then the payload's parts.
+    /// One buffer with the prefix and the header, followed by the parts of the payload.
     parts: Vec<Bytes>,
 }
 
@@ -135,7 +135,8 @@ impl Link {
     ///
     /// # Panics
     ///
-    /// When header or payload are longer than the limits of a frame: senders bound their messages.
+    /// Panics if the header or the payload exceeds the frame limits. Senders must limit their
+    /// messages.
     pub(super) fn send(&self, kind: Kind, id: u64, header: &[u8], payload: Vec<Bytes>) {
         let payload_len = payload.iter().map(Bytes::len).sum();
         let mut parts = Vec::with_capacity(1 + payload.len());
@@ -147,7 +148,8 @@ impl Link {
             queue.push_back(Queued { id, parts });
             queue.len() == 1
         };
-        // Closing empties the queue once, and this may have come after it: what lives as long as the payload would never end.
+        // `close` empties the queue only once, possibly before this frame was added. Resources that
+        // the payload holds would then never be released.
         if self.is_closed() {
             self.forget_queued();
             return;
@@ -164,7 +166,7 @@ impl Link {
         self.queue.lock().retain(|queued| queued.id != id);
     }
 
-    /// Waits for the fixed part of the next frame. Checks it; nothing is allocated for what it announces.
+    /// Reads and validates the prefix of the next frame, without allocating memory for the rest.
     pub(super) async fn receive_prefix(&self) -> Result<Prefix, ReceiveError> {
         let mut bytes = [0; PREFIX_BYTES];
         self.read_exact(&mut bytes).await?;
@@ -183,14 +185,14 @@ impl Link {
         Ok((header, payload.freeze()))
     }
 
-    /// Closes the connection, whatever is queued or on its way.
+    /// Closes the connection, discarding queued and partly sent frames.
     pub(super) fn close(&self) {
         drop(self.io.lock().take());
         self.closed.send_replace(true);
         self.forget_queued();
     }
 
-    /// (What payloads hold may have to do with this link: it is dropped without the lock.)
+    /// Drops the queued frames outside the lock, because a payload's destructor may use this link.
     fn forget_queued(&self) {
         let unsent = std::mem::take(&mut *self.queue.lock());
         drop(unsent);
@@ -217,7 +219,8 @@ impl Link {
         }
     }
 
-    /// Resolves when the other end has taken nothing for long. TCP would give up by itself; a Unix socket never does.
+    /// Resolves when the peer has accepted no data for `DEAD_AFTER`. TCP would time out by itself,
+    /// but a Unix socket never does.
     async fn stalled(&self) {
         loop {
             let Some(since) = self.io.lock().as_ref().and_then(|io| io.full_since) else {
@@ -227,13 +230,13 @@ impl Link {
                 return;
             }
             tokio::time::sleep_until(since + DEAD_AFTER).await;
-            // It may have been this process that stood still.
+            // Try again, because this process may have been the one that was paused.
             self.drive();
         }
     }
 
-    /// Sends what was just queued, if nothing else is on its way. If somebody is at it, he may have looked into
-    /// the queue too early, so the pump has to look again.
+    /// Sends the frame that was just queued if the link is idle. Otherwise wakes the pump, because
+    /// the current sender may have checked the queue before the frame was added.
     fn send_if_idle(&self) {
         match self.io.try_lock() {
             Some(io) if io.as_ref().is_some_and(|io| io.sending.is_empty()) => {
@@ -306,7 +309,8 @@ impl Io {
         }
     }
 
-    /// Takes no more frames than the next write can send: what stays in the queue can still be given up.
+    /// Dequeues only as many frames as the next write can send, because queued frames can still be
+    /// cancelled.
     fn refill(&mut self, queue: &Mutex<VecDeque<Queued>>) {
         while self.sending.len() < SLICES_MAX && self.sending_bytes < ENCRYPTED_BYTES_MAX {
             let Some(frame) = queue.lock().pop_front() else {

@@ -34,13 +34,13 @@ use crate::types::{Incarnation, Levels};
 use crate::wire::frame::{FrameError, Kind, Prefix};
 use crate::wire::hello::{Hello, Welcome, clocks_agree};
 
-/// How long accepting rests when the system has no descriptors or memory left.
+/// How long to wait before accepting again when the system is out of descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What answers the calls that arrive at a [`Listener`].
+/// A handler for the calls that arrive at a [`Listener`].
 pub(crate) trait Service: Send + Sync + 'static {
-    /// Answers one call: an encoded header and a payload in page-aligned memory. Calls run side by side, each
-    /// as a task of its own, and go on to their end when their connection is lost.
+    /// Answers one call, given its encoded header and a payload in page-aligned memory. Each call
+    /// runs in its own task, and runs to completion even if its connection is lost.
     fn call(
         self: Arc<Self>,
         caller: Arc<Caller>,
@@ -48,7 +48,8 @@ pub(crate) trait Service: Send + Sync + 'static {
         payload: Bytes,
     ) -> impl Future<Output = Answer> + Send;
 
-    /// Answers one call of a guest; `None` shows it out. Only monitors have guests.
+    /// Answers a guest's call, or returns `None` to disconnect the guest. Only monitors have
+    /// guests.
     fn guest_call(
         self: Arc<Self>,
         guest: Arc<Guest>,
@@ -58,18 +59,18 @@ pub(crate) trait Service: Send + Sync + 'static {
         async { None }
     }
 
-    /// What is spoken here with somebody of that role; with `None`, a guest.
+    /// Returns the compatibility levels supported for a peer in this role. `None` means a guest.
     fn levels(&self, role: Option<Role>) -> Levels {
         let _ = role;
         Levels::OURS
     }
 
-    /// A connection has said hello: said once for each, before its first call.
+    /// Called once for each connection, after its hello and before its first call.
     fn opened(&self, caller: &Arc<Caller>) {
         let _ = caller;
     }
 
-    /// A connection is gone: said once for each. Calls of it may still be running.
+    /// Called once for each connection when it closes. Its calls may still be running.
     fn closed(&self, caller: &Caller) {
         let _ = caller;
     }
@@ -86,13 +87,13 @@ pub(crate) struct Answer {
 
 /// The other end of an accepted connection.
 pub(crate) struct Caller {
-    /// Who it is, by its verified certificate.
+    /// The identity from the caller's verified certificate.
     pub identity: Identity,
-    /// The connection, unique in this process's listener.
+    /// The ID of the connection, unique within this listener.
     pub id: u64,
-    /// Where it connects from.
+    /// The remote address of the connection.
     pub address: SocketAddr,
-    /// The level that both ends speak: nothing newer may be sent.
+    /// The compatibility level that both ends support. Newer messages must not be sent.
     pub level: u32,
     pub certified: Option<Certified>,
     /// The service may set this once it has checked the caller, to save the check on later calls.
@@ -103,16 +104,16 @@ pub(crate) struct Caller {
 /// The other end of an accepted connection, when it has no valid certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Guest {
-    /// Who it was until its certificate expired; `None` when it showed no certificate.
+    /// The identity from the guest's expired certificate, or `None` if it presented no certificate.
     pub identity: Option<Identity>,
     pub certified: Option<Certified>,
-    /// Where it connects from.
+    /// The remote address of the connection.
     pub address: SocketAddr,
 }
 
 impl Caller {
-    /// Tells the other end something; does nothing when the connection is gone. Notices are small and few:
-    /// they are not held back when the other end does not read.
+    /// Sends a notice, unless the connection is closed. Notices are small and rare, so they are
+    /// queued without backpressure even if the peer is not reading.
     pub(crate) fn notify(&self, notice: Vec<u8>) {
         self.link.send(Kind::Notice, 0, &notice, Vec::new());
     }
@@ -148,7 +149,6 @@ impl Listener {
         Ok(Self { bound, address })
     }
 
-    /// Where it listens.
     pub(crate) fn local_address(&self) -> SocketAddr {
         self.address
     }
@@ -158,7 +158,7 @@ impl Listener {
     ///
     /// # Errors
     ///
-    /// When the runtime cannot take the socket over; nothing has been served then.
+    /// Fails before serving any connection if the socket cannot be registered with the runtime.
     pub(crate) async fn serve<S: Service>(
         self,
         credentials: Credentials,
@@ -214,7 +214,7 @@ struct Greeting {
     level: u32,
 }
 
-/// What all connections of a listener share.
+/// The state that all connections of a listener share.
 struct Port<S> {
     credentials: Credentials,
     incarnation: Incarnation,
@@ -225,7 +225,7 @@ struct Port<S> {
 }
 
 impl<S: Service> Port<S> {
-    /// One connection, from its first byte to its last.
+    /// Serves one connection, from the handshake until it closes.
     async fn connection(
         self: Arc<Self>,
         socket: Socket,
@@ -278,14 +278,15 @@ impl<S: Service> Port<S> {
         }
     }
 
-    /// `None` when the other end cannot be served, and knows why.
+    /// Performs the handshake. Returns `None` if the peer cannot be served and already knows the
+    /// reason.
     async fn greet(&self, socket: Socket) -> io::Result<Option<(Stream, Greeting)>> {
         match socket {
             Socket::Tcp(tcp) => {
                 let greeted = self.shake_hands(buffered(tcp?)).await?;
                 Ok(greeted.map(|(tls, greeting)| (encrypted(tls.into()), greeting)))
             }
-            // It comes again by TCP.
+            // The peer will reconnect over TCP.
             Socket::Unix(unix) if local::admit(&unix).is_err() => Ok(None),
             Socket::Unix(unix) => {
                 let Some((tls, greeting)) = self.shake_hands(unix).await? else {
@@ -296,7 +297,7 @@ impl<S: Service> Port<S> {
         }
     }
 
-    /// TLS, hello and welcome.
+    /// Accepts TLS, receives the hello and sends the welcome.
     async fn shake_hands<T: Duplex>(
         &self,
         socket: T,
@@ -375,13 +376,13 @@ impl<S: Service> Port<S> {
                 drop(credit);
             });
             if bulk {
-                // The call goes first: more to read may be there for a long time.
+                // Let the call run first, because the socket may stay readable for a long time.
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Answers a guest, call after call, for a short time.
+    /// Answers a guest's calls one at a time, for at most `GUEST_TIME`.
     async fn serve_guest(&self, stream: Stream, guest: Guest) {
         let Ok(_place) = self.guests.try_acquire() else {
             let why = "closed a connection without a valid certificate, because there are too many of them";
@@ -431,8 +432,8 @@ impl<S: Service> Port<S> {
     }
 }
 
-/// However a connection ends, by itself or because the whole listener is dropped: it is closed and the service
-/// hears of it.
+/// Closes a connection and notifies the service when its task ends, even if the whole listener is
+/// dropped.
 struct EndOnDrop<'a, S: Service> {
     service: &'a S,
     caller: &'a Caller,
@@ -450,7 +451,7 @@ async fn requested(shutdown: &mut watch::Receiver<bool>) {
     drop(shutdown.wait_for(|shutdown| *shutdown).await);
 }
 
-/// Waits until the calls in work leave room for the one that `prefix` announces.
+/// Waits until the connection has enough credit for the call that `prefix` announces.
 async fn acquire(credit: &Arc<Semaphore>, prefix: Prefix) -> OwnedSemaphorePermit {
     let bytes = u64::from(prefix.header_len) + u64::from(prefix.payload_len);
     let credit = Arc::clone(credit).acquire_many_owned(call_cost(bytes)).await;

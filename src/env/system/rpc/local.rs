@@ -26,23 +26,24 @@ use tokio_rustls::{client, server};
 use super::link::{Duplex, Stream};
 use crate::env::simulated;
 
-/// What may be on its way. The more, the fewer times the two ends wake one another.
+/// A larger send buffer means fewer wake-ups at both ends.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
-/// Small frames are read in one call; long payloads go past the buffer.
+/// The size of the read buffer. Small frames take one system call, and long payloads bypass the
+/// buffer.
 const READ_BYTES: usize = 16 << 10;
 
 fn name(address: SocketAddr) -> String {
     format!("okapifs/{address}")
 }
 
-/// The twin of a port that is bound to that address.
+/// Binds the twin of a TCP port: the Unix socket that is named after its address.
 pub(super) fn listen(address: SocketAddr) -> io::Result<UnixListener> {
     let twin = UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(name(address))?)?;
     twin.set_nonblocking(true)?;
     Ok(twin)
 }
 
-/// Connects to the twin of that port, if it is on this host and ours.
+/// Connects to the Unix twin of a TCP port, if it is on this host and belongs to the same user.
 pub(super) async fn connect(address: SocketAddr) -> Option<UnixStream> {
     simulated!(_ => None);
     if !is_here(address).unwrap_or(false) {
@@ -57,7 +58,8 @@ pub(super) async fn connect(address: SocketAddr) -> Option<UnixStream> {
     None
 }
 
-/// By the route: that an address can be bound proves nothing where `ip_nonlocal_bind` is set. Nothing is sent.
+/// Returns true if the route to the address shows that it is local. No packet is sent. Binding the
+/// address would prove nothing if `ip_nonlocal_bind` is set.
 fn is_here(address: SocketAddr) -> io::Result<bool> {
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -77,7 +79,8 @@ pub(super) fn admit(stream: &UnixStream) -> io::Result<()> {
     Ok(())
 }
 
-/// The connecting end has read the welcome. Its last byte says that its TLS reads nothing more.
+/// Ends TLS on the connecting side, after the welcome. A final plaintext byte tells the peer that
+/// this side's TLS session has stopped reading.
 pub(super) async fn leave_tls(mut tls: client::TlsStream<UnixStream>) -> io::Result<Stream> {
     introduce(&mut tls).await?;
     let peer = process_at(tls.get_ref().0)?;
@@ -87,7 +90,8 @@ pub(super) async fn leave_tls(mut tls: client::TlsStream<UnixStream>) -> io::Res
     Ok(Box::new(BufReader::with_capacity(READ_BYTES, stream)))
 }
 
-/// The accepting end waits for that before it sends anything.
+/// Ends TLS on the accepting side, which must wait for the final byte of `leave_tls` before it
+/// sends any plaintext.
 pub(super) async fn follow_out_of_tls(
     mut tls: server::TlsStream<UnixStream>,
 ) -> io::Result<Stream> {
@@ -99,7 +103,7 @@ pub(super) async fn follow_out_of_tls(
     Ok(Box::new(BufReader::with_capacity(READ_BYTES, stream)))
 }
 
-/// A process of our own pid namespace: that, and its id.
+/// Identifies a process in our PID namespace by the namespace's inode number and the process ID.
 fn process(pid: u32) -> io::Result<u128> {
     Ok(u128::from(fs::metadata("/proc/self/ns/pid")?.ino()) << 32 | u128::from(pid))
 }

@@ -61,19 +61,20 @@ pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many connections a listener holds at a time. Every server, mount and agent connects to each
 /// monitor. A listener also leaves half of the process's descriptors for files.
 pub const CONNECTIONS_MAX: usize = 16_384;
-/// How many of them may be guests, who have no valid certificate.
+/// How many of a listener's connections may be from guests, which have no valid certificate.
 pub const GUESTS_MAX: usize = 32;
 /// How long a guest may stay.
 pub const GUEST_TIME: Duration = Duration::from_secs(20);
-/// How long a guest's call may be, in bytes: it asks for a few certificates.
+/// The maximum size of a guest's call, in bytes. A guest only requests a few certificates.
 pub const GUEST_CALL_BYTES_MAX: u32 = 16 << 10;
-/// How much of calls that are not yet answered a connection takes in before it stops reading, in bytes.
+/// How many bytes of unanswered calls a connection accepts before it stops reading.
 pub const IN_FLIGHT_BYTES: usize = 64 << 20;
-/// What a call counts for at least against [`IN_FLIGHT_BYTES`]: it allows 4,096 small calls, far more than a
-/// session has slots, so that calls which wait for one another cannot use up the connection.
+/// The minimum that a call counts against [`IN_FLIGHT_BYTES`]. This allows 4,096 small calls, far
+/// more than a session has slots, so calls that wait for each other cannot block the connection.
 pub const CALL_BYTES_MIN: usize = 16 << 10;
 
-/// What a call with so many bytes of header and payload counts for against [`IN_FLIGHT_BYTES`].
+/// Returns how much a call with this many bytes of header and payload counts against
+/// [`IN_FLIGHT_BYTES`].
 pub fn call_cost(bytes: u64) -> u32 {
     u32::try_from(bytes.max(CALL_BYTES_MIN as u64)).expect("frames are limited")
 }

@@ -16,14 +16,15 @@ use tokio::time::{Instant, sleep_until};
 use super::connection::Connection;
 use super::errors::CallError;
 
-/// How long the other end may owe an answer and say nothing before it is asked whether it is there.
+/// How long calls may wait without any reply before the peer is probed.
 const SILENCE_MAX: Duration = Duration::from_millis(750);
-/// How long it may say nothing to that.
+/// How long the peer has to answer a probe.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Connection {
-    /// Resolves when the other end has owed an answer for about two seconds, said nothing, and not answered
-    /// `question` either (an encoded header; it must be one that needs no waiting), or when the connection is closed.
+    /// Resolves when the connection closes, or when the peer has answered neither pending calls nor
+    /// a probe for about two seconds. `question` is the probe's encoded header, and must be a
+    /// request that the peer can answer at once.
     pub async fn fell_silent(&self, question: &[u8]) {
         while let Some(since) = self.quiet_since().await {
             if since.elapsed() < SILENCE_MAX {
@@ -34,13 +35,13 @@ impl Connection {
         }
     }
 
-    /// Asks, and whether anything was heard before the patience ended.
+    /// Sends a probe, and returns true if any reply arrives before it times out.
     async fn shows_life(&self, question: &[u8]) -> bool {
         let asked = Instant::now();
         match self.call(question.to_vec(), Vec::new(), PING_TIMEOUT).await {
             Ok(_) => true,
             Err(CallError::Closed) => false,
-            // Perhaps a long frame is on its way before the answer.
+            // The answer to the probe may be queued behind a long frame.
             Err(CallError::Timeout) => self.heard_since(asked),
         }
     }

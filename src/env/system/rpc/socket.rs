@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use super::link::Stream;
 use crate::env::simulated;
 
-/// How long sent bytes may stay unacknowledged, and an idle peer's kernel silent, before the connection is
-/// given up.
+/// How long sent bytes or keepalive probes may stay unacknowledged before the connection is
+/// dropped.
 pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(10);
 const PROBE_AFTER: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -21,8 +21,8 @@ pub(super) async fn connect(address: SocketAddr) -> io::Result<Stream> {
     configured(TcpStream::connect(address).await?)
 }
 
-/// Sends small messages at once, and notices a peer whose host is gone within ten seconds. Buffer sizes are
-/// left to the kernel, which adapts them; setting them would only stop it.
+/// Configures a socket to send small messages at once, and to detect a dead host within ten
+/// seconds. Buffer sizes are not set, because that would disable the kernel's automatic tuning.
 pub(super) fn configured(stream: TcpStream) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&stream, true)?;

@@ -35,7 +35,7 @@ fn later(time: Timestamp, seconds: i64) -> Timestamp {
     Timestamp { seconds: time.seconds + seconds, ..time }
 }
 
-/// A member with a certificate from that time, in a process with that clock.
+/// Returns credentials that were issued at the time `at`, and that read the time from `clock`.
 fn dated(ca: &Authority, role: Role, at: Timestamp, clock: &Arc<StoppedClock>) -> Credentials {
     let issued = ca.issue(role, "member", at).expect("issued");
     let clock = Arc::clone(clock) as Arc<dyn TimeProvider>;

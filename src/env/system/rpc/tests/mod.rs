@@ -28,7 +28,7 @@ use crate::types::{ClusterId, Incarnation, Levels, Timestamp};
 use crate::wire::frame::{Kind, PREFIX_BYTES, Prefix};
 use crate::wire::hello::{Hello, Welcome};
 
-/// Long enough that only a call that is never answered takes it.
+/// A timeout that expires only if a call is never answered.
 const LONG: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(200);
 
@@ -50,7 +50,9 @@ fn member(ca: &Authority, role: Role) -> Credentials {
     issued(ca, ca, role, now())
 }
 
-/// Answers `echo` with what came, `hold` when a permit is there, `late` with `late` then, `hang` never, `notify` after a notice.
+/// A service that acts on the call's header. `echo` returns the request, `hold` first waits for a
+/// permit, and `notify` first sends a notice. `late` waits for a permit and returns the `late`
+/// field. `hang` never answers.
 struct TestService {
     permits: Semaphore,
     late: Arc<Vec<u8>>,
@@ -196,7 +198,8 @@ async fn tls_is_not_left_where_another_process_is_in_between() {
     assert_ne!(whence(connection).await, b"127.0.0.1:0");
 }
 
-/// A socket to the twin of that port, which the kernel takes for that of another process.
+/// Connects to a port's Unix twin from a child, so that the kernel attributes the socket to another
+/// process.
 fn connected_by_a_child(address: SocketAddr) -> UnixStream {
     use rustix::net::{AddressFamily, SocketAddrUnix, SocketType, connect, socket};
     let name = SocketAddrUnix::new_abstract_name(format!("okapifs/{address}").as_bytes());
@@ -229,7 +232,7 @@ async fn many_calls_at_once_get_their_own_answers() {
     let ca = authority(1);
     let served = Served::start(member(&ca, Role::Monitor), 1);
     let client = member(&ca, Role::Client);
-    // Another port that leads there has no twin, as one of another host.
+    // The relay's port has no Unix twin, so it behaves like a port on another host.
     let relay = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let (far, near) = (relay.local_addr().expect("bound"), served.address);
     tokio::spawn(async move {
@@ -404,12 +407,12 @@ async fn a_peer_that_does_not_read_costs_time_but_no_memory() {
         assert_eq!(call.await.expect("no panic"), Err(CallError::Timeout));
     }
     assert_eq!(connection.calls_pending(), 0);
-    // Ours, and at most the one of which a part is sent.
+    // The references are this test's and at most one partly sent frame's.
     assert!(Arc::strong_count(&memory) <= 2);
 }
 
-/// A call that is still being answered when its connection ends keeps nothing of its answer, even while another one of that
-/// connection goes on.
+/// If a connection closes during a call, the call's answer is freed, even while another call on
+/// that connection is still running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_comes_too_late_is_dropped() {
     let ca = authority(1);
@@ -448,7 +451,7 @@ async fn tls_connect(credentials: &Credentials, address: SocketAddr) -> Stream {
     encrypted(tls.into())
 }
 
-/// An accepting end that welcomes one connection as told, and then does not read from it.
+/// Starts a fake listener that sends `welcome` on one connection, and then stops reading.
 async fn fake(credentials: Credentials, welcome: Welcome) -> (SocketAddr, JoinHandle<Stream>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");

@@ -15,7 +15,7 @@ async fn unknown_peers_harm_nobody_and_are_disconnected() {
     echo(&connection, vec![]).await.expect("answered meanwhile");
 
     let mut rest = Vec::new();
-    // A reset is as good an end as any.
+    // The connection may end with a reset instead of a clean close.
     drop(garbage.read_to_end(&mut rest).await);
     assert_eq!(silent.read(&mut [0; 1]).await.expect("closed after a while"), 0);
     drop(tls_only.read_to_end(&mut rest).await);
@@ -121,7 +121,7 @@ async fn whoever_is_not_there_or_not_okapi_is_told_apart() {
     assert!(matches!(error, ConnectError::TimedOut { .. }), "{error}");
 
     let web = tokio::spawn(async move {
-        // The first in line is the attempt above.
+        // The first connection in the backlog is from the attempt above.
         loop {
             let (mut stream, _) = listener.accept().await.expect("accepted");
             drop(stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await);
