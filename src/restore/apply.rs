@@ -52,7 +52,8 @@ pub(super) fn apply(
     };
     let changed = run.change_names();
     run.unstage(changed.is_ok());
-    // Also after an interruption, or the next attempt would take private modes for the user's own.
+    // This also runs after an interruption. Otherwise the next attempt would mistake the temporary
+    // private modes for modes that the user has set.
     run.finish_directories();
     changed.map(|()| run.tally.into_inner())
 }
@@ -98,7 +99,7 @@ impl<'a> Run<'a> {
         self.each(spread(links), |path, step| self.restore(path, step))
     }
 
-    /// Does the same to many paths at once, and records those that fail.
+    /// Applies `change` to many paths in parallel, and records the failures.
     fn each<T: Sync>(
         &self,
         paths: Vec<(&'a PathBuf, &'a T)>,
@@ -123,7 +124,8 @@ impl<'a> Run<'a> {
         (self.watcher.progress)(Progress::Applied { done, all });
     }
 
-    /// Makes an existing directory as private as it was, and writable if the caller owns it.
+    /// Gives an existing directory its old permissions, and makes it writable if the caller owns
+    /// it.
     fn prepare(&self, path: &Path, is: &Stat, was: Option<&Node>) -> Result<(), PathError> {
         let was = was.filter(|_| self.plan.steps.contains_key(path));
         if was.is_none() && !is_locked_by_caller(is) {
@@ -227,7 +229,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Gives a staged directory its real name, or removes it if it is not to be used.
+    /// Gives a staged directory its real name, or removes it if it is unwanted or cannot be
+    /// renamed.
     fn unstage(&mut self, is_wanted: bool) {
         let Some(staged) = self.staged.take().filter(|_| self.dirs.lock().contains_key(self.top))
         else {
@@ -269,7 +272,7 @@ impl<'a> Run<'a> {
     ) -> Result<(), PathError> {
         if let Some(was) = was {
             let (old, new) = (was.source.dir.handle(path)?, self.handle(path)?);
-            // Only its owner can set a directory's mtime, which is no reason to fail.
+            // Only the owner can set a directory's mtime, so a refusal does not fail the restore.
             let is_whole = copy_rights(&old, &new).map_err(self.base.error(path))?;
             let timed = old.metadata().and_then(|old| copy_times(&old, &new));
             is_allowed(timed).map_err(self.base.error(path))?;

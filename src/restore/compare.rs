@@ -32,11 +32,11 @@ pub(super) struct Side<'a> {
     pub(super) stat: &'a Stat,
 }
 
-/// The largest thing in which two files differ.
+/// The most significant difference between two files.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Difference {
     None,
-    /// Only the mtime, which does not make a version.
+    /// Only the mtime differs, which does not count as a new version.
     Time,
     /// The mode, the owner or extended attributes.
     Attributes,
@@ -106,7 +106,7 @@ fn has_same_bytes(one: Side<'_>, other: Side<'_>) -> Result<bool, PathError> {
 }
 
 impl Side<'_> {
-    /// Returns the real inode number and the version of the content, if the mount tells them.
+    /// Returns the real inode number and the version of the content, if the mount reports them.
     pub(super) fn version(self) -> Result<Option<(u64, u64)>, PathError> {
         let text = if_shown(self.attribute(VERSION))?.flatten().unwrap_or_default();
         let numbers = text.split_once('.');

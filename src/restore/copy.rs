@@ -35,7 +35,7 @@ pub(super) fn copy_file(from: Side<'_>, to: &Dir, name: &OsStr) -> Result<bool, 
     };
     made.map_err(to.error(name))?;
     let new = to.handle(name)?;
-    // Another user may have put a file in its place, in order to be given that one.
+    // Another user may have swapped in a different file, in order to gain ownership of it.
     if Stat::from(new.metadata().map_err(to.error(name))?).kind() != from.stat.kind() {
         return Err(Errno::STALE).map_err(to.error(name));
     }

@@ -22,10 +22,11 @@ use super::{Error, Watcher};
 use crate::env::system::beneath::{Dir, if_there};
 
 /// `rm -r` may have been half done when a snapshot was made. So a removed directory is completed
-/// from earlier snapshots, until those of this period show nothing more.
+/// from earlier snapshots, until going back by this period finds no more files.
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);
 
-/// More snapshots than a history has of its last day, and fewer than a process may have open.
+/// The maximum number of snapshots held open. It is more than the history keeps for the last day,
+/// and less than the limit on open files.
 const HELD_MAX: usize = 200;
 
 const WITHOUT_OWNER: &str =
@@ -34,7 +35,7 @@ const WITHOUT_OWNER: &str =
 /// Which version is wanted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum When<'a> {
-    /// The one before the last burst of writing, or before the removal.
+    /// The version before the last burst of writing, or before the removal.
     Before,
     At(SystemTime),
     Snapshot(&'a str),
@@ -232,7 +233,8 @@ fn find_before(path: &Path, open: Open<'_>) -> Result<(Place, Origin), Error> {
     Ok((place, origin))
 }
 
-/// Finds what had a path at that time. Failing that, it follows a directory that was renamed since.
+/// Finds the file or directory that was at `path` at that time. If there is none, follows a
+/// directory that has been renamed since.
 fn find_at(path: &Path, at: SystemTime, open: Open<'_>) -> Result<(Place, Origin), Error> {
     let mut lost = None;
     for place in Place::all(path, open)?.into_iter().rev() {
@@ -320,7 +322,8 @@ impl TreeJob {
                 }
             },
         };
-        // The snapshot has been deleted meanwhile. An empty tree would have everything removed.
+        // The snapshot has been deleted meanwhile. A rollback to an empty tree would remove
+        // everything.
         if !wanted.nodes.contains_key(&top) {
             return Err(Error::SnapshotGone(place.dir.path_of(&place.below)));
         }
@@ -362,7 +365,7 @@ impl TreeJob {
         Ok(jobs)
     }
 
-    /// Returns what is known before the plan is applied.
+    /// Returns the counts and failures that are known before the plan is applied.
     fn foreseen(&self) -> Tally {
         let failures =
             self.plan.failures.iter().map(|(path, why)| (self.base.dir.path_of(path), why.clone()));
@@ -404,7 +407,8 @@ fn read_removed(
     snapshots: &[Snapshot],
     read: impl Fn(Option<&Snapshot>) -> Result<Tree, Error>,
 ) -> Result<Tree, Error> {
-    // Reading the later ones may take longer than the one that has everything is kept.
+    // Hold the snapshots open, because the one with all the files could expire while the later ones
+    // are read.
     let young = snapshots.iter().rev().filter(|snapshot| snapshot.is_automatic()).take(HELD_MAX);
     let open =
         |snapshot: &Snapshot| place.dir.file(snapshot.way_to(&place.below), OFlags::DIRECTORY);

@@ -95,7 +95,7 @@ impl Error {
     }
 }
 
-/// How far a long restore is.
+/// The progress of a long restore.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Progress {
     Waiting,
@@ -117,7 +117,7 @@ impl fmt::Display for Progress {
     }
 }
 
-/// The caller of a long restore.
+/// Lets the caller follow and interrupt a long restore.
 #[derive(Clone, Copy)]
 pub(crate) struct Watcher<'a> {
     pub(crate) progress: &'a (dyn Fn(Progress) + Sync),

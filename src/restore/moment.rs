@@ -23,14 +23,14 @@ pub(super) struct Moment {
     pub(super) later: Option<Snapshot>,
 }
 
-/// The time that is wanted, and that of the earlier snapshot.
+/// The requested time, and the time of the earlier snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Times {
     pub(super) at: SystemTime,
     earlier: Option<SystemTime>,
 }
 
-/// Where an entry, and the names in it if it is a directory, come from.
+/// The snapshot from which an entry is restored, along with its names if it is a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Pick {
     Later,
@@ -38,7 +38,8 @@ pub(super) enum Pick {
     /// A directory that has changed since the time. Its attributes come from the earlier snapshot,
     /// and each name is decided by itself.
     Both,
-    /// It has changed since the time, and the earlier snapshot lacks it. The later one stands in.
+    /// The entry has changed since the time, and the earlier snapshot lacks it. The later snapshot
+    /// is used instead.
     Lost,
 }
 
@@ -53,7 +54,7 @@ impl Moment {
         Times { at: self.at, earlier: self.earlier.as_ref().map(|snapshot| snapshot.made) }
     }
 
-    /// Decides about a place. Returns `None` if it did not exist at the time.
+    /// Picks the snapshot for a place. Returns `None` if the place did not exist at the time.
     pub(super) fn pick_at(&self, place: &Place) -> Result<Option<Pick>, PathError> {
         let stat = |snapshot: Option<&Snapshot>, path: &Path| {
             if_there(place.dir.metadata(way_to(snapshot, path))).map(|found| found.map(Stat::from))
@@ -72,8 +73,8 @@ impl Moment {
     }
 }
 
-/// Decides about one name, given the decision about its directory. Returns `None` if the name did
-/// not exist at that time.
+/// Picks the snapshot for one name, given the pick for its directory. Returns `None` if the name
+/// did not exist at that time.
 pub(super) fn pick(
     Times { at, earlier: made }: Times,
     parent: Pick,
@@ -92,7 +93,8 @@ pub(super) fn pick(
         None if is_newer && parent == Pick::Both => return None,
         None => Pick::Lost,
         Some(earlier) if later.is_dir() && earlier.may_be(later) => Pick::Both,
-        // Another directory has the name. If it was created in between, it probably had it by then.
+        // A different directory now has the name. If it was created after the earlier snapshot, it
+        // probably had the name at the requested time.
         Some(_) if later.is_dir() && !is_newer => {
             let is_moved_in = parent == Pick::Both && later.born <= made;
             if is_moved_in { Pick::Earlier } else { Pick::Lost }

@@ -1,4 +1,4 @@
-//! Compares the tree that is wanted with the present one, and lists the changes between them.
+//! Compares the wanted tree with the present one, and lists the changes between them.
 //!
 //! A plan never touches a path that could not be read on either side, and never enters or removes
 //! another volume. It reports those paths instead.
@@ -24,16 +24,16 @@ const VOLUME_NEW: &str =
 /// What happens to files that were changed or created after the wanted time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mode {
-    /// They stay. Only missing files come back.
+    /// Changed and new files are kept. Only missing files are restored.
     Missing,
-    /// Changed files go back, and new ones are removed.
+    /// Changed files are reverted, and new files are removed.
     Rollback,
 }
 
-/// How an inode gets back to what it was.
+/// How an inode is restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Action {
-    /// A copy is made, which replaces what has the name now.
+    /// A new copy replaces any file that has the name now.
     Copy,
     /// The present inode gets the old content and attributes.
     Overwrite,
@@ -45,7 +45,7 @@ pub(super) enum Action {
 
 pub(super) struct Step {
     pub(super) wanted: Node,
-    /// What has the name when the step runs.
+    /// The file or directory that has the name when the step runs.
     pub(super) present: Option<Stat>,
     pub(super) action: Action,
 }
@@ -56,8 +56,8 @@ pub(super) struct Plan {
     pub(super) removals: BTreeMap<PathBuf, Stat>,
     /// Files and directories to restore.
     pub(super) steps: BTreeMap<PathBuf, Step>,
-    /// The existing directories that the changes happen in, and how each is to end up if the
-    /// restore covers it.
+    /// The existing directories in which changes happen, each with its wanted state if the restore
+    /// covers it.
     pub(super) parents: BTreeMap<PathBuf, (Stat, Option<Node>)>,
     /// Volumes within the tree, which need plans of their own.
     pub(super) volumes: Vec<PathBuf>,
@@ -206,7 +206,7 @@ impl<'a> Planner<'a> {
                     self.fail(path, "it is no longer a directory; rename it first");
                 }
             }
-            // Its new owner must not get the old files.
+            // The directory's new owner must not get the old files.
             (None, Some(is))
                 if !rolls_back
                     && is_inside

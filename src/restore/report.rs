@@ -23,7 +23,7 @@ pub(super) struct Tally {
     pub(super) changed: usize,
     /// Where a replaced file now is, if no snapshot has it.
     pub(super) kept: Option<PathBuf>,
-    /// Paths that are back, but without their owner or some other attribute.
+    /// Paths that were restored without their owner or some other attribute.
     pub(super) without_owner: Vec<PathBuf>,
     pub(super) failures: BTreeMap<PathBuf, String>,
 }
@@ -53,7 +53,7 @@ pub(super) enum Kind {
 pub(crate) struct Report {
     pub(super) path: PathBuf,
     pub(super) kind: Kind,
-    /// When the oldest and the latest of the snapshots were made that it comes from.
+    /// The times of the oldest and the latest snapshot that the restore uses.
     pub(super) made: (SystemTime, SystemTime),
     pub(super) tally: Tally,
     /// In a dry run, the changes that would be made: `restore` or `remove`, and a path.
@@ -71,7 +71,7 @@ impl Report {
         self.planned.iter().flatten().map(|(verb, path)| format!("{verb} {}", printable(path)))
     }
 
-    /// As docs/snapshots.md describes it.
+    /// Returns the report in the JSON format that `docs/snapshots.md` describes.
     pub(crate) fn json(&self) -> serde_json::Value {
         let Tally { files, removed, changed, kept, failures, .. } = &self.tally;
         let failed = failures

@@ -2,7 +2,8 @@
 
 use crate::wire::admin::counted;
 
-/// What a history of so many days, if they are known, promises for something that has stood unchanged for so many seconds.
+/// Describes how long a file or directory stays restorable if it has been unchanged for `stood_s`
+/// seconds. `days` is the length of the volume's history, if known.
 pub(crate) fn retention(days: Option<u64>, is_directory: bool, stood_s: i64) -> String {
     let days = match days {
         None => return "it is not known whether it can be restored".to_owned(),

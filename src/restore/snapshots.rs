@@ -11,10 +11,10 @@ use rustix::io::Errno;
 use crate::env::system::beneath::{Dir, PathError, if_there};
 use crate::types::limits::SNAPDIR;
 
-/// Where a snapshot says when it was made, in seconds since 1970.
+/// The extended attribute with a snapshot's creation time, in seconds since 1970.
 const MADE: &str = "user.okapifs.made";
 
-/// The number of the volume that a directory lies in.
+/// The extended attribute with the number of the volume that contains a directory.
 pub(super) const VOLUME: &str = "user.okapifs.volume";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,12 +39,12 @@ impl Snapshot {
         Ok(made.map(|made| Self { name, made, snapdir }))
     }
 
-    /// Returns the path from a directory to what lay at `below` in it.
+    /// Returns the relative path from a directory to this snapshot's version of `below`.
     pub(crate) fn way_to(&self, below: impl AsRef<Path>) -> PathBuf {
         Path::new(&self.snapdir).join(&self.name).join(below)
     }
 
-    /// Returns true if the history made it.
+    /// Returns true if this snapshot is part of the volume's automatic history.
     pub(crate) fn is_automatic(&self) -> bool {
         self.name.starts_with(|c: char| c.is_ascii_digit())
     }

@@ -74,7 +74,7 @@ impl Stat {
 
 #[cfg(test)]
 impl Stat {
-    /// An inode that was created and last changed in those seconds.
+    /// Returns an inode with these creation and change times, in seconds since 1970.
     pub(super) fn example(kind: u32, born: u64, changed: u64) -> Self {
         let [born, changed] = [born, changed].map(|at| UNIX_EPOCH + Duration::from_secs(at));
         let (mode, modified, born) = (kind | 0o755, changed, Some(born));

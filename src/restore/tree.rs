@@ -96,7 +96,7 @@ impl Tree {
         Ok(tree.into_inner())
     }
 
-    /// Adds what an older tree has and this one lacks.
+    /// Adds the entries of an older tree that this tree lacks.
     pub(super) fn complete_from(&mut self, older: Self) {
         for (path, node) in older.nodes {
             // A file may have taken the place of a directory.
@@ -117,7 +117,8 @@ impl Tree {
         self.nodes.iter().any(|(path, node)| node.stat.changed > at && path.starts_with(top))
     }
 
-    /// Puts together the tree of a [moment](super::moment), in which `top` was picked so.
+    /// Builds the tree of a [moment](super::moment) from the trees before and after it. `top` is
+    /// the restored path with its pick.
     pub(super) fn between(earlier: &Self, later: &Self, times: Times, top: (&Path, Pick)) -> Self {
         let renamed = Self::renamed(earlier, later, times.at);
         let mut paths: Vec<&PathBuf> = [earlier, later].into_iter().flat_map(Self::paths).collect();
@@ -143,7 +144,7 @@ impl Tree {
                     }
                 }
             };
-            // A directory that is closed in the later tree can still come from the earlier one.
+            // A directory that is unreadable in the later tree can still come from the earlier one.
             let picked = match picked {
                 Some(Pick::Both) if later.gaps.contains_key(path) => Some(Pick::Earlier),
                 picked => picked,
@@ -172,7 +173,8 @@ impl Tree {
         self.nodes.keys().chain(self.gaps.keys())
     }
 
-    /// Returns the creation times of the inodes that come back under a name that they have lost.
+    /// Returns the creation times of the inodes that will be restored under a name that they no
+    /// longer have.
     fn renamed(earlier: &Self, later: &Self, at: SystemTime) -> HashSet<Option<SystemTime>> {
         let has_left = |(path, old): &(&PathBuf, &Node)| {
             let parent = path.parent().and_then(|parent| later.nodes.get(parent));

@@ -20,16 +20,18 @@ use crate::types::Ino;
 /// The history makes a snapshot before a change if the latest one is this old, rounded up.
 const SNAPSHOT_EVERY: Duration = Duration::from_secs(11);
 
-/// Creates a snapshot with that name of the volume with that directory, or says why it cannot.
+/// Creates a named snapshot of the volume whose directory has this inode number, or returns why it
+/// cannot.
 pub(crate) type TakeSnapshot<'a> = &'a dyn Fn(Ino, &str) -> Result<(), String>;
 
-/// The way back from the rollbacks of one command.
+/// Records how to undo the rollbacks of one command.
 pub(crate) struct Undo {
     name: String,
-    /// The volumes that are taken care of, by device and number.
+    /// The volumes whose present state is already secured, by device and volume number.
     volumes: BTreeSet<(u64, u64)>,
     has_snapshot: bool,
-    /// A second before the first change, if some volume has to rely on its history.
+    /// A time just before the first change, in seconds since 1970, if some volume has to rely on
+    /// its history.
     history_at: Option<i64>,
 }
 
@@ -87,7 +89,7 @@ impl Undo {
         })
     }
 
-    /// As docs/snapshots.md describes it.
+    /// Returns the undo point in the JSON format that `docs/snapshots.md` describes.
     pub(crate) fn json(&self) -> serde_json::Value {
         match (self.history_at, self.has_snapshot) {
             (Some(at), _) => json!({ "at": at }),
@@ -102,7 +104,7 @@ impl Undo {
 pub(super) fn wait_for_history(dir: &Dir, watcher: Watcher<'_>) -> Result<bool, Error> {
     let snapshots = snapshots_of(dir)?;
     let days = dir.number("", "user.okapifs.history");
-    // A client that is restricted to a subtree is not told.
+    // A client that is restricted to a subtree cannot read this setting.
     let has_history = days
         .ok()
         .flatten()

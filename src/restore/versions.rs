@@ -26,9 +26,9 @@ const COMMITS_PER_SAVE: u64 = 2;
 /// A state that a file was in for a while. Each snapshot of a directory is a version of it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Version {
-    /// The latest snapshot that shows it, or `None` for the present version.
+    /// The latest snapshot that shows this version, or `None` for the present version.
     pub(crate) snapshot: Option<Snapshot>,
-    /// Where it can be read.
+    /// The path at which this version can be read.
     pub(crate) path: PathBuf,
     /// The earliest whole second for which `restore --at` picks it.
     pub(crate) since: SystemTime,
@@ -48,7 +48,7 @@ impl Version {
         self.last.size
     }
 
-    /// As docs/snapshots.md describes it.
+    /// Returns the version in the JSON format that `docs/snapshots.md` describes.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::json!({
             "snapshot": self.snapshot.as_ref().map(|snapshot| &snapshot.name),
@@ -140,7 +140,7 @@ pub(super) fn before_last_burst<'a>(
 }
 
 /// Returns false if a version was only a stage in a burst of writing that led to the next one.
-/// `commits` lie between the two, or the next one is another inode.
+/// `commits` is the number of commits between the two, or `None` if the next one is another inode.
 fn was_at_rest(version: &Stat, last_seen: SystemTime, next: &Stat, commits: Option<u64>) -> bool {
     let replaced = match commits {
         None => next.born,
