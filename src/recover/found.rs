@@ -27,12 +27,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The new monitor, and what the operator has decided.
 pub(crate) struct Founder<'a> {
     pub(crate) name: &'a str,
-    /// Its directory, which exists and is empty.
+    /// The monitor's directory, which exists and is empty.
     pub(crate) home: &'a Path,
     /// The other members on its machine.
     pub(crate) neighbours: &'a [MemberKey],
     pub(crate) lost: BTreeSet<ServerId>,
-    /// Is told how much is done, and how much there is to do if that is known. The units are bytes.
+    /// Called with the number of bytes copied so far, and the total if it is known.
     pub(crate) progress: &'a (dyn Fn(u64, Option<u64>) + Sync),
 }
 

@@ -52,7 +52,7 @@ pub(crate) struct Site {
     pub(crate) credentials: Credentials,
     pub(crate) monitors: Vec<Local>,
     pub(crate) servers: Vec<Local>,
-    /// Where other members may be. Each state that is found names more of them.
+    /// The possible addresses of other members. Each state that is found adds more addresses.
     pub(crate) addresses: Vec<(Role, String)>,
     /// The notices of earlier attempts and recoveries that are recorded on this machine.
     pub(crate) notices: Vec<SignedNotice>,

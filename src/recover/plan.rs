@@ -28,13 +28,13 @@ pub(crate) struct Plan<'a> {
     pub(crate) ahead: Vec<&'a str>,
     /// The servers that have deleted shards which this state may need.
     pub(crate) have_deleted: Vec<&'a str>,
-    /// The machines on which nothing has answered, apart from this one.
+    /// The other machines on which no member has answered.
     pub(crate) silent: Vec<SilentMachine>,
     /// The monitors and servers that were not reached, by name.
     pub(crate) absent: BTreeMap<String, Absent>,
-    /// Whether there are encrypted volumes, and if so, whether their key was ever saved.
+    /// True if the master key was ever saved. `None` if there are no encrypted volumes.
     pub(crate) is_key_saved: Option<bool>,
-    /// The latest change of this past that is known to have happened.
+    /// The latest known change in the chosen state's branch of the history.
     pub(super) accepted: OpSeq,
 }
 
@@ -58,7 +58,8 @@ impl SilentMachine {
 }
 
 impl<'a> Plan<'a> {
-    /// `from` names the state that the operator has chosen, and `here` are this machine's hosts.
+    /// Plans a recovery. `from` names the state that the operator has chosen, and `here` lists this
+    /// machine's hosts.
     pub(crate) fn new(
         survey: &'a Survey,
         from: Option<&str>,
@@ -200,7 +201,8 @@ fn refuse_with_majority(survey: &Survey) -> Result<(), RecoverError> {
     Ok(())
 }
 
-/// Monitors that were restored from an old copy fork the history without a recovery.
+/// Identifies the branch of the history that a state belongs to. It includes the incarnation,
+/// because monitors that were restored from an old copy fork the history without a recovery.
 fn past(source: &Source) -> (Option<u128>, Incarnation) {
     let origin = source.origin();
     (origin.recovery, origin.state.incarnation())

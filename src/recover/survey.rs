@@ -1,5 +1,5 @@
-//! Collects what the surviving monitors and servers have: on this machine from their directories,
-//! and elsewhere over the network.
+//! Collects the states of the surviving monitors and servers: on this machine from their
+//! directories, and elsewhere over the network.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ pub(crate) struct Survey {
 
 /// A state from which the cluster could be recovered.
 pub(crate) struct Source {
-    /// The member that has it, followed by the file if that is not the server's current backup.
+    /// The name of the member that has this state, followed by the file's path if it is not the
+    /// server's current backup.
     pub(crate) name: String,
     pub(crate) place: Place,
     /// When a backup got its last change.
@@ -97,8 +98,8 @@ impl Source {
         self.recovery.as_ref().map(|recovery| recovery.signed.notice.id)
     }
 
-    /// Where its files stand in the cluster's history. A group that is still read-only has the
-    /// files of the state from which it was recovered.
+    /// Returns the point in the cluster's history that this state's files reflect. A group that is
+    /// still read-only has the files of the state from which it was recovered.
     pub(super) fn origin(&self) -> Origin {
         match &self.recovery {
             Some(recovery) if !recovery.is_open => recovery.origin,
@@ -106,7 +107,7 @@ impl Source {
         }
     }
 
-    /// Returns its last change if it is a server's backup.
+    /// Returns the number of the last change if this source is a server's backup.
     pub(crate) fn backup_state(&self) -> Option<OpSeq> {
         matches!(self.place, Place::LocalBackup { .. } | Place::RemoteBackup { .. })
             .then_some(self.state)
@@ -122,7 +123,7 @@ impl Source {
 }
 
 impl Survey {
-    /// Changes nothing anywhere.
+    /// Surveys all reachable members, without changing any of them.
     pub(crate) async fn take(site: &Site) -> Result<Self, RecoverError> {
         let mut survey = Self { notices: site.notices.clone(), ..Self::default() };
         survey.addresses.extend(site.addresses.iter().cloned());
