@@ -36,17 +36,17 @@ use crate::wire::{decode, encode};
 
 /// How long connecting to the leader may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long nobody tries again after that failed.
+/// The minimum delay after a failed attempt to connect.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What calls that may wait for others take of the leader's patience.
+/// The share of the leader's in-flight limit for calls that may wait for other calls.
 const WAITING_BYTES: usize = IN_FLIGHT_BYTES / 4 * 3;
 
 pub(crate) struct Forwarding {
     credentials: Credentials,
     incarnation: Incarnation,
     connections: Arc<Connections>,
-    /// The other monitor that leads.
+    /// The leader, if it is another monitor.
     leader: watch::Sender<Option<Leader>>,
     link: Mutex<Option<Arc<Link>>>,
     /// Held while connecting.
@@ -54,9 +54,9 @@ pub(crate) struct Forwarding {
 }
 
 struct Attempts {
-    /// When to try at the earliest.
+    /// The earliest time for the next attempt to connect.
     not_before: Instant,
-    /// Who could not be reached last. The log says so once.
+    /// The leader that the last attempt failed to reach, so that the failure is logged only once.
     missed: Option<Leader>,
 }
 
@@ -64,14 +64,14 @@ struct Attempts {
 struct Link {
     leader: Leader,
     connection: Connection,
-    /// Callers that it has heard of.
+    /// The callers whose calls were forwarded on this connection.
     known: Mutex<HashSet<u64>>,
-    /// What calls that may wait have left of [`WAITING_BYTES`].
+    /// The unused part of [`WAITING_BYTES`].
     credit: Semaphore,
 }
 
 impl Forwarding {
-    /// Nobody leads yet. Notices go to those in `connections`.
+    /// Starts without a leader. The leader's notices will go to the callers in `connections`.
     pub(crate) fn new(
         credentials: Credentials,
         incarnation: Incarnation,
@@ -90,7 +90,8 @@ impl Forwarding {
         })
     }
 
-    /// Calls go to that monitor from now on; with `None` to nobody. Those under way elsewhere end.
+    /// Forwards calls to `leader` from now on, or stops forwarding if it is `None`. Calls in flight
+    /// to a previous leader fail.
     pub(crate) fn follow(&self, leader: Option<Leader>) {
         let is_new = self.leader.send_if_modified(|known| {
             let is_new = *known != leader;
@@ -102,12 +103,13 @@ impl Forwarding {
         }
     }
 
-    /// Passes a call on. `None`: there is no leader to be reached.
+    /// Forwards a call. Returns `None` if no leader can be reached.
     pub(crate) async fn call(&self, caller: &Caller, header: Vec<u8>) -> Option<Vec<u8>> {
         self.at_leader(async |link| {
             let origin = caller.id;
             link.known.lock().insert(origin);
-            // A connection closes before it is told here: from here on `closed` finds it.
+            // A connection is marked as closed before `closed` is called. So either this check sees
+            // the mark, or `closed` finds the caller in `known`.
             if caller.is_closed() {
                 link.known.lock().remove(&origin);
                 return None;
@@ -119,8 +121,8 @@ impl Forwarding {
         .await
     }
 
-    /// Passes the call of a guest on, and who that was until its certificate expired. The leader keeps nothing
-    /// about guests. `None`: there is no leader to be reached.
+    /// Forwards a guest's call, with the identity in its expired certificate if it has one. The
+    /// leader keeps no state for guests. Returns `None` if no leader can be reached.
     pub(crate) async fn guest_call(
         &self,
         guest: Option<&Identity>,
@@ -131,25 +133,25 @@ impl Forwarding {
         self.at_leader(async |link| link.pass_on(&request, header).await).await
     }
 
-    /// Does that at whoever leads now, for as long as that one leads.
+    /// Runs `call` on the link to the current leader, and cancels it if the leader changes.
     async fn at_leader(&self, call: impl AsyncFnOnce(&Link) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
         let mut leaders = self.leader.subscribe();
         let leader = leaders.borrow_and_update().clone()?;
         let calling = async { call(&*self.link_to(&leader).await?).await };
         tokio::select! {
             answer = calling => answer,
-            // The sender is in `self`: somebody else leads, or nobody.
+            // The sender lives in `self`, so this means that there is a new leader, or none.
             _ = leaders.changed() => None,
         }
     }
 
-    /// A caller of ours is gone: the leader is told, if it has heard of it.
+    /// Tells the leader that a caller has disconnected, if the leader knows that caller.
     pub(crate) fn closed(&self, caller: &Caller) {
         let Some(link) = self.link.lock().clone() else { return };
         if link.known.lock().remove(&caller.id) {
             let request = encode(&Request::ForwardClosed { origin: caller.id });
             task::spawn(async move {
-                // With the connection the leader forgets all of them.
+                // If the connection fails, the leader forgets all its callers anyway.
                 drop(link.connection.call(request, Vec::new(), FORWARD_TIMEOUT).await);
             });
         }
@@ -198,20 +200,20 @@ impl Forwarding {
 }
 
 impl Link {
-    /// Waits until there is room for a call, unless others may wait for it.
+    /// Waits for enough credit to send a call. A call that may unblock others never waits.
     async fn credit_for(&self, bytes: usize, call: &[u8]) -> Option<SemaphorePermit<'_>> {
         let cost = call_cost(bytes as u64);
         if let Ok(permit) = self.credit.try_acquire_many(cost) {
             return Some(permit);
         }
-        // Read only now: nearly always there is room.
+        // The call is decoded only now, because there is nearly always enough credit.
         if decode::<Call>(call).is_ok_and(|request| gives_back(&request)) {
             return None;
         }
         Some(self.credit.acquire_many(cost).await.expect("it is never closed"))
     }
 
-    /// Passes a call on, as what `request` says; its answer.
+    /// Forwards the call in `header` as the payload of `request`, and returns the answer.
     async fn pass_on(&self, request: &Request, header: Vec<u8>) -> Option<Vec<u8>> {
         let request = encode(request);
         let _credit = self.credit_for(request.len() + header.len(), &header).await;
@@ -230,8 +232,8 @@ impl Link {
     }
 }
 
-/// [`pass_back`], until the leader has fallen silent: then the connection is closed, and callers hear that it cannot
-/// be reached from here.
+/// Runs [`pass_back`] until the leader stops responding. Then closes the connection, so that
+/// callers learn that this monitor cannot reach the leader.
 async fn pass_back_while_it_answers(
     connections: Arc<Connections>,
     connection: Connection,
@@ -247,7 +249,7 @@ async fn pass_back_while_it_answers(
     connection.close();
 }
 
-/// Hands the leader's notices to those they are for, until the connection ends.
+/// Relays the leader's notices to their recipients until the connection ends.
 async fn pass_back(connections: Arc<Connections>, mut told: mpsc::UnboundedReceiver<Vec<u8>>) {
     while let Some(bytes) = told.recv().await {
         match decode::<Notice>(&bytes) {
@@ -261,7 +263,8 @@ async fn pass_back(connections: Arc<Connections>, mut told: mpsc::UnboundedRecei
     }
 }
 
-/// Whether calls of others may wait for this one: it gives something back, or shows that somebody lives.
+/// Returns true if other calls may be waiting for this one, because it releases something or shows
+/// that its caller is alive.
 fn gives_back(request: &Call) -> bool {
     match request {
         Call::Mutate { mutations, .. } => mutations.iter().any(|mutation| mutation.op.gives_back()),

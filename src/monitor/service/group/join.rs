@@ -43,23 +43,23 @@ use crate::monitor::store::Store;
 use crate::types::{Incarnation, Ino, Levels, MonitorId};
 use crate::wire::peers::{Request, Response};
 
-/// How long one peer is given for an answer.
+/// How long a peer may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long between two rounds of asking.
+/// The delay between two rounds of requests.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// How often a monitor that is known as it is looks whether that is still so.
+/// How often a monitor checks that its replicated record is still up to date.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How often is said what is waited for.
+/// How often a waiting monitor logs the reason for the wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a founder may take to lead.
+/// How long the founder may take to become the leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// For how many days what was changed or removed can be had back in a new cluster.
+/// The number of days of history (automatic snapshots) that a new cluster keeps.
 const HISTORY_DAYS: u32 = 30;
 /// The id of the monitor that founds a cluster.
 const FOUNDER: MonitorId = MonitorId(1);
 
-/// The incarnation of the cluster, found before anybody connects: in its own state, or with its peers. Where all
-/// of those are of another cluster there is no point in waiting.
+/// Finds the cluster's incarnation in this monitor's state or from its peers, before any caller
+/// connects. Fails without waiting if all peers belong to another cluster.
 pub(crate) async fn incarnation(config: &Config, peers: &Peers) -> Result<Incarnation, RunError> {
     if let Some(cluster) = query::cluster(&*peers.store)? {
         let expected = config.credentials.identity().cluster;
@@ -93,7 +93,7 @@ pub(crate) async fn incarnation(config: &Config, peers: &Peers) -> Result<Incarn
     }
 }
 
-/// Whether this program can do what the cluster, as this monitor knew it last, may already be doing.
+/// Checks that this release and `hold_level` are compatible with the cluster's last known level.
 pub(crate) fn check_level(config: &Config, store: &dyn Store) -> Result<(), RunError> {
     let level = query::level(store)?;
     match config.hold_level {
@@ -104,7 +104,8 @@ pub(crate) fn check_level(config: &Config, store: &dyn Store) -> Result<(), RunE
     }
 }
 
-/// Gives this monitor its id, if it has none, and its place.
+/// Returns this monitor's ID. A new monitor first gets an ID and a log, and a returning one checks
+/// that it is still a member.
 pub(crate) async fn settle(
     config: &Config,
     peers: &Peers,
@@ -140,7 +141,7 @@ pub(crate) async fn settle(
     }
 }
 
-/// Makes the new cluster; does nothing to one that was made before.
+/// Founds the new cluster. Has no effect on a cluster that already exists.
 pub(crate) async fn found(
     config: &Config,
     bootstrap: Bootstrap,
@@ -150,10 +151,11 @@ pub(crate) async fn found(
     raft.bootstrap().await?;
     let mut leadership = raft.status();
     let decided = leadership.wait_for(|now| now.is_leader() || now.stopped.is_some());
-    // Whether it leads after that time is for the first command to say.
+    // If this monitor is still not the leader after the timeout, the first command fails.
     drop(tokio::time::timeout(ELECTION_TIMEOUT, decided).await);
     let Bootstrap { cluster, incarnation, width, min_copies } = bootstrap;
-    // All at once: others may ask to be let in as soon as there is a cluster, and the founder is its first member.
+    // These actions form one command. Other monitors may ask to join as soon as the cluster exists,
+    // and the founder must be its first member.
     let mut first = vec![Action::Bootstrap { cluster, incarnation, width, min_copies }];
     first.extend(peers.introduction());
     let founding = founding::find(&config.dir)?;
@@ -169,7 +171,7 @@ pub(crate) async fn found(
         founding::remove(&config.dir)?;
     }
     let remembers = Action::SetHistory { directory: Ino::ROOT, days: HISTORY_DAYS };
-    // Not with the others: they raise the level from which on there is such a command.
+    // This needs a separate command, because the first one raises the level that allows it.
     if remembers.since() <= peers.profile.program.level {
         peers.propose(remembers).await?;
     }
@@ -177,16 +179,16 @@ pub(crate) async fn found(
     (config.remember)(Milestone::Founded).map_err(RunError::Remember)
 }
 
-/// Makes the state durable that this monitor needs to begin: which cluster it is of. Who has an id finds it there at
-/// its next start, before it has applied its log.
+/// Makes the state durable, because it names this monitor's cluster. A monitor with an ID needs
+/// that at its next start, before it has applied its log.
 pub(crate) async fn persist(peers: &Peers) -> Result<(), RunError> {
     let store = Arc::clone(&peers.store);
     let persisted = task::blocking(move || store.persist()).await;
     Ok(persisted.map_err(io::Error::other)??)
 }
 
-/// Introduces this monitor whenever the others do not know it as it is. Gives why, if it is refused: it may have
-/// been removed meanwhile.
+/// Introduces this monitor whenever its replicated record is out of date. Returns only if the
+/// monitor is refused, for example because it was removed, and gives the reason.
 pub(crate) async fn introduce(
     peers: Arc<Peers>,
     id: MonitorId,
@@ -196,12 +198,12 @@ pub(crate) async fn introduce(
         peers.refresh();
         let known = peers.links.record(id);
         let known_as_it_is = known.as_ref().is_some_and(|known| known.profile == peers.profile);
-        // One that is to leave asks until it is told that it has left.
+        // A monitor that is being removed keeps asking until it is told that it has been removed.
         if known_as_it_is && known.is_some_and(|known| known.state == MonitorState::Member) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
-        // Who leads introduces itself (`members`).
+        // The leader updates its own record (`members`).
         let leader = peers.leader().filter(|(leader, _)| *leader != id);
         let addresses = match leader {
             Some((_, address)) => vec![address],
@@ -214,8 +216,8 @@ pub(crate) async fn introduce(
     }
 }
 
-/// One round of asking before it takes part: without a leader nobody can say anything, and it is needed to elect
-/// one.
+/// Introduces this monitor before it takes part in Raft. Tries only once, because only a leader can
+/// decide, and this monitor's vote may be needed to elect one.
 async fn introduce_before(config: &Config, peers: &Peers, id: MonitorId) -> Result<(), RunError> {
     let addresses = peer_addresses(peers, &config.monitors);
     match ask_all(peers, &addresses, &introduction(peers, id)).await {
@@ -248,7 +250,7 @@ fn introduction(peers: &Peers, id: MonitorId) -> Request {
     Request::Introduce { id, instance: peers.instance, profile: peers.profile.clone() }
 }
 
-/// Where the others may be: as it was told, and as the records say.
+/// Returns the peers' possible addresses, from the configuration and from the replicated records.
 fn peer_addresses(peers: &Peers, told: &[String]) -> Vec<String> {
     let mut addresses: BTreeSet<String> = told.iter().cloned().collect();
     addresses.extend(peers.links.addresses());
@@ -256,17 +258,18 @@ fn peer_addresses(peers: &Peers, told: &[String]) -> Vec<String> {
     addresses.into_iter().collect()
 }
 
-/// What a round of asking gave.
+/// The result of one round of requests.
 enum Verdict {
-    /// The leader has done it.
+    /// The leader has carried out the request.
     Done(Response),
-    /// It never will be.
+    /// The request is refused permanently.
     Never(Expulsion),
-    /// No leader was found; the last reason.
+    /// No leader was found. Holds the last error.
     Nobody(String),
 }
 
-/// Asks all of them at the same time, and the leader that one of them names.
+/// Sends the request to all addresses concurrently, and then to the leader if a reply names one at
+/// another address.
 async fn ask_all(peers: &Peers, addresses: &[String], request: &Request) -> Verdict {
     let asked = addresses.iter().map(|address| peers.links.call(address, request, ANSWER_TIMEOUT));
     let answers = futures::future::join_all(asked).await;
@@ -298,7 +301,7 @@ async fn ask_all(peers: &Peers, addresses: &[String], request: &Request) -> Verd
     }
 }
 
-/// Why a monitor ends that has no place in the group.
+/// Converts an expulsion into the error with which the monitor exits.
 pub(crate) fn ended(why: Expulsion, peers: &Peers, config: &Config) -> RunError {
     match why {
         Expulsion::Refused(why) => RunError::Refused(why),
@@ -309,7 +312,7 @@ pub(crate) fn ended(why: Expulsion, peers: &Peers, config: &Config) -> RunError 
     }
 }
 
-/// Waits between two rounds, and now and then says for what.
+/// Waits between rounds of requests, and periodically logs the reason.
 struct Retry {
     said: Instant,
     why: String,

@@ -30,12 +30,12 @@ use crate::wire::{decode, encode};
 
 /// How long one attempt to connect may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long rests after an attempt that failed.
+/// The minimum delay after a failed attempt to connect.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// A connection on which nothing was answered for this long, although something was asked, is given up.
+/// A connection is closed if requests on it have gone without any reply for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The ways to all peers. Cheap to clone.
+/// The links to all peers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Links(Arc<Inner>);
 
@@ -45,27 +45,27 @@ struct Inner {
     incarnation: AtomicU32,
     me: OnceLock<MonitorId>,
     book: RwLock<BTreeMap<MonitorId, Monitor>>,
-    /// Rings when the book has changed.
+    /// Signals each change of `book`.
     changed: watch::Sender<()>,
-    /// Where somebody was seen since its record was written.
+    /// The addresses at which peers were seen since their records were written.
     seen: RwLock<BTreeMap<MonitorId, String>>,
     links: Mutex<BTreeMap<MonitorId, Arc<Link>>>,
-    /// Why this monitor has no place in the group any more.
+    /// Why this monitor was expelled from the group, if it was.
     expelled: watch::Sender<Option<Expulsion>>,
 }
 
-/// Why a monitor has to end.
+/// Why a monitor must exit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Expulsion {
-    /// It was removed from the cluster, by that command.
+    /// This command removed it from the cluster.
     Removed(OpSeq),
-    /// A recovery has replaced its group by a monitor at that address.
+    /// A recovery has replaced its group with a monitor at this address.
     Retired(String),
-    /// The others will not have it; a sentence.
+    /// The other monitors refuse it, with this message.
     Refused(String),
 }
 
-/// The way to one peer.
+/// The state of the connection to one peer.
 struct Link(watch::Sender<State>);
 
 #[derive(Clone)]
@@ -76,9 +76,9 @@ enum State {
     Failed { at: Instant, why: String },
 }
 
-/// A connection, and when the first question was asked on it of those that wait for an answer since the last one
-/// came. (Not when the last answer came: after an idle hour, one late answer would end a connection that is well, and
-/// with it the vote that is on its way.)
+/// An open connection. `unanswered` is the time of the first request since the last reply. Silence
+/// is not measured from the last reply itself: after an idle hour, one slow reply would then close
+/// a healthy connection, and lose a vote in flight.
 struct Up {
     connection: Connection,
     address: String,
@@ -86,7 +86,7 @@ struct Up {
 }
 
 impl Links {
-    /// No connections yet.
+    /// Opens no connections yet.
     pub(crate) fn new(credentials: Credentials) -> Self {
         Self(Arc::new(Inner {
             credentials,
@@ -100,24 +100,24 @@ impl Links {
         }))
     }
 
-    /// This monitor's id is known now.
+    /// Records this monitor's ID.
     pub(crate) fn is_member(&self, id: MonitorId) {
         self.0.me.get_or_init(|| id);
     }
 
-    /// The cluster's incarnation is known now.
+    /// Records the cluster's incarnation.
     pub(crate) fn at_incarnation(&self, incarnation: Incarnation) {
         self.0.incarnation.store(incarnation.0, Ordering::Relaxed);
     }
 
-    /// What the replicated records say of all monitors.
+    /// Updates the address book from the replicated records of all monitors.
     pub(crate) fn learn(&self, monitors: Vec<(MonitorId, Monitor)>) {
         let monitors: BTreeMap<_, _> = monitors.into_iter().collect();
         self.0.links.lock().retain(|id, _| {
             monitors.get(id).is_none_or(|monitor| monitor.state != MonitorState::Gone)
         });
         let before = std::mem::replace(&mut *self.0.book.write(), monitors.clone());
-        // A record that was written since knows better.
+        // A changed record supersedes the address at which the peer was seen.
         self.0.seen.write().retain(|id, _| {
             let profile = |book: &BTreeMap<_, Monitor>| book.get(id).map(|one| one.profile.clone());
             profile(&before) == profile(&monitors)
@@ -127,33 +127,33 @@ impl Links {
         }
     }
 
-    /// That monitor was just seen there: when all of them move at the same time, nobody leads who could write it
-    /// down.
+    /// Notes the address at which a monitor was just seen. If all monitors move at once, there is
+    /// no leader to update their records.
     pub(crate) fn saw(&self, id: MonitorId, address: &str) {
         self.0.seen.write().insert(id, address.to_owned());
     }
 
-    /// The record of that monitor, as far as it is known.
+    /// Returns a monitor's last known record.
     pub(crate) fn record(&self, id: MonitorId) -> Option<Monitor> {
         self.0.book.read().get(&id).cloned()
     }
 
-    /// Changes whenever what is known of the monitors does.
+    /// Subscribes to changes of the monitors' records.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.0.changed.subscribe()
     }
 
-    /// Where all monitors are, as far as it is known.
+    /// Returns the known addresses of all monitors that have not been removed.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let book = self.0.book.read();
         let is_here = |monitor: &&Monitor| {
-            // One that is awaited has no address yet.
+            // A monitor that has yet to join has no address.
             monitor.state != MonitorState::Gone && !monitor.profile.address.is_empty()
         };
         book.values().filter(is_here).map(|monitor| monitor.profile.address.clone()).collect()
     }
 
-    /// Which monitor had that name, if it is gone for ever, and the command by which it went.
+    /// If the monitor with this name was removed, returns its ID and the command that removed it.
     pub(crate) fn gone(&self, name: &str) -> Option<(MonitorId, OpSeq)> {
         let book = self.0.book.read();
         let mut of_name = book.iter().filter(|(_, monitor)| monitor.name == name);
@@ -161,17 +161,17 @@ impl Links {
         gone.map(|(id, monitor)| (*id, monitor.birth))
     }
 
-    /// Why this monitor is not wanted any more, when a peer says so.
+    /// Returns a receiver that gets the reason when this monitor is expelled.
     pub(crate) fn expelled(&self) -> watch::Receiver<Option<Expulsion>> {
         self.0.expelled.subscribe()
     }
 
-    /// This monitor is not wanted any more.
+    /// Marks this monitor as expelled. An earlier reason is kept.
     pub(crate) fn expel(&self, why: Expulsion) {
         self.0.expelled.send_modify(|known| _ = known.get_or_insert(why));
     }
 
-    /// Asks whoever is at that address, once and over a connection of its own.
+    /// Sends one request to the monitor at this address, on a new connection and without retrying.
     pub(crate) async fn call(
         &self,
         address: &str,
@@ -254,7 +254,7 @@ impl Inner {
         }
     }
 
-    /// Waits for the connection of a link, and has it made if there is none.
+    /// Waits for a link's connection, and starts connecting if necessary.
     async fn connected(
         self: &Arc<Self>,
         link: &Arc<Link>,
@@ -284,7 +284,7 @@ impl Inner {
                 State::Failed { why, .. } => return Err(Unreached(why.clone())),
                 State::Idle | State::Connecting => {}
             }
-            // The sender is in `link`.
+            // This cannot fail, because `link` owns the sender.
             drop(watch.changed().await);
         }
     }

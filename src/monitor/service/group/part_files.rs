@@ -18,7 +18,7 @@ use crate::wire::{decode, encode};
 
 const MAGIC: &[u8] = b"OKAPIKP1";
 
-/// Does what the leader says. The parts that are there afterwards, and whole.
+/// Carries out the leader's order, and returns the intact parts that are stored afterwards.
 pub(super) async fn obey(dir: PathBuf, order: PartsOrder) -> io::Result<Vec<Part>> {
     task::blocking(move || {
         if let PartsOrder::Keep(part) = &order {
@@ -39,13 +39,13 @@ pub(super) async fn obey(dir: PathBuf, order: PartsOrder) -> io::Result<Vec<Part
     .await?
 }
 
-/// This monitor is no member any more.
+/// Wipes all parts, once this monitor is no longer a member.
 pub(crate) async fn wipe_all(dir: PathBuf) -> io::Result<()> {
     let never = Dealing { term: u64::MAX, number: u64::MAX };
     obey(dir, PartsOrder::DropBefore(never)).await.map(drop)
 }
 
-/// Also of one that a crash has left half written.
+/// Parses the dealing from a part's file name, including a temporary file left by a crash.
 fn dealing_of(path: &Path) -> Option<Dealing> {
     let (term, number) = path.file_stem()?.to_str()?.strip_prefix("part-")?.split_once('-')?;
     Some(Dealing { term: term.parse().ok()?, number: number.parse().ok()? })
@@ -69,7 +69,7 @@ fn read(path: &Path) -> Option<Part> {
     part
 }
 
-/// Overwritten first, which helps where a filesystem writes in place.
+/// Overwrites a file and then removes it. Overwriting helps on filesystems that write in place.
 fn wipe(path: &Path) -> io::Result<()> {
     let mut file = File::options().write(true).open(path)?;
     file.write_all(&[0; 512]).and_then(|()| file.sync_all())?;

@@ -33,7 +33,7 @@ use crate::wire::keys::{Dealing, Part, PartsOrder};
 use crate::wire::peers::{Request, Response};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often it is looked whether all parts are there, and no others.
+/// How often the leader checks for missing and obsolete parts.
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The parts of the monitors that have answered.
@@ -41,11 +41,12 @@ type Hands = BTreeMap<MonitorId, Vec<Part>>;
 type Hand = (MonitorId, Vec<Part>);
 type Voters = BTreeSet<MonitorId>;
 
-/// The leader of one term, as far as the master key goes.
+/// Manages the master key for the leader of one term.
 pub(super) struct Dealer<'a> {
     peers: &'a Peers,
     last: Dealing,
-    /// Its parts, until all have theirs. They are sent again: beside a full disk, new ones would pile up on the others.
+    /// The parts of the last dealing, until every voter has stored its own. Retries send the same
+    /// parts: otherwise, while one voter's disk is full, new parts would pile up on the others.
     undelivered: Vec<Part>,
     tidies_at: Instant,
 }
@@ -62,7 +63,7 @@ impl<'a> Dealer<'a> {
         }
     }
 
-    /// This monitor does not lead at the moment.
+    /// Drops the key from memory, because this monitor is not the leader.
     pub(super) fn forget_key(&mut self) {
         self.peers.vault.key.send_replace(None);
         self.undelivered.clear();
@@ -72,7 +73,7 @@ impl<'a> Dealer<'a> {
         self.last.term
     }
 
-    /// Draws the key if it is wanted, opens it, and keeps its parts as they should be.
+    /// Generates the key if one is wanted, reconstructs it, and keeps its parts up to date.
     pub(super) async fn tend(&mut self, group: &Group) -> Result<(), String> {
         if let [voters] = &group.voters[..]
             && self.peers.vault.is_wanted.load(Ordering::Relaxed)
@@ -89,7 +90,7 @@ impl<'a> Dealer<'a> {
         Ok(())
     }
 
-    /// Draws the cluster's first key, or the successor of a lost one.
+    /// Generates the cluster's first key, or replaces a lost one.
     async fn draw_if_missing(&mut self, group: &Group, voters: &Voters) -> Result<(), String> {
         let _alone = self.peers.vault.changing.lock().await;
         if self.open(group).await?.is_some() {
@@ -97,17 +98,17 @@ impl<'a> Dealer<'a> {
         }
         let key = MasterKey(random::secret());
         self.deal(&key, voters).await?;
-        // It is opened from its parts, as after any start: that proves them.
+        // The key is later reconstructed from its parts, as after any start, which verifies them.
         self.name_in_state(&key).await
     }
 
-    /// These may become the voters when this succeeds.
+    /// Deals parts to the future voters. The voters may change only after this succeeds.
     pub(super) async fn prepare(&mut self, group: &Group, voters: &Voters) -> Result<(), String> {
         // After a recovery there are no parts that a change of the voters could lose. Monitors are
         // added before the key is loaded, so that no single disk gets the whole key.
         let recovery = query::recovery(&*self.peers.store).map_err(|error| error.to_string())?;
         let awaits_key = recovery.is_some_and(|recovery| recovery.awaits_key);
-        // A change that is under way was prepared by whoever began it.
+        // A change that is in progress was prepared by the leader that began it.
         if group.voters.len() == 1
             && !awaits_key
             && let Some(key) = self.open(group).await?
@@ -133,7 +134,7 @@ impl<'a> Dealer<'a> {
         }
         let mut answers = self.order(members(group).into_iter().map(|id| (id, PartsOrder::Tell)));
         let mut hands = Hands::new();
-        // Nobody is waited for who is not needed.
+        // Stop waiting for answers as soon as there are enough parts.
         while let Some(answer) = answers.next().await {
             hands.extend(answer);
             if let Some(key) = join(&hands, fingerprint) {
@@ -170,7 +171,8 @@ impl<'a> Dealer<'a> {
         Ok(())
     }
 
-    /// Whether these vote, and no change is on its way that took too long to be waited for: a command goes through the log behind it.
+    /// Returns true if `voters` are still the voters. A membership change that timed out may still
+    /// be pending, so this first commits a command, which follows any such change in the log.
     async fn are_still(&self, voters: &Voters, key: &MasterKey) -> Result<bool, String> {
         self.name_in_state(key).await?;
         Ok(self.peers.member.get().is_some_and(|(_, raft)| {
@@ -178,7 +180,7 @@ impl<'a> Dealer<'a> {
         }))
     }
 
-    /// The second time this changes nothing.
+    /// Records the key's fingerprint in the replicated state. This is idempotent.
     async fn name_in_state(&self, key: &MasterKey) -> Result<(), String> {
         let action = Action::SetMasterKey { fingerprint: key.fingerprint(), is_saved: false };
         match self.peers.propose(action).await.map_err(|error| error.to_string())? {
@@ -194,7 +196,8 @@ impl<'a> Dealer<'a> {
             )),
             None => Ok(()),
         };
-        // Else the others would get a part in vain at every attempt.
+        // Check first that all voters answer, or every attempt would leave useless parts on the
+        // others.
         all_answered(self.order_all(voters.iter().map(|id| (*id, PartsOrder::Tell))).await)?;
         let is_for =
             |part: &Part| part.fingerprint == key.fingerprint() && part.holders.iter().eq(voters);
@@ -253,7 +256,7 @@ fn part_of(hands: &Hands, id: MonitorId, dealing: Dealing) -> Option<&Part> {
     hands.get(&id)?.iter().find(|part| part.dealing == dealing)
 }
 
-/// The key, if there are enough parts of any one dealing of it.
+/// Reconstructs the key, if there are enough parts from a single dealing.
 fn join(hands: &Hands, fingerprint: u128) -> Option<MasterKey> {
     hands.values().flatten().find_map(|one| {
         let secret = |id: &MonitorId| Some(part_of(hands, *id, one.dealing)?.secret.clone());
@@ -262,7 +265,7 @@ fn join(hands: &Hands, fingerprint: u128) -> Option<MasterKey> {
     })
 }
 
-/// The latest dealing, if it is of that key, and exactly the voters have it.
+/// Returns the latest dealing, if it belongs to this key and exactly the voters hold its parts.
 fn complete(hands: &Hands, voters: &Voters, fingerprint: u128) -> Option<Dealing> {
     let latest = hands.values().flatten().max_by_key(|part| part.dealing)?;
     let is_everywhere = voters.iter().all(|id| part_of(hands, *id, latest.dealing).is_some());

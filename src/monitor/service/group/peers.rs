@@ -24,7 +24,7 @@ use crate::monitor::store::Store;
 use crate::types::{MonitorId, Program};
 use crate::wire::peers::{self, Profile, Request, Response};
 
-/// How long a monitor is given to say whether it runs.
+/// How long a monitor may take to confirm that it is running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This monitor as its peers see it.
@@ -37,9 +37,9 @@ pub(crate) struct Peers {
     pub(crate) dir: PathBuf,
     /// The name in its certificate.
     pub(crate) name: String,
-    /// What it says of itself.
+    /// The description that it gives its peers.
     pub(crate) profile: Profile,
-    /// Drawn at its start.
+    /// A random number that identifies this run of the process.
     pub(crate) instance: u128,
     /// Its id and its Raft, once it is a member.
     pub(crate) member: OnceLock<(MonitorId, Raft)>,
@@ -60,7 +60,8 @@ impl Peers {
                 leader: self.leader(),
             },
             Request::Join(profile) => {
-                // While a cluster is being founded there is nothing to join: its founder comes first.
+                // No monitor can join until the cluster is founded, so that the founder is the
+                // first member.
                 match query::cluster(&*self.store) {
                     Ok(Some(_)) => {}
                     Ok(None) | Err(_) => return self.not_leader(),
@@ -102,7 +103,8 @@ impl Peers {
                     Err(_) => self.not_leader(),
                 }
             }
-            // Only somebody who has a state can lead, and only a member speaks for others (`Dispatcher`).
+            // The `Dispatcher` sends these here only if this monitor has no state yet, and so
+            // cannot lead, or if the sender was removed and may no longer forward calls.
             Request::Forward(_) | Request::ForwardClosed { .. } | Request::ForwardGuest { .. } => {
                 let later = "this monitor does not serve yet: ask another".to_owned();
                 self.removed(name).unwrap_or(Response::Unable(later))
@@ -116,7 +118,7 @@ impl Peers {
         Ok(outcomes.pop().expect("one outcome an action"))
     }
 
-    /// Puts actions into the log as one: nothing comes between them.
+    /// Puts actions into the log as one command, so that nothing comes between them.
     pub(crate) async fn propose_all(
         &self,
         actions: Vec<Action>,
@@ -124,33 +126,33 @@ impl Peers {
         let (_, raft) = self.member.get().ok_or(ProposeError::NotLeader { leader: None })?;
         let term = raft.status().borrow().term;
         let outcomes = raft.propose(&Command { term, time: self.clock.now(), actions }).await?;
-        // It was elected again in between: none of it was done.
+        // This monitor was re-elected in the meantime, so none of the actions was applied.
         if outcomes.contains(&Outcome::Superseded) {
             return Err(ProposeError::NotLeader { leader: None });
         }
         Ok(outcomes)
     }
 
-    /// Says where this monitor is, as the leader that it is.
+    /// Updates this monitor's own record. It must be the leader.
     pub(crate) async fn introduce_self(&self) -> Result<Outcome, ProposeError> {
         let introduction = self.introduction().ok_or(ProposeError::NotLeader { leader: None })?;
         self.propose(introduction).await
     }
 
-    /// What a leader puts into the log to say where it is; nothing before it is a member.
+    /// Returns the action that records this monitor's profile, or `None` until it is a member.
     pub(crate) fn introduction(&self) -> Option<Action> {
         let (id, _) = self.member.get()?;
         let (name, profile) = (self.name.clone(), self.profile.clone());
         Some(Action::IntroduceMonitor { id: *id, name, profile })
     }
 
-    /// Who leads, as far as this monitor knows.
+    /// Returns the leader's ID and address, if known.
     pub(crate) fn leader(&self) -> Option<(MonitorId, String)> {
         let (_, raft) = self.member.get()?;
         raft.status().borrow().leader.clone()
     }
 
-    /// Looks up again where everybody is.
+    /// Reloads the monitors' records and addresses from the store.
     pub(crate) fn refresh(&self) {
         match query::monitors(&*self.store) {
             Ok(monitors) => self.links.learn(monitors),
@@ -158,7 +160,8 @@ impl Peers {
         }
     }
 
-    /// What only a leader can do.
+    /// Proposes an action for the peer `name`, and builds the response. Only the leader can
+    /// succeed.
     async fn lead(&self, name: &str, action: Action) -> Response {
         match self.propose(action).await {
             Ok(Outcome::Monitor(id)) => {
@@ -180,14 +183,15 @@ impl Peers {
         }
     }
 
-    /// Ask another, or later. Who was deposed this moment knows no better than to name nobody.
+    /// Tells the peer to ask another monitor, or to retry later. A leader that has just been
+    /// deposed does not know its successor, and names no leader.
     fn not_leader(&self) -> Response {
         let leads = self.leads();
         let here = self.member.get().map(|(id, _)| *id);
         Response::NotLeader { here, leader: self.leader().filter(|_| !leads) }
     }
 
-    /// Whether this monitor leads, and there is nothing to write down.
+    /// Returns true if this monitor leads and the peer's record is already up to date.
     fn knows(&self, id: MonitorId, name: &str, profile: &Profile) -> bool {
         let is_settled = |record: records::Monitor| {
             record.name == name
@@ -216,13 +220,13 @@ impl Peers {
         }
     }
 
-    /// What the monitor of that name is told, if it is gone for ever.
+    /// Returns the response for the monitor with this name, if it was removed.
     fn removed(&self, name: &str) -> Option<Response> {
         self.links.gone(name).map(|(id, by)| Response::Removed { id, by })
     }
 
-    /// The same member must not run twice, from a copied directory say: is the one that is known alive, and
-    /// another process than the one that introduces itself?
+    /// Prevents a member from running twice, for example from a copied directory. Returns a refusal
+    /// if the member is alive at its recorded address, in a process other than `instance`.
     async fn check_single(
         &self,
         id: MonitorId,
@@ -239,7 +243,7 @@ impl Peers {
                 Ok(Response::Who { id: Some(found), instance, .. }) if found == id => {
                     Some(instance)
                 }
-                // It is not there any more, or somebody else is.
+                // That address does not answer, or belongs to another monitor now.
                 _ => None,
             }
         };
@@ -251,7 +255,7 @@ impl Peers {
     }
 }
 
-/// What a monitor says of itself.
+/// Builds the description that this monitor gives its peers.
 pub(crate) fn profile(
     address: SocketAddr,
     agent: Option<String>,

@@ -28,49 +28,52 @@ use crate::wire::peers::Profile;
 use crate::wire::{decode, encode};
 
 const TICK: Duration = Duration::from_millis(500);
-/// Its own agent brings a dead monitor back in less.
+/// How long a peer may be silent. Its own agent restarts a dead monitor in less time.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a monitor that is being started may take to be heard of.
+/// How long a restarted monitor may take to make contact.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
-/// When it is asked again about a monitor that answers its agent and not us: the network is to blame.
+/// The retry delay if a monitor answers its agent but not this monitor, which points to a network
+/// fault.
 const ALIVE_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// When an agent is asked again that knows no such monitor: somebody has moved it.
+/// The retry delay if the agent does not know the monitor, which must have been moved.
 const UNKNOWN_RETRY_DELAY: Duration = Duration::from_secs(300);
-/// When an agent is asked again that did not answer: this, doubled with each try up to [`RETRY_DELAY_MAX`].
+/// The retry delay if the agent did not answer. It doubles with each attempt, up to
+/// [`RETRY_DELAY_MAX`].
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(80);
-/// How long an agent may take to be connected to, and to answer.
+/// The timeout for connecting to an agent, and again for its answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A peer that this monitor should be hearing of: a leader hears of all members, the others of the leader.
+/// A peer that this monitor expects to hear from. The leader hears from all members, and the other
+/// members hear from the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Peer {
     /// The name in its certificate, by which its agent knows it.
     pub(crate) name: String,
     /// `host:port` of its agent, if it has one.
     pub(crate) agent: Option<String>,
-    /// The number of its start, as it said when it introduced itself.
+    /// The start number that it reported when it introduced itself.
     pub(crate) start: u64,
-    /// When it was heard of last, or became one that should be heard of; on this monitor's monotonic clock.
+    /// When this monitor last heard from it, or began to expect to, on the local monotonic clock.
     pub(crate) heard: Duration,
 }
 
-/// A question to an agent.
+/// A restart request for an agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Ask {
-    /// Where the agent is.
+    /// The agent's `host:port`.
     pub(crate) agent: String,
-    /// Whom to start again.
+    /// The monitor to restart.
     pub(crate) name: String,
-    /// The start that was seen last.
+    /// That monitor's last known start number.
     pub(crate) seen_start: u64,
 }
 
-/// What was asked so far, and when to ask again.
+/// Tracks the restart requests sent so far, and when to repeat them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Restarter {
     ticked: Option<Duration>,
-    /// Nobody was heard before this moment, because this monitor itself stood still.
+    /// When this monitor last resumed after a stall. A peer's silence before then does not count.
     awake: Duration,
     missing: BTreeMap<String, Missing>,
 }
@@ -79,12 +82,13 @@ pub(crate) struct Restarter {
 struct Missing {
     /// `None` while an answer is awaited.
     ask_at: Option<Duration>,
-    /// Tries that brought no answer, in a row.
+    /// The number of consecutive unanswered requests.
     unanswered: u32,
 }
 
 impl Restarter {
-    /// Whom to ask now. Each question is followed by [`Self::answered`]. To be called about every half second.
+    /// Returns the requests to send now. Call this about every half second, and report each
+    /// request's result to [`Self::answered`].
     pub(crate) fn tick(&mut self, peers: &[Peer], now: Duration) -> Vec<Ask> {
         let slept = self.ticked.replace(now).is_some_and(|ticked| now - ticked >= PEER_TIMEOUT / 2);
         if slept {
@@ -99,7 +103,8 @@ impl Restarter {
         missed.into_iter().filter_map(|peer| self.ask(peer, now)).collect()
     }
 
-    /// An agent has answered about that peer, or not. `random` keeps askers apart from one another.
+    /// Records an agent's answer about a peer, or `None` if it gave none. `random` adds jitter, so
+    /// that monitors do not retry at the same time.
     pub(crate) fn answered(
         &mut self,
         name: &str,
@@ -107,7 +112,7 @@ impl Restarter {
         now: Duration,
         random: u64,
     ) {
-        // It may be back by now.
+        // The peer may be back by now.
         let Some(missing) = self.missing.get_mut(name) else { return };
         let pause = match outcome {
             Some(Outcome::Started(_) | Outcome::Already(_)) => START_TIMEOUT,
@@ -129,13 +134,14 @@ impl Restarter {
     }
 }
 
-/// Whom this monitor should be hearing of: a leader of all members; any other of the leader, and so, when nobody has
-/// led for a while, of all of them.
+/// Determines when this monitor last heard from each peer. The leader hears from all members. Other
+/// members hear only from the leader, so they consider all peers missing once there has been no
+/// leader for a while.
 struct Hearing {
     peers: Arc<Peers>,
     id: MonitorId,
     raft: Raft,
-    /// When a leader was known last.
+    /// When this monitor last knew of a leader.
     led: Duration,
 }
 
@@ -161,7 +167,7 @@ impl Hearing {
     }
 }
 
-/// Asks for as long as it is polled.
+/// Watches the peers and sends restart requests, for as long as it is polled.
 pub(crate) async fn run(
     peers: Arc<Peers>,
     id: MonitorId,
@@ -198,7 +204,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Asks an agent; the error is a sentence.
+/// Sends a restart request to an agent. The error is a message for the log.
 async fn restart(ask: &Ask, credentials: &Credentials) -> Result<Outcome, String> {
     let any = Incarnation::default();
     let opened = Connection::open(&ask.agent, credentials, Role::Agent, any, ANSWER_TIMEOUT).await;
@@ -218,7 +224,7 @@ mod tests {
     use super::*;
     use crate::env::fixtures::at;
 
-    /// Leaves pauses as they are.
+    /// The random value that adds no jitter.
     const EVEN: u64 = 25;
 
     fn peer(heard: Duration) -> Peer {
@@ -226,7 +232,7 @@ mod tests {
         Peer { name: "monitor-2".to_owned(), agent, start: 5, heard }
     }
 
-    /// Ticks until that moment; when it asked.
+    /// Ticks until `end`, and returns the times of the requests in seconds.
     fn until(
         restarter: &mut Restarter,
         peer: &Peer,

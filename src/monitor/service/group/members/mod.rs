@@ -21,14 +21,14 @@ use crate::monitor::raft::{Proof, Raft};
 use crate::monitor::store::StoreError;
 use crate::types::MonitorId;
 
-/// How often wish and fact are compared.
+/// How often the desired and actual memberships are compared.
 const TICK: Duration = Duration::from_millis(500);
-/// Who has been silent for so long counts as not healthy.
+/// A member that has been silent for this long counts as unhealthy.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Before votes are given or taken, who counts as healthy has to answer once more within this time.
+/// Before the voters change, a member must answer again within this time to count as healthy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs for as long as the process does; does something while this monitor leads.
+/// Runs for the life of the process, and reconciles the membership while this monitor leads.
 pub(crate) async fn run(peers: Arc<Peers>, id: MonitorId, raft: Raft) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -72,7 +72,8 @@ async fn reconcile(
     raise_level(peers).await?;
     let Some(step) = next_step(peers, id, raft, PEER_TIMEOUT)? else { return Ok(()) };
     if matches!(step, Step::SetVoters(_)) {
-        // Who died a moment ago still counts as healthy; votes that are given to it cannot be taken back without it.
+        // A member that has just died still counts as healthy. If it became a voter, its own vote
+        // might be needed to undo that.
         tokio::time::sleep(ANSWER_TIMEOUT).await;
         if next_step(peers, id, raft, ANSWER_TIMEOUT)?.as_ref() != Some(&step) {
             return Ok(());
@@ -87,7 +88,8 @@ async fn reconcile(
         Step::AddLearner(id) => raft.add_learner(id, address(id)).await,
         Step::SetVoters(voters) => {
             dealer.prepare(&raft.group(), &voters).await?;
-            // A leader in between may have dropped those parts.
+            // If another monitor has led in the meantime, it may have deleted the key parts that
+            // were just dealt.
             if raft.confirm_leadership(Proof::Current).await.ok() != Some(dealer.term()) {
                 return Ok(());
             }
@@ -113,11 +115,11 @@ fn next_step(
     Ok(plan::next(id, &wish, &raft.group(), silent))
 }
 
-/// What everybody can do, the cluster may.
+/// Raises the cluster's level to the highest one that all members support.
 async fn raise_level(peers: &Peers) -> Result<(), String> {
     let unreadable = |error: StoreError| error.to_string();
     let now = query::level(&*peers.store).map_err(unreadable)?;
-    // This monitor is one of them. So most of the time there is no need to look at everybody.
+    // This monitor's own level is an upper bound, which usually saves reading the others.
     if peers.profile.program.level <= now {
         return Ok(());
     }

@@ -18,23 +18,22 @@ use crate::monitor::namespace::records::MonitorState;
 use crate::monitor::raft::Group;
 use crate::types::MonitorId;
 
-/// Most voters.
 const VOTERS_MAX: usize = 5;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Let it copy the log.
+    /// Start replicating the log to this monitor.
     AddLearner(MonitorId),
-    /// Let exactly these vote.
+    /// Make exactly these monitors the voters.
     SetVoters(BTreeSet<MonitorId>),
-    /// Send it nothing any more.
+    /// Stop replicating the log to this monitor.
     RemoveLearner(MonitorId),
-    /// It was to go, and is no member any more.
+    /// Record that a monitor that was being removed has left the Raft group.
     Forget(MonitorId),
 }
 
-/// The next step, if there is one. `me` leads, `wish` is what the records say, and who has been `silent` for so long
-/// counts as not healthy.
+/// Returns the next step, if any. `me` is the leader, and `wish` is the desired membership from the
+/// records. A member that has not answered for the duration `silent` counts as unhealthy.
 pub(crate) fn next(
     me: MonitorId,
     wish: &BTreeMap<MonitorId, MonitorState>,
@@ -89,7 +88,7 @@ impl Plan<'_> {
         2 * voters.iter().filter(|id| self.answers(**id)).count() > voters.len()
     }
 
-    /// An odd number of those who may vote, the best first.
+    /// Chooses an odd number of eligible members as voters, preferring those with the lowest rank.
     fn wanted_voters(&self) -> BTreeSet<MonitorId> {
         let rank = |id: MonitorId| -> Option<u8> {
             let votes = self.voters.contains(&id);
@@ -99,7 +98,7 @@ impl Plan<'_> {
                 (true, true) if self.answers(id) => Some(1),
                 (true, true) => Some(2),
                 (false, true) if ready => Some(3),
-                // It votes until there are enough without it.
+                // A monitor that is being replaced votes until there are enough other voters.
                 (true, false) if self.wish.get(&id) == Some(&MonitorState::Replaced) => Some(4),
                 _ => None,
             }
@@ -131,7 +130,7 @@ mod tests {
         wish.iter().map(|(id, state)| (MonitorId(*id), *state)).collect()
     }
 
-    /// Voters and learners, of which these answer; all of them have caught up.
+    /// Builds a group in which the members in `answer` respond and have caught up.
     fn group(voters: &[u64], learners: &[u64], answer: &[u64]) -> Group {
         let heard = Heard { applied: 5, silent: Duration::ZERO, room: DiskRoom::Enough };
         Group {
@@ -222,8 +221,8 @@ mod tests {
         assert_eq!(step(&wished, &now), None, "who is away keeps its vote");
     }
 
-    /// Whatever is wished and whoever answers: followed to its end, the plan ends, with an odd number of voters
-    /// who may vote, and takes no step on which the group could get stuck.
+    /// For any desired membership and any set of responding members, the plan terminates with an
+    /// odd number of eligible voters, and takes no step on which the group could get stuck.
     #[test]
     fn every_wish_is_reached_in_safe_steps() {
         use crate::env::random::Random;
