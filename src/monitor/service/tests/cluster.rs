@@ -36,7 +36,7 @@ pub(super) struct Host {
     saved: Arc<Mutex<Saved>>,
 }
 
-/// What `monitor.toml` would remember.
+/// The settings that a real monitor saves in `monitor.toml`.
 #[derive(Clone, Copy, Default)]
 struct Saved {
     id: Option<MonitorId>,
@@ -256,7 +256,8 @@ impl Monitors {
         self.running[at] = self.launch(at).await;
     }
 
-    /// The process's destructors must not reach the disk, which fails until the next start.
+    /// Kills a monitor. Its disk fails until the next start, so that destructors cannot write to
+    /// it.
     pub(super) fn kill(&self, at: usize) {
         self.cluster.hosts[at].log_disk().fail_after(0);
         self.running[at].process.kill();

@@ -19,7 +19,7 @@ impl Client {
         self.lock(LockRequest { mode: None, ..request }).await.unwrap();
     }
 
-    /// Tries with a ticket.
+    /// Tries to take a lock as the waiter with this ticket.
     async fn lock_as(&mut self, ticket: u64, request: LockRequest) -> Result<(), Errno> {
         self.mutate(Op::Lock(SetLock { request, ticket: Some(ticket) })).await.map(|_| ())
     }

@@ -67,7 +67,7 @@ fn now() -> Timestamp {
     SystemClock::new().now()
 }
 
-/// One connection.
+/// A connection to a monitor.
 struct Peer {
     connection: Connection,
     notices: mpsc::UnboundedReceiver<Vec<u8>>,
@@ -101,7 +101,7 @@ impl Peer {
         reply
     }
 
-    /// Returns the term and the address in the next notice of a leader.
+    /// Returns the term and the address in the next `Notice::Leader`.
     async fn announced_leader(&mut self) -> (u64, String) {
         loop {
             let notice = timeout(LONG, self.notices.recv()).await.unwrap().unwrap();

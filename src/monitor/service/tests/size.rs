@@ -13,7 +13,7 @@ use crate::types::{Health, ServerChanges, ServerDuty, ShardIndex, VolumeChanges,
 use crate::wire::servers::{Inventory, Listing};
 use crate::wire::shards::ShardId;
 
-/// The records of stripes, of their shards and of their references.
+/// The key prefixes of stripes, their shards and their references.
 const PER_STRIPE: &[u8] = b"SRF";
 
 /// One monitor and four servers, of which `a` and `b` hold all stripes.
@@ -65,7 +65,7 @@ impl Filled {
         }
     }
 
-    /// Has a server list these shards as all that it has.
+    /// Sends these shards as a server's complete inventory.
     async fn list(&self, server: usize, shards: &[ShardId]) {
         let (peer, server, epoch) = &self.servers[server];
         let (server, epoch) = (*server, *epoch);
@@ -138,7 +138,8 @@ impl Filled {
         self.monitors.cluster.hosts[0].reads.take(letters)
     }
 
-    /// Begins a walk without these servers that does not advance. Returns a function that ends it.
+    /// Begins a walk that treats these servers as absent and never advances. Returns a function
+    /// that ends it.
     fn stall_walk(&self, absent: &[usize]) -> impl FnOnce() + use<> {
         let leader = self.leader();
         let absent = BTreeSet::from_iter(absent.iter().map(|at| self.servers[*at].1));
@@ -333,7 +334,7 @@ impl Filled {
         assert_eq!(self.monitors.running[0].submit(action).await.unwrap(), Outcome::Done);
     }
 
-    /// Leaves this many blocks in a volume that only a deleted snapshot has kept.
+    /// Leaves this many blocks in a volume that only the snapshot "old" refers to.
     async fn leave_history(&mut self, directory: Ino, blocks: u32) {
         let ino = Ino(self.client.inodes.next().unwrap());
         self.client.mutate(create(ino, directory, b"image")).await.unwrap();
