@@ -59,7 +59,8 @@ impl Service for Monitor {
 }
 
 impl Monitor {
-    /// Answers another monitor that speaks for others; the rest of what it may ask is for [`super::group::peers`].
+    /// Answers another monitor that forwards calls. [`super::group::peers`] handles all its other
+    /// requests.
     async fn answer_peer(&self, peer: &Arc<Caller>, header: &[u8], payload: &[u8]) -> Answer {
         match decode(header) {
             Ok(peers::Request::Forward(forward)) => self.answer_for(peer, &forward, payload).await,
@@ -79,7 +80,7 @@ impl Monitor {
         }
     }
 
-    /// Answers a call that another monitor passes on. It is not passed on again: that could go round in circles.
+    /// Answers a forwarded call. The call is never forwarded again, because that could form a loop.
     async fn answer_for(&self, peer: &Arc<Caller>, forward: &Forward, call: &[u8]) -> Answer {
         let leadership = self.leadership().await;
         let answer = match (leadership, self.relays.origin(peer, forward)) {
@@ -102,17 +103,18 @@ impl Monitor {
     }
 }
 
-/// Whether somebody only asks whether this very monitor is there: what the leader would say is no answer to that.
+/// Returns true for a ping. It asks whether this particular monitor is alive, so it must not be
+/// forwarded to the leader.
 fn is_ping(call: &[u8]) -> bool {
     call == encode(&Request::Ping)
 }
 
-/// The answer of a monitor that neither leads nor knows who does.
+/// The answer of a monitor that cannot get a call to the leader.
 fn no_leader() -> Vec<u8> {
     encode(&Response::Refused(Refusal::NoLeader))
 }
 
-/// The answer to a call that was passed on.
+/// Wraps the answer to a forwarded call.
 fn forwarded(answer: Vec<u8>) -> Answer {
     let header = encode(&peers::Response::Forwarded);
     Answer { header, payload: vec![answer.into()] }

@@ -12,64 +12,67 @@ use crate::monitor::raft::{ProposeError, RaftError};
 use crate::monitor::store::StoreError;
 use crate::types::{ClusterId, Incarnation, Levels, MonitorId, OpSeq, Width};
 
-/// What a monitor needs to begin.
+/// A monitor's start-up configuration.
 pub(crate) struct Config {
     /// Its data directory.
     pub dir: PathBuf,
     /// `host:port` to listen on; port 0 takes a free one.
     pub listen: String,
-    /// Its id; none until it is a member.
+    /// Its ID, or `None` until it is a member.
     pub id: Option<MonitorId>,
-    /// `host:port` of other monitors: where it asks to become a member.
+    /// `host:port` of other monitors, which it contacts to join the group.
     pub monitors: Vec<String>,
     /// `host:port` of the agent that starts it, if there is one.
     pub agent: Option<String>,
-    /// The number of this start, counted by its agent; 0 where nobody counts.
+    /// The number of this start, as counted by its agent, or 0 if starts are not counted.
     pub start: u64,
-    /// For how long a monitor is missed before another takes its place; `None` leaves that to people.
+    /// How long a monitor may be missing before it is replaced. `None` leaves that to an
+    /// administrator.
     pub replace_after: Option<Duration>,
-    /// For how long a server is missed before what it had is made anew elsewhere; `None` leaves that to people.
+    /// How long a server may be missing before its shards are rebuilt elsewhere. `None` leaves that
+    /// to an administrator.
     pub rebuild_after: Option<Duration>,
-    /// The same for a lent server that has said goodbye.
+    /// Like `rebuild_after`, for a lent server that has announced its absence.
     pub away_max: Option<Duration>,
-    /// The level above which this monitor, and with it the cluster, does not go.
+    /// Caps the compatibility level of this monitor, and therefore of the cluster.
     pub hold_level: Option<u32>,
     /// Its certificate.
     pub credentials: Credentials,
-    /// What the cluster is to be, if this is its first monitor and it has not begun yet.
+    /// The new cluster's settings, if this is the first monitor and has yet to found the cluster.
     pub bootstrap: Option<Bootstrap>,
-    /// Keeps what must not be forgotten: it is in the next start's `id` and `bootstrap`.
+    /// Persists each milestone, so that `id` and `bootstrap` reflect it at the next start.
     pub remember: Remember,
 }
 
-/// What a new cluster is to be.
+/// The settings of a new cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bootstrap {
-    /// Its id.
+    /// The cluster's ID.
     pub cluster: ClusterId,
     pub incarnation: Incarnation,
     /// Width of the root volume's stripes.
     pub width: Width,
-    /// Fewest copies with which a write is taken.
+    /// The minimum number of copies with which a write is accepted.
     pub min_copies: u8,
 }
 
-/// What a monitor must never forget: told when it happens, and kept with its configuration.
+/// An event that a monitor must never forget. It is saved in the monitor's configuration as soon as
+/// it happens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Milestone {
-    /// It has this id.
+    /// The monitor has become a member with this ID.
     Member(MonitorId),
-    /// The new cluster is there: it is never founded again.
+    /// The new cluster exists, and must never be founded again.
     Founded,
 }
 
-/// Keeps a [`Milestone`].
+/// Persists a [`Milestone`].
 pub(crate) type Remember = Box<dyn Fn(Milestone) -> io::Result<()> + Send + Sync>;
 
-/// Why a monitor could not begin, or had to stop.
+/// Why a monitor could not start, or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
-    /// Another process has the directory.
+    /// Another process has locked the directory.
     #[error(transparent)]
     Lock(#[from] LockError),
     /// The address cannot be listened on.
@@ -81,27 +84,28 @@ pub(crate) enum RunError {
     /// The log is unusable.
     #[error(transparent)]
     Raft(#[from] RaftError),
-    /// What the leader sent to open the authority's key with is no such thing.
+    /// The leader sent an invalid sealing key. That key decrypts the certificate authority's key.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// The log did not take the first command.
+    /// The first command could not be committed to the log.
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The machine does not say who it is, or the runtime could not take the socket over.
+    /// A system error: for example, the machine's ID is unreadable, or the runtime could not take
+    /// over the socket.
     #[error(transparent)]
     System(#[from] io::Error),
-    /// It has an id and no log: what it has acknowledged is lost with its disk.
+    /// The monitor has an ID but no log, so the entries that it acknowledged are lost.
     #[error(
         "this monitor has the id {id}, but its data in {} are gone, including its votes: replace it (okapifs monitor replace {name}), then remove this directory. That needs a majority of the monitors; if the majority is lost, run `okapifs recover`", .dir.display()
     )]
     DataGone { id: MonitorId, name: String, dir: PathBuf },
-    /// It was removed from the cluster, for good.
+    /// The monitor was permanently removed from the cluster.
     #[error(
         "{name} was removed from the cluster for good, by change {by}: its directory {} may be removed; `okapifs monitor add` makes another monitor", .dir.display()
     )]
     Removed {
         name: String,
-        /// The command by which it left.
+        /// The command that removed it.
         by: OpSeq,
         dir: PathBuf,
     },
@@ -110,13 +114,13 @@ pub(crate) enum RunError {
         "this monitor was retired by `okapifs recover`, and the cluster goes on with the monitor at {successor}: keep {} until you have checked your files, then remove it", .dir.display()
     )]
     Retired { successor: String, dir: PathBuf },
-    /// The other monitors will not have it.
+    /// The other monitors refuse to admit this one.
     #[error("{0}")]
     Refused(String),
-    /// None of the monitors that it was told of is one of its cluster.
+    /// None of the configured monitors belongs to this monitor's cluster.
     #[error(transparent)]
     NoneOfCluster(ConnectError),
-    /// It has been at work with a newer release.
+    /// A newer release has raised the cluster to a level that this release does not support.
     #[error(
         "the cluster is at level {level}, but this okapifs ({}) only supports levels up to {}: upgrade it on this machine",
         env!("CARGO_PKG_VERSION"),
@@ -126,40 +130,40 @@ pub(crate) enum RunError {
         /// The cluster's level.
         level: u32,
     },
-    /// The level at which it is to stay is one of the past.
+    /// `hold_level` is below the oldest level that this release supports.
     #[error(
         "`hold_level = {held}` is too low, this okapifs needs at least level {}: remove it from monitor.toml, or run the previous release",
         Levels::OURS.oldest
     )]
     HeldTooLow {
-        /// Where it is to stay.
+        /// The configured `hold_level`.
         held: u32,
     },
-    /// The cluster is beyond the level at which it is to stay.
+    /// The cluster's level is already above `hold_level`.
     #[error(
         "`hold_level = {held}` comes too late, the cluster is at level {level} already: take it out of monitor.toml"
     )]
     HeldTooLate {
-        /// Where it is to stay.
+        /// The configured `hold_level`.
         held: u32,
         /// The cluster's level.
         level: u32,
     },
-    /// What must not be forgotten could not be written down.
+    /// A [`Milestone`] could not be saved.
     #[error("monitor.toml cannot be written: {0}")]
     Remember(#[source] io::Error),
     /// The log stopped while the monitor ran.
     #[error("this monitor stopped: {0}; look at its disk, then start it again")]
     Stopped(String),
-    /// The directory belongs to another cluster than the certificate.
+    /// The directory and the certificate belong to different clusters.
     #[error(
         "this directory holds the metadata of cluster {found}, but the certificate is for {expected}: \
          give the monitor its own directory"
     )]
     OtherCluster {
-        /// Whose metadata it is.
+        /// The cluster that the metadata belongs to.
         found: ClusterId,
-        /// Whose certificate it is.
+        /// The cluster that the certificate belongs to.
         expected: ClusterId,
     },
 }

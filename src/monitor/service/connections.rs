@@ -20,7 +20,7 @@ use crate::monitor::namespace::query;
 use crate::wire::encode;
 use crate::wire::metadata::Notice;
 
-/// How often the cluster's level is looked at.
+/// How often the cluster's level is checked.
 const LEVEL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -36,17 +36,17 @@ struct State {
     monitors: Vec<String>,
 }
 
-/// Who leads.
+/// The leader, as announced to callers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Leader {
-    /// In which term.
+    /// The Raft term in which it leads.
     pub(crate) term: u64,
     /// `host:port`.
     pub(crate) address: String,
 }
 
 impl Connections {
-    /// Somebody has connected.
+    /// Registers a new caller, and tells it the monitors' addresses and the leader.
     pub(crate) fn joined(&self, caller: &Arc<Caller>) {
         let mut state = self.state.lock();
         if !state.monitors.is_empty() {
@@ -58,17 +58,17 @@ impl Connections {
         state.callers.insert(caller.id, Arc::clone(caller));
     }
 
-    /// Somebody is gone.
+    /// Forgets a caller that has disconnected.
     pub(crate) fn left(&self, caller: &Caller) {
         self.state.lock().callers.remove(&caller.id);
     }
 
-    /// The connection with that number, if it is there still.
+    /// Returns the caller with this ID, if it is still connected.
     pub(crate) fn caller(&self, id: u64) -> Option<Arc<Caller>> {
         self.state.lock().callers.get(&id).map(Arc::clone)
     }
 
-    /// Tells everybody who leads, if that is news.
+    /// Announces the leader to all callers, if the term is newer or the address has changed.
     pub(crate) fn announce(&self, leader: Leader) {
         let mut state = self.state.lock();
         let is_news = state.leader.as_ref().is_none_or(|known| {
@@ -80,8 +80,9 @@ impl Connections {
         }
     }
 
-    /// Shows everybody out who speaks another level than the cluster: a lower one since before the rise, or a higher one
-    /// since before this monitor knew the cluster's.
+    /// Disconnects all callers, except monitors, whose level differs from the cluster's. A caller's
+    /// level is lower if it connected before the level rose. It may be higher if the caller
+    /// connected before this monitor knew the cluster's level.
     fn show_out_all_but(&self, level: u32) {
         let state = self.state.lock();
         let is_other =
@@ -89,7 +90,7 @@ impl Connections {
         state.callers.values().filter(is_other).for_each(|caller| caller.close());
     }
 
-    /// Tells everybody where the monitors are, if that is news.
+    /// Sends the monitors' addresses to all callers, if the addresses have changed.
     pub(crate) fn introduce(&self, monitors: Vec<String>) {
         let mut state = self.state.lock();
         if state.monitors != monitors {
@@ -99,7 +100,8 @@ impl Connections {
     }
 }
 
-/// Tells everybody where the monitors are, now and whenever that changes; and that the cluster's level has risen.
+/// Sends the monitors' addresses to all callers, now and after every change. Also makes callers
+/// reconnect when the cluster's level rises.
 pub(crate) async fn keep_introduced(peers: Arc<Peers>, connections: Arc<Connections>) {
     let mut changes = peers.links.changes();
     loop {
@@ -127,7 +129,7 @@ impl Leader {
     }
 }
 
-/// Monitors know all of it by themselves.
+/// Sends a notice, unless the caller is a monitor: monitors already have this information.
 fn tell(caller: &Caller, notice: &Notice) {
     if caller.identity.role != Role::Monitor {
         caller.notify(encode(notice));

@@ -8,7 +8,7 @@ use crate::monitor::metrics;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::raft::{self, Batcher, ProposeError, Raft, RaftStatus};
 
-/// The log that all monitors apply, as one of them sees it.
+/// This monitor's handle on the replicated log.
 pub(crate) struct Consensus {
     pub(crate) raft: Raft,
     /// Packs actions into entries.

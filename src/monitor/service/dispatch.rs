@@ -22,23 +22,24 @@ const STRANGER: &str = "this member joined after the state that `okapifs recover
 
 pub(crate) struct Dispatcher {
     peers: Arc<Peers>,
-    /// `None` until there is a state.
+    /// The handler for callers other than peers. `None` until this monitor has a state.
     others: OnceLock<Arc<Monitor>>,
-    /// Who came before, and is still there. Held while `others` is set, so that nobody is missed.
+    /// Callers that connected before `others` was set and are still connected. The lock is held
+    /// while setting `others`, so that no caller is missed.
     early: Mutex<HashMap<u64, Arc<Caller>>>,
 }
 
 impl Dispatcher {
-    /// Open for peers only.
+    /// Creates a dispatcher that serves only peers.
     pub(crate) fn new(peers: Arc<Peers>) -> Self {
         Self { peers, others: OnceLock::new(), early: Mutex::default() }
     }
 
-    /// Opens for everybody, those who have waited before included.
+    /// Starts serving all callers, including those that are already connected.
     pub(crate) fn open(&self, others: Arc<Monitor>) {
         let mut early = self.early.lock();
         early.drain().for_each(|(_, caller)| others.opened(&caller));
-        // Done once a process.
+        // This runs only once in a process.
         drop(self.others.set(others));
     }
 
@@ -60,7 +61,8 @@ impl Dispatcher {
         Some(encode(&metadata::Response::Recovery(answer(request))))
     }
 
-    /// Returns `None` while this monitor has no state by which to tell.
+    /// Returns whether the cluster knows the certificate's holder, or `None` if this monitor cannot
+    /// tell, for example because it has no state yet.
     fn knows(
         &self,
         holder: &Identity,
@@ -136,9 +138,10 @@ impl Service for Dispatcher {
         }
     }
 
-    /// The cluster's level and nothing else: any monitor may have to pass a call on to any other. Monitors among
-    /// themselves may speak a newer one, but none takes part that does not know the cluster's. As long as the state
-    /// is unknown, so is the level; who is connected by then and speaks another comes again (`connections`).
+    /// Accepts only the cluster's level, because a call may be forwarded to any monitor. Between
+    /// themselves, monitors may use a newer level, but never an older one. Without a state the
+    /// level is unknown, and all supported levels are accepted. A caller that gets the wrong level
+    /// this way is later made to reconnect (`connections`).
     fn levels(&self, role: Option<Role>) -> Levels {
         let store = &*self.peers.store;
         match (query::cluster(store), query::level(store)) {

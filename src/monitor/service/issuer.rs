@@ -11,15 +11,16 @@ use crate::env::system::credentials::{self, LoadError};
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store, StoreError};
 
-/// How often a monitor checks whether its own certificate is due: the clock may be set at any time.
+/// How often a monitor checks whether its own certificate is due for renewal. It polls because the
+/// clock may be changed at any time.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a monitor needs to issue certificates.
+/// Issues certificates on behalf of the cluster's authority.
 pub(crate) struct Issuer {
     dir: PathBuf,
     credentials: Credentials,
     authority: OnceLock<Arc<Authority>>,
-    /// Whether the log already says that renewing fails.
+    /// True if the failure to renew has already been logged.
     has_warned: AtomicBool,
 }
 
@@ -39,7 +40,7 @@ pub(crate) enum IssuerError {
 }
 
 impl Issuer {
-    /// Of the monitor whose directory `dir` is.
+    /// `dir` is the monitor's data directory.
     pub(crate) fn new(dir: &Path, credentials: Credentials) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -49,8 +50,8 @@ impl Issuer {
         }
     }
 
-    /// The authority, opened at its first use: a monitor that joins is given the sealing key when it is
-    /// admitted.
+    /// Returns the authority. Its key is decrypted on first use, because a joining monitor gets the
+    /// sealing key only when it is admitted.
     pub(crate) fn authority(&self, state: &dyn Read) -> Result<Arc<Authority>, IssuerError> {
         if let Some(authority) = self.authority.get() {
             return Ok(Arc::clone(authority));
@@ -62,8 +63,8 @@ impl Issuer {
         Ok(Arc::clone(self.authority.get_or_init(|| Arc::new(opened))))
     }
 
-    /// Renews this monitor's own certificate, if it is time. Should that fail, it goes on with the one it has:
-    /// whoever connects says what is wrong with it.
+    /// Renews this monitor's own certificate if it is due. If that fails, the old certificate stays
+    /// in use, and callers report any problem with it when they connect.
     pub(crate) fn renew_own(&self, state: &dyn Read) {
         let now = self.credentials.now();
         if !self.credentials.validity().is_due(now) {

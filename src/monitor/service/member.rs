@@ -13,7 +13,7 @@ use crate::env::steady::Steadiness;
 use crate::monitor::counted::CountedStore;
 use crate::types::{ClusterId, MonitorId};
 
-/// Which monitor this is.
+/// This monitor's identity, settings and shared components.
 pub(crate) struct Member {
     pub(crate) id: MonitorId,
     pub(crate) cluster: ClusterId,
@@ -22,14 +22,15 @@ pub(crate) struct Member {
     /// Its store, with the counts of the shards on each server.
     pub(crate) counted: Arc<CountedStore>,
     pub(crate) machine: Arc<TimedMachine>,
-    /// For how long a monitor is missed before another takes its place.
+    /// How long a monitor may be missing before it is replaced.
     pub(crate) replace_after: Option<Duration>,
-    /// For how long a server is missed before what it had is made anew elsewhere.
+    /// How long a server may be missing before its shards are rebuilt elsewhere.
     pub(crate) rebuild_after: Option<Duration>,
-    /// The same for a lent server that has said goodbye.
+    /// Like `rebuild_after`, for a lent server that has announced its absence.
     pub(crate) away_max: Option<Duration>,
-    /// Whether so many monitors have nearly full disks that what grows is refused; kept by a leader.
+    /// True if too many monitors have nearly full disks, so that operations that grow the metadata
+    /// are refused. The leader updates it.
     pub(crate) short_of_room: AtomicBool,
-    /// How far the clock can be trusted to age stored times.
+    /// How far the clock can be trusted when computing the age of stored timestamps.
     pub(crate) steadiness: Mutex<Steadiness>,
 }

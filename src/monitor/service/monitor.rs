@@ -3,11 +3,11 @@
 //! Its [`Leadership`] begins and ends with Raft's elections:
 //!
 //! ```text
-//!   elected in term 7 ──▶ confirm: a majority says so, and all that was committed before is applied here
+//!   elected in term 7 ──▶ confirm with a majority, and apply all earlier committed entries
 //!        ▲                     │
 //!        │                     ▼
 //!   another leads,   ◀── Leadership 7: recovered from the store; clients attach, servers send heartbeats
-//!   or term 9 begins           calls under way answer NoLeader, background tasks end, fences fall
+//!   or term 9 begins           calls in flight get NoLeader, background tasks end, fences are lifted
 //! ```
 
 use std::sync::Arc;
@@ -31,7 +31,8 @@ use crate::monitor::metrics;
 use crate::monitor::raft::{Proof, RaftStatus};
 use crate::types::Incarnation;
 
-/// How long an elected leader waits before it asks again whether it has a majority, or its store what is in it.
+/// How long a newly elected leader waits before it retries confirming its majority and reading its
+/// store.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a call waits for a leadership that has just begun.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -114,8 +115,8 @@ impl Monitor {
         }
     }
 
-    /// Forwards calls to whoever leads, if it is another monitor, and tells everybody where that one is. This monitor
-    /// is announced only when its leadership has begun.
+    /// Directs forwarded calls to the leader if it is another monitor, and announces the leader to
+    /// all callers. This monitor announces itself only once its leadership has begun.
     fn announce_leader(&self, now: &RaftStatus) {
         let leader = now.leader.clone().filter(|(_, address)| !address.is_empty());
         let (id, leader) =
@@ -127,7 +128,8 @@ impl Monitor {
     }
 }
 
-/// Begins and ends leaderships as Raft elects, until Raft is gone or a leader's background tasks fail. Says why.
+/// Begins and ends leaderships according to Raft's elections, until Raft stops or a leader's
+/// background tasks fail. Returns the reason.
 pub(crate) async fn follow_elections(monitor: Arc<Monitor>) -> String {
     let mut status = monitor.consensus.status();
     let mut tasks = JoinSet::new();

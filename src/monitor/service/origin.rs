@@ -19,25 +19,25 @@ use crate::env::system::rpc::Caller;
 use crate::wire::encode;
 use crate::wire::peers::{Forward, Notice};
 
-/// How many ended origins of a monitor are remembered: calls that cross the end of their connection are
-/// microseconds apart, not so many connections.
+/// How many ended origins are remembered for each monitor. A call races with the end of its
+/// connection for only microseconds, in which far fewer connections end.
 const ENDED_MAX: usize = 1024;
 
-/// Clones are the same caller.
+/// A handle on a caller. Clones refer to the same caller.
 #[derive(Clone)]
 pub(crate) enum Origin {
-    /// At a connection of this monitor.
+    /// A caller that is connected to this monitor.
     Direct(Arc<Caller>),
-    /// At a connection of another monitor.
+    /// A caller that is connected to another monitor.
     Relayed(Arc<Relayed>),
 }
 
-/// Tells origins apart.
+/// Identifies an origin.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum OriginId {
-    /// The connection.
+    /// The ID of the caller's connection.
     Direct(u64),
-    /// The connection of another monitor, and that one's number for its caller.
+    /// The ID of the forwarding monitor's connection, and that monitor's ID for its caller.
     Relayed { peer: u64, origin: u64 },
 }
 
@@ -50,7 +50,6 @@ pub(crate) struct Relayed {
 }
 
 impl Origin {
-    /// Which.
     pub(crate) fn id(&self) -> OriginId {
         match self {
             Self::Direct(caller) => OriginId::Direct(caller.id),
@@ -58,7 +57,7 @@ impl Origin {
         }
     }
 
-    /// Who it is, by its verified certificate.
+    /// Returns the identity in the caller's verified certificate.
     pub(crate) fn identity(&self) -> &Identity {
         match self {
             Self::Direct(caller) => &caller.identity,
@@ -66,7 +65,8 @@ impl Origin {
         }
     }
 
-    /// Tells it something: an encoded [`crate::wire::metadata::Notice`]. Does nothing when it is gone.
+    /// Sends an encoded [`crate::wire::metadata::Notice`] to the caller, unless it has
+    /// disconnected.
     pub(crate) fn notify(&self, notice: Vec<u8>) {
         match self {
             Self::Direct(caller) => caller.notify(notice),
@@ -76,7 +76,7 @@ impl Origin {
         }
     }
 
-    /// Resolves when it is gone.
+    /// Resolves when the caller has disconnected.
     pub(crate) async fn closed(&self) {
         match self {
             Self::Direct(caller) => caller.closed().await,
@@ -84,7 +84,6 @@ impl Origin {
         }
     }
 
-    /// Whether it is gone.
     pub(crate) fn is_closed(&self) -> bool {
         match self {
             Self::Direct(caller) => caller.is_closed(),
@@ -106,14 +105,14 @@ impl Relayed {
     async fn closed(&self) {
         let mut ended = self.ended.subscribe();
         tokio::select! {
-            // The sender is in `self`: this resolves only when it says so.
+            // The sender lives in `self`, so this resolves only when the origin ends.
             _ = ended.wait_for(|ended| *ended) => {}
             () = self.peer.closed() => {}
         }
     }
 }
 
-/// Whose name it is that `peer` passes on; `None` when that is none of this cluster.
+/// Parses an identity that `peer` has forwarded. Returns `None` unless it belongs to this cluster.
 pub(crate) fn of_cluster(peer: &Caller, name: &str) -> Option<Identity> {
     Identity::parse(name).filter(|identity| identity.cluster == peer.identity.cluster)
 }
@@ -124,7 +123,7 @@ pub(crate) struct Relays {
     peers: Mutex<HashMap<u64, Peer>>,
 }
 
-/// Those behind one connection.
+/// The callers behind one monitor's connection.
 #[derive(Default)]
 struct Peer {
     live: HashMap<u64, Arc<Relayed>>,
@@ -132,10 +131,12 @@ struct Peer {
 }
 
 impl Relays {
-    /// The origin of a call that `peer` passes on; `None` when it is gone, or is none of this cluster.
+    /// Returns the origin of a call that `peer` forwards, or `None` if the origin has ended or does
+    /// not belong to this cluster.
     pub(crate) fn origin(&self, peer: &Arc<Caller>, forward: &Forward) -> Option<Origin> {
         let mut peers = self.peers.lock();
-        // A connection closes before it is told here, under the same lock: none is added behind that.
+        // A connection is marked as closed before `peer_gone` takes this lock, so no origin is
+        // added after that cleanup.
         if peer.is_closed() {
             return None;
         }
@@ -153,7 +154,8 @@ impl Relays {
         Some(Origin::Relayed(relayed))
     }
 
-    /// A caller of that monitor is gone: which, if it was known.
+    /// Ends the origin of a caller that has disconnected from `peer`. Returns its ID if it was
+    /// known.
     pub(crate) fn ended(&self, peer: u64, origin: u64) -> Option<OriginId> {
         let mut peers = self.peers.lock();
         let behind = peers.get_mut(&peer)?;
@@ -164,7 +166,7 @@ impl Relays {
         behind.live.remove(&origin).map(|relayed| relayed.end())
     }
 
-    /// A monitor's connection is gone: who was behind it.
+    /// Ends all origins behind a monitor's closed connection, and returns their IDs.
     pub(crate) fn peer_gone(&self, peer: u64) -> Vec<OriginId> {
         let gone = self.peers.lock().remove(&peer).unwrap_or_default();
         gone.live.into_values().map(|relayed| relayed.end()).collect()

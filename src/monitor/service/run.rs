@@ -39,12 +39,12 @@ use crate::monitor::store::disk::DiskStore;
 use crate::monitor::store::{Store, StoreError};
 use crate::types::{DiskRoom, MonitorId, Program};
 
-/// How long a monitor that starts waits for a leader before it answers anybody.
+/// How long a starting monitor waits for a leader before it serves callers anyway.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a monitor whose disk is full looks for room.
+/// How often a monitor with a full disk checks for free space.
 const ROOM_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Runs a monitor until `shutdown` turns true. Calls `ready` with its address when it answers.
+/// Runs a monitor until `shutdown` turns true. Calls `ready` with its address once it is serving.
 pub(crate) async fn run(
     config: Config,
     ready: impl FnOnce(SocketAddr) + Send,
@@ -69,7 +69,7 @@ pub(crate) async fn run_with(
     }
     let tls = config.dir.join("tls");
     let ended = serve(config, open_store, ready, shutdown).await;
-    // It may have been away when the leader had old parts of the master key dropped.
+    // A removed monitor may have missed the leader's order to delete old parts of the master key.
     if matches!(ended, Err(RunError::Removed { .. }))
         && let Err(error) = part_files::wipe_all(tls.clone()).await
     {
@@ -161,15 +161,15 @@ async fn serve(
     dispatcher.open(Arc::clone(&monitor));
     ready((address, Arc::clone(&monitor)));
     let ended = tokio::select! {
-        // The sender lives in the caller; if it is gone, there is nobody left to run for.
+        // The caller owns the sender, so a dropped sender also means shutdown.
         _ = shutdown.wait_for(|stop| *stop) => Ok(()),
         why = stopped(&raft) => Err(RunError::Stopped(why)),
         why = expelled(&peers, &config) => Err(why),
-        // Without either of them it would be a monitor that looks alive and is not.
+        // If either task ended unnoticed, the monitor would look alive but not work.
         ended = &mut following => Err(RunError::Stopped(format!("it cannot lead: {ended:?}"))),
         ended = &mut serving => Err(RunError::Stopped(format!("it has stopped serving: {ended:?}"))),
     };
-    // All of them end when they are asked to: whichever was seen first.
+    // A shutdown also ends the tasks, so it is not an error, whichever branch completed first.
     let is_asked = *shutdown.borrow() || shutdown.has_changed().is_err();
     let ended = if is_asked { Ok(()) } else { ended };
     drop(company);
@@ -193,11 +193,11 @@ struct Begun {
     machine: Arc<TimedMachine>,
     dispatcher: Arc<Dispatcher>,
     serving: JoinHandle<io::Result<()>>,
-    /// What looks after its place in the group; ends with it.
+    /// The tasks that maintain the group's membership. Dropping the set stops them.
     company: JoinSet<()>,
 }
 
-/// Serves its peers, finds its place among them, and waits until there is a state to serve to others.
+/// Starts serving peers, enters the group, and waits until there is a state for other callers.
 async fn begin(
     config: &Config,
     listener: Listener,
@@ -224,7 +224,7 @@ async fn begin(
     let (store, transport) = (Arc::clone(&peers.store), Arc::new(peers.links.clone()));
     let machine = Arc::new(TimedMachine::new(Arc::clone(&peers.clock)));
     let raft = Raft::start(raft_config, store, Arc::clone(&machine) as _, transport).await?;
-    // Nobody else sets it.
+    // This is the only place that sets `member`.
     drop(peers.member.set((id, raft.clone())));
     if let Some(bootstrap) = config.bootstrap {
         join::found(config, bootstrap, peers, &raft).await?;
@@ -247,7 +247,7 @@ async fn begin(
     Ok(Begun { id, raft, machine, dispatcher, serving, company })
 }
 
-/// Waits until this monitor has a state, and knows a leader or has given one its time.
+/// Waits until this monitor has a state, and then up to `ELECTION_TIMEOUT` for a leader.
 async fn wait_for_state(peers: &Peers, raft: &Raft) -> Result<(), RunError> {
     const STATE_INTERVAL: Duration = Duration::from_millis(50);
     if query::cluster(&*peers.store)?.is_none() {
@@ -258,23 +258,23 @@ async fn wait_for_state(peers: &Peers, raft: &Raft) -> Result<(), RunError> {
     }
     let mut leadership = raft.status();
     let known = leadership.wait_for(|now| now.leader.is_some());
-    // Without one every call is answered so.
+    // If there is still no leader, calls are refused with `NoLeader`.
     drop(tokio::time::timeout(ELECTION_TIMEOUT, known).await);
     Ok(())
 }
 
-/// Resolves, saying why, when the other monitors will not have this one any more.
+/// Resolves with the reason when this monitor is expelled from the group.
 async fn expelled(peers: &Peers, config: &Config) -> RunError {
     let mut expelled = peers.links.expelled();
     let found = expelled.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
     match found {
         Some(why) => join::ended(why, peers, config),
-        // The sender is in `peers`.
+        // This cannot happen, because `peers` owns the sender.
         None => std::future::pending().await,
     }
 }
 
-/// Resolves, saying why, when the log can go on no more.
+/// Resolves with the reason when Raft stops.
 async fn stopped(raft: &Raft) -> String {
     let mut leadership = raft.status();
     let found = leadership.wait_for(|now| now.stopped.is_some()).await;
@@ -292,7 +292,7 @@ fn remove_leftovers(dir: &Path) {
     }
 }
 
-/// Waits until there is room to begin in.
+/// Waits until the disk has enough free space for the monitor to start.
 pub(crate) async fn wait_for_room(dir: &Path, gauge: &Gauge) {
     if gauge.look() != DiskRoom::Full {
         return;
