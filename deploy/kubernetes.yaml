@@ -1,4 +1,4 @@
-# The OkapiFS driver for Kubernetes. docs/kubernetes.md explains the Secret that it needs, and each of its privileges.
+# The OkapiFS driver for Kubernetes. docs/kubernetes.md explains the Secret that it needs, and docs/reference/containers.md its privileges.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:

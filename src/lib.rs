@@ -5,7 +5,7 @@
 //! machine (or any m, if configured) can be switched off at any moment without data loss and
 //! without hanging programs.
 //!
-//! Read `docs/design.md` first. It explains how OkapiFS works and why, and names the module for
+//! Read `docs/internals/design.md` first. It explains how OkapiFS works and why, and names the module for
 //! each part. This page is a map of the source folders.
 //!
 //! ```text

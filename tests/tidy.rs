@@ -2,6 +2,8 @@
 
 #[path = "tidy/circles.rs"]
 mod circles;
+#[path = "tidy/manual.rs"]
+mod manual;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -347,119 +349,5 @@ fn nothing_is_left_to_be_done() {
             }
         }
     }
-    none(problems);
-}
-
-/// Pages for people, with their paths from the top.
-fn pages() -> Vec<(String, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut pages = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned()];
-    for entry in fs::read_dir(root.join("docs")).expect("docs can be read") {
-        let name = entry.expect("docs can be read").file_name();
-        pages.push(format!("docs/{}", name.to_str().expect("names are text")));
-    }
-    pages.retain(|page| page.ends_with(".md"));
-    pages.sort();
-    let read = |page: &String| fs::read_to_string(root.join(page)).expect("pages are text");
-    pages.iter().map(|page| (page.clone(), read(page))).collect()
-}
-
-/// What links to a heading have behind the `#`, as GitHub makes it.
-fn anchor(heading: &str) -> String {
-    let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-    kept.collect::<String>().to_lowercase().replace(' ', "-")
-}
-
-#[test]
-fn links_in_the_documentation_lead_somewhere() {
-    let pages = pages();
-    let has_heading = |page: &str, wanted: &str| {
-        let text = pages.iter().find(|(path, _)| path == page).map_or("", |(_, text)| text);
-        let headings = text.lines().filter(|line| line.starts_with('#'));
-        headings.map(|line| anchor(line.trim_start_matches('#').trim())).any(|it| it == wanted)
-    };
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut problems = Vec::new();
-    for (page, text) in &pages {
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        for link in links.filter(|link| !link.contains("://")) {
-            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let path = match (file, page.strip_prefix("docs/"), file.strip_prefix("../")) {
-                ("", ..) => page.clone(),
-                (_, Some(_), Some(above)) => above.to_owned(),
-                (_, Some(_), None) => format!("docs/{file}"),
-                (_, None, _) => file.to_owned(),
-            };
-            let is_there = root.join(&path).exists();
-            if !is_there || !heading.is_empty() && !has_heading(&path, heading) {
-                problems.push(format!("{page}: {link} leads nowhere"));
-            }
-        }
-    }
-    none(problems);
-}
-
-/// So that whoever moves a module mends the pages that name it.
-#[test]
-fn modules_in_the_documentation_exist() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let is_path = |word: &&str| {
-        let is_part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "/._-".contains(c);
-        word.chars().all(is_part) && (word.ends_with(".rs") || word.ends_with('/'))
-    };
-    let mut problems = Vec::new();
-    for (page, text) in pages() {
-        // That page names all modules from `src/` on.
-        let is_design = page == "docs/design.md";
-        for word in text.split('`').skip(1).step_by(2).filter(is_path) {
-            let from_top = ["src/", "tests/", "benches/"].iter().any(|top| word.starts_with(top));
-            if from_top && !root.join(word).exists()
-                || is_design && !from_top && !root.join("src").join(word).exists()
-            {
-                problems.push(format!("{page}: there is no {word}"));
-            }
-        }
-    }
-    none(problems);
-}
-
-/// A test filter that matches nothing passes, so a wrong name in the manual would go unnoticed.
-#[test]
-fn rust_paths_and_test_names_in_the_documentation_exist() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut files = Vec::new();
-    for dir in ["src", "tests"] {
-        collect(&root.join(dir), &mut files);
-    }
-    let module = |file: &PathBuf| {
-        let path = file.with_extension("");
-        let path = if path.ends_with("mod") { file.with_file_name("") } else { path };
-        (path, fs::read_to_string(file).expect("source files are text"))
-    };
-    let modules: Vec<(PathBuf, String)> = files.iter().map(module).collect();
-    // The first parts name a module, and its text has the others. A type needs no module.
-    let exists = |parts: &[&str]| {
-        let is_alone = parts.len() == 1 || parts[0].starts_with(char::is_uppercase);
-        (usize::from(!is_alone)..=parts.len()).any(|split| {
-            let (path, items) = (PathBuf::from_iter(&parts[..split]), &parts[split..]);
-            let has_items = |text: &str| items.iter().all(|item| text.contains(item));
-            modules.iter().any(|(module, text)| module.ends_with(&path) && has_items(text))
-        })
-    };
-    let is_name = |word: &&str| {
-        let is_test_name = word.matches('_').count() >= 3 && *word == word.to_lowercase();
-        word.chars().all(|c| c.is_ascii_alphanumeric() || "_:".contains(c))
-            && (word.contains("::") || is_test_name)
-    };
-    let mut problems = Vec::new();
-    for (page, text) in pages() {
-        let words = text.split('`').skip(1).step_by(2).flat_map(str::split_whitespace);
-        for word in words.filter(is_name) {
-            if !exists(&word.split("::").collect::<Vec<_>>()) {
-                problems.push(format!("{page}: there is no {word}"));
-            }
-        }
-    }
-    assert!(!exists(&["monitor", "service", &["group", "tests"].join("_")]));
     none(problems);
 }

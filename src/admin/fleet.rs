@@ -121,7 +121,7 @@ impl Fleet {
         rows
     }
 
-    /// Returns the JSON form that docs/reference.md describes.
+    /// Returns the JSON form that docs/reference/json.md describes.
     pub(crate) fn json(&self, descriptions: &Descriptions) -> Value {
         let disk = |server: &ServerStatus| {
             let description = descriptions.get(&server.id);

@@ -17,7 +17,7 @@ pub(crate) fn is_overdue(mirror: &Mirror) -> bool {
     mirror.is_overdue(SystemClock::new().now().seconds)
 }
 
-/// Returns the JSON form that docs/backups.md describes.
+/// Returns the JSON form that docs/reference/json.md describes.
 pub(crate) fn json(mirror: &Mirror) -> Value {
     json!({
         "id": format!("{:08x}", mirror.id),

@@ -31,7 +31,7 @@ impl Report {
         })
     }
 
-    /// Returns the JSON form that docs/reference.md describes.
+    /// Returns the JSON form that docs/reference/json.md describes.
     pub(crate) fn json(&self) -> Value {
         let mut json = json!(self.fleet.status);
         json["units"] = self.units.iter().map(unit_json).collect();

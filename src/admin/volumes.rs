@@ -28,7 +28,7 @@ impl Volume {
         Ok(volumes.into_iter().map(listed).collect())
     }
 
-    /// Returns the JSON form that docs/access.md describes.
+    /// Returns the JSON form that docs/reference/json.md describes.
     pub(crate) fn json(&self) -> Value {
         let (mut told, outlook) = (json!(self.status), json!(self.outlook));
         for field in [

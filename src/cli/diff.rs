@@ -36,7 +36,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "NAME|WHEN")]
     to: Option<String>,
 
-    /// Print JSON, one object per line (described in docs/backups.md).
+    /// Print JSON, one object per line (described in docs/reference/json.md).
     #[arg(long)]
     json: bool,
 

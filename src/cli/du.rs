@@ -28,7 +28,7 @@ pub(super) struct Arguments {
     #[arg(long, conflicts_with = "depth")]
     by_user: bool,
 
-    /// Print JSON (described in docs/retention.md).
+    /// Print JSON (described in docs/reference/json.md).
     #[arg(long)]
     json: bool,
 }

@@ -13,7 +13,7 @@ use crate::wire::events::Event;
 /// mounts. Prints one event per line, oldest first. The cluster keeps the last 1,000 events.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// Print JSON, one object per line (described in docs/reference.md).
+    /// Print JSON, one object per line (described in docs/reference/json.md).
     #[arg(long)]
     json: bool,
 

@@ -19,7 +19,7 @@ pub(super) struct Arguments {
     /// A file or directory on a mount. It may have been deleted.
     path: PathBuf,
 
-    /// Print JSON (described in docs/snapshots.md).
+    /// Print JSON (described in docs/reference/json.md).
     #[arg(long)]
     json: bool,
 }

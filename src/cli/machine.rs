@@ -13,7 +13,7 @@ use crate::types::level::DESCRIPTION_LEVEL;
 pub(super) enum Command {
     /// List all machines with their roles, disks, space and state.
     List {
-        /// Print JSON (described in docs/reference.md).
+        /// Print JSON (described in docs/reference/json.md).
         #[arg(long)]
         json: bool,
     },

@@ -27,6 +27,8 @@ mod lend;
 mod lent_server;
 mod machine;
 mod man;
+#[cfg(test)]
+mod manual_tests;
 mod md5sum;
 mod metrics;
 mod mirror;

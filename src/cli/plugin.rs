@@ -6,7 +6,7 @@ use crate::containers::plugin;
 ///
 /// systemd starts the plugin on demand after `systemctl enable --now okapifs-plugin.socket`. Then
 /// create a volume with `docker volume create -d okapifs -o size=50G NAME`. Running containers are
-/// not affected when the plugin stops. See docs/docker.md and docs/podman.md.
+/// not affected when the plugin stops. See docs/docker.md.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// Options for the mount that all containers share; see `okapifs mount --help`.

@@ -54,7 +54,7 @@ pub(super) struct Arguments {
     #[arg(long, short = 'n')]
     dry_run: bool,
 
-    /// Print JSON (described in docs/snapshots.md).
+    /// Print JSON (described in docs/reference/json.md).
     #[arg(long)]
     json: bool,
 }

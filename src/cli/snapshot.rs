@@ -40,7 +40,7 @@ pub(super) enum Command {
         /// Select the cluster by a path inside one of its mounts.
         path: Option<PathBuf>,
 
-        /// Print JSON (described in docs/snapshots.md).
+        /// Print JSON (described in docs/reference/json.md).
         #[arg(long)]
         json: bool,
     },

@@ -32,7 +32,7 @@ pub(super) struct Arguments {
     /// Select the cluster by a path inside one of its mounts.
     path: Option<PathBuf>,
 
-    /// Print JSON (described in docs/reference.md).
+    /// Print JSON (described in docs/reference/json.md).
     #[arg(long)]
     json: bool,
 

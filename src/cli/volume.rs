@@ -74,7 +74,7 @@ pub(super) enum Command {
         /// Select the cluster by a path inside one of its mounts.
         path: Option<PathBuf>,
 
-        /// Print JSON (described in docs/access.md).
+        /// Print JSON (described in docs/reference/json.md).
         #[arg(long)]
         json: bool,
     },

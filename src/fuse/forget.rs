@@ -150,7 +150,7 @@ async fn evict_files(mine: Arc<Shared>) -> Vec<Ino> {
         match prune(&mine, files).await {
             // The kernel reports the files in order.
             Ok(true) => _ = mine.known.refers_to(mine.nodes.node(files[files.len() - 1]), 0).await,
-            // An older kernel cannot tell which files it uses: see docs/posix.md.
+            // An older kernel cannot tell which files it uses: see docs/reference/compatibility.md.
             Ok(false) => return Vec::new(),
             Err(error) => log::debug!("the kernel's cache was not pruned: {error}"),
         }
@@ -217,7 +217,7 @@ pub(super) async fn release_unused(mine: Weak<Shared>) {
             match prune(&mine, files).await {
                 Ok(true) => {}
                 // On this older kernel, keep only the files that this mount has removed: see
-                // docs/posix.md.
+                // docs/reference/compatibility.md.
                 Ok(false) => {
                     let others = files.iter().filter(|ino| !mine.fs.was_removed_here(**ino));
                     others.for_each(|ino| mine.fs.forget(*ino));

@@ -24,7 +24,7 @@
 //! # Cache coherence
 //!
 //! The kernel caches pages, and stale pages are the main source of bugs in a shared filesystem. The
-//! rules are numbered as in docs/design.md (*The kernel's caches*):
+//! rules are numbered as in docs/internals/design.md (*The kernel's caches*):
 //!
 //! * **K1** FUSE_WRITEBACK_CACHE is never negotiated, because the kernel would then own size and
 //!   mtime. The kernel caches attributes and names, including negative entries, for one second and

@@ -35,7 +35,7 @@ use crate::fuse::{Adoption, Connection, LockWait, Mount, MountOptions, Paused, T
 use crate::types::Ino;
 
 /// The version of the messages and of the journal's rows. A released daemon hands over only to this
-/// version, so it must stay: `docs/formats.md` says how the journal can still grow.
+/// version, so it must stay: `docs/internals/formats.md` says how the journal can still grow.
 const FORMAT: u32 = 2;
 
 /// How long the daemon tries to come to rest with everything saved.

@@ -1,5 +1,5 @@
 //! The keeper: a small process that holds a mount's kernel connection open, and starts a new
-//! daemon on it when the daemon dies. `docs/journal.md` has the rules.
+//! daemon on it when the daemon dies. `docs/internals/journal.md` has the rules.
 //!
 //! If no daemon can continue, the keeper aborts the connection. Closing it is not enough: a thread
 //! of the dead daemon may be invalidating a page that is being read, and keeps the device open

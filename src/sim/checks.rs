@@ -200,7 +200,7 @@ fn after_power_cut(cluster: &Cluster, host: &Host) -> anyhow::Result<Store> {
 fn shards_are_durable(cluster: &Cluster) -> anyhow::Result<()> {
     let (stripes, _) =
         cluster.newest(|state| query::live_stripes(state, StripeId(0), usize::MAX))?;
-    // docs/design.md: `status` overlooks rot until a server has found it.
+    // docs/reference/guarantees.md: `status` overlooks rot until a server has found it.
     for host in
         cluster.of_role("server").filter(|host| host.is_running() && !host.state.lock().has_rotted)
     {

@@ -10,7 +10,7 @@
 //!
 //! The machines are in [`crate::env::sim`]. Only fjall ([`store`]), the agent and the [`kernel`] are
 //! replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
-//! `docs/reliability.md` lists what the simulator checks and what it cannot see.
+//! `docs/internals/reliability.md` lists what the simulator checks and what it cannot see.
 
 #![allow(clippy::print_stdout, reason = "a run reports to the process that started it")]
 

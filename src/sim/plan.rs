@@ -28,7 +28,7 @@ const DURATIONS_MS: [u64; 8] = [100, 1000, 3000, 6000, 12_000, 15_000, 20_000, 4
 const STALL_MS: u64 = 5000;
 /// Longer than any timeout that is counted in minutes.
 const LONG_ABSENCE_MS: u64 = 12 * 60_000;
-/// docs/reliability.md promises "about 3 s" for a monitor, a server or a link.
+/// docs/reference/guarantees.md promises "about 3 s" for a monitor, a server or a link.
 const SINGLE_FAULT_BOUND_MS: u64 = 4000;
 /// The promises for a mount that had only read, alone and together with the leader.
 pub(super) const DEAD_READER_BOUND_MS: u64 = 3500;

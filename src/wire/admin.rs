@@ -1,7 +1,7 @@
 //! The requests that administrative commands send to the monitors, and their replies.
 //!
 //! The JSON form of [`Status`] is a public interface that scripts and dashboards read.
-//! `docs/reference.md` describes it.
+//! `docs/reference/json.md` describes it.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;

@@ -75,7 +75,7 @@ pub(crate) fn check(table: &str, formats: &[(&str, Format)]) {
     assert!(
         broken.is_empty(),
         "these released formats in src/{table} have changed: {broken:#?}\n\
-         Other nodes still use them: follow `How a format changes` in docs/formats.md."
+         Other nodes still use them: follow `How a format changes` in docs/internals/formats.md."
     );
     let lines = formats.iter().map(|(name, format)| format.line(name, None) + "\n");
     let found = format!("{released}{heading}{}", lines.collect::<String>());
@@ -103,7 +103,7 @@ pub(crate) fn check_handover(formats: &[(&str, Format)]) {
     assert!(
         lines.is_empty(),
         "src/mount/formats.table lacks these lines:\n{lines}\
-         Add the line of a new format. A released format must not change: see docs/formats.md."
+         Add the line of a new format. A released format must not change: see docs/internals/formats.md."
     );
 }
 

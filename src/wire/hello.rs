@@ -8,7 +8,7 @@
 //!
 //! After the hello, neither end *sends* anything newer than the level in [`Welcome::Accepted`].
 //! Each end decodes incoming messages with the newest level that it knows, which works because a
-//! level only adds to the formats (see docs/formats.md).
+//! level only adds to the formats (see docs/internals/formats.md).
 
 use std::time::Duration;
 

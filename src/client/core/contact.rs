@@ -13,7 +13,7 @@
 //!     └──────── replaying ────────────────────┘
 //! ```
 //!
-//! Working and lapsed differ only in the time, so they share one [`Stage`]. `docs/design.md` says
+//! Working and lapsed differ only in the time, so they share one [`Stage`]. `docs/internals/design.md` says
 //! what happens to each kind of call in each state. The metadata cache has its own, shorter term,
 //! which can lapse while the mount is still working.
 

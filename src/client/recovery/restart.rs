@@ -1,5 +1,5 @@
 //! Loads the state that an earlier process has left in the journal, and prepares its replay.
-//! `docs/journal.md` lists the steps.
+//! `docs/internals/journal.md` lists the steps.
 
 use std::sync::atomic::Ordering::SeqCst;
 

@@ -1,7 +1,7 @@
 //! The model of a directory that only one mount changes, as a list of the states that it has had.
 //!
 //! A crash or a replay may lose the last changes to names and attributes, but never leaves a gap
-//! (`docs/coherence.md`). So the directory must always be in one of those states.
+//! (`docs/reference/coherence.md`). So the directory must always be in one of those states.
 
 use std::collections::BTreeMap;
 

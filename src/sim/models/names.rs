@@ -1,6 +1,6 @@
 //! The model of the names in a small tree of directories.
 //!
-//! The rules are those of `docs/coherence.md` and `docs/mounting.md`:
+//! The rules are those of `docs/reference/coherence.md` and `docs/reference/mount-failures.md`:
 //!
 //! 1. Every mount sees a change as soon as it has returned.
 //! 2. A change is saved once fsync of its file or of a directory has returned, or another mount has

@@ -1,7 +1,7 @@
 //! The model of one value of a file: a range of its content, its size or its mode.
 //!
 //! The model keeps the last value that is *saved*, and the writes after it. The rules are those of
-//! `docs/coherence.md` and `docs/mounting.md`:
+//! `docs/reference/coherence.md` and `docs/reference/mount-failures.md`:
 //!
 //! 1. Every mount sees a write as soon as it has returned.
 //! 2. A write is saved once fsync has returned, or another mount has seen or overwritten it. A saved write is
@@ -35,7 +35,7 @@ pub(in crate::sim) enum Call {
     Abandon(RangeInclusive<u64>),
     /// Has several values if only a part of a lost write was saved.
     Read(BTreeSet<u64>),
-    /// A snapshot is incomplete if a mount was out of reach (docs/snapshots.md).
+    /// A snapshot is incomplete if a mount was out of reach (docs/reference/history.md).
     Snapshot {
         values: BTreeSet<u64>,
         is_complete: bool,

@@ -129,8 +129,14 @@ impl Site {
     }
 
     /// Runs the commands of a page of the manual, and returns the output of the last.
-    pub(super) fn follow(&self, page: &str) -> String {
+    pub(super) fn follow(&self, engine: &str) -> String {
+        let (page, skipped) = match engine {
+            "docker" => ("docker", Some("Podman")),
+            "podman" => ("docker", Some("Docker")),
+            page => (page, None),
+        };
         let page = fs::read_to_string(format!("{CHECKOUT}/docs/{page}.md")).expect("read");
+        let page = String::from_iter(page.split("\n## ").filter(|it| it.lines().next() != skipped));
         let mut commands: Vec<(&[u8], String)> = Vec::new();
         for line in page.split("```\n").skip(1).step_by(2).flat_map(str::lines) {
             match line.split_once("# ") {

@@ -3,12 +3,12 @@
 //!
 //! | exception | page | how it is avoided |
 //! |---|---|---|
-//! | After a lost session, changes that conflict with another mount's are lost. | `mounting.md` | [`may_change_mounts`] |
-//! | An open, unlinked file does not survive a lost session. | `mounting.md` | [`survives_removal`] |
+//! | After a lost session, changes that conflict with another mount's are lost. | `mount-failures.md` | [`may_change_mounts`] |
+//! | An open, unlinked file does not survive a lost session. | `mount-failures.md` | [`survives_removal`] |
 //! | A removed symbolic link cannot be read through O_PATH. | `posix.md` | [`survives_removal`] |
 //! | A removed directory loses its extended attributes, which permission checks need. | `posix.md` | [`survives_removal`] |
-//! | An O_PATH file that another mount removes needs Linux 6.18, and the same leader. | `posix.md` | [`survives_removal`] |
-//! | A call that is in progress during three crashes can fail. | `mounting.md` | All calls end between two faults. |
+//! | An O_PATH file that another mount removes needs Linux 6.18, and the same leader. | `compatibility.md` | [`survives_removal`] |
+//! | A call that is in progress during three crashes can fail. | `mount-failures.md` | All calls end between two faults. |
 //! | Calls that race with another mount's can fail, or see old attributes. | `coherence.md` | A tree has one call at a time. |
 //! | Times come from several clocks. | `posix.md` | They are not compared. |
 
