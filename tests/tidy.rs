@@ -196,7 +196,7 @@ fn imports_are_read_as_rust_reads_them() {
 }
 
 #[test]
-fn a_layer_imports_only_what_is_below_it() {
+fn a_layer_imports_only_lower_layers() {
     let table: BTreeMap<_, _> = LAYERS.iter().copied().collect();
     let mut problems = Vec::new();
     for source in sources() {

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn monitors_limit_what_may_be_lost() {
+    fn the_monitor_quorum_limits_how_many_machines_may_be_lost() {
         let mut status = cluster(4);
         assert!(said(&status, 2).starts_with("any 1 of 4 machines may be lost; the data would"));
         (status.servers[0].state, status.monitors[0].state) =

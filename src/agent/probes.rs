@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_hangs_does_not_answer_and_what_refuses_does() {
+    async fn a_probe_fails_on_a_hung_or_closed_port_and_accepts_any_reply() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let prober = |address: String| {
             let process = Running::this_process(address, 1).expect("/proc");

@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_to_share_a_processor_waits_for_it() {
+    fn processes_that_share_a_cpu_accumulate_wait_time() {
         let many = std::thread::available_parallelism().expect("known").get() + 1;
         // Each process exits by itself, in case this test is aborted.
         let busy = "i=0; while [ $i -lt 20000000 ]; do i=$((i+1)); done";

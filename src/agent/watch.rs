@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_a_processor_is_starved_and_who_sleeps_is_not() {
+    fn a_process_is_starved_if_it_waits_for_a_cpu_but_not_if_it_sleeps() {
         let (at, second) = (Instant::now(), Duration::from_secs(1));
         let before = CpuTime { at, had: second, waited: 5 * second };
         let after = |waited| CpuTime { at: at + 2 * second, had: second, waited };

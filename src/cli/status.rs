@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_usually_shown_of_a_server_fits_a_terminal() {
+    fn the_default_server_columns_fit_a_terminal() {
         let all = tables::servers(&status(Health::Ok, &[]));
         let rows = chosen(all.clone(), &SERVERS, false);
         let widths = (0..SERVERS.len()).map(|at| rows.iter().map(|row| row[at].len()).max());

@@ -185,7 +185,7 @@ mod tests {
     use crate::env::metrics::{Durations, Page};
 
     #[test]
-    fn what_was_done_in_between_is_shown() {
+    fn rows_show_the_activity_between_two_samples() {
         let took = Durations::new();
         let look = |read: u64| {
             let mut page = Page::of("/mnt/okapi".to_owned());

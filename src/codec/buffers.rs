@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pool_keeps_what_is_in_use_and_no_more_than_allowed() {
+    fn a_full_pool_stays_within_its_limit_and_evicts_for_a_new_size() {
         let mut pool = Pool::new();
         let big = KEPT_BYTES_MAX / 4;
         for _ in 0..4 {
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_wants_for_a_while_is_given_back() {
+    fn buffers_that_stay_unused_are_released() {
         let mut pool = Pool::new();
         for _ in 0..5 {
             pool.give_back(Memory::allocate(1 << 20));

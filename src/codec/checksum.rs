@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_format_stays_what_it_is() {
+    fn block_checksums_match_their_pinned_values() {
         // CRC32C's standard check value, and then checksums that must never change because they are
         // stored on users' disks.
         assert_eq!(crc_fast::crc32_iscsi(b"123456789"), 0xe306_9283);

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn parity_is_what_the_format_says() {
+    fn parity_is_xor_copies_or_reed_solomon_depending_on_the_width() {
         let mut random = Random(3);
         let payload = random.bytes(3 * 4096);
         let xor = encode(Width { data: 3, parity: 1 }, &payload);

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_whole_is_noticed() {
+    fn wrong_truncated_and_corrupt_images_are_detected() {
         let (record, images) = stripe(Width { data: 2, parity: 1 });
         let hash = record.shards[0].hash;
         assert!(is_whole(&images[0], hash));

@@ -67,7 +67,7 @@ mod tests {
     /// Bytes are independent of each other, so this test covers every possible pair of random
     /// bytes.
     #[test]
-    fn two_of_five_parts_take_every_value_once_whatever_the_secret() {
+    fn two_of_five_parts_take_every_pair_of_values_exactly_once() {
         let mut seen = HashSet::new();
         for (first, high) in (0..=255).flat_map(|first| (0..8).map(move |high| (first, high))) {
             let drawn = Cell::new([first; 32]);

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_anothers_port() {
+    fn each_process_of_a_node_gets_its_own_port() {
         let address = NodeAddress::parse("host").expect("a place");
         assert_eq!((address.monitor(), address.agent()), ("host:7001".into(), "host:7003".into()));
         assert_eq!(NodeAddress::of_agent(&address.agent()).expect("a place"), address);

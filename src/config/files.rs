@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_saved_is_loaded_again() {
+    fn a_saved_monitor_file_loads_unchanged() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let cluster = ClusterFile {
             cluster: ClusterId(7).to_string(),

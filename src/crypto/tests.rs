@@ -33,7 +33,7 @@ fn an_authority_reads_back_and_issues_again() {
 }
 
 #[test]
-fn what_does_not_belong_together_is_refused() {
+fn mismatched_or_unreadable_credentials_are_refused() {
     let (ours, theirs) = (authority(7), authority(8));
     let a = ours.issue(Role::Server, "a", NOW).expect("issued");
     let b = ours.issue(Role::Server, "b", NOW).expect("issued");

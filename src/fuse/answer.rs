@@ -89,7 +89,7 @@ mod tests {
     use crate::fuse::reply::tests::asked;
 
     #[test]
-    fn what_is_ready_ends_on_this_thread_and_the_rest_ends_on_the_runtime() {
+    fn a_ready_call_finishes_inline_and_a_pending_one_on_the_runtime() {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let (ended, ends) = mpsc::channel();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_answered_at_once_may_begin_tasks() {
+    fn an_immediate_answer_may_spawn_tasks() {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let (ended, ends) = mpsc::channel();

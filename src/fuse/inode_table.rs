@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_referred_to_is_not_forgotten() {
+    async fn an_inode_counts_as_referenced_until_the_kernel_forgets_it() {
         let known = Known::new(&Journal::default(), LIMIT);
         (0..2).for_each(|_| look_up(&known, 0));
         assert!(known.refers_to(FILE, 1).await);

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn who_dies_gets_an_answer_and_who_is_not_seen_after_a_while() {
+    fn requests_end_at_once_for_dying_callers_and_later_for_unseen_ones() {
         let suspect =
             |waited_for, interrupted_for| Suspect { request: (), waited_for, interrupted_for };
         let interrupted_for = |since| suspect(Duration::ZERO, since);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_signal_does_not_begin_the_wait_anew() {
+    fn a_second_signal_does_not_restart_the_timeout() {
         let start = Instant::now();
         let mut under_way = UnderWay::new();
         under_way.enter(2, "read", start);

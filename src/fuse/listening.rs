@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn who_runs_or_sleeps_elsewhere_may_have_a_message() {
+    fn a_thread_that_runs_or_sleeps_elsewhere_may_hold_a_message() {
         assert!(waits("7 (fuser-0) S 1") && !waits("7 (a) S) D 1") && !waits("7 (fuser-0) R 1"));
         assert!(!is_done("running\n") && !is_done("-1 0x7f 0x0\n") && !is_done("202 0x1 0x2\n"));
     }

@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_flag_is_left_to_others() {
+    fn options_that_are_not_mount_flags_are_not_consumed() {
         let mut flags = MountFlags::default();
         for option in ["_netdev", "nofail", "config=/etc/okapifs", "x-systemd.automount", ""] {
             assert!(!flags.set(option), "{option}");

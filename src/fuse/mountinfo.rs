@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_top_is_seen_also_if_it_is_older() {
+    fn the_topmost_mount_is_found_even_if_it_is_older() {
         let table = b"30 1 0:5 / /mnt rw - ext4 disk rw\n\
             40 50 0:57 / /mnt rw - fuse.okapifs older rw\n\
             50 30 0:58 / /mnt rw - fuse.okapifs beneath rw\n";

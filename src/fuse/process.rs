@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn who_dies() {
+    fn a_process_dies_only_if_a_pending_signal_is_fatal() {
         use Fate::{Dies, Lives};
         use libc::{SIGCHLD, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGWINCH};
         for (sets, expected) in [
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_on_the_way_out() {
+    fn an_exiting_process_is_recognized_from_its_stat_line() {
         let stat = |flags: u32, code: i32| {
             let zeros = "0 ".repeat(42);
             exit_of(&format!("7 (a ) b) D 1 7 7 0 -1 {flags} {zeros}{code}\n"))
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_seen_is_unknown() {
+    fn the_fate_of_an_invisible_process_is_unknown() {
         assert_eq!(fate_of("Name:\tcat\n"), Fate::Unknown);
         assert_eq!(fate(0), Fate::Unknown);
         assert_eq!(fate(u32::MAX), Fate::Unknown);

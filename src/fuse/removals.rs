@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_dropped_once_for_whoever_removes_it() {
+    fn a_name_is_dropped_once_and_only_for_the_caller_that_removes_it() {
         let removals = Removals::new(&Journal::default());
         let removal = || (5, Ino(7), b"a".to_vec());
         assert!(!removals.drops(5, Ino(7), b"a") && !removals.end(&removal()));

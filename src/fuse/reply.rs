@@ -277,7 +277,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn who_comes_after_the_end_is_told_so() {
+    fn a_reply_to_an_abandoned_request_is_not_delivered() {
         let (reply, heard) = asked();
         let question = reply.question();
         question.begin_to_wait();
@@ -289,7 +289,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_dropped_is_an_error_even_if_it_is_watched() {
+    fn a_dropped_reply_sends_an_io_error_even_if_it_is_watched() {
         let (reply, heard) = asked();
         let question = reply.question();
         question.begin_to_wait();

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_that_comes_or_begins_anew_makes_no_peak() {
+    fn a_new_or_restarted_mount_causes_no_traffic_peak() {
         let mut traffic = Traffic::default();
         traffic.add(BTreeMap::new());
         for read in [5000, 5100, 30] {

@@ -63,7 +63,7 @@ mod tests {
     use crate::env::metrics::Page;
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn a_metrics_page_parses_back_to_its_samples() {
         let path = "/mnt/\"a\\b\"\n, c=\"d\"} 7";
         let mut page = Page::of(path.to_owned());
         page.counters("read_bytes_total", "Bytes.", [(Some(("op", "x")), 1.5), (None, 2.0)]);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_found_until_it_is_removed() {
+    fn a_founding_file_is_found_until_it_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("tls")).unwrap();
         assert_eq!(find(dir.path()).unwrap(), None);

@@ -191,7 +191,7 @@ mod tests {
     const DIR: Ino = Ino(8);
 
     #[test]
-    fn a_change_has_to_wait_for_everybody_but_its_author() {
+    fn a_change_waits_for_all_lease_holders_except_its_author() {
         let mut leases = Leases::new(3);
         let since = leases.now();
         for session in [ONE, TWO] {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_a_lease_of_what_is_being_changed() {
+    fn no_lease_is_granted_on_an_inode_that_is_being_changed() {
         let mut leases = Leases::new(3);
         leases.fence(&[FILE]);
         leases.fence(&[FILE]);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_for_too_long_gets_no_lease() {
+    fn a_read_older_than_the_remembered_changes_gets_no_lease() {
         let mut leases = Leases::new(3);
         let since = leases.now();
         for ino in 0..=CHANGES_MAX as u64 {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_back_does_not_take_a_younger_lease_along() {
+    fn returning_an_old_lease_does_not_end_a_newer_one() {
         let mut leases = Leases::new(3);
         let mut before = Leases::new(2);
         assert!((0..9).all(|_| before.grant(ONE, FILE, before.now())));

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_source_is_refused() {
+    fn malformed_mount_sources_are_refused() {
         for text in ["", "a", "/mnt", ":/", "a:", "a:9", "a:x:/", "a:/../b", "http://a/"] {
             Source::parse(text).expect_err(text);
         }
@@ -365,7 +365,7 @@ mod tests {
 
     /// The list is that of mount(8), "filesystem-independent mount options".
     #[test]
-    fn what_every_filesystem_takes_is_accepted() {
+    fn filesystem_independent_mount_options_are_accepted() {
         let all = "async,atime,noatime,auto,noauto,defaults,dev,nodev,diratime,nodiratime,dirsync,exec,noexec,group,\
             iversion,noiversion,mand,nomand,_netdev,nofail,relatime,norelatime,strictatime,nostrictatime,lazytime,\
             nolazytime,suid,nosuid,silent,loud,owner,ro,rw,sync,user,nouser,users,nousers,noowner,nogroup,\

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_moves_whatever_has_interrupted_it_before() {
+    fn an_interrupted_address_change_is_completed_for_all_units() {
         // These addresses are reserved for documentation (RFC 5737).
         let ports = ["7003", "7001", "7006", "7002", "7004", "7005"];
         let expected = ports.map(|port| format!("192.0.2.1:{port}"));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_has_written_stays_unless_it_is_asked_for() {
+    fn a_hand_edited_address_stays_unless_a_move_is_requested() {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let dir = cluster(temporary.path());
         settle(&dir, &at("192.0.2.1", true)).expect("settled");

@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_given_once_by_whatever_path() {
+    fn a_disk_cannot_be_added_twice_under_different_paths() {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let path = |name: &str| temporary.path().join(name);
         let dir = NodeDir::new(&path("node")).expect("a path");

@@ -170,7 +170,7 @@ mod tests {
     use crate::types::Width;
 
     #[test]
-    fn everybody_gets_a_port_keeps_it_and_knows_the_others() {
+    fn each_unit_gets_a_port_keeps_it_and_knows_the_monitors() {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let dir = NodeDir::new(&temporary.path().join("c")).expect("a path");
         let begun = create::begin(&dir, Width { data: 2, parity: 1 }, ANY_PORT).expect("begun");

@@ -256,7 +256,7 @@ mod tests {
     use crate::types::Width;
 
     #[test]
-    fn a_mount_is_started_with_what_its_file_says() {
+    fn a_mount_is_started_with_its_settings_from_the_mounts_file() {
         let temporary = tempfile::tempdir().expect("temporary directory");
         let dir = NodeDir::new(&temporary.path().join("c")).expect("a path");
         let width = Width { data: 2, parity: 1 };

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_anew_since_the_backup_is_found() {
+    fn data_relocated_since_the_backup_is_found() {
         let servers = super::super::tests::Servers::new();
         servers.put(super::super::tests::CLUSTER, 7, &[(11, &[1; 8192])]);
         let told = super::super::tests::Told::default();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_within_a_block_covers_it() {
+    fn a_run_that_ends_within_a_block_covers_the_whole_block() {
         let laid = overlay([run(0, 100, 1, 0), run(0, 50, 2, 0)].into_iter());
         assert_eq!(laid, [run(0, 50, 2, 0)]);
         let laid = overlay([run(0, 100, 1, 0), run(4096, 5, 2, 0)].into_iter());

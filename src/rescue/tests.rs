@@ -133,7 +133,7 @@ fn files_come_back_without_names_from_any_two_of_three_servers() {
 }
 
 #[test]
-fn what_only_snapshots_showed_covers_nothing_and_is_no_file() {
+fn snapshot_only_data_neither_overwrites_nor_creates_rescued_files() {
     let servers = Servers::new();
     let newest = content(1, 5000);
     servers.put(CLUSTER, 1, &[(11, &newest)]);
@@ -176,7 +176,7 @@ fn a_block_is_taken_from_wherever_it_is_whole() {
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused() {
+fn invalid_rescue_requests_are_refused_before_anything_is_written() {
     let (servers, others) = (Servers::new(), Servers::new());
     servers.put(CLUSTER, 1, &[(11, b"content")]);
     others.put(ClusterId(8), 1, &[(11, b"other")]);

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_stood_longer_is_promised_longer() {
+    fn a_longer_lived_version_is_promised_a_longer_retention() {
         for (stood_s, end) in [(3, "good"), (30, "minutes"), (600, "hour"), (90_000, "30 days")] {
             assert!(retention(Some(30), false, stood_s).ends_with(end), "{stood_s}");
         }

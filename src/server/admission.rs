@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_tickets_say_is_allowed() {
+    fn only_operations_covered_by_a_ticket_are_allowed() {
         let admission = admission();
         let check =
             |operation, stripe| admission.check(CONNECTION, operation, StripeId(stripe), NOW);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_admitted_before_the_server_knows_its_key() {
+    fn tickets_are_refused_until_the_server_knows_its_key() {
         assert_eq!(show(&Admission::default(), &[]), Err(Refusal::NoLeader));
     }
 }

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_file_says_what_it_is_and_what_is_wrong() {
+    fn inspecting_a_shard_file_reports_its_identity_and_damage() {
         let dir = tempfile::tempdir().unwrap();
         put(&open(dir.path()), 5, 1 << 20);
         let path = dir.path().join("shards/00/0000000000000005-01.shard");
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_says_what_is_in_it() {
+    fn inspecting_a_segment_reports_its_shards_and_damage() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
         for stripe in 1..=3 {

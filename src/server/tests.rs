@@ -265,7 +265,7 @@ fn cut(path: &Path, length: u64) {
 
 /// No client reads in this test, so the server must find the damage by itself.
 #[tokio::test]
-async fn scrub_finds_whatever_the_disk_has_lost() {
+async fn scrub_finds_corrupt_truncated_and_removed_shards() {
     const PACKED: usize = 200 << 10;
     let cluster = authority(CLUSTER);
     let mut monitor = monitor(&cluster);

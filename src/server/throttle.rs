@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_waits_when_nobody_is_served() {
+    async fn background_work_is_not_throttled_while_no_client_is_served() {
         let (clock, throttle) = throttle(None);
         let (_end, ended) = oneshot::channel::<()>();
         let mut first = pin!(throttle.run(false, ended));

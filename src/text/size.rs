@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_explained() {
+    fn invalid_sizes_are_refused_with_an_explanation() {
         let refused = [
             ("1,500G", "write 1500G or 1.500G"),
             ("300Gb", "300GB or 300GiB"),

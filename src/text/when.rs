@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ambiguous_is_refused_with_both_readings() {
+    fn an_ambiguous_time_is_refused_with_both_readings() {
         let now: Zoned = "2026-12-21T15:30:00+01:00[Europe/Berlin]".parse().expect("a time");
         for (text, one, other) in [
             ("2026-10-25 02:30", "02:30:00 +02:00", "02:30:00 +01:00"),
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_looks_into_the_future() {
+    fn a_time_in_the_future_is_refused() {
         parse("2999-01-01").expect_err("still to come");
     }
 }

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_is_refused() {
+    fn malformed_acls_are_refused() {
         for broken in [
             vec![],
             vec![(OWNER, 7)],
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_under_a_default_list_gets_what_both_allow() {
+    fn an_inherited_acl_is_restricted_by_the_creation_mode() {
         let mut list = extended();
         assert_eq!(list.restrict(0o2666), 0o2660);
         let expected =

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_none_takes_any_that_stays() {
+    fn the_class_none_accepts_any_server_that_is_not_lent() {
         let [none, ssd, tape] = ["none", "ssd", "tape"].map(|text| text.parse().unwrap());
         let taken = |asked: StorageClass| [none, ssd, tape].map(|server| asked.takes(server));
         assert_eq!(taken(none), [true; 3]);

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_id_reads_back_what_it_prints() {
+    fn a_printed_cluster_id_parses_back() {
         let id = ClusterId(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
         assert_eq!(ClusterId::parse(&id.to_string()), Some(id));
         assert_eq!(ClusterId::parse("12"), None);

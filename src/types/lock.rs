@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_what_each_byte_says() {
+    fn held_ranges_match_a_per_byte_model() {
         for seed in 0..300 {
             let mut random = Random(seed);
             let (mut held, mut bytes): (_, Bytes) = (HeldRanges::default(), [None; 24]);

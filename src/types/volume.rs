@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_stripe_and_no_limit_is_refused() {
+    fn zero_data_shards_and_a_zero_quota_are_refused() {
         let wide = VolumeChanges { data: Some(0), ..VolumeChanges::default() };
         assert!(policy(2, 1).changed(&wide).is_err_and(|why| why.contains("--data is 1 to 32")));
         let limit = |limit| VolumeChanges { bytes_max: Some(limit), ..VolumeChanges::default() };

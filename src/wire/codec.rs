@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_encoded_is_decoded_and_nothing_else_is() {
+    fn values_round_trip_and_truncated_or_padded_input_is_refused() {
         let value = (7u64, b"name".to_vec(), Some(3u8));
         let bytes = encode(&value);
         assert_eq!(decode::<(u64, Vec<u8>, Option<u8>)>(&bytes).expect("round trip"), value);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_decoded_is_not_encoded() {
+    fn a_value_too_large_to_decode_is_not_encoded() {
         let fits = vec![7u8; LIMIT - 8];
         assert_eq!(decode::<Vec<u8>>(&encode(&fits)).expect("round trip"), fits);
         assert_eq!(try_encode(&vec![7u8; LIMIT - 7]), None);

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_changes_in_a_type_changes_its_fingerprint() {
+    fn any_change_to_a_type_changes_its_fingerprint() {
         #[derive(Encode, Decode, Debug)]
         enum Inner {
             A,

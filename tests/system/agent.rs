@@ -21,10 +21,10 @@ tests![
     a_killed_monitor_is_back_and_the_mount_goes_on: Quick,
     a_mount_that_hangs_or_dies_is_mounted_again,
     nothing_is_written_beneath_a_mount_that_died,
-    what_lies_beneath_a_mount_does_not_keep_it_away,
-    an_agent_adopts_what_its_predecessor_left,
-    what_fails_again_and_again_is_tried_slowly_and_reported,
-    a_typing_mistake_stops_only_what_it_is_in,
+    a_nonempty_mountpoint_does_not_prevent_mounting,
+    an_agent_adopts_the_processes_of_its_predecessor,
+    a_unit_that_keeps_failing_is_retried_slowly_and_reported,
+    a_typo_in_one_config_file_does_not_stop_the_other_units,
     one_agent_a_directory_and_nothing_after_down,
     in_the_foreground_it_ends_with_its_command,
 ];
@@ -135,7 +135,7 @@ fn a_mount_that_hangs_or_dies_is_mounted_again() {
     cluster.assert_clean();
 }
 
-fn what_lies_beneath_a_mount_does_not_keep_it_away() {
+fn a_nonempty_mountpoint_does_not_prevent_mounting() {
     let cluster = Cluster::supervised(3, 2, 1);
     fs::write(cluster.mnt().join("file"), "content").expect("written");
     cluster.down();
@@ -148,7 +148,7 @@ fn what_lies_beneath_a_mount_does_not_keep_it_away() {
     assert_eq!(fs::read_to_string(cluster.mnt().join("early")).expect("beneath"), "early");
 }
 
-fn an_agent_adopts_what_its_predecessor_left() {
+fn an_agent_adopts_the_processes_of_its_predecessor() {
     let cluster = Cluster::supervised(3, 2, 1);
     let units = ["monitor-1", "server-1", "server-2", "server-3", "mount-", "janitor", "gui"];
     // `up` does not wait for them.
@@ -175,7 +175,7 @@ fn an_agent_adopts_what_its_predecessor_left() {
     cluster.assert_clean();
 }
 
-fn what_fails_again_and_again_is_tried_slowly_and_reported() {
+fn a_unit_that_keeps_failing_is_retried_slowly_and_reported() {
     let cluster = Cluster::supervised(3, 2, 1);
     let file = cluster.root().join("server-2/server.toml");
     let right = fs::read_to_string(&file).expect("read");
@@ -201,7 +201,7 @@ fn what_fails_again_and_again_is_tried_slowly_and_reported() {
     assert_eq!(cluster.unit("server-2")["failures"], 0);
 }
 
-fn a_typing_mistake_stops_only_what_it_is_in() {
+fn a_typo_in_one_config_file_does_not_stop_the_other_units() {
     let cluster = Cluster::supervised(3, 2, 1);
     let file = cluster.mnt().join("file");
     fs::write(&file, "content").expect("written");

@@ -17,16 +17,16 @@ use crate::common::wait_for;
 
 tests![
     nonsense_is_refused_with_a_sentence,
-    up_starts_nothing_for_a_user_who_cannot_mount,
+    up_starts_nothing_without_permission_to_mount,
     a_cluster_is_made_by_hand,
     a_running_cluster_is_not_harmed,
     a_monitor_that_could_break_its_word_is_refused,
     machines_join_with_tokens: Quick,
-    a_client_is_kept_to_what_it_may_do,
-    who_names_no_cluster_gets_the_only_one,
+    a_client_is_restricted_by_its_policy,
+    commands_default_to_the_only_running_cluster,
     machines_are_known_by_their_names,
     a_dead_mount_is_cleared_by_its_owner_alone,
-    what_is_in_force_is_shown,
+    config_shows_the_effective_settings_and_their_sources,
     setup_installs_and_removes,
     manual_pages_are_written,
 ];
@@ -88,7 +88,7 @@ fn nonsense_is_refused_with_a_sentence() {
     assert!(!Path::new(&path("c/cluster.toml")).exists(), "a refused `up` made a cluster");
 }
 
-fn up_starts_nothing_for_a_user_who_cannot_mount() {
+fn up_starts_nothing_without_permission_to_mount() {
     need_fuse();
     need(&["setpriv"]);
     let dir = tempfile::tempdir().expect("temporary directory");
@@ -350,7 +350,7 @@ pub(crate) fn new_token(cluster: &Cluster, more: &[&str]) -> String {
     success(&mut command).trim().to_owned()
 }
 
-fn a_client_is_kept_to_what_it_may_do() {
+fn a_client_is_restricted_by_its_policy() {
     let mut cluster = Cluster::new(2, 1, 1);
     let status = cluster.status();
     let monitor = status["monitors"][0]["address"].as_str().expect("text").to_owned();
@@ -394,7 +394,7 @@ fn a_client_is_kept_to_what_it_may_do() {
 }
 
 /// In a process namespace of its own, where no other test's cluster runs.
-fn who_names_no_cluster_gets_the_only_one() {
+fn commands_default_to_the_only_running_cluster() {
     need_fuse();
     let dir = tempfile::Builder::new().prefix("okapifs-").tempdir().expect("a directory");
     runs_in(dir.path());
@@ -477,7 +477,7 @@ fn a_dead_mount_is_cleared_by_its_owner_alone() {
     assert!(matches!(after[..], [(id, _)] if id != dead), "{after:?} after {before:?}");
 }
 
-fn what_is_in_force_is_shown() {
+fn config_shows_the_effective_settings_and_their_sources() {
     let dir = tempfile::tempdir().expect("temporary directory");
     let root = dir.path().join("c").display().to_string();
     success(Command::new(OKAPIFS).args(["init", &root, "--servers", "1"]));

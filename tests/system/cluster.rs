@@ -23,9 +23,9 @@ const A_WHILE: u64 = 100;
 tests![
     programs_go_on_while_leaders_are_killed: QuietIfLong,
     programs_go_on_while_leaders_hang: QuietIfLong,
-    whatever_is_killed_comes_back,
+    processes_killed_at_random_under_load_are_restarted,
     a_mount_goes_on_with_monitors_that_came_later,
-    monitors_whose_disks_are_full_end_nobody,
+    monitors_survive_full_disks_without_restarting,
 ];
 
 fn programs_go_on_while_leaders_are_killed() {
@@ -68,7 +68,7 @@ fn programs_go_on_while_leaders_end(signal: i32) {
 
 /// Agents, monitors and servers are killed at random under load, each at most four times. (The mounts are
 /// not: programs on them would see errors, as they would when their machine dies.)
-fn whatever_is_killed_comes_back() {
+fn processes_killed_at_random_under_load_are_restarted() {
     let cluster = Cluster::of_monitors(3);
     let source = cluster.scratch().join("source");
     make_tree(&source, 150, 4, 5);
@@ -133,7 +133,7 @@ fn a_mount_goes_on_with_monitors_that_came_later() {
 }
 
 /// Two of three monitors have small disks, which fill up.
-fn monitors_whose_disks_are_full_end_nobody() {
+fn monitors_survive_full_disks_without_restarting() {
     let cluster = Cluster::of_monitors(3);
     cluster.down();
     let disks =

@@ -20,7 +20,7 @@ const HEALED: Duration = Duration::from_secs(120);
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const BLOCK: usize = 4096;
 
-tests![all_that_rots_is_found_and_made_anew, a_disk_that_takes_no_writes_is_read];
+tests![all_corrupted_shards_are_found_and_rebuilt, a_disk_that_takes_no_writes_is_read];
 
 /// So filesystems become when their disk fails, and then their shards may be those that are needed.
 fn a_disk_that_takes_no_writes_is_read() {
@@ -45,7 +45,7 @@ fn a_disk_that_takes_no_writes_is_read() {
 
 /// One shard of every stripe is damaged, in all ways that a disk knows; all of them are named, no wrong byte is read, and
 /// all are made anew.
-fn all_that_rots_is_found_and_made_anew() {
+fn all_corrupted_shards_are_found_and_rebuilt() {
     let mut cluster = Cluster::new(3, 2, 1);
     let elsewhere = cluster.add_mount();
     // It would move what is damaged here. (With another mount it is started again.)

@@ -14,9 +14,9 @@ use crate::common::runner::tests;
 use crate::common::wait_for;
 
 tests![
-    a_run_of_removals_and_renames_waits_for_nobody,
+    a_run_of_removals_and_renames_is_sent_in_batches,
     the_directories_of_a_removed_tree_are_held_many_at_a_time,
-    what_is_removed_in_a_run_stays_for_who_uses_it,
+    open_files_stay_readable_after_a_run_of_removals,
     a_mount_that_slept_removes_nothing_of_others,
     a_run_goes_on_while_leaders_die
 ];
@@ -49,7 +49,7 @@ fn calls(mount: &Path, work: impl FnOnce()) -> u64 {
     count(mount, "monitor_calls ") - before
 }
 
-fn a_run_of_removals_and_renames_waits_for_nobody() {
+fn a_run_of_removals_and_renames_is_sent_in_batches() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (dir, two) = (fill(&cluster, FILES), cluster.add_mount());
     let look = "find d -printf '%p %i %n %s %T@ %C@\n' | sort";
@@ -104,7 +104,7 @@ fn the_directories_of_a_removed_tree_are_held_many_at_a_time() {
     cluster.assert_clean();
 }
 
-fn what_is_removed_in_a_run_stays_for_who_uses_it() {
+fn open_files_stay_readable_after_a_run_of_removals() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (dir, two) = (fill(&cluster, 200), cluster.add_mount());
     fs::rename(dir.join("199"), cluster.mnt().join("f")).expect("moved");

@@ -28,7 +28,7 @@ tests![
     two_of_three_open_the_key_two_months_later,
     disks_give_away_nothing_without_the_key,
     sealed_names_are_names_like_others: Quick,
-    nobody_takes_an_encrypted_volume_for_plain: Quick,
+    all_mounts_encrypt_once_a_volume_becomes_encrypted: Quick,
     keys_go_to_whom_they_concern,
 ];
 
@@ -167,7 +167,7 @@ fn sealed_names_are_names_like_others() {
     cluster.assert_clean();
 }
 
-fn nobody_takes_an_encrypted_volume_for_plain() {
+fn all_mounts_encrypt_once_a_volume_becomes_encrypted() {
     let (cluster, one, two) = two_mounts();
     cluster.without_history();
     cluster.save_key();

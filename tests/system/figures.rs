@@ -13,8 +13,8 @@ use crate::common::tools::need;
 use crate::common::wait_for;
 
 tests![
-    what_programs_do_is_counted,
-    rules_and_dashboard_name_what_there_is,
+    writes_show_up_in_metrics_and_top,
+    alert_rules_and_the_dashboard_use_only_existing_metrics,
     a_file_is_kept_for_node_exporter,
     the_rules_do_not_believe_a_stale_file
 ];
@@ -27,7 +27,7 @@ fn value(page: &str, figure: &str) -> f64 {
     found.map_or(0.0, |value| value.parse().expect("a number"))
 }
 
-fn what_programs_do_is_counted() {
+fn writes_show_up_in_metrics_and_top() {
     let cluster = Cluster::new(3, 2, 1);
     let (mnt, content) = (cluster.mnt(), Random::new(5).bytes(3 << 20));
     fs::write(mnt.join("file"), &content).expect("written");
@@ -68,7 +68,7 @@ fn what_programs_do_is_counted() {
     assert!(written, "`top` did not show a write");
 }
 
-fn rules_and_dashboard_name_what_there_is() {
+fn alert_rules_and_the_dashboard_use_only_existing_metrics() {
     need(&["promtool"]);
     let cluster = Cluster::new(3, 2, 1);
     success(Command::new(OKAPIFS).args(["volume", "set", "--quota", "1G"]).arg(cluster.mnt()));

@@ -24,7 +24,7 @@ const FILE_BYTES: usize = 4 << 20;
 
 tests![
     full_disks_lose_nothing,
-    what_was_deleted_makes_room_for_what_is_written,
+    history_of_deleted_files_yields_space_to_new_writes,
     a_small_disk_that_has_everything_is_emptied_again,
     a_monitor_with_a_large_store_survives_a_full_disk,
     unfinished_files_do_not_keep_a_monitor_down,
@@ -32,7 +32,7 @@ tests![
 ];
 
 /// What histories hold gives way to what is written: nobody who has deleted enough is refused.
-fn what_was_deleted_makes_room_for_what_is_written() {
+fn history_of_deleted_files_yields_space_to_new_writes() {
     const MIB: u32 = 128;
     let cluster = Cluster::new(3, 2, 1);
     cluster.down();

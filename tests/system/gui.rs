@@ -11,7 +11,7 @@ use crate::common::runner::{long, skip, tests};
 use crate::common::tools::need;
 
 tests![
-    the_overview_follows_what_happens,
+    the_overview_follows_the_clusters_health,
     a_user_has_files_back_without_root,
     no_other_user_gets_in_and_no_path_leads_out,
     a_mount_that_hangs_holds_up_nothing_else,
@@ -23,7 +23,7 @@ tests![
     large_files_and_folders_pass_through
 ];
 
-fn the_overview_follows_what_happens() {
+fn the_overview_follows_the_clusters_health() {
     play("health.js");
 }
 

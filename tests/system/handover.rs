@@ -26,8 +26,8 @@ use crate::upgrade::ends;
 tests![
     programs_run_through_upgrades,
     programs_run_through_crashes,
-    what_programs_hold_survives_an_upgrade: Quick,
-    what_programs_hold_survives_a_crash: Quick,
+    open_handles_survive_an_upgrade: Quick,
+    open_handles_survive_a_crash: Quick,
     locks_and_their_waiters_survive_an_upgrade,
     locks_and_their_waiters_survive_a_crash,
     a_failed_upgrade_leaves_the_mount_as_it_was,
@@ -80,11 +80,11 @@ fn programs_run_through(replace: Replace, (mounts, times): (usize, usize)) {
     cluster.assert_clean();
 }
 
-fn what_programs_hold_survives_an_upgrade() {
+fn open_handles_survive_an_upgrade() {
     what_programs_hold_survives(Cluster::supervised(3, 2, 1), Mount::upgrade);
 }
 
-fn what_programs_hold_survives_a_crash() {
+fn open_handles_survive_a_crash() {
     need_resend();
     what_programs_hold_survives(Cluster::supervised(3, 2, 1), Mount::crash);
 }

@@ -18,7 +18,7 @@ tests![
     a_server_without_its_directory_is_lost,
     lost_monitors_are_named_with_the_way_out,
     a_dead_agent_is_a_warning,
-    df_shows_what_fits_on_a_disk_that_servers_share
+    df_shows_the_usable_space_of_a_disk_that_servers_share
 ];
 
 fn write_some(cluster: &Cluster) {
@@ -129,7 +129,7 @@ fn a_dead_agent_is_a_warning() {
     assert!(code == Some(3) && said.starts_with("OKAPIFS UNKNOWN: "), "{code:?} {said}");
 }
 
-fn df_shows_what_fits_on_a_disk_that_servers_share() {
+fn df_shows_the_usable_space_of_a_disk_that_servers_share() {
     let cluster = Cluster::new(3, 2, 1);
     let free = |path: &Path| {
         let said = success(Command::new("df").args(["-B1", "--output=avail"]).arg(path));

@@ -19,10 +19,10 @@ tests![
     random_names_are_as_on_a_local_disk,
     a_tree_is_saved_as_it_was_shown,
     others_see_each_name_at_once,
-    what_is_moved_in_stays_open_elsewhere,
+    a_file_moved_into_a_held_directory_stays_open_on_another_mount,
     a_killed_move_is_not_overtaken_by_a_removal,
-    commands_know_what_was_just_made,
-    a_listing_ends_beside_who_makes_files
+    admin_commands_see_files_that_were_just_created,
+    a_listing_finishes_while_another_mount_keeps_creating_files
 ];
 
 const HANGS: Duration = Duration::from_secs(60);
@@ -106,7 +106,7 @@ fn while_writing(dir: &Path, meanwhile: impl FnOnce()) -> (u64, io::Result<()>) 
     (written(), ended)
 }
 
-fn what_is_moved_in_stays_open_elsewhere() {
+fn a_file_moved_into_a_held_directory_stays_open_on_another_mount() {
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), "to its end").expect("written");
     let (open, moved) = (File::open(two.join("f")).expect("opened"), one.join("d/f"));
@@ -150,7 +150,7 @@ fn a_killed_move_is_not_overtaken_by_a_removal() {
     cluster.assert_clean();
 }
 
-fn commands_know_what_was_just_made() {
+fn admin_commands_see_files_that_were_just_created() {
     let cluster = Cluster::new(3, 2, 1);
     let volume = cluster.mnt().join("a/b");
     let path = volume.to_str().expect("UTF-8");
@@ -168,7 +168,7 @@ fn commands_know_what_was_just_made() {
     assert!(!cluster.mount_log().contains(REFUSED));
 }
 
-fn a_listing_ends_beside_who_makes_files() {
+fn a_listing_finishes_while_another_mount_keeps_creating_files() {
     let (_cluster, one, two) = two_mounts();
     let (written, ended) = while_writing(&one.join("d"), || {
         for _ in 0..3 {

@@ -26,12 +26,12 @@ const SOON: Duration = Duration::from_secs(30);
 
 tests![
     programs_that_wait_can_be_killed,
-    a_signal_that_kills_nobody_changes_nothing,
+    a_caught_signal_does_not_interrupt_a_waiting_call,
     reads_that_wait_for_servers_can_be_killed,
     closing_waits_only_where_it_was_asked_to,
-    what_the_killed_did_is_seen,
-    what_is_closed_while_it_is_removed_is_freed,
-    what_the_killed_had_opened_is_closed
+    a_change_by_a_killed_program_is_visible_on_all_mounts,
+    a_file_closed_during_its_removal_is_freed,
+    files_opened_by_a_killed_program_are_closed
 ];
 
 /// Catches SIGUSR1 and does what it is told.
@@ -275,7 +275,7 @@ fn programs_that_wait_can_be_killed() {
     cluster.assert_clean();
 }
 
-fn a_signal_that_kills_nobody_changes_nothing() {
+fn a_caught_signal_does_not_interrupt_a_waiting_call() {
     let mut cluster = Cluster::new(3, 2, 1);
     // By another mount: what the same one wrote could be read without asking anybody.
     fill(&cluster.add_mount());
@@ -364,7 +364,7 @@ fn reads_that_wait_for_servers_can_be_killed() {
 }
 
 /// The kernel is told that nothing came of what it had asked for; when something does, it has to learn of it.
-fn what_the_killed_did_is_seen() {
+fn a_change_by_a_killed_program_is_visible_on_all_mounts() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (mnt, other) = (cluster.mnt(), cluster.add_mount());
     let list = |mnt: &Path| {
@@ -415,7 +415,7 @@ fn what_the_killed_did_is_seen() {
 }
 
 /// A handle that is given to somebody who has died is known to nobody, and would keep a removed file for ever.
-fn what_the_killed_had_opened_is_closed() {
+fn files_opened_by_a_killed_program_are_closed() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let empty = inodes_used(&cluster.mnt());
@@ -446,7 +446,7 @@ fn what_the_killed_had_opened_is_closed() {
 }
 
 /// A mount says a moment after a file was closed that it was; the file may be losing its last name right then.
-fn what_is_closed_while_it_is_removed_is_freed() {
+fn a_file_closed_during_its_removal_is_freed() {
     let cluster = Cluster::new(3, 2, 1);
     let empty = inodes_used(&cluster.mnt());
     thread::scope(|scope| {

@@ -29,23 +29,23 @@ const HANGS: Duration = Duration::from_secs(10);
 const RECORD: usize = 8192;
 
 tests![
-    a_second_look_asks_nobody,
+    reading_a_cached_tree_again_sends_no_requests,
     a_change_is_one_message,
     attributes_of_new_files_go_with_their_content,
     small_files_are_fetched_together,
     attributes_and_maps_are_fetched_ahead,
     the_next_files_of_a_listing_are_fetched_ahead,
     a_long_read_fetches_each_byte_once,
-    what_one_changes_the_other_sees_at_once: Quick,
-    a_mapping_shows_what_was_written_elsewhere,
-    who_removes_a_file_may_go_on_to_read_it,
+    changes_on_one_mount_are_visible_on_another_at_once: Quick,
+    a_mapping_shows_writes_from_another_mount,
+    an_open_file_stays_readable_after_its_own_mount_removes_it,
     a_removed_file_lives_on_where_it_is_open,
-    who_works_in_a_directory_still_knows_its_name,
+    getcwd_works_while_another_mount_changes_the_parent_directory,
     tail_follows_the_other_mount,
     two_mounts_work_in_one_directory,
     two_mounts_begin_in_new_directories,
-    nobody_reads_what_was_overwritten,
-    whoever_reads_a_growing_file_sees_its_end,
+    concurrent_readers_never_see_overwritten_data,
+    readers_of_a_growing_file_see_all_completed_appends,
     the_kernel_is_notified_when_an_open_file_has_grown,
     a_chmod_applies_at_once_to_an_open_file_that_has_grown,
     a_size_notification_leaves_no_empty_page,
@@ -54,7 +54,7 @@ tests![
     a_mount_that_was_stopped_overwrites_nothing,
 ];
 
-fn a_second_look_asks_nobody() {
+fn reading_a_cached_tree_again_sends_no_requests() {
     let (cluster, one, two) = two_mounts();
     let source = cluster.scratch().join("source");
     make_tree(&source, if long() { 5000 } else { 300 }, 1, 7);
@@ -231,7 +231,7 @@ fn attributes_of_new_files_go_with_their_content() {
     }
 }
 
-fn what_one_changes_the_other_sees_at_once() {
+fn changes_on_one_mount_are_visible_on_another_at_once() {
     let (_cluster, one, two) = two_mounts();
     for round in 0..20 {
         // Both have looked, and believe what they saw.
@@ -281,7 +281,7 @@ fn what_one_changes_the_other_sees_at_once() {
     }
 }
 
-fn a_mapping_shows_what_was_written_elsewhere() {
+fn a_mapping_shows_writes_from_another_mount() {
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), vec![0; RECORD]).expect("written");
     let file = File::open(two.join("f")).expect("opened");
@@ -331,7 +331,7 @@ fn a_removed_file_lives_on_where_it_is_open() {
 
 /// The same mount removes it, or replaces it: as `exec 3<old; rm old; cat <&3` does, and whoever installs a new program in
 /// the place of one that runs.
-fn who_removes_a_file_may_go_on_to_read_it() {
+fn an_open_file_stays_readable_after_its_own_mount_removes_it() {
     let (_cluster, one, two) = two_mounts();
     let content = Random::new(4).bytes(3 << 20);
     for (round, replace) in [false, true].into_iter().enumerate() {
@@ -353,7 +353,7 @@ fn who_removes_a_file_may_go_on_to_read_it() {
 }
 
 /// getcwd(2) is answered by the kernel alone, from what it believes.
-fn who_works_in_a_directory_still_knows_its_name() {
+fn getcwd_works_while_another_mount_changes_the_parent_directory() {
     let (_cluster, one, two) = two_mounts();
     fs::create_dir(one.join("d")).expect("made");
     let mut program = Command::new("sh")
@@ -469,7 +469,7 @@ fn two_mounts_work_in_one_directory() {
     });
 }
 
-fn nobody_reads_what_was_overwritten() {
+fn concurrent_readers_never_see_overwritten_data() {
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), vec![0; 2 * RECORD]).expect("written");
     let seconds = if long() { 600 } else { 10 };
@@ -530,7 +530,7 @@ fn nobody_reads_what_was_overwritten() {
 }
 
 /// What was appended when a read, a seek or a look began is seen by it, whatever is on its way to the kernel then.
-fn whoever_reads_a_growing_file_sees_its_end() {
+fn readers_of_a_growing_file_see_all_completed_appends() {
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), b"").expect("written");
     let seconds = if long() { 600 } else { 10 };

@@ -17,7 +17,7 @@ use crate::common::hosts::Hosts;
 use crate::common::runner::tests;
 use crate::common::{wait_for, wait_until};
 
-tests![who_sleeps_keeps_nobody_waiting, who_lends_nothing_any_more_is_drained];
+tests![a_suspended_computer_does_not_delay_other_mounts, a_computer_that_stops_lending_is_drained];
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Less than it takes to give up a mount that has fallen silent.
@@ -114,7 +114,7 @@ fn wait_away(hosts: &Hosts, count: usize) {
     });
 }
 
-fn who_sleeps_keeps_nobody_waiting() {
+fn a_suspended_computer_does_not_delay_other_mounts() {
     let (mut hosts, pcs) = with_lenders(6..=6);
     let (pc, other) = (&pcs[0], hosts.mnt());
     fs::write(other.join("read"), "before").expect("written");
@@ -146,7 +146,7 @@ fn who_sleeps_keeps_nobody_waiting() {
     open.write_all(b"!").and_then(|()| open.sync_all()).expect("it can be used on");
 }
 
-fn who_lends_nothing_any_more_is_drained() {
+fn a_computer_that_stops_lending_is_drained() {
     let (mut hosts, pcs) = with_lenders(6..=8);
     // Each has a shard of each stripe, which has no other place.
     let (volume, source, said) = scratch(&hosts, ["4", "4"]);

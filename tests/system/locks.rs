@@ -22,8 +22,8 @@ const SOON: Duration = Duration::from_secs(10);
 tests![
     locks_of_one_mount_hold_on_the_other: Quick,
     locks_outlive_leaders_and_end_with_their_mount,
-    who_has_closed_a_file_has_no_lock_on_it,
-    a_program_that_waits_can_be_killed_while_nobody_answers,
+    closing_a_file_releases_its_locks_at_once,
+    a_lock_waiter_can_be_killed_while_the_monitor_hangs,
 ];
 
 fn locks_of_one_mount_hold_on_the_other() {
@@ -299,7 +299,7 @@ pub(crate) fn close_and_lock(one: &Path, two: &Path) {
 }
 
 /// Whoever has closed a file, or has ended, may tell others, on whichever mount: they are not refused.
-fn who_has_closed_a_file_has_no_lock_on_it() {
+fn closing_a_file_releases_its_locks_at_once() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (one, two) = (cluster.mnt().join("file"), cluster.add_mount().join("file"));
     std::fs::write(&two, vec![7; 4 << 20]).expect("written");
@@ -329,7 +329,7 @@ fn who_has_closed_a_file_has_no_lock_on_it() {
     flock(&other, exclusive).expect("the dead hold nothing");
 }
 
-fn a_program_that_waits_can_be_killed_while_nobody_answers() {
+fn a_lock_waiter_can_be_killed_while_the_monitor_hangs() {
     let cluster = Cluster::new(3, 2, 1);
     let path = cluster.mnt().join("file");
     let file = open(&path);

@@ -18,7 +18,7 @@ use crate::common::{stays, wait_for};
 
 tests![
     a_tree_survives_everything,
-    random_operations_do_what_they_do_elsewhere,
+    random_operations_behave_as_on_a_local_filesystem,
     two_mounts_are_one_directory,
     a_copy_goes_on_when_a_server_is_killed,
     a_copy_goes_on_when_a_server_hangs,
@@ -30,9 +30,9 @@ tests![
     mount_and_fstab_work: Quick,
     a_mount_without_an_agent_is_back_when_it_was_killed,
     bg_keeps_the_place_until_the_cluster_is_back,
-    what_up_has_mounted_is_seen,
-    whoever_unmounts_waits_for_no_cluster,
-    nobody_looks_into_the_next_mount,
+    up_mounts_again_right_after_an_unmount,
+    unmounting_finishes_while_the_cluster_is_unreachable,
+    the_keeper_of_an_old_mount_does_not_touch_the_next_mount,
     a_mount_that_is_cut_off_the_kernel_is_back,
     nothing_dead_is_left_when_all_is_stopped,
     a_client_learns_where_the_monitors_are,
@@ -74,7 +74,7 @@ fn a_tree_survives_everything() {
     assert_eq!(fs::read_dir(cluster.mnt()).expect("read").count(), 0);
 }
 
-fn random_operations_do_what_they_do_elsewhere() {
+fn random_operations_behave_as_on_a_local_filesystem() {
     let cluster = Cluster::new(3, 2, 1);
     let mounts = [cluster.mnt()];
     for seed in 1..=if long() { 40 } else { 2 } {
@@ -462,7 +462,7 @@ fn a_mount_without_an_agent_is_back_when_it_was_killed() {
 }
 
 /// Also while the process of the mount before still writes, and while that mount is in use in another mount namespace.
-fn what_up_has_mounted_is_seen() {
+fn up_mounts_again_right_after_an_unmount() {
     let cluster = Cluster::supervised(3, 2, 1);
     let mnt = cluster.mnt();
     let mut unshare = Command::new("unshare");
@@ -501,7 +501,7 @@ fn is_mounted(at: &Path) -> bool {
 }
 
 /// What the cluster did not take is kept beside the run files.
-fn whoever_unmounts_waits_for_no_cluster() {
+fn unmounting_finishes_while_the_cluster_is_unreachable() {
     let mut cluster = Cluster::new(3, 2, 1);
     let other = cluster.add_mount();
     let mut file = File::create(cluster.mnt().join("file")).expect("made");
@@ -530,7 +530,7 @@ fn whoever_unmounts_waits_for_no_cluster() {
 
 /// The small process that guarded the mount before must leave this one alone: whoever looks into a mount keeps others from
 /// unmounting it.
-fn nobody_looks_into_the_next_mount() {
+fn the_keeper_of_an_old_mount_does_not_touch_the_next_mount() {
     let mut cluster = Cluster::new(3, 2, 1);
     let before = cluster.mount_root_with("nonempty");
     let guards = pids_in(&before);

@@ -21,17 +21,17 @@ const SOON: Duration = Duration::from_secs(30);
 
 tests![
     files_are_had_back_as_they_were: Quick,
-    what_a_snapshot_alone_has_kept_is_freed,
-    what_was_removed_by_mistake_is_had_back: Quick,
-    what_is_replaced_and_no_snapshot_has_stays,
-    a_snapshot_shows_the_same_whatever_happens,
+    data_kept_only_by_a_snapshot_is_freed_with_it,
+    accidentally_removed_files_are_restored_from_history: Quick,
+    restore_keeps_a_replaced_version_that_is_in_no_snapshot,
+    a_snapshot_is_unchanged_by_writes_crashes_and_a_lost_disk,
     a_volume_is_had_back_from_its_own_snapshots,
-    what_is_removed_slowly_is_had_back,
-    who_interrupts_a_restore_has_what_was_there,
-    nobody_meets_snapshots_who_does_not_look_for_them,
+    a_slowly_removed_tree_is_restored_completely,
+    an_interrupted_restore_leaves_the_file_unchanged,
+    snapshots_are_hidden_from_directory_walks,
     a_restore_follows_no_link_that_took_a_names_place,
-    a_file_is_had_back_into_a_directory_that_was_made_anew,
-    all_names_of_a_file_show_what_is_had_back,
+    a_file_is_restored_into_a_recreated_directory,
+    all_hard_links_show_the_restored_content,
     snapshots_go_in_any_order_while_leaders_die_and_one_lags,
     a_restore_opens_nothing_that_was_closed_since,
     a_change_that_kept_size_and_mtime_is_not_lost,
@@ -97,7 +97,7 @@ fn files_are_had_back_as_they_were() {
 }
 
 /// Two mounts change everything, the plug is pulled, a disk is lost and made anew elsewhere.
-fn a_snapshot_shows_the_same_whatever_happens() {
+fn a_snapshot_is_unchanged_by_writes_crashes_and_a_lost_disk() {
     let mut cluster = Cluster::supervised(4, 2, 1);
     let (here, there) = (cluster.mnt(), cluster.add_mount());
     let original = cluster.scratch().join("original");
@@ -156,7 +156,7 @@ fn a_volume_is_had_back_from_its_own_snapshots() {
 }
 
 /// At any moment: here while it waits until what it replaces is in a snapshot.
-fn who_interrupts_a_restore_has_what_was_there() {
+fn an_interrupted_restore_leaves_the_file_unchanged() {
     let cluster = Cluster::new(3, 2, 1);
     let (mnt, file) = (cluster.mnt(), cluster.mnt().join("file"));
     fs::write(&file, "one").expect("written");
@@ -174,7 +174,7 @@ fn who_interrupts_a_restore_has_what_was_there() {
 }
 
 /// `rm -r` that takes long has removed much before the latest snapshots were made.
-fn what_is_removed_slowly_is_had_back() {
+fn a_slowly_removed_tree_is_restored_completely() {
     let cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
     let original = cluster.scratch().join("original");
@@ -202,7 +202,7 @@ fn what_is_removed_slowly_is_had_back() {
     assert!(used_bytes(&cluster) < used + (1 << 20), "what is had back is shared");
 }
 
-fn what_a_snapshot_alone_has_kept_is_freed() {
+fn data_kept_only_by_a_snapshot_is_freed_with_it() {
     let cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
     cluster.without_history();
@@ -254,7 +254,7 @@ fn shown(mnt: &Path, name: &str, content: &str) {
 
 /// By whoever had it, without an administrator and without a snapshot that somebody has thought of; beside a database that is
 /// rewritten at random.
-fn what_was_removed_by_mistake_is_had_back() {
+fn accidentally_removed_files_are_restored_from_history() {
     let cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
     let original = cluster.scratch().join("original");
@@ -320,7 +320,7 @@ fn have_back(cluster: &Cluster, original: &Path) {
     assert!(contents.starts_with(&before), "{contents:?}");
 }
 
-fn what_is_replaced_and_no_snapshot_has_stays() {
+fn restore_keeps_a_replaced_version_that_is_in_no_snapshot() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let file = cluster.mnt().join("file");
@@ -336,7 +336,7 @@ fn what_is_replaced_and_no_snapshot_has_stays() {
     }
 }
 
-fn nobody_meets_snapshots_who_does_not_look_for_them() {
+fn snapshots_are_hidden_from_directory_walks() {
     need(&["rsync"]);
     let cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
@@ -392,7 +392,7 @@ fn a_restore_follows_no_link_that_took_a_names_place() {
     assert_eq!((&again["files"], &again["changed"]), (&0.into(), &2.into()), "{again}");
 }
 
-fn a_file_is_had_back_into_a_directory_that_was_made_anew() {
+fn a_file_is_restored_into_a_recreated_directory() {
     let cluster = Cluster::new(3, 2, 1);
     let (dir, file) = (cluster.mnt().join("build"), cluster.mnt().join("build/deep/notes"));
     fs::create_dir_all(dir.join("deep")).expect("made");
@@ -404,7 +404,7 @@ fn a_file_is_had_back_into_a_directory_that_was_made_anew() {
     assert_eq!(fs::read_to_string(&file).expect("read"), "mine");
 }
 
-fn all_names_of_a_file_show_what_is_had_back() {
+fn all_hard_links_show_the_restored_content() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
     let [one, other] = ["one", "other"].map(|name| cluster.mnt().join(name));

@@ -122,7 +122,7 @@ mod tests {
     use crate::types::{Codec, ShardPlace, StripeId, Width};
 
     #[test]
-    fn what_is_missing_damaged_or_other_is_found() {
+    fn differing_damaged_and_unchecked_shards_are_reported() {
         let hash = ShardHash([7; 16]);
         let place = |server| ShardPlace { server: ServerId(server), hash };
         let stripe = StripeRecord {

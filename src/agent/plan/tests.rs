@@ -97,7 +97,7 @@ fn a_node_starts_in_order() {
 }
 
 #[test]
-fn nobody_waits_for_ever_nor_for_what_fails() {
+fn units_start_anyway_if_the_monitor_is_slow_or_fails() {
     let mut node = Node::new(&["monitor-1", "server-1", "mount-a"]);
     node.tick();
     assert!(node.pass(seconds(9)).is_empty());
@@ -110,7 +110,7 @@ fn nobody_waits_for_ever_nor_for_what_fails() {
 }
 
 #[test]
-fn what_dies_is_started_at_once_and_what_fails_again_later() {
+fn a_dead_unit_restarts_at_once_and_backs_off_if_it_keeps_failing() {
     let mut node = Node::running("server-1");
     node.die("server-1");
     assert_eq!(node.tick(), ["server-1: start 2"]);
@@ -159,7 +159,7 @@ fn one_answer_is_enough_to_live() {
 }
 
 #[test]
-fn while_the_agent_stood_still_nobody_could_be_heard() {
+fn missed_probes_are_forgotten_after_the_agent_stalls() {
     let mut node = Node::running("server-1");
     for _ in 0..3 {
         node.event("server-1", Event::Missed);
@@ -186,7 +186,7 @@ fn a_slow_start_is_no_silence_but_a_stopped_one_is() {
 }
 
 #[test]
-fn what_was_unmounted_stays_so_until_somebody_asks() {
+fn an_unmounted_mount_is_not_restarted_until_a_refresh() {
     let mut node = Node::running("mount-a");
     node.event("mount-a", Event::Died { orderly: true });
     assert!(node.pass(seconds(60)).is_empty());
@@ -215,7 +215,7 @@ fn without_restarts_the_dead_and_the_silent_are_left_alone() {
 }
 
 #[test]
-fn what_runs_already_is_not_started() {
+fn a_unit_that_is_already_running_is_not_started_again() {
     let mut node = Node::new(&["monitor-1", "server-1"]);
     node.plan.found(&unit("monitor-1"), 7, true, node.now);
     node.plan.found(&unit("server-1"), 3, false, node.now);
@@ -225,7 +225,7 @@ fn what_runs_already_is_not_started() {
 }
 
 #[test]
-fn what_is_no_longer_wanted_runs_to_its_end() {
+fn an_unwanted_unit_keeps_running_but_is_not_restarted() {
     let mut node = Node::running("server-1");
     node.plan.want([(unit("server-2"), 4)], node.now);
     assert_eq!(node.tick(), ["server-2: start 5"]);
@@ -239,7 +239,7 @@ fn what_is_no_longer_wanted_runs_to_its_end() {
 }
 
 #[test]
-fn of_all_who_ask_one_has_it_started() {
+fn repeated_restart_requests_start_a_unit_once() {
     let mut node = Node::running("monitor-1");
     assert_eq!(node.plan.asked("monitor-9", 1, node.now), Outcome::NotMine);
     assert_eq!(node.asked(1), Outcome::Alive(1), "it answers its agent");
@@ -255,7 +255,7 @@ fn of_all_who_ask_one_has_it_started() {
 }
 
 #[test]
-fn who_is_missed_by_peers_too_is_killed_sooner() {
+fn a_silent_monitor_is_killed_sooner_if_its_peers_miss_it_too() {
     let mut node = Node::running("monitor-1");
     node.event("monitor-1", Event::Missed);
     node.pass(seconds(2));
@@ -269,7 +269,7 @@ fn who_is_missed_by_peers_too_is_killed_sooner() {
 }
 
 #[test]
-fn haste_of_others_does_not_help_what_fails_again_and_again() {
+fn a_restart_request_does_not_hurry_a_unit_that_keeps_failing() {
     let mut node = Node::running("monitor-1");
     for _ in 0..5 {
         node.die("monitor-1");
@@ -279,7 +279,7 @@ fn haste_of_others_does_not_help_what_fails_again_and_again() {
 }
 
 #[test]
-fn a_start_beyond_what_the_agent_remembers_is_not_given_again() {
+fn a_start_number_that_only_a_peer_remembers_is_not_reused() {
     let mut node = Node::running("monitor-1");
     node.die("monitor-1");
     assert_eq!(node.asked(8), Outcome::Started(9));

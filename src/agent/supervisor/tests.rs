@@ -149,7 +149,7 @@ async fn two_peers_ask_twenty_times_and_each_time_it_is_started_once() {
 }
 
 #[tokio::test]
-async fn an_agent_that_comes_back_finds_what_is_ready_and_what_is_not() {
+async fn a_restarted_agent_adopts_both_ready_and_starting_units() {
     for (script, state) in [(WORKS, UnitState::Up), (STARTS, UnitState::Starting)] {
         let (dir, shells) = shells(script);
         let agent = Agent::start(&shells);
@@ -176,7 +176,7 @@ async fn an_agent_that_comes_back_finds_what_is_ready_and_what_is_not() {
 }
 
 #[tokio::test]
-async fn what_fails_says_why_and_what_is_mended_works() {
+async fn a_failed_unit_reports_why_and_starts_once_it_is_fixed() {
     let (dir, shells) = shells(FAILS);
     let agent = Agent::start(&shells);
     let failed = agent.wait_for(UnitState::Ended).await;
@@ -191,7 +191,7 @@ async fn what_fails_says_why_and_what_is_mended_works() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_cluster_has_let_go_is_not_started_again() {
+async fn a_unit_removed_from_the_cluster_is_not_restarted() {
     let (_dir, shells) = shells("echo gone > \"$0.gone\"; exit 1");
     let agent = Agent::start(&shells);
     let gone = agent.wait_for(UnitState::Retired).await;

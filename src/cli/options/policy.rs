@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_named_changes_and_nothing_else() {
+    fn only_the_given_options_change_a_policy() {
         let arguments = Arguments {
             ro: true,
             subtree: Some("/a//b/".to_owned()),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_subtrees_and_id_maps_are_refused() {
         for path in ["a", "", "/a/../b"] {
             below_root("--subtree", path).expect_err(path);
         }

@@ -55,7 +55,7 @@ mod tests {
     const KIND: RoomKind = RoomKind { class: StorageClass::NONE, copies: 2 };
 
     #[test]
-    fn what_was_committed_is_room_again_only_when_it_was_counted() {
+    fn committed_bytes_reduce_the_credit_until_the_leader_has_counted_them() {
         let mut credits = Credits::default();
         credits.told(&[Credit { kind: KIND, bytes: 100 }], &Spent::new());
         credits.spend(KIND, 30);

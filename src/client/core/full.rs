@@ -48,7 +48,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn all_who_wait_have_one_time_together() {
+    fn writers_that_wait_for_space_share_one_timeout() {
         let mut full = Full::default();
         let mut ask = |is_freeing, at| full.is_worth_waiting(is_freeing, at * SECOND, at * SECOND);
         assert!((0..60).all(|second| ask(true, second)));

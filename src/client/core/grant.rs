@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_replayed_survives_until_it_is_taken() {
+    fn a_lost_grant_keeps_its_replay_despite_late_replies() {
         for is_releasing in [false, true] {
             let mut grant = held();
             if is_releasing {

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_is_relative_to_what_is_usual() {
+    fn the_hedge_delay_follows_the_typical_latency_and_ignores_an_outlier() {
         let mut latency = Latency::default();
         assert_eq!(latency.hedge_after(), HEDGE_MIN);
         for _ in 0..100 {

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_undone_is_as_it_was() {
+    fn undoing_a_lock_upgrade_restores_the_previous_locks() {
         use LockMode::{Exclusive, Shared};
         let mut own = OwnLocks::default();
         own.done(&posix(10, 19, Some(Shared)), HANDLE, SESSION);

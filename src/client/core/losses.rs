@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_of_the_mount_does_not_repeat_what_fsync_has_reported() {
+    fn a_sync_of_the_mount_does_not_repeat_a_loss_that_fsync_reported() {
         let mut losses = Losses::default();
         losses.note_file(FILE);
         losses.reported(FILE);

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_scattered_comes_together_in_the_order_of_the_file() {
+    fn scattered_extents_are_packed_in_file_order() {
         let scattered = (0..100).map(|n| (Ino(7), extent(n, 1, 1 + n % 5, 99 - n as u32)));
         let other = [(Ino(3), extent(4, 2, 1, 200)), (Ino(7), extent(200, 1, 9, 0))];
         let loads = pack(scattered.chain(other).collect(), &BTreeMap::new());
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_files_share_they_share_afterwards() {
+    fn shared_extents_stay_shared_after_repacking() {
         let whole = extent(0, 10, 1, 5);
         let cut = [extent(0, 4, 1, 5), extent(5, 5, 1, 10)];
         let shared = vec![(Ino(7), whole), (Ino(8), cut[0]), (Ino(8), cut[1])];
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_near_is_read_at_once() {
+    fn nearby_ranges_of_a_stripe_are_merged_into_one_read() {
         let copied = |stripe, from, to| Copied {
             stripe: StripeId(stripe),
             from: from * BLOCK,

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_others_leaves_slots_to_what_they_wait_for() {
+    fn slots_are_reserved_for_operations_that_unblock_others() {
         let mut slots = Slots::new(SessionId(7));
         let most = usize::from(SESSION_SLOTS) - RESERVED;
         assert_eq!(slots.take(most + 1, false), None);

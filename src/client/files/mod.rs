@@ -476,7 +476,7 @@ mod tests {
     use crate::wire;
 
     #[test]
-    fn what_is_known_of_a_file_is_kept_as_long_as_it_stays_true() {
+    fn an_idle_file_is_kept_while_it_is_open_or_leased_within_a_limit() {
         let (files, _unpinned) = Files::new(&Journal::default(), 100);
         let at = Duration::from_secs;
         let (leased, other, open) = (Ino(1), Ino(2), Ino(3));

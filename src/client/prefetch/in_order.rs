@@ -105,13 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn each_file_is_fetched_once_for_who_reads_them_all() {
+    fn reading_all_files_in_order_prefetches_each_once() {
         assert_eq!(fetched(0..1000), Vec::from_iter(4..1000));
         assert_eq!(fetched(0..4), [4, 5, 6, 7]);
     }
 
     #[test]
-    fn nothing_is_fetched_for_who_picks_files_or_has_another_order() {
+    fn skipping_files_or_reading_out_of_order_prefetches_nothing() {
         assert_eq!(fetched((0..1000).step_by(2)), [0; 0]);
         assert_eq!(fetched((0..1000).map(|turn| turn * turn % 997)), [0; 0]);
     }

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_grow_for_who_goes_through_a_directory() {
+    fn prefetched_listings_grow_while_a_directory_is_scanned() {
         let (mut misses, dir) = (Misses::default(), Ino(7));
         let part =
             |after, limit| [None, None, Some(Query::ReadDir { dir, after, limit, attrs: true })];

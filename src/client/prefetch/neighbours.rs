@@ -35,7 +35,7 @@ mod tests {
     use crate::types::StripeId;
 
     #[test]
-    fn only_who_stays_with_few_stripes_fetches_more_than_he_reads() {
+    fn neighbours_are_fetched_only_if_reads_stay_within_a_few_stripes() {
         let mut neighbours = Neighbours::<_, 8>::default();
         let wanted = [1, 2, 1, 2].map(|id| neighbours.are_wanted(StripeId(id)));
         assert_eq!(wanted, [false, false, true, true]);

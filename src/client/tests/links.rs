@@ -26,7 +26,7 @@ fn parts() -> Vec<Attach> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_hears_what_is_open_before_it_is_asked_again() {
+async fn a_session_attaches_to_a_new_leader_before_its_calls_are_resent() {
     let cluster = FakeCluster::new(1);
     let mut hung = cluster.monitor(Mode::Hangs);
     let mut next = cluster.monitor(Mode::Answers);
@@ -67,7 +67,7 @@ async fn calls_under_way_are_asked_again_at_once_when_the_leader_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn while_nobody_leads_monitors_are_not_flooded() {
+async fn monitors_are_not_flooded_while_there_is_no_leader() {
     let cluster = FakeCluster::new(1);
     let mut monitors = [cluster.monitor(Mode::Refuses), cluster.monitor(Mode::Refuses)];
     let addresses = [monitors[0].address.clone(), monitors[1].address.clone()];

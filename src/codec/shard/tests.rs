@@ -29,7 +29,7 @@ fn bytes_of(image: &ShardImage) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_built_reads_back() {
+fn built_shards_parse_back_to_their_payload() {
     let mut random = Random(11);
     for (data, parity) in [(1, 0), (1, 2), (2, 1), (4, 2), (32, 8)] {
         for length in [1, 4096, 4097, 70_000, 1 << 20] {

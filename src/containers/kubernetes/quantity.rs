@@ -27,7 +27,7 @@ mod tests {
     use super::bytes;
 
     #[test]
-    fn quantities_mean_what_they_mean_in_kubernetes() {
+    fn quantities_are_parsed_as_in_kubernetes() {
         let cases = [
             ("7", 7),
             ("1.5Gi", 3 << 29),

@@ -14,7 +14,7 @@ fn master() -> MasterKey {
 
 /// The expected values come from OpenSSL, through Python's `cryptography` package.
 #[test]
-fn formats_of_what_is_sealed_are_the_standard_constructions() {
+fn encrypted_blocks_and_names_match_reference_vectors() {
     assert_eq!(format!("{:032x}", master().fingerprint()), "1419f280e4c4a8bbf5c78a469b7ace31");
     let mut block = HEX.decode(b"4d48dd06956d2efb3aa62d97329487fbca8484a53f").unwrap();
     let tag = block.split_off(5);

@@ -639,7 +639,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_synced_survives_and_the_rest_may_not() {
+    fn synced_data_survives_a_crash_and_unsynced_data_may_not() {
         let mut outcomes = std::collections::BTreeSet::new();
         for seed in 0..64 {
             let disk = SimDisk::new(1 << 20);

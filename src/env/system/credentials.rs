@@ -127,7 +127,7 @@ mod tests {
     use crate::types::{ClusterId, Timestamp};
 
     #[test]
-    fn what_is_saved_is_loaded_and_what_is_missing_is_named() {
+    fn saved_credentials_load_and_a_missing_or_bad_key_is_reported() {
         let now = Timestamp { seconds: 1_790_000_000, nanos: 0 };
         let authority = Authority::create(ClusterId(3), now).expect("an authority");
         let issued = authority.issue(Role::Server, "a", now).expect("issued");

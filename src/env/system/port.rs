@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_may_listen_and_nobody_else_reserve() {
+    fn a_reserved_port_allows_one_listener_and_no_second_reservation() {
         let reserved = ReservedPort::new("127.0.0.1:0").expect("a port");
         let address = reserved.address().to_owned();
         let in_use = |tried: io::Result<ReservedPort>| {

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_after_a_mark_is_told_in_order() {
+    fn changes_after_a_mark_are_returned_in_order() {
         let ring = ring();
         let between = |from, to| ring.between(Mark::whole(OpSeq(from)), OpSeq(to), 1 << 20);
         let (changes, at) = between(11, 13).unwrap();
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_as_old_as_its_first_change() {
+    fn a_backlog_is_as_old_as_its_first_change() {
         let ring = ring();
         let waiting = |state| ring.waiting(Mark::whole(OpSeq(state)));
         assert_eq!(waiting(13), Some(Waiting { bytes: 0, since: None }));

@@ -125,7 +125,7 @@ fn a_backup_that_is_made_while_everything_changes_is_the_state() {
 }
 
 #[test]
-fn who_lags_behind_what_is_remembered_begins_anew() {
+fn a_backup_that_lags_behind_the_remembered_changes_starts_over() {
     let mut world = World::new(7);
     world.change(300, 100);
     world.finish();
@@ -139,7 +139,7 @@ fn who_lags_behind_what_is_remembered_begins_anew() {
 }
 
 #[test]
-fn who_is_up_to_date_goes_on_with_a_monitor_that_has_just_started() {
+fn a_current_backup_continues_after_the_monitor_restarts() {
     let mut world = World::new(8);
     world.change(300, 100);
     world.finish();
@@ -186,7 +186,7 @@ fn a_backup_from_the_future_is_left_as_it_is() {
 }
 
 #[test]
-fn a_backup_of_another_past_begins_anew() {
+fn a_backup_from_an_earlier_incarnation_starts_over() {
     let mut world = World::new(12);
     world.change(300, 100);
     world.finish();

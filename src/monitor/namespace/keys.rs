@@ -731,7 +731,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_taken_apart_into_what_it_was_made_of() {
+    fn a_key_decodes_to_its_original_fields() {
         let made = entry(Ino(7), b"name");
         let mut fields = Fields::of::<Entry>(made.bytes()).unwrap();
         let id = Entry::id(&mut fields).unwrap();

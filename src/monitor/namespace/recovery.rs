@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_without_a_record_is_a_stranger_whatever_its_certificates_date() {
+    fn a_client_without_a_record_is_a_stranger_even_with_a_recent_certificate() {
         let (store, cluster, none) = (MemoryStore::new(), ClusterId(1), BTreeSet::new);
         let (incarnation, inodes, time) = (Incarnation(2), Incarnation(2), Timestamp::default());
         let notice = RecoveryNotice {

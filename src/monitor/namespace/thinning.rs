@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stood_for_long_can_be_had_back_for_as_long_as_the_rest() {
+    fn a_long_lived_version_is_kept_for_the_full_period_after_its_removal() {
         // Nothing changed for two months, and then everything was removed.
         let made = [0, 60 * DAY];
         assert_eq!(superfluous(&made, 60 * DAY + 1, 30), [0]);

@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_poll_that_nobody_answers_is_repeated_and_never_raises_the_term() {
+    fn an_unanswered_poll_is_repeated_and_never_raises_the_term() {
         let (view, mut one) = (view(false, &[1, 2, 3]), member(1));
         let decided: Vec<_> =
             (0..10_000).step_by(50).filter_map(|now| one.step(ms(now), &view)).collect();
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn who_hears_a_leader_votes_for_nobody_and_does_not_poll() {
+    fn a_member_that_hears_a_leader_neither_votes_nor_polls() {
         let (view, mut one) = (view(false, &[1, 2, 3]), member(1));
         for now in (0..20_000).step_by(50) {
             if now % 150 == 0 {
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn who_polls_and_hears_no_answer_holds_the_others_up_only_once() {
+    fn a_polling_member_that_hears_no_replies_delays_an_election_only_once() {
         for seed in 0..300 {
             let elected = first_to_stand(seed, true);
             assert!(elected.is_some_and(|now| now <= 3000), "seed {seed}: {elected:?}");

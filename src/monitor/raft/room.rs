@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_does_not_say_has_what_it_had() {
+    fn a_gauge_keeps_its_last_reading_if_measuring_fails() {
         let (tell, told) = std::sync::mpsc::channel();
         let told = parking_lot::Mutex::new(told);
         tell.send(DiskSpace { total_bytes: 80, free_bytes: 5 }).unwrap();

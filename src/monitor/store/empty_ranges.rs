@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_is_spared_what_is_empty_at_its_ends() {
+    fn a_scan_skips_empty_ranges_at_its_ends() {
         let mut gaps = Gaps::default();
         gaps.note(0, key(10), key(20));
         gaps.note(0, key(40), key(50));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_into_a_gap_is_found() {
+    fn a_key_written_into_an_empty_range_is_found() {
         let mut gaps = Gaps::default();
         gaps.note(0, key(10), key(50));
         write(&mut gaps, 30, None);

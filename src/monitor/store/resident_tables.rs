@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_left_of_what_was_removed() {
+    fn removed_keys_leave_no_tombstones() {
         let mut small = Small::new(&["W/"]);
         let write = |small: &mut Small, key: &str, value: Option<&str>| {
             small.write(&[(key.into(), value.map(Into::into))].into());

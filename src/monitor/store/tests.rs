@@ -168,7 +168,7 @@ fn number(store: &DiskStore) -> u64 {
 }
 
 #[test]
-fn a_killed_process_leaves_whole_batches_and_what_was_persisted() {
+fn a_kill_leaves_whole_batches_including_all_persisted_ones() {
     let dir = tempfile::tempdir().unwrap();
     let store = DiskStore::open(&dir.path().join("live")).unwrap();
     for written in 0..40 {
@@ -302,7 +302,7 @@ fn old_versions_that_were_in_the_journal_are_left_behind_when_it_is_opened_again
 }
 
 #[test]
-fn what_changes_again_and_again_is_soon_in_a_table() {
+fn repeatedly_overwritten_keys_are_soon_flushed_to_a_table() {
     let dir = tempfile::tempdir().unwrap();
     let store = DiskStore::open(dir.path()).unwrap();
     let before = table_bytes(dir.path());
@@ -315,7 +315,7 @@ fn what_changes_again_and_again_is_soon_in_a_table() {
 }
 
 #[test]
-fn a_scan_that_is_under_way_does_not_see_what_is_written_meanwhile() {
+fn a_running_scan_does_not_see_later_writes() {
     let dir = tempfile::tempdir().unwrap();
     let store = DiskStore::open(dir.path()).unwrap();
     let all = |value: &[u8]| -> Batch {

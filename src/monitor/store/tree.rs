@@ -650,7 +650,7 @@ mod tests {
     }
 
     #[test]
-    fn who_removes_a_portion_at_a_time_passes_over_each_once() {
+    fn removing_keys_in_batches_passes_each_tombstone_once() {
         for from_end in [false, true] {
             let passed = removals_passed(from_end);
             assert_eq!(passed.len(), 21);

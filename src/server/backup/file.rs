@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_and_gone_on_with() {
+    fn a_reopened_backup_is_readable_and_can_be_continued() {
         let disk = SimDisk::new(1 << 30);
         drop(written(&disk, 2));
         let mut backup = Backup::open(Arc::new(disk.clone()), CLUSTER).unwrap();
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_sync_has_lost_is_written_again() {
+    fn a_backup_resumes_from_its_last_durable_part_after_a_failed_sync() {
         for seed in 0..10 {
             let disk = SimDisk::new(1 << 30);
             let mut backup = written(&disk, 1);
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_costs_what_follows_it() {
+    fn a_damaged_backup_is_readable_up_to_the_damage() {
         let disk = SimDisk::new(1 << 30);
         drop(written(&disk, 3));
         let mut reader = Reader::open(disk.open(PATH, Access::Cached).unwrap()).unwrap().unwrap();
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_has_grown_too_long_asks_to_begin_anew() {
+    fn an_overgrown_backup_asks_to_start_over() {
         let disk = SimDisk::new(1 << 30);
         let mut backup = written(&disk, 0);
         let mut long = part(3, None);

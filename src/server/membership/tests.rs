@@ -83,7 +83,7 @@ fn reports_are_repeated_until_they_are_answered() {
 }
 
 #[test]
-fn what_is_deleted_already_is_not_deleted_again() {
+fn a_deleted_shard_is_not_deleted_again() {
     let mut membership = registered(0, 5);
     membership.next(ms(10));
     // The shard is deleted while the heartbeat is in flight, so the replies to the heartbeat and to
@@ -145,7 +145,7 @@ fn silence_ends_puts() {
 }
 
 #[test]
-fn monitors_from_the_past_delete_nothing_until_somebody_says_so() {
+fn deletion_orders_from_restored_monitors_are_ignored_until_allowed() {
     let mut membership = registered(100, 100);
     let reap = |state| HeartbeatReply { reap: vec![shard(1)], ..reply(state) };
     membership.next(ms(10));
@@ -177,7 +177,7 @@ fn monitors_from_the_past_delete_nothing_until_somebody_says_so() {
 }
 
 #[test]
-fn who_was_cut_off_while_monitors_were_set_back_knows_it_by_their_numbers() {
+fn a_server_that_missed_a_restore_detects_it_by_the_incarnation() {
     let first = Incarnation(2).first_number().unwrap();
     let mut membership = registered(100, 100);
     membership.next(ms(10));
@@ -216,7 +216,7 @@ fn too_much_garbage_at_once_is_asked_about() {
 }
 
 #[test]
-fn what_was_made_anew_is_told_soon_and_until_it_is_heard() {
+fn rebuilt_shards_are_reported_promptly_and_until_acknowledged() {
     let mut membership = registered(0, 5);
     membership.next(ms(10));
     membership.heartbeat_answered(ms(10), ms(20), reply(5));

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_meanwhile_makes_it_faster() {
+    fn a_scrub_speeds_up_when_data_is_added_during_the_pass() {
         let mut pace = Pace::new(DAY, at(0));
         pace.began(4, at(10));
         assert_eq!(pace.wait(at(10), 4, false), DAY * 2 / 3);

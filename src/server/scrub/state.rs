@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_found_long_ago_counts_only_in_all() {
+    fn old_damage_counts_only_in_the_total() {
         let mut state = ScrubState::default();
         state.found(5, day(100));
         state.found(2, day(110));

@@ -236,7 +236,7 @@ fn rot_is_reported_once_read_around_and_put_right() {
 }
 
 #[test]
-fn damage_is_found_by_those_who_heal_with_it_and_known_until_it_is_mended() {
+fn damage_found_by_a_rebuild_read_is_remembered_until_it_is_repaired() {
     for (length, path) in PLACES {
         let (disk, store) = empty_store();
         let image = image(1, length);
@@ -256,7 +256,7 @@ fn damage_is_found_by_those_who_heal_with_it_and_known_until_it_is_mended() {
 }
 
 #[test]
-fn files_that_somebody_removes_are_missed() {
+fn externally_removed_files_are_reported_as_lost() {
     for (length, path) in PLACES {
         let (disk, store) = empty_store();
         let image = image(1, length);
@@ -349,7 +349,7 @@ fn a_shard_that_a_failed_sync_has_lost_is_not_listed() {
 }
 
 #[test]
-fn what_the_filesystem_has_damaged_costs_itself_and_not_the_start() {
+fn filesystem_damage_loses_only_the_affected_shards_and_the_store_opens() {
     for errno in [libc::EBADMSG, libc::EUCLEAN, libc::EIO] {
         let (disk, store) = empty_store();
         put_all(&store, 0..20, SMALL);
@@ -411,7 +411,7 @@ fn of_version_2(image: &Bytes) -> Vec<u8> {
 }
 
 #[test]
-fn what_a_later_version_wrote_is_neither_removed_nor_put_aside() {
+fn files_in_a_newer_format_are_neither_removed_nor_put_aside() {
     let disk = SimDisk::new(1 << 30);
     open(&disk).put(id(1), &image(1, SMALL)).unwrap();
     let pack = disk.open("packs/00000000.pack", Access::Cached).unwrap();
@@ -430,7 +430,7 @@ fn what_a_later_version_wrote_is_neither_removed_nor_put_aside() {
 }
 
 #[test]
-fn a_cut_off_segment_names_what_it_lost() {
+fn a_truncated_segment_reports_its_lost_shards_once() {
     let (disk, store) = empty_store();
     put_all(&store, 0..3, SMALL);
     let record = image(0, SMALL).len();
@@ -475,7 +475,7 @@ fn damaged_files_go_into_quarantine() {
 }
 
 #[test]
-fn what_is_read_well_again_is_whole() {
+fn a_damaged_shard_that_reads_correctly_again_counts_as_intact() {
     let (disk, store) = empty_store();
     let image = image(1, LARGE);
     store.put(id(1), &image).unwrap();
@@ -583,7 +583,7 @@ fn promises_hold_when_the_disk_dies_at_any_step() {
 
 /// The process is killed, its successor lists the shards, and then the power fails.
 #[test]
-fn what_is_found_after_a_kill_is_durable() {
+fn shards_found_after_a_kill_survive_a_power_cut() {
     let (disk, store) = empty_store();
     let before = disk.steps();
     script(&store);

@@ -105,7 +105,7 @@ pub(super) fn a_full_destination_keeps_the_last_complete_copy() {
     assert_mirrored(&source, &copy);
 }
 
-pub(super) fn exfat_gets_the_content_and_a_list_of_what_it_cannot_hold() {
+pub(super) fn exfat_gets_the_content_and_unsupported_features_are_reported() {
     need(&["mount.exfat-fuse"]);
     let cluster = Cluster::new(3, 2, 1);
     let script = "mkdir Dir; echo 1 > Dir/file; echo 2 > Name; ln Name hard; ln -s Name soft; mkfifo pipe; chown 5 Name";

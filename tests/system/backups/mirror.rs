@@ -28,7 +28,7 @@ pub(super) fn prepare(cluster: &Cluster, script: &str) -> (PathBuf, PathBuf) {
     (source, cluster.scratch().join("copy"))
 }
 
-pub(super) fn a_run_copies_only_what_changed_and_keeps_what_it_replaces() {
+pub(super) fn a_run_copies_only_changed_files_and_keeps_the_replaced_versions() {
     let cluster = Cluster::new(3, 2, 1);
     let (source, copy) = prepare(
         &cluster,

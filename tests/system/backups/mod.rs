@@ -23,7 +23,7 @@ use crate::common::wait_for;
 tests![
     conformance::mirrors_keep_their_rules_on_every_filesystem,
     model::killed_runs_lose_nothing_and_the_next_run_repairs_them,
-    mirror::a_run_copies_only_what_changed_and_keeps_what_it_replaces: Quick,
+    mirror::a_run_copies_only_changed_files_and_keeps_the_replaced_versions: Quick,
     mirror::renames_are_finished_after_a_kill_even_without_the_source,
     mirror::a_lost_base_or_verify_finds_every_difference,
     mirror::wrong_places_are_refused,
@@ -45,7 +45,7 @@ tests![
     destinations::a_damaged_copy_stays_in_doubt_after_a_kill,
     destinations::ext4_that_is_unplugged_during_a_run_or_not_mounted,
     destinations::a_full_destination_keeps_the_last_complete_copy,
-    destinations::exfat_gets_the_content_and_a_list_of_what_it_cannot_hold,
+    destinations::exfat_gets_the_content_and_unsupported_features_are_reported,
     destinations::only_changed_blocks_are_written_to_a_clone_or_in_place,
     destinations::a_second_cluster_holds_everything,
     surveys::diff_lists_each_kind_of_change_and_quotes_names,

@@ -59,7 +59,7 @@ fn fill(cache: &mut MetadataCache, query: &Query, answer: &Result<Answer, Errno>
 }
 
 #[test]
-fn what_was_answered_once_is_answered_again() {
+fn a_lookup_is_answered_from_the_cache_until_it_is_recalled() {
     let mut cache = MetadataCache::default();
     assert_eq!(cache.get(&lookup("f")), None);
     fill(&mut cache, &lookup("f"), &found(1));
@@ -74,7 +74,7 @@ fn what_was_answered_once_is_answered_again() {
 }
 
 #[test]
-fn the_kernel_need_not_be_told_what_it_was_told_a_moment_ago() {
+fn an_entry_is_fresh_in_the_kernel_only_shortly_after_it_was_sent() {
     let mut cache = MetadataCache::default();
     fill(&mut cache, &lookup("f"), &found(1));
     assert!(!cache.is_fresh_in_kernel(DIR, FILE, NOW));
@@ -106,7 +106,7 @@ fn an_answer_that_a_recall_has_overtaken_teaches_nothing() {
 }
 
 #[test]
-fn what_came_without_a_lease_is_not_cached() {
+fn an_answer_without_a_lease_is_not_cached() {
     let mut cache = MetadataCache::default();
     let token = cache.begin_fill();
     let leased = Leased { stamp: LeaseStamp(5), except: vec![DIR] };
@@ -116,7 +116,7 @@ fn what_came_without_a_lease_is_not_cached() {
 }
 
 #[test]
-fn changes_of_our_own_are_not_hidden_by_what_was_known() {
+fn a_local_change_invalidates_cached_and_in_flight_answers() {
     let mut cache = MetadataCache::default();
     fill(&mut cache, &lookup("f"), &found(1));
     fill(&mut cache, &lookup("g"), &Err(Errno::NotFound));
@@ -165,7 +165,7 @@ fn the_kernel_caches_for_a_second_and_never_longer_than_the_lease() {
 }
 
 #[test]
-fn a_recall_says_what_the_kernel_may_cache() {
+fn a_recall_lists_the_names_that_the_kernel_may_have_cached() {
     let mut cache = MetadataCache::default();
     fill(&mut cache, &lookup("f"), &found(1));
     cache.entry_timeout((DIR, b"f"), Some(FILE), NOW, LATER);
@@ -210,7 +210,7 @@ fn a_name_that_the_kernel_moves_to_where_we_have_no_lease_is_taken_from_it() {
 }
 
 #[test]
-fn what_is_too_much_is_given_back_the_oldest_first() {
+fn a_full_cache_evicts_the_oldest_unused_inodes_first() {
     let mut cache = MetadataCache::default();
     for ino in 0..=INODES_MAX as u64 {
         let answer = Ok(Answer::Attr(attr(Ino(ino), 1)));
@@ -227,7 +227,7 @@ fn what_is_too_much_is_given_back_the_oldest_first() {
 }
 
 #[test]
-fn nothing_is_remembered_of_recalls_when_nobody_asks() {
+fn recalls_are_remembered_only_while_a_query_is_in_flight() {
     let mut cache = MetadataCache::default();
     for ino in 0..10_000 {
         let token = cache.begin_fill();
@@ -291,7 +291,7 @@ fn change(
 }
 
 #[test]
-fn what_a_change_of_our_own_leaves_is_known() {
+fn the_result_of_a_local_change_is_cached() {
     let mut cache = MetadataCache::default();
     learn_directory(&mut cache, 3);
     assert_eq!(cache.get(&lookup("f")), None, "it has names that we do not know");

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_let_in_beyond_what_is_reserved() {
+    fn claims_beyond_the_reservation_are_refused() {
         let mut budgets = reserved(100);
         assert!(budgets.claim(V, S, 60));
         assert!(!budgets.claim(V, S, 41), "the other is about to write");
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_uses_is_given_back_after_a_while() {
+    fn the_unused_part_of_an_idle_reservation_is_returned() {
         let mut budgets = reserved(100);
         budgets.buffered(V, 0, 30);
         assert_eq!(budgets.idle(S), [], "it was written to");

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_are_few_and_everybody_gets_a_fair_share() {
+    fn server_sets_are_few_and_each_server_gets_a_fair_share() {
         let mut map = cluster(12, 2, 1);
         map.servers[0].free_bytes = 1 << 30;
         map.servers[1].weight = Weight(0);

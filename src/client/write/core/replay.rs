@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_newer_comes_last_whenever_it_is_known_to_be_lost() {
+    fn pieces_are_replayed_oldest_first_even_if_added_out_of_order() {
         let mut replay = Replay::new(DataVersion(5), 9000, None, Duration::ZERO);
         assert!(replay.is_empty() && replay.bytes() == 0);
         let piece = |offset, byte| vec![(offset, Bytes::from(vec![byte; 4096]))];
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_that_was_done_after_all_is_what_the_rest_lies_over() {
+    fn a_commit_that_succeeded_after_all_becomes_the_base_of_the_replay() {
         let mut replay = Replay::new(DataVersion(5), 0, None, Duration::ZERO);
         assert!(replay.is_based_on(DataVersion(5)));
         replay.committed(DataVersion(6));

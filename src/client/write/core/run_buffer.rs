@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_stay_what_they_are_when_they_become_a_stream() {
+    fn a_buffer_keeps_its_bytes_when_it_becomes_a_stream() {
         let mut growing = RunBuffer::default();
         growing.append(&[1; 1000]);
         assert!(matches!(growing, RunBuffer::Small(_)));

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_connected_will_do_until_the_leader_is_known_and_there() {
+    fn any_connected_monitor_is_used_until_the_leader_is_connected() {
         let mut route = Route::default();
         ["a", "b", "c"].iter().for_each(|address| assert!(route.learn(address)));
         assert_eq!(route.choose(), None);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_term_is_right_whoever_speaks_last() {
+    fn the_highest_term_wins_regardless_of_the_order_of_notices() {
         let mut route = connected(&["a", "b"]);
         assert!(route.told(4, "b"));
         assert!(!route.told(3, "a"), "one that lags behind");

@@ -76,7 +76,7 @@ async fn a_request_that_may_be_sent_only_once_does_not_go_to_the_next_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_asked_and_turns_out_to_lead_is_not_asked_twice() {
+async fn a_call_is_not_resent_if_its_monitor_turns_out_to_be_the_leader() {
     let cluster = FakeCluster::new(1);
     let mut leader = cluster.monitor(Mode::Hangs);
     let links = links(&cluster, &[&leader]);
@@ -90,7 +90,7 @@ async fn who_is_asked_and_turns_out_to_lead_is_not_asked_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_being_passed_on_is_not_sent_again_when_the_leader_is_reached() {
+async fn a_forwarded_call_is_not_resent_when_the_leader_is_reached() {
     let cluster = FakeCluster::new(1);
     let (mut passes_on, mut leader) =
         (cluster.monitor(Mode::Hangs), cluster.monitor(Mode::Answers));
@@ -112,7 +112,7 @@ async fn what_is_being_passed_on_is_not_sent_again_when_the_leader_is_reached() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_reached_first_leads_to_the_leader() {
+async fn the_first_monitor_reached_redirects_to_the_leader() {
     let cluster = FakeCluster::new(1);
     let first = cluster.monitor(Mode::Refuses);
     let mut leader = cluster.monitor(Mode::Answers);
@@ -152,7 +152,7 @@ async fn a_leader_whose_cable_breaks_is_asked_through_another_monitor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_waiting_will_not_help_nobody_waits() {
+async fn a_permanent_connection_error_is_returned_without_waiting() {
     let (ours, theirs) = (FakeCluster::new(1), FakeCluster::new(2));
     let other = theirs.monitor(Mode::Answers);
     let links = links(&ours, &[&other]);
@@ -254,7 +254,7 @@ async fn a_monitor_that_was_replaced_is_forgotten_and_a_configured_one_is_not() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn news_that_were_overtaken_cut_nobody_off() {
+async fn a_stale_monitor_list_does_not_make_a_newer_monitor_unreachable() {
     let cluster = FakeCluster::new(1);
     let (first, mut later) = (cluster.monitor(Mode::Answers), cluster.monitor(Mode::Answers));
     let links = links(&cluster, &[&first]);

@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_addresses_do_not_keep_anybody_from_one_that_answers() {
+    async fn silent_addresses_do_not_block_an_address_that_answers() {
         let attempts: Vec<Attempt> = vec![
             Box::pin(pending()),
             Box::pin(refused("second")),

@@ -81,7 +81,7 @@ fn a_list_and_its_mode_follow_one_another() {
 }
 
 #[test]
-fn what_is_made_under_a_default_list_inherits_it_and_no_umask_counts() {
+fn new_inodes_inherit_the_default_acl_and_ignore_the_umask() {
     let mut world = World::new(1);
     let dir = world.directory(ROOT, "d");
     let masked = world.make(dir, "masked", FileKind::Regular, 0o666, 0o027);

@@ -130,7 +130,7 @@ fn moving_changes_where_bytes_lie_and_nothing_else() {
 }
 
 #[test]
-fn whoever_has_written_meanwhile_wins() {
+fn a_concurrent_write_wins_over_a_relocation() {
     let mut world = World::new(2);
     let files = ["f", "g", "h"].map(|name| world.file(0, name));
     world.write(0, &files.map(|file| piece(file, 0, 4 * BLOCK, 0)));
@@ -159,7 +159,7 @@ fn a_relocation_that_changes_too_much_is_refused() {
 }
 
 #[test]
-fn what_is_worn_is_emptied_and_what_is_well_is_left_alone() {
+fn a_mostly_dead_stripe_is_compacted_and_a_mostly_live_one_is_not() {
     let mut world = World::new(2);
     let file = world.file(0, "f");
     let (worn, _) = world.write(0, &[piece(file, 0, 8 * MIB, 0)]);
@@ -209,7 +209,7 @@ fn narrow_stripes_are_widened_as_far_as_there_are_servers() {
 }
 
 #[test]
-fn what_lies_on_servers_of_another_class_is_moved_if_that_is_as_safe() {
+fn a_stripe_on_the_wrong_class_is_moved_if_that_is_equally_safe() {
     let mut world = World::new(2);
     let file = world.file(0, "f");
     world.write(0, &[piece(file, 0, MIB, 0)]);
@@ -249,7 +249,7 @@ fn small_stripes_are_written_as_one_when_there_are_enough() {
 }
 
 #[test]
-fn a_scattered_file_is_gathered_when_nobody_writes_to_it() {
+fn a_fragmented_file_is_compacted_once_writes_to_it_stop() {
     let mut world = World::new(2);
     let file = world.file(0, "f");
     let blocks = 40 * MIB / BLOCK;

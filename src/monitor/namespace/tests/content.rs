@@ -8,7 +8,7 @@ use super::*;
 use crate::wire::admin::StripesStatus;
 
 #[test]
-fn a_commit_cuts_what_it_overlaps() {
+fn a_commit_splits_the_extents_that_it_overlaps() {
     let mut world = World::new(1);
     let file = world.file(0, "f");
     let (old, _) = world.write(0, &[piece(file, 0, 10 * BLOCK, 0)]);
@@ -28,7 +28,7 @@ fn a_commit_cuts_what_it_overlaps() {
 }
 
 #[test]
-fn what_follows_a_ragged_end_begins_on_a_block() {
+fn the_extent_after_a_partial_block_begins_on_a_block_boundary() {
     let mut world = World::new(1);
     let file = world.file(0, "f");
     let (far, _) = world.write(0, &[piece(file, BLOCK, BLOCK, 0)]);
@@ -194,7 +194,7 @@ fn a_long_punch_goes_in_steps_too() {
 }
 
 #[test]
-fn a_big_file_is_freed_in_steps_that_nobody_sees() {
+fn a_big_file_disappears_at_once_and_is_freed_in_steps() {
     let mut world = World::new(1);
     let file = fragmented(&mut world, "f", 4_500);
     world.op(0, unlink(Ino::ROOT, "f")).unwrap();

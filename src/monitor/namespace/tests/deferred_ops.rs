@@ -115,7 +115,7 @@ fn renaming(entry: &Named, new_name: &str) -> DeferredOp {
 }
 
 #[test]
-fn a_held_directory_guards_what_has_its_only_name_there() {
+fn a_held_directory_guards_files_whose_only_name_is_in_it() {
     let (mut world, files) = holding_old(&["a", "b"]);
     let (dir, only, linked) = (files[0].parent, files[0].ino, files[1].ino);
     world.op(0, Op::Link { ino: linked, parent: Ino::ROOT, name: b"b".to_vec() }).unwrap();
@@ -131,7 +131,7 @@ fn a_held_directory_guards_what_has_its_only_name_there() {
 }
 
 #[test]
-fn what_steps_remove_stays_for_who_has_it_open() {
+fn a_deferred_removal_keeps_a_file_that_is_open() {
     let (mut world, files) = holding_old(&["a", "b", "c", "d"]);
     let [a, b, c, d] = &files[..] else { panic!() };
     let theirs = Op::Steps(vec![removing(&world, a, None)]);

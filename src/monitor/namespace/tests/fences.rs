@@ -248,7 +248,7 @@ fn garbage_is_decided_and_not_guessed() {
 }
 
 #[test]
-fn what_another_session_holds_is_not_touched() {
+fn a_file_held_by_another_session_cannot_be_changed() {
     let mut world = World::new(2);
     let file = world.file(0, "f");
     let other = world.file(1, "g");
@@ -389,7 +389,7 @@ fn the_end_of_a_session_looks_at_the_grants_of_others_a_portion_at_a_time() {
 }
 
 #[test]
-fn an_evicted_session_can_learn_what_it_was_answered_and_one_that_ended_leaves_nothing() {
+fn replies_are_kept_for_an_evicted_session_but_not_for_a_closed_one() {
     let mut world = World::new(2);
     let (evicted, ended) = (world.session(0), world.session(1));
     let last = world.op(0, Op::LeaseInodes);

@@ -153,7 +153,7 @@ fn blocks(
 }
 
 #[test]
-fn what_was_changed_and_removed_since_is_shown_as_it_was() {
+fn a_snapshot_is_unaffected_by_later_changes_and_removals() {
     let mut world = World::new(2);
     let contents = Contents::default();
     let dir = world.directory(Ino::ROOT, "dir");
@@ -191,7 +191,7 @@ fn what_was_changed_and_removed_since_is_shown_as_it_was() {
 }
 
 #[test]
-fn a_file_gets_back_what_it_had_without_a_copy() {
+fn cloning_from_a_snapshot_restores_a_file_without_copying() {
     let mut world = World::new(2);
     let contents = Contents::default();
     let file = world.create(0, Ino::ROOT, "f", FileKind::Regular);
@@ -311,7 +311,7 @@ fn a_volume_with_a_history_gets_a_snapshot_before_a_change() {
 }
 
 #[test]
-fn what_nobody_touched_for_sixty_days_is_kept_for_thirty_after_its_removal() {
+fn a_directory_idle_for_sixty_days_is_kept_for_thirty_after_removal() {
     const DAY: i64 = 24 * 3600;
     let (mut world, contents) = (World::new(1), Contents::default());
     assert_eq!(world.act(Action::SetHistory { directory: Ino::ROOT, days: 30 }), Outcome::Done);
@@ -439,7 +439,7 @@ fn a_removed_file_that_a_snapshot_shows_is_moved_within_its_volume() {
 }
 
 #[test]
-fn what_is_kept_may_go_while_it_is_moved() {
+fn a_snapshot_may_be_deleted_while_its_data_is_being_relocated() {
     for is_swept in [false, true] {
         let mut world = World::new(2);
         let (directory, _) = kept_block(&mut world);
@@ -490,7 +490,7 @@ fn all_versions_of_a_block_are_moved_and_stay_apart() {
 /// In a cluster of the last release nothing is kept, and a piece that claims to be so changes what it changed there: the new
 /// stripe dies in the root volume, like one of files that are gone.
 #[test]
-fn what_is_not_kept_is_not_moved_as_if_it_were() {
+fn a_live_extent_is_not_relocated_as_snapshot_data() {
     let mut world = World::new(2);
     let (_, file) = file_in_volume(&mut world);
     world.write(0, &[piece(file, 0, BLOCK, 0)]);
@@ -556,7 +556,7 @@ fn run(seed: u64) -> usize {
 }
 
 #[test]
-fn every_snapshot_that_stands_shows_what_there_was() {
+fn snapshots_keep_their_contents_under_random_operations() {
     let mut moved = 0;
     for seed in 0..25 {
         match std::panic::catch_unwind(|| run(seed)) {
@@ -571,7 +571,7 @@ fn every_snapshot_that_stands_shows_what_there_was() {
 }
 
 #[test]
-fn what_steps_change_and_remove_at_once_is_shown_whole() {
+fn a_snapshot_keeps_a_file_that_one_batch_renames_and_removes() {
     let mut world = World::new(1);
     world.act(Action::RaiseFeatureLevel(3));
     let ino = world.file(0, "old");

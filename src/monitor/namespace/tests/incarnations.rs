@@ -30,7 +30,7 @@ fn incarnation(world: &World) -> Incarnation {
 }
 
 #[test]
-fn what_was_given_out_in_a_forgotten_past_does_not_return() {
+fn ids_issued_before_a_restore_are_not_reused_once_it_is_noticed() {
     let mut world = World::new(1);
     let copied = world.log.len();
     let file = world.file(0, "new");

@@ -77,7 +77,7 @@ fn it_rises_when_the_last_of_all_roles_can() {
 }
 
 #[test]
-fn whoever_comes_below_it_is_refused_and_changes_nothing() {
+fn a_member_below_the_clusters_level_is_refused_and_changes_nothing() {
     let mut world = World::new(0);
     world.act(monitor(NEW));
     world.act(server(NEW));

@@ -109,7 +109,7 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn locks_are_what_each_byte_says() {
+fn random_locks_match_a_per_byte_model() {
     for seed in 0..30 {
         if let Err(panic) = std::panic::catch_unwind(|| run(seed)) {
             let text = panic.downcast_ref::<String>().cloned();
@@ -119,7 +119,7 @@ fn locks_are_what_each_byte_says() {
 }
 
 #[test]
-fn a_conflict_names_who_is_in_the_way() {
+fn a_conflict_names_the_holder_of_the_lock() {
     let mut world = World::new(2);
     let file = world.file(0, "f");
     world.lock(0, request(file, 1, (10, 19), Some(LockMode::Shared))).unwrap();

@@ -514,7 +514,7 @@ fn the_check_notices_every_record_that_is_lost() {
 }
 
 #[test]
-fn who_missed_the_answer_gets_the_same_session() {
+fn a_retried_open_returns_the_same_session() {
     let mut world = World::new(0);
     let client = ClientInfo {
         node: "n".into(),

@@ -74,7 +74,7 @@ fn a_move_ends_with_its_stripe_and_leaves_nothing() {
 }
 
 #[test]
-fn copies_that_nobody_named_are_deleted_by_order() {
+fn unrecorded_copies_of_a_shard_are_queued_for_deletion() {
     let (mut world, spare) = with_spare(1);
     let file = world.file(0, "f");
     let (stripe, _) = world.write(0, &[piece(file, 0, BLOCK, 0)]);
@@ -117,7 +117,7 @@ fn a_server_goes_when_no_stripe_needs_it() {
 }
 
 #[test]
-fn the_urgent_is_told_from_what_can_wait() {
+fn urgent_rebuilds_are_distinguished_from_routine_moves() {
     let (mut world, _) = with_spare(1);
     let file = world.file(0, "f");
     let stripes: Vec<StripeId> =

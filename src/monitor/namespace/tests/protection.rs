@@ -81,7 +81,7 @@ fn a_protected_snapshot_neither_gives_way_nor_can_be_deleted_until_its_period_is
 }
 
 #[test]
-fn a_day_has_one_protected_snapshot_whatever_the_date_does() {
+fn a_day_has_one_protected_snapshot_even_if_the_clock_jumps_or_stops() {
     let mut world = World::protected();
     for days in [400, -800, 400] {
         world.idle_s += days * DAY.cast_signed();
@@ -186,7 +186,7 @@ fn a_majority_of_the_monitors_lifts_protection_within_an_hour() {
 }
 
 #[test]
-fn only_changes_to_protected_files_add_to_what_the_monitors_must_keep() {
+fn only_changes_to_protected_files_add_protected_metadata() {
     let mut world = World::protected();
     world.file_of("newer", 1);
     let adds = |world: &World, op| query::adds_to_protected(&world.store, &op).unwrap();

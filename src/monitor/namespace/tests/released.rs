@@ -64,13 +64,13 @@ fn of_random_actions(level: u32, between: impl Fn(&mut Run, usize)) -> u64 {
 }
 
 #[test]
-fn random_actions_write_what_they_wrote_in_the_release() {
+fn random_actions_write_the_same_state_as_in_each_release() {
     let found = RELEASES.map(|release| of_random_actions(release.level, |_, _| {}));
     assert_eq!(found, RELEASES.map(|release| release.of_model), "{found:#x?}");
 }
 
 #[test]
-fn snapshots_keep_what_they_kept_in_the_release() {
+fn snapshots_keep_the_same_records_as_in_each_release() {
     let found = [3, 4].map(of_history);
     assert_eq!(found, OF_HISTORY, "{found:#x?}");
 }
@@ -90,7 +90,7 @@ fn of_history(level: u32) -> u64 {
 }
 
 #[test]
-fn what_goes_in_steps_goes_in_the_steps_of_the_release() {
+fn large_operations_take_the_same_steps_as_in_each_release() {
     let found = RELEASES.map(|release| of_crowd(release.level));
     assert_eq!(found, RELEASES.map(|release| release.of_crowd), "{found:#x?}");
 }

@@ -84,7 +84,7 @@ fn named_snapshots_never_take_the_place_of_an_automatic_one() {
 }
 
 #[test]
-fn a_named_snapshot_pins_only_what_it_shows() {
+fn a_named_snapshot_pins_only_the_blocks_that_it_shows() {
     let mut world = World::with_history();
     world.file_of("old", 3);
     let grown = world.file_of("grown", 1);

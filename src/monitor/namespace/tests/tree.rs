@@ -183,7 +183,7 @@ fn exchange_moves_a_directory_and_a_file() {
 }
 
 #[test]
-fn rename_replaces_what_it_may() {
+fn rename_replaces_only_a_compatible_target() {
     let mut world = World::new(1);
     let file = world.file(0, "f");
     let dir = world.directory(ROOT, "d");

@@ -78,7 +78,7 @@ fn a_token_has_its_time_and_may_be_taken_back() {
 }
 
 #[test]
-fn a_token_that_nobody_can_use_is_forgotten_some_day() {
+fn an_expired_token_is_eventually_forgotten() {
     let mut world = World::new(0);
     add(&mut world, HASH, TokenRole::Client, 0);
     let grant = query::tokens(&world.store).unwrap().remove(0).1.grant;
@@ -140,7 +140,7 @@ fn a_member_renews_for_its_key_until_it_is_revoked() {
 }
 
 #[test]
-fn a_client_that_was_revoked_opens_no_session_whoever_let_it_in() {
+fn the_state_machine_opens_no_session_for_a_revoked_client() {
     let mut world = World::new(1);
     let record = query::session(&world.store, world.session(0)).unwrap().unwrap();
     let (owner, client) = (record.owner, record.client);

@@ -71,7 +71,7 @@ fn is_refused(outcome: &Outcome, part: &str) -> bool {
 }
 
 #[test]
-fn what_is_made_below_a_volume_belongs_to_it_and_counts_in_it() {
+fn new_inodes_belong_to_their_volume_and_count_in_its_usage() {
     let mut world = World::new(1);
     let wide = VolumeChanges { data: Some(1), parity: Some(2), ..KEEP };
     let (dir, volume) = world.volume("v", wide);
@@ -154,7 +154,7 @@ fn a_volume_goes_with_the_last_of_its_inodes() {
 }
 
 #[test]
-fn a_quota_of_files_counts_what_is_there() {
+fn a_file_quota_counts_the_inodes_that_currently_exist() {
     let mut world = World::new(1);
     let (dir, _) = world.volume("v", VolumeChanges { files_max: Some(Limit::AtMost(2)), ..KEEP });
     world.create(0, dir, "one", FileKind::Symlink);
@@ -171,7 +171,7 @@ fn a_quota_of_files_counts_what_is_there() {
 }
 
 #[test]
-fn a_quota_of_bytes_is_met_to_the_byte_by_those_who_reserve() {
+fn reservations_enforce_a_byte_quota_exactly() {
     let mut world = World::new(2);
     let (dir, volume) = world.volume("v", bytes(100 * BLOCK));
     let a = world.create(0, dir, "a", FileKind::Regular);
@@ -230,7 +230,7 @@ fn a_copy_by_reference_counts_and_is_refused_beyond_the_quota() {
 }
 
 #[test]
-fn what_was_written_before_there_was_a_quota_is_not_lost() {
+fn data_buffered_or_reserved_before_a_quota_change_is_accepted() {
     let mut world = World::new(1);
     let (dir, volume) = world.volume("v", KEEP);
     let file = world.create(0, dir, "f", FileKind::Regular);
@@ -258,7 +258,7 @@ fn what_was_written_before_there_was_a_quota_is_not_lost() {
 /// What a client may count on, whatever the others do: a write that it has reserved room for is taken, and a quota
 /// is never exceeded.
 #[test]
-fn random_writers_never_exceed_a_quota_nor_lose_what_they_reserved() {
+fn random_writers_never_exceed_a_quota_or_lose_a_reservation() {
     const BLOCKS: u64 = 60;
     for seed in 1..=20 {
         let mut random = SplitMix(seed);

@@ -91,7 +91,7 @@ fn a_file_in_many_pieces_is_freed_as_fast_as_they_go() {
 }
 
 #[test]
-fn a_removal_does_not_search_for_what_it_has_just_kept() {
+fn a_removal_does_not_scan_for_the_records_that_it_has_just_kept() {
     let mut world = World::new(1);
     world.act(Action::RaiseFeatureLevel(3));
     let file = world.file(0, "f");

@@ -163,7 +163,7 @@ fn purged_entries_are_gone_and_their_segments_too() {
 }
 
 #[test]
-fn the_vote_is_durable_and_what_is_committed_is_remembered() {
+fn the_vote_and_the_commit_position_survive_a_power_cut() {
     let disk = new_disk();
     let log = open(&disk).unwrap();
     assert_eq!(log.vote(), None);
@@ -263,7 +263,7 @@ impl Promised {
 }
 
 #[test]
-fn whatever_sync_the_power_goes_at_all_that_was_acknowledged_is_there() {
+fn acknowledged_entries_survive_a_power_cut_at_any_step() {
     for seed in 0..300 {
         let random = &SeededRandom::new(seed);
         let mut disk = new_disk();
@@ -291,7 +291,7 @@ fn whatever_sync_the_power_goes_at_all_that_was_acknowledged_is_there() {
 }
 
 #[test]
-fn damage_to_what_was_acknowledged_is_told_not_cut() {
+fn damage_to_acknowledged_entries_is_reported_and_not_truncated() {
     let disk = new_disk();
     let log = open(&disk).unwrap();
     for index in 0..40 {
@@ -341,7 +341,7 @@ fn a_disk_that_failed_once_is_not_trusted_again() {
 }
 
 #[test]
-fn what_a_failed_sync_has_lost_is_not_believed_by_the_next_process() {
+fn entries_lost_by_a_failed_sync_do_not_corrupt_the_reopened_log() {
     for (seed, is_full) in (0..60).flat_map(|seed| [(seed, false), (seed, true)]) {
         let random = &SeededRandom::new(seed);
         let disk = new_disk();

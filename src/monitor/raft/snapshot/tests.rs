@@ -17,7 +17,7 @@ fn encoded() -> Vec<u8> {
 }
 
 #[test]
-fn what_is_spooled_in_any_pieces_is_read_back() {
+fn a_snapshot_spooled_in_chunks_of_any_size_reads_back() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("spool");
     for piece in [1, 1000, 1 << 20] {

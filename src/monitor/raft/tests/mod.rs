@@ -155,7 +155,7 @@ impl Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_answered_survives_a_kill_and_a_shutdown() {
+async fn acknowledged_commands_survive_a_kill_and_a_shutdown() {
     let dir = TempDir::new().unwrap();
     let live = dir.path().join("live");
     let node = start(&live).await;
@@ -202,7 +202,7 @@ async fn a_store_that_lost_everything_unpersisted_is_brought_up_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_purged_below_what_was_persisted_only() {
+async fn the_log_is_purged_only_up_to_the_persisted_state() {
     let dir = TempDir::new().unwrap();
     let live = dir.path().join("live");
     let node = start(&live).await;
@@ -315,7 +315,7 @@ async fn actions_are_packed_and_keep_their_order() {
 }
 
 #[tokio::test]
-async fn what_was_made_under_another_term_changes_nothing() {
+async fn a_command_from_another_term_changes_nothing() {
     let dir = TempDir::new().unwrap();
     let node = start(dir.path()).await;
     node.propose(0..1).await;

@@ -280,13 +280,13 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_agent_is_left_to_people() {
+    fn a_peer_without_an_agent_is_not_restarted() {
         let alone = Peer { agent: None, ..peer(at(0)) };
         assert!(until(&mut Restarter::default(), &alone, at(60), None).is_empty());
     }
 
     #[test]
-    fn who_stood_still_has_heard_nobody() {
+    fn a_stall_of_this_monitor_does_not_count_as_a_peers_silence() {
         let mut restarter = Restarter::default();
         let quiet = peer(at(0));
         until(&mut restarter, &quiet, at(4), None);

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_open_and_is_not_any_more_is_closed() {
+    fn id_ranges_that_are_no_longer_open_are_reported_as_closed() {
         let ids = |from, to| Listing { from: StripeId(from), to: StripeId(to) };
         let before = [ids(10, 100), ids(100, 200), ids(200, 300), ids(300, u64::MAX)];
         let now = [ids(107, 200), ids(200, 300), ids(400, 500), ids(600, u64::MAX)];

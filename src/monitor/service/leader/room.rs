@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_grows_needs_a_majority_with_room() {
+    fn metadata_grows_only_if_a_majority_has_free_space() {
         assert!(!short(Enough, &[]));
         assert!(short(Reserve, &[]));
         assert!(!short(Enough, &[(0, Reserve), (0, Enough)]), "one of three may run out");
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_away_is_not_counted_on() {
+    fn the_free_space_of_a_silent_monitor_does_not_count() {
         assert!(short(Enough, &[(0, Reserve), (9, Enough)]), "the one that is left runs out");
         assert!(!short(Enough, &[(0, Enough), (9, Reserve)]));
         assert!(!short(Enough, &[(9, Enough), (9, Enough)]), "that is no matter of room");

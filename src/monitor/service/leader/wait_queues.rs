@@ -89,7 +89,7 @@ mod tests {
     const FILE: Ino = Ino(7);
 
     #[tokio::test]
-    async fn who_waits_for_a_file_does_not_look_whenever_another_changes() {
+    async fn a_waiter_for_one_file_is_rarely_woken_by_other_files() {
         let (queues, looks, is_free) = (WaitQueues::default(), Cell::new(0), Cell::new(false));
         let mut waiting = pin!(queues.wait(
             || false,
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_know_what_is_in_the_way_hears_everything() {
+    async fn a_waiter_without_a_known_blocker_is_woken_by_every_change() {
         let (queues, looks, is_over) = (WaitQueues::default(), Cell::new(0), Cell::new(false));
         let mut waiting = pin!(queues.wait(
             || is_over.get(),

@@ -22,7 +22,7 @@ fn fetch(cache: &mut Cache, shard: Shard, range: Range<u32>) {
 }
 
 #[test]
-fn a_range_consists_of_what_is_there_and_what_is_not() {
+fn a_range_splits_into_cached_pending_and_missing_parts() {
     let mut cache = Cache::new(MIB);
     fetch(&mut cache, shard(1), 4..8);
     assert_eq!(cache.claim(shard(1), &(10..12)), Some(10..12));
@@ -64,7 +64,7 @@ fn few_blocks_that_are_there_do_not_cost_another_call() {
 }
 
 #[test]
-fn what_is_read_again_and_again_outlasts_what_is_read_once() {
+fn blocks_read_repeatedly_outlast_blocks_read_once() {
     let mut cache = Cache::new(12 * MIB);
     let (often, once) = (shard(1), shard(2));
     fetch(&mut cache, often, 0..1);
@@ -84,7 +84,7 @@ fn what_is_read_again_and_again_outlasts_what_is_read_once() {
 }
 
 #[test]
-fn while_nobody_reads_only_what_is_wanted_is_kept() {
+fn an_idle_cache_keeps_only_wanted_blocks() {
     let mut cache = Cache::new(12 * MIB);
     fetch(&mut cache, shard(1), 0..BLOCKS);
     fetch(&mut cache, shard(2), 0..1);
@@ -175,7 +175,7 @@ fn a_slow_stream_beside_a_fast_one_reads_nothing_in_vain() {
 }
 
 #[test]
-fn a_stream_does_not_drive_out_what_others_read_at_random() {
+fn a_stream_does_not_evict_the_blocks_of_a_random_reader() {
     let (mut cache, size) = (Cache::new(96 * MIB), 1024 * MIB);
     let mut stream = Reader::new(1);
     let (mut random, mut missed) = (crate::codec::tests::Random(7), 0);

@@ -315,7 +315,7 @@ async fn a_call_that_is_given_up_leaves_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silence_is_an_end_that_says_nothing_at_all_to_somebody_who_waits() {
+async fn a_connection_is_silent_only_if_a_call_waits_and_no_reply_arrives() {
     let ca = authority(1);
     let served = Served::start(member(&ca, Role::Monitor), 1);
     let client = member(&ca, Role::Client);

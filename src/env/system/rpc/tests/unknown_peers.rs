@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unknown_peers_harm_nobody_and_are_disconnected() {
+async fn unknown_peers_are_disconnected_without_disturbing_other_callers() {
     let ca = authority(1);
     let served = Served::start(member(&ca, Role::Monitor), 1);
     let mut silent = TcpStream::connect(served.address).await.expect("connected");
@@ -81,7 +81,7 @@ async fn other_incarnations_are_refused_in_words() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_releases_speak_what_both_know_or_say_which_is_too_old() {
+async fn two_releases_agree_on_a_level_or_say_which_is_too_old() {
     let ca = authority(1);
     let client = member(&ca, Role::Client);
     let Levels { oldest, newest } = Levels::OURS;
@@ -105,7 +105,7 @@ async fn two_releases_speak_what_both_know_or_say_which_is_too_old() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_not_there_or_not_okapi_is_told_apart() {
+async fn connect_errors_distinguish_absent_silent_and_foreign_peers() {
     let client = member(&authority(1), Role::Client);
     let attempt = async |address: &str, timeout: Duration| {
         let opened =

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_not_begun_is_no_member() {
+    fn a_monitor_that_has_not_started_is_not_added_to_the_group() {
         assert_eq!(step(&[(1, Member), (2, Joining)], &group(&[1], &[], &[])), None);
     }
 
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_to_leave_at_once_does() {
+    fn a_leaving_voter_loses_its_vote_without_waiting_for_a_replacement() {
         let wished = [(1, Member), (2, Member), (3, Leaving)];
         let now = group(&[1, 2, 3], &[], &[2]);
         assert_eq!(step(&wished, &now), Some(Step::SetVoters(ids(&[1]))));

@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_level_waits_for_those_who_cannot_do_what_somebody_can() {
+    fn a_level_rise_waits_for_the_members_with_an_older_release() {
         let runs =
             |name: &str, level| (name.to_owned(), Program { release: "0.3.0".to_owned(), level });
         assert_eq!(rise(vec![runs("a", 2), runs("b", 2)]), None);

@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn what_gives_back_goes_first() {
+    fn releases_are_ordered_before_other_operations() {
         assert_eq!(order(vec![acquire(1), release(2), Op::LeaseInodes, release(3)]), [1, 3, 0, 2]);
     }
 

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn one_server_a_domain_begins_when_the_leader_has_heard_everybody() {
+    fn one_server_per_domain_starts_a_backup_after_the_leaders_initial_wait() {
         let present = [(id(1), "a"), (id(2), "a"), (id(3), "b"), (id(4), "c")];
         let backups = Backups::new(at(10));
         let duties =
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_backup_keeps_it_and_who_has_one_too_many_removes_it_when_the_others_are_whole() {
+    fn a_surplus_backup_is_removed_only_when_the_others_are_complete() {
         let present = [(id(1), "a"), (id(2), "b"), (id(3), "c"), (id(4), "d")];
         let mut backups = Backups::new(at(0));
         backups.heard(id(3), true, Some(at(1)));

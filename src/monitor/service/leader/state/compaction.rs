@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_tidy_is_not_looked_at_until_something_changes() {
+    fn tidy_stripes_are_not_searched_again_until_something_changes() {
         let mut compaction = Compaction::default();
         let mut look = |seconds, latest, domains, next| {
             let search = compaction.search((seconds, latest), with(domains), &nothing(next))?;

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn waiters_are_woken_in_their_order_and_only_those_who_fit_together() {
+    fn only_compatible_waiters_are_woken_together_in_queue_order() {
         use LockMode::{Exclusive, Shared};
         let mut lock_queues = LockQueues::default();
         for (ticket, mode) in [(1, Shared), (2, Shared), (3, Exclusive), (4, Shared)] {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_woken_is_not_overtaken_by_who_would_wait() {
+    fn a_woken_waiter_is_not_overtaken_by_a_newcomer() {
         let mut lock_queues = LockQueues::default();
         lock_queues.enlist(ONE, wait(1, LockMode::Exclusive));
         let newcomer = request(FILE, 9, LockMode::Shared);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_come_loses_its_place() {
+    fn a_woken_waiter_that_does_not_retry_loses_its_place() {
         let mut lock_queues = LockQueues::default();
         lock_queues.enlist(ONE, wait(1, LockMode::Exclusive));
         lock_queues.enlist(TWO, wait(2, LockMode::Exclusive));

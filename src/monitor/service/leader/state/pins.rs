@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_opens_while_a_name_is_being_removed() {
+    fn a_file_cannot_be_opened_while_its_name_is_being_removed() {
         let mut pins = Pins::default();
         pins.pin(ONE, FILE, 1).expect("not fenced");
         assert_eq!(pins.fence(FILE), [ONE]);

@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_ends_when_everybody_attached_or_is_gone() {
+    fn grace_ends_when_all_sessions_have_attached_or_closed() {
         let mut sessions = Sessions::recover([ONE, TWO], at(0));
         assert!(sessions.in_grace());
         sessions.attached(ONE, at(1));
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_given_what_a_client_holds_that_may_still_serve_it() {
+    fn a_session_does_not_expire_while_its_lease_is_valid() {
         // The client is cut off right after a renewal, and then its file is recalled.
         let mut sessions = Sessions::default();
         sessions.opened(ONE, at(0));
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_released_does_not_hide_what_was_not() {
+    fn settling_one_recall_does_not_hide_an_older_one() {
         let mut sessions = Sessions::default();
         sessions.opened(ONE, at(0));
         sessions.recalled(ONE, FILE, at(1));
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_asked_for_its_grant_is_asked_for_its_lease_at_once() {
+    fn a_grant_recall_does_not_delay_the_notice_of_a_lease_recall() {
         let mut sessions = Sessions::default();
         sessions.opened(ONE, at(0));
         sessions.recalled(ONE, FILE, at(1));
@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_being_evicted_does_not_come_back_unless_that_fails() {
+    fn a_session_stays_condemned_unless_its_eviction_fails() {
         let mut sessions = Sessions::default();
         sessions.opened(ONE, at(0));
         sessions.opened(TWO, at(9));
@@ -533,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn a_monitor_that_stood_still_evicts_nobody_for_it() {
+    fn a_stall_of_the_monitor_does_not_expire_sessions() {
         let mut sessions = Sessions::default();
         sessions.opened(ONE, at(0));
         sessions.excuse(at(100));

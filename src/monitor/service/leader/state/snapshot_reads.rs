@@ -50,7 +50,7 @@ mod tests {
     use crate::types::{Ino, OpSeq, VolumeId};
 
     #[test]
-    fn what_is_read_stays_and_what_is_only_listed_does_not() {
+    fn reading_a_snapshots_data_keeps_it_but_reading_attributes_does_not() {
         let at = Duration::from_secs;
         let both = [1, 2].map(|op| SnapshotId { volume: VolumeId::ROOT, op: OpSeq(op) });
         let as_of = |snapshot, query| Query::AsOf { snapshot, query: Box::new(query) };

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_back_in_time_is_not_lost() {
+    fn a_monitor_that_returns_in_time_is_not_replaced() {
         let mut replacements = Replacements::default();
         let (away, back) = (voters(&[Member; 3], &[3]), voters(&[Member; 3], &[]));
         pass(&mut replacements, &away, &["b"], 599);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn who_stood_still_has_missed_nobody() {
+    fn a_stall_of_the_leader_does_not_count_towards_replacing_monitors() {
         let mut replacements = Replacements::default();
         let away = voters(&[Member; 3], &[2, 3]);
         pass(&mut replacements, &away, &["b"], 1);

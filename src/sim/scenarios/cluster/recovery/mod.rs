@@ -57,7 +57,7 @@ async fn dawdle(seconds: u64) {
 }
 
 #[test]
-fn a_recovery_keeps_what_it_promises() {
+fn a_recovery_keeps_its_guarantees_in_random_clusters() {
     simulate_seeds(0..4, async || {
         let (monitors, servers) = ([1, 3, 3][draw(3) as usize], 3 + draw(3) as u16);
         let mut cluster =

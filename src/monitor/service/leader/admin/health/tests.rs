@@ -332,7 +332,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn what_is_wrong_is_said_all_of_it_and_the_worst_first() {
+fn all_problems_are_reported_with_the_worst_first() {
     for (what, happens, health, expected) in CASES {
         let mut now = well();
         happens(&mut now);

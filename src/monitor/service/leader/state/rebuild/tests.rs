@@ -131,7 +131,7 @@ fn where_its_server_is_well_a_lost_shard_stays() {
 }
 
 #[test]
-fn what_may_be_lost_is_tried_ever_more_rarely() {
+fn a_failing_rebuild_is_retried_with_growing_delays() {
     let hosts = [host(1, 1), host(2, 2), host(3, 3)];
     let lost = Absences { lost: [(shard(7), ServerId(2))].into(), ..Absences::default() };
     let mut plan = Plan::default();
@@ -157,7 +157,7 @@ fn what_may_be_lost_is_tried_ever_more_rarely() {
 }
 
 #[test]
-fn what_has_no_place_is_told_and_tried_again() {
+fn shards_without_a_destination_are_reported_and_retried() {
     let mut hosts = vec![host(1, 1), host(2, 2), host(3, 3)];
     hosts[1].takes_data = false;
     let mut plan = Plan::default();
@@ -197,7 +197,7 @@ fn a_pass_ends_and_the_next_comes_later() {
 }
 
 #[test]
-fn who_cannot_make_it_any_more_or_fails_makes_room_for_others() {
+fn a_rebuild_is_cancelled_if_its_server_fails_or_stops_taking_data() {
     let mut hosts = [host(1, 1), host(2, 2), host(3, 3), host(4, 4)];
     hosts[1].takes_data = false;
     let mut plan = Plan::default();
@@ -224,7 +224,7 @@ fn there_are_never_more_orders_than_can_be_looked_after() {
 }
 
 #[test]
-fn what_is_urgent_does_not_wait_behind_the_rest() {
+fn an_urgent_rebuild_is_ordered_even_if_the_servers_are_busy() {
     let mut hosts = [host(1, 1), host(2, 2), host(3, 3), host(4, 4)];
     hosts[1].takes_data = false;
     let mut plan = Plan::default();
@@ -256,7 +256,7 @@ fn a_server_is_given_no_more_than_a_message_holds() {
 }
 
 #[test]
-fn what_becomes_urgent_waits_for_nothing_that_is_not() {
+fn an_ordered_rebuild_is_promoted_when_it_becomes_urgent() {
     let mut hosts = [host(1, 1), host(2, 2), host(3, 3), host(4, 4)];
     hosts[1].takes_data = false;
     let mut plan = Plan::default();
@@ -287,7 +287,7 @@ fn a_second_shard_in_a_domain_moves_out_of_it() {
 }
 
 #[test]
-fn what_is_lost_in_a_crowded_domain_is_made_there_rather_than_nowhere() {
+fn a_shard_is_rebuilt_in_a_crowded_domain_if_there_is_no_other() {
     let mut hosts = vec![host(1, 1), host(2, 1), host(3, 3)];
     let mut plan = Plan::default();
     assert_eq!(look(&mut plan, &hosts, vec![stripe(7)], at(1)), [], "no move");
@@ -300,7 +300,7 @@ fn what_is_lost_in_a_crowded_domain_is_made_there_rather_than_nowhere() {
 
 /// This happens, for example, if a cable fails every second while a server is being drained.
 #[test]
-fn what_is_not_urgent_gets_its_turn_however_often_more_is_lost() {
+fn routine_rebuilds_are_not_starved_by_repeated_losses() {
     let hosts = [host(1, 1), host(2, 2), host(3, 3)];
     let (mut plan, mut rest) = (Plan::default(), Vec::new());
     let at = |tick| Duration::from_millis(200 * tick);
@@ -319,7 +319,7 @@ fn what_is_not_urgent_gets_its_turn_however_often_more_is_lost() {
 }
 
 #[test]
-fn who_has_just_died_is_looked_after_at_once_however_restless_it_was() {
+fn a_newly_missing_server_restarts_the_urgent_walk_despite_flapping() {
     let mut hosts = [host(1, 1), host(2, 2), host(3, 3)];
     let mut plan = Plan::default();
     let next = |plan: &mut Plan, hosts: &[Host], losses| {
@@ -346,7 +346,7 @@ fn look_for_crowds(plan: &mut Plan, hosts: &[Host], now: Duration) -> Option<Loo
 }
 
 #[test]
-fn who_could_not_leave_a_crowded_domain_is_tried_again() {
+fn a_failed_move_out_of_a_crowded_domain_is_retried() {
     let mut hosts = [host(1, 1), host(2, 1), host(3, 3), host(4, 4)];
     hosts[3].takes_data = false;
     let crowded = || vec![Impaired { missing: Vec::new(), ..stripe(7) }];

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_hangs_on_the_domains_that_have_room() {
+    fn usable_capacity_depends_on_the_domains_with_free_space() {
         let fits = |data, parity, rooms: &[u64]| {
             let policy = VolumePolicy::of_width(Width { data, parity });
             user_room(rooms.to_vec(), &VolumeEntry::new(VolumeId::ROOT, &policy))

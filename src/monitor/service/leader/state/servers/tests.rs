@@ -48,7 +48,7 @@ fn one_server() -> Servers {
 }
 
 #[test]
-fn who_is_silent_for_long_is_given_up_and_has_to_register_again() {
+fn a_long_silent_server_is_given_up_and_must_register_again() {
     let mut servers = one_server();
     servers.tick(at(16));
     assert_eq!(servers.absences().missed, BTreeSet::from([ONE]));
@@ -70,7 +70,7 @@ fn who_is_silent_for_long_is_given_up_and_has_to_register_again() {
 }
 
 #[test]
-fn who_can_never_come_back_is_not_waited_for() {
+fn a_server_reported_as_lost_is_given_up_without_waiting() {
     let never = |servers: &Servers, now| servers.silent_for(None, at(now));
     let mut servers = one_server();
     servers.tick(at(1_000));
@@ -93,7 +93,7 @@ fn who_can_never_come_back_is_not_waited_for() {
 }
 
 #[test]
-fn whoever_may_be_stopped_at_any_moment_is_not_counted_on() {
+fn a_server_in_maintenance_is_not_counted_on() {
     let mut servers = one_server();
     assert_eq!(servers.not_counted_on(), BTreeSet::new());
     servers.set(ONE, on(ServerDuty::Maintenance));
@@ -109,7 +109,7 @@ fn heartbeat(servers: &mut Servers) -> Option<Listing> {
 }
 
 #[test]
-fn what_is_left_of_closed_ids_is_listed() {
+fn servers_are_asked_to_list_closed_id_ranges() {
     let mut servers = one_server();
     servers.closed(&[ids(10, 20), ids(30, 40)]);
     assert_eq!(heartbeat(&mut servers), Some(Listing::ALL), "all of it first");
@@ -148,7 +148,7 @@ fn a_stripe_that_is_listed_again_and_again_does_not_block_higher_ranges() {
 }
 
 #[test]
-fn a_server_lists_what_it_has_every_day() {
+fn a_server_lists_its_shards_every_day() {
     let mut servers = one_server();
     servers.listed(ONE, EPOCH, shard(0), END, [], at(10));
     let mut heartbeat = |now| servers.heartbeat(ONE, EPOCH, Usage::default(), &[], now);
@@ -176,7 +176,7 @@ fn silence_makes_suspect_then_down_and_a_heartbeat_brings_it_back() {
 }
 
 #[test]
-fn what_is_written_anew_goes_where_there_is_room() {
+fn only_healthy_domains_with_free_space_count_for_compaction() {
     let mut servers = one_server();
     servers.says_deletes(ONE, true);
     let mut with = |used_gib: u64, trouble: Option<&str>| {
@@ -239,7 +239,7 @@ fn clients_hear_of_room_the_sooner_the_less_there_is() {
 }
 
 #[test]
-fn who_is_down_has_no_room_unless_it_is_waited_for() {
+fn the_space_of_a_down_server_counts_only_if_writes_wait_for_it() {
     let mut servers = Servers::new(volumes(), 1);
     let usage = Usage { used_bytes: 0, capacity_bytes: 100 };
     for id in 1..=3 {
@@ -282,7 +282,7 @@ fn volumes_have_the_room_of_their_class() {
 }
 
 #[test]
-fn what_was_committed_since_a_heartbeat_takes_room() {
+fn commits_since_the_last_heartbeat_reduce_the_free_space() {
     let mut servers = one_server();
     let usage = Usage { used_bytes: 0, capacity_bytes: 100 << 20 };
     servers.heartbeat(ONE, EPOCH, usage, &[], at(1));
@@ -312,7 +312,7 @@ fn a_volume_is_cramped_unless_a_quarter_of_its_space_is_free() {
 }
 
 #[test]
-fn a_listing_replaces_what_was_missing_in_its_range() {
+fn a_listing_replaces_the_missing_shards_in_its_range() {
     let mut servers = one_server();
     servers.heartbeat(ONE, EPOCH, Usage::default(), &[shard(5), shard(50)], at(1));
     assert_eq!(servers.lost().to_set(), BTreeSet::from([(shard(5), ONE), (shard(50), ONE)]));
@@ -328,7 +328,7 @@ fn a_listing_replaces_what_was_missing_in_its_range() {
 }
 
 #[test]
-fn what_was_listed_to_the_leader_before_is_listed_again() {
+fn a_listing_begun_under_the_previous_leader_is_repeated() {
     let mut servers = one_server();
     // The server continues a listing that it began for the previous leader.
     servers.listed(ONE, EPOCH, shard(10), END, [], at(1));
@@ -344,7 +344,7 @@ fn what_was_listed_to_the_leader_before_is_listed_again() {
 }
 
 #[test]
-fn only_what_was_not_known_to_be_missing_is_a_loss() {
+fn only_a_newly_missing_shard_counts_as_a_loss() {
     let mut servers = one_server();
     servers.listed(ONE, EPOCH, shard(0), END, [shard(7), shard(8)], at(1));
     let losses = servers.losses();
@@ -387,7 +387,7 @@ fn no_version_of_the_map_returns_with_the_next_leader() {
 }
 
 #[test]
-fn who_comes_back_counts_only_when_it_has_said_what_it_has() {
+fn a_restarted_server_is_absent_until_it_has_listed_its_shards() {
     let mut servers = one_server();
     let told = |servers: &Servers| (servers.absent().len(), servers.unlisted().count());
     assert_eq!(told(&servers), (0, 1), "a new leader takes everybody for what they were");
@@ -415,7 +415,7 @@ fn writes_wait_without_servers_that_their_copies_need() {
 }
 
 #[test]
-fn who_has_said_goodbye_is_down_and_not_missed_until_it_is_given_up() {
+fn a_server_that_said_goodbye_is_not_missed_until_it_is_given_up() {
     let mut servers = Servers::new(volumes(), 1);
     servers.registered(ONE, &record(EPOCH), at(0));
     let evening = Timestamp { seconds: 1000, nanos: 0 };

@@ -182,7 +182,7 @@ fn a_new_server_gets_its_share_and_then_nothing_moves() {
 
 /// Rebalancing used to stop with levels a tenth apart if a server was briefly missing near the end.
 #[test]
-fn what_was_interrupted_is_finished() {
+fn an_interrupted_rebalance_is_finished() {
     let mut world = World::new((1..=5).map(|domain| (domain, 20_000)));
     world.fill(&SeededRandom::new(3), &[1, 2, 3, 4].map(ServerId), 3);
     while world.spread() >= UNEVEN {
