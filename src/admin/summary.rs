@@ -38,7 +38,7 @@ pub(crate) fn spare(
     let data = outlook.map_or(known, |outlook| outlook.domains_to_spare);
     let data = usize::from(data).min(domains.saturating_sub(1));
     if data == 0 {
-        return format!("no {what} may be lost now: some data would have no copy left");
+        return format!("no {what} can fail now without data loss");
     }
     // A server can fail without the monitor beside it.
     let (votes, vital) = match what == "server" || machines.len() < 2 {
@@ -51,8 +51,8 @@ pub(crate) fn spare(
             "the cluster stops if {} fails, because the monitors would have no majority; {survived}",
             any_of(&vital)
         ),
-        _ if votes < data => format!("any {votes} of {domains} {what}s may be lost; {survived}"),
-        _ => format!("any {data} of {domains} {what}s may be lost"),
+        _ if votes < data => format!("any {votes} of {domains} {what}s can fail; {survived}"),
+        _ => format!("any {data} of {domains} {what}s can fail without data loss"),
     };
     match unprotected {
         [] => sentence,
@@ -191,8 +191,8 @@ mod tests {
         let mut status = cluster(5);
         status.servers[4].state = ServerState::Down;
         status.servers.push(ServerStatus { class: Some("lent".into()), ..server("lent-pc", 9) });
-        assert_eq!(said(&status, 1), "any 1 of 4 machines may be lost");
-        assert!(said(&cluster(1), 1).starts_with("no server may be lost"));
+        assert_eq!(said(&status, 1), "any 1 of 4 machines can fail without data loss");
+        assert!(said(&cluster(1), 1).starts_with("no server can fail"));
         let bare = spare(&status, &machines(&status), None, &["/tmp".to_owned()]);
         assert!(bare.ends_with("except for the files in /tmp (no parity)"), "{bare}");
     }
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn the_monitor_quorum_limits_how_many_machines_may_be_lost() {
         let mut status = cluster(4);
-        assert!(said(&status, 2).starts_with("any 1 of 4 machines may be lost; the data would"));
+        assert!(said(&status, 2).starts_with("any 1 of 4 machines can fail; the data would"));
         (status.servers[0].state, status.monitors[0].state) =
             (ServerState::Down, ServerState::Down);
         assert!(said(&status, 1).starts_with("the cluster stops if host2 or host3 fails"));
@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(shared_host(&machines(&status)), None, "they share only a machine id");
         status.monitors.truncate(1);
         status.servers.iter_mut().for_each(|one| one.address = "192.0.2.1:7002".to_owned());
-        assert_eq!(said(&status, 1), "any 1 of 3 servers may be lost");
+        assert_eq!(said(&status, 1), "any 1 of 3 servers can fail without data loss");
         assert!(shared_host(&machines(&status)).is_some());
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::defaults;
 use crate::admin;
 use crate::config::node_dir::NodeDir;
 use crate::metrics::exporter;
@@ -14,12 +15,14 @@ use crate::text::print;
 /// cluster that is only seconds old first completes its metadata backup.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// The directory that was given to `okapifs up` or `okapifs agent`.
-    dir: PathBuf,
+    /// The directory that was given to `okapifs up` or `okapifs agent` [default: the one from
+    /// --cluster, or the only one that runs].
+    dir: Option<PathBuf>,
 }
 
-pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let dir = NodeDir::existing(&arguments.dir)?;
+pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
+    let dir = arguments.dir.clone().map_or_else(|| defaults::node(cluster), Ok)?;
+    let dir = NodeDir::existing(&dir)?;
     let _lock = dir.lock()?;
     let running = dir.running().len();
     let is_by_systemd = stop::supervision(&dir)?;

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use super::defaults;
 use crate::env::clock::{local, timestamp};
 use crate::env::system::beneath::Dir;
 use crate::restore::{self, Version, printable};
@@ -16,8 +17,8 @@ use crate::text::print;
 /// Automatic snapshots may miss a version that existed for less than ten seconds.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// A file or directory on a mount. It may have been deleted.
-    path: PathBuf,
+    /// A file or directory on a mount. It may have been deleted [default: the current directory if it is on a mount, or else the only mountpoint].
+    path: Option<PathBuf>,
 
     /// Print JSON (described in docs/reference/json.md).
     #[arg(long)]
@@ -25,7 +26,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let path = &arguments.path;
+    let path = &arguments.path.clone().map_or_else(defaults::directory, Ok)?;
     let (_, versions) = restore::versions(&std::path::absolute(path)?, &Dir::open)?;
     let is_there = versions.last().is_some_and(|version| version.snapshot.is_none());
     if is_there && versions.last().is_some_and(Version::is_directory) {

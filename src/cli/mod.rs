@@ -12,6 +12,7 @@ mod check;
 mod client;
 mod config;
 mod csi;
+mod defaults;
 mod diff;
 mod down;
 mod du;
@@ -194,7 +195,7 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let cluster = arguments.cluster.as_deref();
     let done = match arguments.command {
         Command::Up(arguments) => up::run(&arguments),
-        Command::Down(arguments) => down::run(&arguments),
+        Command::Down(arguments) => down::run(&arguments, cluster),
         Command::Status(arguments) => return status::run(&arguments, cluster),
         Command::Gui(arguments) => gui::run(&arguments, cluster),
         Command::Events(arguments) => events::run(&arguments, cluster),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
+use super::defaults;
 use super::options::consent;
 use crate::admin::showing::Showing;
 use crate::admin::{self, Admin, payload, unexpected};
@@ -53,8 +54,8 @@ pub(super) struct Which {
     name: String,
 
     /// The volume's directory on a mount: the mountpoint, or a directory from `okapifs volume
-    /// list`.
-    path: PathBuf,
+    /// list` [default: the volume of the current directory, or else the only mountpoint].
+    path: Option<PathBuf>,
 }
 
 #[derive(clap::Args, Debug)]
@@ -80,7 +81,9 @@ pub(super) struct Delete {
 
 pub(super) fn run(command: &Command, cluster: Option<&str>) -> anyhow::Result<()> {
     match command {
-        Command::Create(Which { name, path }) => create(path, name, cluster),
+        Command::Create(Which { name, path }) => {
+            create(&path.clone().map_or_else(defaults::volume, Ok)?, name, cluster)
+        }
         Command::Delete(Delete { showing: Some(path), yes, .. }) => {
             let showing = Showing::of(path)?;
             let cluster = find::cluster_of(&showing.nearest, cluster)?;

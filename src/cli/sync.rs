@@ -5,6 +5,7 @@ use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context, bail};
 
+use super::defaults;
 use crate::config::xattr;
 use crate::types::limits::REVOKED_ATTRIBUTE;
 
@@ -15,12 +16,12 @@ use crate::types::limits::REVOKED_ATTRIBUTE;
 /// command fails. It reports such a loss only once.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// A mountpoint, or any directory below one.
-    mountpoint: PathBuf,
+    /// A mountpoint, or any directory below one [default: the current directory if it is on a mount, or else the only mountpoint].
+    mountpoint: Option<PathBuf>,
 }
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let path = &arguments.mountpoint;
+    let path = &arguments.mountpoint.clone().map_or_else(defaults::directory, Ok)?;
     let synced = sync(path);
     if synced.is_err() && is_revoked(&path::absolute(path)?) {
         bail!(

@@ -5,6 +5,7 @@ use anyhow::bail;
 use super::options::policy;
 use crate::admin::tokens::{self, hex, id_of};
 use crate::admin::{self, Admin};
+use crate::config::address::NodeAddress;
 use crate::config::find;
 use crate::env::clock::{Clock, SystemClock};
 use crate::text::{duration, print, when, words};
@@ -130,6 +131,12 @@ async fn new(arguments: &New, cluster: &find::Cluster, admin: &Admin) -> anyhow:
         NEVER_S => format!("token {id} is valid until you run `okapifs token revoke {id}`"),
         seconds => format!("token {id} expires at {}", when::printed(seconds)),
     });
+    let is_local = |monitor: &String| NodeAddress::parse(monitor).is_ok_and(|it| it.is_loopback());
+    if cluster.monitors.iter().all(is_local) {
+        print::note(
+            "warning: the monitors listen on a loopback address, so only this machine can use the token: run `okapifs up DIR --listen ADDRESS` to let other machines join",
+        );
+    }
     Ok(())
 }
 

@@ -239,7 +239,8 @@ async fn invite(
     let monitor = cluster.monitors.first().map_or("HOST", String::as_str);
     print::line(format_args!("One more machine, within a day: okapifs join {monitor} {token}"));
     print::line(format_args!(
-        "     later, and for each further one: okapifs token new --role node --cluster {}",
+        "     later, and for each further one: {} token new --role node --cluster {}",
+        program(),
         dir.root().display()
     ));
     if fleet.serving().len() == 1 && fleet.status.servers.len() > 1 {
@@ -294,13 +295,13 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
     }
     summary::scans(status).for_each(print::line);
     print::line(first_step(dir, &cluster)?);
-    print::line(format_args!("     okapifs status --cluster {root}"));
+    print::line(format_args!("     {} status --cluster {root}", program()));
     if is_growing {
         invite(dir, &cluster, &admin, &fleet).await?;
     }
     match supervision {
         Supervision::Here { .. } => print::line("Ctrl-C unmounts and stops everything."),
-        _ => print::line(format_args!("     okapifs down {root}")),
+        _ => print::line(format_args!("     {} down {root}", program())),
     }
     match link {
         Ok(Some(link)) => print::line(format_args!("In a browser: {link}")),
@@ -308,6 +309,14 @@ async fn report(dir: &NodeDir, supervision: &Supervision, is_growing: bool) -> a
         Err(error) => print::note(format_args!("{error:#}")),
     }
     Ok(())
+}
+
+/// Returns the command for a hint. After `cargo run`, the program is not on the PATH.
+fn program() -> String {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let is_on_path = std::env::split_paths(&path).any(|dir| dir.join("okapifs").is_file());
+    let own = std::env::current_exe().ok().filter(|_| !is_on_path);
+    own.map_or_else(|| "okapifs".to_owned(), |own| quoted(&own))
 }
 
 /// Says how to use a mount that works, or else how to get one.
@@ -327,10 +336,11 @@ fn first_step(dir: &NodeDir, cluster: &find::Cluster) -> anyhow::Result<String> 
     Ok(match mounts.first() {
         Some(mount) => format!("{} is not mounted here; the reason is below.", quoted(&mount.at)),
         None if may_mount()? => {
-            format!("Mount it with: okapifs up {} --mount DIRECTORY", quoted(dir.root()))
+            format!("Mount it with: {} up {} --mount DIRECTORY", program(), quoted(dir.root()))
         }
         None => format!(
-            "Mount it with: sudo okapifs mount {}:/ DIRECTORY -o config={}",
+            "Mount it with: sudo {} mount {}:/ DIRECTORY -o config={}",
+            program(),
             cluster.monitors.first().map_or("HOST", String::as_str),
             quoted(&dir.client())
         ),

@@ -190,6 +190,7 @@ pub(crate) fn config_dir(dir: &Path) -> anyhow::Result<PathBuf> {
 
 /// Loads a client configuration directory.
 pub(crate) fn configured(dir: &Path) -> anyhow::Result<Cluster> {
+    refuse_if_hidden(&dir.join(ClientFile::NAME))?;
     Ok(Cluster {
         monitors: ClientFile::in_force(dir, &[])?.0.monitors,
         credentials: credentials(dir)?,
