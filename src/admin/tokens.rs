@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
+use data_encoding::HEXLOWER;
 
 use super::{Admin, payload, unexpected};
 use crate::config::find;
@@ -69,5 +70,5 @@ pub(crate) fn id_of(hash: TokenHash) -> String {
 }
 
 pub(crate) fn hex(hash: TokenHash) -> String {
-    hash.0.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(&hash.0)
 }

@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use super::logs::last_line;
 use crate::env::system::files::remove_if_exists;
 use crate::env::system::lock::{BirthLock, LockError, PID_BYTES_MAX, RunLock};
+use crate::env::system::proc::{self, Stat};
 
 /// The polling interval while waiting for a process to change state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -160,30 +161,26 @@ impl Running {
     /// Returns true if the process is running and not exiting. A killed process keeps its locks and
     /// ports while the kernel frees its memory, so this waits up to 10 s for such a process to end.
     pub(crate) fn goes_on(&self) -> bool {
-        let is_ending = Stat::of(self.pid).is_some_and(|stat| stat.is_ending);
+        let is_ending = live_stat(self.pid).is_some_and(|stat| stat.is_exiting);
         self.is_alive() && !(is_ending && self.wait_dead(Duration::from_secs(10)))
     }
 
     /// Returns true if its main thread has certainly exited. Other threads may be stuck in the
     /// kernel.
     pub(crate) fn is_zombie(&self) -> bool {
-        fs::read_to_string(format!("/proc/{}/stat", self.pid))
-            .is_ok_and(|stat| Stat::parse(&stat).is_none())
+        Stat::read(&proc::dir(self.pid)).is_some_and(|stat| stat.is_dead())
     }
 
     /// Returns true if the process is alive but stopped (SIGSTOP).
     pub(crate) fn is_stopped(&self) -> bool {
-        self.is_alive() && Stat::of(self.pid).is_some_and(|stat| stat.is_stopped)
+        self.is_alive() && live_stat(self.pid).is_some_and(|stat| matches!(stat.state, 'T' | 't'))
     }
 
     /// Returns the total CPU time of its threads, and the total time that they waited for a CPU.
     /// Both are zero if the kernel does not record them.
     pub(crate) fn had_and_awaited_processor(&self) -> (Duration, Duration) {
-        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.pid)) else {
-            return Default::default();
-        };
-        let times = threads.flatten().filter_map(|thread| {
-            let told = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        let times = proc::threads(self.pid).into_iter().flatten().filter_map(|thread| {
+            let told = fs::read_to_string(thread.join("schedstat")).ok()?;
             let mut times = told.split_whitespace().map_while(|time| time.parse::<u64>().ok());
             Some((times.next()?, times.next()?))
         });
@@ -211,7 +208,7 @@ impl Running {
     /// replaced.
     pub(crate) fn is_outdated(&self, program: &Path) -> bool {
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
-        let proc = PathBuf::from(format!("/proc/{}", self.pid));
+        let proc = proc::dir(self.pid);
         let began = fs::read(proc.join("cmdline")).unwrap_or_default();
         let path = began.split(|byte| *byte == 0).next().unwrap_or_default();
         let runs = file(&proc.join("exe"));
@@ -540,39 +537,11 @@ pub(crate) fn leave_session() {
 
 /// Returns the start time of a live process, in clock ticks since boot.
 fn start_time(pid: u32) -> Option<u64> {
-    Stat::of(pid).map(|stat| stat.started)
+    live_stat(pid).map(|stat| stat.started)
 }
 
-/// The fields of `/proc/PID/stat` for a live process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Stat {
-    /// When the process started, in clock ticks since boot.
-    started: u64,
-    /// The process is exiting: it does nothing any more.
-    is_ending: bool,
-    /// A signal has stopped the process.
-    is_stopped: bool,
-}
-
-impl Stat {
-    fn of(pid: u32) -> Option<Self> {
-        Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
-    }
-
-    /// The fields after the command, which is in parentheses and may itself hold anything: state is the 3rd
-    /// field, the flags are the 9th, the start time is the 22nd (proc(5)).
-    fn parse(stat: &str) -> Option<Self> {
-        /// `PF_EXITING` in the kernel's `sched.h`.
-        const EXITING: u32 = 4;
-        let (_, rest) = stat.rsplit_once(')')?;
-        let mut fields = rest.split_ascii_whitespace();
-        let state = fields.next()?;
-        (!matches!(state, "Z" | "X")).then_some(())?;
-        let flags: u32 = fields.nth(5)?.parse().ok()?;
-        let started = fields.nth(12)?.parse().ok()?;
-        let is_stopped = matches!(state, "T" | "t");
-        Some(Self { started, is_ending: flags & EXITING != 0, is_stopped })
-    }
+fn live_stat(pid: u32) -> Option<Stat> {
+    Stat::read(&proc::dir(pid)).filter(|stat| !stat.is_dead())
 }
 
 #[cfg(test)]
@@ -595,21 +564,6 @@ mod tests {
     const READY: &str = r#"read -r stat < /proc/$$/stat; rest=${stat##*)}
         echo "{\"pid\":$$,\"started\":$(echo $rest | cut -d ' ' -f 20),\"address\":\"a\",\"start\":$4}" > $2.new
         mv $2.new $2; exec sleep 60"#;
-
-    #[test]
-    fn the_start_time_is_found_behind_any_command_name() {
-        let stat = |state: char, flags: u32| {
-            let before = format!("7 (a) b) {state} 1 2 3 4 5 {flags}");
-            Stat::parse(&format!("{before} 7 8 9 10 11 12 13 14 15 16 17 18 4711 20"))
-        };
-        let (lives, ends) = (4_194_304, 4_194_304 | 4);
-        let sleeps = Stat { started: 4711, is_ending: false, is_stopped: false };
-        assert_eq!(stat('S', lives), Some(sleeps));
-        assert_eq!(stat('R', ends), Some(Stat { is_ending: true, ..sleeps }));
-        assert_eq!(stat('T', lives), Some(Stat { is_stopped: true, ..sleeps }));
-        assert_eq!(stat('Z', ends), None);
-        assert_eq!(Stat::parse("garbage"), None);
-    }
 
     #[test]
     fn a_process_is_recognised_and_another_with_its_id_is_not() {

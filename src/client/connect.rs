@@ -26,7 +26,6 @@ use super::read::blocks::Blocks;
 use super::read::reader::Reader;
 use super::recovery::{self, Recovery};
 use super::session::Session;
-use super::vital;
 use super::write::flusher::Flusher;
 use super::write::lost_found::LostFound;
 use super::write::pipeline;
@@ -215,9 +214,7 @@ impl Fs {
         let (session, files) = (Arc::clone(&self.session), Arc::clone(&self.files));
         // A separate task, because leases that have left the cache must reach the monitors, however
         // late. A panic in it ends the process.
-        vital::spawn(async move { session.leases.give_all_back(&session, &files).await })
-            .await
-            .ok();
+        task::spawn(async move { session.leases.give_all_back(&session, &files).await }).await.ok();
     }
 
     /// Returns the number of written bytes that are not yet committed.
@@ -269,35 +266,35 @@ impl Fs {
             LostFound::new(&config.run_dir, &config.mountpoint),
             memory.unsaved_bytes(),
         );
-        vital::spawn(pipeline::run_all(Arc::clone(&flusher), lanes));
+        task::spawn(pipeline::run_all(Arc::clone(&flusher), lanes));
         let grants = Grants::new(Arc::clone(&session), Arc::clone(&flusher));
         let cache_bytes = memory.block_cache_bytes();
         let blocks = Blocks::new(Arc::clone(&session), Arc::clone(&shards), avoided, cache_bytes);
-        vital::spawn(Arc::clone(&blocks).give_back_idle());
+        task::spawn(Arc::clone(&blocks).give_back_idle());
         let (files, unpinned) = Files::new(&session.journal, memory.extents());
         let reader = Reader::new(Arc::clone(&session), blocks, Arc::clone(&files));
-        vital::spawn(session.journal.clone().trim());
-        vital::spawn(Arc::clone(&session).keep_alive());
-        vital::spawn(follow_placement(Arc::clone(&session), shards));
-        vital::spawn(Arc::clone(&flusher).return_reservations());
-        vital::spawn(Arc::clone(&grants).release_clean(clean));
-        vital::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
-        vital::spawn(keep_snapshots(Arc::clone(&session)));
-        vital::spawn(Files::unpin(Arc::clone(&session), unpinned));
-        vital::spawn(sender::release_idle(Arc::clone(&session)));
+        task::spawn(session.journal.clone().trim());
+        task::spawn(Arc::clone(&session).keep_alive());
+        task::spawn(follow_placement(Arc::clone(&session), shards));
+        task::spawn(Arc::clone(&flusher).return_reservations());
+        task::spawn(Arc::clone(&grants).release_clean(clean));
+        task::spawn(Arc::clone(&files).sweep(Arc::clone(&session)));
+        task::spawn(keep_snapshots(Arc::clone(&session)));
+        task::spawn(Files::unpin(Arc::clone(&session), unpinned));
+        task::spawn(sender::release_idle(Arc::clone(&session)));
         let leases = &session.leases;
         leases.cache.lock().limit_to(memory.cached_inodes());
-        vital::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
-        vital::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
+        task::spawn(Arc::clone(leases).tell(Arc::clone(&session)));
+        task::spawn(Arc::clone(leases).evict(Arc::clone(&session), Arc::clone(&files)));
         let locks = Locks::new(Arc::clone(&session), Arc::clone(&files));
-        vital::spawn(Arc::clone(&locks.waits).keep());
+        task::spawn(Arc::clone(&locks.waits).keep());
         let (inheritance, is_loading) = Default::default();
         let recovery =
             Arc::new(Recovery { session, files, flusher, grants, locks, inheritance, is_loading });
-        vital::spawn(handle_notices(notices, Arc::clone(&recovery)));
-        vital::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
+        task::spawn(handle_notices(notices, Arc::clone(&recovery)));
+        task::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
         let fs = Self::new(config, memory, &recovery, reader, counts);
-        vital::spawn(sender::run(recovery));
+        task::spawn(sender::run(recovery));
         Arc::new(fs)
     }
 
@@ -348,9 +345,9 @@ fn renewal(config: &Config) -> Renewal {
 /// Keeps the certificate and the monitors' addresses up to date.
 fn maintain(config: &Config, renewal: Renewal, link: &Arc<MonitorLink>) {
     let known = Arc::clone(link);
-    vital::spawn(renewal.keep(move || known.links.addresses()));
+    task::spawn(renewal.keep(move || known.links.addresses()));
     if let Some(remember) = config.remember.clone() {
-        vital::spawn(save_monitors(link.links.reached(), remember));
+        task::spawn(save_monitors(link.links.reached(), remember));
     }
 }
 

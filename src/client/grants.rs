@@ -28,7 +28,8 @@ use super::file::{File, FileState};
 use super::session::{Session, wrong_reply};
 use super::write::core::replay::Replay;
 use super::write::flusher::Flusher;
-use super::{vital, wait};
+use crate::env::task;
+use crate::env::wait;
 use crate::types::{Attr, Errno, Ino, SessionId};
 use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::Query;
@@ -136,7 +137,7 @@ impl Grants {
     pub(crate) fn recall(self: &Arc<Self>, files: Vec<(Ino, Option<Arc<File>>)>) {
         for (ino, file) in files {
             match file.filter(|file| file.state.lock().grant.recall()) {
-                Some(file) => drop(vital::spawn(Arc::clone(self).give_up(file))),
+                Some(file) => drop(task::spawn(Arc::clone(self).give_up(file))),
                 None => drop(self.early.lock().insert(ino, self.session.monotonic())),
             }
         }
@@ -189,7 +190,7 @@ impl Grants {
         let (done, result) = oneshot::channel();
         let (grants, file) = (Arc::clone(self), Arc::clone(file));
         // A separate task, so that it completes even if the caller is cancelled.
-        vital::spawn(async move {
+        task::spawn(async move {
             let reply = grants.session.mutate(session, Op::Acquire { ino: file.ino }).await;
             let mut state = file.state.lock();
             let result = match reply {
@@ -245,7 +246,7 @@ impl Grants {
         early.retain(|_, since| now < *since + EARLY_RECALL_TIMEOUT);
         if early.remove(&file.ino).is_some() {
             state.grant.recall();
-            vital::spawn(Arc::clone(self).give_up(Arc::clone(file)));
+            task::spawn(Arc::clone(self).give_up(Arc::clone(file)));
         }
     }
 

@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 use super::core::contact::{Lease, SharedTerm};
 use super::core::metadata_cache::{ChangeEffects, FillToken, Invalidation, MetadataCache};
 use super::core::unanswered::{Subject, Unanswered};
-use super::vital;
+use crate::env::task;
 use crate::types::timing::KERNEL_TIMEOUT;
 use crate::types::{Attr, Errno, Ino, LeaseStamp};
 use crate::wire::leases::{Aftermath, Leased};
@@ -258,7 +258,7 @@ impl Asking<'_> {
             leases.cache.lock().apply_changes(&self.token, changes, after, now);
         leases.give_back(unused_leases, Vec::new());
         if !invalid.is_empty() {
-            vital::spawn(leases.forget_in_kernel(invalid, Vec::new(), now));
+            task::spawn(leases.forget_in_kernel(invalid, Vec::new(), now));
         }
     }
 }

@@ -21,7 +21,6 @@
 //!
 //! Decision logic is pure and lives in folders named `core`; the code that acts on the decisions is
 //! next to them. `deferred_ops` and `prefetch` have both kinds, and say which files are pure.
-//! `vital` spawns the tasks whose panic must end the process.
 //!
 //! # Lock order
 //!
@@ -62,8 +61,6 @@ mod recalls;
 mod recovery;
 mod session;
 mod snapshot_dir;
-mod vital;
-mod wait;
 pub(crate) mod write;
 
 pub(crate) use self::core::memory::MemoryBudget;

@@ -19,7 +19,7 @@ use super::file::File;
 use super::files::Files;
 use super::leases::{Leases, PAGE_INVALIDATION_TIMEOUT, Returns, Stale};
 use super::session::Session;
-use super::vital;
+use crate::env::task;
 use crate::types::{FileKind, Ino, LeaseStamp};
 use crate::wire::leases::GiveBack;
 use crate::wire::metadata::{PINS_MAX, Request};
@@ -64,7 +64,7 @@ impl Leases {
             leases.give_back(inos.into_iter().map(|ino| (ino, heard)), pins);
         };
         if has_to_forget {
-            Some(vital::spawn(async move {
+            Some(task::spawn(async move {
                 leases.invalidate(invalid, &open, now).await;
                 let pins = leases.end(&inos, &files).await;
                 give_back(&leases, inos, pins);

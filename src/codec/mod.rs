@@ -8,6 +8,7 @@
 pub(crate) mod buffers;
 pub(crate) mod checksum;
 pub(crate) mod erasure;
+pub(crate) mod fields;
 pub(crate) mod galois;
 pub mod restore;
 pub mod shard;

@@ -39,6 +39,7 @@ mod tests;
 use bytes::Bytes;
 use ring::digest;
 
+use super::fields::{u32_at, u64_at};
 use super::{checksum, erasure};
 use crate::types::limits::{BLOCK, STRIPE_BYTES_MAX, STRIPE_PIECES_MAX};
 use crate::types::sealed::{self, PAYLOAD_BYTES_MAX};
@@ -432,12 +433,4 @@ fn piece(bytes: &[u8]) -> StripePiece {
 fn is_inside(piece: &StripePiece, stripe_length: u32) -> bool {
     let end = u64::from(piece.stripe_offset) + u64::from(piece.length);
     piece.stripe_offset.is_multiple_of(BLOCK) && piece.length > 0 && end <= u64::from(stripe_length)
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }

@@ -14,6 +14,7 @@
 
 use std::fmt;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
 use super::random;
@@ -52,7 +53,7 @@ impl SealKey {
 
     /// The key as it is written to a file: 64 hexadecimal digits.
     pub(crate) fn to_hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        HEXLOWER_PERMISSIVE.encode(&self.0)
     }
 
     /// Parses the output of [`Self::to_hex`], ignoring surrounding whitespace.
@@ -62,10 +63,7 @@ impl SealKey {
             return Err(SealError::NoKey);
         }
         let mut key = [0; KEY_BYTES];
-        for (byte, pair) in key.iter_mut().zip(digits.chunks(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| SealError::NoKey)?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| SealError::NoKey)?;
-        }
+        HEXLOWER_PERMISSIVE.decode_mut(digits, &mut key).map_err(|_| SealError::NoKey)?;
         Ok(Self(key))
     }
 

@@ -14,6 +14,7 @@ pub mod sim;
 pub(crate) mod steady;
 pub mod system;
 pub(crate) mod task;
+pub(crate) mod wait;
 pub(crate) mod worker;
 
 /// In the simulator, returns this value from the calling function; the pattern gets the simulated

@@ -34,6 +34,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::client::journal::{Journal, JournaledMap, RowKey, tables};
+use crate::env::wait;
 use crate::types::Ino;
 
 /// The time within which the kernel reports a forgotten inode and a FUSE thread reads the report.
@@ -273,19 +274,13 @@ impl Known {
     /// Returns true if the kernel still holds more than `lookups` lookups of an inode that it was
     /// asked to forget. Waits up to [`FORGOTTEN_WITHIN`] for the count to fall.
     pub(super) async fn refers_to(&self, node: INodeNo, lookups: u64) -> bool {
-        let refers = async {
-            loop {
-                let forgotten = self.forgotten.notified();
-                tokio::pin!(forgotten);
-                forgotten.as_mut().enable();
-                let found = self.inodes.lock().get(&node).map(|inode| (inode.lookups, inode.names));
-                match found.filter(|(known, _)| *known > lookups) {
-                    None => return false,
-                    Some((_, [name, _])) if self.renaming.lock().contains(&name) => return true,
-                    Some(_) => forgotten.await,
-                }
+        let refers = wait::until(&self.forgotten, || {
+            let found = self.inodes.lock().get(&node).map(|inode| (inode.lookups, inode.names));
+            match found.filter(|(known, _)| *known > lookups) {
+                None => Some(false),
+                Some((_, [name, _])) => self.renaming.lock().contains(&name).then_some(true),
             }
-        };
+        });
         timeout(FORGOTTEN_WITHIN, refers).await.unwrap_or(true)
     }
 

@@ -28,6 +28,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::connection::Connection;
+use crate::env::system::proc::{self, Stat};
 
 /// The pause between two checks.
 const PAUSE: Duration = Duration::from_micros(20);
@@ -51,6 +52,11 @@ impl Listening {
     /// connection has ended. Must not be called on a FUSE thread, which would wait for itself.
     pub(super) fn hear_out(&self) -> io::Result<()> {
         let readers = readers()?;
+        if readers.is_empty() {
+            return Err(io::Error::other(format!(
+                "no thread is named {READERS}N; unless the mount is starting or ending, please report this as a bug"
+            )));
+        }
         let reads = || readers.iter().map(Reader::reads).sum::<u64>();
         // Each reader may be about to return with a message that had already left the queue. Count
         // the unanswered requests first, because messages read in the meantime have left it too.
@@ -81,8 +87,7 @@ struct Reader(PathBuf);
 
 fn readers() -> io::Result<Vec<Reader>> {
     let mut readers = Vec::new();
-    for thread in fs::read_dir("/proc/self/task")? {
-        let path = thread?.path();
+    for path in proc::threads("self")? {
         // A thread that has just exited has no name.
         let name = fs::read_to_string(path.join("comm")).unwrap_or_default();
         let number = name.trim().strip_prefix(READERS);
@@ -98,9 +103,9 @@ impl Reader {
     fn has_nothing(&self) -> bool {
         // The order matters: a thread that sleeps in read(2) for another reason, such as waiting
         // for memory, may already have a message.
-        let state = fs::read_to_string(self.0.join("stat"));
+        let state = Stat::read(&self.0);
         match (state, fs::read_to_string(self.0.join("syscall"))) {
-            (Ok(state), Ok(call)) => waits(&state) && is_done(&call),
+            (Some(Stat { state, .. }), Ok(call)) => state == 'S' && is_done(&call),
             // The thread has exited.
             _ => !self.0.exists(),
         }
@@ -112,12 +117,6 @@ impl Reader {
     }
 }
 
-/// Returns true if a thread is in interruptible sleep. The state follows the name, which may
-/// contain parentheses.
-fn waits(stat: &str) -> bool {
-    stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" S"))
-}
-
 /// Returns true if a thread sleeps in a system call in which it has no message to pass on. The
 /// first field is the number of the system call.
 fn is_done(call: &str) -> bool {
@@ -126,8 +125,7 @@ fn is_done(call: &str) -> bool {
 }
 
 fn reads_of(io: &str) -> u64 {
-    let count = io.lines().find_map(|line| line.strip_prefix("syscr: "));
-    count.and_then(|count| count.parse().ok()).unwrap_or(0)
+    proc::field(io, "syscr").and_then(|count| count.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -172,7 +170,6 @@ mod tests {
 
     #[test]
     fn a_thread_that_runs_or_sleeps_elsewhere_may_hold_a_message() {
-        assert!(waits("7 (fuser-0) S 1") && !waits("7 (a) S) D 1") && !waits("7 (fuser-0) R 1"));
         assert!(!is_done("running\n") && !is_done("-1 0x7f 0x0\n") && !is_done("202 0x1 0x2\n"));
     }
 }

@@ -9,7 +9,7 @@
 //! A thread that has handled the signal and is exiting has no pending signals. `/proc/PID/stat`
 //! shows that it is exiting, and its exit code.
 
-use std::fs;
+use crate::env::system::proc::{self, Stat, field, mask, signal_bit};
 
 /// The expected fate of a waiting thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,36 +27,21 @@ pub(super) enum Fate {
 
 /// Returns a thread's fate. ID 0 stands for a thread that is not visible to this process.
 pub(super) fn fate(thread: u32) -> Fate {
-    match thread {
-        0 => Fate::Unknown,
-        _ => match fs::read_to_string(format!("/proc/{thread}/status")) {
-            Ok(status) => match fate_of(&status) {
-                Fate::Lives => exit(thread).unwrap_or(Fate::Lives),
-                fate => fate,
-            },
-            Err(_) => Fate::Unknown,
-        },
+    match proc::status(thread).map_or(Fate::Unknown, |status| fate_of(&status)) {
+        Fate::Lives => exit(thread).unwrap_or(Fate::Lives),
+        fate => fate,
     }
 }
 
 /// Returns a thread's fate if it is exiting.
 fn exit(thread: u32) -> Option<Fate> {
-    exit_of(&fs::read_to_string(format!("/proc/{thread}/stat")).ok()?)
+    exit_of(&Stat::read(&proc::dir(thread))?)
 }
 
-fn exit_of(stat: &str) -> Option<Fate> {
-    // The name, in parentheses, may contain any character.
-    let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_ascii_whitespace().collect();
-    // Fields 9 and 52 of proc_pid_stat(5). `fields` starts at field 3.
-    let flags: u32 = fields.get(9 - 3)?.parse().ok()?;
-    let code: i32 = fields.get(52 - 3)?.parse().ok()?;
-    let is_exiting = flags & PF_EXITING != 0;
-    let was_killed = libc::WIFSIGNALED(code);
-    is_exiting.then_some(if was_killed { Fate::Dies } else { Fate::Exits })
+fn exit_of(stat: &Stat) -> Option<Fate> {
+    let was_killed = libc::WIFSIGNALED(stat.exit_status);
+    stat.is_exiting.then_some(if was_killed { Fate::Dies } else { Fate::Exits })
 }
-
-/// The flag of an exiting thread (from the kernel's `include/linux/sched.h`).
-const PF_EXITING: u32 = 0x4;
 
 /// Signals whose default action is to end the process with a core dump.
 const DUMPING: [i32; 10] = [
@@ -74,28 +59,16 @@ const DUMPING: [i32; 10] = [
 
 fn fate_of(status: &str) -> Fate {
     let [Some(own), Some(shared), Some(blocked), Some(ignored), Some(caught)] =
-        ["SigPnd:", "ShdPnd:", "SigBlk:", "SigIgn:", "SigCgt:"].map(|name| signals(status, name))
+        ["SigPnd", "ShdPnd", "SigBlk", "SigIgn", "SigCgt"].map(|name| mask(status, name))
     else {
         return Fate::Unknown;
     };
     let pending = own | shared;
-    let dumping = DUMPING.iter().fold(0, |all, signal| all | bit(*signal));
+    let dumping = DUMPING.iter().fold(0, |all, signal| all | signal_bit(*signal));
     // A debugger may suppress a signal before it is delivered.
-    let is_traced = field(status, "TracerPid:").is_some_and(|tracer| tracer != "0");
+    let is_traced = field(status, "TracerPid").is_some_and(|tracer| tracer != "0");
     let dumps = pending & !blocked & !ignored & !caught & dumping != 0 && !is_traced;
-    if pending & bit(libc::SIGKILL) != 0 || dumps { Fate::Dies } else { Fate::Lives }
-}
-
-fn signals(status: &str, name: &str) -> Option<u64> {
-    u64::from_str_radix(field(status, name)?, 16).ok()
-}
-
-fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
-}
-
-fn bit(signal: i32) -> u64 {
-    1 << (signal - 1)
+    if pending & signal_bit(libc::SIGKILL) != 0 || dumps { Fate::Dies } else { Fate::Lives }
 }
 
 #[cfg(test)]
@@ -105,7 +78,7 @@ mod tests {
     /// Builds a status with these signal sets: pending for the thread, pending for the process,
     /// blocked, ignored and caught.
     fn status(tracer: u32, sets: [&[i32]; 5]) -> String {
-        let sets = sets.map(|set| set.iter().fold(0, |all, signal| all | bit(*signal)));
+        let sets = sets.map(|set| set.iter().fold(0, |all, signal| all | signal_bit(*signal)));
         let [own, shared, blocked, ignored, caught] = sets;
         format!(
             "Name:\tcat\nTracerPid:\t{tracer}\nThreads:\t1\nSigQ:\t0/6\nSigPnd:\t{own:016x}\nShdPnd:\t\
@@ -142,13 +115,12 @@ mod tests {
     fn an_exiting_process_is_recognized_from_its_stat_line() {
         let stat = |flags: u32, code: i32| {
             let zeros = "0 ".repeat(42);
-            exit_of(&format!("7 (a ) b) D 1 7 7 0 -1 {flags} {zeros}{code}\n"))
+            exit_of(&Stat::parse(&format!("7 (a) D 1 7 7 0 -1 {flags} {zeros}{code}\n")).unwrap())
         };
         assert_eq!(stat(0x40_0000, 0), None);
         assert_eq!(stat(0x40_0004, 0), Some(Fate::Exits));
         assert_eq!(stat(0x40_0004, 3 << 8), Some(Fate::Exits));
         assert_eq!(stat(0x40_0004, libc::SIGKILL), Some(Fate::Dies));
-        assert_eq!(exit_of("7 (cat) D 1"), None);
         assert_eq!(exit(std::process::id()), None, "this one lives");
     }
 

@@ -6,12 +6,13 @@
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::{io, thread};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::listening::READERS;
 use super::mount_state::Shared;
+use crate::env::system::proc::{self, Stat};
 
 /// A request that never had to wait has a number this close to the latest one.
 const NUMBERS_NEARBY: u64 = 100_000;
@@ -58,15 +59,12 @@ pub(crate) fn is_connected(device: impl AsFd) -> io::Result<bool> {
 /// Waits until no thread of a killed daemon can read a request or change its journal.
 pub(crate) fn wait_for_dead_threads(pid: u32) {
     let since = Instant::now();
-    let threads = || fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    while threads().any(|thread| may_act(&thread.path())) && since.elapsed() < EXIT_TIMEOUT {
+    let threads = || proc::threads(pid).into_iter().flatten();
+    while threads().any(|thread| may_act(&thread)) && since.elapsed() < EXIT_TIMEOUT {
         thread::sleep(Duration::from_millis(1));
     }
 }
 
 fn may_act(thread: &Path) -> bool {
-    // A thread that has just exited has no files.
-    let stat = fs::read_to_string(thread.join("stat")).unwrap_or_default();
-    stat.rsplit_once(") ")
-        .is_some_and(|(name, state)| name.contains(READERS) || state.starts_with('R'))
+    Stat::read(thread).is_some_and(|stat| stat.name.starts_with(READERS) || stat.state == 'R')
 }

@@ -5,6 +5,8 @@
 
 use std::fs;
 
+use crate::env::system::proc;
+
 /// CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH.
 const READS_EVERYTHING: u64 = 0b110;
 
@@ -22,19 +24,19 @@ impl Thread {
     /// Returns `None` if the thread is not visible to this process, or belongs to the kernel. A
     /// thread of the NFS server acts for a user, but `/proc` shows it as root.
     pub(super) fn of(id: u32) -> Option<Self> {
-        Self::parse(id, &fs::read_to_string(format!("/proc/{id}/status")).ok()?)
+        Self::parse(id, &proc::status(id)?)
     }
 
     fn parse(id: u32, status: &str) -> Option<Self> {
-        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
+        let field = |name: &str| proc::field(status, name);
         let numbers =
             |name: &str| Some(field(name)?.split_whitespace().flat_map(str::parse::<u32>));
         // Only a thread in user space has memory of its own.
-        field("VmSize:")?;
+        field("VmSize")?;
         Some(Self {
-            uid: numbers("Uid:")?.last()?,
-            groups: numbers("Gid:")?.last().into_iter().chain(numbers("Groups:")?).collect(),
-            capabilities: u64::from_str_radix(field("CapEff:")?.trim(), 16).ok()?,
+            uid: numbers("Uid")?.last()?,
+            groups: numbers("Gid")?.last().into_iter().chain(numbers("Groups")?).collect(),
+            capabilities: proc::mask(status, "CapEff")?,
             id,
         })
     }

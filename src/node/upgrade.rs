@@ -18,6 +18,7 @@ use crate::admin::{Admin, block_on, summary};
 use crate::agent::processes::{Running, in_own_session};
 use crate::agent::stages::Role;
 use crate::config::node_dir::{AGENT, NodeDir};
+use crate::env::system::proc;
 use crate::env::task;
 use crate::text::print;
 use crate::types::{Program, ServerState};
@@ -240,8 +241,6 @@ fn is_outdated(pid: u32) -> bool {
 
 /// Returns true if the process catches SIGUSR2. Only mounts do, and only once they are ready.
 fn is_mount(pid: u32) -> bool {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-    let caught = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    caught.is_some_and(|mask| mask >> (libc::SIGUSR2 - 1) & 1 == 1)
+    let caught = proc::status(pid).and_then(|status| proc::mask(&status, "SigCgt"));
+    caught.is_some_and(|caught| caught & proc::signal_bit(libc::SIGUSR2) != 0)
 }

@@ -25,6 +25,7 @@ use crate::crypto::Credentials;
 use crate::env::sometimes;
 use crate::env::system::panics;
 use crate::env::task::{self, JoinSet};
+use crate::env::wait;
 use crate::types::{ServerId, ShardIndex};
 use crate::wire::servers::{Restore, Restores};
 use crate::wire::shards::{ShardId, Verdict};
@@ -163,18 +164,11 @@ impl Inner {
 
     /// Waits for the next order of the given priority. Normal orders wait for queued urgent ones.
     async fn next(&self, urgent: bool) -> Restore {
-        loop {
-            let ordered = self.ordered.notified();
-            tokio::pin!(ordered);
-            ordered.as_mut().enable();
-            if let Some(restore) = self.state.lock().take(urgent) {
-                if urgent {
-                    self.ordered.notify_waiters();
-                }
-                return restore;
-            }
-            ordered.await;
+        let restore = wait::until(&self.ordered, || self.state.lock().take(urgent)).await;
+        if urgent {
+            self.ordered.notify_waiters();
         }
+        restore
     }
 
     async fn make(self: &Arc<Self>, wanted: &Restore) -> Result<(), String> {

@@ -8,6 +8,7 @@
 use std::fmt;
 
 use bincode::{Decode, Encode};
+use data_encoding::HEXLOWER;
 
 use super::{Ino, OpSeq, Seal, ServerId, StripeId, limits, sealed};
 
@@ -143,7 +144,7 @@ impl fmt::Display for Width {
 
 impl fmt::Display for ShardHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&HEXLOWER.encode(&self.0))
     }
 }
 

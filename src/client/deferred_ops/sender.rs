@@ -11,8 +11,8 @@ use crate::client::files::Files;
 use crate::client::journal::mutations::OpsInDoubt;
 use crate::client::recovery::Recovery;
 use crate::client::session::Session;
-use crate::client::vital;
 use crate::env::sometimes;
+use crate::env::task;
 use crate::types::{Errno, Ino};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
@@ -121,7 +121,7 @@ pub(crate) fn release(session: &Arc<Session>, directories: Vec<Ino>) {
     }
     let (holder, session) = (session.id(), Arc::clone(session));
     let ops = directories.into_iter().map(|ino| Op::Release { ino }).collect();
-    vital::spawn(async move {
+    task::spawn(async move {
         let replies = session.mutate_all(holder, ops).await;
         for errno in replies.into_iter().filter_map(Result::err) {
             log::debug!("a directory was given back together with its session: {errno}");

@@ -19,7 +19,7 @@ use super::args::OpenMode;
 use crate::client::file::File;
 use crate::client::files::OpenFile;
 use crate::client::session::Session;
-use crate::client::vital;
+use crate::env::task;
 use crate::types::Timestamp;
 use crate::wire::mutations::{Op, Reply};
 
@@ -81,7 +81,7 @@ impl Accesses {
 
     fn tell_in(self: &Arc<Self>, delay: Duration) {
         let accesses = Arc::clone(self);
-        vital::spawn(async move {
+        task::spawn(async move {
             tokio::time::sleep(delay).await;
             accesses.tell().await;
         });

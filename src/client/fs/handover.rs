@@ -26,9 +26,10 @@ use crate::client::deferred_ops::delegations::Unsaved;
 use crate::client::file::FileState;
 use crate::client::journal::{Dump, Duty, Journal};
 use crate::client::write::lost_found::LostFound;
-use crate::client::{recovery, session, vital};
+use crate::client::{recovery, session};
 use crate::env::system::lock::RunLock;
 use crate::env::system::panics;
+use crate::env::task;
 use crate::types::timing::KERNEL_TIMEOUT;
 use crate::types::{Errno, Ino};
 
@@ -95,7 +96,7 @@ impl Fs {
     pub(crate) async fn save_all(self: &Arc<Self>) {
         let fs = Arc::clone(self);
         // A separate task, because the saving of attributes must not be cancelled.
-        let saving = vital::spawn(async move {
+        let saving = task::spawn(async move {
             let synced = fs.sync_all().await;
             let files = fs.files.all();
             let saved = join_all(files.iter().map(|file| fs.save_dirty_attrs(file))).await;

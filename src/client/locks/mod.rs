@@ -44,7 +44,6 @@ use self::wal::{Verdict, WalGuard};
 use super::files::Files;
 use super::fs::args::Handle;
 use super::session::Session;
-use super::vital;
 use crate::client::core::lock_history::{LockHistory, WasHeld};
 use crate::client::core::locks::OwnLocks;
 use crate::client::journal::mutations::LockRow;
@@ -177,7 +176,7 @@ impl Locks {
     /// once the locks of closed descriptors are released.
     pub(crate) fn doubted(self: &Arc<Self>, ino: Ino, doubt: u64) {
         let locks = Arc::clone(self);
-        vital::spawn(async move {
+        task::spawn(async move {
             drop(locks.session.requests.wait_for_turn().await);
             let session = locks.session.id();
             if let Some(file) = locks.find(ino) {
@@ -217,7 +216,7 @@ impl Locks {
             self.session.leases.hear_kernel_out().await;
             // After a restart they may still be queued, and only another task can wait for them.
             let requests = Arc::clone(&self.session.requests);
-            drop(vital::spawn(async move { drop(requests.wait_for_turn().await) }).await);
+            drop(task::spawn(async move { drop(requests.wait_for_turn().await) }).await);
             for (_, open) in &open {
                 open.when_read().await;
             }
@@ -314,7 +313,7 @@ impl Locks {
         let locks = Arc::clone(self);
         // A separate task, so that it completes even if the caller is cancelled. The `Granted` is
         // then dropped unused, either here or in the channel.
-        vital::spawn(async move {
+        task::spawn(async move {
             drop(tell.send(locks.carry_out(granted, request, ticket, verdict).await));
         });
         told.await.unwrap_or(Err(Errno::Io))
@@ -422,7 +421,7 @@ impl Locks {
         };
         let (locks, written) = (Arc::clone(self), self.files.find(ino));
         file.closing.send_modify(|closing| *closing += 1);
-        let work = vital::spawn(async move {
+        let work = task::spawn(async move {
             let turn = turn.await;
             if let Some(written) = written.filter(|_| !file.own.lock().is_empty()) {
                 drop(written.order.lock().await);

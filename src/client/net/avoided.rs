@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::link::Shards;
-use crate::client::vital;
+use crate::env::task;
 use crate::types::{Epoch, PlacementMap, ServerId};
 
 /// The interval between pings of an avoided server.
@@ -41,7 +41,7 @@ impl Avoided {
             log::warn!(
                 "server {server} stalls or fails: it gets no new data until it answers again"
             );
-            vital::spawn(Arc::clone(self).probe(server));
+            task::spawn(Arc::clone(self).probe(server));
         }
     }
 

@@ -30,10 +30,10 @@ use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::link::Monitors;
-use crate::client::vital;
 use crate::crypto::Credentials;
 use crate::env::system::monitors::{MonitorLinks, Pause, Target};
 use crate::env::system::rpc::{CallError, ConnectError};
+use crate::env::task;
 use crate::types::timing::{CALL_TIMEOUT, OPERATION_TIMEOUT};
 use crate::types::{Incarnation, LeaseStamp, Levels};
 use crate::wire;
@@ -92,7 +92,7 @@ impl MonitorLink {
             level: AtomicU32::new(level),
             is_muted: watch::Sender::new(false),
         });
-        vital::spawn(Arc::clone(&link).keep());
+        task::spawn(Arc::clone(&link).keep());
         link
     }
 

@@ -14,7 +14,7 @@ use super::walk::Walk;
 use crate::client::files::Files;
 use crate::client::fs::Fs;
 use crate::client::session::Session;
-use crate::client::vital;
+use crate::env::task;
 use crate::types::limits::INODE_RANGE;
 use crate::types::{FileKind, Ino, SessionId};
 use crate::wire::queries::{Answer, DirEntry, Query};
@@ -91,7 +91,7 @@ impl Fs {
         }
         let (session, files, reader) =
             (Arc::clone(&self.session), Arc::clone(&self.files), Arc::clone(&self.reader));
-        vital::spawn(async move {
+        task::spawn(async move {
             fetch_maps(&session, &files, next.iter().copied()).await;
             let known = next.into_iter().filter_map(|ino| files.find(ino));
             known.for_each(|file| reader.prefetch_small(&file));

@@ -20,7 +20,8 @@ use super::fetcher::{Fetcher, Span, Unreadable};
 use crate::client::net::avoided::Avoided;
 use crate::client::net::link::Shards;
 use crate::client::session::Session;
-use crate::client::{vital, wait};
+use crate::env::task;
+use crate::env::wait;
 use crate::types::StripeRecord;
 use crate::types::limits::BLOCK;
 
@@ -130,7 +131,7 @@ impl Blocks {
             loop {
                 let claimed = self.cache.lock().claim(shard, &(first..end));
                 let Some(claimed) = claimed else { break };
-                vital::spawn(Arc::clone(self).fetch_ahead(Arc::clone(stripe), shard, claimed));
+                task::spawn(Arc::clone(self).fetch_ahead(Arc::clone(stripe), shard, claimed));
             }
         }
     }

@@ -32,9 +32,9 @@ use super::files::Files;
 use super::grants::Grants;
 use super::locks::Locks;
 use super::session::Session;
-use super::vital;
 use super::write::flusher::Flusher;
 use crate::env::sometimes;
+use crate::env::task;
 use crate::types::SessionId;
 use crate::wire::queries::Query;
 
@@ -92,7 +92,7 @@ impl Recovery {
             self.session.forgotten(ended);
             // In another task: if the new session ends too, these queries wait for this loop.
             let session = Arc::clone(&self.session);
-            vital::spawn(async move {
+            task::spawn(async move {
                 for portion in pins.chunks(PINS_PER_REQUEST) {
                     // A file that is gone fails when a program next uses it.
                     drop(session.query_all(portion.to_vec()).await);

@@ -9,7 +9,7 @@ use crate::client::deferred_ops::delegations::Unsaved;
 use crate::client::journal::mutations::Reservation;
 use crate::client::journal::requests::Turn;
 use crate::client::session::SessionRow;
-use crate::client::vital;
+use crate::env::task;
 use crate::types::Ino;
 use crate::wire::metadata::PINS_MAX;
 
@@ -100,7 +100,7 @@ impl Recovery {
             self.flusher.budgets.lock().inherit(volume);
         }
         let session = self.session.clone();
-        vital::spawn(async move {
+        task::spawn(async move {
             drop(session.requests.wait_for_turn().await);
             session.journal.forget_deaths();
             log::info!("the mount has resumed");

@@ -18,8 +18,10 @@ use crate::client::core::losses::{Effect, Losses};
 use crate::client::core::slots::{self, Taken};
 use crate::client::journal::requests::{self, Receipt, Step};
 use crate::client::leases::Asking;
-use crate::client::{snapshot_dir, vital, wait};
+use crate::client::snapshot_dir;
 use crate::env::sometimes;
+use crate::env::task;
+use crate::env::wait;
 use crate::types::level::{FORGOTTEN_REPLIES_LEVEL, RENAME_AFTER_LEVEL};
 use crate::types::timing::OLD_REPLIES_TRUSTED;
 use crate::types::{Attr, Errno, SessionId};
@@ -156,7 +158,7 @@ impl Session {
             }
             this.id_map().replies(replies)
         };
-        vital::spawn(requests::for_current(work))
+        task::spawn(requests::for_current(work))
             .await
             .unwrap_or_else(|_| vec![Err(Errno::Io); count])
     }

@@ -9,7 +9,8 @@ use tokio::sync::Notify;
 
 use super::Session;
 use crate::client::core::ids::{LeasedIds, OpenStripes};
-use crate::client::{vital, wait};
+use crate::env::task;
+use crate::env::wait;
 use crate::types::limits::{INODE_RANGE, STRIPE_RANGE};
 use crate::types::{Errno, Ino, SessionId, StripeId};
 use crate::wire::mutations::{Op, Reply};
@@ -88,7 +89,7 @@ impl Session {
             }
             let (id, wants_refill) = self.ids.pools.lock().take(kind);
             if wants_refill {
-                vital::spawn(Arc::clone(self).refill(kind));
+                task::spawn(Arc::clone(self).refill(kind));
             }
             id.map(Ok)
         };

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Session;
 use crate::client::core::contact::{Contact, SharedTerm};
-use crate::client::vital;
+use crate::env::task;
 use crate::types::timing::{BUSY_RENEWAL_INTERVAL, IDLE_RENEWAL_INTERVAL};
 use crate::wire::queries::Query;
 
@@ -35,7 +35,7 @@ impl Session {
             };
             sent = Instant::now();
             self.renew().await;
-            vital::spawn(Arc::clone(&self).close_stripes());
+            task::spawn(Arc::clone(&self).close_stripes());
             if wants_tickets {
                 sleep(TICKETS_INTERVAL).await;
             }

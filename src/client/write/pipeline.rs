@@ -11,8 +11,8 @@ use super::commit::{self, Ready, Refused};
 use super::core::commit_queue::{CommitQueue, FreezeSeq};
 use super::flusher::{Flusher, Lane, STRIPE};
 use super::freeze::{Frozen, StripeBuilder, Which};
-use crate::client::vital;
 use crate::env::sometimes;
+use crate::env::task;
 
 /// Dirty data is frozen when it is this old.
 const DIRTY_AGE_MAX: Duration = Duration::from_millis(800);
@@ -39,7 +39,7 @@ struct Pipeline {
 /// Runs forever, and starts a task for each of the flusher's lanes.
 pub(crate) async fn run_all(flusher: Arc<Flusher>, mut begun: UnboundedReceiver<Arc<Lane>>) {
     while let Some(lane) = begun.recv().await {
-        vital::spawn(run(Arc::clone(&flusher), lane));
+        task::spawn(run(Arc::clone(&flusher), lane));
     }
 }
 
@@ -171,7 +171,7 @@ impl Pipeline {
         self.placing += 1;
         self.queue.insert(frozen.outline());
         let (flusher, events) = (Arc::clone(&self.flusher), self.events.clone());
-        vital::spawn(async move {
+        task::spawn(async move {
             let pieces = frozen.pieces();
             let placing = flusher.placer.place(frozen.volume, &frozen.payload, &pieces);
             let (placed, md5s) = tokio::join!(placing, frozen.md5s());
@@ -194,7 +194,7 @@ impl Pipeline {
             sometimes!("a commit overtakes an earlier stripe");
         }
         let (flusher, events) = (Arc::clone(&self.flusher), self.events.clone());
-        vital::spawn(async move {
+        task::spawn(async move {
             let refused = commit::send(&flusher.session, &flusher, batch).await;
             // The pipeline ends only with the process.
             events.send(Event::Answered(refused)).ok();

@@ -1,7 +1,8 @@
 //! The CPU time and resident memory that this process uses.
 
-use std::fs;
 use std::time::Duration;
+
+use super::proc;
 
 /// Returns the CPU time that this process has used, in user and system mode together.
 pub(crate) fn processor_time() -> Duration {
@@ -21,9 +22,9 @@ pub(crate) fn processor_time() -> Duration {
 
 /// Returns the resident memory of this process in bytes, or 0 without `/proc`.
 pub(crate) fn resident_bytes() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
+    let status = proc::status("self").unwrap_or_default();
+    let line = proc::field(&status, "VmRSS");
+    let kib = line.and_then(|line| line.strip_suffix("kB")?.trim().parse::<u64>().ok());
     kib.unwrap_or(0) << 10
 }
 

@@ -18,6 +18,7 @@ mod node;
 pub(crate) mod panics;
 mod port;
 pub(crate) mod priority;
+pub(crate) mod proc;
 pub(crate) mod recovery;
 pub(crate) mod renewal;
 pub mod rpc;

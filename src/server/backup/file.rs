@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::codec::fields::u32_at;
 use crate::env::disk::{Access, Disk, DiskFile, is_damage};
 use crate::types::limits::FRAME_HEADER_MAX;
 use crate::types::{ClusterId, OpSeq, ServerId};
@@ -323,10 +324,6 @@ fn checksum(at: u64, payload: &[u8]) -> u32 {
     digest.update(&at.to_le_bytes());
     digest.update(payload);
     u32::try_from(digest.finalize()).expect("it has 32 bits")
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
 /// Fails unless this many bytes fit on the disk beside this many eighths of a monitor's reserve.

@@ -16,6 +16,7 @@ use crc_fast::crc32_iscsi as crc;
 
 use super::LogError;
 use super::files::Files;
+use crate::codec::fields::{u32_at, u64_at};
 pub(crate) use crate::types::Position;
 
 const MAGIC: &[u8; 8] = b"OKAPILOG";
@@ -181,14 +182,4 @@ pub(super) fn read(files: &Files, span: &Span) -> Result<Record, LogError> {
             span.position.index, span.segment
         ))),
     }
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let bytes = bytes[at..].first_chunk().expect("within the header");
-    u32::from_le_bytes(*bytes)
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let bytes = bytes[at..].first_chunk().expect("within the header");
-    u64::from_le_bytes(*bytes)
 }

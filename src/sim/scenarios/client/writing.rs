@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use futures::future::join_all;
 use md5::{Digest, Md5};
 use tokio::join;
@@ -62,7 +63,7 @@ async fn small_files_share_a_stripe_and_have_an_md5(client: &Client<'_>) {
     assert_eq!(BTreeSet::from_iter(stripes).len(), 1);
     for (ino, data) in files.into_iter().zip(contents) {
         client.check(ino, &data).await;
-        let hex: String = Md5::digest(data).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = HEXLOWER.encode(&Md5::digest(data));
         assert_eq!(client.fs.getxattr(ino, b"user.okapifs.md5").await, Ok(hex.into_bytes()));
     }
 }

@@ -1,11 +1,11 @@
-//! Two ways of waiting that several parts of the client share.
+//! Waits for a condition, or for a batch of messages.
 
 use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc};
 
 /// Waits until `ready` returns a value. It is called at once and after every notification.
-pub(super) async fn until<T>(changed: &Notify, mut ready: impl FnMut() -> Option<T>) -> T {
+pub(crate) async fn until<T>(changed: &Notify, mut ready: impl FnMut() -> Option<T>) -> T {
     loop {
         let mut notified = std::pin::pin!(changed.notified());
         notified.as_mut().enable();
@@ -18,7 +18,7 @@ pub(super) async fn until<T>(changed: &Notify, mut ready: impl FnMut() -> Option
 
 /// Waits for a message, and returns it with all others that arrive within `delay`. Returns `None`
 /// if the channel is closed.
-pub(super) async fn batch<T>(
+pub(crate) async fn batch<T>(
     channel: &mut mpsc::UnboundedReceiver<T>,
     delay: Duration,
 ) -> Option<Vec<T>> {

@@ -1,0 +1,92 @@
+//! Parses the files in `/proc` that describe a process or a thread; see proc(5).
+
+use std::fmt::Display;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The flag of an exiting thread, from the kernel's `include/linux/sched.h`.
+const PF_EXITING: u32 = 0x4;
+
+/// Returns the directory of a process or thread. `id` may be `self`.
+pub(crate) fn dir(id: impl Display) -> PathBuf {
+    format!("/proc/{id}").into()
+}
+
+/// Returns the directories of a process's threads.
+pub(crate) fn threads(id: impl Display) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(dir(id).join("task"))?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// Some fields of the file `stat`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Stat {
+    pub(crate) name: String,
+    /// `R` while it runs, `S` in interruptible sleep, `T` or `t` while stopped, and so on.
+    pub(crate) state: char,
+    pub(crate) is_exiting: bool,
+    /// When it started, in clock ticks since boot.
+    pub(crate) started: u64,
+    /// In the form of waitpid(2).
+    pub(crate) exit_status: i32,
+}
+
+impl Stat {
+    /// Returns `None` if the process or thread is gone.
+    pub(crate) fn read(dir: &Path) -> Option<Self> {
+        Self::parse(&String::from_utf8_lossy(&fs::read(dir.join("stat")).ok()?))
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        // The name may contain any character.
+        let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
+        let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3);
+        Some(Self {
+            name: name.to_owned(),
+            state: field(3)?.parse().ok()?,
+            is_exiting: field(9)?.parse::<u32>().ok()? & PF_EXITING != 0,
+            started: field(22)?.parse().ok()?,
+            exit_status: field(52)?.parse().ok()?,
+        })
+    }
+
+    pub(crate) fn is_dead(&self) -> bool {
+        matches!(self.state, 'Z' | 'X')
+    }
+}
+
+/// Reads the file `status` of a process or thread.
+pub(crate) fn status(id: impl Display) -> Option<String> {
+    fs::read_to_string(dir(id).join("status")).ok()
+}
+
+/// Returns a value from a file with lines of the form `Name: value`, such as `status` or `io`.
+pub(crate) fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
+}
+
+/// Returns a set of signals or capabilities.
+pub(crate) fn mask(text: &str, name: &str) -> Option<u64> {
+    u64::from_str_radix(field(text, name)?, 16).ok()
+}
+
+pub(crate) fn signal_bit(signal: i32) -> u64 {
+    1 << (signal - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fields_are_found_behind_any_name() {
+        let numbers = String::from_iter((10..=52).map(|number| format!(" {number}")));
+        let stat = |rest: &str| Stat::parse(&format!("7 (a) S) {rest}{numbers}\n")).unwrap();
+        let name = "a) S".to_owned();
+        let lives = Stat { name, state: 'D', is_exiting: false, started: 22, exit_status: 52 };
+        assert_eq!(stat("D 1 2 3 4 5 4194304"), lives);
+        let zombie = stat("Z 1 2 3 4 5 4194308");
+        assert!(zombie.is_exiting && zombie.is_dead() && !lives.is_dead());
+        assert_eq!(Stat::parse("7 (cat) D 1"), None);
+    }
+}
