@@ -11,7 +11,7 @@ use crate::config::find;
 use crate::config::node_dir::NodeDir;
 use crate::env::system::raise_descriptor_limit;
 use crate::node::recover::{Decision, Recovery};
-use crate::recover::{Place, Plan, SilentMachine, Survey};
+use crate::recover::{Census, Place, Plan, SilentMachine};
 use crate::text::{print, when};
 use crate::wire::admin::listed;
 
@@ -89,10 +89,10 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
         let dir = NodeDir::new(&dir)?;
         let recovery =
             Recovery::open(dir.clone(), &arguments.disks, arguments.ca.as_deref(), listen).await?;
-        let survey = recovery.survey().await?;
-        show_sources(&survey);
-        let plan = recovery.plan(&survey, arguments.from.as_deref())?;
-        let has_new_authority = recovery.has_new_authority(&survey)?;
+        let census = recovery.census().await?;
+        show_sources(&census);
+        let plan = recovery.plan(&census, arguments.from.as_deref())?;
+        let has_new_authority = recovery.has_new_authority(&census)?;
         explain(&plan, recovery.makes_authority(), has_new_authority);
         if arguments.dry_run {
             print::line("nothing was changed");
@@ -103,7 +103,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             (plan.is_key_saved.is_some(), plan.absent.values().any(|one| one.server.is_some()));
 
         // Monitors may have returned while the command waited for an answer.
-        let survey = if arguments.yes { survey } else { recovery.survey().await? };
+        let census = if arguments.yes { census } else { recovery.census().await? };
         print::note("retiring the old monitors, and reading the state …");
         let status = print::Status::new();
         let progress = |done: u64, total: Option<u64>| match total {
@@ -112,7 +112,7 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             }
             None => status.show(format_args!("read {} MiB", done >> 20)),
         };
-        let (name, address) = recovery.carry_out(survey, &decision, &progress).await?;
+        let (name, address) = recovery.carry_out(census, &decision, &progress).await?;
         drop(status);
         print::line(format_args!("\nthe cluster goes on with {name} at {address}"));
         recovery.start().await;
@@ -124,10 +124,10 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
     })
 }
 
-fn show_sources(survey: &Survey) {
-    survey.problems.iter().for_each(print::note);
+fn show_sources(census: &Census) {
+    census.problems.iter().for_each(print::note);
     let mut rows = vec![tables::row(["STATE", "KIND", "WHERE", "LAST CHANGE"])];
-    rows.extend(survey.sources.iter().map(|source| {
+    rows.extend(census.sources.iter().map(|source| {
         let (kind, place) = match &source.place {
             Place::LocalMonitor(_) => ("monitor", "here"),
             Place::LocalBackup { .. } => ("backup", "here"),

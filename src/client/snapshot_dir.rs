@@ -9,7 +9,7 @@
 //! `a/.snapshot/S/b` and `a/b/.snapshot/S` are two. A mount of a single snapshot has only one path
 //! to each directory, so it keeps the real numbers.
 //!
-//! [`Past::ask`] translates these numbers in queries and [`Past::answer`] in answers; the rest of
+//! [`SnapshotDirs::ask`] translates these numbers in queries and [`SnapshotDirs::answer`] in answers; the rest of
 //! the client treats them like any others. Attributes in a snapshot never change, so they are kept
 //! for as long as the kernel refers to them. The latest ones are kept in any case, because the kernel
 //! may be about to get them in a reply.
@@ -62,7 +62,7 @@ pub struct SnapshotHold {
 }
 
 /// The table of synthetic inode numbers and of snapshots in use.
-pub(crate) struct Past {
+pub(crate) struct SnapshotDirs {
     nodes: Mutex<JournaledMap<(Node, Attr)>>,
     /// Its lock is taken before the lock of `nodes`.
     recent: Mutex<Recent>,
@@ -119,7 +119,7 @@ impl Shown {
     }
 }
 
-impl Past {
+impl SnapshotDirs {
     pub(crate) fn new(journal: &Journal) -> Self {
         let (recent, held) = Default::default();
         Self { nodes: Mutex::new(JournaledMap::new(journal)), recent, held }
@@ -392,7 +392,8 @@ mod tests {
 
     #[test]
     fn an_inode_that_may_be_in_a_reply_outlives_one_generation() {
-        let (past, root) = (Past::new(&Journal::default()), Shown::root(Ino(7), &snapshot(1)));
+        let (past, root) =
+            (SnapshotDirs::new(&Journal::default()), Shown::root(Ino(7), &snapshot(1)));
         let tell = |number: u64| {
             let mut attr = attr(Ino(number), 1);
             past.told(root, &mut attr);
@@ -410,7 +411,7 @@ mod tests {
 
     #[test]
     fn monitors_hear_of_snapshots_that_are_held_or_were() {
-        let past = Past::new(&Journal::default());
+        let past = SnapshotDirs::new(&Journal::default());
         let [long, short, _looked_at] = [1, 2, 3].map(|op| {
             let mut attr = attr(Ino(8), 1);
             past.told(Shown::root(Ino(7), &snapshot(op)), &mut attr);

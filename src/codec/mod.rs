@@ -2,7 +2,7 @@
 //!
 //! Everything here is a pure function, except the buffer pool ([`buffers`]). [`erasure`] computes
 //! parity and reconstructs lost data. [`checksum`] protects each block. [`shard`] defines the shard
-//! image, which is identical on the wire and on disk. [`restore`](mod@restore) rebuilds a lost
+//! image, which is identical on the wire and on disk. [`rebuild`](mod@rebuild) rebuilds a lost
 //! shard.
 
 pub(crate) mod buffers;
@@ -10,7 +10,7 @@ pub(crate) mod checksum;
 pub(crate) mod erasure;
 pub(crate) mod fields;
 pub(crate) mod galois;
-pub mod restore;
+pub mod rebuild;
 pub mod shard;
 pub(crate) mod threshold;
 
@@ -35,4 +35,12 @@ pub(crate) mod tests {
             bytes
         }
     }
+}
+
+/// The names under which [`rebuild`](mod@rebuild) was released.
+#[doc(hidden)]
+pub mod restore {
+    pub use super::rebuild::{
+        NotRebuilt as NotRestored, is_whole, rebuild as restore, rebuild_damaged as restore_damaged,
+    };
 }

@@ -43,7 +43,7 @@ const FORGOTTEN_WITHIN: Duration = Duration::from_millis(20);
 const PRUNED_PART: usize = 8;
 
 /// The inodes that the kernel knows.
-pub(super) struct Known {
+pub(super) struct InodeTable {
     inodes: Mutex<JournaledMap<Inode>>,
     /// Its lock is taken after the lock of `inodes`.
     hints: Mutex<Hints>,
@@ -90,9 +90,9 @@ impl Permissions {
     }
 }
 
-/// A rename that the kernel is waiting for: see [`Known::renaming`].
+/// A rename that the kernel is waiting for: see [`InodeTable::renaming`].
 pub(super) struct Renaming<'a> {
-    known: &'a Known,
+    known: &'a InodeTable,
     source: NameKey,
 }
 
@@ -140,7 +140,7 @@ impl NameKey {
     }
 }
 
-impl Known {
+impl InodeTable {
     pub(super) fn new(journal: &Journal, limit: usize) -> Self {
         let (hints, crowded, inherited, doubted, renaming, forgotten) = Default::default();
         Self {
@@ -402,13 +402,13 @@ mod tests {
     const FILE: INodeNo = INodeNo(7);
     const LIMIT: usize = 16;
 
-    fn look_up(known: &Known, size: u64) {
+    fn look_up(known: &InodeTable, size: u64) {
         known.looked_up(&FileAttr { size, ..bare(FILE, FileKind::Regular) }, NameKey::default());
     }
 
     #[test]
     fn a_lookup_adds_a_name_and_a_local_rename_replaces_it() {
-        let known = Known::new(&Journal::default(), LIMIT);
+        let known = InodeTable::new(&Journal::default(), LIMIT);
         let [a, b, c] = [b"a", b"b", b"c"].map(|name| NameKey::of(Ino(1), name));
         known.looked_up(&bare(FILE, FileKind::Regular), a);
         known.renamed(FILE, b);
@@ -420,12 +420,12 @@ mod tests {
 
     #[test]
     fn a_file_whose_mode_has_changed_is_unsteady_until_it_is_forgotten() {
-        let known = Known::new(&Journal::default(), LIMIT);
+        let known = InodeTable::new(&Journal::default(), LIMIT);
         let old = bare(FILE, FileKind::Regular);
         let new = FileAttr { perm: old.perm ^ 0o4, ..old };
-        for send in
-            [Known::may_have, |known: &Known, attr: &FileAttr| known.looked_up(attr, NameKey(0))]
-        {
+        for send in [InodeTable::may_have, |known: &InodeTable, attr: &FileAttr| {
+            known.looked_up(attr, NameKey(0))
+        }] {
             look_up(&known, 0);
             assert!(known.is_steady(&FileAttr { size: 1, ..old }) && !known.is_steady(&new));
             send(&known, &new);
@@ -437,7 +437,7 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_inodes_are_surplus_and_each_gets_its_turn() {
-        let known = Known::new(&Journal::default(), LIMIT);
+        let known = InodeTable::new(&Journal::default(), LIMIT);
         let look_up =
             |number| known.looked_up(&bare(INodeNo(number), FileKind::Regular), NameKey(0));
         let surplus = || Vec::from_iter(known.take_surplus().into_iter().map(|node| node.0));
@@ -454,7 +454,7 @@ mod tests {
 
     #[test]
     fn an_inode_is_forgotten_with_its_last_lookup() {
-        let known = Known::new(&Journal::default(), LIMIT);
+        let known = InodeTable::new(&Journal::default(), LIMIT);
         (0..3).for_each(|_| look_up(&known, 0));
         assert!(!known.forgets(FILE, 2));
         assert!(known.forgets(FILE, 1) && known.inodes.lock().is_empty());
@@ -462,7 +462,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_inode_counts_as_referenced_until_the_kernel_forgets_it() {
-        let known = Known::new(&Journal::default(), LIMIT);
+        let known = InodeTable::new(&Journal::default(), LIMIT);
         (0..2).for_each(|_| look_up(&known, 0));
         assert!(known.refers_to(FILE, 1).await);
         let forgets = async {
@@ -476,7 +476,7 @@ mod tests {
     #[tokio::test]
     async fn the_source_of_a_rename_is_referred_to_without_a_wait() {
         use futures::FutureExt;
-        let known = Known::new(&Journal::default(), LIMIT);
+        let known = InodeTable::new(&Journal::default(), LIMIT);
         look_up(&known, 0);
         let renaming = known.renaming(NameKey::default());
         assert_eq!(known.refers_to(FILE, 0).now_or_never(), Some(true));
@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn a_write_is_the_last_word_on_where_a_file_ends() {
-        let known = Known::new(&Journal::default(), LIMIT);
+        let known = InodeTable::new(&Journal::default(), LIMIT);
         assert_eq!(known.ends(FILE), None);
         look_up(&known, 10);
         known.wrote_up_to(FILE, 15);

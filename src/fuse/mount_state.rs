@@ -21,7 +21,7 @@ use super::answer::at_once;
 use super::cache_mode::{Caching, OpenFiles};
 use super::directory::Directories;
 use super::failed_writes::FailedWrites;
-use super::inode_table::{Known, NameKey};
+use super::inode_table::{InodeTable, NameKey};
 use super::invalidate::Invalidation;
 use super::metrics;
 use super::moved_dir_table::MovedDirs;
@@ -57,7 +57,7 @@ pub(super) struct Shared {
     /// The open directories.
     pub directories: Directories,
     /// The inodes that the kernel knows.
-    pub known: Known,
+    pub known: InodeTable,
     /// Held while the client forgets an inode, so that it cannot drop the pin of a new lookup.
     releasing: Mutex<()>,
     /// The system calls that the kernel will not run again.
@@ -146,7 +146,7 @@ impl Shared {
         Self {
             device,
             nodes: Nodes::new(fs.root(), numbers, journal),
-            known: Known::new(journal, fs.memory.kernel_inodes()),
+            known: InodeTable::new(journal, fs.memory.kernel_inodes()),
             fs,
             open_files: Mutex::new(OpenFiles::new(journal)),
             directories: Directories::new(numbers, journal),

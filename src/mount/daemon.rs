@@ -13,7 +13,7 @@ use super::connect::{connect, is_out_of_reach, restart};
 use super::flush_status::FlushReporter;
 use super::keeper::abort_if_stuck;
 use super::lender::Lender;
-use super::lifeline::{Kit, Partner};
+use super::lifeline::{Descriptors, Partner};
 use super::request::{Launch, Request};
 use super::serving::{Ending, Serving};
 use super::successor::Predecessor;
@@ -180,7 +180,7 @@ fn retry_in_background(
     at: &Path,
     this: &Predecessor,
 ) -> anyhow::Result<()> {
-    let kit = Kit { connection: fuse::reserve(&request.mount_options(at))?, state: None };
+    let kit = Descriptors { connection: fuse::reserve(&request.mount_options(at))?, state: None };
     // The keeper needs the device number only for a restart.
     Partner::start(&mut request.orders(at, "", this.command())?.keeper(), &kit)?;
     print::line(format_args!(

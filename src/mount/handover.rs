@@ -27,7 +27,7 @@ use anyhow::{Context, ensure};
 use tokio::time::{sleep, timeout};
 
 use super::channel::Channel;
-use super::lifeline::{Kit, Pending};
+use super::lifeline::{Descriptors, Pending};
 use crate::client::fs::{Frozen, Fs};
 use crate::client::journal::{Dump, Duty, Journal};
 use crate::env::{sometimes, task};
@@ -132,7 +132,7 @@ async fn come_to_rest<'a>(
 pub(super) async fn adopt(
     fs: &Arc<Fs>,
     options: &MountOptions,
-    keep: impl FnOnce(&str, Kit) -> anyhow::Result<()>,
+    keep: impl FnOnce(&str, Descriptors) -> anyhow::Result<()>,
 ) -> anyhow::Result<Option<Mount>> {
     let Some(mut channel) = Channel::on_standard_input()? else { return Ok(None) };
     channel.send(FORMAT).await?;
@@ -155,7 +155,7 @@ pub(super) async fn adopt(
     adoption.inherit();
     sometimes!("a successor has loaded the journal");
     let pending = Arc::new(Pending::new(channel.share()?, journal)?);
-    keep(&number, Kit::new(fs, kernel()?, Arc::downgrade(&pending))?)?;
+    keep(&number, Descriptors::new(fs, kernel()?, Arc::downgrade(&pending))?)?;
     sometimes!("a successor has a keeper");
     channel.send(()).await?;
 

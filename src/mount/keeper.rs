@@ -16,7 +16,7 @@ use anyhow::{Context, ensure};
 
 use super::background;
 use super::flush_status::is_daemon_stuck;
-use super::lifeline::{Kit, Partner, THIS_PROGRAM};
+use super::lifeline::{Descriptors, Partner, THIS_PROGRAM};
 use crate::agent::backoff;
 use crate::agent::processes::{RenamedFiles, pass_birth_lock};
 use crate::client::fs::park;
@@ -71,7 +71,7 @@ pub(crate) fn run(orders: &Orders) -> anyhow::Result<()> {
     let is_given = is_given.context("the outcome of the upgrade is unknown")?;
     let journal = restart_while_possible(orders, daemon, &kit, is_given);
     let duty = journal.as_ref().map_or(Duty::Closed, Journal::duty);
-    let Kit { connection, state } = kit;
+    let Descriptors { connection, state } = kit;
     drop(state);
     if duty == Duty::Standby {
         abort_if_stuck(&orders.at)?;
@@ -93,7 +93,7 @@ pub(crate) fn run(orders: &Orders) -> anyhow::Result<()> {
 fn restart_while_possible(
     orders: &Orders,
     mut daemon: Partner,
-    kit: &Kit,
+    kit: &Descriptors,
     is_given: bool,
 ) -> Option<Journal> {
     loop {

@@ -29,7 +29,7 @@ const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 const REPLACEMENT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The descriptors that both processes hold.
-pub(super) struct Kit {
+pub(super) struct Descriptors {
     pub(super) connection: Connection,
     /// `None` for a mount that cannot survive its daemon.
     pub(super) state: Option<State>,
@@ -59,13 +59,13 @@ pub(super) struct Partner {
 
 /// The daemon's handle on its keeper, which it replaces whenever it dies. That continues when this
 /// value is dropped.
-pub(super) struct Kept {
+pub(super) struct Lifeline {
     /// `None` once it is dismissed.
     keeper: Arc<Mutex<Option<Running>>>,
-    kit: Arc<Kit>,
+    kit: Arc<Descriptors>,
 }
 
-impl Kit {
+impl Descriptors {
     pub(super) fn state(&self) -> io::Result<&State> {
         self.state.as_ref().ok_or_else(|| io::Error::other("the keeper has sent no journal"))
     }
@@ -106,7 +106,7 @@ impl Pending {
 }
 
 impl Partner {
-    pub(super) fn start(command: &mut Command, kit: &Kit) -> io::Result<Self> {
+    pub(super) fn start(command: &mut Command, kit: &Descriptors) -> io::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
         let state = kit.state.iter().flat_map(|it| [&it.device, &it.journal, &it.run_lock]);
         let mut all = vec![kit.connection.as_fd()];
@@ -128,7 +128,7 @@ impl Partner {
     }
 
     /// Returns the process that has [started](Self::start) this one.
-    pub(super) fn parent() -> io::Result<(Self, Kit, Option<Pending>)> {
+    pub(super) fn parent() -> io::Result<(Self, Descriptors, Option<Pending>)> {
         // The process would otherwise be named after `THIS_PROGRAM`.
         rustix::thread::set_name(c"okapifs")?;
         let parent = Self::creator_of(io::stdin().as_fd().try_clone_to_owned()?)?;
@@ -142,7 +142,7 @@ impl Partner {
         };
         let state = Vec::from_iter(all.by_ref().take(3)).try_into().ok().map(state);
         let pending = all.next().map(|channel| Pending::new(channel, all.next())).transpose()?;
-        Ok((parent, Kit { connection, state }, pending))
+        Ok((parent, Descriptors { connection, state }, pending))
     }
 
     fn creator_of(socket: OwnedFd) -> io::Result<Self> {
@@ -165,12 +165,12 @@ impl Partner {
     }
 }
 
-impl Kept {
+impl Lifeline {
     /// Watches the keeper that has started this daemon, or else starts one with `command`.
     pub(super) fn new(
         keeper: Option<Partner>,
         command: impl Fn() -> Command + Send + 'static,
-        kit: Kit,
+        kit: Descriptors,
     ) -> io::Result<Self> {
         let mut partner = keeper.map_or_else(|| Partner::start(&mut command(), &kit), Ok)?;
         let (keeper, kit) = (Arc::new(Mutex::new(Some(partner.process.clone()))), Arc::new(kit));

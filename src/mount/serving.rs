@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::flush_status::FlushReporter;
 use super::lender::Lender;
-use super::lifeline::{Kept, Kit, Partner};
+use super::lifeline::{Descriptors, Lifeline, Partner};
 use super::request::{Launch, Request};
 use super::successor::{self, Predecessor};
 use super::{background, handover};
@@ -38,7 +38,7 @@ pub(super) struct Serving<'a> {
     pub(super) fs: &'a Arc<Fs>,
     pub(super) this: &'a Predecessor,
     pub(super) runtime: &'a Handle,
-    pub(super) kept: OnceCell<Kept>,
+    pub(super) kept: OnceCell<Lifeline>,
 }
 
 /// Why the daemon no longer serves the mount.
@@ -61,7 +61,7 @@ impl Serving<'_> {
     /// process that has started this one after a crash.
     pub(super) fn run(
         &self,
-        keeper: Option<(Partner, Kit)>,
+        keeper: Option<(Partner, Descriptors)>,
         reporter: &mut Option<FlushReporter>,
         lender: &Lender,
     ) -> anyhow::Result<Ending> {
@@ -113,7 +113,10 @@ impl Serving<'_> {
         })
     }
 
-    fn mount(&self, keeper: Option<(Partner, Kit)>) -> anyhow::Result<(Arc<fuse::Mount>, Origin)> {
+    fn mount(
+        &self,
+        keeper: Option<(Partner, Descriptors)>,
+    ) -> anyhow::Result<(Arc<fuse::Mount>, Origin)> {
         let mut options = self.request.mount_options(self.at);
         if let Some((keeper, kit)) = keeper {
             let kernel = (kit.state()?.device.try_clone()?, kit.connection.try_clone()?);
@@ -122,7 +125,7 @@ impl Serving<'_> {
             return Ok((Arc::new(mounted), Origin::Predecessor));
         }
         if self.request.launch == Launch::Successor {
-            let keep = |device: &str, kit: Kit| self.keep(None, device, kit);
+            let keep = |device: &str, kit: Descriptors| self.keep(None, device, kit);
             let adopted = self.runtime.block_on(handover::adopt(self.fs, &options, keep));
             if let Some(mounted) = adopted.context("the handover has failed")? {
                 return Ok((Arc::new(mounted), Origin::Predecessor));
@@ -137,9 +140,9 @@ impl Serving<'_> {
         Ok((Arc::new(mounted), Origin::New))
     }
 
-    fn keep(&self, keeper: Option<Partner>, device: &str, kit: Kit) -> anyhow::Result<()> {
+    fn keep(&self, keeper: Option<Partner>, device: &str, kit: Descriptors) -> anyhow::Result<()> {
         let orders = self.request.orders(self.at, device, self.this.command())?;
-        let kept = Kept::new(keeper, move || orders.keeper(), kit)
+        let kept = Lifeline::new(keeper, move || orders.keeper(), kit)
             .context("the mount's keeper cannot be started")?;
         self.kept.get_or_init(|| kept);
         Ok(())
@@ -152,7 +155,11 @@ impl Serving<'_> {
         if origin == Origin::New {
             probe_mount(at)?;
             fs.journal().set_duty(Duty::Serving);
-            self.keep(None, mounted.device(), Kit::new(fs, mounted.descriptors()?, Weak::new())?)?;
+            self.keep(
+                None,
+                mounted.device(),
+                Descriptors::new(fs, mounted.descriptors()?, Weak::new())?,
+            )?;
         }
         log::info!("{} is mounted", at.display());
         let has_run_file = match request.daemon.write_run_file(at.display()) {

@@ -23,7 +23,7 @@ use crate::env::system::{credentials, node, recovery};
 use crate::monitor::founding::MemberKey;
 use crate::monitor::namespace;
 use crate::monitor::store::disk::DiskStore;
-use crate::recover::{self, Founder, Local, OpenStore, Plan, RecoverError, Site, Survey};
+use crate::recover::{self, Census, Founder, Local, OpenStore, Plan, RecoverError, Site};
 use crate::text::{file, print};
 use crate::types::SignedNotice;
 use crate::wire::machines::host;
@@ -122,7 +122,7 @@ impl Recovery {
 
     /// Returns true if this run, or an earlier run of the same recovery, replaces the authority. A
     /// recovery lasts until its final step lets the servers delete their old backups.
-    pub(crate) fn has_new_authority(&self, survey: &Survey) -> anyhow::Result<bool> {
+    pub(crate) fn has_new_authority(&self, census: &Census) -> anyhow::Result<bool> {
         let path = self.dir.of(AUTHORITY_REPLACED);
         if self.makes_authority() || !path.exists() {
             return Ok(self.makes_authority());
@@ -131,17 +131,17 @@ impl Recovery {
             .trim()
             .parse()
             .with_context(|| format!("{} is damaged: delete it", path.display()))?;
-        Ok(survey
+        Ok(census
             .sources
             .iter()
             .filter_map(|source| source.backup_state())
             .any(|state| state.0 <= last))
     }
 
-    pub(crate) async fn survey(&self) -> anyhow::Result<Survey> {
-        let survey = Survey::take(&self.site).await?;
-        let Some(member) = &self.orphaned else { return Ok(survey) };
-        // Without the old authority no member answers the survey, so the monitors are only pinged.
+    pub(crate) async fn census(&self) -> anyhow::Result<Census> {
+        let census = Census::take(&self.site).await?;
+        let Some(member) = &self.orphaned else { return Ok(census) };
+        // Without the old authority no member answers the census, so the monitors are only pinged.
         let mut monitors = Vec::from_iter(
             self.site
                 .addresses
@@ -149,7 +149,7 @@ impl Recovery {
                 .filter(|(role, _)| *role == Role::Monitor)
                 .map(|(_, at)| at.clone()),
         );
-        for source in &survey.sources {
+        for source in &census.sources {
             monitors.extend(source.monitors()?);
         }
         let pings = monitors.iter().map(|address| {
@@ -162,26 +162,26 @@ impl Recovery {
                 "a monitor still answers at {address}. If `okapifs status` works there, this machine only has to join again (okapifs join HOST TOKEN --disk DIR). Otherwise run `okapifs recover` there, because that monitor has the cluster's certificate authority"
             );
         }
-        Ok(survey)
+        Ok(census)
     }
 
     pub(crate) fn plan<'a>(
         &self,
-        survey: &'a Survey,
+        census: &'a Census,
         from: Option<&str>,
     ) -> Result<Plan<'a>, RecoverError> {
         let local =
             self.site.monitors.iter().chain(&self.site.servers).map(|one| host(&one.address));
-        Plan::new(survey, from, &Vec::from_iter(local.chain([self.address.host()])))
+        Plan::new(census, from, &Vec::from_iter(local.chain([self.address.host()])))
     }
 
     /// Fails if the plan risks more than the operator has accepted.
     fn plan_within<'a>(
         &self,
-        survey: &'a Survey,
+        census: &'a Census,
         decision: &Decision<'_>,
     ) -> anyhow::Result<Plan<'a>> {
-        let plan = self.plan(survey, decision.from)?;
+        let plan = self.plan(census, decision.from)?;
         let is_named = |machine: &recover::SilentMachine| {
             decision.silent.iter().any(|name| machine.is_called(name))
         };
@@ -197,7 +197,7 @@ impl Recovery {
     /// Retires the old monitors and creates the new one. Returns its name and its address.
     pub(crate) async fn carry_out(
         &self,
-        first: Survey,
+        first: Census,
         decision: &Decision<'_>,
         progress: &(dyn Fn(u64, Option<u64>) + Sync),
     ) -> anyhow::Result<(String, String)> {
@@ -215,9 +215,9 @@ impl Recovery {
         drop(first);
         self.stop_monitors()?;
 
-        let survey = Survey::take(site).await?;
-        let plan = self.plan_within(&survey, decision)?;
-        let name = self.monitor_name(&survey)?;
+        let census = Census::take(site).await?;
+        let plan = self.plan_within(&census, decision)?;
+        let name = self.monitor_name(&census)?;
         let home = dir.of(UNFINISHED);
         if home.exists() {
             fs::remove_dir_all(&home)
@@ -226,7 +226,7 @@ impl Recovery {
         make_dir(&home, 0o700)?;
         let lost = decision.lost.iter().flat_map(|name| plan.servers_called(name)).collect();
         let founder = Founder { name: &name, home: &home, neighbours: &neighbours, lost, progress };
-        let id = recover::found(site, (&survey, &plan), &signed, founder).await?;
+        let id = recover::found(site, (&census, &plan), &signed, founder).await?;
         // The administrator's settings carry over from a monitor that has survived here.
         let old = site
             .monitors
@@ -289,14 +289,14 @@ impl Recovery {
     }
 
     /// Gives the node what it lacks: the new authority, a client, the servers on the disks, and an agent.
-    fn furnish(&self, survey: &Survey, monitor: &str) -> anyhow::Result<()> {
+    fn furnish(&self, census: &Census, monitor: &str) -> anyhow::Result<()> {
         let (dir, authority) = (&self.dir, &self.site.authority);
         if self.makes_authority() {
             if dir.has_agent() {
                 stop::node(dir)?;
             }
             // This comes first, because a later run finds the new authority like any other.
-            let last = survey.sources.iter().filter_map(|source| source.backup_state()).max();
+            let last = census.sources.iter().filter_map(|source| source.backup_state()).max();
             let line = format!("{}\n", last.map_or(0, |state| state.0));
             write_atomic(&dir.of(AUTHORITY_REPLACED), line.as_bytes(), PUBLIC)?;
             create::save_authority(&dir.ca(), authority)?;
@@ -304,7 +304,7 @@ impl Recovery {
         if !dir.has_agent() {
             let host = Identity::name_like(&node().context("this machine has no name")?.host);
             let name = free_name(&host, |name| {
-                Ok(survey.is_taken(Role::Client, name)? || survey.is_taken(Role::Agent, name)?)
+                Ok(census.is_taken(Role::Client, name)? || census.is_taken(Role::Agent, name)?)
             })?;
             create::issue(authority, &dir.client(), Role::Client, &name)?;
             create::issue(authority, &dir.agent(), Role::Agent, &name)?;
@@ -362,10 +362,10 @@ impl Recovery {
         Ok(())
     }
 
-    fn monitor_name(&self, survey: &Survey) -> anyhow::Result<String> {
+    fn monitor_name(&self, census: &Census) -> anyhow::Result<String> {
         let is_taken = |name: &str| {
             Ok(self.dir.of(name).symlink_metadata().is_ok()
-                || survey.is_taken(Role::Monitor, name)?)
+                || census.is_taken(Role::Monitor, name)?)
         };
         match self.dir.exists() {
             true => free_name("monitor", |name| Ok(name == "monitor" || is_taken(name)?)),

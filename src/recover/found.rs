@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use super::survey::{CONNECT_TIMEOUT, Place, Source};
-use super::{Plan, RecoverError, Site, Survey};
+use super::census::{CONNECT_TIMEOUT, Place, Source};
+use super::{Census, Plan, RecoverError, Site};
 use crate::crypto::seal::SealKey;
 use crate::crypto::{Credentials, Role};
 use crate::env::system::credentials;
@@ -40,7 +40,7 @@ pub(crate) struct Founder<'a> {
 /// configuration last, so a directory that is not finished never starts.
 pub(crate) async fn found(
     site: &Site,
-    (survey, plan): (&Survey, &Plan<'_>),
+    (census, plan): (&Census, &Plan<'_>),
     signed: &SignedNotice,
     founder: Founder<'_>,
 ) -> Result<MonitorId, RecoverError> {
@@ -62,7 +62,7 @@ pub(crate) async fn found(
     let (address, program) = (notice.monitor.clone(), Program::this());
     let profile = Profile { address, agent: None, start: 0, program, node: String::new(), pid: 0 };
 
-    let addresses = survey
+    let addresses = census
         .addresses
         .iter()
         .filter(|(role, address)| *role == Role::Monitor && *address != notice.monitor);
@@ -78,7 +78,7 @@ pub(crate) async fn found(
             lost: founder.lost,
             unsurveyed: plan.absent.values().filter_map(|absent| absent.server).collect(),
             retired: retired.into_iter().collect(),
-            rosters: survey.sources.iter().map(|source| &source.roster as &dyn Read).collect(),
+            rosters: census.sources.iter().map(|source| &source.roster as &dyn Read).collect(),
             authority: (authority.cert_pem().to_owned(), authority.encrypted_key(&seal_key)),
             monitor: (
                 MemberKey { role: Role::Monitor, name: founder.name.to_owned(), key },
@@ -116,9 +116,9 @@ async fn load(
             })))?;
             store.write(&offline::replay(&monitor.home.join("raft"), store)?.into_changes())?;
         }
-        Place::LocalBackup { surveyor, end } => {
+        Place::LocalBackup { reporter, end } => {
             while offset < *end {
-                let (changes, next) = surveyor.read(backup, offset)?;
+                let (changes, next) = reporter.read(backup, offset)?;
                 write(changes)?;
                 offset = next;
                 progress(offset, Some(*end));

@@ -1,20 +1,20 @@
 //! Founds a new group of monitors on the newest state that has survived the old one.
 //!
 //! ```text
-//! survey ──▶ plan ──▶ the operator confirms ──▶ retire ──▶ survey and plan again ──▶ found
+//! census ──▶ plan ──▶ the operator confirms ──▶ retire ──▶ census and plan again ──▶ found
 //! ```
 //!
-//! [`survey`] collects the states of all monitors and servers that can be reached, and [`plan`]
+//! [`census`] collects the states of all monitors and servers that can be reached, and [`plan`]
 //! chooses one of them. [`retire`] shows the signed notice to those members, after which they no
-//! longer work with the old monitors. Their states cannot change from then on, so they are surveyed
+//! longer work with the old monitors. Their states cannot change from then on, so they are asked
 //! again, and [`found()`] builds the new monitor's directory from the newest.
 //!
 //! Nothing that was found is changed or deleted, so an attempt can be interrupted at any point. The
 //! next attempt signs a new notice that also retires the unfinished one.
 
+mod census;
 mod found;
 mod plan;
-mod survey;
 #[cfg(test)]
 mod tests;
 
@@ -22,9 +22,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub(crate) use self::census::{Census, Place, authority_of, retire};
 pub(crate) use self::found::{Founder, found};
 pub(crate) use self::plan::{Plan, SilentMachine};
-pub(crate) use self::survey::{Place, Survey, authority_of, retire};
 use crate::crypto::{Authority, AuthorityError, Credentials, CredentialsError, Role};
 use crate::env::system::lock::LockError;
 use crate::env::system::recovery::AskError;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::RecoverError;
-use super::survey::{Place, Source, Survey};
+use super::census::{Census, Place, Source};
 use crate::env::random::Random;
 use crate::monitor::namespace::records::MonitorState;
 use crate::monitor::namespace::{query, recovery};
@@ -61,16 +61,16 @@ impl<'a> Plan<'a> {
     /// Plans a recovery. `from` names the state that the operator has chosen, and `here` lists this
     /// machine's hosts.
     pub(crate) fn new(
-        survey: &'a Survey,
+        census: &'a Census,
         from: Option<&str>,
         here: &[&str],
     ) -> Result<Self, RecoverError> {
-        refuse_with_majority(survey)?;
+        refuse_with_majority(census)?;
         let source = match from {
-            None => newest(survey)?,
+            None => newest(census)?,
             Some(name) => {
-                survey.sources.iter().find(|source| source.name == name).ok_or_else(|| {
-                    let known = survey.sources.iter().map(|source| source.name.clone()).collect();
+                census.sources.iter().find(|source| source.name == name).ok_or_else(|| {
+                    let known = census.sources.iter().map(|source| source.name.clone()).collect();
                     RecoverError::UnknownState { name: name.to_owned(), known }
                 })?
             }
@@ -83,7 +83,7 @@ impl<'a> Plan<'a> {
         let origin = source.origin();
         let earlier = source.recovery.as_ref().map_or(OpSeq(0), |recovery| recovery.accepted);
         // A monitor's log reaches further than its store, and contains the states that rank lower.
-        let contained = survey.sources.iter().filter(|other| {
+        let contained = census.sources.iter().filter(|other| {
             past(other) == past(source) && other.origin().position <= origin.position
         });
         let contained = Vec::from_iter(contained.map(|other| other.state));
@@ -92,12 +92,12 @@ impl<'a> Plan<'a> {
             state > origin.state.max(earlier) && !contained.iter().any(has)
         };
         let witnesses = |of: fn(&Report) -> OpSeq| {
-            let reports = survey.reports.iter().filter(|report| lacks(of(report)));
+            let reports = census.reports.iter().filter(|report| lacks(of(report)));
             reports.map(|report| report.name.as_str()).collect()
         };
         let of_this_past =
-            states(survey).filter(|state| state.incarnation() <= origin.state.incarnation());
-        let (silent, absent) = unreached(survey, source, here)?;
+            states(census).filter(|state| state.incarnation() <= origin.state.incarnation());
+        let (silent, absent) = unreached(census, source, here)?;
         Ok(Self {
             source,
             ahead: witnesses(|report| report.settled),
@@ -124,8 +124,8 @@ impl<'a> Plan<'a> {
     }
 }
 
-impl Survey {
-    /// Returns a notice that retires every group which this survey has heard of.
+impl Census {
+    /// Returns a notice that retires every group which this census has heard of.
     pub(crate) fn notice(
         &self,
         (cluster, monitor): (ClusterId, &str),
@@ -163,9 +163,9 @@ impl Survey {
 }
 
 /// Returns all states that any member has, or has witnessed.
-fn states(survey: &Survey) -> impl Iterator<Item = OpSeq> {
-    let witnessed = survey.reports.iter().flat_map(|report| [report.settled, report.obeyed]);
-    survey.sources.iter().map(|source| source.state).chain(witnessed)
+fn states(census: &Census) -> impl Iterator<Item = OpSeq> {
+    let witnessed = census.reports.iter().flat_map(|report| [report.settled, report.obeyed]);
+    census.sources.iter().map(|source| source.state).chain(witnessed)
 }
 
 fn is_monitor(source: &Source) -> bool {
@@ -174,11 +174,11 @@ fn is_monitor(source: &Source) -> bool {
 
 /// Fails if a group that was not retired can still elect a leader. A group that is still read-only
 /// does not count, because replacing it loses nothing.
-fn refuse_with_majority(survey: &Survey) -> Result<(), RecoverError> {
-    let monitors = || survey.sources.iter().filter(|source| is_monitor(source));
+fn refuse_with_majority(census: &Census) -> Result<(), RecoverError> {
+    let monitors = || census.sources.iter().filter(|source| is_monitor(source));
     for monitor in monitors() {
         let own = monitor.recovery.as_ref();
-        let is_retired = survey
+        let is_retired = census
             .notices
             .iter()
             .any(|signed| signed.notice.supersedes(own.map(|own| &own.signed.notice)));
@@ -208,10 +208,10 @@ fn past(source: &Source) -> (Option<u128>, Incarnation) {
     (origin.recovery, origin.state.incarnation())
 }
 
-fn newest(survey: &Survey) -> Result<&Source, RecoverError> {
+fn newest(census: &Census) -> Result<&Source, RecoverError> {
     let is_ancestor = |source: &Source| {
         let origin = source.origin();
-        let mut recoveries = survey
+        let mut recoveries = census
             .sources
             .iter()
             .filter(|other| past(other) != past(source))
@@ -233,14 +233,14 @@ fn newest(survey: &Survey) -> Result<&Source, RecoverError> {
         (source.origin().position, nearness)
     };
     let mut pasts = BTreeMap::new();
-    for source in survey.sources.iter().filter(|source| !is_ancestor(source)) {
+    for source in census.sources.iter().filter(|source| !is_ancestor(source)) {
         let best = pasts.entry(past(source)).or_insert(source);
         if rank(source) > rank(best) {
             *best = source;
         }
     }
     match Vec::from_iter(pasts.into_values())[..] {
-        [] if survey.has_outdated => Err(RecoverError::TooOld),
+        [] if census.has_outdated => Err(RecoverError::TooOld),
         [] => Err(RecoverError::NoState),
         [newest] => Ok(newest),
         ref several => {
@@ -251,7 +251,7 @@ fn newest(survey: &Survey) -> Result<&Source, RecoverError> {
 
 /// Returns the silent machines, and all members of that state that were not reached.
 fn unreached(
-    survey: &Survey,
+    census: &Census,
     source: &Source,
     here: &[&str],
 ) -> Result<(Vec<SilentMachine>, BTreeMap<String, Absent>), RecoverError> {
@@ -263,7 +263,7 @@ fn unreached(
     let members = members
         .chain(monitors.iter().map(|(_, one)| (&one.name, host(&one.profile.address), None)));
     let (reached, absent): (Vec<_>, Vec<_>) =
-        members.partition(|(name, ..)| survey.has_reached(name));
+        members.partition(|(name, ..)| census.has_reached(name));
 
     let names = machine_names(
         servers.iter().map(|(_, one)| (host(&one.info.address), &*one.name, &*one.info.domain)),

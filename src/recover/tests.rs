@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::survey::Source;
+use super::census::Source;
 use super::*;
 use crate::env::sim::SeededRandom;
 use crate::monitor::namespace::records::Recovery;
@@ -26,16 +26,16 @@ fn backup(name: &str, term: u64, count: u64) -> Source {
     }
 }
 
-fn survey(sources: Vec<Source>) -> Survey {
+fn census(sources: Vec<Source>) -> Census {
     let notices = sources.iter().flat_map(|one| &one.recovery).map(|one| one.signed.clone());
-    Survey { notices: notices.collect(), sources, ..Survey::default() }
+    Census { notices: notices.collect(), sources, ..Census::default() }
 }
 
 /// A state of the group that was recovered from `base`.
 fn recovered(name: &str, base: Source, is_open: bool, seed: u64) -> Source {
     let (origin, time) = (base.origin(), Timestamp::default());
     let notice =
-        survey(vec![base]).notice((ClusterId(1), ""), time, &SeededRandom::new(seed)).unwrap();
+        census(vec![base]).notice((ClusterId(1), ""), time, &SeededRandom::new(seed)).unwrap();
     let state = op(notice.incarnation, 5);
     let recovery = Recovery {
         signed: SignedNotice { notice, signature: Vec::new() },
@@ -54,8 +54,8 @@ fn recovered(name: &str, base: Source, is_open: bool, seed: u64) -> Source {
 }
 
 fn chosen(sources: Vec<Source>) -> Result<String, String> {
-    let survey = survey(sources);
-    Plan::new(&survey, None, &[])
+    let census = census(sources);
+    Plan::new(&census, None, &[])
         .map(|plan| plan.source.name.clone())
         .map_err(|error| error.to_string())
 }
@@ -81,7 +81,7 @@ fn a_newer_backup_beats_a_group_that_is_still_read_only() {
 fn the_operator_chooses_between_different_pasts() {
     let group = |name, seed| recovered(name, backup("", 3, 80), true, seed);
     for other in [backup("other", 3, 90), group("other", 2)] {
-        let forked = survey(vec![group("new", 1), other]);
+        let forked = census(vec![group("new", 1), other]);
         assert!(matches!(Plan::new(&forked, None, &[]), Err(RecoverError::Forked(_))));
         assert_eq!(Plan::new(&forked, Some("other"), &[]).unwrap().source.name, "other");
     }
@@ -92,7 +92,7 @@ fn servers_that_have_seen_or_deleted_more_make_a_state_older() {
     let is_older = |settled, obeyed| {
         let (settled, obeyed) = (op(Incarnation(1), settled), op(Incarnation(1), obeyed));
         let reports = vec![Report { settled, obeyed, ..Report::default() }];
-        Plan::new(&Survey { reports, ..survey(vec![backup("b", 3, 80)]) }, None, &[])
+        Plan::new(&Census { reports, ..census(vec![backup("b", 3, 80)]) }, None, &[])
             .unwrap()
             .is_older()
     };
@@ -115,7 +115,7 @@ fn only_the_authority_can_sign_a_notice() {
     let [ours, other] = [(); 2].map(|()| Authority::create(ClusterId(1), now).unwrap());
     let member = operator(&ours, now).unwrap();
     let notice =
-        survey(Vec::new()).notice((ClusterId(1), "a:1"), now, &SeededRandom::new(1)).unwrap();
+        census(Vec::new()).notice((ClusterId(1), "a:1"), now, &SeededRandom::new(1)).unwrap();
     let mut signed = ours.sign_notice(notice.clone()).unwrap();
     assert!(member.trusts(&signed) && !member.trusts(&other.sign_notice(notice).unwrap()));
     signed.notice.monitor = "b:1".to_owned();

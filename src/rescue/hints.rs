@@ -144,7 +144,7 @@ mod tests {
         let servers = super::super::tests::Servers::new();
         servers.put(super::super::tests::CLUSTER, 7, &[(11, &[1; 8192])]);
         let told = super::super::tests::Told::default();
-        let stripes = Stripes::survey(&servers.dirs(), None, &told).unwrap();
+        let stripes = Stripes::scan(&servers.dirs(), None, &told).unwrap();
         let known = &whole_files(&stripes, &BTreeSet::new())[&Ino(11)];
         let (there, gone) = (run(0, 4096, 7, 0), run(4096, 8192, 3, 0));
         let (found, uncertain) = found_again(vec![there, gone], &stripes, known);
@@ -162,7 +162,7 @@ mod tests {
         servers.remove(7, 0);
         servers.remove(7, 2);
         let told = super::super::tests::Told::default();
-        let stripes = Stripes::survey(&servers.dirs(), None, &told).unwrap();
+        let stripes = Stripes::scan(&servers.dirs(), None, &told).unwrap();
         let known = &whole_files(&stripes, &BTreeSet::new())[&Ino(11)];
         let (found, _) = found_again(vec![run(0, 3 << 20, 7, 0)], &stripes, known);
         assert_eq!(found, [run(0, 3 << 20, 5, 0)]);
@@ -183,7 +183,7 @@ mod tests {
             servers.put(super::super::tests::CLUSTER, stripe.0, &[(11, &[1; 8192])]);
         }
         let told = super::super::tests::Told::default();
-        let stripes = Stripes::survey(&servers.dirs(), None, &told).unwrap();
+        let stripes = Stripes::scan(&servers.dirs(), None, &told).unwrap();
         // Reading the counter adds to the count, so measure that overhead first.
         let (first, second) = (reads(), reads());
         assert!(whole_files(&stripes, &backed_up).is_empty());

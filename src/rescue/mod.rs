@@ -33,7 +33,7 @@ use self::output::Output;
 use self::stripes::Stripes;
 use crate::crypto::volume::MasterKey;
 use crate::monitor::store::StoreError;
-use crate::server::store::survey::is_server_dir;
+use crate::server::store::offline_scan::is_server_dir;
 use crate::types::limits::BLOCK;
 use crate::types::{ClusterId, Extent, StripeId, Timestamp};
 
@@ -195,7 +195,7 @@ impl From<Extent> for Run {
 pub(crate) fn rescue(request: &Request, watch: &dyn Watch) -> Result<Summary, RescueError> {
     watch.begins("looking for shards", None);
     let dirs = server_dirs(&request.shards)?;
-    let stripes = Stripes::survey(&dirs, request.key.clone().map(|(_, key)| key), watch)?;
+    let stripes = Stripes::scan(&dirs, request.key.clone().map(|(_, key)| key), watch)?;
     let backup = match &request.metadata {
         Metadata::Newest => Some(metadata::newest(&dirs).ok_or(RescueError::NoBackup)?),
         Metadata::File(path) => Some(metadata::whole(path)?),

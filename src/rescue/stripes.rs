@@ -14,8 +14,8 @@ use super::{BLOCK, RescueError, Run, Watch};
 use crate::codec::erasure;
 use crate::crypto::volume::MasterKey;
 use crate::crypto::volume::stripe::StripeKey;
+use crate::server::store::offline_scan::{FoundShard, OpenShard, scan};
 use crate::server::store::opened::keep_open;
-use crate::server::store::survey::{FoundShard, OpenShard, survey};
 use crate::types::sealed::TAG_BYTES;
 use crate::types::{ClusterId, Seal, ShardIndex, StripeId, StripePiece, Width};
 
@@ -44,14 +44,14 @@ type Block = Option<Vec<u8>>;
 
 impl Stripes {
     /// Lists the shards in all server directories, and reports anything unreadable to `watch`.
-    pub(super) fn survey(
+    pub(super) fn scan(
         dirs: &[PathBuf],
         key: Option<MasterKey>,
         watch: &dyn Watch,
     ) -> Result<Self, RescueError> {
         let (mut seen, mut cluster) = (Vec::new(), None);
         for (number, dir) in (0..).zip(dirs) {
-            let found = survey(dir);
+            let found = scan(dir);
             found.problems.iter().for_each(|problem| watch.lacks(problem));
             match (cluster_of(dir, &found.sightings), cluster) {
                 (Some(theirs), Some(ours)) if theirs != ours => {

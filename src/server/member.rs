@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::membership::{Member, Membership, Step};
 use super::reaper::Reaper;
-use super::restorer::Restorer;
+use super::rebuilder::Rebuilder;
 use super::scanner::Scanning;
 use super::shared::Shared;
 use super::store::Identity;
@@ -76,7 +76,7 @@ pub(super) struct MemberTask {
     pub(super) description: Description,
     pub(super) shared: Arc<Shared>,
     pub(super) reaper: Reaper,
-    pub(super) restorer: Restorer,
+    pub(super) rebuilder: Rebuilder,
     pub(super) scanning: watch::Receiver<Option<Scanning>>,
 }
 
@@ -115,8 +115,8 @@ impl MemberTask {
         loop {
             membership.report_reaped(self.reaper.take_deleted());
             membership.report_lost(self.shared.store.take_lost());
-            let (restored, unrestored) = self.restorer.take_done();
-            membership.report_restores(restored, unrestored);
+            let (restored, unrestored) = self.rebuilder.take_done();
+            membership.report_rebuilds(restored, unrestored);
             let now = self.shared.clock.monotonic();
             membership.scanned(self.scanning.borrow().map(|scan| scan.advanced_at));
             if !std::mem::replace(&mut had_stalled, membership.has_scan_stalled(now)) && had_stalled
@@ -180,7 +180,7 @@ impl MemberTask {
         *self.shared.standing.write() = None;
         self.shared.admission.reset();
         self.reaper.cancel();
-        self.restorer.order(servers::Restores::default());
+        self.rebuilder.order(servers::Restores::default());
         let store = &self.shared.store;
         if membership.seen() == OpSeq(0) && store.scan_stage().is_none() && store.count() == 0 {
             // A new server has nothing from before the recovery.
@@ -239,7 +239,7 @@ impl MemberTask {
                 tokio::select! {
                     () = tokio::time::sleep(time) => {}
                     true = has_scan_ended, if membership.is_scanning() => {}
-                    () = self.restorer.has_news() => membership.report_soon(),
+                    () = self.rebuilder.has_news() => membership.report_soon(),
                 }
                 Ok(())
             }
@@ -357,7 +357,7 @@ impl MemberTask {
         };
         link.monitors.learn(&answer.monitors);
         if !membership.is_scanning() {
-            self.restorer.order(std::mem::take(&mut answer.restore));
+            self.rebuilder.order(std::mem::take(&mut answer.restore));
         }
         let was = membership.deletes();
         let spared = self.shared.followed().filter(|_| membership.spares());

@@ -14,7 +14,7 @@
 //!   (`admission`). Its `scheduler` lets small puts overtake large ones.
 //! * `reaper` deletes shards in the background, and `scrub` looks for shards that the disk has
 //!   lost.
-//! * `restorer` rebuilds missing shards for the monitors, from the shards on other servers
+//! * `rebuilder` rebuilds missing shards for the monitors, from the shards on other servers
 //!   (`sources`).
 //! * `throttle` slows such background work down while clients are being `served`.
 //! * [`backup`] keeps a copy of the metadata next to the shards, in case all monitors are lost.
@@ -28,7 +28,7 @@ mod member;
 mod membership;
 pub(crate) mod metrics;
 mod reaper;
-mod restorer;
+mod rebuilder;
 mod run;
 mod scanner;
 mod scheduler;

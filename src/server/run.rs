@@ -10,10 +10,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::backup::{self, survey::Surveyor};
+use super::backup::{self, reporter::Reporter};
 use super::member::{self, MemberTask};
 use super::reaper::Reaper;
-use super::restorer::Restorer;
+use super::rebuilder::Rebuilder;
 use super::scanner::Scanner;
 use super::scrub::Scrubber;
 use super::service::Service;
@@ -108,7 +108,7 @@ pub(crate) async fn run(
         credentials: config.credentials.clone(),
         witness: Mutex::new(Witness::read(&*disk)?),
         set_aside: Mutex::default(),
-        surveyor: Surveyor::new(disk, config.credentials.identity().cluster),
+        reporter: Reporter::new(disk, config.credentials.identity().cluster),
         clock,
         standing: Default::default(),
         admission: Default::default(),
@@ -136,7 +136,7 @@ pub(crate) async fn run(
         says_goodbye: config.says_goodbye,
         description: config.description,
         reaper: Reaper::start(Arc::clone(&shared))?,
-        restorer: Restorer::start(Arc::clone(&shared), config.credentials.clone()),
+        rebuilder: Rebuilder::start(Arc::clone(&shared), config.credentials.clone()),
         scanning: scanner.scanning.clone(),
         shared,
     };

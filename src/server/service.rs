@@ -214,7 +214,7 @@ fn answer_recovery(
     caller: &Identity,
     request: recovery::Request,
 ) -> io::Result<recovery::Response> {
-    let Shared { credentials, surveyor, .. } = shared;
+    let Shared { credentials, reporter, .. } = shared;
     Ok(match request {
         recovery::Request::Compare(shown) => {
             shown.iter().try_for_each(|shown| adopt(credentials, shown))?;
@@ -226,10 +226,10 @@ fn answer_recovery(
         recovery::Request::Survey { roster } => recovery::Response::Report(recovery::Report {
             name: credentials.identity().name.clone(),
             notice: credentials.recovery(),
-            ..surveyor.survey(&roster)?
+            ..reporter.report(&roster)?
         }),
         recovery::Request::Read { backup, offset } => {
-            let (changes, next) = surveyor.read(backup, offset)?;
+            let (changes, next) = reporter.read(backup, offset)?;
             recovery::Response::Changes { changes, next }
         }
     })
@@ -283,7 +283,7 @@ mod tests {
     use crate::env::sim::ManualClock;
     use crate::env::sim::disk::SimDisk;
     use crate::server::admission::Admission;
-    use crate::server::backup::survey::Surveyor;
+    use crate::server::backup::reporter::Reporter;
     use crate::server::membership::Member;
     use crate::server::store::Store;
     use crate::server::throttle::Throttle;
@@ -300,7 +300,7 @@ mod tests {
         let authority = Authority::create(CLUSTER, Timestamp::default()).unwrap();
         let issued = authority.issue(Role::Server, "s", Timestamp::default()).unwrap();
         let shared = Shared {
-            surveyor: Surveyor::new(disk.clone(), CLUSTER),
+            reporter: Reporter::new(disk.clone(), CLUSTER),
             store: Store::open(disk, CLUSTER, None).unwrap(),
             credentials: Credentials::from_pem(
                 authority.cert_pem(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 
 use super::admission::Admission;
-use super::backup::survey::Surveyor;
+use super::backup::reporter::Reporter;
 use super::membership::Standing;
 use super::store::Store;
 use super::throttle::Throttle;
@@ -32,7 +32,7 @@ pub(super) struct Shared {
     pub(super) unlisted: Mutex<UnlistedPuts>,
     pub(super) credentials: Credentials,
     pub(super) witness: Mutex<Witness>,
-    pub(super) surveyor: Surveyor,
+    pub(super) reporter: Reporter,
     /// The ID of the recovery for which backups were set aside, and the newest state in them.
     pub(super) set_aside: Mutex<Option<(u128, OpSeq)>>,
 }

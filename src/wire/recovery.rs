@@ -25,7 +25,7 @@ pub enum Request {
         /// The key prefixes of the [`Roster`]. A server does not interpret its backups.
         roster: Vec<Vec<u8>>,
     },
-    /// Reads the next changes from a backup that the latest survey reported. Answered by
+    /// Reads the next changes from a backup that the latest census reported. Answered by
     /// [`Response::Changes`].
     Read { backup: OpSeq, offset: u64 },
 }
@@ -43,7 +43,7 @@ pub enum Response {
     Unable(String),
 }
 
-/// A monitor's or server's answer to a survey.
+/// A monitor's or server's answer to a census.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Report {
     /// The name in its certificate.

@@ -9,7 +9,7 @@ use crate::client::core::failures::Failures;
 use crate::client::file::FileState;
 use crate::client::fs::args::{Handle, OpenMode};
 use crate::client::journal::{Journal, Rows, tables};
-use crate::client::snapshot_dir::Past;
+use crate::client::snapshot_dir::SnapshotDirs;
 use crate::types::Ino;
 
 /// The fields of a [`FileState`] that cannot be fetched from the monitors.
@@ -86,7 +86,7 @@ impl Journal {
 
 impl Files {
     /// Restores the files and handles. They get new pins when the session is attached.
-    pub(crate) fn inherit(&self, pins_from: u64, past: &Past) {
+    pub(crate) fn inherit(&self, pins_from: u64, past: &SnapshotDirs) {
         self.next_generation.store(pins_from + CREATION + 1, Relaxed);
         for (ino, row) in self.journal.all::<FileRow>() {
             let file = self.get(ino);

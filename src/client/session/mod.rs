@@ -38,7 +38,7 @@ use super::journal::requests::Requests;
 use super::leases::Leases;
 use super::net::link::Monitors;
 use super::net::tickets::Tickets;
-use super::snapshot_dir::Past;
+use super::snapshot_dir::SnapshotDirs;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
 use crate::types::level::{
@@ -83,7 +83,7 @@ pub(crate) struct Session {
     credits: Mutex<Credits>,
 
     // The stages that every request and its reply pass through.
-    pub(crate) past: Past,
+    pub(crate) past: SnapshotDirs,
     pub(crate) deferred: DeferredQueue,
     pub(crate) leases: Arc<Leases>,
     id_map: RwLock<Arc<IdMap>>,
@@ -135,7 +135,7 @@ impl Session {
             tickets: Arc::default(),
             credits: Mutex::default(),
             keys: Mutex::default(),
-            past: Past::new(&journal),
+            past: SnapshotDirs::new(&journal),
             deferred: DeferredQueue::default(),
             reopening: tokio::sync::Mutex::default(),
             lost,

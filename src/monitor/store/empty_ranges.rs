@@ -4,7 +4,7 @@
 //! fjall keeps a tombstone for each removed key for a while, and a scan has to step over all of
 //! them. A bulk deletion works in portions, and scans for each portion from the same end, across
 //! the tombstones of all earlier portions. So when a scan has passed removals
-//! ([`Recent`](super::write_buffer::Recent) knows the latest), the range that it found empty is recorded
+//! ([`WriteBuffer`](super::write_buffer::WriteBuffer) knows the latest), the range that it found empty is recorded
 //! here. The next scan starts after that gap, or ends before it.
 //!
 //! **A gap is never stale.** A write into a gap ends the gap at that key. A gap is recorded only if
@@ -20,14 +20,14 @@ use super::{Batch, Slice};
 const MOST: usize = 1024;
 
 #[derive(Default)]
-pub(super) struct Gaps {
+pub(super) struct EmptyRanges {
     /// Maps the start of each gap to its exclusive end. Gaps never overlap or touch.
     gaps: BTreeMap<Slice, Slice>,
     /// How many batches were written.
     written: u64,
 }
 
-impl Gaps {
+impl EmptyRanges {
     /// Returns the current state's version, which is the number of batches written.
     pub(super) fn written(&self) -> u64 {
         self.written
@@ -99,18 +99,18 @@ mod tests {
         [number].into()
     }
 
-    fn narrowed(gaps: &Gaps, from: u8, to: u8) -> (u8, u8) {
+    fn narrowed(gaps: &EmptyRanges, from: u8, to: u8) -> (u8, u8) {
         let (from, to) = gaps.narrow(gaps.written(), &[from], &[to]);
         (from[0], to[0])
     }
 
-    fn write(gaps: &mut Gaps, number: u8, value: Option<Slice>) {
+    fn write(gaps: &mut EmptyRanges, number: u8, value: Option<Slice>) {
         gaps.write(&[(key(number), value)].into());
     }
 
     #[test]
     fn a_scan_skips_empty_ranges_at_its_ends() {
-        let mut gaps = Gaps::default();
+        let mut gaps = EmptyRanges::default();
         gaps.note(0, key(10), key(20));
         gaps.note(0, key(40), key(50));
         assert_eq!(narrowed(&gaps, 10, 50), (20, 40));
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_key_written_into_an_empty_range_is_found() {
-        let mut gaps = Gaps::default();
+        let mut gaps = EmptyRanges::default();
         gaps.note(0, key(10), key(50));
         write(&mut gaps, 30, None);
         assert_eq!(narrowed(&gaps, 10, 60), (50, 60));
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_gap_counts_only_in_the_state_in_which_it_was_found() {
-        let mut gaps = Gaps::default();
+        let mut gaps = EmptyRanges::default();
         let before = gaps.written();
         write(&mut gaps, 30, Some(key(0)));
         gaps.note(before, key(10), key(50));
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn they_do_not_fill_the_memory() {
-        let mut gaps = Gaps::default();
+        let mut gaps = EmptyRanges::default();
         for number in 0..3 * MOST as u32 {
             let [from, to] = [2 * number, 2 * number + 1].map(|at| at.to_be_bytes().into());
             gaps.note(0, from, to);

@@ -7,7 +7,7 @@
 //!
 //! **The cache is never stale.** Every reader first checks [`write_buffer`](super::write_buffer), which has the
 //! latest changes. So a cached value could only be wrong once the change has been passed to fjall
-//! and has left `write_buffer`, and the cached value is [updated](Known::changed) before that. A lookup
+//! and has left `write_buffer`, and the cached value is [updated](LookupCache::changed) before that. A lookup
 //! that runs at the same time may find the value from before the change. That value is returned,
 //! because it was correct when the lookup began, but it is not cached.
 
@@ -24,7 +24,7 @@ const EACH: usize = 1024;
 
 type Value = Option<Slice>;
 
-pub(super) struct Known {
+pub(super) struct LookupCache {
     shards: Vec<Mutex<Shard>>,
     hasher: RandomState,
 }
@@ -35,7 +35,7 @@ struct Shard {
     changes: u64,
 }
 
-impl Known {
+impl LookupCache {
     pub(super) fn new() -> Self {
         let shard = || Mutex::new(Shard { answers: Cache::new(EACH), changes: 0 });
         Self { shards: (0..SHARDS).map(|_| shard()).collect(), hasher: RandomState::new() }
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn an_answer_is_kept_until_it_is_another() {
-        let known = Known::new();
+        let known = LookupCache::new();
         let value = |text: &str| Ok(Some(text.into()));
         let change = |key: &str, text: &str| known.changed(&key.into(), &Some(text.into()));
         let unasked = || panic!("it is known");

@@ -20,13 +20,13 @@ type Map = RedBlackTreeMapSync<Slice, Slice>;
 
 /// The live pairs of the resident tables. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct Small {
+pub(super) struct ResidentTables {
     /// The key prefix of each table.
     tables: &'static [&'static str],
     pairs: Map,
 }
 
-impl Small {
+impl ResidentTables {
     /// Creates empty tables with these key prefixes.
     pub(super) fn new(tables: &'static [&'static str]) -> Self {
         Self { tables, pairs: Map::default() }
@@ -129,8 +129,8 @@ mod tests {
 
     #[test]
     fn removed_keys_leave_no_tombstones() {
-        let mut small = Small::new(&["W/"]);
-        let write = |small: &mut Small, key: &str, value: Option<&str>| {
+        let mut small = ResidentTables::new(&["W/"]);
+        let write = |small: &mut ResidentTables, key: &str, value: Option<&str>| {
             small.write(&[(key.into(), value.map(Into::into))].into());
         };
         for number in 0..100 {

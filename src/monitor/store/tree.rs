@@ -6,7 +6,7 @@
 //! ```
 //!
 //! **Writers do not wait for the disk.** Changes stay in memory until there are enough to pass on,
-//! and then a background thread passes them to fjall ([`Recent`] explains why). fjall blocks its
+//! and then a background thread passes them to fjall ([`WriteBuffer`] explains why). fjall blocks its
 //! writers while it syncs its journal or its list of tables, and while its merging is behind. Our
 //! writers block only if that takes so long that [`LATEST_MOST`] is reached.
 //!
@@ -14,8 +14,8 @@
 //! changes, but only whole batches and only the latest ones ([`journal`] explains why), and Raft
 //! applies them again. [`Tree::persist`] runs periodically and bounds their number.
 //!
-//! **Scans do not step over the same tombstones repeatedly.** [`Small`] keeps some tables without
-//! tombstones, and [`Gaps`] remembers the ranges of the other tables that contain nothing else.
+//! **Scans do not step over the same tombstones repeatedly.** [`ResidentTables`] keeps some tables without
+//! tombstones, and [`EmptyRanges`] remembers the ranges of the other tables that contain nothing else.
 //!
 //! **A full disk never fails a write.** Tables are written only when they fit ([`Headroom`]).
 //!
@@ -35,11 +35,11 @@ use fjall::{
 };
 use parking_lot::{Mutex, RwLock};
 
-use super::empty_ranges::Gaps;
+use super::empty_ranges::EmptyRanges;
 use super::headroom::{Headroom, Loan};
-use super::lookup_cache::Known;
-use super::resident_tables::Small;
-use super::write_buffer::{self, Recent};
+use super::lookup_cache::LookupCache;
+use super::resident_tables::ResidentTables;
+use super::write_buffer::{self, WriteBuffer};
 use super::{Batch, Incoming, Pair, Pairs, Read, Slice, StoreError, io_failed, journal};
 use crate::monitor::metrics::RECORDS_READ;
 
@@ -98,8 +98,8 @@ struct Shared {
     open: Option<Open>,
     changes: RwLock<Changes>,
     /// The empty ranges of the current state, including buffered changes. Lock `changes` first.
-    gaps: Mutex<Gaps>,
-    known: Known,
+    gaps: Mutex<EmptyRanges>,
+    known: LookupCache,
     /// The bytes written to the current memtable, with extra weight for frequently overwritten
     /// data. This lock also ensures that only one thread at a time passes changes to fjall.
     in_memtable: Mutex<u64>,
@@ -117,10 +117,10 @@ struct Open {
 #[derive(Clone, Default)]
 struct Changes {
     /// Complete copies of the resident tables, including the buffered changes.
-    small: Small,
-    latest: Recent,
+    small: ResidentTables,
+    latest: WriteBuffer,
     /// Older changes, which are being passed to fjall.
-    leaving: Recent,
+    leaving: WriteBuffer,
 }
 
 impl Changes {
@@ -152,7 +152,7 @@ impl Tree {
             open: Some(open),
             changes: RwLock::new(Changes { small, ..Changes::default() }),
             gaps: Mutex::default(),
-            known: Known::new(),
+            known: LookupCache::new(),
             in_memtable: Mutex::default(),
             retired: AtomicBool::new(false),
         });
@@ -284,7 +284,7 @@ impl Drop for Tree {
 pub(super) struct Frozen {
     snapshot: Snapshot,
     changes: Changes,
-    /// The snapshot's version, as counted by [`Gaps`].
+    /// The snapshot's version, as counted by [`EmptyRanges`].
     written: u64,
     shared: Arc<Shared>,
 }
@@ -473,7 +473,7 @@ impl Shared {
         }
         batch.commit().map_err(failed)?;
         changes.into_iter().for_each(|(key, value)| self.known.changed(key, value));
-        self.changes.write().leaving = Recent::default();
+        self.changes.write().leaving = WriteBuffer::default();
         // The memtable holds a version of a hot key for each time that the key was passed on, and
         // every scan steps over them all. So hot keys make it count as full sooner, because a table
         // holds each key only once.
@@ -566,8 +566,8 @@ fn load(
     snapshot: &Snapshot,
     keyspace: &Keyspace,
     tables: &'static [&'static str],
-) -> Result<Small, StoreError> {
-    let mut small = Small::new(tables);
+) -> Result<ResidentTables, StoreError> {
+    let mut small = ResidentTables::new(tables);
     for (from, to) in small.spans() {
         for guard in snapshot.range(keyspace, from..to) {
             let (key, value) = guard.into_inner().map_err(failed)?;

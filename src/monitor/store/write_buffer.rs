@@ -20,7 +20,7 @@ const MANY_REMOVED: usize = 4;
 
 /// The latest change of each key that was changed: its value, or `None` where it was removed.
 #[derive(Clone, Default)]
-pub(super) struct Recent {
+pub(super) struct WriteBuffer {
     changes: RedBlackTreeMapSync<Slice, Option<Slice>>,
     bytes_changed: usize,
 }
@@ -30,7 +30,7 @@ pub(super) fn size(key: &Slice, value: Option<&Slice>) -> usize {
     key.len() + value.map_or(0, |value| value.len())
 }
 
-impl Recent {
+impl WriteBuffer {
     pub(super) fn write(&mut self, batch: &Batch) {
         for (key, value) in batch {
             self.bytes_changed += size(key, value.as_ref());
@@ -79,7 +79,7 @@ impl Recent {
 /// Merges the buffered changes with an older scan. `first` and `last` hold the pairs that were
 /// taken from each end of `older` but not yet returned.
 struct Merged<'a> {
-    recent: Recent,
+    recent: WriteBuffer,
     from: Bound<Slice>,
     to: Bound<Slice>,
     older: Pairs<'a>,

@@ -12,7 +12,7 @@
 //! reason, and a new one begins.
 
 pub(crate) mod file;
-pub(crate) mod survey;
+pub(crate) mod reporter;
 
 use std::io;
 use std::sync::Arc;

@@ -250,7 +250,7 @@ impl Membership {
     }
 
     /// Queues successful and failed rebuilds for the next heartbeat.
-    pub(crate) fn report_restores(&mut self, restored: Vec<ShardId>, unrestored: Vec<ShardId>) {
+    pub(crate) fn report_rebuilds(&mut self, restored: Vec<ShardId>, unrestored: Vec<ShardId>) {
         self.restored.waiting.extend(restored);
         self.unrestored.waiting.extend(unrestored);
     }

@@ -220,7 +220,7 @@ fn rebuilt_shards_are_reported_promptly_and_until_acknowledged() {
     let mut membership = registered(0, 5);
     membership.next(ms(10));
     membership.heartbeat_answered(ms(10), ms(20), reply(5));
-    membership.report_restores(vec![shard(1)], vec![shard(2)]);
+    membership.report_rebuilds(vec![shard(1)], vec![shard(2)]);
     assert_eq!(membership.next(ms(20)), Step::Wait(ms(990)));
     membership.report_soon();
     assert_eq!(membership.next(ms(20)), Step::Wait(ms(90)));

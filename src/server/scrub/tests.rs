@@ -12,7 +12,7 @@ use crate::env::fixtures::{at, ident, issue, ms, shard};
 use crate::env::sim::ManualClock;
 use crate::env::sim::disk::SimDisk;
 use crate::server::admission::Admission;
-use crate::server::backup::survey::Surveyor;
+use crate::server::backup::reporter::Reporter;
 use crate::server::store::Store;
 use crate::server::throttle::Throttle;
 use crate::types::{ClusterId, Codec, Timestamp};
@@ -41,7 +41,7 @@ impl Server {
         let authority = Authority::create(CLUSTER, Timestamp::default()).unwrap();
         let shared = Shared {
             store,
-            surveyor: Surveyor::new(Arc::new(disk.clone()), CLUSTER),
+            reporter: Reporter::new(Arc::new(disk.clone()), CLUSTER),
             credentials: issue(&authority, Role::Server, "s", Timestamp::default()),
             witness: Mutex::default(),
             set_aside: Mutex::default(),

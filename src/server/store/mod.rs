@@ -10,7 +10,7 @@
 //!
 //! Each large shard has its own file (`files`). Small shards share files (`packs`, `segment`), and
 //! so do large shards whose own file cannot be created. The list of shards is kept in memory
-//! (`index`), and is built from the directory (`scan`, with the help of `heads`; [`survey`] reads
+//! (`index`), and is built from the directory (`scan`, with the help of `heads`; [`offline_scan`] reads
 //! it without changing anything). All I/O goes through the [`Disk`] trait, so that tests can crash
 //! the store at each step. All calls block, and any number of threads may make them.
 //!
@@ -24,13 +24,13 @@ mod heads;
 mod identity;
 mod index;
 pub(super) mod notes;
+pub(crate) mod offline_scan;
 pub(crate) mod opened;
 mod packs;
 mod scan;
 pub(super) mod segment;
 mod sorted;
 mod space;
-pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
 

@@ -168,7 +168,7 @@ pub(crate) fn find_compaction_in(
     outlook: &mut Outlook,
     scope: &Scope,
 ) -> Result<Looked, StoreError> {
-    let (bad, unexamined) = survey(read, outlook, scope)?;
+    let (bad, unexamined) = find_candidates(read, outlook, scope)?;
     let (work, unfinished) = choose(read, outlook, &bad)?;
     let next = unfinished.or(unexamined);
     let Some(Work { volume, extents, is_urgent }) = work.filter(|work| !work.extents.is_empty())
@@ -185,7 +185,7 @@ pub(crate) fn find_compaction_in(
 }
 
 /// Returns the next stripes that need rewriting, and the first stripe that was not examined.
-fn survey(
+fn find_candidates(
     read: &dyn Read,
     outlook: &Outlook,
     scope: &Scope,

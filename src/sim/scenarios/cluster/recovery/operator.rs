@@ -21,7 +21,7 @@ use crate::env::system::recovery::adopt;
 use crate::monitor::namespace::query;
 use crate::monitor::store::Store;
 use crate::node::create;
-use crate::recover::{self, Founder, Local, Plan, RecoverError, Site, Survey};
+use crate::recover::{self, Census, Founder, Local, Plan, RecoverError, Site};
 use crate::sim::cluster::{Cluster, Host};
 
 /// How many attempts may be interrupted by a power cut.
@@ -135,7 +135,7 @@ async fn attempt(
     hold_level: Option<u32>,
 ) -> Result<bool, RecoverError> {
     let (name, listen) = (&spare.machine.name, spare.address());
-    let first = Survey::take(&site).await?;
+    let first = Census::take(&site).await?;
     if Plan::new(&first, None, &[])?.is_older() {
         return Ok(false);
     }
@@ -147,8 +147,8 @@ async fn attempt(
     adopt(&find::credentials(&dir.client()).unwrap(), &signed)?;
     recover::retire(&site, &first, &signed).await;
 
-    let survey = Survey::take(&site).await?;
-    let plan = Plan::new(&survey, None, &[])?;
+    let census = Census::take(&site).await?;
+    let plan = Plan::new(&census, None, &[])?;
     if plan.is_older() {
         return Ok(false);
     }
@@ -159,7 +159,7 @@ async fn attempt(
     make_dir(&home, 0o700).unwrap();
     let founder =
         Founder { name, home: &home, neighbours: &[], lost: BTreeSet::new(), progress: &|_, _| {} };
-    let id = recover::found(&site, (&survey, &plan), &signed, founder).await?;
+    let id = recover::found(&site, (&census, &plan), &signed, founder).await?;
     MonitorFile { id: Some(id.0), listen, hold_level, ..MonitorFile::default() }
         .save(&home)
         .unwrap();

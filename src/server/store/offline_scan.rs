@@ -35,7 +35,7 @@ enum Place {
 
 /// The contents of a server's directory.
 #[derive(Default, Debug)]
-pub(crate) struct Survey {
+pub(crate) struct OfflineScan {
     /// The shards that were found, in no particular order.
     pub sightings: Vec<FoundShard>,
     /// One sentence for each file or directory that could not be read.
@@ -68,27 +68,27 @@ pub(crate) fn is_server_dir(dir: &Path) -> bool {
 }
 
 /// Lists the shards in a server's directory.
-pub(crate) fn survey(dir: &Path) -> Survey {
-    let mut survey = Survey::default();
+pub(crate) fn scan(dir: &Path) -> OfflineScan {
+    let mut scan = OfflineScan::default();
     let mut files = |dir: &Path, place| {
-        for path in survey.list(dir) {
+        for path in scan.list(dir) {
             let shard = path.file_name().and_then(|name| files::parse_name(name.to_str()?));
-            survey.sightings.extend(shard.map(|shard| FoundShard { shard, place }));
+            scan.sightings.extend(shard.map(|shard| FoundShard { shard, place }));
         }
     };
     files(&dir.join(QUARANTINE), Place::Quarantine);
     let directories = fs::read_dir(dir.join(SHARDS)).into_iter().flatten().flatten();
     directories.for_each(|entry| files(&entry.path(), Place::File));
-    for path in survey.list(&dir.join(PACKS)) {
+    for path in scan.list(&dir.join(PACKS)) {
         let number = path.file_name().and_then(|name| packs::parse_name(name.to_str()?));
         if let Some(number) = number {
-            survey.look_into(&path, number);
+            scan.look_into(&path, number);
         }
     }
-    survey
+    scan
 }
 
-impl Survey {
+impl OfflineScan {
     /// Lists the files in a directory. A missing directory counts as empty.
     fn list(&mut self, dir: &Path) -> Vec<PathBuf> {
         let entries = fs::read_dir(dir).and_then(|entries| {
@@ -197,7 +197,7 @@ mod tests {
         fs::write(dir.path().join(files::quarantined_path_of(damaged)), bytes).unwrap();
         fs::remove_file(path(damaged)).unwrap();
 
-        let Survey { mut sightings, problems } = survey(dir.path());
+        let OfflineScan { mut sightings, problems } = scan(dir.path());
         sightings.sort();
         assert_eq!(
             sightings.iter().map(|seen| seen.shard).collect::<Vec<_>>(),

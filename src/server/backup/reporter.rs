@@ -20,22 +20,22 @@ const REPLY_BYTES: u64 = 512 << 10;
 type Found = (Arc<dyn DiskFile>, u64);
 
 /// Reads a server's backups. All calls block. None of them writes, so the server may be running.
-pub(crate) struct Surveyor {
+pub(crate) struct Reporter {
     disk: Arc<dyn Disk>,
     cluster: ClusterId,
-    /// The backups of the latest survey. They stay open, so they can still be
+    /// The backups of the latest report. They stay open, so they can still be
     /// read after the server has renamed or replaced them.
     found: Mutex<BTreeMap<OpSeq, Found>>,
 }
 
-impl Surveyor {
+impl Reporter {
     pub(crate) fn new(disk: Arc<dyn Disk>, cluster: ClusterId) -> Self {
         Self { disk, cluster, found: Mutex::default() }
     }
 
     /// Reads all backups to their end, and reports the records whose keys begin with a `prefix`.
     /// The caller adds the server's name and notice.
-    pub(crate) fn survey(&self, prefixes: &[Vec<u8>]) -> io::Result<Report> {
+    pub(crate) fn report(&self, prefixes: &[Vec<u8>]) -> io::Result<Report> {
         let Witness { settled, obeyed, .. } = Witness::read(&*self.disk)?;
         let (mut states, mut found) = (Vec::new(), BTreeMap::new());
         // The current backup comes first, so it is not missed if it is set aside meanwhile.
@@ -82,7 +82,7 @@ impl Surveyor {
         Ok(last.map(|(state, time, end)| State::Backup { roster, path, state, time, end }))
     }
 
-    /// Returns the next changes of a backup from the latest survey, and the offset after them.
+    /// Returns the next changes of a backup from the latest report, and the offset after them.
     pub(crate) fn read(&self, backup: OpSeq, offset: u64) -> io::Result<(Vec<Change>, u64)> {
         let gone = || io::Error::other("the backup has changed since it was examined");
         let (file, end) = self.found.lock().get(&backup).cloned().ok_or_else(gone)?;

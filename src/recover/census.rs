@@ -20,7 +20,7 @@ use crate::monitor::raft::offline;
 use crate::monitor::store::memory::MemoryStore;
 use crate::monitor::store::{Batch, Store, StoreError};
 use crate::server::backup::file;
-use crate::server::backup::survey::Surveyor;
+use crate::server::backup::reporter::Reporter;
 use crate::types::level::RECOVERY_LEVEL;
 use crate::types::{OpSeq, Position, SignedNotice, Timestamp};
 use crate::wire::recovery::{Report, Request, Response, Roster, State};
@@ -28,13 +28,13 @@ use crate::wire::recovery::{Report, Request, Response, Roster, State};
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a member that answers pings may take to read its backups.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(3600);
+const CENSUS_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How often a member is pinged meanwhile, and how long it has to answer.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(crate) struct Survey {
+pub(crate) struct Census {
     pub(crate) sources: Vec<Source>,
     /// The reports of all members that were reached, without their states.
     pub(super) reports: Vec<Report>,
@@ -65,7 +65,7 @@ pub(crate) struct Source {
 #[derive(Clone)]
 pub(crate) enum Place {
     LocalMonitor(Local),
-    LocalBackup { surveyor: Arc<Surveyor>, end: u64 },
+    LocalBackup { reporter: Arc<Reporter>, end: u64 },
     RemoteBackup { address: String, end: u64 },
     RemoteMonitor { address: String },
 }
@@ -73,7 +73,7 @@ pub(crate) enum Place {
 /// How a member was reached.
 enum Way {
     Monitor(Local),
-    Disk(Arc<Surveyor>),
+    Disk(Arc<Reporter>),
     Network(String),
 }
 
@@ -122,32 +122,32 @@ impl Source {
     }
 }
 
-impl Survey {
+impl Census {
     /// Surveys all reachable members, without changing any of them.
     pub(crate) async fn take(site: &Site) -> Result<Self, RecoverError> {
-        let mut survey = Self { notices: site.notices.clone(), ..Self::default() };
-        survey.addresses.extend(site.addresses.iter().cloned());
+        let mut census = Self { notices: site.notices.clone(), ..Self::default() };
+        census.addresses.extend(site.addresses.iter().cloned());
         for monitor in &site.monitors {
             match report_of_monitor(monitor, &site.open_store).await {
-                Ok(report) => survey.add(report, &Way::Monitor(monitor.clone()))?,
-                Err(why) => survey
+                Ok(report) => census.add(report, &Way::Monitor(monitor.clone()))?,
+                Err(why) => census
                     .problems
                     .push(format!("{} cannot be used: {why}", monitor.home.display())),
             }
         }
         let cluster = site.credentials.identity().cluster;
         let on_disks = site.servers.iter().map(async |server| {
-            let surveyor = Arc::new(Surveyor::new(disk::at(&server.home), cluster));
-            let reading = Arc::clone(&surveyor);
-            let report = task::blocking(move || reading.survey(&prefixes())).await;
-            (server, surveyor, report.map_err(std::io::Error::other).flatten())
+            let reporter = Arc::new(Reporter::new(disk::at(&server.home), cluster));
+            let reading = Arc::clone(&reporter);
+            let report = task::blocking(move || reading.report(&prefixes())).await;
+            (server, reporter, report.map_err(std::io::Error::other).flatten())
         });
-        for (server, surveyor, report) in join_all(on_disks).await {
+        for (server, reporter, report) in join_all(on_disks).await {
             match report {
-                Ok(report) => survey
-                    .add(Report { name: server.name.clone(), ..report }, &Way::Disk(surveyor))?,
+                Ok(report) => census
+                    .add(Report { name: server.name.clone(), ..report }, &Way::Disk(reporter))?,
                 Err(why) => {
-                    survey
+                    census
                         .problems
                         .push(format!("{} cannot be read: {why}", server.home.display()));
                 }
@@ -158,9 +158,9 @@ impl Survey {
         let mut asked = BTreeSet::from_iter(
             local.chain(site.servers.iter().map(|one| (Role::Server, one.address.clone()))),
         );
-        survey.addresses.extend(asked.iter().cloned());
-        while asked.len() < survey.addresses.len() {
-            let round = Vec::from_iter(survey.addresses.difference(&asked).cloned());
+        census.addresses.extend(asked.iter().cloned());
+        while asked.len() < census.addresses.len() {
+            let round = Vec::from_iter(census.addresses.difference(&asked).cloned());
             let mut reports = Vec::new();
             for (role, address) in &round {
                 reports.push(ask(&site.credentials, *role, address));
@@ -168,14 +168,14 @@ impl Survey {
             for ((_, address), report) in round.iter().zip(join_all(reports).await) {
                 match report {
                     // One member may be known by several addresses.
-                    Ok(report) if survey.has_reached(&report.name) => {}
-                    Ok(report) => survey.add(report, &Way::Network(address.clone()))?,
+                    Ok(report) if census.has_reached(&report.name) => {}
+                    Ok(report) => census.add(report, &Way::Network(address.clone()))?,
                     Err(error) => log::info!("{address} takes no part in the recovery: {error}"),
                 }
             }
             asked.extend(round);
         }
-        Ok(survey)
+        Ok(census)
     }
 
     pub(super) fn has_reached(&self, name: &str) -> bool {
@@ -229,7 +229,7 @@ fn source(member: &str, state: State, way: &Way) -> Result<Option<Source>, Store
         }
         State::Backup { roster, path, time, end, .. } => {
             let place = match way {
-                Way::Disk(surveyor) => Place::LocalBackup { surveyor: Arc::clone(surveyor), end },
+                Way::Disk(reporter) => Place::LocalBackup { reporter: Arc::clone(reporter), end },
                 Way::Network(address) => Place::RemoteBackup { address: address.clone(), end },
                 Way::Monitor(_) => return Ok(None),
             };
@@ -264,7 +264,7 @@ async fn ask(credentials: &Credentials, role: Role, address: &str) -> Result<Rep
         }
     };
     tokio::select! {
-        answer = contact.ask(Request::Survey { roster: prefixes() }, SURVEY_TIMEOUT) => match answer? {
+        answer = contact.ask(Request::Survey { roster: prefixes() }, CENSUS_TIMEOUT) => match answer? {
             Response::Report(report) => Ok(report),
             _ => Err(AskError::Unexpected),
         },
@@ -315,9 +315,9 @@ pub(crate) async fn authority_of(monitor: &Local, open_store: &OpenStore) -> Opt
 }
 
 /// Shows the notice to all members that can be reached. The new monitor tells the others later.
-pub(crate) async fn retire(site: &Site, survey: &Survey, signed: &SignedNotice) {
+pub(crate) async fn retire(site: &Site, census: &Census, signed: &SignedNotice) {
     let mut shown = Vec::new();
-    for (role, address) in &survey.addresses {
+    for (role, address) in &census.addresses {
         shown.push(compare(
             &site.credentials,
             (*role, address),
@@ -325,7 +325,7 @@ pub(crate) async fn retire(site: &Site, survey: &Survey, signed: &SignedNotice) 
             CONNECT_TIMEOUT,
         ));
     }
-    for ((_, address), shown) in survey.addresses.iter().zip(join_all(shown).await) {
+    for ((_, address), shown) in census.addresses.iter().zip(join_all(shown).await) {
         if let Err(error) = shown {
             log::info!("{address} was not shown the notice: {error}");
         }

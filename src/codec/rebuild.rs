@@ -15,7 +15,7 @@ use crate::types::{ShardHash, ShardIndex, StripeRecord, Width};
 
 /// The reason why a shard could not be rebuilt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum NotRestored {
+pub enum NotRebuilt {
     /// Too few shards or intact blocks remain.
     #[error(transparent)]
     TooFew(#[from] TooFew),
@@ -36,18 +36,18 @@ pub fn is_whole(image: &[u8], hash: ShardHash) -> bool {
 }
 
 /// Rebuilds shard `index` of a stripe from intact images of its other shards (see [`is_whole`]).
-pub fn restore(
+pub fn rebuild(
     stripe: &StripeRecord,
     index: ShardIndex,
     images: &[Bytes],
-) -> Result<ShardImage, NotRestored> {
+) -> Result<ShardImage, NotRebuilt> {
     let mut shards: Vec<Option<Vec<u8>>> = vec![None; stripe.width.total()];
     let mut first = None;
     for image in images {
-        let head = Head::parse(image).map_err(|_| NotRestored::Other)?;
+        let head = Head::parse(image).map_err(|_| NotRebuilt::Other)?;
         let at = usize::from(head.header.index.0);
         let data = &image[head.header.head_bytes() as usize..];
-        *shards.get_mut(at).ok_or(NotRestored::Other)? = Some(data.to_vec());
+        *shards.get_mut(at).ok_or(NotRebuilt::Other)? = Some(data.to_vec());
         first.get_or_insert(head);
     }
     let needed = stripe.width.data.into();
@@ -63,17 +63,17 @@ pub fn restore(
     if all.get(at).map(|image| image.hash) == expected && expected.is_some() {
         Ok(all.swap_remove(at))
     } else {
-        Err(NotRestored::Other)
+        Err(NotRebuilt::Other)
     }
 }
 
-/// Like [`restore`], but rebuilds from images that may be damaged. The blocks at the same offset in
+/// Like [`rebuild`], but rebuilds from images that may be damaged. The blocks at the same offset in
 /// all shards form a row, and each row needs only `k` intact blocks.
-pub fn restore_damaged(
+pub fn rebuild_damaged(
     stripe: &StripeRecord,
     index: ShardIndex,
     images: &[Bytes],
-) -> Result<ShardImage, NotRestored> {
+) -> Result<ShardImage, NotRebuilt> {
     let mut all: Vec<Remains> =
         images.iter().filter_map(|image| Remains::of(stripe, image)).collect();
     let rows: BTreeSet<u32> = all.iter().flat_map(|one| one.damaged.iter().copied()).collect();
@@ -81,7 +81,7 @@ pub fn restore_damaged(
         mend(stripe.width, &mut all, row)?;
     }
     let whole = all.into_iter().take(stripe.width.data.into()).map(|one| one.image.into());
-    restore(stripe, index, &whole.collect::<Vec<Bytes>>())
+    rebuild(stripe, index, &whole.collect::<Vec<Bytes>>())
 }
 
 /// A shard whose head is intact, but whose data may be damaged.
@@ -155,10 +155,10 @@ mod tests {
                     .map(|step| images[(lost + step) % images.len()].clone())
                     .collect();
                 let index = ShardIndex(lost as u8);
-                let restored = restore(&record, index, &others).unwrap();
+                let restored = rebuild(&record, index, &others).unwrap();
                 assert!(restored.bytes() == images[lost], "{data}+{parity}: {lost}");
-                let fewer = restore(&record, index, &others[1..]);
-                assert!(matches!(fewer, Err(NotRestored::TooFew(_))), "{fewer:?}");
+                let fewer = rebuild(&record, index, &others[1..]);
+                assert!(matches!(fewer, Err(NotRebuilt::TooFew(_))), "{fewer:?}");
             }
         }
     }
@@ -176,12 +176,12 @@ mod tests {
             let damaged: Vec<Bytes> =
                 images.iter().enumerate().map(|(row, image)| flip(image, row)).collect();
             for (lost, image) in images.iter().enumerate() {
-                let restored = restore_damaged(&record, ShardIndex(lost as u8), &damaged).unwrap();
+                let restored = rebuild_damaged(&record, ShardIndex(lost as u8), &damaged).unwrap();
                 assert!(restored.bytes() == *image, "{data}+{parity}: {lost}");
             }
             let same: Vec<Bytes> = images.iter().map(|image| flip(image, 0)).collect();
-            let restored = restore_damaged(&record, ShardIndex(0), &same);
-            assert!(matches!(restored, Err(NotRestored::TooFew(_))), "{restored:?}");
+            let restored = rebuild_damaged(&record, ShardIndex(0), &same);
+            assert!(matches!(restored, Err(NotRebuilt::TooFew(_))), "{restored:?}");
         }
     }
 
@@ -195,11 +195,11 @@ mod tests {
         let mut flipped = images[0].to_vec();
         *flipped.last_mut().unwrap() ^= 1;
         assert!(!is_whole(&flipped, hash));
-        let rotten = restore(&record, ShardIndex(2), &[images[1].clone(), flipped.into()]);
-        assert_eq!(rotten, Err(NotRestored::Other));
+        let rotten = rebuild(&record, ShardIndex(2), &[images[1].clone(), flipped.into()]);
+        assert_eq!(rotten, Err(NotRebuilt::Other));
         let mut other = record.clone();
         other.shards[2].hash = hash;
-        let refused = restore(&other, ShardIndex(2), &images[..2]);
-        assert_eq!(refused, Err(NotRestored::Other));
+        let refused = rebuild(&other, ShardIndex(2), &images[..2]);
+        assert_eq!(refused, Err(NotRebuilt::Other));
     }
 }

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::shared::Shared;
 use super::sources::Sources;
-use crate::codec::restore::{is_whole, restore, restore_damaged};
+use crate::codec::rebuild::{is_whole, rebuild, rebuild_damaged};
 use crate::crypto::Credentials;
 use crate::env::sometimes;
 use crate::env::system::panics;
@@ -45,7 +45,7 @@ struct Found {
 }
 
 /// Rebuilds shards in the background, until it is dropped.
-pub(super) struct Restorer {
+pub(super) struct Rebuilder {
     inner: Arc<Inner>,
     _workers: JoinSet<()>,
 }
@@ -73,7 +73,7 @@ struct State {
     failed: Vec<ShardId>,
 }
 
-impl Restorer {
+impl Rebuilder {
     pub(super) fn start(shared: Arc<Shared>, credentials: Credentials) -> Self {
         let inner = Arc::new(Inner {
             shared,
@@ -97,10 +97,10 @@ impl Restorer {
         self.inner.sources.learn(sources, &tickets);
         let mut state = self.inner.state.lock();
         state.ordered = shards.iter().map(Restore::shard).collect();
-        let wanted = shards.into_iter().map(|restore| (restore.shard(), restore));
+        let wanted = shards.into_iter().map(|rebuild| (rebuild.shard(), rebuild));
         // If a throttled rebuild becomes urgent, a second rebuild of that shard starts at once.
-        let is_new = |(shard, restore): &(ShardId, Restore)| {
-            !state.working.contains(&(*shard, restore.urgent))
+        let is_new = |(shard, rebuild): &(ShardId, Restore)| {
+            !state.working.contains(&(*shard, rebuild.urgent))
         };
         state.wanted = wanted.filter(is_new).collect();
         if !state.wanted.is_empty() {
@@ -126,8 +126,8 @@ impl State {
     fn take(&mut self, urgent: bool) -> Option<Restore> {
         let mut all = self.wanted.iter();
         let (shard, _) = match urgent {
-            true => all.find(|(_, restore)| restore.urgent)?,
-            false => all.next().filter(|_| self.wanted.values().all(|restore| !restore.urgent))?,
+            true => all.find(|(_, rebuild)| rebuild.urgent)?,
+            false => all.next().filter(|_| self.wanted.values().all(|rebuild| !rebuild.urgent))?,
         };
         let shard = *shard;
         self.working.insert((shard, urgent));
@@ -164,11 +164,11 @@ impl Inner {
 
     /// Waits for the next order of the given priority. Normal orders wait for queued urgent ones.
     async fn next(&self, urgent: bool) -> Restore {
-        let restore = wait::until(&self.ordered, || self.state.lock().take(urgent)).await;
+        let rebuild = wait::until(&self.ordered, || self.state.lock().take(urgent)).await;
         if urgent {
             self.ordered.notify_waiters();
         }
-        restore
+        rebuild
     }
 
     async fn make(self: &Arc<Self>, wanted: &Restore) -> Result<(), String> {
@@ -246,8 +246,8 @@ impl Inner {
         }
         let made = blocking(move || {
             let made = match is_enough {
-                true => restore(&stripe, index, &images),
-                false => restore_damaged(&stripe, index, &images),
+                true => rebuild(&stripe, index, &images),
+                false => rebuild_damaged(&stripe, index, &images),
             };
             made.map(|made| made.bytes())
         });
