@@ -11,8 +11,8 @@ use std::task::{Context, Poll, Waker};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-use super::pause::Pause;
 use super::reply::{Answer, Question};
+use super::workarounds::pause::Pause;
 use crate::env::system::panics;
 use crate::env::task;
 use crate::types::Errno;

@@ -35,9 +35,9 @@ use tokio::runtime::Handle as Runtime;
 use tokio::time::timeout;
 
 use super::invalidate::clamp;
-use super::listening::Listening;
 use super::metrics;
 use super::mount_state::Shared;
+use super::workarounds::listening::Listening;
 use crate::client::{Kernel, PAGE_INVALIDATION_TIMEOUT, Stale};
 use crate::env::task;
 use crate::types::{Attr, Ino};

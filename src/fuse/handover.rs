@@ -1,8 +1,8 @@
 //! Passes a kernel connection on to a mount's next process.
 //!
 //! The kernel does not notice: the filesystem stays mounted, and its handles and inode numbers stay
-//! valid. The old process [pauses](super::pause) and sends its journal. The new one has
-//! [repeated the handshake](super::handshake) by then, and reads no request until the old one has
+//! valid. The old process [pauses](super::workarounds::pause) and sends its journal. The new one has
+//! [repeated the handshake](super::workarounds::handshake) by then, and reads no request until the old one has
 //! given up the connection.
 
 use std::fs::File;
@@ -22,12 +22,12 @@ use super::leftovers;
 use crate::client::journal::tables;
 use crate::env::task;
 
-pub(crate) use super::handshake::LockWait;
-use super::handshake::{self, Feed, Handshake};
+pub(crate) use super::workarounds::handshake::LockWait;
+use super::workarounds::handshake::{self, Feed, Handshake};
 
 use super::mount::{self, Mount, MountOptions, Parts};
 use super::mount_state::Shared;
-use super::pause::Paused;
+use super::workarounds::pause::Paused;
 
 use super::snapshot_numbers::SnapshotNumbers;
 use crate::client::fs::Fs;

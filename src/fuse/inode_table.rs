@@ -3,7 +3,7 @@
 //! **The lookup count.** The kernel keeps the same count, and reports it as *forgotten* when
 //! nothing refers to the inode any more: no cached name, open file, mount or working directory.
 //!
-//! **The last two names by which the kernel found the inode.** [`renames`](super::renames) and
+//! **The last two names by which the kernel found the inode.** [`renames`](super::workarounds::renames) and
 //! [`moved_dirs`](super::moved_dirs) need them.
 //!
 //! **The kernel's cached file size.** A write to a file with O_APPEND has that size as its offset,

@@ -7,11 +7,11 @@ use fuser::{FileHandle, ReplyEmpty, ReplyLock, Request};
 
 use super::adapter::Adapter;
 use super::answer::{answer, or_refuse};
-use super::handshake::LockWait;
 use super::metrics::Kind;
 use super::mount_state::Shared;
 use super::reply::{Answer, Delivery, Reply};
 use super::translate::lock_mode;
+use super::workarounds::handshake::LockWait;
 use crate::client::fs::{Handle, Lock};
 use crate::types::{Errno, LockKind, LockMode, LockOwner, LockRange};
 

@@ -80,12 +80,10 @@ mod filesystem;
 mod forget;
 mod handles;
 mod handover;
-mod handshake;
 mod inode_table;
 mod interrupts;
 mod invalidate;
 mod leftovers;
-mod listening;
 mod listings;
 mod locks;
 pub(crate) mod metrics;
@@ -98,20 +96,16 @@ mod moved_dirs;
 mod names;
 mod nfs;
 mod notify;
-mod pause;
 mod privileges;
 mod process;
 mod reader;
-mod removals;
-mod rename_call;
-mod renames;
 mod reply;
-mod resend;
 mod retries;
 mod snapshot_numbers;
 mod thread;
 mod translate;
 mod watch;
+mod workarounds;
 
 pub(crate) use self::mountinfo::{MountEntry, disk_of, mounted_at};
 pub use capabilities::request_limit;
@@ -123,6 +117,6 @@ pub use mountpoint::{
     MountError, Wanted, clear_dead, is_automounted, is_dead, is_seen, is_there, mountpoints,
     resolve, usable,
 };
-pub(crate) use pause::Paused;
-pub(crate) use resend::{is_connected, wait_for_dead_threads};
 pub use translate::Numbers;
+pub(crate) use workarounds::pause::Paused;
+pub(crate) use workarounds::resend::{is_connected, wait_for_dead_threads};

@@ -38,14 +38,16 @@ use super::capabilities::REQUEST_BYTES_MAX;
 use super::connection::Connection;
 use super::forget::{Caches, limit_inodes, release_unused};
 use super::handover::{Resumption, Terms};
-use super::listening::Listening;
+use super::invalidate;
 use super::mount_state::Shared;
+use super::mountinfo;
 use super::mountpoint::{self, MountError, Place, SUBTYPE, Wanted, c_string, detach, umount2};
 use super::nfs::NfsWarning;
 use super::notify::Notifier;
 use super::translate::Numbers;
 use super::watch::Watch;
-use super::{handshake, invalidate, mountinfo};
+use super::workarounds::handshake;
+use super::workarounds::listening::Listening;
 use crate::client::fs::Fs;
 use crate::env::task;
 

@@ -31,8 +31,8 @@ use tokio::time::timeout;
 use super::inode_table::NameKey;
 use super::mount_state::Shared;
 use super::moved_dir_table::{MOVE_TIMEOUT, Moved};
-use super::rename_call::{self, node_at};
 use super::thread::Thread;
+use super::workarounds::rename_call::{self, node_at};
 use crate::env::task;
 use crate::types::{Attr, FileKind, Ino};
 

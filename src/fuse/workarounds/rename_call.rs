@@ -1,8 +1,10 @@
 //! Reads from `/proc` which rename a thread is making, for [`renames`](super::renames) and
-//! [`moved_dirs`](super::moved_dirs).
+//! [`moved_dirs`](crate::fuse::moved_dirs).
 //!
 //! Everything here can block and can send requests to this same mount, so it runs on a thread for
 //! blocking calls.
+//!
+//! Delete this when FUSE tells a lookup which system call it serves.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,7 +21,7 @@ const PAUSE: Duration = Duration::from_micros(50);
 
 /// The name that is being renamed.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(in crate::fuse) struct Source {
     pub dir: INodeNo,
     pub name: Vec<u8>,
 }
@@ -35,7 +37,7 @@ struct PathArgument {
 
 /// Returns the source of the rename that `thread` is making, if the target is `name` in `dir` and
 /// both are on the filesystem numbered `device`.
-pub(super) fn source(
+pub(in crate::fuse) fn source(
     thread: u32,
     device: &str,
     (dir, name): (INodeNo, &[u8]),
@@ -53,7 +55,11 @@ pub(super) fn source(
 }
 
 /// Makes the kernel look up the target of the rename that `thread` is making, if there is one.
-pub(super) fn look_up_target(thread: u32, device: &str, patience: Duration) -> io::Result<()> {
+pub(in crate::fuse) fn look_up_target(
+    thread: u32,
+    device: &str,
+    patience: Duration,
+) -> io::Result<()> {
     let Some([_, to]) = parse(&system_call(thread, patience)?) else { return Ok(()) };
     let path = read_path(&File::open(format!("/proc/{thread}/mem"))?, to)?;
     match resolve(thread, device, to.start, &path) {
@@ -140,7 +146,11 @@ fn resolve(thread: u32, device: &str, start: i32, path: &[u8]) -> io::Result<Opt
 
 /// The inode that has `name` in `dir`, if it is on the filesystem numbered `device`. An empty name
 /// stands for `dir` itself.
-pub(super) fn node_at(dir: &OwnedFd, name: &[u8], device: &str) -> io::Result<Option<INodeNo>> {
+pub(in crate::fuse) fn node_at(
+    dir: &OwnedFd,
+    name: &[u8],
+    device: &str,
+) -> io::Result<Option<INodeNo>> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
     let found = statx(dir, name, flags, StatxFlags::INO)?;
     let is_ours = format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) == device;

@@ -17,6 +17,8 @@
 //!
 //! The barrier makes no request that a FUSE thread would have to answer, and works even if the
 //! mount has left the directory tree. On an idle mount it takes some ten microseconds.
+//!
+//! Delete this when the kernel reports a closed file before close(2) returns.
 
 use std::fs;
 use std::io;
@@ -27,30 +29,30 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::connection::Connection;
 use crate::env::system::proc::{self, Stat};
+use crate::fuse::connection::Connection;
 
 /// The pause between two checks.
 const PAUSE: Duration = Duration::from_micros(20);
 
 /// The name prefix of fuser's reader threads. A number follows it.
-pub(super) const READERS: &str = "fuser-";
+pub(in crate::fuse) const READERS: &str = "fuser-";
 
 /// The barrier for one FUSE connection.
-pub(super) struct Listening {
+pub(in crate::fuse) struct Listening {
     device: OwnedFd,
     connection: Connection,
 }
 
 impl Listening {
     /// Creates the barrier. `device` is a descriptor of the connection.
-    pub(super) fn new(device: OwnedFd, connection: Connection) -> Self {
+    pub(in crate::fuse) fn new(device: OwnedFd, connection: Connection) -> Self {
         Self { device, connection }
     }
 
     /// Waits until every message that the kernel has sent so far has reached the filesystem, or the
     /// connection has ended. Must not be called on a FUSE thread, which would wait for itself.
-    pub(super) fn hear_out(&self) -> io::Result<()> {
+    pub(in crate::fuse) fn hear_out(&self) -> io::Result<()> {
         let readers = readers()?;
         if readers.is_empty() {
             return Err(io::Error::other(format!(

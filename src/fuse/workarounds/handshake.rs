@@ -3,6 +3,8 @@
 //! The kernel sends FUSE_INIT once, and fuser does not start without it. So fuser always gets that
 //! request through a socket pair, and the device then takes the socket's place. Before that, a
 //! process that adopts a connection can also pass on the requests that its predecessor has read.
+//!
+//! Delete this when fuser can start on a connection that is already initialized.
 
 #![expect(clippy::host_endian_bytes, reason = "the kernel speaks this machine's byte order")]
 
@@ -28,7 +30,7 @@ const NO_REQUEST: u64 = 1;
 
 /// The kernel's FUSE_INIT and its answer, which hold for the life of a connection.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(super) struct Handshake {
+pub(in crate::fuse) struct Handshake {
     request: Vec<u8>,
     reply: Vec<u8>,
 }
@@ -36,14 +38,14 @@ pub(super) struct Handshake {
 /// A request that waits for a lock.
 #[derive(Clone, Copy, Debug, Encode, Decode)]
 pub(crate) struct LockWait {
-    pub(super) unique: u64,
-    pub(super) thread: u32,
-    pub(super) handle: Handle,
-    pub(super) lock: Lock,
+    pub(in crate::fuse) unique: u64,
+    pub(in crate::fuse) thread: u32,
+    pub(in crate::fuse) handle: Handle,
+    pub(in crate::fuse) lock: Lock,
 }
 
 /// Our end of the socket pair from which a session still reads.
-pub(super) struct Feed {
+pub(in crate::fuse) struct Feed {
     socket: UnixDatagram,
     /// The session's descriptor.
     theirs: RawFd,
@@ -51,7 +53,7 @@ pub(super) struct Feed {
 }
 
 /// Performs the handshake of a new connection.
-pub(super) fn perform<F: Filesystem>(
+pub(in crate::fuse) fn perform<F: Filesystem>(
     filesystem: F,
     mut device: &File,
     threads: usize,
@@ -66,7 +68,7 @@ pub(super) fn perform<F: Filesystem>(
 }
 
 /// Repeats a handshake, and fails unless `filesystem` answers it in the same way.
-pub(super) fn repeat<F: Filesystem>(
+pub(in crate::fuse) fn repeat<F: Filesystem>(
     filesystem: F,
     handshake: &Handshake,
     threads: usize,
@@ -99,7 +101,7 @@ fn start<F: Filesystem>(
 
 impl Feed {
     /// Sends the session a request as the kernel has sent it. The session must be running.
-    pub(super) fn send(
+    pub(in crate::fuse) fn send(
         &self,
         LockWait { unique, thread, handle, lock }: LockWait,
     ) -> io::Result<()> {
@@ -116,7 +118,7 @@ impl Feed {
     }
 
     /// Makes the session use the device from now on. The session must still exist.
-    pub(super) fn replace_with(self, device: &File) -> io::Result<()> {
+    pub(in crate::fuse) fn replace_with(self, device: &File) -> io::Result<()> {
         // SAFETY: dup3(2) takes only numbers. The session owns `theirs`, which stays open.
         if unsafe { libc::dup3(device.as_raw_fd(), self.theirs, libc::O_CLOEXEC) } < 0 {
             return Err(io::Error::last_os_error());

@@ -22,10 +22,12 @@
 //!
 //! * While the mount is being replaced, the call would restart on the successor.
 //! * A request that is resent after a crash may have used up the restart.
-//! * So may an earlier reply in the same system call ([`retries`](super::retries)).
+//! * So may an earlier reply in the same system call ([`retries`](crate::fuse::retries)).
 //! * The NFS server and other kernel threads would pass the error on.
 //! * So would overlayfs, which acts in the thread of any program. It tries a whiteout whenever it is
 //!   mounted, and until then it removes only its own temporary files.
+//!
+//! Delete this when an unlink request says whether the kernel still uses the file.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,10 +35,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bincode::{Decode, Encode};
 use parking_lot::Mutex;
 
-use super::inode_table::NameKey;
-use super::mount_state::Shared;
-use super::thread::Thread;
 use crate::client::journal::{Journal, JournaledMap, requests, tables};
+use crate::fuse::inode_table::NameKey;
+use crate::fuse::mount_state::Shared;
+use crate::fuse::thread::Thread;
 use crate::types::{Errno, Ino};
 
 /// A removal: the calling thread, the directory and the name. A thread makes only one system call
@@ -44,7 +46,7 @@ use crate::types::{Errno, Ino};
 type Removal = (u32, Ino, Vec<u8>);
 
 /// The removals in progress.
-pub(super) struct Removals {
+pub(in crate::fuse) struct Removals {
     overlayfs: Mutex<JournaledMap<ServesOverlayfs>>,
     steps: Mutex<JournaledMap<Step>>,
     gives_way: Arc<AtomicBool>,
@@ -71,7 +73,7 @@ tables! {
 }
 
 impl Removals {
-    pub(super) fn new(journal: &Journal) -> Self {
+    pub(in crate::fuse) fn new(journal: &Journal) -> Self {
         Self {
             overlayfs: Mutex::new(JournaledMap::new(journal)),
             steps: Mutex::new(JournaledMap::new(journal)),
@@ -80,7 +82,7 @@ impl Removals {
     }
 
     /// Called on each lookup. Returns true if the kernel must drop the name first.
-    pub(super) fn drops(&self, thread: u32, dir: Ino, name: &[u8]) -> bool {
+    pub(in crate::fuse) fn drops(&self, thread: u32, dir: Ino, name: &[u8]) -> bool {
         let mut steps = self.steps.lock();
         if steps.is_empty() {
             return false;
@@ -91,17 +93,17 @@ impl Removals {
     }
 
     /// Returns the flag that the caller sets while the mount is being replaced.
-    pub(super) fn gives_way(&self) -> Arc<AtomicBool> {
+    pub(in crate::fuse) fn gives_way(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.gives_way)
     }
 
-    pub(super) fn inherit(&self) {
+    pub(in crate::fuse) fn inherit(&self) {
         self.steps.lock().inherit();
         self.overlayfs.lock().inherit();
     }
 
     /// Records that overlayfs has an upper directory on this mount.
-    pub(super) fn serves_overlayfs(&self) {
+    pub(in crate::fuse) fn serves_overlayfs(&self) {
         self.overlayfs.lock().insert((), ServesOverlayfs);
     }
 
@@ -128,7 +130,7 @@ impl Removals {
 
 impl Shared {
     /// Removes the name of an inode that is not a directory.
-    pub(super) async fn unlink(&self, removal: Removal) -> Result<(), Errno> {
+    pub(in crate::fuse) async fn unlink(&self, removal: Removal) -> Result<(), Errno> {
         let (_, dir, name) = &removal;
         let Some(ino) = self.fs.remove_deferred(*dir, name, false).await else {
             self.keep_referred(removal.clone()).await?;
@@ -142,7 +144,7 @@ impl Shared {
 
     /// Called before a name is removed or replaced. Has the monitors keep the file if the kernel
     /// still uses it. Returns [`Errno::Stale`] to make the kernel restart the system call.
-    pub(super) async fn keep_referred(&self, removal: Removal) -> Result<(), Errno> {
+    pub(in crate::fuse) async fn keep_referred(&self, removal: Removal) -> Result<(), Errno> {
         let (thread, dir, name) = &removal;
         let is_retry = self.retries.take(*thread);
         let is_dropped = self.removals.end(&removal);

@@ -15,18 +15,20 @@
 //! | the same inode | the inode: the two are hard links |
 //! | gone | ENOENT, so that the kernel sends the rename, which then fails with ENOENT |
 //! | an inode that the kernel has not seen there | ESTALE, so that the kernel starts again |
+//!
+//! Delete this when the kernel sends every rename, even between two names of one inode.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::inode_table::NameKey;
-use super::mount_state::Shared;
 use super::rename_call::{self, Source};
 use crate::client::journal::{Journal, JournaledMap, tables};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::task;
+use crate::fuse::inode_table::NameKey;
+use crate::fuse::mount_state::Shared;
 use crate::types::{Attr, Errno, Ino};
 
 /// A rename sets the ctime, so an inode with an older ctime than this was not just renamed. The
@@ -38,20 +40,20 @@ const RECENT_SECONDS: i64 = 10 * 60;
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// For each thread whose rename has lost a race, the source and the target.
-pub(super) struct LostRenames(pub(super) Mutex<JournaledMap<(NameKey, NameKey)>>);
+pub(in crate::fuse) struct LostRenames(pub(in crate::fuse) Mutex<JournaledMap<(NameKey, NameKey)>>);
 tables!(LostRenames: u64 => (NameKey, NameKey));
 
 impl LostRenames {
-    pub(super) fn new(journal: &Journal) -> Self {
+    pub(in crate::fuse) fn new(journal: &Journal) -> Self {
         Self(Mutex::new(JournaledMap::new(journal)))
     }
 
-    pub(super) fn has(&self, thread: u32, names: (NameKey, NameKey)) -> bool {
+    pub(in crate::fuse) fn has(&self, thread: u32, names: (NameKey, NameKey)) -> bool {
         self.0.lock().get(&thread.into()) == Some(&names)
     }
 
     /// Removes a thread's entry. Each lookup and rename calls this.
-    pub(super) fn forget(&self, thread: u32) {
+    pub(in crate::fuse) fn forget(&self, thread: u32) {
         self.0.lock().remove(thread.into());
     }
 }
@@ -59,7 +61,7 @@ impl LostRenames {
 impl Shared {
     /// Returns the error with which to answer a lookup that found `attr`, if the kernel would
     /// otherwise skip a rename.
-    pub(super) async fn check_rename_target(
+    pub(in crate::fuse) async fn check_rename_target(
         &self,
         thread: u32,
         (dir, name): (Ino, &[u8]),

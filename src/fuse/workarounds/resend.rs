@@ -2,6 +2,9 @@
 //!
 //! From Linux 6.9 on, the kernel sends them again. An older kernel cannot even list them, so every
 //! number that may be outstanding is answered with EIO.
+//!
+//! Delete the EIO replies when the oldest supported kernel is 6.9. The wait for threads can go when
+//! the kernel resends only after the readers of a dead process have exited.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -11,8 +14,8 @@ use std::{io, thread};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::listening::READERS;
-use super::mount_state::Shared;
 use crate::env::system::proc::{self, Stat};
+use crate::fuse::mount_state::Shared;
 
 /// A request that never had to wait has a number this close to the latest one.
 const NUMBERS_NEARBY: u64 = 100_000;
@@ -21,7 +24,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Shared {
     /// Call this before any request is read.
-    pub(super) fn recall_requests(&self) -> io::Result<()> {
+    pub(in crate::fuse) fn recall_requests(&self) -> io::Result<()> {
         if self.notifier.resend()? {
             return Ok(());
         }

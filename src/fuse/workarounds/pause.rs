@@ -7,6 +7,8 @@
 //!
 //! A call may depend on a request that has not been read. It then never ends, so the caller must
 //! drop the pause after a while and try again.
+//!
+//! Delete this when fuser can stop and restart its threads.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,15 +23,15 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
 use super::handshake::LockWait;
-use super::reply::Question;
 use crate::env::task;
+use crate::fuse::reply::Question;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 type LockQuestion = Arc<Question<ReplyEmpty>>;
 
 #[derive(Default)]
-pub(super) struct Pause {
+pub(in crate::fuse) struct Pause {
     threads: Mutex<Threads>,
     ended: Condvar,
     /// True while waits for locks must rest.
@@ -54,7 +56,7 @@ struct Threads {
 struct Count(Arc<AtomicUsize>);
 
 /// Counts as one until it is dropped.
-pub(super) struct Counted(Arc<AtomicUsize>);
+pub(in crate::fuse) struct Counted(Arc<AtomicUsize>);
 
 impl Count {
     fn add(&self) -> Counted {
@@ -110,7 +112,7 @@ impl Drop for Listed<'_> {
 
 impl Pause {
     /// Parks this many threads, and waits until every call has ended or rests.
-    pub(super) async fn begin(
+    pub(in crate::fuse) async fn begin(
         self: &Arc<Self>,
         mountpoint: PathBuf,
         threads: usize,
@@ -126,12 +128,12 @@ impl Pause {
     }
 
     /// Makes waits for locks rest from the start, in a process that does not read the device yet.
-    pub(super) fn hold_waits(self: &Arc<Self>) -> Paused {
+    pub(in crate::fuse) fn hold_waits(self: &Arc<Self>) -> Paused {
         self.is_on.send_replace(true);
         Paused(Arc::clone(self))
     }
 
-    pub(super) fn resting(&self) -> usize {
+    pub(in crate::fuse) fn resting(&self) -> usize {
         self.resting.get()
     }
 
@@ -158,7 +160,7 @@ impl Pause {
 
     /// Called with the caller of each statfs request. If the request asks this FUSE thread to park,
     /// returns the function to call after answering it.
-    pub(super) fn parks(&self, caller: u32) -> Option<impl FnOnce() + use<'_>> {
+    pub(in crate::fuse) fn parks(&self, caller: u32) -> Option<impl FnOnce() + use<'_>> {
         let mut threads = self.threads.lock();
         let round = threads.round;
         threads.caller.take_if(|parking| *parking == caller)?;
@@ -167,12 +169,12 @@ impl Pause {
     }
 
     /// Counts a call that a pause has to wait for.
-    pub(super) fn count_call(&self) -> Counted {
+    pub(in crate::fuse) fn count_call(&self) -> Counted {
         self.calls.add()
     }
 
     /// Runs `attempt`, which waits for a lock. A pause cancels it, and it starts again afterwards.
-    pub(super) async fn wait_for_lock<F: Future>(
+    pub(in crate::fuse) async fn wait_for_lock<F: Future>(
         &self,
         wait: LockWait,
         question: LockQuestion,

@@ -1,0 +1,10 @@
+//! Code that exists only because the kernel or fuser lacks a feature. Each module says when it can be
+//! deleted.
+
+pub(super) mod handshake;
+pub(super) mod listening;
+pub(super) mod pause;
+pub(super) mod removals;
+pub(super) mod rename_call;
+pub(super) mod renames;
+pub(super) mod resend;
