@@ -38,18 +38,9 @@
 //! | [`server`] | the shard store, the service | [`server::store`] |
 //! | [`client`] | write buffer, packing, placement, reading (pure cores), the filesystem | [`client`] |
 //! | [`fuse`] | the adapter between the kernel and [`client`] | [`fuse`] |
-//! | `agent` | the supervisor that decides which processes run on this node, and runs them | `agent` |
-//! | `recover` | finding the newest state after the monitors are lost, and founding a new group on it | `recover` |
-//! | `rescue` | offline recovery of files from the servers' disks alone | `rescue` |
-//! | `restore` | file history, based on the contents of `.snapshot` | `restore` |
-//! | `text` | parsing of sizes and times, and all printing | `text::print` |
-//! | `config` | configuration files, a node's directory, and finding the cluster | `config` |
-//! | `admin` | administrative requests, and the sentences and tables that report the answers | `admin::Admin` |
-//! | `survey` | the differences between two snapshots of a tree, and the sizes of its directories | `survey` |
-//! | `mirror` | a plain copy of a tree in another filesystem | `mirror` |
-//! | `metrics` | collection and export of this machine's metrics | `metrics::collect` |
-//! | `mount` | the mount daemon, its keeper, and its replacement during an upgrade | `mount` |
-//! | `node` | provisioning of a node, and the startup of its processes | `node` |
+//! | `host` | one machine's agent, configuration and terminal | `host` |
+//! | `tools` | the work of commands such as `status`, `restore`, `mirror` and `recover` | `tools` |
+//! | `node` | provisioning of a node, the startup of its processes, and the mount daemon | `node` |
 //! | `containers` | volumes for Docker, Podman and Kubernetes | `containers` |
 //! | `gui` | the web UI and its HTTP API | `gui` |
 //! | `sim` | the deterministic simulator of a whole cluster (tests only) | `sim` |
@@ -62,14 +53,11 @@
 //! --document-private-items`. New items are crate-private. An item that a release made public keeps
 //! its path and signature, if necessary through a hidden alias.
 
-mod admin;
-mod agent;
 pub mod cli;
 #[doc(hidden)]
 pub mod client;
 #[doc(hidden)]
 pub mod codec;
-mod config;
 mod containers;
 #[doc(hidden)]
 pub mod crypto;
@@ -78,21 +66,15 @@ pub mod env;
 #[doc(hidden)]
 pub mod fuse;
 mod gui;
-mod metrics;
-mod mirror;
+mod host;
 #[doc(hidden)]
 pub mod monitor;
-mod mount;
 mod node;
-mod recover;
-mod rescue;
-mod restore;
 #[doc(hidden)]
 pub mod server;
 #[cfg(test)]
 mod sim;
-mod survey;
-mod text;
+mod tools;
 #[doc(hidden)]
 pub mod types;
 #[doc(hidden)]

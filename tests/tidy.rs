@@ -14,6 +14,7 @@ const BASE: [&str; 5] = ["types", "codec", "crypto", "wire", "env"];
 
 /// The layers of `src/`: a folder may import only the layers in its row, where `base` stands for
 /// all of [`BASE`]. Monitors, servers and clients never import one another: they meet in `wire`.
+/// The folders in `host/` and `tools/` are layers of their own, and so is `node/mount/`.
 const LAYERS: &[(&str, &str)] = &[
     ("types", ""),
     ("codec", "types"),
@@ -57,14 +58,14 @@ const AT_HOME: &[(&str, &[&str])] = &[
     (
         "anyhow",
         &[
-            "agent/daemon.rs",
-            "text/",
-            "config/",
-            "admin/",
-            "survey/",
-            "mirror/",
-            "metrics/",
-            "mount/",
+            "host/agent/daemon.rs",
+            "host/text/",
+            "host/config/",
+            "tools/admin/",
+            "tools/survey/",
+            "tools/mirror/",
+            "tools/metrics/",
+            "node/mount/",
             "node/",
             "containers/",
             "gui/",
@@ -72,8 +73,8 @@ const AT_HOME: &[(&str, &[&str])] = &[
             "cli/",
         ],
     ),
-    ("clap", &["agent/daemon.rs", "cli/"]),
-    ("indicatif", &["text/", "admin/check.rs", "cli/"]),
+    ("clap", &["host/agent/daemon.rs", "cli/"]),
+    ("indicatif", &["host/text/", "tools/admin/check.rs", "cli/"]),
     ("reed_solomon_erasure", &["codec/"]),
     ("axum", &["gui/", "containers/"]),
     ("tonic", &["containers/csi/", "containers/kubernetes/"]),
@@ -92,9 +93,14 @@ struct Source {
 }
 
 impl Source {
-    /// The layer that it belongs to; `None` for `main.rs` and `lib.rs`.
+    /// Returns its layer, or `None` for a file that only lists layers, such as `lib.rs`.
     fn layer(&self) -> Option<&str> {
-        self.path.split_once('/').map(|(layer, _)| layer)
+        match Vec::from_iter(self.path.split('/'))[..] {
+            [_] | ["host" | "tools", "mod.rs"] => None,
+            ["host" | "tools", inner, ..] | ["node", inner @ "mount", ..] => Some(inner),
+            [top, ..] => Some(top),
+            [] => unreachable!("a path has a part"),
+        }
     }
 
     /// Lines of code that are not tests.
@@ -150,15 +156,22 @@ fn imported(line: &str) -> Vec<String> {
         if line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == '$') {
             continue;
         }
-        let rest = &line[at + "crate::".len()..];
-        let mut list = match rest.strip_prefix('{') {
-            Some(group) => top_level(group),
-            None => vec![rest],
-        };
-        names.extend(list.drain(..).map(first_name));
+        names.extend(layers_in(&line[at + "crate::".len()..]));
     }
     names.retain(|name| !name.is_empty());
     names
+}
+
+/// Returns the first name of each path in a `use` tree, or the second where the first is a group.
+fn layers_in(tree: &str) -> Vec<String> {
+    if let Some(list) = tree.strip_prefix('{') {
+        return top_level(list).into_iter().flat_map(layers_in).collect();
+    }
+    match tree.trim().split_once("::") {
+        Some(("host" | "tools", rest)) => layers_in(rest),
+        Some(("node", rest)) if first_name(rest) == "mount" => layers_in(rest),
+        _ => vec![first_name(tree)],
+    }
 }
 
 /// The parts between commas of `{a::{b, c}, d}` that are not in inner braces.
@@ -192,6 +205,10 @@ fn imports_are_read_as_rust_reads_them() {
     assert_eq!(imported("use crate::types::Ino;"), ["types"]);
     assert_eq!(imported("use crate::{wire::{self, admin}, types};"), ["wire", "types"]);
     assert_eq!(imported("    crate::env::x(crate::wire::y)"), ["env", "wire"]);
+    assert_eq!(
+        imported("crate::{host::{text, agent}, node::mount::a, node::b}"),
+        ["text", "agent", "mount", "node"]
+    );
     assert!(imported("$crate::types").is_empty());
 }
 

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use tokio::sync::watch;
 
-use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
-use crate::config::find;
-use crate::config::node_dir::{AGENT, NodeDir};
 use crate::env::task;
+use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
+use crate::host::config::find;
+use crate::host::config::node_dir::{AGENT, NodeDir};
 use crate::node::{agent, stop};
 
 /// Run and supervise a node's monitors, servers and mounts.

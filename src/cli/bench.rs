@@ -17,7 +17,7 @@ use indicatif::ProgressBar;
 
 use crate::codec::buffers::Buffer;
 use crate::codec::galois::has_vectors;
-use crate::text::{print, size};
+use crate::host::text::{print, size};
 
 /// Benchmark large-file, small-file and metadata performance.
 ///

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::admin;
-use crate::admin::check::Check;
-use crate::config::find;
+use crate::host::config::find;
+use crate::tools::admin;
+use crate::tools::admin::check::Check;
 
 /// Check the consistency of metadata and data.
 ///

@@ -8,12 +8,12 @@ use anyhow::bail;
 
 use super::options::consent::Consent;
 use super::options::policy;
-use crate::admin::fleet::Fleet;
-use crate::admin::machines;
-use crate::admin::volumes::Volume;
-use crate::admin::{self, Admin};
-use crate::config::find;
-use crate::text::print;
+use crate::host::config::find;
+use crate::host::text::print;
+use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::machines;
+use crate::tools::admin::volumes::Volume;
+use crate::tools::admin::{self, Admin};
 use crate::types::level::CONTAINERS_LEVEL;
 use crate::wire::admin::listed;
 use crate::wire::machines::{ID_PREFIX, Machine};

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::config::node_dir::AGENT;
-use crate::config::overrides::{Origin, Setting};
-use crate::config::{
+use crate::host::config::node_dir::AGENT;
+use crate::host::config::overrides::{Origin, Setting};
+use crate::host::config::{
     AgentFile, ClientFile, ClusterFile, ConfigFile, MirrorsFile, MonitorFile, MountsFile,
     ServerFile, find,
 };
-use crate::mount::options::Options;
-use crate::text::print;
+use crate::host::text::print;
+use crate::node::mount::options::Options;
 
 /// Show the effective configuration and the source of each value.
 ///

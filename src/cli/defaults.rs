@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::config::{find, running, xattr};
 use crate::fuse;
-use crate::text::path::quoted;
+use crate::host::config::{find, running, xattr};
+use crate::host::text::path::quoted;
 use crate::wire::admin::any_of;
 
 /// Returns the current directory if it is on a mount, or else the only mountpoint.

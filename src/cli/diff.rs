@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::{Value, json};
 
-use crate::config::find;
 use crate::env::clock::timestamp;
 use crate::env::system::beneath::Dir;
-use crate::survey::diff::{self, Change, Diff, Renames, What};
-use crate::survey::view::View;
-use crate::survey::{Tree, Volume, moment};
-use crate::text::path::{self, quoted};
-use crate::text::{print, when};
+use crate::host::config::find;
+use crate::host::text::path::{self, quoted};
+use crate::host::text::{print, when};
+use crate::tools::survey::diff::{self, Change, Diff, Renames, What};
+use crate::tools::survey::view::View;
+use crate::tools::survey::{Tree, Volume, moment};
 use crate::types::FileKind;
 use crate::wire::survey::Difference;
 

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use super::defaults;
-use crate::admin;
-use crate::config::node_dir::NodeDir;
-use crate::metrics::exporter;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::text::print;
 use crate::node::stop;
-use crate::text::print;
+use crate::tools::admin;
+use crate::tools::metrics::exporter;
 
 /// Unmount and stop all processes of a node or local cluster.
 ///

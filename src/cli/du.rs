@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use crate::env::system::beneath::Dir;
-use crate::survey::usage::Usage;
-use crate::text::{path, print};
+use crate::host::text::{path, print};
+use crate::tools::survey::usage::Usage;
 use crate::wire::survey::Total;
 
 /// Show the size of each directory, including what only its history holds.

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::admin;
-use crate::config::find;
-use crate::text::{print, when};
+use crate::host::config::find;
+use crate::host::text::{print, when};
+use crate::tools::admin;
 use crate::wire::events::Event;
 
 /// Show the cluster's event log.

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail};
 
-use crate::agent;
-use crate::agent::daemon::{Daemon, asked_to_end};
-use crate::config::find;
-use crate::config::node_dir::{GUI, NodeDir};
 use crate::env::task;
 use crate::gui::machine::ThisMachine;
 use crate::gui::{Server, links};
-use crate::text::print;
+use crate::host::agent;
+use crate::host::agent::daemon::{Daemon, asked_to_end};
+use crate::host::config::find;
+use crate::host::config::node_dir::{GUI, NodeDir};
+use crate::host::text::print;
 
 /// Print a login link for the web UI.
 ///

@@ -7,8 +7,8 @@ use serde_json::json;
 use super::defaults;
 use crate::env::clock::{local, timestamp};
 use crate::env::system::beneath::Dir;
-use crate::restore::{self, Version, printable};
-use crate::text::print;
+use crate::host::text::print;
+use crate::tools::restore::{self, Version, printable};
 
 /// List the versions of a file, or the files deleted from a directory.
 ///

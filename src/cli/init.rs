@@ -8,15 +8,15 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-use crate::admin::tokens;
-use crate::config::address::NodeAddress;
-use crate::config::node_dir::{NodeDir, server_name};
-use crate::config::{ConfigFile, MonitorFile, find};
 use crate::crypto::Token;
 use crate::env;
 use crate::env::clock::{Clock, SystemClock};
+use crate::host::config::address::NodeAddress;
+use crate::host::config::node_dir::{NodeDir, server_name};
+use crate::host::config::{ConfigFile, MonitorFile, find};
+use crate::host::text::print;
 use crate::node::{create, new_server, systemd};
-use crate::text::print;
+use crate::tools::admin::tokens;
 use crate::types::{Timestamp, TokenRole, Width, limits};
 
 /// Create a new cluster with this machine as its first node.

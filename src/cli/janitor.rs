@@ -3,8 +3,8 @@
 
 use std::path::PathBuf;
 
-use crate::agent::daemon::Daemon;
-use crate::config::node_dir::NodeDir;
+use crate::host::agent::daemon::Daemon;
+use crate::host::config::node_dir::NodeDir;
 use crate::node::run_janitor;
 
 /// Compact and re-encode stripes in the background.

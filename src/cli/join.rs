@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-use crate::admin::{block_on, tokens};
-use crate::config::address::NodeAddress;
-use crate::config::node_dir::{NodeDir, make_dir};
-use crate::config::{ClientFile, ConfigFile, find};
 use crate::env::system::node;
+use crate::host::config::address::NodeAddress;
+use crate::host::config::node_dir::{NodeDir, make_dir};
+use crate::host::config::{ClientFile, ConfigFile, find};
+use crate::host::text::print;
 use crate::node::join::{add_disks, ask, new_keys, save, say_what_runs, write_node};
 use crate::node::{create, new_server, rejoin, systemd};
-use crate::text::print;
+use crate::tools::admin::{block_on, tokens};
 use crate::types::TokenRole;
 use crate::wire::trust::server_name;
 

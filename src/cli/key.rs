@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use crate::admin::{self, Admin, payload};
-use crate::config::find;
 use crate::crypto::volume::MasterKey;
 use crate::env::system::files::write_atomic;
-use crate::text::{self, print};
+use crate::host::config::find;
+use crate::host::text::{self, print};
+use crate::tools::admin::{self, Admin, payload};
 use crate::types::level::ENCRYPTION_LEVEL;
 use crate::types::{ClusterId, MonitorRole};
 use crate::wire::admin::{Request, Response};

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
 
-use crate::admin::block_on;
-use crate::config::{ConfigFile, ServerFile, find};
-use crate::mount::lender::LentDir;
+use crate::host::config::{ConfigFile, ServerFile, find};
+use crate::host::text::{print, size, words};
 use crate::node::lend::{as_server, create, drain, take_away};
-use crate::text::{print, size, words};
+use crate::node::mount::lender::LentDir;
+use crate::tools::admin::block_on;
 use crate::wire::lending::Lending;
 use crate::wire::metadata::Request;
 

@@ -1,11 +1,11 @@
 //! `okapifs machine`: lists and retires whole machines.
 
 use super::options::consent;
-use crate::admin::fleet::Fleet;
-use crate::admin::retirement::Retirement;
-use crate::admin::{self, Admin, machines};
-use crate::config::find;
-use crate::text::print;
+use crate::host::config::find;
+use crate::host::text::print;
+use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::retirement::Retirement;
+use crate::tools::admin::{self, Admin, machines};
 use crate::types::level::DESCRIPTION_LEVEL;
 
 /// List the machines with their disks, or retire one.

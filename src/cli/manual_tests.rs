@@ -7,7 +7,7 @@ use clap::CommandFactory;
 use clap::error::{ContextKind, ErrorKind};
 
 use super::Arguments;
-use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
+use crate::host::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
 
 /// Splits code into words as a shell would, up to the end of the first command.
 fn words(code: &str) -> Vec<String> {

@@ -1,8 +1,8 @@
 //! `okapifs metrics`: prints metrics in Prometheus format.
 
-use crate::admin;
-use crate::metrics::collect;
-use crate::text::print;
+use crate::host::text::print;
+use crate::tools::admin;
+use crate::tools::metrics::collect;
 
 /// Print this machine's metrics in Prometheus format.
 ///

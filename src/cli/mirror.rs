@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 
-use crate::config::find::{self, Cluster};
-use crate::config::node_dir::NodeDir;
-use crate::config::{MirrorEntry, MirrorsFile};
 use crate::env::clock::{Clock, SystemClock};
-use crate::mirror::{self, Job};
+use crate::host::config::find::{self, Cluster};
+use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{MirrorEntry, MirrorsFile};
+use crate::host::text::path::quoted;
+use crate::host::text::{duration, print, when};
 use crate::node::mirrors::reschedule;
-use crate::text::path::quoted;
-use crate::text::{duration, print, when};
+use crate::tools::mirror::{self, Job};
 
 /// Keep a plain copy of a directory on another disk, share or cluster.
 ///

@@ -65,7 +65,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::text::print;
+use crate::host::text::print;
 
 /// A distributed filesystem with erasure coding and automatic snapshots, for 3 to 100 machines.
 #[derive(Parser, Debug)]

@@ -6,13 +6,13 @@ use anyhow::{bail, ensure};
 
 use super::options::RunOptions;
 use super::options::consent::Consent;
-use crate::admin::fleet::Fleet;
-use crate::admin::{self, Admin, machines, tables};
-use crate::config::address::refuse_wildcard;
-use crate::config::find;
-use crate::config::node_dir::NodeDir;
+use crate::host::config::address::refuse_wildcard;
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::text::print;
 use crate::node::{new_monitor, run_monitor};
-use crate::text::print;
+use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::{self, Admin, machines, tables};
 use crate::wire::admin::{MonitorStatus, Request};
 
 /// Manage the monitors, which store all file metadata.

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::agent::daemon::Daemon;
-use crate::mount::daemon;
-use crate::mount::options::{Options, Source};
-use crate::mount::request::{Launch, Request};
+use crate::host::agent::daemon::Daemon;
+use crate::node::mount::daemon;
+use crate::node::mount::options::{Options, Source};
+use crate::node::mount::request::{Launch, Request};
 
 /// The exit status that mount(8) expects from a failed mount.
 pub(super) const EXIT_FAILURE: u8 = 32;

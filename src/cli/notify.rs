@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-use crate::admin::agent_link::AgentLink;
-use crate::admin::block_on;
-use crate::config::find;
-use crate::config::node_dir::NodeDir;
-use crate::text::print;
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::text::print;
+use crate::tools::admin::agent_link::AgentLink;
+use crate::tools::admin::block_on;
 
 /// Send a test notification.
 ///

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use anyhow::ensure;
 
 use super::options::consent;
-use crate::admin::{block_on, tables};
-use crate::config::address::NodeAddress;
-use crate::config::find;
-use crate::config::node_dir::NodeDir;
 use crate::env::system::raise_descriptor_limit;
+use crate::host::config::address::NodeAddress;
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::text::{print, when};
 use crate::node::recover::{Decision, Recovery};
-use crate::recover::{Census, Place, Plan, SilentMachine};
-use crate::text::{print, when};
+use crate::tools::admin::{block_on, tables};
+use crate::tools::recover::{Census, Place, Plan, SilentMachine};
 use crate::wire::admin::listed;
 
 /// Bring the cluster back after most or all of its monitors are lost.

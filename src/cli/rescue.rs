@@ -8,8 +8,8 @@ use indicatif::ProgressBar;
 
 use super::key;
 use crate::env::system::raise_descriptor_limit;
-use crate::rescue::{Metadata, Request, Summary, Watch, rescue};
-use crate::text::{print, when};
+use crate::host::text::{print, when};
+use crate::tools::rescue::{Metadata, Request, Summary, Watch, rescue};
 use crate::wire::admin::counted;
 
 /// Recover files offline from the storage servers' directories.

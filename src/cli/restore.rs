@@ -7,13 +7,13 @@ use std::time::SystemTime;
 
 use anyhow::bail;
 
-use crate::admin;
-use crate::agent::daemon::{asked_to_end, serving_runtime};
-use crate::config::find;
 use crate::env::clock::local;
 use crate::env::system::beneath::Dir;
-use crate::restore::{self, Job, Mode, Progress, Report, Undo, Watcher, When};
-use crate::text::{print, when};
+use crate::host::agent::daemon::{asked_to_end, serving_runtime};
+use crate::host::config::find;
+use crate::host::text::{print, when};
+use crate::tools::admin;
+use crate::tools::restore::{self, Job, Mode, Progress, Report, Undo, Watcher, When};
 use crate::types::Ino;
 use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::wire::admin::{Request, counted};

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use crate::admin::losses;
-use crate::text::print;
+use crate::host::text::print;
+use crate::tools::admin::losses;
 
 /// Check whether servers can be stopped safely.
 ///

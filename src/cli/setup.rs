@@ -9,10 +9,10 @@ use clap::CommandFactory;
 use clap_complete::Shell;
 
 use super::man;
-use crate::config::node_dir::make_dir;
 use crate::env::system::files::{EXECUTABLE, PUBLIC, remove_if_exists, write_atomic};
+use crate::host::config::node_dir::make_dir;
+use crate::host::text::print;
 use crate::node::systemd;
-use crate::text::print;
 
 const MOUNT: &str = include_str!("../../mount-helpers/mount.okapifs");
 const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");

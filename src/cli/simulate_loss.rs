@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use crate::admin::losses;
-use crate::text::print;
+use crate::host::text::print;
+use crate::tools::admin::losses;
 use crate::wire::admin::{Losses, counted};
 
 /// Show which data would be lost or at risk if servers failed.

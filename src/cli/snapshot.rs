@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 
 use super::defaults;
 use super::options::consent;
-use crate::admin::showing::Showing;
-use crate::admin::{self, Admin, payload, unexpected};
-use crate::config::find;
-use crate::text::{print, when};
+use crate::host::config::find;
+use crate::host::text::{print, when};
+use crate::tools::admin::showing::Showing;
+use crate::tools::admin::{self, Admin, payload, unexpected};
 use crate::types::VolumeId;
 use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::wire::admin::{Request, Response, SnapshotStatus, counted, listed};

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
-use crate::admin::fleet::Fleet;
-use crate::admin::report::{Report, unit_state};
-use crate::admin::{self, Admin, summary, tables};
-use crate::config::find;
-use crate::text::print;
+use crate::host::config::find;
+use crate::host::text::print;
+use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::report::{Report, unit_state};
+use crate::tools::admin::{self, Admin, summary, tables};
 use crate::types::Health;
 use crate::wire::admin::{Outlook, Status, counted};
 use crate::wire::agent::{UnitState, UnitStatus};

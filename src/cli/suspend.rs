@@ -5,7 +5,7 @@ use std::thread;
 
 use anyhow::Context;
 
-use crate::mount::flush_status::{FlushWaiter, Occasion};
+use crate::node::mount::flush_status::{FlushWaiter, Occasion};
 
 /// Prepare all mounts on this machine for system sleep.
 ///

@@ -6,7 +6,7 @@ use std::path::{self, Path, PathBuf};
 use anyhow::{Context, bail};
 
 use super::defaults;
-use crate::config::xattr;
+use crate::host::config::xattr;
 use crate::types::limits::REVOKED_ATTRIBUTE;
 
 /// Flush a mount's buffered writes and wait until they are durable.

@@ -3,12 +3,12 @@
 use anyhow::bail;
 
 use super::options::policy;
-use crate::admin::tokens::{self, hex, id_of};
-use crate::admin::{self, Admin};
-use crate::config::address::NodeAddress;
-use crate::config::find;
 use crate::env::clock::{Clock, SystemClock};
-use crate::text::{duration, print, when, words};
+use crate::host::config::address::NodeAddress;
+use crate::host::config::find;
+use crate::host::text::{duration, print, when, words};
+use crate::tools::admin::tokens::{self, hex, id_of};
+use crate::tools::admin::{self, Admin};
 use crate::types::level::CONTAINERS_LEVEL;
 use crate::types::{ClientPolicy, MonitorGrant, TokenGrant, TokenHash, TokenRole};
 use crate::wire::trust::{FOREVER_S, NEVER_S, Request, Terms, TokenEntry};

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
-use crate::admin;
-use crate::metrics::collect;
-use crate::metrics::sample::{Sample, samples};
-use crate::text::print;
+use crate::host::text::print;
+use crate::tools::admin;
+use crate::tools::metrics::collect;
+use crate::tools::metrics::sample::{Sample, samples};
 
 /// Show live request rates, latency and throughput of local mounts.
 ///

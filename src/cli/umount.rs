@@ -16,8 +16,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 
 use crate::fuse;
-use crate::mount::flush_status::{FlushWaiter, Occasion};
-use crate::text::print;
+use crate::host::text::print;
+use crate::node::mount::flush_status::{FlushWaiter, Occasion};
 
 /// How long to wait for the cluster if the mount's daemon cannot report on its flush.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(15);

@@ -17,17 +17,15 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::options::Restarts;
-use crate::admin::agent_link::AgentLink;
-use crate::admin::fleet::Fleet;
-use crate::admin::quorum::LocalMonitors;
-use crate::admin::{self, Admin, summary, tokens};
-use crate::agent::daemon::asked_to_end;
-use crate::agent::stages::{Role, Unit};
-use crate::config::find;
-use crate::config::node_dir::{AGENT, NodeDir, make_dir, mount_unit};
 use crate::env::task;
 use crate::fuse::{self, MountError};
 use crate::gui::links;
+use crate::host::agent::daemon::asked_to_end;
+use crate::host::agent::stages::{Role, Unit};
+use crate::host::config::find;
+use crate::host::config::node_dir::{AGENT, NodeDir, make_dir, mount_unit};
+use crate::host::text::path::quoted;
+use crate::host::text::print;
 use crate::node::listen::{Stopped, Target};
 use crate::node::prepare::{Prepared, Shape, mistyped, mountpoints, prepare};
 use crate::node::readiness::{
@@ -35,8 +33,10 @@ use crate::node::readiness::{
     wait_until_all_works,
 };
 use crate::node::{agent, stop, systemd, units};
-use crate::text::path::quoted;
-use crate::text::print;
+use crate::tools::admin::agent_link::AgentLink;
+use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::quorum::LocalMonitors;
+use crate::tools::admin::{self, Admin, summary, tokens};
 use crate::types::{Width, limits};
 use crate::wire::trust::Terms;
 

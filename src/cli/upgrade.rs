@@ -3,8 +3,8 @@
 
 use std::path::PathBuf;
 
-use crate::config::find;
-use crate::config::node_dir::NodeDir;
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
 use crate::node::upgrade::{self, OnScan};
 
 /// Restart this machine's processes with the newly installed okapifs.

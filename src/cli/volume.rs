@@ -8,12 +8,12 @@ use anyhow::{Context, bail, ensure};
 
 use super::options::consent;
 use super::{key, snapshot, volume_delete};
-use crate::admin::volumes::Volume;
-use crate::admin::{self, Admin, OutcomeUnknown, block_on, protection};
-use crate::config::find;
-use crate::config::node_dir::NodeDir;
-use crate::text::print;
-use crate::text::volume::{bytes, class, days, files};
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::text::print;
+use crate::host::text::volume::{bytes, class, days, files};
+use crate::tools::admin::volumes::Volume;
+use crate::tools::admin::{self, Admin, OutcomeUnknown, block_on, protection};
 use crate::types::level::{ENCRYPTION_LEVEL, RETENTION_LEVEL, SNAPSHOTS_LEVEL};
 use crate::types::{Ino, Limit, Sealing, StorageClass, VolumeChanges, VolumeId};
 use crate::wire::admin::{Request, ServerStatus, VolumeOutlook, VolumeStatus, counted, listed};

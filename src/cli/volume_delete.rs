@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 
 use super::options::consent;
-use crate::admin::volumes::Volume;
-use crate::admin::{self, Admin, payload};
-use crate::config::find;
 use crate::env::task;
+use crate::host::config::find;
+use crate::host::text::print;
 use crate::node::locked_volume;
-use crate::text::print;
+use crate::tools::admin::volumes::Volume;
+use crate::tools::admin::{self, Admin, payload};
 use crate::types::level::CONTAINERS_LEVEL;
 use crate::types::{Sealing, VolumeId};
 use crate::wire::admin::{Request, Response, counted};

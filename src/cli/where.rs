@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
-use crate::admin::extents::{metadata, server_text, slice, slices};
-use crate::admin::{self, Admin};
-use crate::config::find;
-use crate::text::print;
+use crate::host::config::find;
+use crate::host::text::print;
+use crate::tools::admin::extents::{metadata, server_text, slice, slices};
+use crate::tools::admin::{self, Admin};
 use crate::types::{Extent, Ino, PlacementMap, StripeId, StripeRecord};
 
 /// Show which servers store a file's data.

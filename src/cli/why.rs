@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use crate::admin::extents::{metadata, slice, slices};
-use crate::admin::safety::Safety;
-use crate::admin::{self, Admin, payload, summary};
-use crate::config::{find, xattr};
-use crate::text::print;
+use crate::host::config::{find, xattr};
+use crate::host::text::print;
+use crate::tools::admin::extents::{metadata, slice, slices};
+use crate::tools::admin::safety::Safety;
+use crate::tools::admin::{self, Admin, payload, summary};
 use crate::types::{Ino, StripeRecord};
 use crate::wire::admin::{Request, Response};
 use crate::wire::shards::ShardId;

@@ -11,11 +11,11 @@ use anyhow::Context;
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 
-use crate::agent::daemon::{asked_to_end, serving_runtime};
-use crate::config::node_dir::make_dir;
 use crate::env::system::beneath::PathError;
 use crate::env::system::files::{SECRET, remove_if_exists};
 use crate::env::task;
+use crate::host::agent::daemon::{asked_to_end, serving_runtime};
+use crate::host::config::node_dir::make_dir;
 use crate::wire::metadata::Refusal;
 
 /// Why a call has failed. The engine shows the sentence to the user.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::calls::Error;
-use crate::text::volume::{bytes, class, days, files};
-use crate::text::words::{tidy, yes_or_no};
+use crate::host::text::volume::{bytes, class, days, files};
+use crate::host::text::words::{tidy, yes_or_no};
 use crate::types::Sealing;
 use crate::types::limits::NAME_MAX;
 use crate::wire::containers::Settings;

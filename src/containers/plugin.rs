@@ -22,9 +22,9 @@ use super::calls::{self, Error, within};
 use super::options;
 use super::shared_mount::SharedMount;
 use super::volumes::{UPKEEP_INTERVAL, Volumes};
-use crate::config::find;
-use crate::config::node_dir::make_dir;
 use crate::env::system::files::{SECRET, write_atomic};
+use crate::host::config::find;
+use crate::host::config::node_dir::make_dir;
 use crate::wire::containers::{Change, Settings, State};
 
 const SOCKET: &str = "/run/docker/plugins/okapifs.sock";

@@ -16,14 +16,14 @@ use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 
 use super::calls::Error;
-use crate::agent::processes::Running;
-use crate::config::find::Cluster;
-use crate::config::node_dir::make_dir;
 use crate::env::system::beneath::Dir;
 use crate::env::system::lock::DirLock;
 use crate::fuse::{self, MountEntry};
-use crate::mount::keeper::abort_if_stuck;
-use crate::mount::options::{Options, Source};
+use crate::host::agent::processes::Running;
+use crate::host::config::find::Cluster;
+use crate::host::config::node_dir::make_dir;
+use crate::node::mount::keeper::abort_if_stuck;
+use crate::node::mount::options::{Options, Source};
 
 pub(super) struct SharedMount {
     at: PathBuf,

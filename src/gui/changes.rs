@@ -22,7 +22,7 @@ use super::params::{Params, decode};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::system::beneath::{Dir, if_there};
 use crate::env::system::copy::give_to_owner_of;
-use crate::restore::{self, Job, Mode, Report, Undo, Watcher, When};
+use crate::tools::restore::{self, Job, Mode, Report, Undo, Watcher, When};
 use crate::types::Ino;
 use crate::wire::admin::counted;
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinError;
 
 use crate::env::system::beneath::PathError;
-use crate::restore;
+use crate::tools::restore;
 
 pub(super) type Answer = Result<Json<Value>, Failure>;
 

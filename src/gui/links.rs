@@ -8,8 +8,8 @@ use anyhow::Context;
 use rustix::process::{geteuid, getuid};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::config::node_dir::{GUI, NodeDir};
 use crate::env::system::run_socket::{self, Question, Responder};
+use crate::host::config::node_dir::{GUI, NodeDir};
 
 /// How long the process may take to start and to answer.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);

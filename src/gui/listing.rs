@@ -14,7 +14,7 @@ use super::params::{Params, encode, readable};
 use super::sizes::{self, Measured};
 use crate::env::clock::timestamp;
 use crate::env::system::beneath::{Dir, PathError, if_there};
-use crate::restore::{self, Snapshot, Version};
+use crate::tools::restore::{self, Snapshot, Version};
 
 /// The number of entries per page. All names are read and sorted. When they are sorted by name,
 /// attributes are fetched for only this many, because each may need a query to the monitors.

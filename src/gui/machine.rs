@@ -10,17 +10,17 @@ use futures::FutureExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::admin::fleet::Fleet;
-use crate::admin::losses::LossReport;
-use crate::admin::volumes::Volume;
-use crate::admin::{Admin, duties, machines, mirrors, summary, tables};
-use crate::config::node_dir::NodeDir;
-use crate::config::{find, xattr};
 use crate::env::system::node;
 use crate::env::task;
 use crate::fuse;
-use crate::metrics::collect;
-use crate::metrics::sample::samples;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{find, xattr};
+use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::losses::LossReport;
+use crate::tools::admin::volumes::Volume;
+use crate::tools::admin::{Admin, duties, machines, mirrors, summary, tables};
+use crate::tools::metrics::collect;
+use crate::tools::metrics::sample::samples;
 use crate::types::{Ino, ServerDuty, VolumeId};
 use crate::wire::admin::Request;
 

@@ -15,7 +15,7 @@ use super::failure::Failure;
 use super::machine::ThisMachine;
 use crate::env::system::beneath::{Dir, PathError};
 use crate::env::task;
-use crate::restore::Place;
+use crate::tools::restore::Place;
 
 const THREADS_MAX: usize = 16;
 /// How long a request waits for a free thread.

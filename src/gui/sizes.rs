@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::failure::{Answer, Failure};
 use super::mounts::{Mounts, THREAD_TIMEOUT, Target};
-use crate::survey::usage::Usage;
+use crate::tools::survey::usage::Usage;
 use crate::wire::survey::Total;
 
 /// How many of the mount threads may measure at the same time.

@@ -9,15 +9,15 @@ use tokio::sync::watch;
 use super::notify::Notifications;
 use super::ports::ANY_PORT;
 use super::{mirrors, units};
-use crate::agent::daemon::Daemon;
-use crate::agent::notify::Notifier;
-use crate::agent::plan::Policy;
-use crate::agent::{self, Config};
-use crate::config::address::refuse_wildcard;
-use crate::config::node_dir::{NodeDir, make_dir};
-use crate::config::{AgentFile, ConfigFile, MonitorFile, find};
 use crate::env::task::JoinSet;
-use crate::metrics::exporter;
+use crate::host::agent::daemon::Daemon;
+use crate::host::agent::notify::Notifier;
+use crate::host::agent::plan::Policy;
+use crate::host::agent::{self, Config};
+use crate::host::config::address::refuse_wildcard;
+use crate::host::config::node_dir::{NodeDir, make_dir};
+use crate::host::config::{AgentFile, ConfigFile, MonitorFile, find};
+use crate::tools::metrics::exporter;
 
 /// Runs the agent of `dir` until `shutdown` turns true. The processes that it started keep running.
 pub(crate) async fn serve(

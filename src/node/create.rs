@@ -7,19 +7,19 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use crate::agent::stages::Role as UnitRole;
-use crate::config::node_dir::{AGENT, NodeDir, make_dir, server_name};
-use crate::config::{
-    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile, find,
-};
 use crate::crypto::seal::SealKey;
 use crate::crypto::{Authority, Identity, Role};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::credentials;
 use crate::env::system::files::{PUBLIC, SECRET, write_atomic};
+use crate::host::agent::stages::Role as UnitRole;
+use crate::host::config::node_dir::{AGENT, NodeDir, make_dir, server_name};
+use crate::host::config::{
+    AgentFile, ClientFile, ClusterFile, ConfigFile, MonitorFile, ServerFile, find,
+};
+use crate::host::text::file;
 use crate::monitor::founding::{self, Founding, MemberKey};
-use crate::text::file;
 use crate::types::{ClusterId, Timestamp, TokenGrant, TokenHash, Width};
 use crate::wire::registry::FIRST_MACHINE;
 

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail, ensure};
 
 use super::new_server;
-use crate::agent::stages::Role;
-use crate::config::node_dir::{self, NodeDir};
-use crate::config::{ConfigFile, ServerFile, find};
 use crate::crypto::Credentials;
 use crate::env::system::files::remove_if_exists;
 use crate::env::system::lock::DirLock;
 use crate::env::system::{credentials, recovery};
+use crate::host::agent::stages::Role;
+use crate::host::config::node_dir::{self, NodeDir};
+use crate::host::config::{ConfigFile, ServerFile, find};
 use crate::types::SignedNotice;
 use crate::wire::trust::Enrolled;
 

@@ -14,12 +14,12 @@ use anyhow::bail;
 
 use super::listen::Target;
 use super::new_server;
-use crate::admin::Admin;
-use crate::admin::agent_link::AgentLink;
-use crate::config::node_dir::NodeDir;
-use crate::config::{ConfigFile, ServerFile};
 use crate::env::system::node;
 use crate::env::task;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{ConfigFile, ServerFile};
+use crate::tools::admin::Admin;
+use crate::tools::admin::agent_link::AgentLink;
 use crate::types::ServerState;
 use crate::wire::admin::Status;
 

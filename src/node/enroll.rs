@@ -3,11 +3,11 @@
 
 use anyhow::Context;
 
-use crate::admin::agent_link::AgentLink;
-use crate::admin::{Admin, block_on};
-use crate::config::find;
-use crate::config::node_dir::NodeDir;
 use crate::crypto::{Issued, NewKey};
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
+use crate::tools::admin::agent_link::AgentLink;
+use crate::tools::admin::{Admin, block_on};
 use crate::wire::trust::{Enroll, Enrolled, Enrolling};
 
 /// Enrolls a member with the monitors, and calls `write` to create its directory. Returns the

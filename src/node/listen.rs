@@ -13,11 +13,11 @@ use std::io::ErrorKind;
 use anyhow::{Context, bail};
 
 use super::stop;
-use crate::config::address::{NodeAddress, refuse_wildcard};
-use crate::config::node_dir::{AGENT, NodeDir};
-use crate::config::{AgentFile, ConfigFile, MonitorFile, ServerFile};
 use crate::env::system::ReservedPort;
-use crate::text::print;
+use crate::host::config::address::{NodeAddress, refuse_wildcard};
+use crate::host::config::node_dir::{AGENT, NodeDir};
+use crate::host::config::{AgentFile, ConfigFile, MonitorFile, ServerFile};
+use crate::host::text::print;
 use crate::wire::machines::host;
 
 /// An upper bound on the number of a node's members.

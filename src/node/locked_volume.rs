@@ -3,9 +3,9 @@
 use anyhow::Context;
 
 use crate::client::{self, Fs};
-use crate::config::find::{self, Cluster};
-use crate::config::node_dir::make_dir;
-use crate::text::print;
+use crate::host::config::find::{self, Cluster};
+use crate::host::config::node_dir::make_dir;
+use crate::host::text::print;
 use crate::types::{Errno, VolumeId};
 
 /// Removes all files of an encrypted volume if its key is missing. Returns false, and changes

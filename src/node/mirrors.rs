@@ -16,12 +16,12 @@ use anyhow::Context;
 use tokio::sync::watch;
 
 use super::units;
-use crate::admin::Admin;
-use crate::config::node_dir::NodeDir;
-use crate::config::{ConfigFile, MirrorEntry, MirrorsFile, find};
 use crate::env::system::files::SECRET;
-use crate::mirror;
-use crate::text::path::quoted;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{ConfigFile, MirrorEntry, MirrorsFile, find};
+use crate::host::text::path::quoted;
+use crate::tools::admin::Admin;
+use crate::tools::mirror;
 
 /// How often the schedule is read.
 const INTERVAL: Duration = Duration::from_secs(1);

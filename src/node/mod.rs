@@ -22,6 +22,7 @@ pub(crate) mod lend;
 pub(crate) mod listen;
 pub(crate) mod locked_volume;
 pub(crate) mod mirrors;
+pub(crate) mod mount;
 pub(crate) mod moved_disks;
 pub(crate) mod new_monitor;
 pub(crate) mod new_server;

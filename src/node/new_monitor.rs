@@ -4,11 +4,11 @@ use anyhow::bail;
 
 use super::enroll::enroll;
 use super::ports;
-use crate::agent::stages::Role;
-use crate::config::node_dir::{NodeDir, make_dir};
-use crate::config::{AgentFile, ConfigFile, MonitorFile, find};
 use crate::crypto::Issued;
 use crate::env::system::credentials;
+use crate::host::agent::stages::Role;
+use crate::host::config::node_dir::{NodeDir, make_dir};
+use crate::host::config::{AgentFile, ConfigFile, MonitorFile, find};
 use crate::wire::trust::{Enrolled, Enrolling, monitor_name};
 
 /// Enrolls a new monitor and creates its directory. Returns its name, and whether a running agent

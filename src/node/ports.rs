@@ -13,14 +13,14 @@ use std::ops::Range;
 
 use anyhow::Context;
 
-use crate::admin::quorum::LocalMonitors;
-use crate::agent::stages::Role;
-use crate::config::address::NodeAddress;
-use crate::config::node_dir::{AGENT, NodeDir};
-use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
 use crate::env::random::{Random, SystemRandom};
 use crate::env::system::ReservedPort;
-use crate::text::print;
+use crate::host::agent::stages::Role;
+use crate::host::config::address::NodeAddress;
+use crate::host::config::node_dir::{AGENT, NodeDir};
+use crate::host::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile};
+use crate::host::text::print;
+use crate::tools::admin::quorum::LocalMonitors;
 use crate::wire::machines::host;
 
 /// The listen address of a process that has no port yet.

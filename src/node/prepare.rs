@@ -8,10 +8,10 @@ use anyhow::bail;
 use super::listen::{self, Stopped, Target};
 use super::ports::{self, ANY_PORT};
 use super::{create, new_server};
-use crate::config::node_dir::{NodeDir, make_dir, mount_unit};
-use crate::config::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
 use crate::env::system::ReservedPort;
 use crate::fuse;
+use crate::host::config::node_dir::{NodeDir, make_dir, mount_unit};
+use crate::host::config::{AgentFile, ClusterFile, ConfigFile, MountEntry, MountsFile};
 use crate::types::Width;
 
 /// The size that the user asked for. `None` keeps the current value, or selects the default.

@@ -1,4 +1,4 @@
-//! Prepares a node's directory for [`crate::recover`], and makes the new monitor part of the node.
+//! Prepares a node's directory for [`crate::tools::recover`], and makes the new monitor part of the node.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,22 +9,22 @@ use anyhow::{Context, bail, ensure};
 
 use super::disks::{self, DiskServer};
 use super::{create, new_server, ports, rejoin, stop, systemd};
-use crate::admin::agent_link::AgentLink;
-use crate::agent::stages::Role as UnitRole;
-use crate::config::address::NodeAddress;
-use crate::config::node_dir::{NodeDir, make_dir};
-use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile, find};
 use crate::crypto::{self, Authority, Credentials, Identity, Role};
 use crate::env::clock::{Clock, SystemClock};
 use crate::env::random::SystemRandom;
 use crate::env::system::files::{PUBLIC, sync_dir, write_atomic};
 use crate::env::system::lock::DirLock;
 use crate::env::system::{credentials, node, recovery};
+use crate::host::agent::stages::Role as UnitRole;
+use crate::host::config::address::NodeAddress;
+use crate::host::config::node_dir::{NodeDir, make_dir};
+use crate::host::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, ServerFile, find};
+use crate::host::text::{file, print};
 use crate::monitor::founding::MemberKey;
 use crate::monitor::namespace;
 use crate::monitor::store::disk::DiskStore;
-use crate::recover::{self, Census, Founder, Local, OpenStore, Plan, RecoverError, Site};
-use crate::text::{file, print};
+use crate::tools::admin::agent_link::AgentLink;
+use crate::tools::recover::{self, Census, Founder, Local, OpenStore, Plan, RecoverError, Site};
 use crate::types::SignedNotice;
 use crate::wire::machines::host;
 use crate::wire::trust::monitor_name;

@@ -7,12 +7,12 @@ use anyhow::{Context, bail};
 
 use super::disks::{self, DiskServer, Readmitted};
 use super::{join, new_server, stop};
-use crate::admin::{block_on, unexpected};
-use crate::config::node_dir::NodeDir;
-use crate::config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find};
 use crate::crypto::{Credentials, Role, Token};
-use crate::mount::lender::LentDir;
-use crate::text::print;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find};
+use crate::host::text::print;
+use crate::node::mount::lender::LentDir;
+use crate::tools::admin::{block_on, unexpected};
 use crate::types::level::RECOVERY_LEVEL;
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::trust::{MemberKind, Readmit};

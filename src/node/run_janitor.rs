@@ -4,13 +4,13 @@ use anyhow::Context;
 use tokio::sync::watch;
 
 use super::domains;
-use crate::agent;
-use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
 use crate::client::{self, janitor};
-use crate::config::find;
-use crate::config::node_dir::NodeDir;
 use crate::env::system::priority;
 use crate::env::task;
+use crate::host::agent;
+use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
 
 pub(crate) fn run(dir: &NodeDir, daemon: &Daemon) -> anyhow::Result<()> {
     priority::give_way();

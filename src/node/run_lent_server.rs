@@ -9,12 +9,12 @@ use anyhow::Context;
 use tokio::sync::{oneshot, watch};
 
 use super::run_server;
-use crate::agent::daemon::{serving_runtime, until_asked};
-use crate::config::address::NodeAddress;
-use crate::config::{ClientFile, ConfigFile, ServerFile};
 use crate::env::system::lock::LockError;
 use crate::env::task;
-use crate::mount::lender::LentDir;
+use crate::host::agent::daemon::{serving_runtime, until_asked};
+use crate::host::config::address::NodeAddress;
+use crate::host::config::{ClientFile, ConfigFile, ServerFile};
+use crate::node::mount::lender::LentDir;
 use crate::server::{self, Config, RunError};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);

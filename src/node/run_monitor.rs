@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::sync::watch;
 
-use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
-use crate::config::address::refuse_wildcard;
-use crate::config::{ConfigFile, MonitorFile, find};
 use crate::env::task;
+use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
+use crate::host::config::address::refuse_wildcard;
+use crate::host::config::{ConfigFile, MonitorFile, find};
 use crate::monitor::{self, Bootstrap, Config, Milestone, RunError};
 use crate::types::{Incarnation, MonitorId};
 

@@ -6,14 +6,14 @@ use anyhow::{Context, bail};
 use tokio::sync::watch;
 
 use super::new_server;
-use crate::agent::daemon::{Daemon, serving_runtime, until_asked};
-use crate::config::address::refuse_wildcard;
-use crate::config::node_dir::NodeDir;
-use crate::config::{ConfigFile, ServerFile, find};
 use crate::crypto::Credentials;
 use crate::env::system::recovery;
 use crate::env::task;
 use crate::fuse;
+use crate::host::agent::daemon::{Daemon, serving_runtime, until_asked};
+use crate::host::config::address::refuse_wildcard;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{ConfigFile, ServerFile, find};
 use crate::server::{self, Config, JoinError, RunError};
 use crate::wire::servers::Description;
 

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::systemd;
-use crate::admin::Admin;
-use crate::agent::processes::{Running, Stopped, find, is_restarting};
-use crate::agent::stages::{self, Role, Unit};
-use crate::config::node_dir::{AGENT, NodeDir, mount_unit};
 use crate::env::system::files::remove_if_exists;
 use crate::fuse;
-use crate::mount::flush_status::{FlushWaiter, Occasion};
+use crate::host::agent::processes::{Running, Stopped, find, is_restarting};
+use crate::host::agent::stages::{self, Role, Unit};
+use crate::host::config::node_dir::{AGENT, NodeDir, mount_unit};
+use crate::host::text::print;
+use crate::node::mount::flush_status::{FlushWaiter, Occasion};
 use crate::server::backup;
-use crate::text::print;
+use crate::tools::admin::Admin;
 use crate::types::ServerState;
 use crate::wire::admin::ServerStatus;
 

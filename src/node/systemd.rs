@@ -5,10 +5,10 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 
-use crate::config::find::NODE_DIR;
-use crate::config::node_dir::make_dir;
 use crate::env::system::files::{EXECUTABLE, PUBLIC, write_atomic};
-use crate::text::print;
+use crate::host::config::find::NODE_DIR;
+use crate::host::config::node_dir::make_dir;
+use crate::host::text::print;
 
 /// The unit file from the repository.
 pub(crate) const UNIT: &str = include_str!("../../mount-helpers/okapifs-agent.service");

@@ -8,16 +8,18 @@ use std::path::Path;
 use anyhow::{Context, bail};
 
 use super::{disks, new_monitor, ports};
-use crate::agent::processes::Launch;
-use crate::agent::stages::{Role, Unit};
-use crate::agent::starts::Starts;
-use crate::agent::{Node, Site};
-use crate::config::node_dir::{self, NodeDir, mount_unit};
-use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, MountEntry, ServerFile, edit};
 use crate::crypto::Issued;
 use crate::env::task;
 use crate::fuse;
-use crate::mount::keeper::abort_if_stuck;
+use crate::host::agent::processes::Launch;
+use crate::host::agent::stages::{Role, Unit};
+use crate::host::agent::starts::Starts;
+use crate::host::agent::{Node, Site};
+use crate::host::config::node_dir::{self, NodeDir, mount_unit};
+use crate::host::config::{
+    AgentFile, ClientFile, ConfigFile, MonitorFile, MountEntry, ServerFile, edit,
+};
+use crate::node::mount::keeper::abort_if_stuck;
 use crate::wire::admin::listed;
 use crate::wire::metadata::Absence;
 use crate::wire::trust::Enrolled;
@@ -252,7 +254,7 @@ fn mount_arguments(dir: &NodeDir, mount: &MountEntry) -> anyhow::Result<Vec<std:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::MountsFile;
+    use crate::host::config::MountsFile;
     use crate::types::Width;
 
     #[test]

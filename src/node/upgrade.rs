@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow};
 
 use super::{systemd, units};
-use crate::admin::agent_link::AgentLink;
-use crate::admin::{Admin, block_on, summary};
-use crate::agent::processes::{Running, in_own_session};
-use crate::agent::stages::Role;
-use crate::config::node_dir::{AGENT, NodeDir};
 use crate::env::system::proc;
 use crate::env::task;
-use crate::text::print;
+use crate::host::agent::processes::{Running, in_own_session};
+use crate::host::agent::stages::Role;
+use crate::host::config::node_dir::{AGENT, NodeDir};
+use crate::host::text::print;
+use crate::tools::admin::agent_link::AgentLink;
+use crate::tools::admin::{Admin, block_on, summary};
 use crate::types::{Program, ServerState};
 use crate::wire::admin::{Status, counted};
 

@@ -4,10 +4,10 @@
 use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::Cluster;
-use crate::admin::duties;
-use crate::admin::fleet::Fleet;
-use crate::admin::machines::{self, Intent};
 use crate::monitor::namespace::query;
+use crate::tools::admin::duties;
+use crate::tools::admin::fleet::Fleet;
+use crate::tools::admin::machines::{self, Intent};
 use crate::types::{ServerChanges, ServerDuty, StorageClass, VolumeChanges};
 use crate::wire::admin::Request;
 

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep};
 use super::checker::Checker;
 use super::cluster::{Cluster, Host};
 use super::overdue::Overdue;
-use crate::admin::payload;
 use crate::client::Fs;
 use crate::env::random::Random;
 use crate::env::sim::world;
@@ -20,6 +19,7 @@ use crate::monitor::namespace::check;
 use crate::monitor::namespace::query::{self, Exposure, Figures, Outage, ShardCounts};
 use crate::monitor::store::Read;
 use crate::server::store::Store;
+use crate::tools::admin::payload;
 use crate::types::{
     Errno, FileKind, Ino, Levels, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
     StripeRecord,

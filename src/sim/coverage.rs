@@ -8,7 +8,7 @@ use std::path::Path;
 use bincode::Decode;
 
 use crate::env::sim::reached::{fields, option_name, variant_name};
-use crate::mount::options;
+use crate::node::mount::options;
 use crate::types::{ClientPolicy, ServerChanges, VolumeChanges};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{Op, RenameMode};

@@ -12,7 +12,6 @@ use super::administrator;
 use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::{Cluster, Host, Mount};
-use crate::admin::duties;
 use crate::env::disk::{Access, Disk};
 use crate::env::random::Random;
 use crate::env::sim::disk::SimDisk;
@@ -20,6 +19,7 @@ use crate::env::sim::process::Process;
 use crate::env::sim::run::HOME;
 use crate::env::sim::world;
 use crate::server::store::HEADS;
+use crate::tools::admin::duties;
 use crate::types::{ClientPolicy, ServerDuty, StorageClass};
 use crate::wire::trust;
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::client::{MemoryBudget, View};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
-use crate::mount::options::Options;
+use crate::node::mount::options::Options;
 use crate::types::limits::SNAPDIR;
 use crate::types::{ClientPolicy, IdRange};
 

@@ -12,13 +12,13 @@ use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::{Cluster, Host};
 use super::mount_setup::{HOME, MountSetup};
-use crate::admin::tokens;
 use crate::client::Fs;
 use crate::client::fs::{Caller, NewInode};
-use crate::config::{ClientFile, ConfigFile, find};
 use crate::env::random::Random;
 use crate::env::sim::{SeededRandom, world};
+use crate::host::config::{ClientFile, ConfigFile, find};
 use crate::node::join;
+use crate::tools::admin::tokens;
 use crate::types::{
     FileKind, Ino, Limit, MonitorGrant, Sealing, TokenGrant, TokenRole, VolumeChanges,
 };

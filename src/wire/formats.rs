@@ -91,10 +91,11 @@ pub(crate) fn check(table: &str, formats: &[(&str, Format)]) {
     );
 }
 
-/// Compares some formats of a mount's handover with their lines in `src/mount/formats.table`. Those
+/// Compares some formats of a mount's handover with their lines in `src/node/mount/formats.table`. Those
 /// types are private to many modules, so each module checks its own.
 pub(crate) fn check_handover(formats: &[(&str, Format)]) {
-    let table = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/mount/formats.table"));
+    let table =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/node/mount/formats.table"));
     let table = table.expect("the table can be read");
     let is_listed =
         |format: &[(&str, Format)]| table.lines().any(|line| broken(line, format).is_empty());
@@ -102,7 +103,7 @@ pub(crate) fn check_handover(formats: &[(&str, Format)]) {
     let lines: String = unlisted.map(|(name, format)| format.line(name, None) + "\n").collect();
     assert!(
         lines.is_empty(),
-        "src/mount/formats.table lacks these lines:\n{lines}\
+        "src/node/mount/formats.table lacks these lines:\n{lines}\
          Add the line of a new format. A released format must not change: see docs/internals/formats.md."
     );
 }

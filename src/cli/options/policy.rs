@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail};
 
-use crate::text::words::{self, yes_or_no};
+use crate::host::text::words::{self, yes_or_no};
 use crate::types::{ClientPolicy, IdRange};
 
 /// A client's permissions. Omitted options stay unchanged.

@@ -13,8 +13,8 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
 use rustix::thread::{ThreadNameSpaceType as Namespace, move_into_thread_name_spaces};
 
-use crate::config::node_dir::make_dir;
 use crate::env::system::files::{EXECUTABLE, write_atomic};
+use crate::host::config::node_dir::make_dir;
 use crate::wire::admin::listed;
 
 const CGROUPS: &str = "/sys/fs/cgroup";

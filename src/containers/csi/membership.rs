@@ -13,14 +13,14 @@ use anyhow::{Context, bail, ensure};
 use futures::future::select_ok;
 use parking_lot::Mutex;
 
-use crate::admin::block_on;
-use crate::config::find::{self, Cluster};
-use crate::config::node_dir::NodeDir;
-use crate::config::{ClientFile, ConfigFile};
 use crate::containers::calls::repeat;
 use crate::crypto::{NewKey, Token};
+use crate::host::config::find::{self, Cluster};
+use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{ClientFile, ConfigFile};
+use crate::host::text::{file, words};
 use crate::node::{join, rejoin};
-use crate::text::{file, words};
+use crate::tools::admin::block_on;
 use crate::types::TokenRole;
 use crate::wire::metadata::Refusal;
 

@@ -24,13 +24,15 @@ use tokio::sync::watch;
 
 use self::changes::{Changes, Keys, UNKNOWN};
 use super::mirrors::Troubles;
-use crate::admin::Admin;
-use crate::admin::report::Report;
-use crate::agent::Alerts;
-use crate::config::node_dir::NodeDir;
-use crate::config::{AgentFile, ClientFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find};
 use crate::env::system::files::{SECRET, write_atomic};
 use crate::env::task;
+use crate::host::agent::Alerts;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::config::{
+    AgentFile, ClientFile, ConfigFile, MonitorFile, MountsFile, ServerFile, find,
+};
+use crate::tools::admin::Admin;
+use crate::tools::admin::report::Report;
 
 /// The pause between two checks.
 const INTERVAL: Duration = Duration::from_secs(5);

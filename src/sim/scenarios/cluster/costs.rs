@@ -7,11 +7,11 @@ use tokio::time::sleep;
 
 use super::files::Files;
 use super::used_bytes;
-use crate::admin::check::Check;
-use crate::config::find;
 use crate::env::sim::process::Work;
+use crate::host::config::find;
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::run::scenario;
+use crate::tools::admin::check::Check;
 use crate::types::Ino;
 use crate::wire::admin::Request;
 

@@ -11,7 +11,6 @@ use tokio::time::sleep;
 
 use super::files::{Files, content};
 use super::{MIB, server, wait_for_status};
-use crate::admin::extents;
 use crate::client::Fs;
 use crate::client::fs::SetAttr;
 use crate::monitor::namespace::query;
@@ -20,6 +19,7 @@ use crate::sim::checks::{check_at_rest, eventually};
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
+use crate::tools::admin::extents;
 use crate::types::{Ino, Limit, ServerState, StripeId, VolumeChanges};
 use crate::wire::admin::Request;
 

@@ -25,11 +25,11 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
-use crate::admin::check::Check;
-use crate::config::find;
+use crate::host::config::find;
 use crate::sim::checker::Checker;
 use crate::sim::checks::eventually;
 use crate::sim::cluster::Cluster;
+use crate::tools::admin::check::Check;
 use crate::types::MonitorRole;
 use crate::wire::admin::{ServerStatus, Status};
 

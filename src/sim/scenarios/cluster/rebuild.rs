@@ -9,15 +9,15 @@ use tokio::time::sleep;
 
 use super::files::Files;
 use super::{MIB, server, wait_for_status};
-use crate::admin::duties;
-use crate::config::{ConfigFile, ServerFile};
 use crate::env::random::{Random, SystemRandom};
+use crate::host::config::{ConfigFile, ServerFile};
 use crate::monitor::namespace::query;
 use crate::sim::checker::Checker;
 use crate::sim::checks::{check_at_rest, eventually};
 use crate::sim::cluster::{Cluster, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::scenario;
+use crate::tools::admin::duties;
 use crate::types::{ServerChanges, ServerDuty, ServerState, StripeId, Weight};
 use crate::wire::admin::{Request, ServerStatus, Status};
 use crate::wire::events::EventKind;

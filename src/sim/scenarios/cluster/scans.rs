@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::files::Files;
 use super::{MIB, assert_stays, server, wait_for_status};
-use crate::config::find;
 use crate::env::system::monitors::MonitorLinks;
+use crate::host::config::find;
 use crate::monitor::namespace::query;
 use crate::sim::checks::{check_at_rest, check_leaks};
 use crate::sim::cluster::{Cluster, Shape};

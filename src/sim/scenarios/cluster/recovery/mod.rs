@@ -17,7 +17,6 @@ use tokio::time::{Instant, sleep};
 use self::ledger::{Acknowledged, Ledger};
 use super::files::Files;
 use super::{check_data, wait_until_all_vote};
-use crate::admin::payload;
 use crate::env::random::Random;
 use crate::env::sim::run::simulate_seeds;
 use crate::env::sim::world;
@@ -27,6 +26,7 @@ use crate::sim::checks::{check_at_rest, check_leaks, eventually, wait_until_heal
 use crate::sim::cluster::{Cluster, Host, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::start;
+use crate::tools::admin::payload;
 use crate::types::{Ino, OpSeq};
 use crate::wire::admin::{Request, Response};
 

@@ -9,13 +9,13 @@ use tokio::time::sleep;
 use super::super::files::Files;
 use super::super::{server, wait_for_status};
 use super::operator;
-use crate::admin::duties;
 use crate::env::sim::run::simulate;
 use crate::monitor::namespace::query;
 use crate::sim::checks::{check_at_rest, wait_until_healthy};
 use crate::sim::cluster::{Cluster, Host, Shape};
 use crate::sim::faults::{Fault, Kind};
 use crate::sim::run::start;
+use crate::tools::admin::duties;
 use crate::types::ServerDuty;
 use crate::wire::admin::Request;
 

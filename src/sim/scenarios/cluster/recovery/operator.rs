@@ -12,17 +12,17 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::draw;
-use crate::config::node_dir::{NodeDir, make_dir};
-use crate::config::{ClientFile, ConfigFile, MonitorFile, find};
 use crate::crypto::Role;
 use crate::env::sim::process::Process;
 use crate::env::sim::world;
 use crate::env::system::recovery::adopt;
+use crate::host::config::node_dir::{NodeDir, make_dir};
+use crate::host::config::{ClientFile, ConfigFile, MonitorFile, find};
 use crate::monitor::namespace::query;
 use crate::monitor::store::Store;
 use crate::node::create;
-use crate::recover::{self, Census, Founder, Local, Plan, RecoverError, Site};
 use crate::sim::cluster::{Cluster, Host};
+use crate::tools::recover::{self, Census, Founder, Local, Plan, RecoverError, Site};
 
 /// How many attempts may be interrupted by a power cut.
 const INTERRUPTIONS_MAX: u64 = 3;

@@ -1,0 +1,288 @@
+//! The protocol by which a mount's daemon tells `umount` that all written data is durable.
+//!
+//! The kernel does not notify a FUSE filesystem before it is unmounted, and afterwards there is no
+//! path through which to query it. So the daemon also listens on a socket. The socket is named
+//! after the mounted filesystem's device number, which stat(2) returns, so callers need not know a
+//! run directory. It is an abstract socket (unix(7)): it has no file and disappears with the
+//! process.
+//!
+//! The kernel reuses a device number at once, while the daemon of the unmounted filesystem may
+//! still be flushing. The new daemon then adds a higher generation to the name, as in `0:52+1`, and
+//! `umount` connects to the highest one.
+//!
+//! ```text
+//!   umount                               the mount's daemon
+//!   connects, unmounts, asks ─────────►  flushes its data to the cluster
+//!                    ◄── one dot per second while the flush makes progress
+//!                    ◄── one line that describes any unsaved data, empty if there is none
+//! ```
+//!
+//! A mount can keep running after it was unmounted, because it is visible in another mount
+//! namespace or has open files. In that case the reply covers all data that was written before the
+//! request.
+//!
+//! `okapifs suspend` uses the same protocol with a different [`Occasion`].
+
+use std::collections::BTreeSet;
+use std::io::{self, BufReader, Read, Write};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use rustix::net::sockopt::socket_peercred;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+
+use super::lender::Lender;
+use crate::client::Fs;
+use crate::env::system::run_socket::Responder;
+use crate::host::agent::processes::Running;
+
+/// How often the daemon reports progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A daemon that is silent for this long is making no progress. This is longer than an exiting
+/// mount keeps retrying.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(18);
+/// How long a machine that is about to sleep waits for unsaved data. The suspend must finish before
+/// the caller gives up, so that no part of it runs after the machine wakes up.
+const SUSPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an exiting daemon waits for its final replies to be sent.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The prefix of the socket names.
+const PREFIX: &str = "okapifs-mount-";
+
+/// The reason for a request, which is sent as a single byte. An older release treats every byte as
+/// `Unmount`.
+#[derive(Clone, Copy)]
+pub(crate) enum Occasion {
+    Unmount = b'?' as isize,
+    /// The machine is about to sleep.
+    Suspend = b's' as isize,
+    /// The machine has woken up.
+    Resume = b'r' as isize,
+}
+
+/// The progress of a mount's shutdown.
+#[derive(Clone, Debug)]
+enum Stage {
+    /// Programs may still write.
+    Mounted,
+    /// The mount is flushing all data to the cluster.
+    Ending,
+    /// The flush has ended. The text describes any unsaved data.
+    Ended(String),
+}
+
+/// The daemon's side of the protocol.
+pub(crate) struct FlushReporter {
+    stage: watch::Sender<Stage>,
+    listening: Responder,
+}
+
+impl FlushReporter {
+    /// Answers from now on for the filesystem with that device number, `MAJOR:MINOR`. The mount
+    /// works without this, so a failure is only logged. Must run in a tokio runtime.
+    pub(crate) fn listen(device: &str, fs: &Arc<Fs>, lender: Lender) -> Option<Self> {
+        let ((stage, told), fs) = (watch::channel(Stage::Mounted), Arc::clone(fs));
+        let answer = move |asker| answer(asker, Arc::clone(&fs), lender.clone(), told.clone());
+        let listening = bind(device).and_then(|listener| Responder::on(listener, answer));
+        let warn =
+            |error| log::warn!("umount will not be able to wait until all data is saved: {error}");
+        Some(Self { stage, listening: listening.map_err(warn).ok()? })
+    }
+
+    /// Records that programs can no longer write, and that the final flush begins.
+    pub(crate) fn begins(&self) {
+        self.stage.send_replace(Stage::Ending);
+    }
+
+    /// Tells all waiting commands about any unsaved data, just before the process exits.
+    pub(crate) async fn ends(self, trouble: Option<String>) {
+        self.stage.send_replace(Stage::Ended(trouble.unwrap_or_default()));
+        drop(self.listening);
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.stage.closed()).await.is_err() {
+            log::warn!("the umount command is not listening");
+        }
+    }
+}
+
+async fn answer(
+    mut asker: tokio::net::UnixStream,
+    fs: Arc<Fs>,
+    lender: Lender,
+    stage: watch::Receiver<Stage>,
+) -> io::Result<()> {
+    must_be_ours(asker.peer_cred()?.uid())?;
+    let occasion = asker.read_u8().await?;
+    let settled = async {
+        if occasion == Occasion::Resume as u8 {
+            lender.keep();
+            return String::new();
+        }
+        if occasion != Occasion::Suspend as u8 {
+            return settle(&fs, stage).await;
+        }
+        let settled = tokio::time::timeout(SUSPEND_TIMEOUT, settle(&fs, stage)).await;
+        tokio::join!(fs.suspend(), lender.release());
+        settled.unwrap_or_else(|_| {
+            "some written data stays in memory until the machine wakes up".to_owned()
+        })
+    };
+    tokio::pin!(settled);
+    let mut left = fs.unsaved();
+    loop {
+        if let Ok(trouble) = tokio::time::timeout(PROGRESS_INTERVAL, &mut settled).await {
+            return asker.write_all(format!("{trouble}\n").as_bytes()).await;
+        }
+        if std::mem::replace(&mut left, fs.unsaved()) != left {
+            asker.write_all(b".").await?;
+        }
+    }
+}
+
+/// Waits until all earlier writes are durable. Returns a description of any unsaved data.
+async fn settle(fs: &Fs, stage: watch::Receiver<Stage>) -> String {
+    let synced = async {
+        let synced = fs.sync_all().await;
+        if matches!(*stage.borrow(), Stage::Mounted) {
+            return synced.err().map_or_else(String::new, |errno| {
+                format!("some written data could not be saved ({errno}); the mount's log names the files")
+            });
+        }
+        // The mount is shutting down, and the result of its final flush is more accurate.
+        std::future::pending().await
+    };
+    let mut ended = stage.clone();
+    tokio::select! {
+        trouble = synced => trouble,
+        stage = ended.wait_for(|stage| matches!(stage, Stage::Ended(_))) => match stage.as_deref() {
+            Ok(Stage::Ended(trouble)) => trouble.clone(),
+            _ => "the mount's process has ended; see its log".to_owned(),
+        },
+    }
+}
+
+/// The unmounting command's side of the protocol.
+pub(crate) struct FlushWaiter(UnixStream);
+
+impl FlushWaiter {
+    /// Connects to the daemon of the filesystem with this device number.
+    pub(crate) fn find(device: &str) -> io::Result<Self> {
+        let mut generations = generations(device)?.into_iter().rev();
+        let newest = generations.find_map(|number| Self::connect(&name(device, number)).ok());
+        newest.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))
+    }
+
+    fn connect(name: &str) -> io::Result<Self> {
+        let stream = UnixStream::connect_addr(&address(name)?)?;
+        must_be_ours(socket_peercred(&stream)?.uid.as_raw())?;
+        stream.set_read_timeout(Some(PROGRESS_TIMEOUT))?;
+        Ok(Self(stream))
+    }
+
+    /// Connects to the daemons of all mounts in our network namespace, wherever they are mounted.
+    pub(crate) fn all() -> io::Result<Vec<Self>> {
+        // A daemon that has exited, or that belongs to another user, holds none of our data.
+        Ok(names()?.iter().filter_map(|name| Self::connect(name).ok()).collect())
+    }
+
+    /// Waits until all written data is durable.
+    pub(crate) fn until_safe(mut self, occasion: Occasion) -> anyhow::Result<()> {
+        let unheard = "the mount's process exited unexpectedly: the latest writes may be lost";
+        self.0.write_all(&[occasion as u8]).context(unheard)?;
+        let mut said = Vec::new();
+        for byte in BufReader::new(self.0).bytes() {
+            match byte {
+                Ok(b'\n') if said.is_empty() => return Ok(()),
+                Ok(b'\n') => bail!("{}", String::from_utf8_lossy(&said)),
+                Ok(b'.') if said.is_empty() => {}
+                Ok(byte) => said.push(byte),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    bail!(
+                        "the cluster is not accepting the latest writes; the mount's process keeps trying"
+                    )
+                }
+                Err(error) => return Err(error).context(unheard),
+            }
+        }
+        bail!(unheard)
+    }
+}
+
+/// Returns true if the device's newest daemon has died, and still has its socket open.
+pub(super) fn is_daemon_stuck(device: &str) -> bool {
+    let peer = FlushWaiter::find(device).ok().and_then(|daemon| socket_peercred(&daemon.0).ok());
+    peer.is_some_and(|it| {
+        Running::unready(it.pid.as_raw_nonzero().get().cast_unsigned()).is_zombie()
+    })
+}
+
+/// Binds the newest socket of a device.
+fn bind(device: &str) -> io::Result<UnixListener> {
+    let generation = generations(device)?.last().map_or(0, |newest| newest.saturating_add(1));
+    UnixListener::bind_addr(&address(&name(device, generation))?)
+}
+
+/// Returns the names of all daemons' sockets, without [`PREFIX`].
+fn names() -> io::Result<BTreeSet<String>> {
+    let (table, mark) = (std::fs::read("/proc/net/unix")?, format!(" @{PREFIX}"));
+    let name = |line: &str| Some(line.split_once(&mark)?.1.to_owned());
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(name).collect())
+}
+
+/// Returns the generations of a device's sockets.
+fn generations(device: &str) -> io::Result<BTreeSet<u64>> {
+    let generation = |name: &String| match name.strip_prefix(device)? {
+        "" => Some(0),
+        suffix => suffix.strip_prefix('+')?.parse().ok(),
+    };
+    Ok(names()?.iter().filter_map(generation).collect())
+}
+
+/// The first generation has no suffix, because older releases know only that name.
+fn name(device: &str, generation: u64) -> String {
+    match generation {
+        0 => device.to_owned(),
+        _ => format!("{device}+{generation}"),
+    }
+}
+
+fn address(name: &str) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(format!("{PREFIX}{name}"))
+}
+
+/// Requires the peer to run as our user, because any user can bind an abstract socket or connect to
+/// it.
+fn must_be_ours(peer: u32) -> io::Result<()> {
+    match peer == rustix::process::geteuid().as_raw() {
+        true => Ok(()),
+        false => Err(io::Error::from(io::ErrorKind::PermissionDenied)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_found(device: &str, listener: &UnixListener) -> bool {
+        listener.set_nonblocking(true).expect("a socket");
+        let _waiter = FlushWaiter::find(device).expect("a daemon listens");
+        listener.accept().is_ok()
+    }
+
+    #[test]
+    fn umount_reaches_the_newest_daemon_of_a_reused_device_number() {
+        let device = &format!("test:{}", std::process::id());
+        let first = bind(device).expect("the name is free");
+        assert!(is_found(device, &first));
+        let second = bind(device).expect("the first daemon is still flushing");
+        assert!(is_found(device, &second));
+        drop(first);
+        let third = bind(device).expect("the second daemon is still flushing");
+        assert!(is_found(device, &third));
+        assert!(FlushWaiter::find(&format!("{device}0")).is_err(), "another device");
+    }
+}

@@ -1,0 +1,89 @@
+//! Sends requests to the agent of a node directory.
+
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+
+use crate::crypto::Role;
+use crate::env::system::renewal::Renewal;
+use crate::env::system::rpc::Connection;
+use crate::host::config::find;
+use crate::host::config::node_dir::{AGENT, NodeDir};
+use crate::types::Incarnation;
+use crate::types::level::MACHINES_LEVEL;
+use crate::wire;
+use crate::wire::agent::{Request, Response, UnitStatus};
+
+/// The timeout for connecting to the agent, and for each request.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The agent waits for the monitors, and then up to a minute for the notification program.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// A connection to the agent.
+pub(crate) struct AgentLink {
+    connection: Connection,
+}
+
+impl AgentLink {
+    /// Connects to the agent that runs in `dir`; `None` when none does.
+    pub(crate) async fn connect(dir: &NodeDir) -> anyhow::Result<Option<Self>> {
+        let Some(agent) = dir.process(AGENT).filter(|agent| !agent.address.is_empty()) else {
+            return Ok(None);
+        };
+        let cluster = find::configured(&dir.client())?;
+        let (credentials, tls) = (cluster.credentials, cluster.config_dir.join("tls"));
+        let renewal = Renewal::new(credentials.clone(), tls, cluster.monitors);
+        renewal
+            .at_start()
+            .await
+            .context("the certificate of this client has expired or is not valid yet")?;
+        let any = Incarnation::default();
+        let opened =
+            Connection::open(&agent.address, &credentials, Role::Agent, any, ANSWER_TIMEOUT).await;
+        let (connection, _) = opened
+            .with_context(|| format!("the agent (process {}) cannot be reached", agent.pid))?;
+        Ok(Some(Self { connection }))
+    }
+
+    pub(crate) async fn status(&self) -> anyhow::Result<Vec<UnitStatus>> {
+        match self.ask(&Request::Status, ANSWER_TIMEOUT).await? {
+            Response::Status(units) => Ok(units),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Asks the agent to rescan the node directory and start the units that are not running.
+    pub(crate) async fn refresh(&self) -> anyhow::Result<()> {
+        match self.ask(&Request::Refresh, ANSWER_TIMEOUT).await? {
+            Response::Done => Ok(()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Has the agent run its notification program, and returns the description of the result.
+    pub(crate) async fn test_notification(&self) -> anyhow::Result<String> {
+        ensure!(
+            self.connection.level() >= MACHINES_LEVEL,
+            "the agent runs an older okapifs: run `okapifs upgrade` first"
+        );
+        match self.ask(&Request::TestNotification, NOTIFY_TIMEOUT).await? {
+            Response::Notified(result) => result.map_err(anyhow::Error::msg),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn ask(&self, request: &Request, timeout: Duration) -> anyhow::Result<Response> {
+        let asked = self.connection.call(wire::encode(request), Vec::new(), timeout).await;
+        let (answer, _) = asked.context("the agent does not answer")?;
+        match wire::decode(&answer).context("the agent sent an invalid response")? {
+            Response::Refused(refusal) => Err(refusal.into()),
+            answer => Ok(answer),
+        }
+    }
+}
+
+fn unexpected() -> anyhow::Error {
+    anyhow!(
+        "the agent's response does not match the request; restart the agent with this version of okapifs"
+    )
+}

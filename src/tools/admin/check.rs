@@ -1,0 +1,273 @@
+//! The online consistency check of metadata and shards.
+//!
+//! There are two passes, and the cluster stays in use during both. First the monitors check their
+//! own records: references, link counts and extent maps. Then the command scans all stripes in
+//! batches and queries each server for the shards that it should have. With `--data`, the server
+//! also reads every block of those shards. Each suspected problem is checked again before it is
+//! reported, so a stripe that is deleted during the scan causes no false alarm.
+//!
+//! A shard that could not be checked is not known to be lost, and the verdicts keep the two apart.
+//! An unreachable server affects millions of stripes in the same way. The first of them are listed,
+//! and the rest are only counted, unless they are unreadable or have another problem too.
+
+mod faults;
+mod servers;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+
+use self::faults::{Fault, Readability, Wrong, healed, readability, wrong_shards};
+use self::servers::Servers;
+use super::{Admin, payload, summary, unexpected};
+use crate::host::config::find;
+use crate::host::text::print;
+use crate::types::{Ino, ServerId, StripeId, StripeRecord};
+use crate::wire::admin::{Request, Response, counted};
+use crate::wire::shards::Verdict;
+
+/// The number of stripes per batch: the most that the leader returns ...
+const PORTION_STRIPES: u32 = 1024;
+/// ... and with `--data`, the most that a server reads in one call.
+const DEEP_PORTION_STRIPES: u32 = 64;
+/// How many stripes are listed whose only problem is an unreachable server.
+const UNREACHABLE_LISTED_MAX: u64 = 100;
+/// How often the command asks whether the scans have ended.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A running check.
+pub(crate) struct Check {
+    admin: Admin,
+    servers: Servers,
+    deep: bool,
+    records: u64,
+    stripes: u64,
+    problems: u64,
+    /// The number of problems that are only shards without a verdict.
+    unchecked: u64,
+    /// The number of listed stripes whose only problem is an unreachable server.
+    unreachable_listed: u64,
+    /// The number of shards on each unreachable server that were only counted.
+    unlisted: BTreeMap<ServerId, u64>,
+}
+
+/// Waits until no server is scanning its disk. Until then, a server cannot tell a missing shard from
+/// one that it has yet to find.
+async fn wait_for_scans(admin: &Admin) -> anyhow::Result<()> {
+    let (line, mut has_waited) = (print::Status::new(), false);
+    while let Some(scan) = summary::scans(&admin.status().await?).next() {
+        if !std::mem::replace(&mut has_waited, true) {
+            print::note("the check begins when all servers have scanned their disks");
+        }
+        line.show(scan);
+        tokio::time::sleep(SCAN_INTERVAL).await;
+    }
+    Ok(())
+}
+
+impl Check {
+    pub(crate) async fn begin(cluster: &find::Cluster, deep: bool) -> anyhow::Result<Self> {
+        let admin = Admin::connect(cluster).await?;
+        wait_for_scans(&admin).await?;
+        let mut servers = Servers::new(cluster.credentials.clone(), admin.placement().await?, deep);
+        servers.connect_all(&admin).await?;
+        Ok(Self {
+            admin,
+            servers,
+            deep,
+            records: 0,
+            stripes: 0,
+            problems: 0,
+            unchecked: 0,
+            unreachable_listed: 0,
+            unlisted: BTreeMap::new(),
+        })
+    }
+
+    /// Checks the monitors' own records.
+    pub(crate) async fn records(&mut self) -> anyhow::Result<()> {
+        let (mut cursor, mut status) = (Some(Vec::new()), print::Status::new());
+        while let Some(at) = cursor {
+            let answer = self.admin.ask(&Request::Check { cursor: at }).await?;
+            let Response::Checked { records, problems, cursor: next } = answer else {
+                return Err(unexpected());
+            };
+            self.records += records;
+            if !problems.is_empty() {
+                // This clears the progress line, which the problems would overwrite.
+                status = print::Status::new();
+            }
+            for problem in problems {
+                self.problem(problem);
+            }
+            status.show(format_args!("checked {}", counted(self.records, "record")));
+            cursor = next;
+        }
+        Ok(())
+    }
+
+    /// Checks the shards of all stripes.
+    pub(crate) async fn stripes(&mut self) -> anyhow::Result<()> {
+        let total = self.admin.status().await?.stripes.total;
+        let bar = print::progress(total, "stripes");
+        let limit = if self.deep { DEEP_PORTION_STRIPES } else { PORTION_STRIPES };
+        let mut after = StripeId(0);
+        loop {
+            let (portion, end) = self.portion(after, limit).await?;
+            if let Some((last, _)) = portion.last() {
+                after = last.id;
+            }
+            self.stripes += portion.len() as u64;
+            self.check_portion(&portion, &bar).await?;
+            bar.inc(portion.len() as u64);
+            if end {
+                bar.finish_and_clear();
+                self.tell_unlisted();
+                return Ok(());
+            }
+        }
+    }
+
+    async fn portion(
+        &self,
+        after: StripeId,
+        limit: u32,
+    ) -> anyhow::Result<(Vec<(StripeRecord, Vec<Ino>)>, bool)> {
+        match self.admin.ask(&Request::Stripes { after, limit }).await? {
+            Response::Stripes { stripes, end } => Ok((stripes, end)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn check_portion(
+        &mut self,
+        portion: &[(StripeRecord, Vec<Ino>)],
+        bar: &ProgressBar,
+    ) -> anyhow::Result<()> {
+        let verdicts =
+            self.servers.verdicts(&self.admin, portion.iter().map(|(stripe, _)| stripe)).await?;
+        if verdicts.values().any(|verdict| *verdict == Verdict::Unknown) {
+            // A server may have restarted. Its shards are checked again below.
+            wait_for_scans(&self.admin).await?;
+        }
+        for (stripe, files) in portion {
+            let seen = wrong_shards(stripe, &verdicts);
+            if seen.is_empty() {
+                continue;
+            }
+            if self.unreachable_listed >= UNREACHABLE_LISTED_MAX
+                && only_lacks_servers(stripe, &seen)
+            {
+                seen.iter().for_each(|one| *self.unlisted.entry(one.server).or_default() += 1);
+                continue;
+            }
+            let (stripe, wrong) = match self.look_again(stripe.id).await? {
+                Some(still) => still,
+                None => (stripe.clone(), healed(seen)),
+            };
+            if wrong.is_empty() {
+                continue;
+            }
+            self.unreachable_listed += u64::from(only_lacks_servers(&stripe, &wrong));
+            let names = self.names(files).await?;
+            bar.suspend(|| self.tell(&stripe, &wrong, &names));
+        }
+        Ok(())
+    }
+
+    /// Checks a stripe again. Returns `None` if it has since been deleted or repaired.
+    async fn look_again(
+        &mut self,
+        id: StripeId,
+    ) -> anyhow::Result<Option<(StripeRecord, Vec<Wrong>)>> {
+        let (portion, _) = self.portion(StripeId(id.0 - 1), 1).await?;
+        let Some((stripe, _)) = portion.into_iter().find(|(stripe, _)| stripe.id == id) else {
+            return Ok(None);
+        };
+        let verdicts = self.servers.verdicts(&self.admin, [&stripe].into_iter()).await?;
+        let wrong = wrong_shards(&stripe, &verdicts);
+        Ok((!wrong.is_empty()).then_some((stripe, wrong)))
+    }
+
+    async fn names(&self, files: &[Ino]) -> anyhow::Result<String> {
+        let paths =
+            payload!(self.admin.ask(&Request::Paths(files.to_vec())).await?, Response::Paths)?;
+        let name = |(ino, path): (&Ino, Option<Vec<u8>>)| match path {
+            Some(path) => format!("/{}", String::from_utf8_lossy(&path).trim_start_matches('/')),
+            None => format!("inode {ino} (deleted)"),
+        };
+        let names: Vec<String> = files.iter().zip(paths).map(name).collect();
+        Ok(names.join(", "))
+    }
+
+    fn tell(&mut self, stripe: &StripeRecord, wrong: &[Wrong], names: &str) {
+        for one in wrong {
+            let server = self.servers.name(one.server);
+            self.problem(format!(
+                "stripe {}, shard {} on {server}: {}; files: {names}",
+                stripe.id, one.index, one.fault
+            ));
+            self.unchecked += u64::from(one.fault.is_unchecked());
+        }
+        let (id, spare) = (stripe.id, stripe.width.parity);
+        match readability(wrong, spare) {
+            Readability::Readable => {}
+            Readability::Unknown => print::line(format_args!(
+                "  stripe {id} depends on shards that were not checked: bring their servers back, and check again. It is lost only if they are"
+            )),
+            Readability::Lost { bad } => print::line(format_args!(
+                "  stripe {id} CANNOT BE READ as a whole: it has {} at the same block and can spare {spare}",
+                counted(bad as u64, "bad shard")
+            )),
+        }
+    }
+
+    fn tell_unlisted(&mut self) {
+        for (server, shards) in &self.unlisted {
+            self.problems += shards;
+            self.unchecked += shards;
+            print::line(format_args!(
+                "{} on {} could not be checked, because the server does not answer: start it, and check again. Parity covers them",
+                counted(*shards, "more shard"),
+                self.servers.name(*server)
+            ));
+        }
+    }
+
+    fn problem(&mut self, text: String) {
+        self.problems += 1;
+        print::line(text);
+    }
+
+    pub(crate) fn conclude(&self) -> ExitCode {
+        let unchecked = counted(self.unchecked, "shard");
+        let what = match (self.deep, self.unchecked) {
+            (true, 0) => "every block read".to_owned(),
+            (true, _) => format!("{unchecked} not checked"),
+            (false, 0) => "blocks not read, see --data".to_owned(),
+            (false, _) => format!("{unchecked} not checked; blocks not read, see --data"),
+        };
+        print::line(format_args!(
+            "checked {} and {} ({what}): {}",
+            counted(self.records, "record"),
+            counted(self.stripes, "stripe"),
+            match self.problems {
+                0 => "all is right".to_owned(),
+                1 => "1 problem".to_owned(),
+                many => format!("{many} problems"),
+            }
+        ));
+        match self.problems {
+            0 => ExitCode::SUCCESS,
+            _ => ExitCode::FAILURE,
+        }
+    }
+}
+
+/// Returns true if all bad shards are on unreachable servers, and parity makes up for them.
+fn only_lacks_servers(stripe: &StripeRecord, wrong: &[Wrong]) -> bool {
+    wrong.len() <= usize::from(stripe.width.parity)
+        && wrong.iter().all(|one| one.fault == Fault::NoAnswer)
+}

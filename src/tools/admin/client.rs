@@ -1,0 +1,397 @@
+//! A client for administrative requests to the monitors.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use futures::TryFutureExt;
+
+use super::quorum;
+use crate::crypto::{Credentials, Role};
+use crate::env::random::{Random, SystemRandom};
+use crate::env::system::monitors::{AskError, MonitorLinks};
+use crate::env::system::renewal::Renewal;
+use crate::env::system::rpc::{ConnectError, Connection};
+use crate::env::task;
+use crate::host::config::find::{self, Cluster};
+use crate::host::config::node_dir::NodeDir;
+use crate::host::text::print;
+use crate::types::level::{
+    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, ONCE_LEVEL, OUTLOOK_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL,
+};
+use crate::types::{DiskRoom, Incarnation, PlacementMap, ServerId, SignedTicket, VolumeId};
+use crate::wire::admin::{self, Request, Response};
+use crate::wire::events::Event;
+use crate::wire::mirrors::{self, Mirror};
+use crate::wire::servers::Description;
+use crate::wire::{self, metadata, retention, trust};
+
+/// The timeout for connecting to the first monitor. It allows for a few attempts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The timeout for connecting to a single monitor, and for pinging it.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a monitor may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait for an election if the monitors have no leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Marks the error of a change that was sent but never answered.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it is unknown whether the change was made; check with `okapifs status` or the matching `list` command before you repeat it"
+)]
+pub(crate) struct OutcomeUnknown;
+
+/// Returns the payload of a response if it is the expected variant, and [`unexpected`] otherwise.
+macro_rules! payload {
+    ($response:expr, $variant:path) => {
+        match $response {
+            $variant(payload) => anyhow::Ok(payload),
+            _ => Err($crate::tools::admin::unexpected()),
+        }
+    };
+}
+pub(crate) use payload;
+
+/// An administrative connection to the monitors.
+pub(crate) struct Admin {
+    monitors: MonitorLinks,
+    /// `host:port` of the monitors that were known at connection time.
+    addresses: Vec<String>,
+    credentials: Credentials,
+    config_dir: PathBuf,
+}
+
+impl Admin {
+    /// Connects to the monitors; one that answers is enough.
+    pub(crate) async fn connect(cluster: &Cluster) -> anyhow::Result<Self> {
+        let credentials = cluster.credentials.clone();
+        let tls = cluster.config_dir.join("tls");
+        let renewal = Renewal::new(credentials.clone(), tls, cluster.monitors.clone());
+        renewal
+            .within(ELECTION_TIMEOUT)
+            .await
+            .context("the certificate of this client has expired or is not valid yet")?;
+        // Notices from the monitors only concern mounts.
+        let (monitors, _) =
+            MonitorLinks::start(&cluster.monitors, credentials.clone(), Incarnation(0));
+        let (addresses, config_dir) = (cluster.monitors.clone(), cluster.config_dir.clone());
+        match monitors.connected_at_once(CONNECT_TIMEOUT).await {
+            Ok(()) => Ok(Self { monitors, addresses, credentials, config_dir }),
+            Err(error) if is_silence(&error) => {
+                let advice = quorum::advice(&config_dir, &addresses);
+                Err(anyhow!("the cluster cannot be reached: {error}. {advice}"))
+            }
+            Err(error) => Err(error).context("the cluster cannot be reached"),
+        }
+    }
+
+    /// Connects with the client configuration of a node.
+    pub(crate) async fn of_node(dir: &NodeDir) -> anyhow::Result<Self> {
+        Self::connect(&find::configured(&dir.client())?).await
+    }
+
+    pub(crate) fn client_name(&self) -> &str {
+        &self.credentials.identity().name
+    }
+
+    /// Returns the monitors' current incarnation.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        self.monitors.incarnation()
+    }
+
+    /// Returns the cluster's compatibility level. Requests of a higher level cannot be sent.
+    pub(crate) fn level(&self) -> u32 {
+        self.monitors.target().borrow().as_ref().map_or(0, |target| target.connection.level())
+    }
+
+    /// Connects to a cluster that has reached `level`. Otherwise the error names the members to
+    /// upgrade.
+    pub(crate) async fn connect_at(cluster: &Cluster, level: u32) -> anyhow::Result<Self> {
+        let admin = Self::connect(cluster).await?;
+        if admin.level() < level {
+            let behind = admin.status().await?.rise.map(|rise| rise.waits_for.join(", "));
+            let behind =
+                behind.filter(|who| !who.is_empty()).unwrap_or_else(|| "all machines".to_owned());
+            anyhow::bail!("this feature needs a newer okapifs; upgrade {behind} first");
+        }
+        Ok(admin)
+    }
+
+    /// Sends an administrative query.
+    pub(crate) async fn ask(&self, question: &Request) -> anyhow::Result<Response> {
+        payload!(
+            self.call(&metadata::Request::Admin(question.clone())).await?,
+            metadata::Response::Admin
+        )
+    }
+
+    /// Asks for a change, which is made at most once. An error has [`OutcomeUnknown`] as its context
+    /// unless the change was certainly not made.
+    pub(crate) async fn change(&self, request: Request) -> anyhow::Result<Response> {
+        // Waits for a leader, so that a cluster without one gives a definite failure.
+        self.placement().await?;
+        let answer = if self.level() >= ONCE_LEVEL {
+            self.repeat(&metadata::Request::AdminOnce { id: SystemRandom.u128(), request }).await
+        } else {
+            // Older monitors cannot recognize a repetition.
+            let request = metadata::Request::Admin(request);
+            self.monitors.ask_up_to(1, &request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await
+        };
+        match answer.context(OutcomeUnknown)? {
+            metadata::Response::Admin(answer) => Ok(answer),
+            metadata::Response::Refused(refusal) => Err(refusal.into()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Sends a change that the monitors recognize when it is repeated, until it is answered.
+    async fn repeat(&self, request: &metadata::Request) -> Result<metadata::Response, AskError> {
+        let ask = || self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT);
+        // A change can wait for a mount for so long that the first attempt has no time left for an
+        // election.
+        ask().or_else(|_| ask()).await
+    }
+
+    /// Sends a request to the leader, and waits briefly for an election if there is none. A refusal
+    /// is an error.
+    pub(crate) async fn call(
+        &self,
+        request: &metadata::Request,
+    ) -> anyhow::Result<metadata::Response> {
+        match self.monitors.ask(request, ANSWER_TIMEOUT, ELECTION_TIMEOUT).await {
+            Err(AskError::NoLeader) => Err(anyhow!(self.why_no_leader().await)),
+            Ok(metadata::Response::Refused(refusal)) => Err(refusal.into()),
+            asked => Ok(asked?),
+        }
+    }
+
+    /// Pings each known monitor, and explains why they cannot elect a leader.
+    async fn why_no_leader(&self) -> String {
+        let answers = futures::future::join_all(self.addresses.iter().map(|at| self.room_of(at)));
+        let (mut silent, mut reasons) = (Vec::new(), Vec::new());
+        for (address, answer) in self.addresses.iter().zip(answers.await) {
+            let monitor = format!("the monitor at {address}");
+            match answer {
+                Ok(room) => reasons.extend(room.advice(&monitor, "that machine")),
+                Err(error) if error.downcast_ref().is_some_and(is_silence) => {
+                    silent.push(address.as_str());
+                }
+                Err(error) => reasons.push(format!("{monitor} does not answer: {error:#}")),
+            }
+        }
+        let known = self.addresses.len();
+        let cause = match silent.as_slice() {
+            [] => AskError::NoLeader.to_string(),
+            _ => format!(
+                "the monitors have no leader: that needs a majority, and only {} of {known} can be reached: start the monitors at {}. {}",
+                known - silent.len(),
+                admin::listed(&silent),
+                quorum::advice(&self.config_dir, &self.addresses)
+            ),
+        };
+        reasons.push(cause);
+        reasons.join("; ")
+    }
+
+    async fn room_of(&self, address: &str) -> anyhow::Result<DiskRoom> {
+        let (credentials, ping) = (&self.credentials, wire::encode(&metadata::Request::Ping));
+        let opened =
+            Connection::open(address, credentials, Role::Monitor, self.incarnation(), PING_TIMEOUT);
+        let (connection, _) = opened.await?;
+        let (answer, _) = connection.call(ping, Vec::new(), PING_TIMEOUT).await?;
+        match wire::decode(&answer)? {
+            metadata::Response::Alive(room) => Ok(room),
+            metadata::Response::Refused(refusal) => Err(refusal.into()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Returns the cluster's status.
+    pub(crate) async fn status(&self) -> anyhow::Result<admin::Status> {
+        let node = crate::env::system::node().context("this machine has no id")?.id;
+        Ok(*payload!(self.ask(&Request::Status { node }).await?, Response::Status)?)
+    }
+
+    /// Returns the data that would be lost if these servers were down too.
+    pub(crate) async fn losses(&self, names: &[String]) -> anyhow::Result<admin::Losses> {
+        let servers = names.to_vec();
+        let question = Request::Losses { servers };
+        loop {
+            let answer = self.ask(&question).await;
+            if !report_counting(&answer) {
+                return payload!(answer?, Response::Losses);
+            }
+        }
+    }
+
+    /// Returns the fault tolerance that would remain without these servers; `None`
+    /// while the cluster's level is too low for this query.
+    pub(crate) async fn outlook(&self, names: &[String]) -> anyhow::Result<Option<admin::Outlook>> {
+        if self.level() < OUTLOOK_LEVEL {
+            return Ok(None);
+        }
+        let without = names.to_vec();
+        payload!(self.ask(&Request::Outlook { without }).await?, Response::Outlook).map(Some)
+    }
+
+    /// Returns all volumes, sorted by path.
+    pub(crate) async fn volumes(&self) -> anyhow::Result<Vec<admin::VolumeStatus>> {
+        payload!(self.ask(&Request::Volumes).await?, Response::Volumes)
+    }
+
+    /// Returns the servers' own descriptions; none while the cluster's level is too low for them.
+    pub(crate) async fn descriptions(&self) -> anyhow::Result<Vec<(ServerId, Description)>> {
+        if self.level() < DESCRIPTION_LEVEL {
+            return Ok(Vec::new());
+        }
+        payload!(self.ask(&Request::Descriptions).await?, Response::Descriptions)
+    }
+
+    /// Returns the mirrors that this client may see; none while the cluster's level is too low.
+    pub(crate) async fn mirrors(&self) -> anyhow::Result<Vec<Mirror>> {
+        if self.level() < SURVEY_LEVEL {
+            return Ok(Vec::new());
+        }
+        payload!(self.ask(&Request::Mirror(mirrors::Request::List)).await?, Response::Mirrors)
+    }
+
+    /// Returns all clients, including revoked ones.
+    pub(crate) async fn clients(&self) -> anyhow::Result<Vec<trust::ClientEntry>> {
+        payload!(self.ask_trust(trust::Request::Clients).await?, trust::Response::Clients)
+    }
+
+    /// Returns the terms of tokens and clients; none while the cluster's level is too low.
+    pub(crate) async fn terms(&self) -> anyhow::Result<trust::AllTerms> {
+        if self.level() < CONTAINERS_LEVEL {
+            return Ok(trust::AllTerms::default());
+        }
+        payload!(self.ask_trust(trust::Request::Terms).await?, trust::Response::Terms)
+    }
+
+    /// Returns the protected volumes; `None` while the cluster's level is too low for protection.
+    pub(crate) async fn protections(&self) -> anyhow::Result<Option<Vec<retention::Protection>>> {
+        if self.level() < RETENTION_LEVEL {
+            return Ok(None);
+        }
+        payload!(self.ask(&Request::Protections).await?, Response::Protections).map(Some)
+    }
+
+    /// Returns the protection of one volume, if it has any.
+    pub(crate) async fn protection(
+        &self,
+        volume: VolumeId,
+    ) -> anyhow::Result<Option<retention::Protection>> {
+        let all = self.protections().await?.unwrap_or_default();
+        Ok(all.into_iter().find(|protection| protection.volume == volume))
+    }
+
+    /// Returns the events with numbers above `after`, oldest first.
+    pub(crate) async fn events(&self, after: u64) -> anyhow::Result<Vec<Event>> {
+        payload!(self.ask(&Request::Events { after }).await?, Response::Events)
+    }
+
+    /// Sends a query or a change that concerns tokens and clients.
+    pub(crate) async fn ask_trust(
+        &self,
+        question: trust::Request,
+    ) -> anyhow::Result<trust::Response> {
+        let only_reads = matches!(
+            question,
+            trust::Request::Tokens | trust::Request::Clients | trust::Request::Terms
+        );
+        let request = Request::Trust(question);
+        let answer = if only_reads { self.ask(&request).await } else { self.change(request).await };
+        payload!(answer?, Response::Trust)
+    }
+
+    /// Returns the tickets that let this command read from the servers.
+    pub(crate) async fn tickets(&self) -> anyhow::Result<Vec<SignedTicket>> {
+        payload!(self.ask(&Request::Tickets).await?, Response::Tickets)
+    }
+
+    /// Makes a change whose only reply is `Done`.
+    pub(crate) async fn have_done(&self, request: &Request) -> anyhow::Result<()> {
+        loop {
+            match self.change(request.clone()).await {
+                answer if report_counting(&answer) => {}
+                Ok(Response::Done) => return Ok(()),
+                answer => return Err(answer.err().unwrap_or_else(unexpected)),
+            }
+        }
+    }
+
+    /// Enrolls a new monitor or server.
+    pub(crate) async fn enroll(&self, enroll: trust::Enroll) -> anyhow::Result<trust::Enrolled> {
+        self.placement().await?;
+        // The monitors recognize a repetition by the new member's key.
+        match self.repeat(&metadata::Request::Enroll(enroll)).await.context(OutcomeUnknown)? {
+            metadata::Response::Enrolled(enrolled) => Ok(enrolled),
+            metadata::Response::Refused(refusal) => Err(refusal.into()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Returns the placement map, which lists the servers and their addresses.
+    pub(crate) async fn placement(&self) -> anyhow::Result<PlacementMap> {
+        payload!(self.ask(&Request::Placement).await?, Response::Placement)
+    }
+}
+
+/// Prints the progress and returns true if the leader needs more time for an exact answer.
+fn report_counting(answer: &anyhow::Result<Response>) -> bool {
+    match answer.as_ref().err().and_then(anyhow::Error::downcast_ref) {
+        Some(metadata::Refusal::Malformed(why)) if why.starts_with(admin::STILL_COUNTING) => {
+            print::note(why.split_once(';').map_or(why.as_str(), |(progress, _)| progress));
+            true
+        }
+        _ => false,
+    }
+}
+
+/// Returns an empty answer to a query that this client's permissions do not allow.
+pub(super) fn unless_forbidden<T: Default>(answer: anyhow::Result<T>) -> anyhow::Result<T> {
+    answer.or_else(|error| match error.downcast_ref() {
+        Some(metadata::Refusal::Forbidden) => Ok(T::default()),
+        _ => Err(error),
+    })
+}
+
+/// Returns true if nothing answered, as opposed to a monitor that refused the connection.
+fn is_silence(error: &ConnectError) -> bool {
+    use ConnectError::{Broken, Refused, TimedOut};
+    matches!(error, Refused { .. } | TimedOut { .. } | Broken { .. })
+}
+
+/// The error for a response that does not match its request, which means that the peer runs another
+/// version.
+pub(crate) fn unexpected() -> anyhow::Error {
+    anyhow!("the monitor's response does not match the request; update okapifs on both ends")
+}
+
+/// Connects to the monitors, and runs `work` to completion.
+pub(crate) fn run<T>(
+    cluster: &Cluster,
+    work: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    run_at(cluster, 0, work)
+}
+
+/// Like [`run`], for work that needs a cluster at `level` or above.
+pub(crate) fn run_at<T>(
+    cluster: &Cluster,
+    level: u32,
+    work: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    block_on(async { work(&Admin::connect_at(cluster, level).await?).await })
+}
+
+/// Runs `work` on a single-threaded runtime, which is enough for a command that only sends requests
+/// and waits.
+pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("the runtime cannot be started")?;
+    task::block_on(&runtime, work)
+}

@@ -1,0 +1,198 @@
+//! The cluster as its owners see it: machines with their roles and disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Context;
+use serde_json::{Value, json};
+
+use super::client::unless_forbidden;
+use super::{Admin, payload, summary, tables};
+use crate::env::system::node;
+use crate::host::text::print;
+use crate::types::level::MACHINES_LEVEL;
+use crate::types::{DiskRoom, ServerId, ServerState};
+use crate::wire::admin::{Outlook, Overview, Request, Response, ServerStatus, Status};
+use crate::wire::machines::{ID_PREFIX, Liveness, Machine};
+use crate::wire::registry::Registry;
+use crate::wire::servers::Description;
+
+type Descriptions = BTreeMap<ServerId, Description>;
+
+pub(crate) struct Fleet {
+    pub(crate) status: Status,
+    /// See [`Overview::reason_keys`].
+    pub(crate) reason_keys: BTreeSet<String>,
+    pub(super) registry: Registry,
+    /// The ID of the machine that runs this command.
+    pub(crate) own_id: String,
+    /// Whether a machine may have lost its servers while the monitors could not record their labels.
+    pub(super) may_lack_labels: bool,
+}
+
+impl Fleet {
+    pub(crate) async fn of(admin: &Admin) -> anyhow::Result<Self> {
+        if admin.level() < MACHINES_LEVEL {
+            return Self::without_records(admin).await;
+        }
+        let request = Request::Overview { node: node().context("this machine has no id")?.id };
+        let Overview { status, reason_keys, registry } =
+            *payload!(admin.ask(&request).await?, Response::Overview)?;
+        let own_id = admin.client_name().to_owned();
+        Ok(Self { status, reason_keys, registry, own_id, may_lack_labels: false })
+    }
+
+    /// Builds the registry from the answers of monitors below level 5.
+    async fn without_records(admin: &Admin) -> anyhow::Result<Self> {
+        let (status, mut registry) = (admin.status().await?, Registry::default());
+        let mut may_lack_labels = false;
+        if answers_queries(&status) {
+            let descriptions = unless_forbidden(admin.descriptions().await)?;
+            registry.described.extend(descriptions.into_iter().map(|(id, it)| (id, it.client)));
+            for client in unless_forbidden(admin.clients().await)? {
+                let has_server = registry.described.values().flatten().any(|id| *id == client.name);
+                // A node's client is an administrator by default.
+                may_lack_labels |= client.policy.admin && !has_server;
+                registry.machines.entry(client.name).or_default().is_revoked = client.revoked;
+            }
+        }
+        let reason_keys = status.reasons.iter().map(|why| without_quantities(why)).collect();
+        let own_id = admin.client_name().to_owned();
+        Ok(Self { status, reason_keys, registry, own_id, may_lack_labels })
+    }
+
+    /// Returns all machines, including removed ones and clients that are switched off.
+    pub(crate) fn machines(&self) -> Vec<Machine<'_>> {
+        Machine::all(&self.status, &self.registry)
+    }
+
+    pub(crate) fn machine(&self, id: &str) -> Option<Machine<'_>> {
+        self.machines().into_iter().find(|machine| machine.id == id)
+    }
+
+    pub(crate) fn serving(&self) -> Vec<Machine<'_>> {
+        self.machines().into_iter().filter(Machine::serves).collect()
+    }
+
+    /// Returns the machines that have a role, and the nodes that were never removed.
+    fn listed(&self) -> impl Iterator<Item = Machine<'_>> {
+        self.machines().into_iter().filter(|machine| {
+            !roles(machine).is_empty() || machine.entry.is_some_and(|entry| entry.is_node)
+        })
+    }
+
+    /// Returns the sentence that says how many more failures the cluster survives.
+    pub(crate) async fn spare(&self, admin: &Admin, outlook: Option<&Outlook>) -> String {
+        let mut volumes = Vec::new();
+        if answers_queries(&self.status) && outlook.is_some_and(|it| it.volumes.len() > 1) {
+            match admin.volumes().await {
+                Ok(all) => volumes = all,
+                Err(error) => return format!("cannot determine the fault tolerance: {error:#}"),
+            }
+        }
+        let unprotected = volumes.into_iter().filter(|volume| volume.parity == 0);
+        let unprotected: Vec<String> = unprotected.map(|volume| volume.path).collect();
+        summary::spare(&self.status, &self.serving(), outlook, &unprotected)
+    }
+
+    /// Returns one row for each machine, and one more for each of its further disks.
+    pub(crate) fn rows(&self, descriptions: &Descriptions) -> Vec<Vec<String>> {
+        let mut rows = vec![tables::row([
+            "MACHINE", "ADDRESS", "STATE", "ROLES", "DISK", "DEVICE", "USED", "CAPACITY", "SERVER",
+            "DUTY", "ID",
+        ])];
+        let or_dash = |text: &str| {
+            if text.is_empty() { "-".to_owned() } else { text.escape_debug().to_string() }
+        };
+        let disk = |server: &ServerStatus| {
+            let Description { mountpoint, device, .. } =
+                descriptions.get(&server.id).cloned().unwrap_or_default();
+            let sizes = [server.used_bytes, server.capacity_bytes].map(print::bytes);
+            let place = [or_dash(&mountpoint), or_dash(&device)];
+            [place, sizes, [server.name.clone(), tables::duty(server)]].concat()
+        };
+        for machine in self.listed() {
+            let mut disks = machine.disks().map(disk);
+            let own = [machine.name, machine.host, state(&machine), &roles(&machine).join(",")];
+            let first = disks.next().unwrap_or_else(|| tables::row(["-"; 6]));
+            let id = or_dash(&format!("{ID_PREFIX}{}", machine.id));
+            rows.push([own.map(or_dash).to_vec(), first, vec![id]].concat());
+            rows.extend(disks.map(|disk| [tables::row([""; 4]), disk, tables::row([""])].concat()));
+        }
+        rows
+    }
+
+    /// Returns the JSON form that docs/reference/json.md describes.
+    pub(crate) fn json(&self, descriptions: &Descriptions) -> Value {
+        let disk = |server: &ServerStatus| {
+            let description = descriptions.get(&server.id);
+            json!({
+                "server": server.name,
+                "state": server.state,
+                "duty": server.duty,
+                "mountpoint": description.map(|one| &one.mountpoint),
+                "device": description.map(|one| &one.device),
+                "used_bytes": server.used_bytes,
+                "capacity_bytes": server.capacity_bytes,
+            })
+        };
+        let machine = |machine: Machine<'_>| {
+            json!({
+                "id": machine.id,
+                "name": machine.name,
+                "address": Some(machine.host).filter(|address| !address.is_empty()),
+                "state": state(&machine).to_lowercase(),
+                "roles": roles(&machine),
+                "monitors": Vec::from_iter(machine.monitors.iter().map(|one| &one.name)),
+                "mounts": Vec::from_iter(machine.mounts.iter().map(|one| &one.mountpoint)),
+                "disks": Vec::from_iter(machine.disks().map(disk)),
+            })
+        };
+        self.listed().map(machine).collect()
+    }
+}
+
+/// Monitors with full disks answer only the status query.
+fn answers_queries(status: &Status) -> bool {
+    status.monitors.iter().all(|monitor| monitor.room != DiskRoom::Full)
+}
+
+fn state(machine: &Machine<'_>) -> &'static str {
+    let runs = machine.is_up() || !machine.serves() && machine.liveness() == Liveness::Running;
+    match machine.states().all(|state| state == ServerState::Up) {
+        _ if !runs => "DOWN",
+        true => "up",
+        false => "degraded",
+    }
+}
+
+fn roles(machine: &Machine<'_>) -> Vec<&'static str> {
+    let roles = [
+        ("monitor", machine.monitors.len()),
+        ("storage", machine.disks().count()),
+        ("mount", machine.mounts.len()),
+    ];
+    roles.into_iter().filter(|(_, count)| *count > 0).map(|(role, _)| role).collect()
+}
+
+/// Removes the counts, times and plurals from a reason. Names and addresses stay.
+fn without_quantities(reason: &str) -> String {
+    let is_quantity = |word: &str| {
+        word.starts_with(|c: char| c.is_ascii_digit()) && word.matches('.').count() < 3
+    };
+    let words = reason.split_whitespace().map(|word| word.trim_end_matches([',', ':', ';', 's']));
+    let is_grammar = |word: &str| ["i", "are", "second", "minute", "hour", "day"].contains(&word);
+    Vec::from_iter(words.filter(|word| !is_quantity(word) && !is_grammar(word))).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_monitors_reasons_are_compared_without_their_quantities() {
+        let same = |one, other| without_quantities(one) == without_quantities(other);
+        assert!(same("1 of 1 stripe is at risk: 1 shard", "7 of 90 stripes are at risk: 9 shards"));
+        assert!(!same("server server-1 is down", "server server-2 is down"));
+        assert!(!same("machine 192.0.2.1 is down", "machine 192.0.2.2 is down"));
+    }
+}

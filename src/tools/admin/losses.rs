@@ -1,0 +1,103 @@
+//! Reports which data would be lost without a given set of servers.
+//!
+//! The same query serves two purposes: to check that a machine can be restarted without disruption,
+//! and to estimate the loss from a disaster such as a fire.
+
+use super::fleet::Fleet;
+use super::{Admin, machines, payload};
+use crate::host::config::find;
+use crate::host::text::print;
+use crate::types::{Ino, ServerDuty};
+use crate::wire::admin::{Losses, Request, Response, counted, listed};
+
+/// The data that would be lost, with the paths of the example files.
+pub(crate) struct LossReport {
+    pub(crate) losses: Losses,
+    unreadable: Vec<String>,
+    at_risk: Vec<String>,
+    /// The monitors on these servers' machines, if the majority depends on them.
+    monitors_beside: Vec<String>,
+    /// Whether no other server is left, except lent ones.
+    is_everything: bool,
+    /// Whether stripes are at risk, or other servers are in maintenance.
+    is_degraded: bool,
+}
+
+async fn paths(admin: &Admin, inos: &[Ino]) -> anyhow::Result<Vec<String>> {
+    if inos.is_empty() {
+        return Ok(Vec::new());
+    }
+    let paths = payload!(admin.ask(&Request::Paths(inos.to_vec())).await?, Response::Paths)?;
+    let named = paths.into_iter().flatten();
+    Ok(named.map(|path| String::from_utf8_lossy(&path).into_owned()).collect())
+}
+
+impl LossReport {
+    pub(crate) async fn of(admin: &Admin, names: &[String]) -> anyhow::Result<Self> {
+        let fleet = Fleet::of(admin).await?;
+        let servers = &machines::servers(&fleet, names)?;
+        let others = || fleet.status.servers.iter().filter(|one| !servers.contains(&one.name));
+        let is_everything = others().all(|one| one.is_lent());
+        let is_degraded = fleet.status.stripes.at_risk > 0
+            || others().any(|one| one.duty == ServerDuty::Maintenance);
+        let losses = admin.losses(servers).await?;
+        let unreadable = paths(admin, &losses.files_unreadable).await?;
+        let at_risk = paths(admin, &losses.files_at_risk).await?;
+        let outlook = admin.outlook(servers).await?;
+        let monitors_beside = outlook.map(|outlook| outlook.monitors_beside).unwrap_or_default();
+        Ok(Self { losses, unreadable, at_risk, monitors_beside, is_everything, is_degraded })
+    }
+
+    /// Returns whether the servers can be stopped safely, and a sentence that says so.
+    pub(crate) fn verdict(&self, servers: &[String]) -> (bool, String) {
+        let names = listed(servers);
+        if self.is_everything {
+            let why = "nothing could be read or written, because that is where all the data is. To stop the whole cluster, run `okapifs down DIR`";
+            return (false, format!("no: without {names}, {why}"));
+        }
+        let reasons = [self.losses.objection_given(self.is_degraded), self.machines_objection()];
+        match reasons.into_iter().flatten().collect::<Vec<_>>().as_slice() {
+            [] => (true, format!("yes: everything can be read and written without {names}")),
+            reasons => (false, format!("no: without {names}, {}", reasons.join("; and "))),
+        }
+    }
+
+    /// Objects if the monitors would lose their majority. The user is probably about to restart a
+    /// machine, which stops more than its servers.
+    fn machines_objection(&self) -> Option<String> {
+        (!self.monitors_beside.is_empty()).then(|| {
+            format!(
+                "nothing would work while the machine is off, because {} would be down too, leaving no majority of the monitors: `okapifs status` says which monitors to start or add; or stop only the server",
+                listed(&self.monitors_beside)
+            )
+        })
+    }
+
+    pub(crate) fn explain(&self) {
+        for name in &self.losses.unsure {
+            print::line(format_args!(
+                "({name} has not reported its shards yet, so it was not counted: try again later)"
+            ));
+        }
+        list("could not be read, among others", &self.unreadable);
+        if self.losses.at_risk > 0 {
+            print::line(format_args!(
+                "{} could not lose another server until these are back or rebuilt",
+                counted(self.losses.at_risk, "stripe")
+            ));
+            list("of these files, among others", &self.at_risk);
+        }
+    }
+}
+
+fn list(what: &str, paths: &[String]) {
+    if !paths.is_empty() {
+        print::line(format_args!("{what}:"));
+        paths.iter().for_each(|path| print::line(format_args!("  {path}")));
+    }
+}
+
+pub(crate) fn ask(servers: &[String], cluster: Option<&str>) -> anyhow::Result<LossReport> {
+    let cluster = find::cluster(cluster)?;
+    super::run(&cluster, async |admin| LossReport::of(admin, servers).await)
+}

@@ -1,0 +1,80 @@
+//! Collects everything that `okapifs status` shows. Notifications get the same JSON.
+
+use serde_json::{Value, json};
+
+use super::agent_link::AgentLink;
+use super::client::unless_forbidden;
+use super::fleet::Fleet;
+use super::{Admin, mirrors};
+use crate::host::config::find;
+use crate::host::config::node_dir::NodeDir;
+use crate::host::text::print;
+use crate::wire::admin::Outlook;
+use crate::wire::agent::{UnitState, UnitStatus};
+use crate::wire::mirrors::Mirror;
+
+pub(crate) struct Report {
+    pub(crate) fleet: Fleet,
+    /// `None` for a client that is restricted to a subtree.
+    pub(crate) outlook: Option<Outlook>,
+    pub(crate) mirrors: Vec<Mirror>,
+    pub(crate) units: Vec<UnitStatus>,
+}
+
+impl Report {
+    pub(crate) async fn of(admin: &Admin, cluster: &find::Cluster) -> anyhow::Result<Self> {
+        Ok(Self {
+            fleet: Fleet::of(admin).await?,
+            outlook: unless_forbidden(admin.outlook(&[]).await)?,
+            mirrors: admin.mirrors().await?,
+            units: units(cluster).await,
+        })
+    }
+
+    /// Returns the JSON form that docs/reference/json.md describes.
+    pub(crate) fn json(&self) -> Value {
+        let mut json = json!(self.fleet.status);
+        json["units"] = self.units.iter().map(unit_json).collect();
+        json["outlook"] = json!(self.outlook);
+        json["mirrors"] = self.mirrors.iter().map(mirrors::json).collect();
+        json
+    }
+}
+
+/// Returns the units of this machine's agent, if the cluster was selected by the agent's directory
+/// or by one of its mounts. The list is empty if there is no agent.
+async fn units(cluster: &find::Cluster) -> Vec<UnitStatus> {
+    let Some(root) = cluster.config_dir.parent() else { return Vec::new() };
+    let asked = async {
+        match AgentLink::connect(&NodeDir::new(root)?).await? {
+            Some(agent) => agent.status().await,
+            None => Ok(Vec::new()),
+        }
+    };
+    asked.await.unwrap_or_else(|error| {
+        print::note(format_args!("{error:#}"));
+        Vec::new()
+    })
+}
+
+fn unit_json(unit: &UnitStatus) -> Value {
+    json!({
+        "name": unit.name,
+        "state": unit_state(unit.state),
+        "start": unit.start,
+        "pid": unit.pid,
+        "failures": unit.failures,
+        "trouble": unit.trouble,
+    })
+}
+
+pub(crate) fn unit_state(state: UnitState) -> &'static str {
+    match state {
+        UnitState::Due => "due",
+        UnitState::Starting => "starting",
+        UnitState::Up => "up",
+        UnitState::Killed => "killed",
+        UnitState::Ended => "ended",
+        UnitState::Retired => "removed",
+    }
+}

@@ -1,0 +1,77 @@
+//! Finds the snapshots that show anything at a path, whether or not the path still exists.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use rustix::io::Errno;
+
+use crate::env::system::beneath::{Dir, PathError, if_there};
+use crate::tools::restore::{self, Place};
+use crate::types::VolumeId;
+
+/// A path, and the volumes whose snapshots may show it.
+pub(crate) struct Showing {
+    path: PathBuf,
+    /// The nearest directory that exists: the path itself, or one above it.
+    pub(crate) nearest: PathBuf,
+    /// Innermost first. An outer volume's snapshots show the path from before the inner volume was
+    /// created.
+    pub(crate) volumes: Vec<VolumeId>,
+}
+
+impl Showing {
+    pub(crate) fn of(path: &Path) -> anyhow::Result<Self> {
+        let path = resolved(path)?;
+        let (mut nearest, mut volumes) = (None, Vec::new());
+        for above in path.ancestors().skip(usize::from(path.is_symlink())) {
+            let Some(dir) = if_there(Dir::open(above))? else { continue };
+            let Some(volume) = volume_of(&dir)? else { break };
+            nearest.get_or_insert_with(|| above.to_owned());
+            if !volumes.contains(&volume) {
+                volumes.push(volume);
+            }
+            // An outer volume's snapshots show the root of an inner volume as an empty directory.
+            if above == path && dir.number("", "user.okapifs.ino")? == Some(volume.0) {
+                break;
+            }
+        }
+        let nearest = nearest.with_context(|| {
+            format!("{} is not on an OkapiFS mount: name a path on one", path.display())
+        })?;
+        // A removal that is still in the mount's memory would cause one more snapshot.
+        File::open(&nearest).and_then(|dir| dir.sync_data()).with_context(|| {
+            format!("recent changes in {} are not saved; run the command again", nearest.display())
+        })?;
+        Ok(Self { path, nearest, volumes })
+    }
+
+    /// Returns true if that snapshot of that volume shows the path.
+    pub(crate) fn is_in(&self, volume: VolumeId, name: &str) -> anyhow::Result<bool> {
+        // Snapshots of different volumes may have the same name.
+        let open = |path: &Path| {
+            let dir = Dir::open(path)?;
+            if volume_of(&dir)? == Some(volume) { Ok(dir) } else { Err(dir.error("")(Errno::XDEV)) }
+        };
+        match Place::in_snapshot(&self.path, name, &open) {
+            Ok(_) => Ok(true),
+            Err(restore::Error::NotInSnapshot { .. }) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn volume_of(dir: &Dir) -> Result<Option<VolumeId>, PathError> {
+    Ok(dir.number("", "user.okapifs.volume")?.map(VolumeId))
+}
+
+/// Makes a path absolute, and resolves the links and `..` in the directories that still exist.
+fn resolved(path: &Path) -> anyhow::Result<PathBuf> {
+    let path = std::path::absolute(path)?;
+    for above in path.ancestors().skip(usize::from(path.file_name().is_some())) {
+        if let Ok(real) = above.canonicalize() {
+            return Ok(real.join(path.strip_prefix(above)?).components().collect());
+        }
+    }
+    Ok(path)
+}

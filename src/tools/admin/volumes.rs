@@ -1,0 +1,98 @@
+//! The data for volume listings: each volume's settings and remaining capacity.
+
+use serde_json::{Value, json};
+
+use super::Admin;
+use crate::host::text::{print, when};
+use crate::types::Sealing;
+use crate::wire::admin::{VolumeOutlook, VolumeStatus, counted};
+use crate::wire::retention::{Protection, Weakening, time_left};
+
+pub(crate) struct Volume {
+    pub(crate) status: VolumeStatus,
+    /// `None` below level 3.
+    pub(crate) outlook: Option<VolumeOutlook>,
+    pub(crate) protection: Option<Protection>,
+}
+
+impl Volume {
+    pub(crate) async fn all(admin: &Admin) -> anyhow::Result<Vec<Self>> {
+        let volumes = admin.volumes().await?;
+        let outlooks = admin.outlook(&[]).await?.unwrap_or_default().volumes;
+        let of = |id| outlooks.iter().find(|outlook| outlook.id == id).cloned();
+        let protections = admin.protections().await?.unwrap_or_default();
+        let listed = |status: VolumeStatus| {
+            let protection = protections.iter().find(|one| one.volume == status.id).cloned();
+            Self { outlook: of(status.id), protection, status }
+        };
+        Ok(volumes.into_iter().map(listed).collect())
+    }
+
+    /// Returns the JSON form that docs/reference/json.md describes.
+    pub(crate) fn json(&self) -> Value {
+        let (mut told, outlook) = (json!(self.status), json!(self.outlook));
+        for field in [
+            "free_bytes",
+            "takes_writes",
+            "history_days",
+            "kept_bytes",
+            "history_since",
+            "encrypted",
+            "old_key_stripes",
+        ] {
+            told[field] = outlook[field].clone();
+        }
+        told["protect_days"] = json!(self.protection.as_ref().map_or(0, |one| one.days));
+        let pending = self.protection.iter().flat_map(|protection| &protection.pending);
+        let change = |(change, seconds_left): &(Weakening, u64)| {
+            let (field, value) = match *change {
+                Weakening::Period(days) => ("protect_days", days),
+                Weakening::HistoryOff => ("history_days", 0),
+                Weakening::Parity(parity) => ("parity", parity.into()),
+            };
+            json!({ "field": field, "value": value, "seconds_left": seconds_left })
+        };
+        told["pending"] = pending.map(change).collect();
+        told
+    }
+
+    /// Describes its protection: the period, and the pending changes.
+    pub(crate) fn protected(&self) -> String {
+        let Some(protection) = &self.protection else { return "no".to_owned() };
+        let pending = protection.pending.iter();
+        let pending =
+            pending.map(|(change, left_s)| format!("; {change} in {}", time_left(*left_s)));
+        std::iter::once(counted(protection.days.into(), "day")).chain(pending).collect()
+    }
+
+    pub(crate) fn sealing(&self) -> Option<Sealing> {
+        self.outlook.as_ref()?.encrypted
+    }
+
+    /// Says which parts of the volume are encrypted, and how many stripes still use an old key.
+    pub(crate) fn encryption(&self) -> String {
+        let what = match self.sealing() {
+            None => "no",
+            Some(Sealing::Contents) => "contents",
+            Some(Sealing::ContentsAndNames) => "contents, names",
+        };
+        match self.outlook.as_ref().map_or(0, |outlook| outlook.old_key_stripes) {
+            0 => what.to_owned(),
+            left => format!("{what}; stripes under old keys: {left}"),
+        }
+    }
+
+    /// Says how many of the configured days the history covers, and how much space it uses.
+    pub(crate) fn history(&self) -> String {
+        let Some(outlook) = &self.outlook else { return "-".to_owned() };
+        match (outlook.history_days, outlook.kept_bytes) {
+            (0, 0) => "off".to_owned(),
+            (0, kept) => print::bytes(kept),
+            (days, kept) => {
+                let since = outlook.history_since.map(|since| when::after_epoch(since).elapsed());
+                let reach = since.and_then(Result::ok).unwrap_or_default().as_secs() / (24 * 3600);
+                format!("{reach} of {}, {}", counted(days.into(), "day"), print::bytes(kept))
+            }
+        }
+    }
+}

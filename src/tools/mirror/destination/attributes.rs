@@ -1,0 +1,233 @@
+//! Gives a copy the owner, mode, extended attributes and times of its original, and reads them back.
+//!
+//! Access is first narrowed to what both the old and the new attributes allow, and is widened last.
+//! So a run can be killed between any two calls without exposing a file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+
+use rustix::fs::{XattrFlags, removexattr, setxattr};
+
+use super::Destination;
+use super::calls::{is_full, stored, unless_refused};
+use super::rights::{self, ACL, is_acl};
+use crate::env::system::beneath::{Dir, PathError, by_descriptor};
+use crate::env::system::copy::{copy_times, set_mode, xattr, xattr_names, xattrs};
+use crate::tools::mirror::original::Original;
+use crate::tools::mirror::report::Loss;
+
+/// The attributes of an original.
+struct Wanted {
+    file: Metadata,
+    xattrs: BTreeMap<OsString, Vec<u8>>,
+}
+
+impl Wanted {
+    fn of(original: Original<'_>) -> Result<Self, PathError> {
+        let handle = original.handle()?;
+        let read = || Ok(Self { file: handle.metadata()?, xattrs: xattrs(&handle)? });
+        read().map_err(|error: io::Error| original.error(error))
+    }
+
+    fn acl(&self) -> Option<&Vec<u8>> {
+        self.xattrs.get(OsStr::new(ACL))
+    }
+}
+
+impl Destination<'_> {
+    pub(in crate::tools::mirror) fn set_attributes(
+        &self,
+        original: Original<'_>,
+        path: &Path,
+    ) -> Result<BTreeSet<Loss>, PathError> {
+        self.copy_attributes(original, &self.root, path)
+    }
+
+    /// Removes the access to a copy that its original does not give. Call this before it gets new
+    /// content.
+    pub(in crate::tools::mirror) fn restrict(
+        &self,
+        original: Original<'_>,
+        path: &Path,
+    ) -> Result<(), PathError> {
+        let (wanted, copy) = (Wanted::of(original)?, self.root.handle(path)?);
+        let is = self.narrow(&wanted, &copy).and_then(|()| stored(&copy));
+        let is = is.map_err(self.root.error(path))?;
+        if self.abilities.modes && !is.is_symlink() && is.mode() & !wanted.file.mode() & 0o055 != 0
+        {
+            let why =
+                "its copy cannot be made as private; mirror into a new subdirectory of the share";
+            return Err(self.root.error(path)(io::Error::other(why)));
+        }
+        Ok(())
+    }
+
+    /// Leaves a copy to its owner alone, until it gets its attributes again.
+    pub(in crate::tools::mirror) fn close(&self, path: &Path) -> Result<(), PathError> {
+        let (copy, mode) = (self.root.handle(path)?, self.root.metadata(path)?.mode());
+        self.set_mode(&copy, mode & 0o700).map_err(self.root.error(path))
+    }
+
+    /// Returns true if a copy has the owner, mode and mtime that it can have.
+    pub(in crate::tools::mirror) fn has_attributes(
+        &self,
+        original: Original<'_>,
+        copy: &Metadata,
+    ) -> Result<bool, PathError> {
+        let (wanted, can) = (Wanted::of(original)?, &self.abilities);
+        Ok(copy.is_symlink() && !can.symlink_attributes
+            || can.has_mtime(copy, &wanted.file)
+                && (!can.owners || owner(copy) == owner(&wanted.file))
+                && (!can.modes || copy.mode() == self.mode_for(&wanted, copy, can.acls)))
+    }
+
+    pub(super) fn copy_attributes(
+        &self,
+        original: Original<'_>,
+        dir: &Dir,
+        path: &Path,
+    ) -> Result<BTreeSet<Loss>, PathError> {
+        self.apply(&Wanted::of(original)?, &dir.handle(path)?).map_err(dir.error(path))
+    }
+
+    fn apply(&self, wanted: &Wanted, copy: &File) -> io::Result<BTreeSet<Loss>> {
+        let (was, mut losses) = (&wanted.file, BTreeSet::new());
+        if !was.is_symlink() || self.abilities.symlink_attributes {
+            self.narrow(wanted, copy)?;
+            let owned = set_owner(copy, was)?;
+            let lost = self.set_xattrs(wanted, copy, &owned)?;
+            self.set_mode(copy, self.mode_for(wanted, &owned, !lost.contains(OsStr::new(ACL))))?;
+            unless_refused(copy_times(was, copy))?;
+            losses.extend(lost.iter().map(|it| if is_acl(it) { Loss::Acl } else { Loss::Xattrs }));
+        } else if !wanted.xattrs.is_empty() {
+            losses.insert(Loss::Xattrs);
+        }
+        let is = stored(copy)?;
+        if was.is_file() && is.len() != was.len() {
+            return Err(io::Error::other("the destination has not stored all of its bytes"));
+        }
+        losses.extend((owner(&is) != owner(was)).then_some(Loss::Owner));
+        losses.extend((is.mode() != was.mode() && !was.is_symlink()).then_some(Loss::Mode));
+        losses.extend((!self.abilities.has_mtime(&is, was)).then_some(Loss::Time));
+        Ok(losses)
+    }
+
+    fn narrow(&self, wanted: &Wanted, copy: &File) -> io::Result<()> {
+        let (is, path, can) = (copy.metadata()?, by_descriptor(copy), &self.abilities);
+        if is.is_symlink() || !can.modes {
+            return Ok(());
+        }
+        let changes_users = is.mode() & 0o6077 != 0
+            && (can.owners && owner(&is) != owner(&wanted.file)
+                || can.acls
+                    && unless_refused(xattr(&path, ACL.as_ref()))?.as_ref() != wanted.acl());
+        let allowed = if changes_users { 0 } else { self.mode_for(wanted, &is, can.acls) };
+        self.set_mode(copy, is.mode() & (allowed | 0o1700))?;
+        // The old owner must not see the new content, nor the new owner the old.
+        if can.owners && ![0, wanted.file.uid()].contains(&is.uid()) {
+            unless_refused(chown(&path, Some(0), None))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the mode for a copy that keeps its present owner and group.
+    fn mode_for(&self, wanted: &Wanted, copy: &Metadata, has_acl: bool) -> u32 {
+        let (mut mode, has_group) = (wanted.file.mode(), copy.gid() == wanted.file.gid());
+        if let Some(acl) = wanted.acl().filter(|_| !has_acl || !has_group) {
+            mode = rights::without_acl(mode, acl);
+        }
+        if !has_group {
+            mode = rights::without_group(mode);
+        }
+        if copy.uid() != wanted.file.uid() {
+            mode = rights::without_owner(mode);
+        }
+        mode | self.own_access(copy)
+    }
+
+    /// Returns the permissions that later runs need.
+    fn own_access(&self, copy: &Metadata) -> u32 {
+        match copy.is_dir() {
+            _ if self.abilities.is_privileged => 0,
+            true => 0o700,
+            false => 0o400,
+        }
+    }
+
+    /// Does nothing where modes are not kept, because it could set a flag that protects the file.
+    fn set_mode(&self, copy: &File, mode: u32) -> io::Result<()> {
+        let is = copy.metadata()?;
+        let mode = (mode | self.own_access(&is)) & 0o7777;
+        if self.abilities.modes && !is.is_symlink() && is.mode() & 0o7777 != mode {
+            unless_refused(set_mode(copy, mode))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the attributes that were not kept.
+    fn set_xattrs(
+        &self,
+        wanted: &Wanted,
+        copy: &File,
+        is: &Metadata,
+    ) -> io::Result<BTreeSet<OsString>> {
+        let (path, mut lost) = (by_descriptor(copy), BTreeSet::new());
+        // An ACL would give its entry for the group to the wrong group.
+        let is_safe = |name: &OsStr| name != ACL || is.gid() == wanted.file.gid();
+        let mut extra = unless_refused(xattr_names(&path))?.unwrap_or_default();
+        extra.retain(|name| !self.abilities.own_xattrs.contains(name));
+        // XFS lists its ACLs a second time.
+        extra.retain(|name| !name.as_encoded_bytes().starts_with(b"trusted.SGI_ACL_"));
+        extra.retain(|name| !wanted.xattrs.contains_key(name) || !is_safe(name));
+        if !self.abilities.is_privileged && extra.len() + wanted.xattrs.len() > 0 {
+            self.set_mode(copy, is.mode() | 0o600)?;
+        }
+        for name in extra {
+            if unless_refused(removexattr(&path, &name))?.is_none() {
+                lost.insert(name);
+            }
+        }
+        // The ACL may remove the permission to set `user.*`, and sorts before those names.
+        for (name, value) in wanted.xattrs.iter().rev() {
+            if !is_safe(name) || !self.set_xattr(&path, name, value)? {
+                lost.insert(name.clone());
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Returns false if the value was not kept. An older value is then removed.
+    fn set_xattr(&self, path: &Path, name: &OsStr, value: &[u8]) -> io::Result<bool> {
+        let is_set =
+            || io::Result::Ok(unless_refused(xattr(path, name))?.as_deref() == Some(value));
+        if is_set()? {
+            return Ok(true);
+        }
+        match unless_refused(setxattr(path, name, value, XattrFlags::empty())) {
+            // ext4 reports a value that is too large in this way.
+            Err(error) if is_full(&error) && self.room.has(0)? => {}
+            set => _ = set?,
+        }
+        Ok(is_set()? || unless_refused(removexattr(path, name)).map(|_| false)?)
+    }
+}
+
+fn owner(file: &Metadata) -> (u32, u32) {
+    (file.uid(), file.gid())
+}
+
+/// Sets the owner and the group, or at least the group. Returns the result.
+fn set_owner(copy: &File, wanted: &Metadata) -> io::Result<Metadata> {
+    let (is, path) = (copy.metadata()?, by_descriptor(copy));
+    if owner(&is) == owner(wanted) {
+        return Ok(is);
+    }
+    if unless_refused(chown(&path, Some(wanted.uid()), Some(wanted.gid())))?.is_none() {
+        unless_refused(chown(&path, None, Some(wanted.gid())))?;
+    }
+    stored(copy)
+}

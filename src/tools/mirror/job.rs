@@ -1,0 +1,42 @@
+//! The paths and options of a run.
+
+use std::path::{Path, PathBuf};
+
+use super::trouble::{Trouble, Troubled};
+use crate::host::config::find::{self, Cluster};
+use crate::host::text::path::quoted;
+
+#[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
+pub(crate) struct Job<'a> {
+    /// Both paths are absolute.
+    pub(crate) source: PathBuf,
+    pub(crate) destination: PathBuf,
+    /// As `--cluster`.
+    pub(crate) cluster: Option<&'a str>,
+    /// The time between runs, if it changes.
+    pub(crate) every_s: Option<u64>,
+    /// Whether a schedule has started the run. It then never creates a destination.
+    pub(crate) is_scheduled: bool,
+    pub(crate) verify: bool,
+    pub(crate) in_place: bool,
+    pub(crate) new_source: bool,
+    pub(crate) new_destination: bool,
+    /// Is called once the source and the destination have passed all checks. It gets the path under
+    /// which the mirror was recorded, which may be another path to the same directory.
+    pub(crate) accepted: &'a (dyn Fn(&Path) -> anyhow::Result<()> + Sync),
+}
+
+impl Job<'_> {
+    /// Returns the cluster, even if the source is not mounted or no longer exists.
+    pub(crate) fn any_cluster(&self) -> anyhow::Result<Cluster> {
+        let nearest = self.source.ancestors().find(|dir| dir.exists()).unwrap_or(&self.source);
+        find::cluster_of(nearest, self.cluster).or_else(|_| find::cluster(self.cluster))
+    }
+
+    pub(super) fn unplugged(&self) -> Troubled {
+        Trouble::Disk.with(format!(
+            "{} has stopped working: check its disk, mount it again, and repeat the command",
+            quoted(&self.destination)
+        ))
+    }
+}

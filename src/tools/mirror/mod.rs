@@ -1,0 +1,217 @@
+//! Keeps a plain copy of a tree in another filesystem, at the cost of what changed.
+//!
+//! A mirror may be the only backup, and a run may be killed at any point. So the destination has a
+//! [`state`] that names a snapshot, its *base*, and lists the paths that are in [`doubts`]:
+//!
+//! > **The destination equals the base at every path that is not in doubt.**
+//!
+//! A run keeps that true at each step:
+//!
+//! 1. It takes a snapshot, and compares it with the base.
+//! 2. It durably makes that snapshot the base, and puts every path that differs in doubt.
+//! 3. It repeats the renames ([`moves`]), which only saves copying.
+//! 4. It makes each path in doubt equal to the base ([`reconcile`]). This can be repeated any number
+//!    of times, so the run after an interrupted one is an ordinary run with more doubts.
+//! 5. It syncs the destination, and clears the doubts except those that failed.
+//!
+//! Nothing is overwritten or deleted: the old file is set aside for a week. [`destination`] hides
+//! the differences between filesystems, and [`ledger`] notices changes that other programs made there.
+
+mod destination;
+mod doubts;
+mod files;
+mod job;
+mod ledger;
+mod moves;
+mod notes;
+mod original;
+mod reconcile;
+mod record;
+mod refusals;
+mod report;
+mod source;
+mod state;
+mod trouble;
+
+pub(crate) use job::Job;
+pub(crate) use record::{forget, is_recorded, unschedule};
+pub(crate) use report::{Progress, Report};
+
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use rustix::io::Errno;
+
+use self::destination::{Destination, InUse, Neighbours};
+use self::doubts::{Check, Doubts, Rename};
+use self::ledger::Ledger;
+use self::reconcile::Reconciler;
+use self::record::Record;
+use self::source::Source;
+use self::state::{Origin, State};
+use self::trouble::Trouble;
+use crate::env::system::beneath::{Dir, PathError};
+use crate::host::config::find;
+use crate::host::text::path::quoted;
+use crate::host::text::print;
+use crate::tools::survey::diff::Diff;
+use crate::tools::survey::view::View;
+use crate::tools::survey::{SnapshotGone, Tree};
+use crate::wire::metadata::Refusal;
+
+/// Brings a mirror up to date, and tells the monitors how that went.
+pub(crate) fn run(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
+    let done = attempt(job, progress).map_err(explain_timeout);
+    if let Err(error) = &done
+        && !error.is::<InUse>()
+        && let Err(unrecorded) = record::failure(job, Trouble::of(error))
+    {
+        // A revoked machine's mount fails in many ways, none of which names the cause.
+        if unrecorded.downcast_ref() == Some(&Refusal::Revoked) {
+            return Err(unrecorded.context(format!("{} cannot be mirrored", quoted(&job.source))));
+        }
+        log::debug!("the monitors were not told of the failure: {unrecorded:#}");
+    }
+    done
+}
+
+/// Returns true if a directory holds a mirror.
+pub(crate) fn exists(destination: &Path) -> bool {
+    destination::peek(destination).is_some()
+}
+
+fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
+    let neighbours = || record::neighbours(job);
+    // This comes first, so that an interrupted run leaves nothing out of place if the source is lost.
+    let existing = Destination::open(&job.destination, &neighbours)?;
+    let earlier = existing.as_ref().map(|it| resume(job, it)).transpose()?.flatten();
+
+    let tree = Dir::open(&job.source).map_err(Into::into).and_then(|dir| Tree::new(&dir));
+    let tree = tree.map_err(|error| Trouble::Source.with(format!("{error:#}")))?;
+    let cluster = find::cluster_of(&job.source, job.cluster)?;
+    let record = Record::new(&cluster, job, earlier.as_ref())?;
+    refusals::check_places(job, &tree)?;
+    let destination = match existing {
+        Some(destination) if earlier.is_some() => destination,
+        existing => begin(job, existing, &record, &neighbours)?,
+    };
+
+    let name = tree.take_snapshot(&cluster, "mirror")?;
+    let volumes = tree.volumes()?;
+    let target = View::named(&tree, &volumes, &name)?;
+    let snapshot = target.own().cloned().ok_or(SnapshotGone)?;
+    let cluster_id = cluster.credentials.identity().cluster;
+    let origin = Origin { cluster: cluster_id, top: tree.top, op: snapshot.id.op };
+    let has_base = earlier.as_ref().is_some_and(|state| state.origin.leads_to(origin));
+    if let Some(state) = earlier.as_ref().filter(|_| !has_base) {
+        refusals::check_new_source(job, state.origin, origin)?;
+    }
+    let source = Source::open(&tree, target, &volumes, &name)?;
+    let mut state = match earlier {
+        Some(state) => record.claim(state, &name, |state| destination.save(state))?,
+        None => State::new(origin, snapshot.time.seconds),
+    };
+
+    let mut diff = Diff::default();
+    if has_base {
+        let found = |count: usize| progress(&format_args!("found {count} changes"));
+        diff = source.since(View::named(&tree, &volumes, &state.base)?, &found)?;
+        note_lost_bases(&diff, &source);
+    }
+    if destination.names(Path::new(""))?.is_empty() {
+        // Files appear only when they are complete, so their sizes and mtimes can be trusted.
+        state.doubts.add_tree(Path::new(""), Check::Times);
+    } else if !has_base {
+        state.doubts.add_tree(Path::new(""), Check::Content);
+    }
+    notes::print(job, &destination, &volumes)?;
+    let (ledger, renames) = plan(job, &destination, &diff, &mut state);
+    (state.origin, state.base) = (origin, name);
+    destination.save(&state)?;
+    record.update(&state, &[&state.base])?;
+    (job.accepted)(&record.path)?;
+
+    let renamed = moves::perform(&ledger, &source, &renames).with_context(|| job.unplugged())?;
+    let (mut report, failed): (Report, Doubts) =
+        Reconciler::new(job, progress, &source, &ledger).run()?;
+    report.renamed = renamed;
+    report.shortcomings().iter().for_each(print::note);
+    destination.sync().with_context(|| job.unplugged())?;
+    (state.doubts, state.moves) = (failed, Vec::new());
+    if report.failed == 0 {
+        state.copied = Some(snapshot.time.seconds);
+    }
+    destination.save(&state)?;
+    ensure!(report.failed == 0, report.failure());
+    record.complete(&state)?;
+    destination.expire()?;
+    Ok(report)
+}
+
+/// Loads the state, and finishes the renames of an interrupted run.
+fn resume(job: &Job<'_>, destination: &Destination<'_>) -> anyhow::Result<Option<State>> {
+    let Some(state) = destination.load()? else { return Ok(None) };
+    let ledger = Ledger::new(destination, state.doubts);
+    moves::finish(&ledger, &state.moves).with_context(|| job.unplugged())?;
+    Ok(Some(State { doubts: ledger.into_doubts(), ..state }))
+}
+
+/// Accepts a destination that has no state.
+fn begin<'a>(
+    job: &Job<'_>,
+    existing: Option<Destination<'a>>,
+    record: &Record<'_>,
+    neighbours: Neighbours<'a>,
+) -> anyhow::Result<Destination<'a>> {
+    let checked = refusals::check_new(job, existing.is_some(), record.is_expected);
+    if let Some(destination) = existing {
+        return checked.map(|()| destination);
+    }
+    // Another run may have created it meanwhile, and is then the true reason for a refusal.
+    let destination = match checked {
+        Ok(()) => Destination::create(&job.destination, neighbours)?,
+        Err(refusal) => Destination::open(&job.destination, neighbours)?.ok_or(refusal)?,
+    };
+    let shown = quoted(&job.destination);
+    ensure!(destination.load()?.is_none(), "another run has just created {shown}: try again");
+    Ok(destination)
+}
+
+/// Puts the changes in doubt. Returns the renames, and the work that remains after them.
+fn plan<'a>(
+    job: &Job<'_>,
+    destination: &'a Destination<'a>,
+    diff: &'a Diff,
+    state: &mut State,
+) -> (Ledger<'a>, Vec<Rename>) {
+    let (work, renames) = doubts::plan(&state.doubts, diff);
+    let earlier = std::mem::replace(&mut state.doubts, doubts::while_moving(&work, &renames));
+    let mut ledger = Ledger::new(destination, work);
+    ledger.expect(&diff.changes, &earlier);
+    if job.verify {
+        state.doubts.add_tree(Path::new(""), Check::Times);
+        ledger.add_tree(Path::new(""), Check::Content);
+        destination.drop_disk_cache();
+    }
+    state.moves = renames.iter().map(|rename| rename.to.clone()).collect();
+    (ledger, renames)
+}
+
+/// A mount reports a missing key as a timeout, which alone would point to the network.
+fn explain_timeout(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref().is_some_and(|error: &PathError| error.is(Errno::TIMEDOUT)) {
+        true => error.context(
+            "a filesystem did not answer, or an encrypted volume is locked; see `okapifs status`",
+        ),
+        false => error,
+    }
+}
+
+fn note_lost_bases(diff: &Diff, source: &Source<'_>) {
+    if let Some(first) = diff.unknown.iter().filter(|path| source.at(path).is_ok()).min() {
+        print::note(format_args!(
+            "the previous run's snapshot does not show {}, so all files in it are compared",
+            quoted(first)
+        ));
+    }
+}

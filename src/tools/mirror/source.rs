@@ -1,0 +1,118 @@
+//! Reads a tree as one snapshot shows it, across the edges of its volumes.
+//!
+//! A nested volume that cannot be read fails like a single path, so its old copy stays.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use parking_lot::RwLock;
+use rustix::io::Errno;
+
+use super::original::Original;
+use super::trouble::Trouble;
+use crate::env::system::beneath::{Dir, PathError};
+use crate::tools::survey::diff::{self, Diff, Renames};
+use crate::tools::survey::view::{State, View};
+use crate::tools::survey::{SnapshotGone, Tree, Volume};
+use crate::types::{Ino, VolumeId};
+use crate::wire::survey::INODE_ATTRIBUTE;
+
+#[derive(Debug, thiserror::Error)]
+#[error("the encrypted volume is locked; see `okapifs status`")]
+struct Locked;
+
+pub(super) struct Source<'a> {
+    view: RwLock<View<'a>>,
+    /// The snapshot of each volume, or why it cannot be read, by the path at which it begins.
+    parts: HashMap<PathBuf, (VolumeId, Result<Dir, String>)>,
+    locked: Vec<VolumeId>,
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn open(
+        tree: &Tree,
+        mut view: View<'a>,
+        volumes: &[Volume],
+        name: &str,
+    ) -> anyhow::Result<Self> {
+        let (mut live, mut opened, mut locked) = (tree.live()?, Vec::new(), Vec::new());
+        for volume in volumes.iter().filter(|it| matches!(view.state(it.id), State::Snapshot(_))) {
+            // All volumes have the same master key, and each request for it takes seconds to fail.
+            let dir = match volume.is_encrypted && !locked.is_empty() {
+                true => Err(Locked.into()),
+                false => open_volume(&mut live, volume, name),
+            };
+            locked.extend(dir.as_ref().is_err_and(|it| it.is::<Locked>()).then_some(volume.id));
+            opened.push((volume.id, dir.map_err(|error| format!("{error:#}"))));
+        }
+        view.ignore(&locked);
+        let mut parts = HashMap::new();
+        for (id, dir) in opened {
+            parts.extend(view.root(id)?.map(|(path, _)| (path, (id, dir))));
+        }
+        if let (_, Err(why)) = parts.get(Path::new("")).context(SnapshotGone)? {
+            return Err(Trouble::Source.with(format!("the source cannot be read: {why}")).into());
+        }
+        Ok(Self { view: RwLock::new(view), parts, locked })
+    }
+
+    /// Returns the changes since an earlier snapshot.
+    pub(super) fn since(&self, mut base: View<'a>, found: &dyn Fn(usize)) -> anyhow::Result<Diff> {
+        base.ignore(&self.locked);
+        diff::compare((&mut base, &mut self.view.write()), Renames::Detect, found)
+    }
+
+    pub(super) fn at<'b>(&'b self, path: &'b Path) -> Result<Original<'b>, PathError> {
+        Ok(self.locate(path)?.1)
+    }
+
+    fn locate<'b>(&'b self, path: &'b Path) -> Result<(VolumeId, Original<'b>), PathError> {
+        let within = |top: &Path| Some((self.parts.get(top)?, path.strip_prefix(top).ok()?));
+        match path.ancestors().find_map(within).expect("one part begins at the top") {
+            ((volume, Ok(dir)), path) => Ok((*volume, Original { dir, path })),
+            ((_, Err(why)), _) => {
+                Err(PathError { path: path.to_owned(), error: io::Error::other(why.clone()) })
+            }
+        }
+    }
+
+    pub(super) fn names(&self, dir: &Path) -> Result<Vec<OsString>, PathError> {
+        let (volume, original) = self.locate(dir)?;
+        // A nested volume without a snapshot of its own would look empty.
+        if original.dir.number(original.path, "user.okapifs.volume")? != Some(volume.0) {
+            return Err(original.error(io::Error::other("this volume was moved during the run")));
+        }
+        original.names()
+    }
+
+    /// Returns all paths that a file has in the tree.
+    pub(super) fn links(&self, path: &Path) -> Result<Vec<PathBuf>, PathError> {
+        let (volume, original) = self.locate(path)?;
+        let number = original.dir.number(original.path, INODE_ATTRIBUTE)?;
+        let ino = number.map(Ino).ok_or_else(|| original.error(Errno::NODATA))?;
+        self.view.write().file(volume, ino).map_err(|it| original.error(io::Error::other(it)))
+    }
+
+    /// Fails if the snapshot that shows a path has been deleted, or its mount is gone.
+    pub(super) fn confirm(&self, path: &Path) -> Result<(), PathError> {
+        let (volume, original) = self.locate(path)?;
+        self.view.read().confirm(volume).map_err(|it| original.error(io::Error::other(it)))
+    }
+
+    /// Returns true if an error means that the whole source is gone.
+    pub(super) fn is_broken_by(&self, error: &PathError) -> bool {
+        [Errno::STALE, Errno::NOTCONN, Errno::CONNABORTED].into_iter().any(|errno| error.is(errno))
+            && self.confirm(Path::new("")).is_err()
+    }
+}
+
+fn open_volume(live: &mut View<'_>, volume: &Volume, name: &str) -> anyhow::Result<Dir> {
+    if volume.is_encrypted {
+        let locked = live.open(volume.id)?.number("", "user.okapifs.locked")?;
+        ensure!(locked != Some(1), Locked);
+    }
+    live.open_snapshot(volume.id, name)
+}

@@ -1,0 +1,19 @@
+//! The work of the commands that inspect, back up and repair a cluster.
+//!
+//! | folder | contents |
+//! |---|---|
+//! | [`admin`] | administrative requests, and the sentences and tables that report the answers |
+//! | [`restore`] | file history, based on the contents of `.snapshot` |
+//! | [`survey`] | the differences between two snapshots of a tree, and the sizes of its directories |
+//! | [`mirror`] | a plain copy of a tree in another filesystem |
+//! | [`metrics`] | collection and export of this machine's metrics |
+//! | [`recover`] | finding the newest state after the monitors are lost, and founding a new group on it |
+//! | [`rescue`] | offline recovery of files from the servers' disks alone |
+
+pub(crate) mod admin;
+pub(crate) mod metrics;
+pub(crate) mod mirror;
+pub(crate) mod recover;
+pub(crate) mod rescue;
+pub(crate) mod restore;
+pub(crate) mod survey;

@@ -1,0 +1,172 @@
+//! Finds out what changed in a tree and what takes its space, without walking it through the kernel.
+//!
+//! The monitors do the reading, in [surveys](crate::wire::survey) that a [`Tree`] sends through its
+//! mount. A [`View`] is the tree at one moment, with one snapshot for each of its
+//! volumes. [`diff`] compares two views, [`moment`] finds the view for a name or a time, and
+//! [`usage`] adds up sizes.
+
+pub(crate) mod diff;
+pub(crate) mod moment;
+pub(crate) mod usage;
+pub(crate) mod view;
+
+use std::path::PathBuf;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use data_encoding::HEXLOWER;
+use rustix::io::Errno;
+
+use self::view::{State, View};
+use crate::env::random::{Random, SystemRandom};
+use crate::env::system::beneath::Dir;
+use crate::host::config::find::Cluster;
+use crate::host::text::path::quoted;
+use crate::host::text::print;
+use crate::tools::admin;
+use crate::types::level::SURVEY_LEVEL;
+use crate::types::{Ino, Timestamp, VolumeId};
+use crate::wire::admin::{Request, Response};
+use crate::wire::mirrors::{self, TEMPORARY};
+use crate::wire::queries::SnapshotEntry;
+use crate::wire::survey::{ATTRIBUTE, Cursor, PAGE_BYTES_MAX, Page, Row, Step, Survey};
+use crate::wire::{decode, encode};
+
+/// Marks the error of a survey whose snapshot no longer exists.
+#[derive(Debug, thiserror::Error)]
+#[error("a snapshot was deleted while it was being read: run the command again")]
+pub(crate) struct SnapshotGone;
+
+/// A directory on a mount, with everything below it.
+pub(crate) struct Tree {
+    /// Open for reading, because extended attributes cannot be read from a mere handle.
+    pub(crate) dir: Dir,
+    pub(crate) top: Ino,
+    /// The volume of the directory itself.
+    volume: VolumeId,
+}
+
+/// A volume that holds a part of a tree.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Volume {
+    pub(crate) id: VolumeId,
+    /// The volume that contains its directory.
+    within: VolumeId,
+    /// When its part of the tree was created.
+    created: Timestamp,
+    pub(crate) is_encrypted: bool,
+}
+
+impl Tree {
+    pub(crate) fn new(dir: &Dir) -> anyhow::Result<Self> {
+        let shown = quoted(&dir.path_of(""));
+        let (top, volume) =
+            (dir.number("", "user.okapifs.ino")?, dir.number("", "user.okapifs.volume")?);
+        let (top, volume) = top.map(Ino).zip(volume.map(VolumeId)).with_context(|| {
+            format!("{shown} is not on an OkapiFS mount: mount it, or name a directory on a mount")
+        })?;
+        ensure!(!top.is_past(), "{shown} is in a snapshot: name the directory itself");
+        ensure!(
+            rustix::process::geteuid().is_root(),
+            "only root may do this, because it reads the names of all users' files: use sudo"
+        );
+        Ok(Self { dir: dir.opened()?, top, volume })
+    }
+
+    /// Returns the topmost directory that the tree has in one of its volumes.
+    fn top_of(&self, volume: VolumeId) -> Ino {
+        if volume == self.volume { self.top } else { volume.directory() }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.dir.path_of("")
+    }
+
+    fn page(&self, step: &Step) -> anyhow::Result<Page> {
+        let name = format!("{ATTRIBUTE}{}", HEXLOWER.encode(&encode(step)));
+        let mut value = Vec::with_capacity(PAGE_BYTES_MAX);
+        match rustix::fs::fgetxattr(&self.dir, name, rustix::buffer::spare_capacity(&mut value)) {
+            Ok(_) => Ok(decode(&value)?),
+            Err(Errno::STALE) => Err(SnapshotGone.into()),
+            Err(Errno::NODATA | Errno::NOTSUP) => bail!(
+                "this needs level {SURVEY_LEVEL}, an upgraded mount, and root outside a container: see `okapifs status` and `okapifs upgrade`"
+            ),
+            Err(errno) => Err(anyhow!(
+                "{} cannot be surveyed: {errno}; see `okapifs status`",
+                quoted(&self.path())
+            )),
+        }
+    }
+
+    /// Visits the rows of all pages of a survey.
+    fn each_row(
+        &self,
+        survey: Survey,
+        mut visit: impl FnMut(Row) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut next = Some(Cursor::default());
+        while let Some(cursor) = next {
+            let page = self.page(&Step { survey, cursor })?;
+            page.rows.into_iter().try_for_each(&mut visit)?;
+            next = page.next;
+        }
+        Ok(())
+    }
+
+    fn rows(&self, survey: Survey) -> anyhow::Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        self.each_row(survey, |row| {
+            rows.push(row);
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+
+    /// Returns the volumes that the tree has now.
+    pub(crate) fn volumes(&self) -> anyhow::Result<Vec<Volume>> {
+        let volume = |row| match row {
+            Row::Volume { volume: id, within, created, is_encrypted } => {
+                Ok(Volume { id, within, created, is_encrypted })
+            }
+            _ => Err(admin::unexpected()),
+        };
+        self.rows(Survey::Volumes { top: self.top })?.into_iter().map(volume).collect()
+    }
+
+    /// Returns false if the names in the top directory are certainly stored in plain text.
+    pub(crate) fn may_encrypt_names(&self) -> anyhow::Result<bool> {
+        Ok(match self.dir.attribute("", "user.okapifs.encryption")? {
+            Some(encryption) => encryption == "names",
+            // A mount of version 0.2.0 does not tell.
+            None => self.volumes()?.iter().any(|it| it.id == self.volume && it.is_encrypted),
+        })
+    }
+
+    /// Returns the snapshots of one of its volumes, oldest first.
+    fn snapshots(&self, volume: VolumeId) -> anyhow::Result<Vec<SnapshotEntry>> {
+        let rows = self.rows(Survey::Snapshots { dir: self.top_of(volume) })?;
+        rows.into_iter().map(|row| admin::payload!(row, Row::Snapshot)).collect()
+    }
+
+    /// Returns the view of the tree as it is now.
+    pub(crate) fn live(&self) -> anyhow::Result<View<'_>> {
+        Ok(View::new(self, self.volumes()?.into_iter().map(|volume| (volume, State::Live))))
+    }
+
+    /// Creates a temporary snapshot of all its volumes. Returns the snapshot's name.
+    pub(crate) fn take_snapshot(&self, cluster: &Cluster, purpose: &str) -> anyhow::Result<String> {
+        let name = format!("{TEMPORARY}{purpose}-{:016x}", SystemRandom.u128() as u64);
+        let request = mirrors::Request::Snapshot { directory: self.top, name: name.clone() };
+        let answer = admin::run_at(cluster, SURVEY_LEVEL, async |it| {
+            it.change(Request::Mirror(request)).await
+        })?;
+        let Response::SnapshotCreated { absent_mounts } = answer else {
+            return Err(admin::unexpected());
+        };
+        for mount in absent_mounts {
+            print::note(format_args!(
+                "the mount {mount} is out of reach: run the command again when it is back, to include its unsaved writes"
+            ));
+        }
+        Ok(name)
+    }
+}
