@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use crate::host::text::print;
 use crate::tools::admin::losses;
+use crate::wire::admin::NEXT_REASON;
 
 /// Check whether servers can be stopped safely.
 ///
@@ -23,7 +24,7 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<ExitCode> {
     let told = losses::ask(&arguments.servers, cluster)?;
     let (is_safe, sentence) = told.verdict(&arguments.servers);
-    print::line(sentence);
+    print::line(sentence.replace(NEXT_REASON, "\nand "));
     told.explain();
     Ok(ExitCode::from(u8::from(!is_safe)))
 }

@@ -297,6 +297,9 @@ pub struct Losses {
     pub volumes_full: Vec<String>,
 }
 
+/// Separates the reasons in an objection.
+pub(crate) const NEXT_REASON: &str = "; and ";
+
 impl Losses {
     /// Explains why these losses are unacceptable, and suggests a remedy. Returns `None` if all
     /// data would stay readable and writable.
@@ -329,7 +332,7 @@ impl Losses {
         });
         let reasons = [unsure, unreadable, self.writes_objection()];
         let reasons: Vec<String> = reasons.into_iter().flatten().collect();
-        (!reasons.is_empty()).then(|| reasons.join("; and "))
+        (!reasons.is_empty()).then(|| reasons.join(NEXT_REASON))
     }
 
     /// Returns the reason to refuse `changes` to a server, given that `self` describes the losses
@@ -372,7 +375,7 @@ impl Losses {
             )
         });
         let reasons: Vec<String> = [waiting, full].into_iter().flatten().collect();
-        (!reasons.is_empty()).then(|| reasons.join("; and "))
+        (!reasons.is_empty()).then(|| reasons.join(NEXT_REASON))
     }
 }
 

@@ -24,6 +24,7 @@ tests![
     machines_join_with_tokens: Quick,
     a_client_is_restricted_by_its_policy,
     commands_default_to_the_only_running_cluster,
+    a_newcomer_needs_no_obvious_paths_and_gets_hints,
     machines_are_known_by_their_names,
     a_dead_mount_is_cleared_by_its_owner_alone,
     config_shows_the_effective_settings_and_their_sources,
@@ -536,4 +537,25 @@ fn manual_pages_are_written() {
     let page =
         fs::read_to_string(dir.path().join("okapifs-mount.1")).expect("there is a page a command");
     assert!(page.contains("HOST"), "{page}");
+}
+
+fn a_newcomer_needs_no_obvious_paths_and_gets_hints() {
+    let cluster = Cluster::new(3, 2, 1);
+    let script = format!(
+        "set -e; mkdir dir; cd dir; touch file; {OKAPIFS} sync; {OKAPIFS} snapshot create first; rm file; {OKAPIFS} history --json"
+    );
+    assert!(shell(&cluster.mnt(), &script).contains("\"file\""));
+    let token = text(&cluster.okapifs(&["token", "new", "--role", "node"]));
+    assert!(token.contains("only this machine can use the token"), "{token}");
+    shell(&cluster.mnt(), "touch kept");
+    for command in ["status .", "why kept", "where kept", "snapshot create second ."] {
+        let said = text(&shell_as(1000, &[1000], &cluster.mnt(), &format!("okapifs {command}")));
+        assert!(said.contains("run this command as root"), "{command}: {said}");
+    }
+    let mut up = Command::new(OKAPIFS);
+    let hints = success(
+        up.args(["up", "--detach", "--no-restart"]).arg(cluster.root()).env("PATH", "/none"),
+    );
+    assert!(hints.contains(&format!("{OKAPIFS} status")), "{hints}");
+    assert!(text(&cluster.okapifs(&["down"])).contains("stopped"));
 }

@@ -8,7 +8,7 @@ use super::{Admin, machines, payload};
 use crate::host::config::find;
 use crate::host::text::print;
 use crate::types::{Ino, ServerDuty};
-use crate::wire::admin::{Losses, Request, Response, counted, listed};
+use crate::wire::admin::{Losses, NEXT_REASON, Request, Response, counted, listed};
 
 /// The data that would be lost, with the paths of the example files.
 pub(crate) struct LossReport {
@@ -58,7 +58,7 @@ impl LossReport {
         let reasons = [self.losses.objection_given(self.is_degraded), self.machines_objection()];
         match reasons.into_iter().flatten().collect::<Vec<_>>().as_slice() {
             [] => (true, format!("yes: everything can be read and written without {names}")),
-            reasons => (false, format!("no: without {names}, {}", reasons.join("; and "))),
+            reasons => (false, format!("no: without {names}, {}", reasons.join(NEXT_REASON))),
         }
     }
 

@@ -71,7 +71,7 @@ impl Report {
         self.planned.iter().flatten().map(|(verb, path)| format!("{verb} {}", printable(path)))
     }
 
-    /// Returns the report in the JSON format that `docs/snapshots.md` describes.
+    /// Returns the report in the JSON format that `docs/reference/json.md` describes.
     pub(crate) fn json(&self) -> serde_json::Value {
         let Tally { files, removed, changed, kept, failures, .. } = &self.tally;
         let failed = failures

@@ -89,7 +89,7 @@ impl Undo {
         })
     }
 
-    /// Returns the undo point in the JSON format that `docs/snapshots.md` describes.
+    /// Returns the undo point in the JSON format that `docs/reference/json.md` describes.
     pub(crate) fn json(&self) -> serde_json::Value {
         match (self.history_at, self.has_snapshot) {
             (Some(at), _) => json!({ "at": at }),

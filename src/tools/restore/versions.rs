@@ -48,7 +48,7 @@ impl Version {
         self.last.size
     }
 
-    /// Returns the version in the JSON format that `docs/snapshots.md` describes.
+    /// Returns the version in the JSON format that `docs/reference/json.md` describes.
     pub(crate) fn json(&self) -> serde_json::Value {
         serde_json::json!({
             "snapshot": self.snapshot.as_ref().map(|snapshot| &snapshot.name),
