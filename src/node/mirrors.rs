@@ -93,14 +93,8 @@ pub(super) async fn keep(node: NodeDir, reported: watch::Sender<Troubles>) {
     // A mirror that is added later has just been run by the command that added it.
     let mut hurry = Some(FIRST_DELAY);
     loop {
-        let mut mistakes = match MirrorsFile::load_or_empty(node.root()).map(|it| it.validate()) {
-            Ok((entries, mistakes)) => {
-                follow(&mut all, entries, hurry.take());
-                Vec::from_iter(mistakes.iter().map(|it| format!("{}, {it}", path.display())))
-            }
-            // The last valid schedule goes on.
-            Err(error) => vec![format!("{error:#}")],
-        };
+        let (entries, mut mistakes) = load(&node);
+        follow(&mut all, entries, hurry.take());
         for runs in all.values_mut() {
             runs.advance(&node);
             runs.look_up_record(&node).await;
@@ -116,6 +110,17 @@ pub(super) async fn keep(node: NodeDir, reported: watch::Sender<Troubles>) {
         let trouble = |it: String| (it.clone(), format!("a setting needs correcting: {it}"));
         reported.send_replace(mistakes.into_iter().map(trouble).collect());
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Returns the entries that can run, and a sentence for each mistake.
+fn load(node: &NodeDir) -> (Vec<MirrorEntry>, Vec<String>) {
+    match MirrorsFile::load_or_empty(node.root()).map(|file| file.validate()) {
+        Ok((entries, mistakes)) => {
+            let path = node.root().join(MirrorsFile::NAME);
+            (entries, mistakes.iter().map(|it| format!("{}, {it}", path.display())).collect())
+        }
+        Err(error) => (MirrorsFile::salvage(node.root()).validate().0, vec![format!("{error:#}")]),
     }
 }
 

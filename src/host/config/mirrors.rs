@@ -14,6 +14,7 @@ use super::files::ConfigFile;
 use super::overrides::Key;
 use super::values;
 use crate::env::system::files::SECRET;
+use crate::host::text::file;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -47,6 +48,14 @@ impl ConfigFile for MirrorsFile {
 impl MirrorsFile {
     pub(crate) fn load_or_empty(node: &Path) -> anyhow::Result<Self> {
         if node.join(Self::NAME).exists() { Self::load(node) } else { Ok(Self::default()) }
+    }
+
+    /// Returns the entries that can still be read in a file with a syntax error.
+    pub(crate) fn salvage(node: &Path) -> Self {
+        let text = file::read_toml(&node.join(Self::NAME)).unwrap_or_default();
+        let lines = Vec::from_iter(text.lines());
+        let parts = lines.split(|line| line.trim_start().starts_with("[[mirror]]"));
+        Self { mirror: parts.filter_map(|part| part.join("\n").parse().ok()).collect() }
     }
 
     /// Returns the entries that can run, and a sentence for each mistake. The sentences name no

@@ -105,12 +105,16 @@ impl Files<'_> {
         Ok(Name { path, check: self.ledger.doubts().check(path), old })
     }
 
-    /// Returns true if a name already leads to the copy that is kept.
+    /// Returns true if a name still leads to the copy that is kept. overlayfs separates the names
+    /// of a file when its attributes change.
     fn is_link(&self, kept: &Name<'_>, name: &Name<'_>) -> bool {
-        match kept.old.as_ref().zip(name.old.as_ref()) {
-            Some((kept, old)) if self.destination.abilities.link_counts => kept.ino() == old.ino(),
-            _ => kept.path == name.path,
-        }
+        let identity = |name: &Name<'_>| {
+            let found = self.destination.exact(name.path).ok()??;
+            Some((found.ino(), found.ctime(), found.ctime_nsec()))
+        };
+        kept.path == name.path
+            || self.destination.abilities.link_counts
+                && identity(name).is_some_and(|it| Some(it) == identity(kept))
     }
 
     /// An old copy that stays must not be readable by users who have lost access to the original.
@@ -166,7 +170,7 @@ impl Files<'_> {
             return Ok(false);
         }
         if wanted.is_symlink() {
-            return Ok(self.destination.read_link(name.path)? == original.read_link()?);
+            return self.destination.has_target(original, name.path);
         }
         if !wanted.is_file() || old.len() != wanted.len() {
             return Ok(!wanted.is_file());

@@ -139,6 +139,7 @@ fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     destination.sync().with_context(|| job.unplugged())?;
     (state.doubts, state.moves) = (failed, Vec::new());
     if report.failed == 0 {
+        destination.mark_complete().with_context(|| job.unplugged())?;
         state.copied = Some(snapshot.time.seconds);
     }
     destination.save(&state)?;

@@ -244,3 +244,39 @@ pub(super) fn a_damaged_copy_stays_in_doubt_after_a_kill() {
     assert!(mirror(&source, &copy, &[]).contains(" 1 copied"));
     assert_mirrored(&source, &copy);
 }
+
+pub(super) fn an_overfilled_mirror_recovers_when_the_source_shrinks() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, _) = prepare(&cluster, "echo old > kept");
+    let disk = Disk::new(&cluster, "ext4", 16);
+    disk.unmount();
+    shell(&disk.dir, "mkfs.ext4 -F -I 256 -N 400 $(losetup -nO NAME -j image)");
+    disk.mount();
+    mirror(&source, &disk.at, &[]);
+    for fill in ["for n in $(seq 16); do yes | head -c 1M > $n; done", "touch $(seq 400)"] {
+        shell(&source, &format!("mkdir dump; cd dump; {fill}"));
+        mirror_fails(&source, &disk.at, &[], "the destination is full");
+        shell(&source, "rm -r dump; [ -e new ] && touch $(seq 60) || yes | head -c 2M > new");
+        // A run does not delete the files that were set aside in its own second.
+        wait_for("a run succeeds", Duration::from_secs(120), || {
+            mirror_command(&source, &disk.at, &[])
+                .output()
+                .expect("run")
+                .status
+                .success()
+                .then_some(())
+        });
+        assert_mirrored(&source, &disk.at);
+    }
+}
+
+pub(super) fn sshfs_gets_links_that_it_refuses_to_read() {
+    let cluster = Cluster::new(3, 2, 1);
+    let (source, _) =
+        prepare(&cluster, "ln -s ../outside up; chown -h 5 up; ln -s /nowhere absolute");
+    let disk = Disk::new(&cluster, "sshfs", 16);
+    shell(&disk.dir, "touch back/outside");
+    mirror(&source, &disk.at.join("copy"), &[]);
+    let found = shell(&disk.dir, "readlink back/copy/*; stat -c %u back/outside");
+    assert_eq!(found, "/nowhere\n../outside\n0\n");
+}

@@ -120,11 +120,14 @@ pub(super) fn mistakes_in_a_schedule_show_in_the_status() {
     assert!(!copy.with_file_name("typo").exists());
     assert!(text(&cluster.okapifs(&["config"])).contains("3600"));
 
-    fs::write(source.join("later"), "").expect("written");
     edit("s|/typo|/copy|; s/\"1h\"/0/; $a [[mirror]]");
     wait_for_reason("starts a run every second", true);
     wait_for_reason("[[mirror]] 2: missing field", true);
     wait_for_reason("no such mirror", false);
     assert_fails(&cluster.okapifs(&["config"]), "every_s = 0");
+    cluster.down();
+    edit("$a every_s = 1h");
+    cluster.up();
+    fs::write(source.join("later"), "").expect("written");
     wait_for("the valid entry has run", SOON, || copy.join("later").exists().then_some(()));
 }

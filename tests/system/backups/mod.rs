@@ -42,6 +42,8 @@ tests![
     sources::the_manual_restores_a_mirror_into_a_new_cluster,
     destinations::files_that_are_missing_from_a_copy_return,
     destinations::old_versions_of_any_mirror_give_way_only_if_that_helps,
+    destinations::an_overfilled_mirror_recovers_when_the_source_shrinks,
+    destinations::sshfs_gets_links_that_it_refuses_to_read,
     destinations::a_damaged_copy_stays_in_doubt_after_a_kill,
     destinations::ext4_that_is_unplugged_during_a_run_or_not_mounted,
     destinations::a_full_destination_keeps_the_last_complete_copy,

@@ -115,8 +115,8 @@ fn walk(top: &Path) -> Vec<PathBuf> {
 
 /// Returns the contents of all files in a mirror, including those that were set aside.
 pub(super) fn contents(copy: &Path) -> BTreeSet<Vec<u8>> {
-    let own =
-        ["state", "suspects", "abilities", "lock", "new"].map(|name| copy.join(HOME).join(name));
+    let own = ["state", "suspects", "abilities", "complete", "lock", "new"]
+        .map(|name| copy.join(HOME).join(name));
     let mut paths = walk(copy);
     paths.retain(|path| is_file(path) && !own.iter().any(|own| path.starts_with(own)));
     paths.iter().map(|path| fs::read(path).expect("read")).collect()

@@ -37,8 +37,9 @@ pub(in crate::tools::mirror) struct Abilities {
     time_step_ns: Option<u64>,
     pub(super) acls: bool,
     xattrs: bool,
-    /// The extended attributes that the filesystem gives to each new file.
-    pub(super) own_xattrs: BTreeSet<OsString>,
+    /// The extended attributes that the filesystem gives to each new file. `None` if it cannot
+    /// list any.
+    pub(super) own_xattrs: Option<BTreeSet<OsString>>,
     pub(in crate::tools::mirror) hard_links: bool,
     /// Whether link counts and inode numbers show which names share a file.
     pub(in crate::tools::mirror) link_counts: bool,
@@ -47,21 +48,26 @@ pub(in crate::tools::mirror) struct Abilities {
     pub(super) symlink_attributes: bool,
     pub(super) fifos: bool,
     pub(super) holes: bool,
+    /// Whether a file can be written out of order.
+    pub(super) seeks: bool,
     pub(super) clones: bool,
 }
 
 impl Abilities {
-    /// Leaves its files in `dir`.
-    pub(super) fn probe(dir: &Dir) -> io::Result<Self> {
-        let clones = {
+    /// Leaves its files in `dir`. `works` makes a synced write, because some filesystems report EIO
+    /// for a call that they do not know.
+    pub(super) fn probe(dir: &Dir, works: &dyn Fn() -> bool) -> io::Result<Self> {
+        let (seeks, clones) = {
             let file = dir.create("file".as_ref())?;
-            file.write_all_at(b"x", HOLE_BYTES).and_then(|()| sync(&file))?;
-            unless_refused(ioctl_ficlone(dir.create("clone".as_ref())?, &file))?.is_some()
+            file.write_all_at(b"x", 0)?;
+            let seeks = unless_refused(file.write_all_at(b"x", HOLE_BYTES))?.is_some();
+            sync(&file)?;
+            (seeks, unless_refused(ioctl_ficlone(dir.create("clone".as_ref())?, &file))?.is_some())
         };
         let file = dir.handle("file")?;
         let path = by_descriptor(&file);
-        let mut own_xattrs = unless_refused(xattr_names(&path))?.unwrap_or_default();
-        own_xattrs.retain(|name| !is_acl(name));
+        let own_xattrs = unless_unknown(xattr_names(&path), works)?;
+        let own_xattrs = own_xattrs.map(|all| all.into_iter().filter(|it| !is_acl(it)).collect());
         let keeps_xattr = |name: &str, value: &[u8]| {
             setxattr(&path, name, value, XattrFlags::empty())?;
             Ok(xattr(&path, name.as_ref())? == value)
@@ -74,26 +80,29 @@ impl Abilities {
             set_mode(&file, mode)?;
             Ok(stored(&file)?.mode() & 0o7777 == mode)
         };
-        let hard_links = unless_refused(dir.link(&file, "hard".as_ref()))?.is_some();
+        let hard_links = unless_unknown(dir.link(&file, "hard".as_ref()), works)?.is_some();
         let symlink = made(dir, "soft", fs::symlinkat("file", dir, "soft"))?;
         let symlinks = symlink.is_some_and(|it| it.is_symlink());
         let fifo = made(dir, "fifo", fs::mknodat(dir, "fifo", FileType::Fifo, 0o600.into(), 0))?;
         Ok(Self {
-            holes: stored(&file)?.blocks() * 512 < HOLE_BYTES,
+            holes: seeks && stored(&file)?.blocks() * 512 < HOLE_BYTES,
             time_step_ns: time_step_ns(&file)?,
-            xattrs: keeps_both([b"1", b"2"], |value| keeps_xattr("user.probe", value))?,
+            xattrs: own_xattrs.is_some()
+                && keeps_both([b"1", b"2"], |value| keeps_xattr("user.probe", value))?,
             modes: keeps_both([0o751, 0o606], keeps_mode)?,
-            acls: keeps_both([1000, 1002], |user| keeps_xattr(ACL, &sample_acl(user)))?,
+            acls: own_xattrs.is_some()
+                && keeps_both([1000, 1002], |user| keeps_xattr(ACL, &sample_acl(user)))?,
             owners: keeps_both([1000, 1002], keeps_owner)?,
             is_privileged: is_privileged(dir)?,
             // Only FAT lacks both kinds of links. A share may hide hard links that it does not create.
-            link_counts: if hard_links { counts_links(dir)? } else { !symlinks },
+            link_counts: if hard_links { counts_links(dir)? } else { !symlinks && seeks },
             symlink_attributes: symlinks && time_step_ns(&dir.handle("soft")?)?.is_some(),
             fifos: fifo.is_some_and(|it| it.file_type().is_fifo()),
             own_xattrs,
             hard_links,
             symlinks,
             clones,
+            seeks,
         })
     }
 
@@ -141,6 +150,14 @@ impl Abilities {
         let flags = String::from_iter(flags.map(|flag| if flag { '1' } else { '0' }));
         format!("{flags} {}\n", self.time_step_ns.unwrap_or(0)).into_bytes()
     }
+}
+
+fn unless_unknown<T>(
+    done: Result<T, impl Into<io::Error>>,
+    works: &dyn Fn() -> bool,
+) -> io::Result<Option<T>> {
+    unless_refused(done)
+        .or_else(|error| if !is_full(&error) && works() { Ok(None) } else { Err(error) })
 }
 
 fn keeps_both<T>(values: [T; 2], keeps: impl Fn(T) -> io::Result<bool>) -> io::Result<bool> {

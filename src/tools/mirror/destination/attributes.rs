@@ -175,11 +175,14 @@ impl Destination<'_> {
         copy: &File,
         is: &Metadata,
     ) -> io::Result<BTreeSet<OsString>> {
+        let Some(own) = &self.abilities.own_xattrs else {
+            return Ok(wanted.xattrs.keys().cloned().collect());
+        };
         let (path, mut lost) = (by_descriptor(copy), BTreeSet::new());
         // An ACL would give its entry for the group to the wrong group.
         let is_safe = |name: &OsStr| name != ACL || is.gid() == wanted.file.gid();
         let mut extra = unless_refused(xattr_names(&path))?.unwrap_or_default();
-        extra.retain(|name| !self.abilities.own_xattrs.contains(name));
+        extra.retain(|name| !own.contains(name));
         // XFS lists its ACLs a second time.
         extra.retain(|name| !name.as_encoded_bytes().starts_with(b"trusted.SGI_ACL_"));
         extra.retain(|name| !wanted.xattrs.contains_key(name) || !is_safe(name));

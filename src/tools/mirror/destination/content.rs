@@ -62,13 +62,24 @@ pub(super) fn is_same(source: (&File, u64), copy: &File) -> Result<bool, Failure
     })
 }
 
-/// Writes the source's bytes to an empty file. `wrote` hears of each write.
-pub(super) fn copy(source: (&File, u64), copy: &File, wrote: &dyn Fn(u64)) -> Result<(), Failure> {
-    each_chunk(source, None, |offset, chunk| {
+/// Writes the source's bytes to an empty file. Fills the holes unless the copy `seeks`.
+pub(super) fn copy(
+    source: (&File, u64),
+    (copy, seeks): (&File, bool),
+    wrote: &dyn Fn(u64),
+) -> Result<(), Failure> {
+    let mut end = 0;
+    let mut write = |offset: u64, chunk: &[u8]| {
+        for at in (end..offset).step_by(CHUNK_BYTES as usize).take_while(|_| !seeks) {
+            copy.write_all_at(&vec![0; (offset - at).min(CHUNK_BYTES) as usize], at)?;
+        }
         copy.write_all_at(chunk, offset)?;
         wrote(chunk.len() as u64);
+        end = offset + chunk.len() as u64;
         Ok(true)
-    })?;
+    };
+    each_chunk(source, None, &mut write)?;
+    write(source.1, &[]).map_err(Failure::Copy)?;
     resize(copy, source.1)
 }
 
@@ -173,7 +184,7 @@ mod tests {
         let (source, written) = (sparse(&[(1, 1), (2, 2), (3, 3)]), Cell::new(0));
         let (source, wrote) = ((&source, SIZE), |bytes| written.set(written.get() + bytes));
         let new = tempfile::tempfile().unwrap();
-        copy(source, &new, &wrote).unwrap();
+        copy(source, (&new, true), &wrote).unwrap();
         assert_eq!(written.take(), 3 * BLOCK_BYTES as u64);
         assert!(is_same(source, &new).unwrap());
 

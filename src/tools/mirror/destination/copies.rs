@@ -8,7 +8,7 @@ use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{FileType, OFlags, ioctl_ficlone, mknodat, symlinkat};
 use rustix::io::Errno;
@@ -27,8 +27,13 @@ type Losses = BTreeSet<Loss>;
 type Wrote<'a> = &'a dyn Fn(u64);
 
 impl Destination<'_> {
-    pub(in crate::tools::mirror) fn read_link(&self, path: &Path) -> Result<PathBuf, PathError> {
-        self.root.read_link(path)
+    /// Returns true if a symbolic link is known to have its original's target.
+    pub(in crate::tools::mirror) fn has_target(
+        &self,
+        original: Original<'_>,
+        path: &Path,
+    ) -> Result<bool, PathError> {
+        Ok(self.root.read_link(path).ok() == Some(original.read_link()?))
     }
 
     /// Returns true if a regular file of the right size can be read, and has its original's bytes.
@@ -177,14 +182,16 @@ impl Destination<'_> {
             FileType::RegularFile => {
                 // The file is closed before it gets its times, because a share may set them then.
                 let (from, file) = (original.open()?, dir.create(name)?);
-                content::copy((&from, wanted.len()), &file, wrote)
+                content::copy((&from, wanted.len()), (&file, self.abilities.seeks), wrote)
                     .map_err(|failure| explain(failure, original, dir, name.as_ref()))?;
                 sync(&file).map(|()| true).map_err(dir.error(name))?
             }
             FileType::Symlink => {
                 let target = original.read_link()?;
                 symlinkat(&target, dir, name).map_err(dir.error(name))?;
-                dir.read_link(name)? == target
+                // sshfs refuses to read a link that leads out of its directory.
+                let stored = unless_refused(dir.read_link(name)).map_err(dir.error(name))?;
+                stored.is_none_or(|stored| stored == target)
             }
             kind => {
                 mknodat(dir, name, kind, 0o600.into(), wanted.rdev()).map_err(dir.error(name))?;

@@ -5,6 +5,7 @@
 //!                 state         see `state`
 //!                 suspects      more trees in doubt: NUL, `t` (times) or `c` (content), path, NUL
 //!                 abilities     the result of the last probe, which is only compared
+//!                 complete      was created at the end of the last complete run
 //!                 new/          copies that are not finished yet, see `staging`
 //!                 moving/       files that are being renamed, see `moves`
 //!                 replaced/     old files, see `replaced`
@@ -16,6 +17,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
@@ -124,6 +126,14 @@ impl Home {
         sync_dir(&self.dir)
     }
 
+    /// Returns when the last complete run ended, by the filesystem's own clock. That is unknown if
+    /// the whole mirror has been copied since, which gave all its files new creation times.
+    pub(super) fn completed(&self) -> Option<SystemTime> {
+        let mark = self.dir.metadata("complete").ok()?;
+        let (created, written) = (mark.created().ok()?, mark.modified().ok()?);
+        (created <= written).then_some(written)
+    }
+
     /// Returns the state with the suspects among its doubts, or `None` if it is missing or damaged.
     pub(super) fn load(&self) -> Result<Option<State>, PathError> {
         let Some(mut state) = self.read("state")?.and_then(|it| State::from_bytes(&it)) else {
@@ -143,9 +153,17 @@ impl Home {
         let letter = if check == Check::Times { b't' } else { b'c' };
         let record = [&[0, letter], path.as_os_str().as_bytes(), &[0]].concat();
         let _appending = self.appending.lock();
-        let mut file = open_or_create(&self.dir, "suspects", OFlags::WRONLY | OFlags::APPEND)?;
-        file.write_all(&record).and_then(|()| sync(&file)).map_err(self.dir.error("suspects"))?;
-        sync_dir(&self.dir)
+        let append = || {
+            let mut file = open_or_create(&self.dir, "suspects", OFlags::WRONLY | OFlags::APPEND)?;
+            file.write_all(&record).and_then(|()| sync(&file))
+        };
+        match unless_refused(append()).map_err(self.dir.error("suspects"))? {
+            Some(()) => sync_dir(&self.dir),
+            None => self.replace(
+                "suspects",
+                &[self.read("suspects")?.unwrap_or_default(), record].concat(),
+            ),
+        }
     }
 
     pub(super) fn clear_suspects(&self) -> Result<(), PathError> {

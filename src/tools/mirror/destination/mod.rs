@@ -90,15 +90,17 @@ impl<'a> Destination<'a> {
         let home = Home::lock(&root)?;
         let staging = Staging::new(home.dir("new")?);
         staging.clear();
-        let room = Room::new(&home, neighbours)?;
+        let mut room = Room::new(&home, neighbours)?;
         room.try_to_make(0)?;
         let abilities = staging.in_slot(|slot| {
             home.make_private(slot)?;
-            Abilities::probe(slot).map_err(slot.error(""))
+            Abilities::probe(slot, &|| staging.try_write().is_ok()).map_err(slot.error(""))
         });
         staging.clear();
         let (spellings, stages_beside) = Default::default();
         let (moving, abilities) = (home.dir("moving")?, abilities?);
+        // Filesystems without hard links have no inodes, and invent their number.
+        room.has_inodes = abilities.hard_links;
         Ok(Self { root, home, staging, moving, room, spellings, stages_beside, abilities })
     }
 
@@ -137,6 +139,11 @@ impl<'a> Destination<'a> {
     pub(super) fn sync(&self) -> Result<(), PathError> {
         self.staging.clear();
         rustix::fs::syncfs(self.root.opened()?).map_err(self.root.error(""))
+    }
+
+    /// Records that files which are created later do not belong to this complete copy.
+    pub(super) fn mark_complete(&self) -> Result<(), PathError> {
+        self.home.replace("complete", b"\n")
     }
 
     /// Deletes the old versions that are more than a week old.

@@ -71,6 +71,10 @@ impl Destination<'_> {
             return Ok(None);
         }
         match (found, is_listed()?) {
+            (Err(error), true) if error.is(Errno::XDEV) => {
+                let why = "another filesystem is mounted on its copy; give it a mirror of its own";
+                Err(self.root.error(path)(io::Error::other(why)))
+            }
             (found, true) => found.map(Some),
             (Ok(_), false) => Err(self.root.error(path)(io::Error::other(Collision))),
             // The filesystem rejects this name.
@@ -214,6 +218,8 @@ impl Destination<'_> {
             Err(error) if error.is(Errno::XDEV) => {}
             moved => return moved,
         }
+        // The copies get new creation times, although they may belong to the last complete copy.
+        if_missing(self.root.dir(HOME)?.remove("complete".as_ref(), false))?;
         match self.copy_tree(Original { dir: from, path: name.as_ref() }, to, new) {
             Ok(()) => from.remove_all(name, &|| {}),
             Err(error) => if_missing(to.remove_all(new, &|| {})).and(Err(error)),

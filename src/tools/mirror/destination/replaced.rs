@@ -3,12 +3,15 @@
 //!
 //! They keep their paths, below a directory that is named after the time of the run. Such a
 //! directory is deleted after a week. It goes earlier if the space is needed. It does so only once
-//! its run or a later one has completed: until then it holds a part of the last complete copy.
+//! its run or a later one has completed: until then it holds a part of the last complete copy, and only
+//! the files that were created after that copy may go.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use jiff::fmt::strtime;
 use rustix::fs::OFlags;
@@ -20,6 +23,7 @@ use crate::env::system::extents::shared_bytes;
 use crate::host::text::path::quoted;
 
 const KEPT_S: i64 = 7 * 24 * 3600;
+const RESERVE_INODES: u64 = 200;
 /// The name of a run's directory, in UTC. It has no colon, which exFAT does not allow.
 const NAME: &str = "%Y-%m-%d_%H.%M.%SZ";
 
@@ -31,11 +35,13 @@ pub(super) struct Replaced {
     is_own: bool,
     /// The time of the last complete copy.
     copied: Option<i64>,
+    /// When the run that made it ended.
+    completed: Option<SystemTime>,
 }
 
 impl Replaced {
-    pub(super) fn new(dir: Dir, copied: Option<i64>) -> Self {
-        Self { dir, began: SystemClock::new().now().seconds, is_own: true, copied }
+    pub(super) fn new(dir: Dir, copied: Option<i64>, completed: Option<SystemTime>) -> Self {
+        Self { dir, began: SystemClock::new().now().seconds, is_own: true, copied, completed }
     }
 
     /// Marks the files of another mirror, to which this run adds none.
@@ -68,7 +74,7 @@ impl Replaced {
     }
 
     /// Returns the directories of the earlier runs with their times, oldest first.
-    fn runs(&self) -> Result<Vec<(i64, OsString)>, PathError> {
+    pub(super) fn runs(&self) -> Result<Vec<(i64, OsString)>, PathError> {
         let time = |name: &OsStr| {
             let (time, _) = strtime::BrokenDownTime::parse_prefix(NAME, name.to_str()?).ok()?;
             let utc = time.to_datetime().ok()?.to_zoned(jiff::tz::TimeZone::UTC).ok()?;
@@ -93,7 +99,7 @@ impl Replaced {
     }
 
     /// Returns false if the directory stays. That must not keep the mirror from being updated.
-    pub(super) fn delete(&self, run: &OsStr) -> bool {
+    fn delete(&self, run: &OsStr) -> bool {
         let deleted =
             self.dir.remove_all(run, &|| {}).inspect_err(|PathError { error, .. }| {
                 log::warn!("remove {} by hand: {error}", quoted(&self.dir.path_of(run)));
@@ -101,11 +107,20 @@ impl Replaced {
         deleted.is_ok()
     }
 
-    /// Returns the runs that may go early, with their times.
-    pub(super) fn dispensable(&self) -> Result<Vec<(i64, OsString)>, PathError> {
-        let mut runs = self.runs()?;
-        runs.retain(|(time, _)| self.is_expired(*time) || Some(*time) <= self.copied);
-        Ok(runs)
+    fn may_go_whole(&self, time: i64) -> bool {
+        self.is_expired(time) || Some(time) <= self.copied
+    }
+
+    /// Deletes the part of a run that may go early. Returns false if some of it stays.
+    pub(super) fn release(&self, time: i64, run: &OsStr) -> bool {
+        if self.may_go_whole(time) {
+            return self.delete(run);
+        }
+        let mut is_gone = true;
+        self.each_dispensable(time, run, |path, _| {
+            is_gone &= self.dir.parent_of(path).and_then(|(dir, it)| dir.remove(it, false)).is_ok();
+        });
+        is_gone
     }
 
     pub(super) fn sync(&self) -> Result<(), PathError> {
@@ -118,25 +133,41 @@ impl Replaced {
         Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
     }
 
-    /// Returns the bytes that only this run's files use, as far as they can be read.
-    pub(super) fn size_of(&self, run: &OsStr) -> u64 {
-        let (mut left, mut bytes) = (vec![PathBuf::from(run)], 0);
-        let mut links: HashMap<u64, u64> = HashMap::new();
+    /// Returns true if the next run may need all inodes that are left.
+    pub(super) fn is_short_of_inodes(&self) -> Result<bool, PathError> {
+        let disk = rustix::fs::fstatvfs(&self.dir).map_err(self.dir.error(""))?;
+        Ok((1..RESERVE_INODES.min(disk.f_files / 4)).contains(&disk.f_favail))
+    }
+
+    /// Returns the bytes that [`Self::release`] would free. An inode counts as one sector.
+    pub(super) fn size_of(&self, time: i64, run: &OsStr) -> u64 {
+        let (mut links, mut bytes) = (HashMap::<u64, u64>::new(), 0);
+        self.each_dispensable(time, run, |path, found| {
+            let mut count_link =
+                || *links.entry(found.ino()).and_modify(|it| *it += 1).or_insert(1);
+            if found.is_dir() || found.nlink() == 1 || count_link() == found.nlink() {
+                let shared =
+                    self.dir.regular(path, OFlags::RDONLY).map_or(0, |it| shared_bytes(&it));
+                bytes += (found.blocks() * 512).saturating_sub(shared).max(512);
+            }
+        });
+        bytes
+    }
+
+    /// Visits the files of a run that may go early, as far as they can be read.
+    fn each_dispensable(&self, time: i64, run: &OsStr, mut visit: impl FnMut(&Path, &Metadata)) {
+        let mut left = vec![PathBuf::from(run)];
         while let Some(path) = left.pop() {
             let Ok(found) = self.dir.metadata(&path) else { continue };
             if found.is_dir() {
                 let names = self.dir.dir(&path).and_then(|dir| dir.names()).unwrap_or_default();
                 left.extend(names.into_iter().map(|(name, _)| path.join(name)));
-            } else if found.nlink() > 1
-                && *links.entry(found.ino()).and_modify(|seen| *seen += 1).or_insert(1)
-                    < found.nlink()
-            {
-                continue;
             }
-            let shared = self.dir.regular(&path, OFlags::RDONLY).map_or(0, |it| shared_bytes(&it));
-            bytes += (found.blocks() * 512).saturating_sub(shared);
+            let is_later = self.completed.is_some() && found.created().ok() > self.completed;
+            if self.may_go_whole(time) || is_later && !found.is_dir() {
+                visit(&path, &found);
+            }
         }
-        bytes
     }
 }
 
@@ -147,7 +178,8 @@ mod tests {
     #[test]
     fn old_files_are_kept_for_a_week_and_never_overwritten() {
         let top = tempfile::tempdir().unwrap();
-        let at = |began| Replaced { began, ..Replaced::new(Dir::open(top.path()).unwrap(), None) };
+        let at =
+            |began| Replaced { began, ..Replaced::new(Dir::open(top.path()).unwrap(), None, None) };
         let keep = |replaced: &Replaced, path: &str| {
             let (dir, name) = replaced.place_for(path.as_ref()).unwrap();
             dir.create(name).unwrap();

@@ -11,6 +11,7 @@ use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use rustix::io::Errno;
 
 use super::calls::is_full;
 use super::home::Home;
@@ -28,6 +29,7 @@ pub(in crate::tools::mirror) type Neighbours<'a> = &'a (dyn Fn() -> Vec<PathBuf>
 
 pub(super) struct Room<'a> {
     pub(super) replaced: Replaced,
+    pub(super) has_inodes: bool,
     neighbours: Neighbours<'a>,
     on_this_disk: OnceLock<Vec<PathBuf>>,
     /// Each write holds a read lock, so the holder of the write lock sees the true free space.
@@ -47,11 +49,17 @@ struct Sizes {
 impl<'a> Room<'a> {
     pub(super) fn new(home: &Home, neighbours: Neighbours<'a>) -> Result<Self, PathError> {
         let (on_this_disk, sizes) = Default::default();
-        Ok(Self { replaced: replaced_of(home)?, neighbours, on_this_disk, sizes })
+        Ok(Self {
+            replaced: replaced_of(home)?,
+            has_inodes: false,
+            neighbours,
+            on_this_disk,
+            sizes,
+        })
     }
 
     pub(super) fn has(&self, bytes: u64) -> Result<bool, PathError> {
-        Ok(self.missing(bytes)? == 0)
+        Ok(self.missing(bytes)? == 0 && !(self.has_inodes && self.replaced.is_short_of_inodes()?))
     }
 
     fn missing(&self, bytes: u64) -> Result<u64, PathError> {
@@ -93,6 +101,13 @@ impl<'a> Room<'a> {
             let missing = self.missing(bytes)?;
             sizes.was_useless |= std::mem::replace(&mut has_guessed, missing == 0);
             let may_fit = match missing {
+                // A pool adds up its disks, and the file may be too large for each of them.
+                0 if bytes > RESERVE_BYTES
+                    && error.is(Errno::NOSPC)
+                    && self.replaced.free_bytes()? < u64::MAX =>
+                {
+                    false
+                }
                 // A quota does not show in the free space, so all bytes may be missing.
                 0 => !sizes.was_useless && self.release(bytes.max(1), &mut sizes)?,
                 _ => self.release(missing, &mut sizes)?,
@@ -110,17 +125,23 @@ impl<'a> Room<'a> {
         }
         let (others, mut runs) = (self.lock_neighbours(), Vec::new());
         for replaced in others.iter().map(|(_, replaced)| replaced).chain([&self.replaced]) {
-            for (time, run) in replaced.dispensable()? {
+            for (time, run) in replaced.runs()? {
                 let size = sizes.of_runs.entry(replaced.path_of(&run));
-                runs.push((time, *size.or_insert_with(|| replaced.size_of(&run)), replaced, run));
+                runs.push((
+                    time,
+                    *size.or_insert_with(|| replaced.size_of(time, &run)),
+                    replaced,
+                    run,
+                ));
             }
         }
         if *sizes.total.insert(runs.iter().map(|(_, size, ..)| size).sum()) < missing {
             return Ok(false);
         }
         runs.sort_by_key(|(time, ..)| *time);
-        for (_, size, replaced, run) in runs {
-            if missing > 0 && replaced.delete(&run) {
+        for (time, size, replaced, run) in runs {
+            if missing > 0 && replaced.release(time, &run) {
+                sizes.of_runs.remove(&replaced.path_of(&run));
                 missing = missing.saturating_sub(size);
             }
         }
@@ -143,7 +164,11 @@ impl<'a> Room<'a> {
 }
 
 fn replaced_of(home: &Home) -> Result<Replaced, PathError> {
-    Ok(Replaced::new(home.dir("replaced")?, home.load()?.and_then(|state| state.copied)))
+    Ok(Replaced::new(
+        home.dir("replaced")?,
+        home.load()?.and_then(|state| state.copied),
+        home.completed(),
+    ))
 }
 
 fn share_disk(own: &Path, other: &Path) -> bool {

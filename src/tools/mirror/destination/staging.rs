@@ -38,11 +38,15 @@ impl Staging {
 
     /// Fails if the filesystem rejects or alters a name.
     pub(super) fn try_name(&self, name: &OsStr) -> Result<(), PathError> {
-        self.in_slot(|slot| {
+        let mut is_kept = false;
+        let tried = self.in_slot(|slot| {
             slot.make_dir(name, 0o700)?;
             must_list(slot, name)?;
+            is_kept = true;
             slot.remove(name, true)
-        })
+        });
+        // A share may forbid deleting.
+        if is_kept { Ok(()) } else { tried }
     }
 
     /// Fails if a small file cannot be written durably.
