@@ -82,7 +82,8 @@ fn pids(cluster: &Path) -> anyhow::Result<Vec<u64>> {
     Ok(units.iter().filter_map(|unit| unit["pid"].as_u64()).collect())
 }
 
-/// Returns the messages, context switches and CPU nanoseconds so far, for the mount and each thread.
+/// Returns the messages, context switches and CPU nanoseconds so far, for the mount and each
+/// thread.
 fn counts(mount: &Path, pids: &[u64]) -> anyhow::Result<HashMap<PathBuf, [u64; 3]>> {
     let mut stats = [0; 1024];
     let length = rustix::fs::getxattr(mount, "user.okapifs.stats", &mut stats)?;

@@ -5,8 +5,8 @@
 //! machine (or any m, if configured) can be switched off at any moment without data loss and
 //! without hanging programs.
 //!
-//! Read `docs/internals/design.md` first. It explains how OkapiFS works and why, and names the module for
-//! each part. This page is a map of the source folders.
+//! Read `docs/internals/design.md` first. It explains how OkapiFS works and why, and names the
+//! module for each part. This page is a map of the source folders.
 //!
 //! ```text
 //!   cp, cat, git …                                    okapifs status, check …

@@ -49,7 +49,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Crates that only one place may name, so that there is one place to change when they are replaced.
+/// Crates that only one place may name, so that there is one place to change when they are
+/// replaced.
 const AT_HOME: &[(&str, &[&str])] = &[
     ("openraft", &["monitor/raft"]),
     ("fjall", &["monitor/store/"]),

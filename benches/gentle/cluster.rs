@@ -44,7 +44,8 @@ impl Cluster {
         self.dir.path().join("cluster")
     }
 
-    /// Begins to drain one of the servers, which one depends on the round. Returns its name when that is under way.
+    /// Begins to drain one of the servers, which one depends on the round. Returns its name when
+    /// that is under way.
     pub(crate) fn drain(&self, round: u32) -> anyhow::Result<String> {
         let server = format!("server-{}", 1 + round % SERVERS);
         self.okapifs(&["server", "drain", &server])?;

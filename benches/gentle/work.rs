@@ -147,7 +147,8 @@ impl Worker {
     fn next_file(&mut self) -> anyhow::Result<File> {
         let file = File::open(&self.files[self.next])?;
         self.next = (self.next + 1) % self.files.len();
-        // SAFETY: the descriptor is open for the length of the call, which touches no memory of ours.
+        // SAFETY: the descriptor is open for the length of the call, which touches no memory of
+        // ours.
         let advised =
             unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
         if advised != 0 {

@@ -97,7 +97,8 @@ fn measure(trees: &[PathBuf], rounds: u32) -> anyhow::Result<Vec<Vec<Figures>>> 
             |tree: &PathBuf| anyhow::Ok(Figures { first: time(look, tree)?, ..Figures::default() });
         all.push(trees.iter().map(first).collect::<anyhow::Result<_>>()?);
     }
-    // What the first looks have begun ends: times of reads, pages that are read ahead, an index that git writes anew.
+    // What the first looks have begun ends: times of reads, pages that are read ahead, an index
+    // that git writes anew.
     for _ in 0..2 {
         thread::sleep(SETTLED);
         for (look, tree) in LOOKS.iter().flat_map(|look| trees.iter().map(move |tree| (look, tree)))

@@ -41,8 +41,8 @@ pub(crate) fn monitors(dir: &Path) -> anyhow::Result<Vec<u32>> {
 }
 
 impl Cluster<'_> {
-    /// Kills the leader so many times while a program renames a file every 10 ms. Gives the longest rename of each
-    /// time.
+    /// Kills the leader so many times while a program renames a file every 10 ms. Gives the longest
+    /// rename of each time.
     pub(crate) fn fail_over(&self, times: u32) -> anyhow::Result<Vec<Duration>> {
         (0..times)
             .map(|_| {
@@ -57,8 +57,8 @@ impl Cluster<'_> {
             .collect()
     }
 
-    /// Kills everything, lets the machine forget what it has cached, and starts it. Gives how long it takes until
-    /// the first rename is done.
+    /// Kills everything, lets the machine forget what it has cached, and starts it. Gives how long
+    /// it takes until the first rename is done.
     pub(crate) fn start_again(&self) -> anyhow::Result<Duration> {
         self.wait_until_whole()?;
         let processes = processes(self.dir)?;
@@ -105,8 +105,8 @@ impl Cluster<'_> {
     }
 }
 
-/// A file that is renamed back and forth. (A rename may remove a name: it waits for everything that a new leader
-/// has to learn first.)
+/// A file that is renamed back and forth. (A rename may remove a name: it waits for everything that
+/// a new leader has to learn first.)
 struct Renames {
     ends: Arc<AtomicBool>,
     thread: JoinHandle<std::io::Result<Duration>>,

@@ -39,8 +39,8 @@ impl Step {
     }
 }
 
-/// A namespace full of files, and the lanes over which changes are sent: a lane has one request under way at a
-/// time, and slots of its own.
+/// A namespace full of files, and the lanes over which changes are sent: a lane has one request
+/// under way at a time, and slots of its own.
 pub(crate) struct Load {
     client: Client,
     lanes: Vec<Lane>,

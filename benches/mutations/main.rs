@@ -77,7 +77,8 @@ struct Arguments {
     #[arg(long, default_value = env!("CARGO_BIN_EXE_okapifs"))]
     program: PathBuf,
 
-    /// Measure a running cluster instead: a directory of `okapifs up`. Nothing is killed unless told so.
+    /// Measure a running cluster instead: a directory of `okapifs up`. Nothing is killed unless
+    /// told so.
     #[arg(long, conflicts_with = "dir")]
     cluster: Option<PathBuf>,
 

@@ -84,7 +84,8 @@ impl Drop for Monitor {
     }
 }
 
-/// Asks the kernel to drop what it has cached of the files below `dir`, as if the machine had just started.
+/// Asks the kernel to drop what it has cached of the files below `dir`, as if the machine had just
+/// started.
 pub(crate) fn forget_cached(dir: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -94,7 +95,8 @@ pub(crate) fn forget_cached(dir: &Path) -> anyhow::Result<()> {
             let file = fs::File::open(&path)?;
             file.sync_all()?;
             let advice = libc::POSIX_FADV_DONTNEED;
-            // SAFETY: the descriptor is open for the length of the call, which touches no memory of ours.
+            // SAFETY: the descriptor is open for the length of the call, which touches no memory of
+            // ours.
             if unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, advice) } != 0 {
                 bail!("{} stays in the page cache", path.display());
             }

@@ -17,7 +17,8 @@ use crate::tools::restore::{self, Version, printable};
 /// Automatic snapshots may miss a version that existed for less than ten seconds.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// A file or directory on a mount. It may have been deleted [default: the current directory if it is on a mount, or else the only mountpoint].
+    /// A file or directory on a mount. It may have been deleted [default: the current directory if
+    /// it is on a mount, or else the only mountpoint].
     path: Option<PathBuf>,
 
     /// Print JSON (described in docs/reference/json.md).

@@ -16,9 +16,10 @@ use crate::tools::mirror::{self, Job};
 
 /// Keep a plain copy of a directory on another disk, share or cluster.
 ///
-/// Each run copies a snapshot, and reads only what changed since the last run. It can be interrupted
-/// at any time. Files that it replaces or removes stay in DESTINATION/.okapifs-mirror/replaced for
-/// seven days, as space allows. To restore, copy the files back. Only root can run this command.
+/// Each run copies a snapshot, and reads only what changed since the last run. It can be
+/// interrupted at any time. Files that it replaces or removes stay in
+/// DESTINATION/.okapifs-mirror/replaced for seven days, as space allows. To restore, copy the files
+/// back. Only root can run this command.
 #[derive(clap::Args, Debug)]
 #[command(
     override_usage = "okapifs mirror [OPTIONS] <SOURCE> <DESTINATION>\n       okapifs mirror --forget <ID>"

@@ -71,8 +71,8 @@ use crate::host::text::print;
 #[derive(Parser, Debug)]
 #[command(name = "okapifs", version, propagate_version = true)]
 struct Arguments {
-    /// The cluster to use: the directory given to `okapifs up`, a client configuration directory, or
-    /// the monitors as HOST[:PORT],… (with the credentials in /etc/okapifs).
+    /// The cluster to use: the directory given to `okapifs up`, a client configuration directory,
+    /// or the monitors as HOST[:PORT],… (with the credentials in /etc/okapifs).
     #[arg(long, global = true, env = "OKAPIFS_CLUSTER", value_name = "WHERE")]
     cluster: Option<String>,
 

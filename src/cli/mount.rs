@@ -22,7 +22,8 @@ pub(super) const EXIT_FAILURE: u8 = 32;
 /// nowalguard (unsafe: open SQLite databases in WAL mode that another mount is using),
 /// snapshot=NAME (mount that snapshot read-only), snapdir=NAME or
 /// snapdir=off (rename or hide .snapshot), memory=SIZE (for buffers and caches), log=FILE,
-/// run_dir=DIR. Options in fstab that are meant for other programs (_netdev, nofail, x-…) are accepted.
+/// run_dir=DIR. Options in fstab that are meant for other programs (_netdev, nofail, x-…) are
+/// accepted.
 ///
 /// SIGUSR2 upgrades the mount to the currently installed okapifs. Programs keep their open files
 /// and locks, and also keep them if the mount's process crashes.

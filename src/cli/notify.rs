@@ -13,11 +13,12 @@ use crate::tools::admin::block_on;
 /// Send a test notification.
 ///
 /// This machine's agent runs the program that `notify` in agent.toml names, just as it would for a
-/// real problem. The program's input is the current status, with `"test": true`. Exits with status 1
-/// if the setting is invalid or the program fails.
+/// real problem. The program's input is the current status, with `"test": true`. Exits with status
+/// 1 if the setting is invalid or the program fails.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// The node's directory [default: the directory given by --cluster, otherwise /var/lib/okapifs].
+    /// The node's directory [default: the directory given by --cluster, otherwise
+    /// /var/lib/okapifs].
     dir: Option<PathBuf>,
 
     /// Run the program once, and print its result.

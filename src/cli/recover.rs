@@ -29,7 +29,8 @@ use crate::wire::admin::listed;
 /// other monitors still work, use `okapifs join HOST TOKEN --disk DIR` instead.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// The node's directory [default: the directory given by --cluster, otherwise /var/lib/okapifs].
+    /// The node's directory [default: the directory given by --cluster, otherwise
+    /// /var/lib/okapifs].
     dir: Option<PathBuf>,
 
     /// A data disk with a server's directory, if the node's directory is lost. Repeat the option

@@ -14,10 +14,10 @@ use crate::wire::admin::counted;
 
 /// Recover files offline from the storage servers' directories.
 ///
-/// This is the last resort if `okapifs recover` cannot bring the cluster back. If a stripe has k data shards and m parity
-/// shards, any k of its servers are enough. The command only reads their directories. It exits with
-/// status 0 if everything was recovered, and 1 if something is missing. docs/recovery.md describes
-/// the procedure.
+/// This is the last resort if `okapifs recover` cannot bring the cluster back. If a stripe has k
+/// data shards and m parity shards, any k of its servers are enough. The command only reads their
+/// directories. It exits with status 0 if everything was recovered, and 1 if something is missing.
+/// docs/recovery.md describes the procedure.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
     /// Server directories, or node directories that contain a server. Copies work too. Give as many

@@ -37,7 +37,8 @@ pub(super) struct Arguments {
     #[arg(required = true)]
     paths: Vec<PathBuf>,
 
-    /// Restore the state at this time: 14:05, yesterday, "2 hours ago", "2026-12-20 18:00" (local time).
+    /// Restore the state at this time: 14:05, yesterday, "2 hours ago", "2026-12-20 18:00" (local
+    /// time).
     #[arg(long, value_name = "WHEN", value_parser = when::parse)]
     at: Option<SystemTime>,
 

@@ -16,7 +16,8 @@ use crate::types::limits::REVOKED_ATTRIBUTE;
 /// command fails. It reports such a loss only once.
 #[derive(clap::Args, Debug)]
 pub(super) struct Arguments {
-    /// A mountpoint, or any directory below one [default: the current directory if it is on a mount, or else the only mountpoint].
+    /// A mountpoint, or any directory below one [default: the current directory if it is on a
+    /// mount, or else the only mountpoint].
     mountpoint: Option<PathBuf>,
 }
 

@@ -111,7 +111,8 @@ pub(super) struct Change {
     #[arg(long, value_name = "FILES", value_parser = files)]
     quota_files: Option<Limit>,
 
-    /// How long changed and removed files can be restored: 30d, 2 weeks, or `off`. See `okapifs history`.
+    /// How long changed and removed files can be restored: 30d, 2 weeks, or `off`. See `okapifs
+    /// history`.
     #[arg(long, value_name = "DAYS", value_parser = days)]
     history: Option<u32>,
 

@@ -20,7 +20,8 @@ pub type Remember = Arc<dyn Fn(&[String]) + Send + Sync>;
 pub struct Config {
     /// Addresses (`HOST:PORT`) of monitors; one that answers is enough.
     pub monitors: Vec<String>,
-    /// Path, from the root of the filesystem, of the directory to show as root; empty or `/` for the root.
+    /// Path, from the root of the filesystem, of the directory to show as root; empty or `/` for
+    /// the root.
     pub subdir: Vec<u8>,
     /// The credentials that identify this client.
     pub credentials: Credentials,
@@ -50,7 +51,8 @@ pub(crate) struct View {
     pub(crate) dirsync: bool,
     /// Whether programs may open a SQLite database in WAL mode while another mount uses it.
     pub(crate) no_wal_guard: bool,
-    /// The directory that an earlier process has mounted. It may no longer have the configured path.
+    /// The directory that an earlier process has mounted. It may no longer have the configured
+    /// path.
     pub(crate) root: Option<Ino>,
 }
 

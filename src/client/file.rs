@@ -382,7 +382,8 @@ impl FileState {
         self.grant.granted(attr.size);
         self.lease.granted();
         if self.session != session {
-            // Operations of an earlier session may still be waiting, but they can no longer use the file.
+            // Operations of an earlier session may still be waiting, but they can no longer use the
+            // file.
             (self.session, self.users) = (session, 0);
         }
         self.map.at_version(attr.dv);

@@ -86,7 +86,8 @@ impl Grants {
     }
 
     /// Takes the exclusive grant, unless `session` has it already, and keeps it while the result
-    /// lives. Waits for other sessions to give it up. Fails with [`Errno::Stale`] if `session` ends.
+    /// lives. Waits for other sessions to give it up. Fails with [`Errno::Stale`] if `session`
+    /// ends.
     pub(crate) async fn hold(
         self: &Arc<Self>,
         session: SessionId,

@@ -89,9 +89,9 @@ impl Leases {
         self.send_returns(session).await;
     }
 
-    /// Returns the pins that replace the leases of these inodes, which have left the cache. A closed
-    /// file may still be in use, through a bind mount for example, so the kernel is asked to evict
-    /// it. If it stays, the monitors must keep it when its last name is removed.
+    /// Returns the pins that replace the leases of these inodes, which have left the cache. A
+    /// closed file may still be in use, through a bind mount for example, so the kernel is asked to
+    /// evict it. If it stays, the monitors must keep it when its last name is removed.
     async fn end(&self, inos: &[Ino], files: &Files) -> Vec<(Ino, u64)> {
         if let Some(kernel) = self.kernel.get() {
             let is_used = |ino| files.find(ino).is_some_and(|file| file.state.lock().is_used());
@@ -145,8 +145,8 @@ impl Leases {
         });
         let pages = open.map(|file| Stale::all_pages(file.ino)).collect();
         self.forget_in_kernel(invalid, pages, now).await;
-        // The cache cannot list these files: their leases may have belonged to a dead process, or an
-        // earlier call may have been cancelled.
+        // The cache cannot list these files: their leases may have belonged to a dead process, or
+        // an earlier call may have been cancelled.
         if let Some(kernel) = self.kernel.get() {
             self.end(&kernel.evict_files().await, files).await;
         }

@@ -9,10 +9,10 @@
 //! `a/.snapshot/S/b` and `a/b/.snapshot/S` are two. A mount of a single snapshot has only one path
 //! to each directory, so it keeps the real numbers.
 //!
-//! [`SnapshotDirs::ask`] translates these numbers in queries and [`SnapshotDirs::answer`] in answers; the rest of
-//! the client treats them like any others. Attributes in a snapshot never change, so they are kept
-//! for as long as the kernel refers to them. The latest ones are kept in any case, because the kernel
-//! may be about to get them in a reply.
+//! [`SnapshotDirs::ask`] translates these numbers in queries and [`SnapshotDirs::answer`] in
+//! answers; the rest of the client treats them like any others. Attributes in a snapshot never
+//! change, so they are kept for as long as the kernel refers to them. The latest ones are kept in
+//! any case, because the kernel may be about to get them in a reply.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -66,7 +66,8 @@ impl Deref for Buffer {
 
     fn deref(&self) -> &[u8] {
         match &self.memory {
-            // SAFETY: the memory is initialized, at least `len` long, and borrowed as long as `self` is.
+            // SAFETY: the memory is initialized, at least `len` long, and borrowed as long as
+            // `self` is.
             Some(memory) => unsafe { std::slice::from_raw_parts(memory.start.as_ptr(), self.len) },
             None => &[],
         }

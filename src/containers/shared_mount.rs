@@ -57,8 +57,8 @@ impl SharedMount {
         })
     }
 
-    /// Returns the mount's root, after mounting the cluster's `subtree` if necessary. The descriptor
-    /// cannot lead to the local directory beneath the mount.
+    /// Returns the mount's root, after mounting the cluster's `subtree` if necessary. The
+    /// descriptor cannot lead to the local directory beneath the mount.
     pub(super) fn open(&self, cluster: &Cluster, subtree: &str) -> Result<Dir, Error> {
         let _starting = self.starting.lock();
         if self.entry()?.is_none() {

@@ -75,7 +75,8 @@ pub enum AuthorityError {
 }
 
 impl Authority {
-    /// Makes the authority of a new cluster: a new key, and a certificate valid for ten years from `now`.
+    /// Makes the authority of a new cluster: a new key, and a certificate valid for ten years from
+    /// `now`.
     pub(crate) fn create(cluster: ClusterId, now: Timestamp) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params = CertificateParams::new([cluster_dns_name(cluster)]).map_err(failed)?;

@@ -36,8 +36,8 @@ pub enum Role {
 /// <name>.<role>.<cluster>.okapifs      the identity that each end reads from its peer
 /// ```
 ///
-/// where `<role>` is `monitor`, `server`, `client` or `agent` and `<cluster>` are 32 hex digits. The certificate of the
-/// authority itself carries `<cluster>.okapifs`.
+/// where `<role>` is `monitor`, `server`, `client` or `agent` and `<cluster>` are 32 hex digits.
+/// The certificate of the authority itself carries `<cluster>.okapifs`.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
 pub struct Identity {
     /// The cluster it belongs to.

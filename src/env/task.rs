@@ -71,7 +71,8 @@ pub(crate) fn block_on<T>(runtime: &Runtime, work: impl Future<Output = T>) -> T
     result.expect("the future has completed")
 }
 
-/// Returns how many threads a blocking job may use for its parts: `wanted`, or one in the simulator.
+/// Returns how many threads a blocking job may use for its parts: `wanted`, or one in the
+/// simulator.
 pub(crate) fn threads(wanted: usize) -> usize {
     simulated!(_ => 1);
     wanted

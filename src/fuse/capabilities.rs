@@ -8,8 +8,8 @@
 //!   ETXTBSY, and a separate request to truncate after the open costs nothing.
 //! * FUSE_SETXATTR_EXT: fuser does not pass on the extra information, so `privileges` works it out.
 //!
-//! FUSE_ALLOW_IDMAP is requested only with the option `idmap`, because the kernel then stops sending
-//! the caller's IDs. `/proc` makes up for that, but not for the users of an NFS server.
+//! FUSE_ALLOW_IDMAP is requested only with the option `idmap`, because the kernel then stops
+//! sending the caller's IDs. `/proc` makes up for that, but not for the users of an NFS server.
 //!
 //! FUSE_CACHE_SYMLINKS needs no lease, because a link's target never changes and inode numbers are
 //! never reused.

@@ -15,10 +15,11 @@
 //!
 //! The same notification precedes the replies to `stat`, lookups and listings if an open file has
 //! grown. If the kernel takes a new size from a reply, the calling thread zeroes the cached data
-//! beyond that size, and then drops the pages. It holds no lock, so the file may have grown again by
-//! then, and another program reads zeros in place of the newer data. The notification zeroes nothing.
-//! But it makes the kernel discard the reply, with any new permissions, and a late one would undo a
-//! local truncation. So these replies get it only for [steady](super::inode_table) files.
+//! beyond that size, and then drops the pages. It holds no lock, so the file may have grown again
+//! by then, and another program reads zeros in place of the newer data. The notification zeroes
+//! nothing. But it makes the kernel discard the reply, with any new permissions, and a late one
+//! would undo a local truncation. So these replies get it only for [steady](super::inode_table)
+//! files.
 //!
 //! The notification is skipped if pages could not be dropped in time ([`forget`](super::forget)).
 //! The kernel then has to detect from the attributes that the pages are stale, and it would not if
@@ -62,8 +63,8 @@ impl Shared {
         }
     }
 
-    /// Notifies the kernel if another mount has extended an open file, before `attr` is sent in reply
-    /// to a request that does not depend on the size.
+    /// Notifies the kernel if another mount has extended an open file, before `attr` is sent in
+    /// reply to a request that does not depend on the size.
     pub(super) async fn tell_growth(&self, attr: &Attr) {
         if self.has_untold_growth(attr) {
             self.tell_end(attr).await;

@@ -501,9 +501,10 @@ impl Filesystem for Adapter {
         reply.ok();
     }
 
-    /// Makes everything that this mount has buffered durable, as docs/mounting.md promises for fsync of
-    /// any directory. fsync(2) does not report earlier losses elsewhere on the mount, because they do
-    /// not concern the calling program. fdatasync(2), which `okapifs sync` calls, reports them.
+    /// Makes everything that this mount has buffered durable, as docs/mounting.md promises for
+    /// fsync of any directory. fsync(2) does not report earlier losses elsewhere on the mount,
+    /// because they do not concern the calling program. fdatasync(2), which `okapifs sync` calls,
+    /// reports them.
     fn fsyncdir(
         &self,
         by: &Request,

@@ -134,8 +134,8 @@ impl Kernel for Caches {
     }
 }
 
-/// Prunes all regular files, and returns those that remain. Unlike [`forget_entirely`], this creates
-/// no state for each file.
+/// Prunes all regular files, and returns those that remain. Unlike [`forget_entirely`], this
+/// creates no state for each file.
 async fn evict_files(mine: Arc<Shared>) -> Vec<Ino> {
     let known = || {
         Vec::from_iter(
@@ -183,9 +183,9 @@ async fn forget_entirely(mine: Arc<Shared>, closed: Vec<Ino>) {
 /// Makes the kernel drop its least recently used inodes whenever there are more than the memory
 /// budget allows, until the mount ends.
 ///
-/// The kernel keeps those that are open, watched or mounted on. A kernel before Linux 6.18 keeps all.
-/// Invalidating their names would work there too, but it would unmount anything that is mounted on
-/// them.
+/// The kernel keeps those that are open, watched or mounted on. A kernel before Linux 6.18 keeps
+/// all. Invalidating their names would work there too, but it would unmount anything that is
+/// mounted on them.
 pub(super) async fn limit_inodes(mine: Weak<Shared>) {
     let Some(crowded) = mine.upgrade().map(|mine| Arc::clone(&mine.known.crowded)) else { return };
     loop {
@@ -206,8 +206,8 @@ pub(super) async fn limit_inodes(mine: Weak<Shared>) {
 /// Releases pins and snapshot inode numbers that the kernel no longer needs, until the mount ends.
 ///
 /// A file is pinned if the kernel was using it when its lease ended. The kernel does not report the
-/// end of that use: it keeps the name cached, even after another mount has removed the file. Without
-/// pruning, the file's space would stay allocated until this machine runs short of memory.
+/// end of that use: it keeps the name cached, even after another mount has removed the file.
+/// Without pruning, the file's space would stay allocated until this machine runs short of memory.
 pub(super) async fn release_unused(mine: Weak<Shared>) {
     loop {
         tokio::time::sleep(RELEASE_INTERVAL).await;

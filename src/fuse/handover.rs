@@ -1,9 +1,9 @@
 //! Passes a kernel connection on to a mount's next process.
 //!
 //! The kernel does not notice: the filesystem stays mounted, and its handles and inode numbers stay
-//! valid. The old process [pauses](super::workarounds::pause) and sends its journal. The new one has
-//! [repeated the handshake](super::workarounds::handshake) by then, and reads no request until the old one has
-//! given up the connection.
+//! valid. The old process [pauses](super::workarounds::pause) and sends its journal. The new one
+//! has [repeated the handshake](super::workarounds::handshake) by then, and reads no request until
+//! the old one has given up the connection.
 
 use std::fs::File;
 use std::io;

@@ -3,8 +3,8 @@
 //! **The lookup count.** The kernel keeps the same count, and reports it as *forgotten* when
 //! nothing refers to the inode any more: no cached name, open file, mount or working directory.
 //!
-//! **The last two names by which the kernel found the inode.** [`renames`](super::workarounds::renames) and
-//! [`moved_dirs`](super::moved_dirs) need them.
+//! **The last two names by which the kernel found the inode.**
+//! [`renames`](super::workarounds::renames) and [`moved_dirs`](super::moved_dirs) need them.
 //!
 //! **The kernel's cached file size.** A write to a file with O_APPEND has that size as its offset,
 //! unless the program has marked the write as not appending (RWF_NOAPPEND of pwritev2(2), which
@@ -14,13 +14,13 @@
 //! bound, which are equal unless another machine extends the file. A local write is authoritative,
 //! because the kernel has no other write in flight that would change the file's size.
 //!
-//! **Whether a file is steady**: every reply has had the same [`Permissions`], and this mount has not
-//! truncated the file. [`file_size`](super::file_size) needs that. The journal does not have it, so
-//! no inherited file is steady.
+//! **Whether a file is steady**: every reply has had the same [`Permissions`], and this mount has
+//! not truncated the file. [`file_size`](super::file_size) needs that. The journal does not have
+//! it, so no inherited file is steady.
 //!
 //! **The order of the latest lookups.** The kernel keeps inodes until the machine runs short of
-//! memory, and this table must keep them as long. So above a limit, [`forget`](super::forget) asks the
-//! kernel to drop the least recently used ones.
+//! memory, and this table must keep them as long. So above a limit, [`forget`](super::forget) asks
+//! the kernel to drop the least recently used ones.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -30,15 +30,15 @@ pub(super) fn read_plus(
         let read = loop {
             let mut grown = None;
             let read = my.directories.read(&my.fs, handle, position, true, |row| {
-                // New attributes would make the kernel drop the ACLs that it has cached with the old
-                // ones. If it already has the attributes of all entries, end the reply after the first
-                // entry. The kernel then asks for the rest without attributes. (Overlayfs expects one
-                // entry in the first reply.)
+                // New attributes would make the kernel drop the ACLs that it has cached with the
+                // old ones. If it already has the attributes of all entries, end the reply after
+                // the first entry. The kernel then asks for the rest without attributes. (Overlayfs
+                // expects one entry in the first reply.)
                 if offset == 0 && told.len() == 1 && is_told(&my.fs, row) {
                     return true;
                 }
-                // The notification can wait for a stalled read, and attributes that are already in the
-                // reply could be recalled meanwhile. So a file that needs one must come first.
+                // The notification can wait for a stalled read, and attributes that are already in
+                // the reply could be recalled meanwhile. So a file that needs one must come first.
                 if let Some(attr) = row.attr
                     && notified != Some(attr.ino)
                     && my.has_untold_growth(attr)
@@ -50,8 +50,8 @@ pub(super) fn read_plus(
                 let entry = match row.attr {
                     Some(attr) => my.named((row.dir, row.name), attr),
                     // The kernel ignores the attributes of "." and "..". Any other entry without
-                    // attributes was removed after its name was read, but an empty reply would signal
-                    // the end of the directory.
+                    // attributes was removed after its name was read, but an empty reply would
+                    // signal the end of the directory.
                     None if row.is_dot() || is_first => {
                         let node = if row.is_dot() { my.nodes.node(row.ino) } else { NOTHING };
                         Entry::bare(node, row.kind, Duration::ZERO)

@@ -30,10 +30,10 @@
 //!   mtime. The kernel caches attributes and names, including negative entries, for one second and
 //!   only under a shared lease (`Fs::tell_attr`, `Fs::tell_name`). This costs one round trip to
 //!   this process per second, and none to any other. An open keeps the pages of an earlier open if
-//!   they belong to the version that the file has under the lease (`cache_mode`). FUSE_AUTO_INVAL_DATA
-//!   makes each `read` of cached pages check the attributes first, and drop the pages if mtime or
-//!   size has changed. The file size is also sent separately, because the kernel may discard the
-//!   attributes (`file_size`).
+//!   they belong to the version that the file has under the lease (`cache_mode`).
+//!   FUSE_AUTO_INVAL_DATA makes each `read` of cached pages check the attributes first, and drop
+//!   the pages if mtime or size has changed. The file size is also sent separately, because the
+//!   kernel may discard the attributes (`file_size`).
 //! * **K2** Pages are invalidated on dedicated threads (`invalidate`, `forget`), with no lock held.
 //! * **K3, K5** When the monitors recall a lease, everything that the kernel cached under it is
 //!   invalidated (`forget`). Nothing that the invalidation has to wait for waits for that lease in

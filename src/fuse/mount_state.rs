@@ -300,8 +300,8 @@ impl Shared {
     }
 
     /// Returns true for a chown of a SQLite index that would change only its ctime. As root, SQLite
-    /// makes that call in each of its hundred attempts to open a database. Each would take the grant
-    /// from the mount that has the database, and stall its writes for seconds.
+    /// makes that call in each of its hundred attempts to open a database. Each would take the
+    /// grant from the mount that has the database, and stall its writes for seconds.
     async fn keeps_owner_of_index(&self, ino: Ino, changes: SetAttr) -> Result<bool, Errno> {
         let is_chown = translate::is_nothing(&SetAttr { uid: None, gid: None, ..changes });
         if !is_chown || !self.fs.locks.wal.is_marked(ino, WalFile::Index) {

@@ -2,8 +2,8 @@
 //!
 //! A directory has only one dentry. When a lookup finds it in a new parent, the kernel moves that
 //! dentry, which needs the filesystem's rename lock and the old parent's lock. It only *tries* to
-//! take them, and otherwise fails with ESTALE (`__d_unalias` in `fs/dcache.c`). A rename between two
-//! directories holds the rename lock during its own lookups, so its retry would fail too. No
+//! take them, and otherwise fails with ESTALE (`__d_unalias` in `fs/dcache.c`). A rename between
+//! two directories holds the rename lock during its own lookups, so its retry would fail too. No
 //! notification can move a dentry, or drop one that is in use.
 //!
 //! So the daemon looks the name up itself, between the program's two attempts:

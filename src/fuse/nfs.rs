@@ -1,7 +1,7 @@
 //! Warns if the kernel's NFS server uses the mount while it can grant delegations.
 //!
-//! A delegation lets an NFS client cache a file and grant locks on it. The kernel grants one without
-//! asking the daemon, so a change through another mount never recalls it.
+//! A delegation lets an NFS client cache a file and grant locks on it. The kernel grants one
+//! without asking the daemon, so a change through another mount never recalls it.
 
 use std::fs;
 use std::time::{Duration, Instant};

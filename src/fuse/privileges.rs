@@ -103,8 +103,8 @@ impl Prepare for ContentChange<'_> {
 pub(super) struct OwnerChange<'a>(pub &'a Fs, pub Ino, pub Author);
 
 impl OwnerChange<'_> {
-    /// For an inode that is not a regular file. A directory keeps its bits. A FIFO, socket or device
-    /// loses them, but cannot be executed, so a race with another host is harmless.
+    /// For an inode that is not a regular file. A directory keeps its bits. A FIFO, socket or
+    /// device loses them, but cannot be executed, so a race with another host is harmless.
     pub(super) async fn run_without_grant(&self) -> Result<(), Errno> {
         match self.0.getattr(self.1).await?.kind {
             FileKind::Directory => Ok(()),

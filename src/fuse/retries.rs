@@ -1,9 +1,9 @@
 //! Remembers which threads have used up the kernel's retry.
 //!
-//! After ESTALE the kernel runs a system call again, but only once. [`removals`](super::workarounds::removals)
-//! causes such a retry on purpose, and must not do so if any other reply has caused it already.
-//! FUSE does not say when a system call ends, so a record can outlive its call. The thread's next
-//! removal then merely takes the slower way.
+//! After ESTALE the kernel runs a system call again, but only once.
+//! [`removals`](super::workarounds::removals) causes such a retry on purpose, and must not do so if
+//! any other reply has caused it already. FUSE does not say when a system call ends, so a record
+//! can outlive its call. The thread's next removal then merely takes the slower way.
 
 use std::collections::VecDeque;
 

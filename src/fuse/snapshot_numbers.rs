@@ -1,7 +1,7 @@
 //! 32-bit inode numbers for the contents of `.snapshot`, on a mount with `inode32`.
 //!
-//! The client identifies an inode in a snapshot by a 64-bit hash. Truncating the hash would give two
-//! files the same number, so numbers are handed out in sequence from a reserved range instead.
+//! The client identifies an inode in a snapshot by a 64-bit hash. Truncating the hash would give
+//! two files the same number, so numbers are handed out in sequence from a reserved range instead.
 
 use bincode::{Decode, Encode};
 

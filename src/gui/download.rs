@@ -98,7 +98,8 @@ pub(super) fn describe(head: response::Builder, path: &Path, is_saved: bool) -> 
         None => ("attachment", "application/octet-stream"),
     };
     let name = encode(readable(path.file_name().unwrap_or_default()));
-    // A browser's player fetches the file a second time, and needs the cookie for that. Scripts stay forbidden.
+    // A browser's player fetches the file a second time, and needs the cookie for that. Scripts
+    // stay forbidden.
     let is_played = kind.starts_with("video/") || kind.starts_with("audio/");
     let policy = if is_played { "sandbox allow-same-origin" } else { "sandbox" };
     head.header(header::CONTENT_TYPE, kind)

@@ -14,7 +14,8 @@
 //! | malicious symlinks | no path can leave its mount | `mounts` |
 //!
 //! Cluster information comes from [`machine`], in the same wording as the commands use. The pages
-//! are plain ES modules in `assets/`, and docs/reference/http-api.md lists the requests that they make.
+//! are plain ES modules in `assets/`, and docs/reference/http-api.md lists the requests that they
+//! make.
 
 mod app;
 mod archive;

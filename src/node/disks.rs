@@ -1,4 +1,5 @@
-//! Finds the servers on data disks that come from another path or machine, and links them into a node.
+//! Finds the servers on data disks that come from another path or machine, and links them into a
+//! node.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,7 +24,8 @@ pub(crate) struct DiskServer {
     pub(crate) credentials: Credentials,
 }
 
-/// Returns the servers in `disk`, or the server whose directory `disk` is. Removed ones are left out.
+/// Returns the servers in `disk`, or the server whose directory `disk` is. Removed ones are left
+/// out.
 pub(crate) fn servers_on(disk: &Path) -> anyhow::Result<Vec<DiskServer>> {
     let unreadable = || format!("{} cannot be read: mount the disk", disk.display());
     let mut homes = vec![std::path::absolute(disk).with_context(unreadable)?];
@@ -83,8 +85,8 @@ impl DiskServer {
         Ok(())
     }
 
-    /// Makes it a server of that node, at that address. It joins the failure domain of the node's other
-    /// servers, so that no machine gets two shards of a stripe.
+    /// Makes it a server of that node, at that address. It joins the failure domain of the node's
+    /// other servers, so that no machine gets two shards of a stripe.
     pub(crate) fn attach(
         &self,
         dir: &NodeDir,

@@ -126,8 +126,8 @@ pub(crate) fn add_disks(
     }
 }
 
-/// Creates a node's directory with an agent, a client, and a monitor if a certificate was issued for
-/// one. It gets the returning servers, or else a new one, on the first disk if there is one.
+/// Creates a node's directory with an agent, a client, and a monitor if a certificate was issued
+/// for one. It gets the returning servers, or else a new one, on the first disk if there is one.
 pub(crate) fn write_node(
     dir: &NodeDir,
     joined: &Joined,

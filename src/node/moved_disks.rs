@@ -1,7 +1,7 @@
 //! Moves servers to this node with their data, when their disk comes from another path or machine.
 //!
-//! The monitors record the move before the server is linked into the node. From then on, removing its
-//! old machine leaves it alone, and an interrupted move can be repeated.
+//! The monitors record the move before the server is linked into the node. From then on, removing
+//! its old machine leaves it alone, and an interrupted move can be repeated.
 
 use std::path::Path;
 
@@ -28,8 +28,8 @@ pub(crate) fn take_in(dir: &NodeDir, disk: &Path, listen: Option<&str>) -> anyho
     let agent = AgentFile::load(&dir.agent())?.listen;
     found.retain(|server| {
         let (theirs, ours) = (&server.credentials, &cluster.credentials);
-        // A disk may return to its old link with another machine's address, or after a recovery with a
-        // certificate of the old authority.
+        // A disk may return to its old link with another machine's address, or after a recovery
+        // with a certificate of the old authority.
         let has_address =
             ServerFile::load(&server.home).is_ok_and(|it| host(&it.listen) == host(&agent));
         let is_at_home = server.is_in(dir) && has_address && theirs.authority() == ours.authority();

@@ -1,4 +1,5 @@
-//! Prepares a node's directory for [`crate::tools::recover`], and makes the new monitor part of the node.
+//! Prepares a node's directory for [`crate::tools::recover`], and makes the new monitor part of the
+//! node.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -288,7 +289,8 @@ impl Recovery {
         }
     }
 
-    /// Gives the node what it lacks: the new authority, a client, the servers on the disks, and an agent.
+    /// Gives the node what it lacks: the new authority, a client, the servers on the disks, and an
+    /// agent.
     fn furnish(&self, census: &Census, monitor: &str) -> anyhow::Result<()> {
         let (dir, authority) = (&self.dir, &self.site.authority);
         if self.makes_authority() {
@@ -471,7 +473,8 @@ async fn find_authority(
     Ok(found)
 }
 
-/// Returns the monitors that this machine's files name, and the servers that usually run beside them.
+/// Returns the monitors that this machine's files name, and the servers that usually run beside
+/// them.
 fn configured_addresses(dir: &NodeDir, servers: &[Local]) -> Vec<(Role, String)> {
     let mut monitors =
         ClientFile::load(&dir.client()).map(|file| file.monitors).unwrap_or_default();

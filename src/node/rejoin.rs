@@ -1,5 +1,5 @@
-//! Brings members back that still have their keys: the servers on a reinstalled machine's disks, and
-//! a whole machine that cannot follow a recovery by itself.
+//! Brings members back that still have their keys: the servers on a reinstalled machine's disks,
+//! and a whole machine that cannot follow a recovery by itself.
 
 use std::path::{Path, PathBuf};
 
@@ -45,11 +45,13 @@ pub(crate) struct Disks {
     pub(crate) returning: Vec<(DiskServer, Readmitted)>,
     /// The disks without such a server.
     pub(crate) fresh: Vec<PathBuf>,
-    /// The directories of this cluster's servers that cannot return. No new server gets their names.
+    /// The directories of this cluster's servers that cannot return. No new server gets their
+    /// names.
     pub(crate) former: Vec<PathBuf>,
 }
 
-/// Asks the cluster about the servers on these disks. Nothing is written, and the token stays valid.
+/// Asks the cluster about the servers on these disks. Nothing is written, and the token stays
+/// valid.
 pub(crate) fn sort_disks(monitor: &str, token: &Token, given: &[PathBuf]) -> anyhow::Result<Disks> {
     let mut sorted = Disks::default();
     for disk in given {

@@ -1,8 +1,8 @@
 //! Restarts this machine's processes one at a time after a new binary was installed.
 //!
-//! A restarted server scans its disk, which can take hours, and the cluster can spare no other member
-//! until then. After an election, all servers list their shards, which takes minutes. An upgrade
-//! waits for as long as this work advances.
+//! A restarted server scans its disk, which can take hours, and the cluster can spare no other
+//! member until then. After an election, all servers list their shards, which takes minutes. An
+//! upgrade waits for as long as this work advances.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -97,7 +97,8 @@ enum CallFailure {
 }
 
 impl MemberTask {
-    /// Registers, and sends heartbeats until `shutdown` becomes true. `ready` is called at the first registration.
+    /// Registers, and sends heartbeats until `shutdown` becomes true. `ready` is called at the
+    /// first registration.
     pub(super) async fn run(
         self,
         monitors: Arc<MonitorLinks>,
@@ -314,8 +315,8 @@ impl MemberTask {
             Some(of) if of != ours => {
                 return Err(CallFailure::Never(JoinError::OtherServer { of, ours }));
             }
-            // `okapifs up` issues certificates itself, and only a renewal tells the monitors the key.
-            // They need it to readmit this server after its machine is lost.
+            // `okapifs up` issues certificates itself, and only a renewal tells the monitors the
+            // key. They need it to readmit this server after its machine is lost.
             None if self.description.client.is_some() => {
                 let request = self.shared.credentials.request();
                 let request = request.map_err(|error| CallFailure::Later(error.to_string()))?;

@@ -85,8 +85,9 @@ pub(crate) enum RunError {
     System(#[from] io::Error),
 }
 
-/// Runs a server until `shutdown` becomes true. `ready` is called once, when it serves reads and is registered
-/// with the monitors. It waits for the monitors as long as it takes, but not for the scan.
+/// Runs a server until `shutdown` becomes true. `ready` is called once, when it serves reads and is
+/// registered with the monitors. It waits for the monitors as long as it takes, but not for the
+/// scan.
 pub(crate) async fn run(
     config: Config,
     ready: impl FnOnce(SocketAddr, ServerId) + Send,

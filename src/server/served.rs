@@ -1,4 +1,5 @@
-//! Tracks whether and how heavily clients use the server, so that background work can yield to them.
+//! Tracks whether and how heavily clients use the server, so that background work can yield to
+//! them.
 //!
 //! A program that alternates between writing, syncing and computing is active the whole time, even
 //! if none of its calls is in progress on this server at a given moment. So the server counts as

@@ -5,7 +5,8 @@
 //! may have waited in the network or for the disk, or its client may not know yet that its session
 //! has ended. The server cannot tell that a put is late, because a request for a full listing does
 //! not say which ranges are closed. So it remembers each put until a listing covers it, and
-//! periodically lists the rest. It keeps them only in memory, because it lists everything at startup.
+//! periodically lists the rest. It keeps them only in memory, because it lists everything at
+//! startup.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,4 +1,5 @@
-//! Records the monitors' progress, so that `okapifs recover` can tell whether a state is out of date.
+//! Records the monitors' progress, so that `okapifs recover` can tell whether a state is out of
+//! date.
 //!
 //! ```text
 //! okapifs server witness
@@ -9,7 +10,8 @@
 //! crc 89abcdef
 //! ```
 //!
-//! Backups are about ten seconds behind, so one that lacks the settled state was not kept up to date.
+//! Backups are about ten seconds behind, so one that lacks the settled state was not kept up to
+//! date.
 
 use std::io;
 use std::time::Duration;

@@ -243,7 +243,8 @@ impl Cluster {
         ask(newest.expect("a cluster has a monitor"))
     }
 
-    /// Returns true if a disk has been full, and too few other servers have stayed up for the parity.
+    /// Returns true if a disk has been full, and too few other servers have stayed up for the
+    /// parity.
     pub(super) fn may_have_lacked_space(&self) -> bool {
         let states = Vec::from_iter(self.of_role("server").map(|host| host.state.lock()));
         let usable = states.iter().filter(|state| !state.has_been_full && !state.has_been_down);
@@ -523,7 +524,8 @@ impl Mount {
         self.fs().map(|fs| fs.session_id()).or_else(recorded).unwrap_or(self.first_session)
     }
 
-    /// Returns true if the mount had recorded a lost change or lock when it last answered a request.
+    /// Returns true if the mount had recorded a lost change or lock when it last answered a
+    /// request.
     pub(super) fn has_recorded_loss(&self) -> bool {
         self.serving.has_recorded_loss.load(Relaxed)
     }

@@ -70,7 +70,8 @@ impl<'a> Thread<'a> {
         let (answer, session) = self.serving.request(self.keeper, work).await.unzip();
         self.session.set(session);
         answer.ok_or(Errno::Io)?.unwrap_or_else(|Poisonous| {
-            // docs/reference/mount-failures.md, "Crashes": a call that was running during three of them can fail.
+            // docs/reference/mount-failures.md, "Crashes": a call that was running during three of
+            // them can fail.
             self.may_fail.set(true);
             Err(Errno::Io)
         })

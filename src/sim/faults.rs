@@ -66,7 +66,8 @@ pub(super) enum Kind {
     SlowDisk,
     /// A server restarts, and its scan is slow until the fault ends.
     SlowScan,
-    /// A server is killed, and its cache of heads is removed or damaged. Other kills leave it stale.
+    /// A server is killed, and its cache of heads is removed or damaged. Other kills leave it
+    /// stale.
     SpoilCache,
     /// One sync fails and loses its pages. The process is restarted when the fault ends.
     FailedSync,

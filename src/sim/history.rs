@@ -27,8 +27,8 @@ const IN_FLIGHT_AFTER_DEATH: Duration = Duration::from_secs(20);
 /// docs/reference/guarantees.md, "Waits": a read fails after this long without enough shards. A
 /// write of part of a block has to read too.
 const UNREADABLE_AFTER: Duration = Duration::from_secs(30);
-/// A call may have been under way for this long when a fault strikes, because of a latency spike. The
-/// promised bounds count from the fault.
+/// A call may have been under way for this long when a fault strikes, because of a latency spike.
+/// The promised bounds count from the fault.
 const UNDER_WAY: Duration = Duration::from_millis(250);
 
 /// The number of a line in the history. Ticks order all beginnings and ends of calls.
@@ -143,7 +143,8 @@ impl<'a> History<'a> {
         let follows_loss = mount.has_recorded_loss();
         let host = self.cluster.host(&mount.process.machine.name);
         let answer = match answer {
-            // docs/reference/mount-failures.md, "Network outages": a mount reports lost changes with these errors.
+            // docs/reference/mount-failures.md, "Network outages": a mount reports lost changes
+            // with these errors.
             Err(Errno::Io | Errno::ReadOnly)
                 if follows_loss && !self.cluster.has_session(mount.first_session) =>
             {
@@ -151,7 +152,8 @@ impl<'a> History<'a> {
             }
             Err(Errno::Io) if since.elapsed() >= UNREADABLE_AFTER || thread.may_fail.get() => None,
             Err(Errno::ReadOnly) if host.state.lock().may_be_read_only => None,
-            // docs/reference/storage.md, "Full disks": new data is refused, but accepted data waits.
+            // docs/reference/storage.md, "Full disks": new data is refused, but accepted data
+            // waits.
             Err(Errno::NoSpace)
                 if self.cluster.may_have_lacked_space()
                     && !(follows_loss && self.cluster.has_session(mount.first_session)) =>
@@ -167,7 +169,8 @@ impl<'a> History<'a> {
     }
 
     /// Like [`Self::calls`], for a change of names. It must fail if it has waited for a recovery
-    /// that lost anything, because it could depend on that (docs/reference/mount-failures.md, "Network outages").
+    /// that lost anything, because it could depend on that (docs/reference/mount-failures.md,
+    /// "Network outages").
     pub(super) async fn change<T: Debug>(
         &self,
         mount: &Mount,

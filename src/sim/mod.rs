@@ -1,4 +1,5 @@
-//! The deterministic simulator: a whole cluster in one thread, on simulated time, disks and network.
+//! The deterministic simulator: a whole cluster in one thread, on simulated time, disks and
+//! network.
 //!
 //! A seed becomes a [`plan`]: a cluster with its [`setup`], programs that use it, and faults.
 //! [`run`] starts the real
@@ -8,8 +9,8 @@
 //! always gives the same run. [`search`] runs many plans and shrinks those that fail, and the
 //! [`scenarios`] script single stories.
 //!
-//! The machines are in [`crate::env::sim`]. Only fjall ([`store`]), the agent and the [`kernel`] are
-//! replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
+//! The machines are in [`crate::env::sim`]. Only fjall ([`store`]), the agent and the [`kernel`]
+//! are replaced. `CONTRIBUTING.md` explains how to run seeds and read a failure, and
 //! `docs/internals/reliability.md` lists what the simulator checks and what it cannot see.
 
 #![allow(clippy::print_stdout, reason = "a run reports to the process that started it")]

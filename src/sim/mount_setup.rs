@@ -48,7 +48,8 @@ impl MountSetup {
         Options::parse(&self.options, false).expect("a plan has valid options")
     }
 
-    /// Without `memory=`, the budget is the default one, so that no run depends on the real machine.
+    /// Without `memory=`, the budget is the default one, so that no run depends on the real
+    /// machine.
     pub(super) fn view_and_memory(&self) -> (View, MemoryBudget) {
         let options = self.options();
         let memory = if self.has("memory") { options.memory() } else { MemoryBudget::default() };

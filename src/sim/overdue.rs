@@ -35,7 +35,8 @@ impl Overdue {
     }
 }
 
-/// Returns the servers whose shards must be rebuilt now (docs/reference/storage.md, "Rebuilding degraded data").
+/// Returns the servers whose shards must be rebuilt now (docs/reference/storage.md, "Rebuilding
+/// degraded data").
 fn to_leave(status: &Status, stripe: &StripeRecord) -> Vec<ServerId> {
     let holders = status.servers.iter().filter(|one| {
         one.duty != ServerDuty::Maintenance

@@ -302,8 +302,8 @@ impl Weather<'_> {
         (0..2 + self.random.below(10)).map(crash).collect()
     }
 
-    /// Clients become read-only while their mounts have something unsaved. Those mounts may crash or
-    /// lose their sessions just then.
+    /// Clients become read-only while their mounts have something unsaved. Those mounts may crash
+    /// or lose their sessions just then.
     fn read_only(&self) -> Vec<Timed> {
         let (random, mut faults) = (self.random, Vec::new());
         for at_ms in [2000, 9000, 16_000] {

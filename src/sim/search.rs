@@ -16,7 +16,8 @@ const USUAL_SEEDS: Range<u64> = 0..4;
 /// One seed in this many runs twice, to check that runs are deterministic. `OKAPIFS_TWICE` makes
 /// all of them.
 const REPEATED_ONE_IN: u64 = 20;
-/// A search of this many seeds must reach every mark, and everything that `coverage.table` calls drawn.
+/// A search of this many seeds must reach every mark, and everything that `coverage.table` calls
+/// drawn.
 const SEEDS_FOR_ALL_MARKS: u64 = 1000;
 const UNREACHED_SHOWN: usize = 20;
 

@@ -6,8 +6,8 @@ use bincode::{Decode, Encode};
 
 use super::{DataVersion, Ino, OpSeq, VolumeId};
 
-/// A point in time as the filesystem stores it: seconds since 1970 (negative before) and nanoseconds
-/// (0..1,000,000,000).
+/// A point in time as the filesystem stores it: seconds since 1970 (negative before) and
+/// nanoseconds (0..1,000,000,000).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Hash, Encode, Decode)]
 pub struct Timestamp {
     /// Whole seconds since 1970-01-01 UTC.

@@ -37,8 +37,8 @@ id_type! {
     OpSeq(u64)
 }
 id_type! {
-    /// An inode number, from a range leased to a session; never used twice. Its top 16 bits name the
-    /// metadata shard (0 today).
+    /// An inode number, from a range leased to a session; never used twice. Its top 16 bits name
+    /// the metadata shard (0 today).
     Ino(u64)
 }
 id_type! {
@@ -95,8 +95,8 @@ id_type! {
     Slot(u16)
 }
 id_type! {
-    /// Sequence number of an operation within its slot, starting at 1, rising by one per operation. The
-    /// same (session, slot, seq) sent again is the same operation and gets the same answer.
+    /// Sequence number of an operation within its slot, starting at 1, rising by one per operation.
+    /// The same (session, slot, seq) sent again is the same operation and gets the same answer.
     SlotSeq(u64)
 }
 
@@ -124,7 +124,8 @@ impl fmt::Debug for ClusterId {
 }
 
 impl Ino {
-    /// The root directory of the filesystem (and of its first volume). The kernel calls it 1 as well.
+    /// The root directory of the filesystem (and of its first volume). The kernel calls it 1 as
+    /// well.
     pub const ROOT: Self = Self(1);
 
     /// Returns this number with a mark that refers to content, or an inode, that exists only in

@@ -63,7 +63,8 @@ pub(crate) const CONTAINERS_LEVEL: u32 = 4;
 pub(crate) const MACHINES_LEVEL: u32 = 5;
 /// The monitors report when a container volume was created.
 pub(crate) const CREATED_LEVEL: u32 = 5;
-/// A new leader counts its grace period from the last time that a majority supported an earlier one.
+/// A new leader counts its grace period from the last time that a majority supported an earlier
+/// one.
 pub(crate) const LAST_SUPPORT_LEVEL: u32 = 5;
 /// A lost master key can be replaced once no file depends on it.
 pub(crate) const NEW_MASTER_KEY_LEVEL: u32 = 5;

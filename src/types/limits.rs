@@ -45,13 +45,13 @@ pub const COMMAND_RECORDS_MAX: usize = 8192;
 
 /// Largest encoded header of a frame, in bytes: bounds what a peer can make us allocate.
 pub const FRAME_HEADER_MAX: u32 = 4 << 20;
-/// Largest raw payload of a frame, in bytes: a whole stripe's worth in one shard (k' = 1), its header and
-/// its checksums.
+/// Largest raw payload of a frame, in bytes: a whole stripe's worth in one shard (k' = 1), its
+/// header and its checksums.
 pub const FRAME_PAYLOAD_MAX: u32 = STRIPE_BYTES_MAX + (1 << 20);
 
 /// The name of the directory that lists snapshots, unless a mount option changes it.
 pub(crate) const SNAPDIR: &str = ".snapshot";
 
-/// An extended attribute that is `1` if the mount's client was revoked, and otherwise `0`. For a name
-/// in `user.`, the kernel would first check permissions, which a revoked mount cannot fetch.
+/// An extended attribute that is `1` if the mount's client was revoked, and otherwise `0`. For a
+/// name in `user.`, the kernel would first check permissions, which a revoked mount cannot fetch.
 pub(crate) const REVOKED_ATTRIBUTE: &str = "system.okapifs.revoked";

@@ -67,7 +67,8 @@ pub struct Conflict {
     pub mode: LockMode,
 }
 
-/// The locks of one kind that one owner holds on one file: ascending, disjoint, and merged where they can be.
+/// The locks of one kind that one owner holds on one file: ascending, disjoint, and merged where
+/// they can be.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct HeldRanges(Vec<(LockRange, LockMode)>);
 

@@ -41,8 +41,8 @@ impl Codec {
     }
 }
 
-/// Identity of a shard's content: the first 128 bits of SHA-256 over its header and checksum table, which
-/// in turn bind every block.
+/// Identity of a shard's content: the first 128 bits of SHA-256 over its header and checksum table,
+/// which in turn bind every block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash, Encode, Decode)]
 pub struct ShardHash(pub [u8; 16]);
 
@@ -114,8 +114,9 @@ impl Width {
             && self.parity <= limits::PARITY_SHARDS_MAX
     }
 
-    /// Bytes of each shard of a stripe with `length` bytes of payload: equal for all its shards, a multiple
-    /// of [`limits::BLOCK`]. Data shard i holds the payload's bytes [i·s, (i+1)·s), zeros after its end.
+    /// Bytes of each shard of a stripe with `length` bytes of payload: equal for all its shards, a
+    /// multiple of [`limits::BLOCK`]. Data shard i holds the payload's bytes [i·s, (i+1)·s), zeros
+    /// after its end.
     pub fn shard_bytes(self, length: u32) -> u32 {
         length.div_ceil(u32::from(self.data)).next_multiple_of(limits::BLOCK)
     }

@@ -43,7 +43,8 @@ pub struct ClientPolicy {
 /// The user and group id to which a squashed root is mapped.
 pub const NOBODY: u32 = 65_534;
 
-/// The user and group ids `local .. local + count` of a client are `cluster .. cluster + count` in the cluster.
+/// The user and group ids `local .. local + count` of a client are `cluster .. cluster + count` in
+/// the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct IdRange {
     /// First id on the client.

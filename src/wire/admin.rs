@@ -53,7 +53,8 @@ pub enum Request {
         /// The maximum number of stripes to return, up to 1,024.
         limit: u32,
     },
-    /// Check references, link counts and maps of a part of the namespace. Answered by [`Response::Checked`].
+    /// Check references, link counts and maps of a part of the namespace. Answered by
+    /// [`Response::Checked`].
     Check {
         /// The cursor from the previous reply; empty in the first request.
         cursor: Vec<u8>,
@@ -214,7 +215,8 @@ pub enum Response {
     MasterKey(Secret),
     /// Answers a [`Request::CreateSnapshot`] that was sent with an id. Level 4.
     SnapshotCreated {
-        /// Mounts that were out of reach, as `host:mountpoint`. The snapshot may lack their unsaved writes.
+        /// Mounts that were out of reach, as `host:mountpoint`. The snapshot may lack their unsaved
+        /// writes.
         absent_mounts: Vec<String>,
     },
     /// See [`Request::Protections`]. Level 4.
@@ -293,7 +295,8 @@ pub struct Losses {
     pub unsure: Vec<String>,
     /// Paths of volumes to which writes would wait: too few failure domains would be left for them.
     pub volumes_waiting: Vec<String>,
-    /// Paths of volumes to which writes would be refused: the servers that would be left for them are full.
+    /// Paths of volumes to which writes would be refused: the servers that would be left for them
+    /// are full.
     pub volumes_full: Vec<String>,
 }
 

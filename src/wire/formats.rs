@@ -91,8 +91,8 @@ pub(crate) fn check(table: &str, formats: &[(&str, Format)]) {
     );
 }
 
-/// Compares some formats of a mount's handover with their lines in `src/node/mount/formats.table`. Those
-/// types are private to many modules, so each module checks its own.
+/// Compares some formats of a mount's handover with their lines in `src/node/mount/formats.table`.
+/// Those types are private to many modules, so each module checks its own.
 pub(crate) fn check_handover(formats: &[(&str, Format)]) {
     let table =
         fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/node/mount/formats.table"));
@@ -125,7 +125,8 @@ fn broken<'a>(released: &'a str, formats: &[(&str, Format)]) -> Vec<&'a str> {
     lines.filter(|line| holds(line) != Some(true)).collect()
 }
 
-/// Returns the fingerprint of a type and the variants that it covers: all, or those within `limits`.
+/// Returns the fingerprint of a type and the variants that it covers: all, or those within
+/// `limits`.
 pub(crate) fn fingerprint<T: Decode<()> + Encode + Debug>(
     limits: Option<&Variants>,
 ) -> (u32, Variants) {

@@ -1,10 +1,10 @@
 //! Groups the members of a status by machine. Health, events, commands and the web UI all use this
 //! grouping.
 //!
-//! Addresses, host names and failure domains are only labels: operators change, swap and reuse them.
-//! A member belongs to the machine that the [`Registry`] records for it, or else to the one in its
-//! description. Without either, its name allows a guess. Only a member that runs outside any node
-//! is grouped by its address.
+//! Addresses, host names and failure domains are only labels: operators change, swap and reuse
+//! them. A member belongs to the machine that the [`Registry`] records for it, or else to the one
+//! in its description. Without either, its name allows a guess. Only a member that runs outside any
+//! node is grouped by its address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,8 +103,8 @@ impl<'a> Grouping<'a> {
         self.machines.entry(id).or_insert_with(|| Machine { id, ..Machine::default() })
     }
 
-    /// Returns the machines that can have chosen a member's name: `pc-2` and `pc` for `server-pc-2`,
-    /// and the first machine for `server-1`.
+    /// Returns the machines that can have chosen a member's name: `pc-2` and `pc` for
+    /// `server-pc-2`, and the first machine for `server-1`.
     fn candidates(&self, member: &'a str) -> Vec<&'a str> {
         let Some((_, rest)) = member.split_once('-') else { return Vec::new() };
         let first = rest.split('-').all(is_number).then_some(FIRST_MACHINE);
@@ -208,8 +208,8 @@ impl<'a> Machine<'a> {
         grouping.finish()
     }
 
-    /// Returns true if the cluster relies on it: it has a server that is not lent, or a monitor that
-    /// has run.
+    /// Returns true if the cluster relies on it: it has a server that is not lent, or a monitor
+    /// that has run.
     pub(crate) fn serves(&self) -> bool {
         !self.servers.is_empty() || self.monitors.iter().any(|one| !one.address.is_empty())
     }

@@ -77,7 +77,8 @@ pub enum Request {
     /// Return shared leases that were recalled or are no longer needed. The client has stopped
     /// using its cached data for these inodes. Answered by [`Response::Done`].
     GiveBack(GiveBack),
-    /// Programs wait for these locks (see [`super::locks`]). Answered by [`Response::LocksAwaited`].
+    /// Programs wait for these locks (see [`super::locks`]). Answered by
+    /// [`Response::LocksAwaited`].
     AwaitLocks {
         session: SessionId,
         /// At most [`WAITS_MAX`](super::locks::WAITS_MAX).
@@ -176,13 +177,15 @@ pub enum Request {
     Recovery(recovery::Request),
     /// A server describes itself. Answered by [`Response::Done`]. Level 4.
     Describe { server: ServerId, description: Description },
-    /// A member returns with its old key and a token. Answered by [`Response::Readmitted`]. Level 4.
+    /// A member returns with its old key and a token. Answered by [`Response::Readmitted`].
+    /// Level 4.
     Readmit(trust::Readmit),
     /// Answered by [`Response::Done`]. Level 4.
     TakeOver(TakeOver),
     /// Like [`Request::NodeHeartbeat`]. Level 5.
     AgentReport(AgentReport),
-    /// A stopped server moves to the caller's machine. Answered by [`Response::Readmitted`]. Level 5.
+    /// A stopped server moves to the caller's machine. Answered by [`Response::Readmitted`].
+    /// Level 5.
     MoveServer {
         name: String,
         /// A request for its certificate (PKCS#10, DER), which proves that the caller has its key.
@@ -245,7 +248,8 @@ pub enum Response {
     Certificate(String),
     /// The call was refused as a whole.
     Refused(Refusal),
-    /// [`Self::Answers`], and which directories are [common](super::leases::names_told_by). Since level 3.
+    /// [`Self::Answers`], and which directories are [common](super::leases::names_told_by). Since
+    /// level 3.
     CommonAnswers(Vec<Result<Answer, Errno>>, Leased, Vec<Ino>),
     /// [`Self::Mutated`], and which directories are common. Since level 3.
     CommonMutated(Vec<Result<Reply, Errno>>, Aftermath, Vec<Ino>),
@@ -436,7 +440,8 @@ pub struct SessionOpened {
     pub cluster: ClusterId,
     /// Addresses (`host:port`) of all monitors.
     pub monitors: Vec<String>,
-    /// Milliseconds from the sending of a renewal until the client must stop using its grants and locks.
+    /// Milliseconds from the sending of a renewal until the client must stop using its grants and
+    /// locks.
     pub lease_ms: u64,
     /// The servers and volumes, for placing new data.
     pub placement: PlacementMap,

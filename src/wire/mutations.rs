@@ -68,7 +68,8 @@ pub enum Op {
     /// Rename an entry. By default, it replaces any entry that has the new name. Answered by
     /// [`Reply::Renamed`].
     Rename(Rename),
-    /// Change attributes other than the size; the ctime becomes the command's time. Answered by [`Reply::Inode`].
+    /// Change attributes other than the size; the ctime becomes the command's time. Answered by
+    /// [`Reply::Inode`].
     SetAttr { ino: Ino, changes: AttrChanges },
     /// Report that a file was read. If an update is due ([`Attr::is_access_due`]), the atime is set
     /// to `time`. The ctime does not change. Answered by [`Reply::Inode`].
@@ -97,9 +98,9 @@ pub enum Op {
         length: u64,
         mtime: Timestamp,
     },
-    /// Let a range of `to` share the extents of a range of `from` (`copy_file_range`); offsets are whole
-    /// blocks, the length is whole blocks or reaches the end of `from`. The caller holds the exclusive grant
-    /// of both. Answered by [`Reply::Inode`] of `to`.
+    /// Let a range of `to` share the extents of a range of `from` (`copy_file_range`); offsets are
+    /// whole blocks, the length is whole blocks or reaches the end of `from`. The caller holds the
+    /// exclusive grant of both. Answered by [`Reply::Inode`] of `to`.
     Clone(CloneRange),
     /// Set an extended attribute. Answered by [`Reply::Inode`].
     SetXattr {
@@ -126,14 +127,14 @@ pub enum Op {
     /// change. Answered by [`Reply::Relocated`], or by [`Errno::TooBig`] if too many records would
     /// change.
     Relocate(Relocate),
-    /// Take the exclusive grant of a file. When another session holds it, the monitor recalls it first.
-    /// Answered by [`Reply::Inode`].
+    /// Take the exclusive grant of a file. When another session holds it, the monitor recalls it
+    /// first. Answered by [`Reply::Inode`].
     Acquire { ino: Ino },
     /// Return the exclusive grant, after all changes have been committed. Answered by
     /// [`Reply::Done`].
     Release { ino: Ino },
-    /// The MD5 of the whole content, computed at that version; ignored when the content has changed since.
-    /// Answered by [`Reply::Done`].
+    /// The MD5 of the whole content, computed at that version; ignored when the content has changed
+    /// since. Answered by [`Reply::Done`].
     SetMd5 { ino: Ino, dv: DataVersion, md5: [u8; 16] },
     /// Reserve quota in a volume for data that the client is about to buffer. This replaces the
     /// session's previous reservation. Answered by [`Reply::Reserved`].

@@ -1,6 +1,7 @@
 //! The monitors' knowledge of machines. Level 5.
 //!
-//! A machine's ID is the name of the client that it got when it joined. Such a name is never reused.
+//! A machine's ID is the name of the client that it got when it joined. Such a name is never
+//! reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,8 @@
 //!
 //! A server reports it as text in the heartbeat's `trouble`, because it must work beside monitors
 //! and commands of 0.2.0. Those know no other field, and they already give such a server no shards
-//! to rebuild. Newer programs recognize the text, and show it as a scan instead of a disk's failure.
+//! to rebuild. Newer programs recognize the text, and show it as a scan instead of a disk's
+//! failure.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

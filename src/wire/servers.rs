@@ -21,7 +21,8 @@ use crate::types::{
 /// A server reserves `1 / KEPT_PART` of its capacity for rebuilding.
 const KEPT_PART: u64 = 20;
 
-/// See [`Request::Register`](super::metadata::Request::Register). The server's name is the one in its certificate.
+/// See [`Request::Register`](super::metadata::Request::Register). The server's name is the one in
+/// its certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Register {
     /// The server's `host:port`.

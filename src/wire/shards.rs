@@ -20,9 +20,9 @@ pub enum Request {
     /// Present all the caller's tickets for this server, at most `TICKETS_MAX`. They apply to this
     /// connection, and replace any earlier tickets. Answered by [`Response::Admitted`].
     Admit(Vec<SignedTicket>),
-    /// Store this shard durably; needs a ticket to write. The payload is the shard's whole image (see `codec::shard`), header
-    /// included: the server checks it and writes it as it came. Answered by [`Response::Stored`] once the
-    /// shard would survive a power cut.
+    /// Store this shard durably; needs a ticket to write. The payload is the shard's whole image
+    /// (see `codec::shard`), header included: the server checks it and writes it as it came.
+    /// Answered by [`Response::Stored`] once the shard would survive a power cut.
     Put(ShardId),
     /// Read whole blocks of a shard; needs a ticket to read. Answered by [`Response::Blocks`].
     Get {
@@ -66,8 +66,8 @@ pub enum Response {
         /// The server's epoch when it stored the shard. The client includes it in the commit.
         epoch: Epoch,
     },
-    /// The blocks are the payload; here are their checksums as the writer made them (CRC32C seeded with
-    /// stripe, index and block number: `codec::checksum`). The reader checks them.
+    /// The blocks are the payload; here are their checksums as the writer made them (CRC32C seeded
+    /// with stripe, index and block number: `codec::checksum`). The reader checks them.
     Blocks {
         /// One checksum per block.
         checksums: Vec<u32>,

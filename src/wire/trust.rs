@@ -161,8 +161,8 @@ pub enum Request {
     SetVolumes { name: String, path: Option<String> },
     /// Answered by [`Response::Terms`]. Level 4.
     Terms,
-    /// Like [`Self::RevokeClient`], but the client's mounts save their changes first. It is refused if
-    /// they cannot. Level 5.
+    /// Like [`Self::RevokeClient`], but the client's mounts save their changes first. It is refused
+    /// if they cannot. Level 5.
     RetireClient { name: String },
 }
 

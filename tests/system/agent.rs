@@ -89,7 +89,8 @@ fn a_killed_monitor_is_back_and_the_mount_goes_on() {
     cluster.assert_clean();
 }
 
-/// Programs go on writing while the next one waits for the monitors, and the disk beneath is not what they mean.
+/// Programs go on writing while the next one waits for the monitors, and the disk beneath is not
+/// what they mean.
 fn nothing_is_written_beneath_a_mount_that_died() {
     let cluster = Cluster::supervised(3, 2, 1);
     send(cluster.unit_pid("monitor-1"), libc::SIGSTOP);

@@ -204,8 +204,8 @@ fn a_running_cluster_is_not_harmed() {
     shards_explain_themselves(&cluster);
 }
 
-/// One that runs already, one of another cluster, one whose disk was wiped: the others go on, and another takes its
-/// place.
+/// One that runs already, one of another cluster, one whose disk was wiped: the others go on, and
+/// another takes its place.
 fn a_monitor_that_could_break_its_word_is_refused() {
     let cluster = Cluster::of_monitors(3);
     let path = |name: &str| cluster.scratch().join(name).display().to_string();
@@ -445,8 +445,8 @@ fn machines_are_known_by_their_names() {
     assert!(text(&output).contains("server-1 (server-1)"), "{}", text(&output));
 }
 
-/// Two certificates on one machine: a mount that starts closes the sessions of dead mounts at once, of its own
-/// certificate only.
+/// Two certificates on one machine: a mount that starts closes the sessions of dead mounts at once,
+/// of its own certificate only.
 fn a_dead_mount_is_cleared_by_its_owner_alone() {
     let mut cluster = Cluster::new(2, 1, 1);
     let status = cluster.status();

@@ -66,8 +66,8 @@ fn programs_go_on_while_leaders_end(signal: i32) {
     cluster.assert_clean();
 }
 
-/// Agents, monitors and servers are killed at random under load, each at most four times. (The mounts are
-/// not: programs on them would see errors, as they would when their machine dies.)
+/// Agents, monitors and servers are killed at random under load, each at most four times. (The
+/// mounts are not: programs on them would see errors, as they would when their machine dies.)
 fn processes_killed_at_random_under_load_are_restarted() {
     let cluster = Cluster::of_monitors(3);
     let source = cluster.scratch().join("source");

@@ -62,7 +62,8 @@ fn ino(file: &File) -> u64 {
 /// filled, and returns that directory's name. The mount is cut off afterwards.
 ///
 /// A mount defers changes of names only while they follow one another closely. So the program keeps
-/// busy until the cable is out, and starts again if it was held up and had to wait for the monitors.
+/// busy until the cable is out, and starts again if it was held up and had to wait for the
+/// monitors.
 fn change_while_cut_off(
     hosts: &Hosts,
     prepare: impl Fn(&Path) + Sync,

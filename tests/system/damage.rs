@@ -43,8 +43,8 @@ fn a_disk_that_takes_no_writes_is_read() {
     }
 }
 
-/// One shard of every stripe is damaged, in all ways that a disk knows; all of them are named, no wrong byte is read, and
-/// all are made anew.
+/// One shard of every stripe is damaged, in all ways that a disk knows; all of them are named, no
+/// wrong byte is read, and all are made anew.
 fn all_corrupted_shards_are_found_and_rebuilt() {
     let mut cluster = Cluster::new(3, 2, 1);
     let elsewhere = cluster.add_mount();
@@ -77,7 +77,8 @@ fn all_corrupted_shards_are_found_and_rebuilt() {
             });
             text(&cluster.okapifs(&["check", "--data"]))
         });
-        // What a reader has found and a server mended before the check came there is in that server's log.
+        // What a reader has found and a server mended before the check came there is in that
+        // server's log.
         let logs = SERVERS.map(|name| {
             let log = cluster.root().join(format!("logs/{name}.log"));
             fs::read_to_string(log).expect("there is a log")

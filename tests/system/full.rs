@@ -87,10 +87,12 @@ fn full_disks_lose_nothing() {
     assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
     let all = files.synced.len();
     println!("{all} files of 4 MiB fit on four disks of {mib} MiB");
-    // As many as a disk has MiB would be all four disks. There is parity, and the last ones are mirrored.
+    // As many as a disk has MiB would be all four disks. There is parity, and the last ones are
+    // mirrored.
     assert!(all > mib as usize * 3 / 8, "much room was left");
-    // What did not fit in one piece may still fit in small ones: they are written until nothing does. (On disks as small
-    // as these, a sync may be refused before a write is: a single stripe is more than what is kept for such cases.)
+    // What did not fit in one piece may still fit in small ones: they are written until nothing
+    // does. (On disks as small as these, a sync may be refused before a write is: a single stripe
+    // is more than what is kept for such cases.)
     let mut more = File::create(cluster.mnt().join("more")).expect("a name has room");
     wait_for("`write` itself refuses", TO_NOTICE, || {
         let written = more.write_all(&vec![1; 1 << 20]);
@@ -120,7 +122,8 @@ fn full_disks_lose_nothing() {
     cluster.down();
 }
 
-/// Monitor and servers share a disk that is as fast as memory: whatever they promise one another, it is written in a moment.
+/// Monitor and servers share a disk that is as fast as memory: whatever they promise one another,
+/// it is written in a moment.
 fn a_small_disk_that_has_everything_is_emptied_again() {
     const MIB: u32 = 400;
     let cluster = Cluster::new(3, 2, 1);

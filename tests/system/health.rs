@@ -82,7 +82,8 @@ fn a_server_without_its_directory_is_lost() {
         reasons().contains("server server-4 is lost, because its directory").then_some(())
     });
     assert!(!reasons().contains("start it again"), "{}", reasons());
-    // With two parity shards it would be waited for for a quarter of an hour, if it could come back.
+    // With two parity shards it would be waited for for a quarter of an hour, if it could come
+    // back.
     wait_for("nobody waits for it", NOTICED, shards_left);
     let said = success(Command::new(OKAPIFS).arg("up").arg(cluster.root()).arg("--detach"));
     assert!(said.contains("any 1 of 3 servers can fail without data loss"), "{said}");

@@ -92,7 +92,8 @@ fn write_numbered(dir: &Path, done: &AtomicU64, last: &AtomicU64) -> io::Result<
     Ok(())
 }
 
-/// Does something while [`write_numbered`] is in full swing. How many files were written in the end, and how it ended.
+/// Does something while [`write_numbered`] is in full swing. How many files were written in the
+/// end, and how it ended.
 fn while_writing(dir: &Path, meanwhile: impl FnOnce()) -> (u64, io::Result<()>) {
     let (done, last) = (AtomicU64::new(0), AtomicU64::new(100_000));
     let written = || done.load(Ordering::SeqCst);
@@ -133,7 +134,8 @@ fn a_file_moved_into_a_held_directory_stays_open_on_another_mount() {
     assert_eq!(io::read_to_string(open).expect("read"), "to its end");
 }
 
-/// The kernel lets go of the directories when `mv` is killed, although its change is still on its way.
+/// The kernel lets go of the directories when `mv` is killed, although its change is still on its
+/// way.
 fn a_killed_move_is_not_overtaken_by_a_removal() {
     let (cluster, one, two) = two_mounts();
     shell(&two, "mkdir e && ls e");

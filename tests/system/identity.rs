@@ -18,8 +18,8 @@ use crate::common::wait_until;
 
 tests![no_label_harms_another_machine, disks_move_to_a_new_machine_with_their_data];
 
-/// Machines that can be renamed, and plugged in at any address. Each has a directory named after its
-/// ID. Commands run on the first machine, `admin`.
+/// Machines that can be renamed, and plugged in at any address. Each has a directory named after
+/// its ID. Commands run on the first machine, `admin`.
 struct Room {
     dir: TempDir,
     net: Net,

@@ -208,8 +208,8 @@ impl Drop for Stopped {
 
 const CLUSTER: [&str; 3] = ["agent", "monitor", "server"];
 
-/// What people would try first, each with paths of its own: who waits for another one's directory waits as long
-/// as that one.
+/// What people would try first, each with paths of its own: who waits for another one's directory
+/// waits as long as that one.
 fn commands(mnt: &Path, round: usize) -> Vec<Command> {
     let command = |program: &str, arguments: &[&str], paths: &[PathBuf]| {
         let mut command = Command::new(program);
@@ -247,7 +247,8 @@ fn programs_that_wait_can_be_killed() {
     let other = cluster.add_mount();
     for (round, quiet) in [true, false].into_iter().enumerate() {
         for mut command in commands(&cluster.mnt(), round) {
-            // What one mount changes, another has to ask for. (The last that was killed may still get its way.)
+            // What one mount changes, another has to ask for. (The last that was killed may still
+            // get its way.)
             wait_for("all is there", SOON, || {
                 fs::create_dir_all(other.join("dir")).ok()?;
                 fs::write(other.join("dir/file"), "inner").ok()?;
@@ -286,7 +287,8 @@ fn a_caught_signal_does_not_interrupt_a_waiting_call() {
     program.signal(libc::SIGUSR1);
     program.wait_until_it_waits();
     program.signal(libc::SIGUSR1);
-    // Of another file: who looks for the same name waits for the first in the kernel, and can be killed after it only.
+    // Of another file: who looks for the same name waits for the first in the kernel, and can be
+    // killed after it only.
     let mut killed = start(&["read"], &cluster.mnt().join("dir/file"));
     killed.wait_until_it_waits();
     killed.signal(libc::SIGUSR1);
@@ -298,7 +300,8 @@ fn a_caught_signal_does_not_interrupt_a_waiting_call() {
     assert_eq!(program.ends_well(), "content");
 }
 
-/// `sync_on_close`: what was closed is there after a power cut, and a wait for that can be ended as any other.
+/// `sync_on_close`: what was closed is there after a power cut, and a wait for that can be ended as
+/// any other.
 fn closing_waits_only_where_it_was_asked_to() {
     let mut cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mount_root_with("sync_on_close");
@@ -363,7 +366,8 @@ fn reads_that_wait_for_servers_can_be_killed() {
     assert!(took < AT_ONCE, "{took:?} to kill a direct read");
 }
 
-/// The kernel is told that nothing came of what it had asked for; when something does, it has to learn of it.
+/// The kernel is told that nothing came of what it had asked for; when something does, it has to
+/// learn of it.
 fn a_change_by_a_killed_program_is_visible_on_all_mounts() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (mnt, other) = (cluster.mnt(), cluster.add_mount());
@@ -414,7 +418,8 @@ fn a_change_by_a_killed_program_is_visible_on_all_mounts() {
     }
 }
 
-/// A handle that is given to somebody who has died is known to nobody, and would keep a removed file for ever.
+/// A handle that is given to somebody who has died is known to nobody, and would keep a removed
+/// file for ever.
 fn files_opened_by_a_killed_program_are_closed() {
     let cluster = Cluster::new(3, 2, 1);
     cluster.without_history();
@@ -445,7 +450,8 @@ fn files_opened_by_a_killed_program_are_closed() {
     cluster.assert_clean();
 }
 
-/// A mount says a moment after a file was closed that it was; the file may be losing its last name right then.
+/// A mount says a moment after a file was closed that it was; the file may be losing its last name
+/// right then.
 fn a_file_closed_during_its_removal_is_freed() {
     let cluster = Cluster::new(3, 2, 1);
     let empty = inodes_used(&cluster.mnt());

@@ -23,7 +23,8 @@ use crate::common::runner::{long, skip, tests};
 use crate::common::{wait_for, wait_until};
 use crate::posix::calls::Mapping;
 
-/// A change that waits for another client's kernel waits for its second at most; beyond this something hangs.
+/// A change that waits for another client's kernel waits for its second at most; beyond this
+/// something hangs.
 const HANGS: Duration = Duration::from_secs(10);
 /// Length of a record that readers look at as a whole.
 const RECORD: usize = 8192;
@@ -122,7 +123,8 @@ fn a_long_read_fetches_each_byte_once() {
         file.read_exact(&mut read).expect("read");
         assert!(read == piece);
     }
-    // Of 1 MiB each; it begins with shorter ones, and what was written slowly lies in shorter shards.
+    // Of 1 MiB each; it begins with shorter ones, and what was written slowly lies in shorter
+    // shards.
     let calls = count(&two, "server_calls ") - before;
     assert!(calls <= size * 130 / 100, "{calls} calls for {size} MiB");
 }
@@ -144,7 +146,8 @@ fn small_files_are_fetched_together() {
     assert!(calls < 100, "{calls} calls for 200 files");
 }
 
-/// A program that makes, looks at, renames and removes files costs a message a change, and little else.
+/// A program that makes, looks at, renames and removes files costs a message a change, and little
+/// else.
 fn a_change_is_one_message() {
     let (_cluster, one, two) = two_mounts();
     let dir = one.join("d");
@@ -166,7 +169,8 @@ fn a_change_is_one_message() {
     (0..count).for_each(|number| fs::remove_file(name("old", number)).expect("removed"));
     let (sent, changes) = (messages(&one) - before, 3 * count);
     println!("{sent} messages for {changes} changes");
-    // Numbers of inodes, grants and pins go and come many at a time, but not how many at a time is certain.
+    // Numbers of inodes, grants and pins go and come many at a time, but not how many at a time is
+    // certain.
     assert!(sent <= changes + changes / 4, "{sent} messages for {changes} changes");
     assert_eq!(fs::read_dir(two.join("d")).expect("there").count(), 0);
 }
@@ -292,7 +296,8 @@ fn a_mapping_shows_writes_from_another_mount() {
     };
     assert_ne!(mapped, libc::MAP_FAILED);
     let byte = |at: usize| {
-        // SAFETY: `at` is inside of the mapping, which lives; others may change it, so it is read each time.
+        // SAFETY: `at` is inside of the mapping, which lives; others may change it, so it is read
+        // each time.
         unsafe { mapped.cast::<u8>().add(at).read_volatile() }
     };
     let write =
@@ -301,7 +306,8 @@ fn a_mapping_shows_writes_from_another_mount() {
     for round in 1..100_u8 {
         there.write_all_at(&[round; RECORD], 0).expect("written");
         assert_eq!((byte(0), byte(RECORD - 1)), (round, round));
-        // What it shows then was read under an exclusive grant, by somebody who had no lease before.
+        // What it shows then was read under an exclusive grant, by somebody who had no lease
+        // before.
         if round % 3 == 0 {
             there.write_all_at(&[0; RECORD], 0).expect("written");
             here.write_all_at(&[100 + round; RECORD], 0).expect("written");
@@ -329,8 +335,8 @@ fn a_removed_file_lives_on_where_it_is_open() {
     assert!(since.elapsed() < HANGS, "{:?}", since.elapsed());
 }
 
-/// The same mount removes it, or replaces it: as `exec 3<old; rm old; cat <&3` does, and whoever installs a new program in
-/// the place of one that runs.
+/// The same mount removes it, or replaces it: as `exec 3<old; rm old; cat <&3` does, and whoever
+/// installs a new program in the place of one that runs.
 fn an_open_file_stays_readable_after_its_own_mount_removes_it() {
     let (_cluster, one, two) = two_mounts();
     let content = Random::new(4).bytes(3 << 20);
@@ -366,7 +372,8 @@ fn getcwd_works_while_another_mount_changes_the_parent_directory() {
     let mut answers = BufReader::new(program.stdout.take().expect("a pipe")).lines();
     let mut stdin = program.stdin.take().expect("a pipe");
     for round in 0..20 {
-        // It has looked the name up a moment ago, and something else in the same directory is changed.
+        // It has looked the name up a moment ago, and something else in the same directory is
+        // changed.
         fs::metadata(two.join("d")).expect("there");
         fs::write(one.join(format!("beside {round}")), "new").expect("written");
         stdin.write_all(b"where?\n").expect("asked");
@@ -400,8 +407,8 @@ fn tail_follows_the_other_mount() {
     tail.wait().expect("ended");
 }
 
-/// The jobs of a cluster do that: all make the same path at the same time, and each a file of its own in it. None waits until a
-/// kernel believes a name no longer, which takes a second.
+/// The jobs of a cluster do that: all make the same path at the same time, and each a file of its
+/// own in it. None waits until a kernel believes a name no longer, which takes a second.
 fn two_mounts_begin_in_new_directories() {
     const ROUNDS: usize = 15;
     let (_cluster, one, two) = two_mounts();
@@ -529,7 +536,8 @@ fn concurrent_readers_never_see_overwritten_data() {
     assert!(counts.iter().all(|count| *count > 10), "somebody was starved");
 }
 
-/// What was appended when a read, a seek or a look began is seen by it, whatever is on its way to the kernel then.
+/// What was appended when a read, a seek or a look began is seen by it, whatever is on its way to
+/// the kernel then.
 fn readers_of_a_growing_file_see_all_completed_appends() {
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), b"").expect("written");
@@ -582,9 +590,9 @@ fn readers_of_a_growing_file_see_all_completed_appends() {
     assert!(appended.into_inner() > 10, "the writer was starved");
 }
 
-/// If the kernel takes a larger size from a reply, it may zero data that another program is reading.
-/// The test above rarely hits that race, so this one checks the cause: a kernel that was notified of
-/// the size discards the reply, and keeps the old mtime.
+/// If the kernel takes a larger size from a reply, it may zero data that another program is
+/// reading. The test above rarely hits that race, so this one checks the cause: a kernel that was
+/// notified of the size discards the reply, and keeps the old mtime.
 fn the_kernel_is_notified_when_an_open_file_has_grown() {
     let (_cluster, one, two) = two_mounts();
     shell(&one, "mkdir d; echo > f; ln f g; ln f d/f");
@@ -695,8 +703,8 @@ fn a_stopped_reader_keeps_its_session_and_shows_no_old_data() {
     assert!(log.contains("has emptied its cache") && !log.contains("opening a new one"), "{log}");
 }
 
-/// A mount is stopped with data that is not committed, for so long that the monitors give it up. When it goes on it
-/// writes what nobody has overtaken, and keeps the rest where people find it.
+/// A mount is stopped with data that is not committed, for so long that the monitors give it up.
+/// When it goes on it writes what nobody has overtaken, and keeps the rest where people find it.
 fn a_mount_that_was_stopped_overwrites_nothing() {
     let (cluster, one, two) = two_mounts();
     let open = |name: &str| {

@@ -66,7 +66,8 @@ fn fcntl(file: &File, command: i32, kind: i32, range: (i64, i64)) -> Result<libc
         l_len: range.1,
         l_pid: 0,
     };
-    // SAFETY: `lock` is a valid structure for the commands that are used here, and outlives the call.
+    // SAFETY: `lock` is a valid structure for the commands that are used here, and outlives the
+    // call.
     result(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) }).map(|()| lock)
 }
 
@@ -198,7 +199,8 @@ fn circles_are_refused(x: [&Path; 2], y: [&Path; 2]) {
     soon(waiting).expect("free");
 }
 
-/// Two threads a mount count so many steps each, in one file: each makes it a byte longer than the one before has left it.
+/// Two threads a mount count so many steps each, in one file: each makes it a byte longer than the
+/// one before has left it.
 fn counting_loses_nothing(paths: [&Path; 2], steps: usize, meanwhile: impl FnOnce()) {
     std::fs::write(paths[0], "").expect("written");
     let counting = paths.into_iter().cycle().take(4).map(|path| {
@@ -298,12 +300,14 @@ pub(crate) fn close_and_lock(one: &Path, two: &Path) {
     flock(&other, libc::LOCK_UN).expect("its own");
 }
 
-/// Whoever has closed a file, or has ended, may tell others, on whichever mount: they are not refused.
+/// Whoever has closed a file, or has ended, may tell others, on whichever mount: they are not
+/// refused.
 fn closing_a_file_releases_its_locks_at_once() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (one, two) = (cluster.mnt().join("file"), cluster.add_mount().join("file"));
     std::fs::write(&two, vec![7; 4 << 20]).expect("written");
-    // What this process has open, its other threads hand to the programs that they start, for a moment.
+    // What this process has open, its other threads hand to the programs that they start, for a
+    // moment.
     let program = std::env::current_exe().expect("this program");
     success(Command::new(program).args(["--program", "close"]).args([&one, &two]));
     let exclusive = libc::LOCK_EX | libc::LOCK_NB;

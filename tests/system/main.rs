@@ -65,7 +65,8 @@ use std::process::ExitCode;
 
 use common::runner::{Test, run};
 
-/// All tests, in the order in which they begin: what takes longest first, so that nothing waits for it in the end.
+/// All tests, in the order in which they begin: what takes longest first, so that nothing waits for
+/// it in the end.
 const TESTS: &[(&str, &[Test])] = &[
     ("posix", posix::TESTS),
     ("mount", mount::TESTS),

@@ -19,7 +19,8 @@ tests![a_walk_leaves_few_inodes_and_keeps_those_in_use];
 /// The limit that `memory=128M` gives.
 const INODES_MAX: u64 = 18_000;
 const FILES: usize = 1000;
-/// Each snapshot shows the files under new inode numbers, which is quicker than creating more files.
+/// Each snapshot shows the files under new inode numbers, which is quicker than creating more
+/// files.
 const SNAPSHOTS: usize = 22;
 
 fn kernel_inodes(cluster: &Cluster, mount: &Path) -> u64 {

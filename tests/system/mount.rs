@@ -102,7 +102,8 @@ fn a_copy_goes_on_when_a_server_hangs() {
     a_copy_goes_on(libc::SIGSTOP);
 }
 
-/// Copies a file while one of three servers stops answering; no write waits long and no byte is lost.
+/// Copies a file while one of three servers stops answering; no write waits long and no byte is
+/// lost.
 fn a_copy_goes_on(signal: i32) {
     let cluster = Cluster::new(3, 2, 1);
     let mib = if long() { 1024 } else { 256 };
@@ -461,7 +462,8 @@ fn a_mount_without_an_agent_is_back_when_it_was_killed() {
     stays("it is not mounted", Duration::from_secs(3), || !at.join("file").exists());
 }
 
-/// Also while the process of the mount before still writes, and while that mount is in use in another mount namespace.
+/// Also while the process of the mount before still writes, and while that mount is in use in
+/// another mount namespace.
 fn up_mounts_again_right_after_an_unmount() {
     let cluster = Cluster::supervised(3, 2, 1);
     let mnt = cluster.mnt();
@@ -485,7 +487,8 @@ fn up_mounts_again_right_after_an_unmount() {
     cluster.assert_clean();
 }
 
-/// A program that has a mount namespace of its own by the time that this returns, and does nothing in it.
+/// A program that has a mount namespace of its own by the time that this returns, and does nothing
+/// in it.
 fn unshare_and_wait(unshare: &mut Command) -> Child {
     let child = unshare.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("unshare");
     let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
@@ -528,8 +531,8 @@ fn unmounting_finishes_while_the_cluster_is_unreachable() {
     cluster.up();
 }
 
-/// The small process that guarded the mount before must leave this one alone: whoever looks into a mount keeps others from
-/// unmounting it.
+/// The small process that guarded the mount before must leave this one alone: whoever looks into a
+/// mount keeps others from unmounting it.
 fn the_keeper_of_an_old_mount_does_not_touch_the_next_mount() {
     let mut cluster = Cluster::new(3, 2, 1);
     let before = cluster.mount_root_with("nonempty");
@@ -564,7 +567,8 @@ fn a_mount_that_is_cut_off_the_kernel_is_back() {
     cluster.assert_clean();
 }
 
-/// A mount was killed, and the next one waits for the monitors: what the first has left is there until then.
+/// A mount was killed, and the next one waits for the monitors: what the first has left is there
+/// until then.
 fn nothing_dead_is_left_when_all_is_stopped() {
     let cluster = Cluster::supervised(3, 2, 1);
     let before = cluster.pids();

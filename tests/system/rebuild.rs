@@ -12,7 +12,8 @@ use crate::common::runner::{long, tests};
 use crate::common::wait_for;
 use serde_json::Value;
 
-/// How long healing may take on a machine that is busy with other things. A server counts as gone after 15 s.
+/// How long healing may take on a machine that is busy with other things. A server counts as gone
+/// after 15 s.
 const HEALED: Duration = Duration::from_secs(300);
 
 tests![
@@ -23,7 +24,8 @@ tests![
 /// Servers are lost with their disks in the middle of `cp -a`, and as many new ones are added.
 fn two_of_six_are_lost_while_files_are_copied() {
     let cluster = Cluster::supervised(6, 4, 2);
-    // A stripe that was written between the two deaths lacks one shard, and could lose another: that may wait.
+    // A stripe that was written between the two deaths lacks one shard, and could lose another:
+    // that may wait.
     cluster.configure_monitor("monitor-1", "rebuild_after_s", "20");
     let lost = ["server-2", "server-5"];
 

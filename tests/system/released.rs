@@ -315,8 +315,8 @@ fn data_stored_at_level_2_opens_whole() {
     cluster.assert_clean();
 }
 
-/// Processes of the released program are replaced by today's one after another, and back, while programs work on mounts of
-/// both.
+/// Processes of the released program are replaced by today's one after another, and back, while
+/// programs work on mounts of both.
 fn two_releases_work_in_one_cluster(commit: &str, level: u64) {
     let released = released_program(commit);
     let mut cluster = Cluster::of_release(&released);

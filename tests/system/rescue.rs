@@ -82,7 +82,8 @@ fn inodes_of_files(source: &Path, tree: &Path) -> Vec<(u64, PathBuf)> {
     with_content.map(|name| (inode(name), source.join(name))).collect()
 }
 
-/// Waits until the servers know all that was done, then kills everything and removes what a fire would have taken.
+/// Waits until the servers know all that was done, then kills everything and removes what a fire
+/// would have taken.
 pub(crate) fn lose_all_but_two_servers(cluster: &Cluster) {
     let last = "the last thing that was done";
     fs::create_dir(cluster.mnt().join(last)).expect("made");

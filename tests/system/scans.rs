@@ -36,7 +36,8 @@ fn hold_shard(cluster: &Cluster, server: &str, index: u8) -> File {
     let path = cluster.root().join(server).join(name);
     fs::write(&path, "").expect("written");
     let file = File::open(path).expect("opened");
-    // SAFETY: the descriptor is open, and the calls take only numbers. SIGURG is ignored by default.
+    // SAFETY: the descriptor is open, and the calls take only numbers. SIGURG is ignored by
+    // default.
     let results = unsafe {
         [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_RDLCK)]
             .map(|(command, value)| libc::fcntl(file.as_raw_fd(), command, value))

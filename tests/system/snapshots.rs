@@ -43,7 +43,8 @@ fn snapshot(command: &str, name: &str, path: &Path) {
     success(Command::new(OKAPIFS).args(["snapshot", command, name]).arg(path));
 }
 
-/// Content on all servers, without their copies of the names. (`status` knows what they had at their last heartbeat.)
+/// Content on all servers, without their copies of the names. (`status` knows what they had at
+/// their last heartbeat.)
 fn used_bytes(cluster: &Cluster) -> u64 {
     let homes = (1..=3).map(|server| cluster.root().join(format!("server-{server}")));
     let homes = homes.flat_map(|home| ["shards", "packs"].map(|dir| home.join(dir)));
@@ -107,7 +108,8 @@ fn a_snapshot_is_unchanged_by_writes_crashes_and_a_lost_disk() {
     let shown = here.join(".snapshot/S/tree");
     assert_same(&original, &shown);
 
-    // The kernel lets no directory have two paths: somebody is in this one while another way there is looked at.
+    // The kernel lets no directory have two paths: somebody is in this one while another way there
+    // is looked at.
     let inside =
         "cd \"$1/tree/.snapshot/S/empty dir\" && ls \"$1/tree/empty dir/.snapshot/S\" && pwd -P";
     let path = success(Command::new("sh").args(["-c", inside, "sh"]).arg(&here));
@@ -239,7 +241,8 @@ fn data_kept_only_by_a_snapshot_is_freed_with_it() {
     cluster.assert_clean();
 }
 
-/// Waits until a snapshot that nobody has asked for shows that content: what stood for ten seconds can be had back.
+/// Waits until a snapshot that nobody has asked for shows that content: what stood for ten seconds
+/// can be had back.
 fn shown(mnt: &Path, name: &str, content: &str) {
     wait_for("a snapshot shows it", SOON, || {
         // Snapshots are made before changes.
@@ -252,8 +255,8 @@ fn shown(mnt: &Path, name: &str, content: &str) {
     });
 }
 
-/// By whoever had it, without an administrator and without a snapshot that somebody has thought of; beside a database that is
-/// rewritten at random.
+/// By whoever had it, without an administrator and without a snapshot that somebody has thought of;
+/// beside a database that is rewritten at random.
 fn accidentally_removed_files_are_restored_from_history() {
     let cluster = Cluster::new(3, 2, 1);
     let mnt = cluster.mnt();
@@ -468,7 +471,8 @@ fn a_real_tree_is_had_back() {
     assert!(after < used + used / 10 + (1 << 20), "not shared: {used} bytes became {after}");
 }
 
-/// A monitor misses a part of it, with `--long` so much that it is sent the whole state, and answers for the past afterwards.
+/// A monitor misses a part of it, with `--long` so much that it is sent the whole state, and
+/// answers for the past afterwards.
 fn snapshots_go_in_any_order_while_leaders_die_and_one_lags() {
     let cluster = Cluster::of_monitors(3);
     cluster.without_history();
@@ -507,7 +511,8 @@ fn snapshots_go_in_any_order_while_leaders_die_and_one_lags() {
     cluster.assert_clean();
 }
 
-/// A local directory to which the same is done as to one on the mount, and a copy of it for each snapshot.
+/// A local directory to which the same is done as to one on the mount, and a copy of it for each
+/// snapshot.
 struct Model<'a> {
     cluster: &'a Cluster,
     random: Random,

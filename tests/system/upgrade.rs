@@ -238,7 +238,8 @@ fn hold_open(mnt: &Path) -> File {
     file
 }
 
-/// What was opened on a mount works until it is closed, beside the one that took over; then its daemon ends.
+/// What was opened on a mount works until it is closed, beside the one that took over; then its
+/// daemon ends.
 fn serves_to_its_end(mnt: &Path, mut held: File, daemon: u32) {
     let path = mnt.join("held");
     for line in ["a line\n", "and another\n"] {

@@ -104,7 +104,8 @@ fn data_lie_on_servers_of_the_volume_s_class() {
     let fast = create(&cluster, "fast", &["--class", "ssd"]);
     assert_eq!(listed(&cluster, "/fast")["class"], "ssd");
     let (content, file) = (Random::new(1).bytes(3 << 20), fast.join("file"));
-    // The mount may hear of the classes only after some seconds. What it has placed by then follows.
+    // The mount may hear of the classes only after some seconds. What it has placed by then
+    // follows.
     fs::write(&file, &content).expect("written");
     cluster.sync();
     wait_for("it is on those", SOON, || {
@@ -223,7 +224,8 @@ fn two_mounts_share_a_quota() {
     cluster.assert_clean();
 }
 
-/// The kernel cuts a file to the length that it knows when a write with O_DIRECT fails that was to make it longer.
+/// The kernel cuts a file to the length that it knows when a write with O_DIRECT fails that was to
+/// make it longer.
 fn a_write_that_fails_takes_nothing_from_another_mount() {
     let mut cluster = Cluster::new(3, 2, 1);
     let elsewhere = cluster.add_mount();
@@ -251,7 +253,8 @@ fn other_mounts_see_a_new_volume_at_once() {
     assert_eq!(statfs(&elsewhere).0, 48 * MIB);
 }
 
-/// Writes until the quota is used up, then syncs: nothing of what was taken is lost. How much that was.
+/// Writes until the quota is used up, then syncs: nothing of what was taken is lost. How much that
+/// was.
 fn fill(path: &Path) -> u64 {
     let mut file = File::create(path).expect("made");
     let block = Random::new(3).bytes(64 << 10);

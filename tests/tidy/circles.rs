@@ -10,8 +10,8 @@ use super::{Source, none, sources, top_level};
 /// So many files may import one another.
 const CIRCLE_MAX: usize = 3;
 
-/// A module: the file that holds it, all that it imports, and what it only hands on (`pub use`): the face of a folder needs nothing
-/// of what is behind it.
+/// A module: the file that holds it, all that it imports, and what it only hands on (`pub use`):
+/// the face of a folder needs nothing of what is behind it.
 struct Module<'a> {
     file: &'a str,
     names: Vec<String>,
@@ -35,7 +35,8 @@ fn path(source: &Source) -> Vec<&str> {
     path.split('/').filter(|part| !["lib", "main"].contains(part)).collect()
 }
 
-/// All that the `use` items of a text name, in full: `a::{b, c::d as e}` names `a::b` and `a::c::d`. Those of `pub use` come second.
+/// All that the `use` items of a text name, in full: `a::{b, c::d as e}` names `a::b` and
+/// `a::c::d`. Those of `pub use` come second.
 fn used(source: &Source) -> (Vec<String>, Vec<String>) {
     let text: String = source.shipped_code().flat_map(|(_, line)| [line.trim(), " "]).collect();
     let (mut names, mut handed_on) = (Vec::new(), Vec::new());

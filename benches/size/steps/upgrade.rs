@@ -1,4 +1,5 @@
-//! Upgrades a cluster of the last release on slow disks while it is in use, and then cuts its power.
+//! Upgrades a cluster of the last release on slow disks while it is in use, and then cuts its
+//! power.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

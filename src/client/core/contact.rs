@@ -13,9 +13,9 @@
 //!     └──────── replaying ────────────────────┘
 //! ```
 //!
-//! Working and lapsed differ only in the time, so they share one [`Stage`]. `docs/internals/design.md` says
-//! what happens to each kind of call in each state. The metadata cache has its own, shorter term,
-//! which can lapse while the mount is still working.
+//! Working and lapsed differ only in the time, so they share one [`Stage`].
+//! `docs/internals/design.md` says what happens to each kind of call in each state. The metadata
+//! cache has its own, shorter term, which can lapse while the mount is still working.
 
 use std::marker::PhantomData;
 use std::time::Duration;

@@ -13,8 +13,8 @@
 //! the ctime, so it is treated in the same way although no commit may follow.
 //!
 //! Any other operation that changes attributes, or could discard the written data, sends the dirty
-//! attributes first (`fs::dirty_attrs`). If the data is lost, they are sent with the next fsync or when
-//! the grant is released.
+//! attributes first (`fs::dirty_attrs`). If the data is lost, they are sent with the next fsync or
+//! when the grant is released.
 
 use crate::wire::mutations::{AttrChanges, HeldAttrs};
 

@@ -7,9 +7,9 @@
 //! | cached blocks | 7.5 % | 96 MiB |
 //! | extent maps | 5 % | 262,144 extents |
 //!
-//! A larger budget raises only the limits on kernel inodes and extents. More unsaved data would make
-//! an fsync slower, the kernel's page cache is the better place for blocks, and each cached inode is
-//! a lease in the leader's memory.
+//! A larger budget raises only the limits on kernel inodes and extents. More unsaved data would
+//! make an fsync slower, the kernel's page cache is the better place for blocks, and each cached
+//! inode is a lease in the leader's memory.
 
 use super::metadata_cache::INODES_MAX;
 use crate::env::knob;

@@ -1,7 +1,7 @@
 //! Sends deferred operations to the monitors, and returns directory delegations.
 //!
-//! The same task runs the [replay](crate::client::recovery), so no deferred operation is sent during a
-//! replay.
+//! The same task runs the [replay](crate::client::recovery), so no deferred operation is sent
+//! during a replay.
 
 use std::sync::Arc;
 

@@ -107,9 +107,9 @@ impl Fs {
         self.setattr_after(None, ino, changes).await
     }
 
-    /// Like [`Self::setattr`], but runs `first` under the same grant as a change of a regular file's
-    /// size, owner or group. It is skipped if this mount alone can change the file's attributes,
-    /// and the file has neither special mode bits nor extended attributes.
+    /// Like [`Self::setattr`], but runs `first` under the same grant as a change of a regular
+    /// file's size, owner or group. It is skipped if this mount alone can change the file's
+    /// attributes, and the file has neither special mode bits nor extended attributes.
     pub(crate) async fn setattr_after(
         &self,
         first: Preparation<'_>,

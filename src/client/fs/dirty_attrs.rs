@@ -56,8 +56,8 @@ impl Fs {
         state.overlay(&lease)
     }
 
-    /// Waits until the monitors have the attributes that were [set locally](Self::set_locally), and no
-    /// copy of them is in flight that could overtake the caller's next change.
+    /// Waits until the monitors have the attributes that were [set locally](Self::set_locally), and
+    /// no copy of them is in flight that could overtake the caller's next change.
     pub(super) async fn save_dirty_attrs(&self, file: &File) -> Result<(), Errno> {
         if !file.state.lock().grant.has_dirty_attrs() {
             return Ok(());

@@ -112,7 +112,8 @@ impl Fs {
             // Most readers ignore the result of `close`, so they must not use up the report.
             return Ok(());
         }
-        // Every close fails until an fsync has: a child process closes its copy and ignores the result.
+        // Every close fails until an fsync has: a child process closes its copy and ignores the
+        // result.
         self.report_failure(handle, &open, |_| open.seen.load(Ordering::Relaxed))
     }
 
@@ -125,7 +126,8 @@ impl Fs {
         })
     }
 
-    /// Fails if the file has had more failures than `seen` returns, or if the handle has lost a lock.
+    /// Fails if the file has had more failures than `seen` returns, or if the handle has lost a
+    /// lock.
     fn report_failure(
         &self,
         handle: Handle,
@@ -147,7 +149,8 @@ impl Fs {
         failure.and(journal.earlier_failure()).and(self.check_handle(handle))
     }
 
-    /// Fails with [`Errno::Io`] if a lock that was taken through the handle has ended with its session.
+    /// Fails with [`Errno::Io`] if a lock that was taken through the handle has ended with its
+    /// session.
     pub(crate) fn check_handle(&self, handle: Handle) -> Result<(), Errno> {
         self.files.handle(handle).map(drop)
     }

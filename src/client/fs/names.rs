@@ -222,8 +222,8 @@ impl Fs {
         self.move_entries([(parent, name), (new_parent, new_name)], mode, None).await.map(drop)
     }
 
-    /// Like [`Self::rename`]. With an owner for a `whiteout`, it atomically leaves one under the old
-    /// name. Returns the inode that has the new name, and after an exchange also the other one.
+    /// Like [`Self::rename`]. With an owner for a `whiteout`, it atomically leaves one under the
+    /// old name. Returns the inode that has the new name, and after an exchange also the other one.
     /// Returns neither if an earlier process has made the change.
     pub(crate) async fn move_entries(
         &self,

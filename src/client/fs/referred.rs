@@ -21,8 +21,8 @@ impl Fs {
             || !leases.is_leaving.load(Ordering::SeqCst) && leases.cache.lock().contains(ino)
     }
 
-    /// If only its pin protects a file, keeps the pin until the kernel forgets the file. A lease does
-    /// not protect a file that has no name left.
+    /// If only its pin protects a file, keeps the pin until the kernel forgets the file. A lease
+    /// does not protect a file that has no name left.
     pub(super) fn keep_pin_after_close(&self, ino: Ino) {
         let leases = &self.session.leases;
         let is_nameless = leases.cache.lock().attr(ino).is_some_and(|attr| attr.nlink == 0);

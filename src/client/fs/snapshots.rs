@@ -1,6 +1,7 @@
 //! Operations on the `.snapshot` directory.
 //!
-//! Every directory of a volume with snapshots has one: see [`snapshot_dir`](crate::client::snapshot_dir).
+//! Every directory of a volume with snapshots has one: see
+//! [`snapshot_dir`](crate::client::snapshot_dir).
 
 use std::sync::Arc;
 
@@ -52,7 +53,8 @@ impl Fs {
         if self.is_reserved(name) { Err(Errno::Exists) } else { Ok(()) }
     }
 
-    /// Returns the name that leads to the snapshots of a directory. A real file may have the usual one.
+    /// Returns the name that leads to the snapshots of a directory. A real file may have the usual
+    /// one.
     pub(super) async fn snapdir_in(&self, dir: Ino) -> Result<Vec<u8>, Errno> {
         let name = self.snapdir().to_vec();
         if dir.is_past() {
@@ -95,13 +97,14 @@ impl Fs {
         Ok(Shown::root(dir, &snapshot.ok_or(Errno::NotFound)?))
     }
 
-    /// Returns a number that changes when a listing of this directory must be fetched again, because
-    /// the mount may soon forget its inodes. That happens only in snapshots.
+    /// Returns a number that changes when a listing of this directory must be fetched again,
+    /// because the mount may soon forget its inodes. That happens only in snapshots.
     pub(crate) fn listing_generation(&self, dir: Ino) -> u64 {
         if dir.is_past() { self.session.past.generation() } else { 0 }
     }
 
-    /// Forgets the inodes in snapshots that are no longer recent, and that the kernel does not know.
+    /// Forgets the inodes in snapshots that are no longer recent, and that the kernel does not
+    /// know.
     pub(crate) fn forget_old_snapshot_inodes(&self, is_in_kernel: impl Fn(Ino) -> bool) {
         let past = &self.session.past;
         past.age().into_iter().filter(|ino| !is_in_kernel(*ino)).for_each(|ino| past.forget(ino));
@@ -122,7 +125,8 @@ impl Fs {
         if queries.is_empty() {
             return Err(Errno::Stale);
         }
-        // The leader recalls a `chmod` that another mount has not sent yet, but not this mount's own.
+        // The leader recalls a `chmod` that another mount has not sent yet, but not this mount's
+        // own.
         if let Query::Gates { ino, .. } = queries[0]
             && let Some(file) = self.files.find(ino)
         {

@@ -1,7 +1,8 @@
 //! The journal: the state that a mount's next process needs, kept in shared memory.
 //!
-//! `docs/internals/journal.md` has the rules. Each part of the client and of the FUSE adapter defines its own
-//! [`Row`] types, and records a change before any program or monitor can learn of it.
+//! `docs/internals/journal.md` has the rules. Each part of the client and of the FUSE adapter
+//! defines its own [`Row`] types, and records a change before any program or monitor can learn of
+//! it.
 //!
 //! | file | job |
 //! |---|---|

@@ -337,8 +337,9 @@ impl Journal {
         self.store(Word::LatestRequestAtLoss, self.latest_request());
     }
 
-    /// Returns true if a change was lost after the running request had arrived. The request may have
-    /// been waiting for its turn, or in an earlier process, and its own receipt may be for that change.
+    /// Returns true if a change was lost after the running request had arrived. The request may
+    /// have been waiting for its turn, or in an earlier process, and its own receipt may be for
+    /// that change.
     pub(crate) fn predates_loss(&self) -> bool {
         current().is_some_and(|request| request <= self.load(Word::LatestRequestAtLoss))
     }

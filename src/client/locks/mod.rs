@@ -373,7 +373,8 @@ impl Locks {
         };
         self.record(file, steps[0].ino, (session, handle));
         let replies = self.session.mutate_all(session, steps.iter().map(set).collect()).await;
-        // Under this lock, so that `lost` either sees the change or has replaced the session already.
+        // Under this lock, so that `lost` either sees the change or has replaced the session
+        // already.
         let mut own = file.own.lock();
         if self.session.id() != session {
             return Err(Errno::Stale);

@@ -11,8 +11,8 @@
 //!    first. That user may have died in between and left a stale index, which hides commits.
 //! 4. Handles of `NAME-wal` carry no lock, so they fail when the mount loses any lock. A writer
 //!    that has lost its lock still maps the index, so no first lock is granted until it closes.
-//! 5. The last user removes both files, and ignores errors. That removal fails if the user's lock on
-//!    `NAME` is lost, because the files may hold another mount's commits by then.
+//! 5. The last user removes both files, and ignores errors. That removal fails if the user's lock
+//!    on `NAME` is lost, because the files may hold another mount's commits by then.
 //!
 //! The option `nowalguard` turns off rules 1 to 3.
 

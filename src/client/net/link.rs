@@ -31,7 +31,8 @@ pub(crate) type Put = BoxFuture<'static, Result<(ShardHash, Epoch), ShardError>>
 pub(crate) type Get = BoxFuture<'static, Result<(Vec<u32>, Bytes), ShardError>>;
 
 pub(crate) trait Shards: Send + Sync + 'static {
-    /// Stores a shard; `image` is its head and data. Resolves when the shard would survive a power cut.
+    /// Stores a shard; `image` is its head and data. Resolves when the shard would survive a power
+    /// cut.
     fn put(&self, server: ServerId, shard: ShardId, image: Vec<Bytes>) -> Put;
 
     /// Reads `count` blocks, starting at block `first`.

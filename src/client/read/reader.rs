@@ -141,8 +141,8 @@ impl Reader {
         gives_up
     }
 
-    /// Resolves when the range no longer uses one of these stripes. Their fetch may be waiting for a
-    /// dead server, after the others have reported that they no longer have their shards.
+    /// Resolves when the range no longer uses one of these stripes. Their fetch may be waiting for
+    /// a dead server, after the others have reported that they no longer have their shards.
     async fn when_replaced(&self, file: &Arc<File>, range: &Range<u64>, stripes: &[StripeId]) {
         loop {
             tokio::time::sleep(RETRY_DELAY).await;

@@ -43,8 +43,8 @@ pub(crate) use self::metadata::described;
 /// How long a replay waits for its data to be committed. Servers may be down for hours, and all
 /// changes on the mount wait for the replay.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long changes are still refused after a replay that has lost something. A system call that was
-/// waiting in a lookup needs a moment to arrive with its change.
+/// How long changes are still refused after a replay that has lost something. A system call that
+/// was waiting in a lookup needs a moment to arrive with its change.
 const REFUSAL_GRACE: Duration = Duration::from_secs(1);
 /// The number of open files that one request pins.
 const PINS_PER_REQUEST: usize = 64;
@@ -120,7 +120,8 @@ impl Recovery {
             state.map.forget();
         }
         if state.grant.is_unheld() && state.is_clean() {
-            // The monitors may have been restored from a copy, and never reach the version known here.
+            // The monitors may have been restored from a copy, and never reach the version known
+            // here.
             state.forget();
         }
         let pin = state.is_used().then(|| {

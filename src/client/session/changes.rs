@@ -81,7 +81,8 @@ impl Session {
     /// Waits for the end of a recovery, if the mount needs one, and returns the current session.
     pub(crate) async fn when_recovered(&self) -> SessionId {
         if self.lease().is_none() && !self.is_revoked() {
-            // A change that was sent in a session which ended long ago would have an unknown outcome.
+            // A change that was sent in a session which ended long ago would have an unknown
+            // outcome.
             self.renew().await;
         }
         self.when(|contact| !contact.is_recovering()).await.session()
@@ -126,8 +127,9 @@ impl Session {
         self.mutate_in_portions(session, ops, None).await
     }
 
-    /// Like [`Self::mutate_all`], for a replay. The replay empties the queue of deferred operations,
-    /// so its own requests must not wait for that queue. The caller must not cancel this.
+    /// Like [`Self::mutate_all`], for a replay. The replay empties the queue of deferred
+    /// operations, so its own requests must not wait for that queue. The caller must not cancel
+    /// this.
     pub(crate) async fn mutate_for_replay(&self, session: SessionId, ops: Vec<Op>) -> Replies {
         let mut replies = Vec::with_capacity(ops.len());
         for portion in ops.chunks(slots::BATCH_MAX) {

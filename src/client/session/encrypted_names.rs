@@ -79,8 +79,8 @@ impl Session {
                 Query::AsOf { snapshot, query } => (&**query, Some(snapshot.volume)),
                 query => (query, None),
             };
-            // The attributes of a volume's own directory are plain. The kernel reads its ACL even to
-            // delete a volume whose key is lost.
+            // The attributes of a volume's own directory are plain. The kernel reads its ACL even
+            // to delete a volume whose key is lost.
             if let Query::GetXattr { ino, .. } = query
                 && self.encrypted().await?.contains_key(&VolumeId::of(*ino))
             {

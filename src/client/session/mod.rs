@@ -91,9 +91,9 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Opens a session. The receiver gets each session that the monitors end, once a new one is open.
-    /// Its owner must then call [`Self::forgotten`] and [`Self::replayed`]. A client that caches and
-    /// buffers nothing drops the receiver.
+    /// Opens a session. The receiver gets each session that the monitors end, once a new one is
+    /// open. Its owner must then call [`Self::forgotten`] and [`Self::replayed`]. A client that
+    /// caches and buffers nothing drops the receiver.
     pub(crate) async fn open(
         monitors: Arc<dyn Monitors>,
         clock: Arc<dyn Clock>,

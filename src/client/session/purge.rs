@@ -1,7 +1,8 @@
 //! Empties a volume whose names cannot be decrypted, because its key is lost.
 //!
-//! The entries are listed and removed by their stored, encrypted names. These are ordinary requests,
-//! so the monitors enforce the client's policy and keep protected snapshots, as they do for `rm`.
+//! The entries are listed and removed by their stored, encrypted names. These are ordinary
+//! requests, so the monitors enforce the client's policy and keep protected snapshots, as they do
+//! for `rm`.
 
 use std::sync::Arc;
 
@@ -58,7 +59,8 @@ impl Session {
         Ok(())
     }
 
-    /// Lists one page of a directory. Returns the removals of its files, and adds steps for the rest.
+    /// Lists one page of a directory. Returns the removals of its files, and adds steps for the
+    /// rest.
     async fn plan_page(
         &self,
         dir: Ino,

@@ -26,7 +26,8 @@ impl Session {
         self.journal.put((), &SessionOpened { policy, tickets: Vec::new(), ..opened.clone() });
     }
 
-    /// Adopts the predecessor's mapping of IDs. This process knows the permissions at least as well.
+    /// Adopts the predecessor's mapping of IDs. This process knows the permissions at least as
+    /// well.
     pub(super) fn inherit_settings(&self) {
         let (inherited, mut id_map) = (self.journal.settings().policy, self.id_map.write());
         *id_map = Arc::new(IdMap::new(inherited).with_permissions_of(id_map.policy()));

@@ -57,7 +57,8 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The file, the stripes that are durable, the map as the monitors have it, and what it all should read as.
+/// The file, the stripes that are durable, the map as the monitors have it, and what it all should
+/// read as.
 struct World {
     file: Arc<File>,
     stripes: BTreeMap<StripeId, Bytes>,

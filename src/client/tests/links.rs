@@ -42,8 +42,8 @@ async fn a_session_attaches_to_a_new_leader_before_its_calls_are_resent() {
     for part in parts() {
         assert_eq!(next.asked.recv().await, Some(Request::Attach(part)));
     }
-    // An attachment ends with the session's answer, and this monitor does not know it: another is tried, which
-    // is this one again.
+    // An attachment ends with the session's answer, and this monitor does not know it: another is
+    // tried, which is this one again.
     assert_eq!(next.asked.recv().await, Some(Request::Attach(parts().remove(0))));
     assert!(!asked.is_finished());
     asked.abort();

@@ -173,8 +173,8 @@ fn announce(ready: &Ready) -> Commit {
     }
 }
 
-/// Returns the piece at this position, unless an earlier piece of the stripe belongs to its file. The
-/// pieces of one file are adjacent.
+/// Returns the piece at this position, unless an earlier piece of the stripe belongs to its file.
+/// The pieces of one file are adjacent.
 fn only_piece(ready: &Ready, at: usize) -> Option<LastPiece> {
     let piece = &ready.pieces[at];
     let is_only = ready.pieces[..at].last().is_none_or(|before| before.ino != piece.ino);

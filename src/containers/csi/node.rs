@@ -50,8 +50,8 @@ pub(super) fn publish(driver: &Driver, request: NodePublishVolumeRequest) -> Res
     if shared.is_some_and(|shared| shared.device == present.device) {
         return Ok(());
     }
-    // The shared mount was replaced, and a container that restarts needs the new one. After an error
-    // that sounds final, the kubelet would try to clean up beneath the running pod.
+    // The shared mount was replaced, and a container that restarts needs the new one. After an
+    // error that sounds final, the kubelet would try to clean up beneath the running pod.
     let repaired =
         drop_subpaths(&present.device).and_then(|()| attach(driver, id, &target, &access));
     repaired.map_err(|error| Status::unavailable(error.message()))

@@ -12,7 +12,8 @@ use crate::containers::calls::{self, Error};
 use crate::env::system::files::{SECRET, remove_if_exists, write_atomic};
 
 /// The kubelet sends this socket's percent-encoded path as the HTTP/2 authority, and `h2` rejects a
-/// host with a percent sign. The `@` turns the directories into user information, which may have one.
+/// host with a percent sign. The `@` turns the directories into user information, which may have
+/// one.
 pub(super) const SOCKET: &str = "plugins_registry/csi@okapifs.sock";
 /// This file exists on the node while the driver is registered.
 const REGISTERED: &str = "/run/okapifs-csi/registered";
@@ -38,8 +39,8 @@ struct RegistrationStatus {
     error: String,
 }
 
-/// Serves the kubelet. It does not repeat a registration that has failed, for example because the API
-/// server was unreachable, so the socket is then created again.
+/// Serves the kubelet. It does not repeat a registration that has failed, for example because the
+/// API server was unreachable, so the socket is then created again.
 pub(super) async fn serve(socket: &Path, driver: &Arc<Driver>) -> anyhow::Result<()> {
     loop {
         remove_if_exists(REGISTERED.as_ref())?;
@@ -52,7 +53,8 @@ pub(super) async fn serve(socket: &Path, driver: &Arc<Driver>) -> anyhow::Result
     }
 }
 
-/// Fails unless the driver is registered. This runs in the driver's pod, which sees the node's init.
+/// Fails unless the driver is registered. This runs in the driver's pod, which sees the node's
+/// init.
 pub(crate) fn check_ready() -> anyhow::Result<()> {
     ensure!(
         Path::new(&format!("/proc/1/root{REGISTERED}")).exists(),

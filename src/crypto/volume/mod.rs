@@ -15,8 +15,8 @@
 //! not need a metadata backup that is newer than the newest key.
 //!
 //! **No nonce is used twice with the same key.** A stripe key encrypts only one payload, once,
-//! because [`stripe::encrypt`] generates the 128-bit salt itself. The nonce is the block number. SIV
-//! has no nonce, and reveals only whether two values in the same place are equal.
+//! because [`stripe::encrypt`] generates the 128-bit salt itself. The nonce is the block number.
+//! SIV has no nonce, and reveals only whether two values in the same place are equal.
 
 pub(crate) mod names;
 pub(crate) mod stripe;

@@ -159,7 +159,8 @@ impl SimDisk {
             .map(|(path, _)| path.clone())
     }
 
-    /// Returns an independent disk with the same contents and unsynced changes, which does not fail.
+    /// Returns an independent disk with the same contents and unsynced changes, which does not
+    /// fail.
     #[cfg(test)]
     pub(crate) fn copy(&self) -> Self {
         Self {

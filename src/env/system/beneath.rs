@@ -20,7 +20,8 @@ use rustix::io::Errno;
 use super::side_by_side::side_by_side;
 use crate::env::random::{Random, SystemRandom};
 
-/// Opens a directory without the right to list it. O_DIRECTORY starts an automount, O_PATH alone would not.
+/// Opens a directory without the right to list it. O_DIRECTORY starts an automount, O_PATH alone
+/// would not.
 const ENTER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY);
 
 /// An I/O error, with the path that caused it.

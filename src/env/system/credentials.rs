@@ -54,8 +54,8 @@ pub(crate) fn load(dir: &Path) -> Result<Credentials, LoadError> {
     Ok(credentials)
 }
 
-/// Writes credentials where [`load`] finds them, the key readable by its owner only. Makes `dir`, not its
-/// parents.
+/// Writes credentials where [`load`] finds them, the key readable by its owner only. Makes `dir`,
+/// not its parents.
 pub(crate) fn save(dir: &Path, authority_pem: &str, issued: &Issued) -> io::Result<()> {
     match fs::create_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {

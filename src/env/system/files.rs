@@ -12,9 +12,10 @@ pub(crate) const EXECUTABLE: u32 = 0o755;
 /// Mode of files with secrets.
 pub(crate) const SECRET: u32 = 0o600;
 
-/// Writes `bytes` to `path`, durably and atomically: to a temporary file beside it, which is synced and
-/// renamed, and then the directory is synced. The file never exists with another mode than `mode`,
-/// except on filesystems without permissions (exFAT, NTFS), where a secret causes a warning.
+/// Writes `bytes` to `path`, durably and atomically: to a temporary file beside it, which is synced
+/// and renamed, and then the directory is synced. The file never exists with another mode than
+/// `mode`, except on filesystems without permissions (exFAT, NTFS), where a secret causes a
+/// warning.
 ///
 /// Writers in one directory take turns, even across processes, because mounts that share a
 /// configuration all receive the same update at the same moment.

@@ -55,8 +55,9 @@ impl DirLock {
     }
 }
 
-/// Proof that this process is alive: a file that stays locked until the value is dropped or the process ends,
-/// however it ends. Dropping removes the file, unless other processes may hold the lock too.
+/// Proof that this process is alive: a file that stays locked until the value is dropped or the
+/// process ends, however it ends. Dropping removes the file, unless other processes may hold the
+/// lock too.
 #[derive(Debug)]
 pub(crate) struct RunLock {
     path: PathBuf,
@@ -315,8 +316,8 @@ fn whole_file() -> libc::flock {
 }
 
 fn lock_call(file: &File, command: libc::c_int, lock: &mut libc::flock) -> io::Result<()> {
-    // SAFETY: the descriptor is open as long as `file` is borrowed, and `lock` is a valid structure that the
-    // kernel reads and writes before it returns.
+    // SAFETY: the descriptor is open as long as `file` is borrowed, and `lock` is a valid structure
+    // that the kernel reads and writes before it returns.
     let result = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut *lock) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
@@ -364,7 +365,8 @@ mod tests {
             let descriptors = std::fs::read_dir(format!("/proc/{}/fd", child.id()));
             descriptors.expect("/proc").count()
         };
-        // Standard input, output, error, and the lock. (While it starts it has a library open, too.)
+        // Standard input, output, error, and the lock. (While it starts it has a library open,
+        // too.)
         let since = std::time::Instant::now();
         while inherited() != 4 {
             assert!(since.elapsed().as_secs() < 10, "it has {} descriptors", inherited());

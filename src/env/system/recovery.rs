@@ -1,9 +1,9 @@
 //! Records which recovery a member follows, and compares that with other members.
 //!
-//! `okapifs recover` founds a new group of monitors under a new incarnation, and signs a notice that
-//! says so. Handshakes fail between different incarnations, so a member that follows the notice can
-//! no longer work with the old monitors. The notice is stored as `tls/recovery`, and is loaded with
-//! the credentials.
+//! `okapifs recover` founds a new group of monitors under a new incarnation, and signs a notice
+//! that says so. Handshakes fail between different incarnations, so a member that follows the
+//! notice can no longer work with the old monitors. The notice is stored as `tls/recovery`, and is
+//! loaded with the credentials.
 //!
 //! Notices spread by [`compare`]: two members show each other theirs, and each keeps the one that
 //! retires the other. Only the authority's signature matters, not who passes a notice on.

@@ -1,5 +1,5 @@
-//! Code that exists only because the kernel or fuser lacks a feature. Each module says when it can be
-//! deleted.
+//! Code that exists only because the kernel or fuser lacks a feature. Each module says when it can
+//! be deleted.
 
 pub(super) mod handshake;
 pub(super) mod listening;

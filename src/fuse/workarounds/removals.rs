@@ -24,8 +24,8 @@
 //! * A request that is resent after a crash may have used up the restart.
 //! * So may an earlier reply in the same system call ([`retries`](crate::fuse::retries)).
 //! * The NFS server and other kernel threads would pass the error on.
-//! * So would overlayfs, which acts in the thread of any program. It tries a whiteout whenever it is
-//!   mounted, and until then it removes only its own temporary files.
+//! * So would overlayfs, which acts in the thread of any program. It tries a whiteout whenever it
+//!   is mounted, and until then it removes only its own temporary files.
 //!
 //! Delete this when an unlink request says whether the kernel still uses the file.
 

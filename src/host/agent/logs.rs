@@ -1,8 +1,8 @@
 //! Rotates the daemons' log files, and reads their last lines.
 //!
-//! A daemon's log is its standard error, which several processes may share and none can reopen. So a
-//! long `NAME.log` is copied to `NAME.log.1` and truncated, as logrotate's `copytruncate` does. The
-//! processes append, so they continue at the start of the file.
+//! A daemon's log is its standard error, which several processes may share and none can reopen. So
+//! a long `NAME.log` is copied to `NAME.log.1` and truncated, as logrotate's `copytruncate` does.
+//! The processes append, so they continue at the start of the file.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};

@@ -297,7 +297,8 @@ impl Launch {
     ///
     /// # Errors
     ///
-    /// [`StartError::Died`] with the last line of its log, or [`StartError::TimedOut`]; it is killed then.
+    /// [`StartError::Died`] with the last line of its log, or [`StartError::TimedOut`]; it is
+    /// killed then.
     pub(crate) async fn ready(
         &self,
         child: &mut Child,
@@ -520,8 +521,8 @@ fn birth_file(run_dir: &Path, name: &str) -> PathBuf {
 
 /// Lets `command` lead a session of its own, out of reach of the terminal's signals.
 pub(crate) fn in_own_session(command: &mut Command) {
-    // SAFETY: between fork and exec only setsid(2) is called, which is async-signal-safe; a new child never
-    // leads a process group, so it cannot fail.
+    // SAFETY: between fork and exec only setsid(2) is called, which is async-signal-safe; a new
+    // child never leads a process group, so it cannot fail.
     unsafe {
         command.pre_exec(|| {
             libc::setsid();

@@ -25,7 +25,8 @@ pub(crate) enum Role {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Unit {
     pub role: Role,
-    /// Its name, unique in the cluster's directory: `monitor-1`, `server-3`, `mount-mnt-okapi`, `janitor`.
+    /// Its name, unique in the cluster's directory: `monitor-1`, `server-3`, `mount-mnt-okapi`,
+    /// `janitor`.
     pub name: String,
 }
 

@@ -42,7 +42,8 @@ impl AgentFile {
     }
 }
 
-/// The result never quotes the value, which may be a URL with a secret: all users can read `status`.
+/// The result never quotes the value, which may be a URL with a secret: all users can read
+/// `status`.
 fn why_not_runnable(program: &Path) -> Option<&'static str> {
     let text = program.to_string_lossy();
     let search = std::env::var_os("PATH").unwrap_or_default();

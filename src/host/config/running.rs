@@ -18,7 +18,8 @@ pub(crate) fn nodes() -> BTreeSet<PathBuf> {
     started.filter_map(|entry| node(&fs::read(entry.path().join("cmdline")).ok()?)).collect()
 }
 
-/// The directory of the node that a process belongs to: `okapifs server run DIR/server-1 --ready FILE …`.
+/// The directory of the node that a process belongs to: `okapifs server run DIR/server-1 --ready
+/// FILE …`.
 fn node(command: &[u8]) -> Option<PathBuf> {
     let words: Vec<&OsStr> = command.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
     let [program, role, run, home, ready, ..] = words.as_slice() else { return None };

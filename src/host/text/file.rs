@@ -23,8 +23,8 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Zeroizing<String>> {
     Ok(decode(&bytes))
 }
 
-/// Reads a TOML file. Lines pasted from a web page or a word processor have no-break spaces and curly
-/// quotes; they are replaced only if that turns an invalid file into a valid one.
+/// Reads a TOML file. Lines pasted from a web page or a word processor have no-break spaces and
+/// curly quotes; they are replaced only if that turns an invalid file into a valid one.
 pub(crate) fn read_toml(path: &Path) -> anyhow::Result<String> {
     let text = read(path)?;
     let plain = text.replace(['\u{a0}', '\u{202f}'], " ").replace(['“', '”', '„'], "\"");

@@ -1,6 +1,7 @@
 //! Normalizes typed or pasted values, and parses the keywords that several options share.
 
-/// Returns the value without the quotes, invisible characters and odd spaces that come with pasting.
+/// Returns the value without the quotes, invisible characters and odd spaces that come with
+/// pasting.
 pub(crate) fn tidy(text: &str) -> String {
     let is_invisible = |c| matches!(c, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
     let dash = |c| if matches!(c, '\u{2010}'..='\u{2014}' | '\u{2212}') { '-' } else { c };

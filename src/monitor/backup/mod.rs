@@ -90,16 +90,16 @@ impl Recorder {
         }
     }
 
-    /// Since when a backup is not up to date any more: now, if it is; `None` if that is not remembered, or it is not
-    /// whole.
+    /// Since when a backup is not up to date any more: now, if it is; `None` if that is not
+    /// remembered, or it is not whole.
     pub(super) fn up_to_date_until(&self, progress: &Progress) -> Option<Duration> {
         let now = self.clock.monotonic();
         let waiting = self.ring.lock().waiting(progress.at)?;
         progress.is_whole().then(|| waiting.since.unwrap_or(now))
     }
 
-    /// The next step of a backup that has come so far. It may read a good deal: not for a thread that others wait for.
-    /// Changes up to `wanted` are sent at once.
+    /// The next step of a backup that has come so far. It may read a good deal: not for a thread
+    /// that others wait for. Changes up to `wanted` are sent at once.
     pub(super) fn next(
         &self,
         progress: Option<&Progress>,
@@ -111,7 +111,8 @@ impl Recorder {
         let state = Mark::whole(query::op_seq(&*self.store)?);
         let waiting = self.ring.lock().waiting(progress.at);
         match waiting {
-            // One from the future: this state was restored from an older one, and the backup may be all that is left.
+            // One from the future: this state was restored from an older one, and the backup may be
+            // all that is left.
             _ if progress.at > state => Ok(Turn::Later),
             None => self.first(),
             Some(waiting) if progress.is_whole() && waiting.since.is_none() => {

@@ -11,12 +11,14 @@ use crate::wire::{decode, encode};
 
 /// Most bytes of changes that are kept.
 const KEPT_BYTES: u64 = 32 << 20;
-/// Changes of one state that are more than this are kept in several parts: each has to fit into a message.
+/// Changes of one state that are more than this are kept in several parts: each has to fit into a
+/// message.
 const ENTRY_BYTES: u64 = 256 << 10;
 /// What a change takes beside its key and its value.
 const CHANGE_BYTES: u64 = 64;
 
-/// Changes in the order in which they were made. What is more than [`KEPT_BYTES`] is forgotten, the oldest first.
+/// Changes in the order in which they were made. What is more than [`KEPT_BYTES`] is forgotten, the
+/// oldest first.
 pub(super) struct Ring {
     /// What is up to here is forgotten.
     forgotten: Mark,
@@ -30,7 +32,8 @@ pub(super) struct Ring {
 struct Entry {
     mark: Mark,
     at: Duration,
-    /// Its changes, encoded. By themselves they would take twice the memory, and keep what lies between them from being given back.
+    /// Its changes, encoded. By themselves they would take twice the memory, and keep what lies
+    /// between them from being given back.
     changes: Box<[u8]>,
     /// [`Ring::bytes`] before it.
     bytes_before: u64,
@@ -79,8 +82,8 @@ impl Ring {
         Contents { forgotten: self.forgotten, latest: self.latest, entries, bytes: self.bytes }
     }
 
-    /// These changes have led to that state. With a new incarnation everything before it is forgotten: a mark from
-    /// there may be of a past that this state does not have.
+    /// These changes have led to that state. With a new incarnation everything before it is
+    /// forgotten: a mark from there may be of a past that this state does not have.
     pub(super) fn push<'a>(
         &mut self,
         now: Duration,
@@ -118,7 +121,8 @@ impl Ring {
         }
     }
 
-    /// What has changed since; `None` when that is not known any more, or that mark was never reached.
+    /// What has changed since; `None` when that is not known any more, or that mark was never
+    /// reached.
     pub(super) fn waiting(&self, since: Mark) -> Option<Waiting> {
         if since.state > self.latest {
             return None;
@@ -130,8 +134,8 @@ impl Ring {
         })
     }
 
-    /// The changes after `since` up to a state, about `budget` bytes of them, and how far they go. `None` when some of
-    /// them are not known any more.
+    /// The changes after `since` up to a state, about `budget` bytes of them, and how far they go.
+    /// `None` when some of them are not known any more.
     pub(super) fn between(
         &self,
         since: Mark,

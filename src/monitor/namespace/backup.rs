@@ -1,12 +1,12 @@
 //! Selects the records that go into metadata backups, and reads them from a backup.
 //!
 //! From level 4 on, a backup holds every record that `okapifs recover` needs. Backups are kept on
-//! storage servers, so they must contain no secrets: ticket signing keys, tokens and the certificate
-//! authority's key stay on the monitors. A machine's record has only hashes of tokens, with which no
-//! machine can join.
+//! storage servers, so they must contain no secrets: ticket signing keys, tokens and the
+//! certificate authority's key stay on the monitors. A machine's record has only hashes of tokens,
+//! with which no machine can join.
 //!
-//! Below level 4, a backup holds only what `okapifs rescue` needs: the directory tree, the attributes,
-//! and the extent map of each file.
+//! Below level 4, a backup holds only what `okapifs rescue` needs: the directory tree, the
+//! attributes, and the extent map of each file.
 
 use std::collections::BTreeSet;
 

@@ -403,8 +403,8 @@ impl Action {
     /// monitor of a lower level could not decode it. A client's [`Mutation`] never exceeds the
     /// cluster's level, because clients do not use a newer protocol.
     pub fn since(&self) -> u32 {
-        // This must not be recursive. In some optimized builds, rustc 1.95 then applies the `max` to
-        // every action, and no cluster can be founded.
+        // This must not be recursive. In some optimized builds, rustc 1.95 then applies the `max`
+        // to every action, and no cluster can be founded.
         match self {
             Self::Once { action, .. } => action.own_level().max(self.own_level()),
             _ => self.own_level(),

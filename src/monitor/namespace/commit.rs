@@ -1,8 +1,8 @@
 //! Commits a stripe: creates its record and switches the maps of its files to the new data.
 //!
 //! Before the commit, the shards are durable on their servers but nothing refers to them. The
-//! commit verifies that they can be trusted (docs/internals/design.md, *Identities and fences*), and so does
-//! a [relocation](super::relocate):
+//! commit verifies that they can be trusted (docs/internals/design.md, *Identities and fences*),
+//! and so does a [relocation](super::relocate):
 //!
 //! * The stripe's id is unused and was leased to this session.
 //! * Every shard was acknowledged at its server's current epoch.

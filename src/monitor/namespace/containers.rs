@@ -149,7 +149,8 @@ pub(super) fn apply(
             if *change == Change::Delete && query::client_policy(txn, client)?.read_only {
                 return Ok(Outcome::Refused(read_only(client)));
             }
-            // `okapifs volume delete` removes the files itself, so no plugin should begin with that.
+            // `okapifs volume delete` removes the files itself, so no plugin should begin with
+            // that.
             let remover = (*change == Change::Delete).then(|| client.to_owned());
             delete(
                 txn,
@@ -217,7 +218,8 @@ fn create(
     Ok(Outcome::Done)
 }
 
-/// Stores the `record` of a deleted volume, and drops its history. Clients remove its files afterwards.
+/// Stores the `record` of a deleted volume, and drops its history. Clients remove its files
+/// afterwards.
 fn delete(
     txn: &mut Txn<'_>,
     at: At,

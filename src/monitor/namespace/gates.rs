@@ -229,7 +229,8 @@ struct Since<'a> {
 }
 
 impl Since<'_> {
-    /// Returns the inode's gate as it is now or was at its removal, and notes the directories above.
+    /// Returns the inode's gate as it is now or was at its removal, and notes the directories
+    /// above.
     fn latest(&mut self, step: &Step) -> Result<Option<Gate>, StoreError> {
         let key = keys::inode(step.ino);
         let Some(inode) = get(self.read, &key)?.filter(|inode| inode.nlink > 0) else {

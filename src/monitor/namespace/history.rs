@@ -18,9 +18,9 @@
 //! ([`shelving`](super::shelving)). Kept data counts against no quota, and is accounted under
 //! [`VolumeId::snapshot_view`].
 //!
-//! [`snapshot_view`](super::snapshot_view) reads the state as a snapshot shows it. [`retention`](super::retention)
-//! decides when snapshots are created and deleted, and [`sweep`](super::sweep) frees the records
-//! that they kept.
+//! [`snapshot_view`](super::snapshot_view) reads the state as a snapshot shows it.
+//! [`retention`](super::retention) decides when snapshots are created and deleted, and
+//! [`sweep`](super::sweep) frees the records that they kept.
 
 use std::collections::{BTreeMap, btree_map};
 

@@ -15,10 +15,10 @@
 //! moved to that server, because the order could delete the new copy instead of the old one. So no
 //! order, however late it arrives, can delete a shard that the stripe lists.
 //!
-//! After a recovery, a server spares older shards, possibly for days, and their orders are withheld.
-//! A move replaces such an order, because no leader can have sent it: a leader first records in the
-//! log that the server no longer spares. If that record comes first, the move is refused. If the move
-//! comes first, the order is gone before it can be sent.
+//! After a recovery, a server spares older shards, possibly for days, and their orders are
+//! withheld. A move replaces such an order, because no leader can have sent it: a leader first
+//! records in the log that the server no longer spares. If that record comes first, the move is
+//! refused. If the move comes first, the order is gone before it can be sent.
 
 use super::command::ShardMove;
 use super::inodes::At;

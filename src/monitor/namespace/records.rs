@@ -500,7 +500,8 @@ records! {
         awaited: BTreeSet<ServerId>,
         /// Those that the operator has named as lost.
         lost: BTreeSet<ServerId>,
-        /// Those that the recovery has not reached, so that the operator knows nothing of their states.
+        /// Those that the recovery has not reached, so that the operator knows nothing of their
+        /// states.
         unsurveyed: BTreeSet<ServerId>,
         /// Those of them that have returned with a later state than `accepted`.
         ahead: BTreeSet<ServerId>,

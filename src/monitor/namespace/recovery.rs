@@ -76,15 +76,17 @@ pub(crate) fn inode_incarnation(read: &dyn Read) -> Result<Incarnation, StoreErr
     Ok(OpSeq(next.map_or(0, |next| next.value)).incarnation())
 }
 
-/// Returns false for a certificate whose holder a recovered state does not know. Its holder joined in
-/// the time that was lost, so its permissions are unknown, and its name may have gone to another member.
+/// Returns false for a certificate whose holder a recovered state does not know. Its holder joined
+/// in the time that was lost, so its permissions are unknown, and its name may have gone to another
+/// member.
 pub(crate) fn knows(
     read: &dyn Read,
     holder: &Identity,
     certified: Certified,
 ) -> Result<bool, StoreError> {
     // `up` and `recover` issue certificates without the monitors. A client's date proves nothing,
-    // because the old monitors may have issued it later, and a client without a record may administer.
+    // because the old monitors may have issued it later, and a client without a record may
+    // administer.
     let is_exempt = |one: Recovery| {
         matches!(holder.role, Role::Server | Role::Monitor)
             && certified.issued >= one.signed.notice.time.seconds
@@ -94,12 +96,14 @@ pub(crate) fn knows(
     }
     Ok(match get(read, &keys::member(holder.role, &holder.name))? {
         Some(member) => member.revoked || member.key == Some(certified.key),
-        // Older releases record the key of a server that `okapifs up` has added only at its first renewal.
+        // Older releases record the key of a server that `okapifs up` has added only at its first
+        // renewal.
         None => holder.role == Role::Server && servers::find(read, &holder.name)?.is_some(),
     })
 }
 
-/// Returns the changes that make `read` the first state of the new group, and the ID of its monitor.
+/// Returns the changes that make `read` the first state of the new group, and the ID of its
+/// monitor.
 pub(crate) fn refound(
     read: &dyn Read,
     new: &Refounding<'_>,

@@ -203,7 +203,8 @@ pub(crate) fn history_since(read: &dyn Read, volume: VolumeId) -> Result<Option<
     Ok(None)
 }
 
-/// Returns the automatic and temporary snapshots that need not be kept any longer, by volume and name.
+/// Returns the automatic and temporary snapshots that need not be kept any longer, by volume and
+/// name.
 pub(crate) fn superfluous(
     read: &dyn Read,
     ages: Aging,

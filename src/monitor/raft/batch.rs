@@ -51,7 +51,8 @@ struct Submitted {
 }
 
 impl Batcher {
-    /// Starts packing for `raft`; `now` is the clock that stamps the commands. Needs a tokio runtime.
+    /// Starts packing for `raft`; `now` is the clock that stamps the commands. Needs a tokio
+    /// runtime.
     pub(crate) fn start(raft: Raft, now: impl Fn() -> Timestamp + Send + 'static) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
         let packer = Packer { raft, now, waiting, in_flight: Arc::new(watch::Sender::new(0)) };
@@ -62,9 +63,9 @@ impl Batcher {
     /// Submits an action that was prepared while this monitor led in `term`. The action is queued
     /// immediately, even if the future is never polled.
     ///
-    /// The future resolves when the action was applied, or superseded, or with an error when this monitor does not lead
-    /// or has stopped. (After an error the action may still be applied by another leader: the reply slots of the
-    /// sessions make a retry harmless.)
+    /// The future resolves when the action was applied, or superseded, or with an error when this
+    /// monitor does not lead or has stopped. (After an error the action may still be applied by
+    /// another leader: the reply slots of the sessions make a retry harmless.)
     pub(crate) fn submit(
         &self,
         term: u64,

@@ -312,7 +312,8 @@ impl Raft {
         Ok(log::make(dir)?)
     }
 
-    /// Makes this monitor the only voter of a new group. Does nothing when it is in a group already.
+    /// Makes this monitor the only voter of a new group. Does nothing when it is in a group
+    /// already.
     ///
     /// # Errors
     ///

@@ -35,10 +35,12 @@ impl Raft {
     }
 }
 
-/// Returns the state that a stopped monitor reaches with the log in `dir`. The store is not changed.
+/// Returns the state that a stopped monitor reaches with the log in `dir`. The store is not
+/// changed.
 ///
 /// A store is persisted only now and then, so the log may have a minute of changes that it lacks.
-/// Entries that are not known to be committed count too, because a leader may have acknowledged them.
+/// Entries that are not known to be committed count too, because a leader may have acknowledged
+/// them.
 pub(crate) fn replay<'a>(dir: &Path, store: &'a dyn Read) -> Result<Txn<'a>, RaftError> {
     let log = Log::open(dir, LogConfig::default(), Arc::new(Gauge::of(dir)))?;
     let replayed = replay_from(&log, store);

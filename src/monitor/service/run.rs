@@ -281,8 +281,8 @@ async fn stopped(raft: &Raft) -> String {
     found.ok().and_then(|now| now.stopped.clone()).unwrap_or_else(|| "its task ended".to_owned())
 }
 
-/// Removes the unfinished files of an earlier process, which may be all that fills the disk. If that
-/// fails, the monitor waits for space, and opening the store reports a fault that lasts.
+/// Removes the unfinished files of an earlier process, which may be all that fills the disk. If
+/// that fails, the monitor waits for space, and opening the store reports a fault that lasts.
 fn remove_leftovers(dir: &Path) {
     if let Err(error) = raft::remove_spool(&dir.join("raft")) {
         log::warn!("a half-received state stays in {}: {error}", dir.display());

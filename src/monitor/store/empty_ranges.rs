@@ -4,8 +4,8 @@
 //! fjall keeps a tombstone for each removed key for a while, and a scan has to step over all of
 //! them. A bulk deletion works in portions, and scans for each portion from the same end, across
 //! the tombstones of all earlier portions. So when a scan has passed removals
-//! ([`WriteBuffer`](super::write_buffer::WriteBuffer) knows the latest), the range that it found empty is recorded
-//! here. The next scan starts after that gap, or ends before it.
+//! ([`WriteBuffer`](super::write_buffer::WriteBuffer) knows the latest), the range that it found
+//! empty is recorded here. The next scan starts after that gap, or ends before it.
 //!
 //! **A gap is never stale.** A write into a gap ends the gap at that key. A gap is recorded only if
 //! nothing was written since the scan's view of the state was taken, and likewise it is used only

@@ -5,11 +5,12 @@
 //! leader looks them up before the change goes into the log and while it waits for other sessions,
 //! and then every monitor does so when it applies the change.
 //!
-//! **The cache is never stale.** Every reader first checks [`write_buffer`](super::write_buffer), which has the
-//! latest changes. So a cached value could only be wrong once the change has been passed to fjall
-//! and has left `write_buffer`, and the cached value is [updated](LookupCache::changed) before that. A lookup
-//! that runs at the same time may find the value from before the change. That value is returned,
-//! because it was correct when the lookup began, but it is not cached.
+//! **The cache is never stale.** Every reader first checks [`write_buffer`](super::write_buffer),
+//! which has the latest changes. So a cached value could only be wrong once the change has been
+//! passed to fjall and has left `write_buffer`, and the cached value is
+//! [updated](LookupCache::changed) before that. A lookup that runs at the same time may find the
+//! value from before the change. That value is returned, because it was correct when the lookup
+//! began, but it is not cached.
 
 use ahash::RandomState;
 use parking_lot::Mutex;

@@ -6,16 +6,17 @@
 //! ```
 //!
 //! **Writers do not wait for the disk.** Changes stay in memory until there are enough to pass on,
-//! and then a background thread passes them to fjall ([`WriteBuffer`] explains why). fjall blocks its
-//! writers while it syncs its journal or its list of tables, and while its merging is behind. Our
-//! writers block only if that takes so long that [`LATEST_MOST`] is reached.
+//! and then a background thread passes them to fjall ([`WriteBuffer`] explains why). fjall blocks
+//! its writers while it syncs its journal or its list of tables, and while its merging is behind.
+//! Our writers block only if that takes so long that [`LATEST_MOST`] is reached.
 //!
 //! **Nothing waits for the journal.** The Raft log makes commands durable. So a crash may undo
 //! changes, but only whole batches and only the latest ones ([`journal`] explains why), and Raft
 //! applies them again. [`Tree::persist`] runs periodically and bounds their number.
 //!
-//! **Scans do not step over the same tombstones repeatedly.** [`ResidentTables`] keeps some tables without
-//! tombstones, and [`EmptyRanges`] remembers the ranges of the other tables that contain nothing else.
+//! **Scans do not step over the same tombstones repeatedly.** [`ResidentTables`] keeps some tables
+//! without tombstones, and [`EmptyRanges`] remembers the ranges of the other tables that contain
+//! nothing else.
 //!
 //! **A full disk never fails a write.** Tables are written only when they fit ([`Headroom`]).
 //!

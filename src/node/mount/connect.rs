@@ -17,7 +17,8 @@ use crate::host::config::{ClientFile, ConfigFile, edit};
 use crate::types::{Incarnation, Ino};
 use crate::wire::metadata::Refusal;
 
-/// Tells a successor the inode of the mounted directory. An older release would refuse a new argument.
+/// Tells a successor the inode of the mounted directory. An older release would refuse a new
+/// argument.
 pub(super) const ROOT_VARIABLE: &str = "OKAPIFS_PREDECESSOR_ROOT";
 /// How long the monitors may take to serve a mount that no agent supervises.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);

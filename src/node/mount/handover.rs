@@ -16,8 +16,8 @@
 //! before it gives up, the daemon continues as if nothing had happened. Afterwards it never reads a
 //! request or uses the session again, and a failure is handled like a crash with nothing unsaved.
 //!
-//! The daemon gives up with one store into its journal. Both keepers read that word ([`Pending`]), so
-//! exactly one of them is responsible, whichever daemon dies at whichever step.
+//! The daemon gives up with one store into its journal. Both keepers read that word ([`Pending`]),
+//! so exactly one of them is responsible, whichever daemon dies at whichever step.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;

@@ -148,8 +148,8 @@ impl Serving<'_> {
         Ok(())
     }
 
-    /// Checks that a new mount works, starts its keeper, and reports that it is ready. Returns true if
-    /// the run file was written.
+    /// Checks that a new mount works, starts its keeper, and reports that it is ready. Returns true
+    /// if the run file was written.
     fn announce(&self, mounted: &fuse::Mount, origin: Origin) -> anyhow::Result<bool> {
         let Self { request, at, fs, .. } = *self;
         if origin == Origin::New {

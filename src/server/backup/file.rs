@@ -114,9 +114,9 @@ impl Backup {
         self.whole.is_some()
     }
 
-    /// Makes way for the backup of a recovered cluster whose first state is `first`. An older backup
-    /// is renamed, and all such backups are removed unless the server still `spares` them. Returns the
-    /// newest state that those backups have.
+    /// Makes way for the backup of a recovered cluster whose first state is `first`. An older
+    /// backup is renamed, and all such backups are removed unless the server still `spares` them.
+    /// Returns the newest state that those backups have.
     pub(super) fn make_way(&mut self, first: OpSeq, spares: bool) -> io::Result<OpSeq> {
         self.copying.take_if(|log| log.progress.at.state < first);
         let state = self.whole.as_ref().map(|log| log.progress.at.state);

@@ -1,4 +1,5 @@
-//! Shows `okapifs recover` the backups in a server's directory, over the network or on a local disk.
+//! Shows `okapifs recover` the backups in a server's directory, over the network or on a local
+//! disk.
 
 use std::collections::BTreeMap;
 use std::io;

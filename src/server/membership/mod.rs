@@ -15,10 +15,11 @@
 //!
 //! Five safety rules restrict a server:
 //!
-//! * *Scanning.* A server that is still scanning its disk registers and serves reads, but it accepts
-//!   no puts, deletes nothing and lists nothing. It registers again when the scan ends, because only
-//!   then does it know its highest stripe ID, which may expose restored monitors. If the scan stalls
-//!   for a minute, the server falls silent, so that its shards are rebuilt elsewhere.
+//! * *Scanning.* A server that is still scanning its disk registers and serves reads, but it
+//!   accepts no puts, deletes nothing and lists nothing. It registers again when the scan ends,
+//!   because only then does it know its highest stripe ID, which may expose restored monitors. If
+//!   the scan stalls for a minute, the server falls silent, so that its shards are rebuilt
+//!   elsewhere.
 //! * *Silence.* A server that has not reached the monitors for ten seconds may have been replaced,
 //!   so it accepts no puts and deletes nothing. The time counts from the sending of the last call
 //!   that was answered.
@@ -255,8 +256,8 @@ impl Membership {
         self.unrestored.waiting.extend(unrestored);
     }
 
-    /// Starts the listing that `wanted` returns, unless another one is in progress or a heartbeat is
-    /// due. The reply to that heartbeat may ask for a listing, which takes priority.
+    /// Starts the listing that `wanted` returns, unless another one is in progress or a heartbeat
+    /// is due. The reply to that heartbeat may ask for a listing, which takes priority.
     pub(crate) fn list_if_idle(&mut self, now: Duration, wanted: impl FnOnce() -> Option<Listing>) {
         if self.listing.is_none() && now < self.next_call {
             self.listing = wanted().map(|ids| (ids.first(), ids.end()));

@@ -9,7 +9,8 @@
 //! Each header costs a seek, and a daily walk over a full 20 TB disk would take half of the disk's
 //! time. So that walk is limited to two headers a second, and takes 28 days on such a disk. A bad
 //! header suggests that the filesystem has lost more, and lifts the limit for one walk. A removed
-//! file is found sooner, because the names in each directory are compared with the index once a day.
+//! file is found sooner, because the names in each directory are compared with the index once a
+//! day.
 //!
 //! A damaged or missing shard is reported in the next heartbeat, just like one that a read finds,
 //! and the monitors have it rebuilt from the other shards. The amount of damage, however it was
@@ -146,7 +147,8 @@ impl Scrub {
         wait.min(POLL_INTERVAL)
     }
 
-    /// The time of day selects the directory, so a server that restarts often still visits them all.
+    /// The time of day selects the directory, so a server that restarts often still visits them
+    /// all.
     fn compare_names(&mut self) {
         let period = self.shared.clock.now().seconds / DIRECTORY_SECONDS;
         if self.paces.is_some()

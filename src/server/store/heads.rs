@@ -11,8 +11,8 @@
 //! ```
 //!
 //! The cache is never an authority. It may be stale after a power cut, after a run of an older
-//! release, or in a restored disk image, so the scan uses an entry only for a file that the directory
-//! lists with the same inode number. A missing, damaged or foreign cache costs only time.
+//! release, or in a restored disk image, so the scan uses an entry only for a file that the
+//! directory lists with the same inode number. A missing, damaged or foreign cache costs only time.
 //!
 //! Packed shards are never cached. They are deleted in place and segment numbers are reused, so a
 //! stale offset could make a deletion punch a hole in a live shard.

@@ -219,8 +219,8 @@ impl Index {
         self.shards.last().map(Slot::key)
     }
 
-    /// Returns at most `limit` shards from `from` on, and the shard where the rest begins. A damaged
-    /// shard has the zero hash.
+    /// Returns at most `limit` shards from `from` on, and the shard where the rest begins. A
+    /// damaged shard has the zero hash.
     pub(super) fn list(
         &self,
         from: ShardId,

@@ -10,12 +10,12 @@
 //!
 //! Each large shard has its own file (`files`). Small shards share files (`packs`, `segment`), and
 //! so do large shards whose own file cannot be created. The list of shards is kept in memory
-//! (`index`), and is built from the directory (`scan`, with the help of `heads`; [`offline_scan`] reads
-//! it without changing anything). All I/O goes through the [`Disk`] trait, so that tests can crash
-//! the store at each step. All calls block, and any number of threads may make them.
+//! (`index`), and is built from the directory (`scan`, with the help of `heads`; [`offline_scan`]
+//! reads it without changing anything). All I/O goes through the [`Disk`] trait, so that tests can
+//! crash the store at each step. All calls block, and any number of threads may make them.
 //!
-//! Until the scan ends, the store only serves reads. It does not know yet which shards it has, so it
-//! accepts no put, deletes nothing, and reports no shard as missing or lost.
+//! Until the scan ends, the store only serves reads. It does not know yet which shards it has, so
+//! it accepts no put, deletes nothing, and reports no shard as missing or lost.
 
 mod claims;
 mod files;

@@ -99,7 +99,8 @@ pub(super) fn unexplained<'a, M: Model>(
 }
 
 impl<M: Model> States<M> {
-    /// Adds a state and returns it, unless a known state covers it. Drops the states that it covers.
+    /// Adds a state and returns it, unless a known state covers it. Drops the states that it
+    /// covers.
     fn keep(&mut self, (new, done): State<M>) -> Option<State<M>> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(new.core());
         let alike = self.0.entry((done.clone(), hash)).or_default();

@@ -230,7 +230,8 @@ impl Names {
                 let is_refused = outcome.is_ok() && self.losers.contains(&span.first);
                 if let Ok(effect) = effect {
                     effect.edits.iter().for_each(|(name, _, after)| self.set(*name, *after));
-                    // Changes in different directories have no order. One is chosen to merge states.
+                    // Changes in different directories have no order. One is chosen to merge
+                    // states.
                     let is_before = |other: &Effect| {
                         other.by <= effect.by || !other.dirs.is_disjoint(&effect.dirs)
                     };

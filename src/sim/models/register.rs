@@ -4,8 +4,8 @@
 //! `docs/reference/coherence.md` and `docs/reference/mount-failures.md`:
 //!
 //! 1. Every mount sees a write as soon as it has returned.
-//! 2. A write is saved once fsync has returned, or another mount has seen or overwritten it. A saved write is
-//!    never lost, and the writes before it never come back.
+//! 2. A write is saved once fsync has returned, or another mount has seen or overwritten it. A
+//!    saved write is never lost, and the writes before it never come back.
 //! 3. Exception to 1: a write that is not saved may be missing if its mount has died or lost its
 //!    session, or if the write or a later call on that file and mount has failed. The mount that
 //!    lost its session still reads the write itself, unless it has recorded a loss.
@@ -319,7 +319,8 @@ impl Model for Register {
     }
 
     fn covers(&self, other: &Self) -> bool {
-        // More history before the saved value, and more or later doubted writes, allow more answers.
+        // More history before the saved value, and more or later doubted writes, allow more
+        // answers.
         let (mut ours, mut doubted) = (self.writes.iter().rev().peekable(), Vec::new());
         let is_matched = |theirs: &Write| {
             doubted.extend(std::iter::from_fn(|| {

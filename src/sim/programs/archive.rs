@@ -1,9 +1,10 @@
 //! A program that writes many files once, clones and removes some, and reads them back later.
 //!
 //! No file is written twice, so the rules are short. A synced file is never lost. Data that a mount
-//! has accepted is in its file or parked, unless that mount's process has died (docs/reference/mount-failures.md).
-//! A file in use outlives its name, unless its mount loses the session. A replaced file has
-//! either its old content or its new content, and the new one if the rename has succeeded.
+//! has accepted is in its file or parked, unless that mount's process has died
+//! (docs/reference/mount-failures.md). A file in use outlives its name, unless its mount loses the
+//! session. A replaced file has either its old content or its new content, and the new one if the
+//! rename has succeeded.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -38,7 +38,8 @@ const CELLS: usize = 12;
 const SIZE: usize = CELLS;
 const MODE: usize = CELLS + 1;
 const SNAPSHOTS_MAX: usize = 3;
-/// docs/reference/history.md keeps a temporary snapshot for about ten minutes. Clocks may be a little ahead.
+/// docs/reference/history.md keeps a temporary snapshot for about ten minutes. Clocks may be a
+/// little ahead.
 const TEMPORARY_LIFETIME: Duration = Duration::from_secs(9 * 60);
 const NAME: &str = "file";
 const WRITER: &str = "mount-1";

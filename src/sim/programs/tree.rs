@@ -28,7 +28,8 @@ use crate::wire::mutations::RenameMode;
 
 const FILES: [char; 3] = ['a', 'b', 'c'];
 const DIRS: [char; 2] = ['x', 'y'];
-/// A mount syncs after this many changes, because each unsaved change multiplies the model's states.
+/// A mount syncs after this many changes, because each unsaved change multiplies the model's
+/// states.
 const UNSAVED_MAX: u32 = 8;
 /// A removed directory gives either error.
 const GONE: [Errno; 2] = [Errno::NotFound, Errno::Stale];
@@ -42,7 +43,8 @@ pub(in crate::sim) enum Step {
     /// Removes a subdirectory with its files, makes it again, and fills it quickly.
     Recreate,
     Rename,
-    /// Renames a file, perhaps into another directory or over another file, and may leave a whiteout.
+    /// Renames a file, perhaps into another directory or over another file, and may leave a
+    /// whiteout.
     Move,
     /// Renames a file and syncs it, as a worker claims a job.
     Claim,

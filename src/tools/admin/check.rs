@@ -53,8 +53,8 @@ pub(crate) struct Check {
     unlisted: BTreeMap<ServerId, u64>,
 }
 
-/// Waits until no server is scanning its disk. Until then, a server cannot tell a missing shard from
-/// one that it has yet to find.
+/// Waits until no server is scanning its disk. Until then, a server cannot tell a missing shard
+/// from one that it has yet to find.
 async fn wait_for_scans(admin: &Admin) -> anyhow::Result<()> {
     let (line, mut has_waited) = (print::Status::new(), false);
     while let Some(scan) = summary::scans(&admin.status().await?).next() {

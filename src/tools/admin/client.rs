@@ -126,8 +126,8 @@ impl Admin {
         )
     }
 
-    /// Asks for a change, which is made at most once. An error has [`OutcomeUnknown`] as its context
-    /// unless the change was certainly not made.
+    /// Asks for a change, which is made at most once. An error has [`OutcomeUnknown`] as its
+    /// context unless the change was certainly not made.
     pub(crate) async fn change(&self, request: Request) -> anyhow::Result<Response> {
         // Waits for a leader, so that a cluster without one gives a definite failure.
         self.placement().await?;

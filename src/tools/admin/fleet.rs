@@ -25,7 +25,8 @@ pub(crate) struct Fleet {
     pub(super) registry: Registry,
     /// The ID of the machine that runs this command.
     pub(crate) own_id: String,
-    /// Whether a machine may have lost its servers while the monitors could not record their labels.
+    /// Whether a machine may have lost its servers while the monitors could not record their
+    /// labels.
     pub(super) may_lack_labels: bool,
 }
 

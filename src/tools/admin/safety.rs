@@ -59,8 +59,8 @@ impl Safety {
                 }
                 missing += 1;
             }
-            // A server in maintenance is still readable, but may be stopped at any moment. A scanning
-            // server may turn out to lack its shard.
+            // A server in maintenance is still readable, but may be stopped at any moment. A
+            // scanning server may turn out to lack its shard.
             let now = i32::from(stripe.width.parity) - missing;
             let spare = (now - uncertain).max(now.min(0));
             safety.stripes += 1;

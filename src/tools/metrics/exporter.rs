@@ -1,5 +1,5 @@
-//! Writes a node's metrics to a file for node_exporter, so that collecting them needs no port and no
-//! key. node_exporter serves a file however old it is, so a file that is not current is removed.
+//! Writes a node's metrics to a file for node_exporter, so that collecting them needs no port and
+//! no key. node_exporter serves a file however old it is, so a file that is not current is removed.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -61,8 +61,8 @@ impl Files<'_> {
         Ok(())
     }
 
-    /// Mirrors anything but a directory. `paths` are the names of one inode. Returns those that have
-    /// failed alone.
+    /// Mirrors anything but a directory. `paths` are the names of one inode. Returns those that
+    /// have failed alone.
     pub(super) fn mirror<'p>(
         &self,
         wanted @ (original, metadata): Wanted<'_>,

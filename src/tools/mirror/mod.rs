@@ -10,12 +10,13 @@
 //! 1. It takes a snapshot, and compares it with the base.
 //! 2. It durably makes that snapshot the base, and puts every path that differs in doubt.
 //! 3. It repeats the renames ([`moves`]), which only saves copying.
-//! 4. It makes each path in doubt equal to the base ([`reconcile`]). This can be repeated any number
-//!    of times, so the run after an interrupted one is an ordinary run with more doubts.
+//! 4. It makes each path in doubt equal to the base ([`reconcile`]). This can be repeated any
+//!    number of times, so the run after an interrupted one is an ordinary run with more doubts.
 //! 5. It syncs the destination, and clears the doubts except those that failed.
 //!
 //! Nothing is overwritten or deleted: the old file is set aside for a week. [`destination`] hides
-//! the differences between filesystems, and [`ledger`] notices changes that other programs made there.
+//! the differences between filesystems, and [`ledger`] notices changes that other programs made
+//! there.
 
 mod destination;
 mod doubts;
@@ -82,7 +83,8 @@ pub(crate) fn exists(destination: &Path) -> bool {
 
 fn attempt(job: &Job<'_>, progress: Progress<'_>) -> anyhow::Result<Report> {
     let neighbours = || record::neighbours(job);
-    // This comes first, so that an interrupted run leaves nothing out of place if the source is lost.
+    // This comes first, so that an interrupted run leaves nothing out of place if the source is
+    // lost.
     let existing = Destination::open(&job.destination, &neighbours)?;
     let earlier = existing.as_ref().map(|it| resume(job, it)).transpose()?.flatten();
 

@@ -1,8 +1,8 @@
 //! Repeats the source's renames in the destination, so that renamed files need no copying.
 //!
-//! Renames may form cycles, so everything first goes into the holding directory, deepest path first.
-//! From there it goes to its new path, shallowest first. The state says where each entry of that
-//! directory belongs, and the next run finishes the second half if this one is interrupted.
+//! Renames may form cycles, so everything first goes into the holding directory, deepest path
+//! first. From there it goes to its new path, shallowest first. The state says where each entry of
+//! that directory belongs, and the next run finishes the second half if this one is interrupted.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};

@@ -1,11 +1,11 @@
 //! Lists and restores old versions of files.
 //!
-//! Everything is read through `.snapshot`, with the permissions of the caller. Versions are followed
-//! by path, because programs save by renaming.
+//! Everything is read through `.snapshot`, with the permissions of the caller. Versions are
+//! followed by path, because programs save by renaming.
 //!
-//! A restore first finds out what is wanted ([`versions`] for "the version before", [`moment`] for a
-//! time), reads that and the present as [`tree`]s, and compares them in a [`plan`]. Nothing changes
-//! until the plan is [applied](apply), so a dry run is the same work without its last step.
+//! A restore first finds out what is wanted ([`versions`] for "the version before", [`moment`] for
+//! a time), reads that and the present as [`tree`]s, and compares them in a [`plan`]. Nothing
+//! changes until the plan is [applied](apply), so a dry run is the same work without its last step.
 
 mod apply;
 mod compare;

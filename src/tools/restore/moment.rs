@@ -2,8 +2,8 @@
 //!
 //! The later snapshot is usually exact, because the history makes one just before a change. But it
 //! may also contain changes from after the time: those that came within ten seconds of the earlier
-//! snapshot, and those whose snapshot has been thinned out. The ctime gives them away. So each entry
-//! comes from the later snapshot if it has not changed since the time, and otherwise from the
+//! snapshot, and those whose snapshot has been thinned out. The ctime gives them away. So each
+//! entry comes from the later snapshot if it has not changed since the time, and otherwise from the
 //! earlier one. Nothing is left out on a guess: what neither shows as it was is reported as lost.
 
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! Finds out what changed in a tree and what takes its space, without walking it through the kernel.
+//! Finds out what changed in a tree and what takes its space, without walking it through the
+//! kernel.
 //!
 //! The monitors do the reading, in [surveys](crate::wire::survey) that a [`Tree`] sends through its
 //! mount. A [`View`] is the tree at one moment, with one snapshot for each of its

@@ -1,8 +1,8 @@
 //! Finds the view of a tree for the name of a snapshot, or for a time.
 //!
 //! The history takes a snapshot just *before* a change. So if a volume was idle at the requested
-//! time, the next snapshot shows it as it was then, and the previous one is too old. The ctimes tell
-//! whether it was idle.
+//! time, the next snapshot shows it as it was then, and the previous one is too old. The ctimes
+//! tell whether it was idle.
 
 use std::os::unix::fs::MetadataExt;
 

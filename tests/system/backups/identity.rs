@@ -1,4 +1,5 @@
-//! Mirrors that are copied, moved or nested, machines with changed names, and mistakes in schedules.
+//! Mirrors that are copied, moved or nested, machines with changed names, and mistakes in
+//! schedules.
 
 use std::fs;
 use std::process::Command;

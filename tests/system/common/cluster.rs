@@ -57,8 +57,8 @@ struct Origin<'a> {
 }
 
 impl Cluster {
-    /// A running cluster with one mount, in which what dies stays dead until [`Self::up`]; skips the test where
-    /// nothing can be mounted.
+    /// A running cluster with one mount, in which what dies stays dead until [`Self::up`]; skips
+    /// the test where nothing can be mounted.
     pub(crate) fn new(servers: u32, data: u8, parity: u8) -> Self {
         let shape = [("servers", servers), ("data", data.into()), ("parity", parity.into())];
         Self::start(&shape, false, Origin::default())
@@ -77,7 +77,8 @@ impl Cluster {
         Self::start(&shape, true, Origin { installed, ..Origin::default() })
     }
 
-    /// One of several monitors, all of which vote, and three servers, whose agent starts again what dies.
+    /// One of several monitors, all of which vote, and three servers, whose agent starts again what
+    /// dies.
     pub(crate) fn of_monitors(monitors: u32) -> Self {
         let cluster = Self::start(&[("monitors", monitors)], true, Origin::default());
         cluster.wait_healthy();
@@ -117,7 +118,8 @@ impl Cluster {
         Self::start(&[], true, Origin { archive: Some((archive, prepare)), ..Origin::default() })
     }
 
-    /// What is started from now on is of this release; what runs goes on, but for mounts, which give way.
+    /// What is started from now on is of this release; what runs goes on, but for mounts, which
+    /// give way.
     pub(crate) fn install_release(&mut self) {
         self.held_at = None;
         self.install_program(Path::new(OKAPIFS));
@@ -135,7 +137,8 @@ impl Cluster {
         install(self.scratch(), write);
     }
 
-    /// Kills the agent, and waits until it is dead: one that is about to die cannot be asked for anything.
+    /// Kills the agent, and waits until it is dead: one that is about to die cannot be asked for
+    /// anything.
     pub(crate) fn kill_agent(&self) {
         let agent = self.agent_pid();
         send(agent, libc::SIGKILL);
@@ -450,7 +453,8 @@ impl Cluster {
         u32::try_from(running["pid"].as_u64().expect("a number")).expect("a pid")
     }
 
-    /// A process that the agent runs, as `status` tells it: `name`, `state`, `start`, `pid`, `failures`, `trouble`.
+    /// A process that the agent runs, as `status` tells it: `name`, `state`, `start`, `pid`,
+    /// `failures`, `trouble`.
     pub(crate) fn unit(&self, name: &str) -> Value {
         let status = self.status();
         let units = status["units"].as_array().expect("units is a list");
@@ -483,7 +487,8 @@ impl Cluster {
         leader.and_then(|leader| leader["name"].as_str()).expect("who answers leads").to_owned()
     }
 
-    /// Waits until all is well: monitors vote and answer, servers are up but for one that is to be dead.
+    /// Waits until all is well: monitors vote and answer, servers are up but for one that is to be
+    /// dead.
     pub(crate) fn wait_healthy(&self) {
         let lost = self.lost.lock().expect("no panic").clone();
         wait_for("all is well", Duration::from_secs(90), || {
@@ -543,14 +548,16 @@ pub(crate) fn install(dir: &Path, write: impl FnOnce(&Path) -> std::io::Result<(
     let (written, unfinished) = (dir.join("okapifs.written"), dir.join("okapifs.new"));
     let program = dir.join("okapifs");
     write(&written).expect("written");
-    // Not what this process has written: another test may be starting a program at that moment, which has the file open
-    // for writing until it runs, and as long as anybody has, nothing can be started from it.
+    // Not what this process has written: another test may be starting a program at that moment,
+    // which has the file open for writing until it runs, and as long as anybody has, nothing can be
+    // started from it.
     success(Command::new("cp").arg("-p").args([&written, &unfinished]));
     fs::rename(unfinished, &program).expect("installed");
     program
 }
 
-/// The last lines of every log of a cluster's or node's directory, for whoever has to find out what went wrong.
+/// The last lines of every log of a cluster's or node's directory, for whoever has to find out what
+/// went wrong.
 pub(crate) fn print_logs(root: &Path) {
     print_logs_in(&root.join("logs"));
 }
@@ -561,7 +568,8 @@ fn print_logs_in(dir: &Path) {
     for log in logs.filter(|log| log.file_name().to_string_lossy().contains(".log")) {
         let text = fs::read_to_string(log.path()).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        // Where nobody reads any more (`| head`), a panic would end the whole program, and leave its clusters behind.
+        // Where nobody reads any more (`| head`), a panic would end the whole program, and leave
+        // its clusters behind.
         writeln!(out, "--- {}", log.path().display()).ok();
         for line in &lines[lines.len().saturating_sub(20)..] {
             writeln!(out, "    {line}").ok();
@@ -580,7 +588,8 @@ pub(crate) fn need_fuse() {
     }
 }
 
-/// All processes of a cluster's or node's directory, the agent first, also those that are not ready.
+/// All processes of a cluster's or node's directory, the agent first, also those that are not
+/// ready.
 pub(crate) fn pids_of(root: &Path) -> Vec<u32> {
     let entries = fs::read_dir(root.join("run")).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();

@@ -53,8 +53,8 @@ impl SmallDisk {
     }
 }
 
-/// A directory in which nothing can be opened for writing any more, as on a filesystem that has met an error; it can again
-/// after the end of this value.
+/// A directory in which nothing can be opened for writing any more, as on a filesystem that has met
+/// an error; it can again after the end of this value.
 pub(crate) struct ReadOnly(PathBuf);
 
 impl ReadOnly {

@@ -29,8 +29,8 @@ pub(crate) struct Killer {
 }
 
 impl Killer {
-    /// Of the monitors of the cluster in `root`. The moments come from `seed`; between two of them all monitors are up
-    /// for at least a moment and at most `rest`.
+    /// Of the monitors of the cluster in `root`. The moments come from `seed`; between two of them
+    /// all monitors are up for at least a moment and at most `rest`.
     pub(crate) fn start(root: PathBuf, rest: Duration, seed: u64) -> Self {
         println!("leaders are killed at moments from seed {seed}");
         let ends = Arc::new(AtomicBool::new(false));

@@ -120,8 +120,8 @@ pub(crate) fn assert_same(left: &Path, right: &Path) {
     assert_eq!(left_list.lines().count(), right_list.lines().count());
 }
 
-/// Type, mode, owner, links, size, mtime, target of everything below `root`; of directories no link count and
-/// size, which filesystems count as they like.
+/// Type, mode, owner, links, size, mtime, target of everything below `root`; of directories no link
+/// count and size, which filesystems count as they like.
 fn listing(root: &Path) -> String {
     let mut find = Command::new("find");
     find.args([

@@ -11,7 +11,8 @@ use super::cluster::success;
 use super::files::assert_same;
 use super::programs::{Programs, Rounds, Waits};
 
-/// Starts them on a mount. They work below `mnt/name`; `source` is a tree that is copied there again and again.
+/// Starts them on a mount. They work below `mnt/name`; `source` is a tree that is copied there
+/// again and again.
 pub(crate) fn start(mnt: &Path, name: &str, source: &Path) -> Programs {
     let mut programs = Programs::new(mnt, name);
     let source = source.to_owned();
@@ -82,8 +83,8 @@ fn append_lines(home: &Path, rounds: Rounds) -> Waits {
     waits
 }
 
-/// A rename, asked for once more where it is EXDEV: when one daemon takes over from another just while the kernel looks
-/// up the two paths, it finds one on the older mount and one on the newer.
+/// A rename, asked for once more where it is EXDEV: when one daemon takes over from another just
+/// while the kernel looks up the two paths, it finds one on the older mount and one on the newer.
 fn rename(old: &Path, new: &Path) -> io::Result<()> {
     match fs::rename(old, new) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => fs::rename(old, new),

@@ -55,8 +55,8 @@ pub(crate) fn wait_until<T, E: fmt::Display>(
     }
 }
 
-/// Looks for so long, again and again, and fails as soon as it is not so any more: for what must not happen there is
-/// nothing that could be waited for.
+/// Looks for so long, again and again, and fails as soon as it is not so any more: for what must
+/// not happen there is nothing that could be waited for.
 pub(crate) fn stays(what: &str, so_long: Duration, mut is_so: impl FnMut() -> bool) {
     let since = Instant::now();
     while since.elapsed() < so_long {

@@ -55,7 +55,8 @@ pub(crate) fn finish(child: Child) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// Runs a shell line as a user with these groups, the first one primary. `okapifs` is a command in it.
+/// Runs a shell line as a user with these groups, the first one primary. `okapifs` is a command in
+/// it.
 pub(crate) fn shell_as(user: u32, groups: &[u32], dir: &Path, line: &str) -> Output {
     // The user may be unable to reach the directory of the build.
     let line = format!("okapifs() {{ /proc/self/fd/0 \"$@\"; }}; {line}");

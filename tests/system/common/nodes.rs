@@ -186,7 +186,8 @@ impl Machines {
         (output.status.success(), text(&output))
     }
 
-    /// Waits until exactly these monitors vote and answer, and this many servers are up, as a machine sees it.
+    /// Waits until exactly these monitors vote and answer, and this many servers are up, as a
+    /// machine sees it.
     pub(crate) fn wait_for(&self, seen_by: usize, monitors: &[&str], servers: usize) {
         let what = format!("monitors {monitors:?} and {servers} servers, seen by {seen_by}");
         let is_met = |status: &Value| {

@@ -119,8 +119,8 @@ impl Programs {
         self.programs.push(Program { name, begun, thread });
     }
 
-    /// Lets them work until they have begun so many more rounds, all of them together: a measure of time that does
-    /// not depend on how fast this machine is.
+    /// Lets them work until they have begun so many more rounds, all of them together: a measure of
+    /// time that does not depend on how fast this machine is.
     pub(crate) fn work_on(&self, rounds: u64) {
         let enough = self.begun() + rounds;
         wait_until("working on", TIMEOUT, || {

@@ -241,8 +241,9 @@ fn trial(name: String, test: Test, schedule: Arc<Schedule>) -> Trial {
     })
 }
 
-/// A shell without job control has what it puts into the background ignore SIGINT and SIGQUIT, nohup(1) SIGHUP, and
-/// children inherit that. The programs of tests do what they do at a terminal, however the tests were started.
+/// A shell without job control has what it puts into the background ignore SIGINT and SIGQUIT,
+/// nohup(1) SIGHUP, and children inherit that. The programs of tests do what they do at a terminal,
+/// however the tests were started.
 fn usual_signals() {
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
         // SAFETY: the default action is no function of ours, and no other thread runs yet.

@@ -1,8 +1,8 @@
 //! Decides when each system test may start.
 //!
 //! Too many tests at once starve each other and miss their deadlines, and too few leave the CPUs
-//! idle while they wait for timeouts. So one test per CPU and one more always run, and a further one
-//! starts whenever the CPUs have been idle. A *quiet* test has the machine to itself.
+//! idle while they wait for timeouts. So one test per CPU and one more always run, and a further
+//! one starts whenever the CPUs have been idle. A *quiet* test has the machine to itself.
 
 use std::collections::VecDeque;
 use std::fs;

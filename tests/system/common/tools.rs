@@ -37,8 +37,8 @@ pub(crate) fn with_fake_clock(program: &str) -> Command {
 }
 
 /// The program of the crate `name`, at exactly that version. The first call builds it, which needs
-/// the network and a minute, and skips the test if that fails. `.ci/common.sh` builds the same versions
-/// into the same directories in advance.
+/// the network and a minute, and skips the test if that fails. `.ci/common.sh` builds the same
+/// versions into the same directories in advance.
 pub(crate) fn program(name: &str, version: &str) -> PathBuf {
     let tools = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools");
     let root = tools.join(format!("{name}-{version}"));

@@ -1,4 +1,5 @@
-//! Calls the CSI driver directly, to test the repeats, overlaps and error codes of the specification.
+//! Calls the CSI driver directly, to test the repeats, overlaps and error codes of the
+//! specification.
 
 #[path = "../../../src/containers/csi/client.rs"]
 mod client;

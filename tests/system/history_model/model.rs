@@ -1,6 +1,7 @@
 //! Decides who may read an old version, from the states that the tree has gone through.
 //!
-//! The rules follow the promises in docs/reference/history.md and share no code with the filesystem.
+//! The rules follow the promises in docs/reference/history.md and share no code with the
+//! filesystem.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

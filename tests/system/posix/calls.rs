@@ -295,7 +295,8 @@ impl Mapping {
     }
 
     fn new(descriptor: i32, length: usize, protection: i32, flags: i32) -> io::Result<Self> {
-        // SAFETY: a new mapping, at a place that the kernel chooses, touches no memory that is used.
+        // SAFETY: a new mapping, at a place that the kernel chooses, touches no memory that is
+        // used.
         let start =
             unsafe { libc::mmap(ptr::null_mut(), length, protection, flags, descriptor, 0) };
         if start == libc::MAP_FAILED {

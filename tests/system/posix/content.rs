@@ -235,7 +235,8 @@ fn mappings(mnt: &Path) {
 }
 
 /// A copy within the filesystem takes no space and is a copy all the same.
-/// What runs cannot be written to. The kernel sees to it, but it looks only after it has told us of an open.
+/// What runs cannot be written to. The kernel sees to it, but it looks only after it has told us of
+/// an open.
 fn running_programs(mnt: &Path) {
     let path = mnt.join("program");
     fs::copy("/bin/sleep", &path).expect("copied");

@@ -88,7 +88,8 @@ pub(crate) fn a_file_handle_works_on_every_mount() {
     assert_eq!(file.read(&other), "changed\n");
     assert_eq!(errno(removed.open(&other)), libc::ESTALE);
 
-    // A handle does not say by which path an old version was reached, which decides who may read it.
+    // A handle does not say by which path an old version was reached, which decides who may read
+    // it.
     let past = cluster.mount_root_with("snapshot=S");
     assert_eq!(errno(file.open(&past)), libc::ESTALE);
     assert_eq!(Handle::of(&past.join("a/b/c/file")).read(&past), "kept\n");
@@ -131,7 +132,8 @@ pub(crate) fn overlayfs_has_its_upper_directory_on_a_mount() {
     );
     assert_eq!(shell(&other, "stat -c '%F %t:%T' upper/moved"), "character special file 0:0\n");
 
-    // A rename that is refused leaves no whiteout, and one whose whiteout is refused does not happen.
+    // A rename that is refused leaves no whiteout, and one whose whiteout is refused does not
+    // happen.
     let keeping = libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE;
     shell(&mnt, &format!("{OKAPIFS} volume create --quota-files 3 full; touch full/one full/two"));
     let [one, two, three] = ["one", "two", "three"].map(|name| mnt.join("full").join(name));

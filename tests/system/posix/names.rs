@@ -38,7 +38,8 @@ fn removed_by_several(mnt: &Path) {
     let paths: Vec<_> = (0..100).map(|number| mnt.join(format!("wanted gone {number}"))).collect();
     paths.iter().for_each(|path| fs::write(path, "x").expect("written"));
     let together = std::sync::Barrier::new(4);
-    // Who waits for the directory at one file is there at the next in the same moment as the others: so they meet again and again.
+    // Who waits for the directory at one file is there at the next in the same moment as the
+    // others: so they meet again and again.
     let remove = || {
         together.wait();
         let removed = paths.iter().map(fs::remove_file);
@@ -71,7 +72,8 @@ fn long_names_and_paths(mnt: &Path) {
     let longest = format!("{path}/{}", "f".repeat(4095 - path.len() - 1));
     let dir = File::open(mnt).expect("opened");
     let below = |path: &str| Path::new(&format!("/proc/self/fd/{}", dir_number(&dir))).join(path);
-    // The kernel counts the path that it is given: this one is longer than it takes, one that begins here is not.
+    // The kernel counts the path that it is given: this one is longer than it takes, one that
+    // begins here is not.
     assert_eq!(errno(fs::write(below(&longest), "x")), libc::ENAMETOOLONG);
     let told = std::process::Command::new("sh")
         .current_dir(mnt)
@@ -117,7 +119,8 @@ fn kinds_of_inodes(mnt: &Path) {
     listener.accept().expect("accepted");
     assert!(fs::metadata(&socket).expect("there").file_type().is_socket());
 
-    // /dev/null and /dev/loop0 by their numbers; a mount shows them, and lets nobody open them unless asked to.
+    // /dev/null and /dev/loop0 by their numbers; a mount shows them, and lets nobody open them
+    // unless asked to.
     for (name, kind, device) in [
         ("null", libc::S_IFCHR, libc::makedev(1, 3)),
         ("loop", libc::S_IFBLK, libc::makedev(7, 0)),
@@ -285,7 +288,8 @@ impl Drop for Mounted<'_> {
     }
 }
 
-/// What the kernel refers to stays as it is when its name goes or leads elsewhere, although nobody has it open.
+/// What the kernel refers to stays as it is when its name goes or leads elsewhere, although nobody
+/// has it open.
 fn referred_to_without_a_handle(cluster: &mut Cluster) {
     let here = cluster.mnt();
     let inside = cluster.scratch().join("inside");
@@ -342,7 +346,8 @@ fn how_much_there_is(mnt: &Path) {
     assert!(before.f_files <= u64::from(u32::MAX), "programs built for 32 bits get EOVERFLOW");
 }
 
-/// With `inode32` all numbers that programs see fit into 32 bits, and they are the same on each such mount.
+/// With `inode32` all numbers that programs see fit into 32 bits, and they are the same on each
+/// such mount.
 fn numbers_of_32_bits(cluster: &mut Cluster) {
     let numbered = |mnt: &Path| -> Vec<(u64, CString)> {
         let dir = mnt.join("numbered");
@@ -415,7 +420,8 @@ pub(crate) fn a_big_directory() {
         let new = |number: u64| dir.join(format!("renamed {number}"));
         (0..count).for_each(|number| fs::rename(name(number), new(number)).expect("renamed"));
     });
-    // Entries that are there all the time are listed exactly once, whatever happens to others meanwhile.
+    // Entries that are there all the time are listed exactly once, whatever happens to others
+    // meanwhile.
     let mut listed = std::collections::BTreeSet::new();
     for (at, entry) in fs::read_dir(&dir).expect("read").enumerate() {
         let name = entry.expect("read").file_name();

@@ -97,7 +97,8 @@ fn capabilities(mnt: &Path) {
     assert!(gone(), "a program was given away and kept its capabilities");
 }
 
-/// Whoever may not keep setuid and setgid takes them away with any change of the content, and sees that at once.
+/// Whoever may not keep setuid and setgid takes them away with any change of the content, and sees
+/// that at once.
 fn set_ids_of_changed_files(mnt: &Path) {
     let file = mnt.join("set ids");
     for change in [
@@ -124,7 +125,8 @@ fn set_ids_of_changed_files(mnt: &Path) {
     }
 }
 
-/// The bits that another host sets go with the very next write, also of somebody who was writing all the time.
+/// The bits that another host sets go with the very next write, also of somebody who was writing
+/// all the time.
 fn set_ids_of_another_host(mnt: &Path, elsewhere: &Path) {
     let (here, there) = (mnt.join("set elsewhere"), elsewhere.join("set elsewhere"));
     fs::write(&here, "x").expect("written");

@@ -24,7 +24,8 @@ pub(crate) fn pjdfstest_finds_nothing() {
     for dir in [cluster.mnt(), cluster.scratch().to_owned()] {
         fs::create_dir(dir.join("pjdfstest")).expect("made");
     }
-    // What makes the mount read-only needs a process of its own: others leave files open, and then it is busy.
+    // What makes the mount read-only needs a process of its own: others leave files open, and then
+    // it is busy.
     let (passed, skipped) = pjdfstest(&cluster, false);
     let (remounting, others): (Vec<_>, Vec<_>) =
         skipped.into_iter().partition(|name| name.contains("erofs"));
@@ -66,7 +67,8 @@ fn pjdfstest(cluster: &Cluster, remounting: bool) -> (Vec<String>, Vec<String>) 
     (with(" ok"), with("skipped"))
 }
 
-/// A program that sees the helper with which mount(8) remounts what is not in fstab, in a mount namespace of its own.
+/// A program that sees the helper with which mount(8) remounts what is not in fstab, in a mount
+/// namespace of its own.
 fn with_mount_helper(cluster: &Cluster, program: &Path) -> Command {
     let sbin = cluster.scratch().join("sbin");
     fs::create_dir(&sbin).expect("made");
@@ -78,8 +80,8 @@ fn with_mount_helper(cluster: &Cluster, program: &Path) -> Command {
     command
 }
 
-/// All that Linux has; and two users of this machine that are not root, who lose nothing by it: all they do happens on
-/// the mount.
+/// All that Linux has; and two users of this machine that are not root, who lose nothing by it: all
+/// they do happens on the mount.
 fn pjdfstest_config(remounting: bool) -> String {
     let groups = fs::read_to_string("/etc/group").unwrap_or_default();
     let name_of_group = |wanted: &str| {
@@ -117,8 +119,8 @@ pub(crate) fn fsx_on_two_mounts() {
     fsx(&cluster, [&mounts[0], &mounts[1]], 21);
 }
 
-/// Always two at once, on files of their own. One of each two works beside a program that has the file open for
-/// writing only: then nothing goes through the kernel's page cache but mappings.
+/// Always two at once, on files of their own. One of each two works beside a program that has the
+/// file open for writing only: then nothing goes through the kernel's page cache but mappings.
 fn fsx(cluster: &Cluster, mounts: [&Path; 2], first_seed: u64) {
     let fsx = program("fsx", "0.3.2");
     // With `--long` both tests together, which run at the same time, do 20 seeds.
@@ -148,8 +150,8 @@ fn fsx(cluster: &Cluster, mounts: [&Path; 2], first_seed: u64) {
     cluster.assert_clean();
 }
 
-/// Every kind of operation there is. With every other pair of seeds, what was written through a mapping is left to the
-/// kernel to write back.
+/// Every kind of operation there is. With every other pair of seeds, what was written through a
+/// mapping is left to the kernel to write back.
 pub(crate) fn fsx_config(seed: u64) -> String {
     format!(
         "flen = 1048576\nnomsyncafterwrite = {}\n\

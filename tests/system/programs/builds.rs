@@ -17,7 +17,8 @@ program: $(OBJECTS)
 \tcc -c -o $@ $<
 ";
 
-/// Both build at once, each a directory; the other one has nothing to do there, until something changes.
+/// Both build at once, each a directory; the other one has nothing to do there, until something
+/// changes.
 pub(crate) fn on_both(places: &Places) {
     need(&["make", "cc"]);
     let sources = if long() { 150 } else { 6 };

@@ -20,7 +20,8 @@ const SOON: Duration = Duration::from_secs(60);
 const TABLES: &str = "CREATE TABLE log(writer, number, filling, PRIMARY KEY(writer, number));\
      CREATE TABLE count(n); INSERT INTO count VALUES(0);";
 
-/// Transactions of both mounts with each kind of rollback journal, and one that is killed in between.
+/// Transactions of both mounts with each kind of rollback journal, and one that is killed in
+/// between.
 pub(crate) fn from_both(places: &Places) {
     need(&["sqlite3"]);
     let transactions = if long() { 300 } else { 6 };
@@ -40,8 +41,8 @@ pub(crate) fn from_both(places: &Places) {
     check(&one, 2 * transactions);
 }
 
-/// Two programs with a write-ahead log on one mount, whose index is a shared mapping; when they have ended, the other
-/// mount reads what they wrote.
+/// Two programs with a write-ahead log on one mount, whose index is a shared mapping; when they
+/// have ended, the other mount reads what they wrote.
 pub(crate) fn with_a_wal(places: &Places) {
     need(&["sqlite3"]);
     let transactions = if long() { 1000 } else { 20 };
@@ -87,7 +88,8 @@ fn check(db: &Path, transactions: usize) {
     assert_eq!(answer, expected, "{}", db.display());
 }
 
-/// A program dies within a transaction when parts of it are in the file already: the next one has to take them back.
+/// A program dies within a transaction when parts of it are in the file already: the next one has
+/// to take them back.
 fn leave_a_hot_journal(db: &Path) {
     let mut child = start(db);
     let stdin = child.stdin.as_mut().expect("a pipe");

@@ -97,7 +97,8 @@ fn on_two_mounts(work: fn(&Places)) {
     cluster.assert_clean();
 }
 
-/// One of three servers is dead, leaders are killed, and all programs work at once; several times in a long test.
+/// One of three servers is dead, leaders are killed, and all programs work at once; several times
+/// in a long test.
 fn programs_go_on_during_faults() {
     let works: [(&str, Work); 5] = [
         ("appends", appends::of_both),

@@ -1,10 +1,10 @@
 //! A seeded test on real mounts, for the parts that the simulator does not run: the kernel, the
 //! FUSE adapter, keepers, the agent and command lines.
 //!
-//! A seed draws a [`plan`], from which [`world`] builds a cluster with two mounts. Four threads make
-//! random [`calls`], each in its own [`tree`] and in a local directory, while [`faults`] strike. All
-//! results must be equal, apart from the manual's [`exceptions`]. A seed repeats its plan and its
-//! calls, but not their timing.
+//! A seed draws a [`plan`], from which [`world`] builds a cluster with two mounts. Four threads
+//! make random [`calls`], each in its own [`tree`] and in a local directory, while [`faults`]
+//! strike. All results must be equal, apart from the manual's [`exceptions`]. A seed repeats its
+//! plan and its calls, but not their timing.
 //!
 //! Each seed runs in a process with its own namespaces, where a mount can discover only that seed's
 //! cluster.

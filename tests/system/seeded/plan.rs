@@ -63,7 +63,8 @@ pub(super) enum Fault {
     CrashAt(&'static str),
     /// The daemon is killed, and its successor dies at the mark.
     CrashAgainAt(&'static str),
-    /// The daemon dies after the monitors have applied its requests, and before it reads the replies.
+    /// The daemon dies after the monitors have applied its requests, and before it reads the
+    /// replies.
     CrashBeforeReplies,
     CrashDuringMirror {
         after_ms: u64,

@@ -119,8 +119,8 @@ fn read_history(snapshot: &Path, rounds: Rounds) -> Waits {
 /// Gives this thread its own working directory, umask and descriptors. Otherwise each command that
 /// the test starts would close copies of the thread's files, and so wait for a mount that is away.
 fn isolate_thread() {
-    // SAFETY: the thread has no descriptor yet, and shares none with another thread later. It closes
-    // only its own copies, which could be the pipes of a running command.
+    // SAFETY: the thread has no descriptor yet, and shares none with another thread later. It
+    // closes only its own copies, which could be the pipes of a running command.
     unsafe {
         assert_eq!(libc::unshare(libc::CLONE_FILES | libc::CLONE_FS), 0);
         assert_eq!(libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0), 0);

@@ -1,4 +1,5 @@
-//! The metadata cache: attributes, names, listings, links and extended attributes under shared leases.
+//! The metadata cache: attributes, names, listings, links and extended attributes under shared
+//! leases.
 //!
 //! While a client has an inode's shared lease, no other client changes the inode, so a reply about
 //! it stays valid until the monitors recall the lease. Repeated queries are answered from this
@@ -30,7 +31,8 @@
 //! other clients also know ([`leases`](crate::wire::leases)) stay in the kernel only briefly
 //! ([`SHARED_DIR_TIMEOUT`]).
 //!
-//! Above [`WEIGHT_MAX`] or [`INODES_MAX`], which a small memory budget scales down, the least recently used inodes are evicted.
+//! Above [`WEIGHT_MAX`] or [`INODES_MAX`], which a small memory budget scales down, the least
+//! recently used inodes are evicted.
 
 mod deferred_ops;
 pub(crate) mod footprint;
@@ -208,7 +210,8 @@ impl MetadataCache {
         self.used(ino)?.attr.as_ref()
     }
 
-    /// Returns the inode with this name if it is under a lease, even if its attributes are not cached.
+    /// Returns the inode with this name if it is under a lease, even if its attributes are not
+    /// cached.
     pub(crate) fn named(&mut self, parent: Ino, name: &[u8]) -> Option<Ino> {
         self.used(parent)?.name(name)?.filter(|ino| self.contains(*ino))
     }

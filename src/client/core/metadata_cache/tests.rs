@@ -312,7 +312,8 @@ fn in_a_directory_that_was_empty_every_name_is_known() {
     let mut cache = MetadataCache::default();
     learn_directory(&mut cache, 0);
     assert_eq!(cache.get(&lookup("f")), Some(Err(Errno::NotFound)));
-    // What the kernel was told has to be taken from it, although nobody has looked for it among the monitors.
+    // What the kernel was told has to be taken from it, although nobody has looked for it among the
+    // monitors.
     assert_eq!(cache.entry_timeout((DIR, b"f"), None, NOW, LATER), KERNEL_TIMEOUT);
     let token = cache.begin_fill();
     let other = cache.begin_fill();

@@ -1,7 +1,7 @@
 //! Maps a byte range of a stripe to block ranges of its shards.
 //!
-//! Data shard i of a stripe with shards of s bytes holds the payload's bytes [i·s, (i+1)·s): a small read
-//! needs one range of one shard, a long one at most one range of each.
+//! Data shard i of a stripe with shards of s bytes holds the payload's bytes [i·s, (i+1)·s): a
+//! small read needs one range of one shard, a long one at most one range of each.
 
 use crate::types::limits::BLOCK;
 use crate::types::{ShardIndex, StripeRecord};

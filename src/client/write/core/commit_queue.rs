@@ -1,8 +1,9 @@
 //! The commit queue, which orders and batches the commits of stripes.
 //!
 //! Stripes are numbered as they are frozen, and become durable in any order. A later stripe may
-//! contain newer data for the same blocks, so it waits for every earlier stripe with which it shares
-//! a file, until that stripe is accepted or goes in the same request. It overtakes all others.
+//! contain newer data for the same blocks, so it waits for every earlier stripe with which it
+//! shares a file, until that stripe is accepted or goes in the same request. It overtakes all
+//! others.
 //!
 //! A sequential writer does not need one commit request per stripe, so ready stripes wait briefly
 //! to form a batch, unless a caller is waiting for them.

@@ -18,8 +18,8 @@
 //!
 //! A shard is late if it has had no reply after max(250 ms, 8 × the median time of the stripe's
 //! finished shards). It is late one second after that median if its server has answered nothing at
-//! all in that second. While fewer than k' shards have finished, no shard is late, because all disks
-//! are busy. The same applies if the other servers keep other stripes waiting just as long
+//! all in that second. While fewer than k' shards have finished, no shard is late, because all
+//! disks are busy. The same applies if the other servers keep other stripes waiting just as long
 //! ([`pace`](crate::client::core::pace)).
 
 use std::time::Duration;

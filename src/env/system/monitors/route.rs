@@ -87,8 +87,8 @@ impl Route {
         is_news
     }
 
-    /// A monitor has answered that it knows no leader. (If we think that it is the leader itself, we wait for
-    /// news of another.)
+    /// A monitor has answered that it knows no leader. (If we think that it is the leader itself,
+    /// we wait for news of another.)
     pub(super) fn refused(&mut self, address: &str) {
         self.refusals += 1;
         if let Some(monitor) = self.monitors.get_mut(address) {

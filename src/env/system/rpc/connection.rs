@@ -28,8 +28,8 @@ use crate::wire::hello::{Hello, Welcome};
 /// How long to wait for one address of a host before trying the next one in parallel.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
-/// A connection to a monitor or a server, on which any number of calls can be under way. Clones are the same
-/// connection; it is closed when the last is dropped.
+/// A connection to a monitor or a server, on which any number of calls can be under way. Clones are
+/// the same connection; it is closed when the last is dropped.
 #[derive(Clone)]
 pub struct Connection(Arc<Inner>);
 
@@ -96,8 +96,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// [`ConnectError`]; it is [`ConnectError::OtherCluster`] when the monitor's cluster is not the one that
-    /// sent the invitation.
+    /// [`ConnectError`]; it is [`ConnectError::OtherCluster`] when the monitor's cluster is not the
+    /// one that sent the invitation.
     pub async fn open_invited(
         address: &str,
         invited: &Invited,

@@ -131,7 +131,8 @@ impl Link {
         link
     }
 
-    /// Queues a frame, and sends it at once where that is cheap. On a closed connection it does nothing.
+    /// Queues a frame, and sends it at once where that is cheap. On a closed connection it does
+    /// nothing.
     ///
     /// # Panics
     ///
@@ -287,8 +288,8 @@ impl Link {
 }
 
 impl Io {
-    /// Sends until all is sent (ready), the socket is full, or the turn is over (pending; the waker is or
-    /// will be woken).
+    /// Sends until all is sent (ready), the socket is full, or the turn is over (pending; the waker
+    /// is or will be woken).
     fn poll_send(
         &mut self,
         queue: &Mutex<VecDeque<Queued>>,

@@ -153,8 +153,8 @@ impl Listener {
         self.address
     }
 
-    /// Serves until `shutdown` becomes true or its sender is dropped; then closes all connections. Must run in
-    /// a tokio runtime. An `incarnation` of 0 (not known yet) accepts any.
+    /// Serves until `shutdown` becomes true or its sender is dropped; then closes all connections.
+    /// Must run in a tokio runtime. An `incarnation` of 0 (not known yet) accepts any.
     ///
     /// # Errors
     ///

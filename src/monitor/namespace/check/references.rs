@@ -1,9 +1,9 @@
 //! Compares the references of stripes with the extents that they count.
 //!
-//! A reference counts the bytes that one stripe has in one window of a file. A window of a worn disk
-//! image has thousands of extents and as many references, so the check must not read the window
-//! again for each of them. Instead it reads a window when it reaches the window's first extent, and
-//! compares all the references that these extents need.
+//! A reference counts the bytes that one stripe has in one window of a file. A window of a worn
+//! disk image has thousands of extents and as many references, so the check must not read the
+//! window again for each of them. Instead it reads a window when it reaches the window's first
+//! extent, and compares all the references that these extents need.
 //!
 //! That leaves references which count no extent at all. They waste space but endanger no data, and
 //! are found only in windows with few extents.

@@ -42,7 +42,8 @@ pub(crate) struct ShardCounts {
     /// No count is zero, and no inner map is empty.
     held: BTreeMap<ServerId, BTreeMap<Kind, i64>>,
     domains: BTreeMap<ServerId, String>,
-    /// Stripes with two shards in one of these domains, which happens if a server changes its domain.
+    /// Stripes with two shards in one of these domains, which happens if a server changes its
+    /// domain.
     crowded: i64,
 }
 

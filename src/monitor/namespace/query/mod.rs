@@ -1,10 +1,11 @@
 //! Read-only queries on the state, for clients, the service and administrators.
 //!
 //! [`answer`] serves clients. It recalls nothing: the caller must already have made exclusive
-//! holders commit their changes (see [`grants`](super::grants)). The rest serves the service. `cluster`
-//! reads the member tables and counters, `exposure` reports the redundancy of stripes, `rebuild` finds
-//! shards to rebuild, `compaction` finds stripes to rewrite, and `shards` compares a server's
-//! shards with those that it should have. `survey` serves `okapifs diff`, `mirror` and `du`.
+//! holders commit their changes (see [`grants`](super::grants)). The rest serves the service.
+//! `cluster` reads the member tables and counters, `exposure` reports the redundancy of stripes,
+//! `rebuild` finds shards to rebuild, `compaction` finds stripes to rewrite, and `shards` compares
+//! a server's shards with those that it should have. `survey` serves `okapifs diff`, `mirror` and
+//! `du`.
 
 mod cluster;
 mod compaction;

@@ -25,7 +25,8 @@ pub(super) fn kept(world: &World) -> Vec<(Ino, Extent)> {
     extents.map(|(ino, extent)| (ino.past(), extent)).collect()
 }
 
-/// Moves these, as a janitor would; those that follow one another become one piece where `joins` says so.
+/// Moves these, as a janitor would; those that follow one another become one piece where `joins`
+/// says so.
 pub(super) fn relocation(
     world: &mut World,
     client: usize,

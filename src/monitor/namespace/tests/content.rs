@@ -168,7 +168,8 @@ fn a_short_file_in_wide_stripes_is_freed_in_steps() {
 fn a_step_touches_no_more_records_when_stripes_are_wide() {
     let mut world = World::new(1);
     let file = in_wide_stripes(&mut world, "f", 300);
-    // Each of them dies with its only extent, and has 40 shards to be reaped. `act` checks the bound.
+    // Each of them dies with its only extent, and has 40 shards to be reaped. `act` checks the
+    // bound.
     assert_eq!(world.propose(0, truncate(file, 0), &[]), Outcome::Partly);
     world.op(0, truncate(file, 0)).unwrap();
     assert_eq!(world.live_stripes(), []);

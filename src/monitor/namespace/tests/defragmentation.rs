@@ -1,4 +1,5 @@
-//! Tests that the janitor's search finds fragmented files and small stripes, and that its work ends.
+//! Tests that the janitor's search finds fragmented files and small stripes, and that its work
+//! ends.
 
 use super::super::query::{ChangedStripes, Outlook, Scope, find_compaction_in};
 use super::compaction::{domains, relocation};
@@ -82,7 +83,8 @@ impl World {
         self.op(0, Op::Commit(commit)).unwrap();
     }
 
-    /// Creates a file of 1 MiB, and overwrites every fourth block, after a snapshot if one is named.
+    /// Creates a file of 1 MiB, and overwrites every fourth block, after a snapshot if one is
+    /// named.
     fn image(&mut self, snapshot: Option<&str>) -> Ino {
         let image = self.file(0, "image");
         self.store([(image, 0, MIB)]);

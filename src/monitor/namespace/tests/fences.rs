@@ -220,8 +220,8 @@ fn garbage_is_decided_and_not_guessed() {
             .map(|shard| (shard, hash(shard.stripe)))
             .to_vec();
     let server = world.servers[0];
-    // Shard 1 of the live stripe belongs on another server, and shard 0 of the dead one is on the list of what to
-    // delete.
+    // Shard 1 of the live stripe belongs on another server, and shard 0 of the dead one is on the
+    // list of what to delete.
     assert_eq!(garbage(&world.store, server, &present).unwrap(), []);
     assert_eq!(world.reap_list(server), [shard(dead, 0)]);
     let stray = shard(dead, 1);

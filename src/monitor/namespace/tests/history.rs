@@ -388,8 +388,9 @@ pub(super) fn file_in_volume(world: &mut World) -> (Ino, Ino) {
     (dir, world.create(0, dir, "f", FileKind::Regular))
 }
 
-/// A file of which one block lies in a stripe of 8 MiB that is overwritten but for that, and then the file is emptied and
-/// removed: a snapshot shows what it was. Gives its volume, and that stripe.
+/// A file of which one block lies in a stripe of 8 MiB that is overwritten but for that, and then
+/// the file is emptied and removed: a snapshot shows what it was. Gives its volume, and that
+/// stripe.
 fn kept_block(world: &mut World) -> (Ino, StripeId) {
     let (dir, file) = file_in_volume(world);
     let (worn, _) = world.write(0, &[piece(file, 0, 8 << 20, 0)]);
@@ -487,8 +488,8 @@ fn all_versions_of_a_block_are_moved_and_stay_apart() {
     }
 }
 
-/// In a cluster of the last release nothing is kept, and a piece that claims to be so changes what it changed there: the new
-/// stripe dies in the root volume, like one of files that are gone.
+/// In a cluster of the last release nothing is kept, and a piece that claims to be so changes what
+/// it changed there: the new stripe dies in the root volume, like one of files that are gone.
 #[test]
 fn a_live_extent_is_not_relocated_as_snapshot_data() {
     let mut world = World::new(2);
@@ -504,8 +505,8 @@ fn a_live_extent_is_not_relocated_as_snapshot_data() {
     world.verify();
 }
 
-/// Random operations, snapshots that come and go in any order, a janitor that moves what they show, and every one that stands
-/// shows what there was. Says how much was moved that nothing else shows.
+/// Random operations, snapshots that come and go in any order, a janitor that moves what they show,
+/// and every one that stands shows what there was. Says how much was moved that nothing else shows.
 fn run(seed: u64) -> usize {
     let mut run = Run::new(Program::this(), seed);
     // Counting begins in the middle of some runs, as after an upgrade.

@@ -394,7 +394,8 @@ impl Run {
         self.last = None;
     }
 
-    /// The last operation again: it gets its answer and changes nothing, if its slot has not moved on.
+    /// The last operation again: it gets its answer and changes nothing, if its slot has not moved
+    /// on.
     fn repeat_last(&mut self) {
         let Some((action, outcome)) = self.last.take() else {
             return;

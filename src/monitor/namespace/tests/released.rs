@@ -12,8 +12,8 @@ use crate::types::{MonitorGrant, MonitorId};
 use crate::wire::locks::SetLock;
 use crate::wire::trust::Enrolling;
 
-/// The fingerprints that a release computed for the logs below. If you change a log, run the test in
-/// a checkout of that release to get its new fingerprint.
+/// The fingerprints that a release computed for the logs below. If you change a log, run the test
+/// in a checkout of that release to get its new fingerprint.
 struct Release {
     level: u32,
     of_model: u64,

@@ -255,8 +255,8 @@ fn data_buffered_or_reserved_before_a_quota_change_is_accepted() {
     world.verify();
 }
 
-/// What a client may count on, whatever the others do: a write that it has reserved room for is taken, and a quota
-/// is never exceeded.
+/// What a client may count on, whatever the others do: a write that it has reserved room for is
+/// taken, and a quota is never exceeded.
 #[test]
 fn random_writers_never_exceed_a_quota_or_lose_a_reservation() {
     const BLOCKS: u64 = 60;

@@ -45,7 +45,8 @@ impl World {
         (self.act(action), found, changed)
     }
 
-    /// Does it until it is done. Of each step it is checked that it looked at little besides what it changed.
+    /// Does it until it is done. Of each step it is checked that it looked at little besides what
+    /// it changed.
     fn do_in_steps(&mut self, action: &Action, besides: usize) -> usize {
         for step in 1.. {
             let (outcome, found, changed) = self.count(action.clone());

@@ -60,7 +60,8 @@ pub enum TrustAction {
     },
     /// Sets the directory in which a client may manage container volumes. Level 4.
     SetVolumes { name: String, directory: Option<Ino> },
-    /// Applies an action, and records its new member or token for the machine that has asked. Level 5.
+    /// Applies an action, and records its new member or token for the machine that has asked.
+    /// Level 5.
     By { machine: String, action: Box<Self> },
     /// Records a fact about a machine. Level 5.
     Note { machine: String, fact: Fact },

@@ -165,8 +165,8 @@ impl Log {
         Ok(Self { files, index, jobs, is_closing, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Appends entries that follow the last one. They can be read when this returns; `done` is called when
-    /// they are durable. Entries that were purged before are ignored.
+    /// Appends entries that follow the last one. They can be read when this returns; `done` is
+    /// called when they are durable. Entries that were purged before are ignored.
     pub(super) fn append(&self, mut records: Vec<Record>, done: Done) {
         {
             let mut index = self.index.lock();

@@ -37,8 +37,8 @@ impl Leadership {
         self.node_heartbeat(agent, heartbeat)
     }
 
-    /// Returns the facts in a report that the state lacks. An agent alone cannot claim a member: the
-    /// member must say that it runs there, too.
+    /// Returns the facts in a report that the state lacks. An agent alone cannot claim a member:
+    /// the member must say that it runs there, too.
     fn news(
         &self,
         machine: &str,

@@ -1,8 +1,8 @@
 //! The leader's periodic tasks.
 //!
-//! They detach and evict silent sessions, mark silent servers as suspect, rebuild lost shards, and free
-//! unreachable data, one bounded command at a time. They also check the servers' shards of stripes
-//! that can no longer be committed, so that a dead client leaves no garbage behind.
+//! They detach and evict silent sessions, mark silent servers as suspect, rebuild lost shards, and
+//! free unreachable data, one bounded command at a time. They also check the servers' shards of
+//! stripes that can no longer be committed, so that a dead client leaves no garbage behind.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

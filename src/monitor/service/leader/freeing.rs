@@ -2,8 +2,8 @@
 //!
 //! One action frees little, and its size cannot change, because monitors of different releases must
 //! apply it alike. A log entry for each action would spend most of its time waiting for disks, and
-//! could not keep up with one writer. So the leader submits several actions together, and they share
-//! an entry.
+//! could not keep up with one writer. So the leader submits several actions together, and they
+//! share an entry.
 
 use futures::future::try_join_all;
 

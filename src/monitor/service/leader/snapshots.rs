@@ -19,8 +19,8 @@ use crate::types::{FileKind, Ino, SessionId, VolumeId};
 use crate::wire::metadata::Refusal;
 
 impl Leadership {
-    /// Makes a snapshot of the volume with that directory. Returns the mounts whose unsaved writes it
-    /// may lack, as `host:mountpoint`.
+    /// Makes a snapshot of the volume with that directory. Returns the mounts whose unsaved writes
+    /// it may lack, as `host:mountpoint`.
     pub(super) async fn create_snapshot(
         &self,
         id: Option<u128>,

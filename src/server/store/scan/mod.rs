@@ -5,11 +5,11 @@
 //! packs ──▶ directories ──▶ cache ──▶ sample ──▶ heads ──▶ done
 //! ```
 //!
-//! Packs come first, because a packed shard cannot be found by its name. Then the directories of the
-//! large shards are listed, and **only that listing says which large shards exist**. The
+//! Packs come first, because a packed shard cannot be found by its name. Then the directories of
+//! the large shards are listed, and **only that listing says which large shards exist**. The
 //! [cache](super::heads) supplies the heads of the files that it knows. A random sample of those is
-//! compared with the files, and any difference discards the whole cache. Finally the remaining heads
-//! are read. The work comes in short steps, so that the caller can report its progress.
+//! compared with the files, and any difference discards the whole cache. Finally the remaining
+//! heads are read. The work comes in short steps, so that the caller can report its progress.
 //!
 //! Damage is contained: a file, segment or directory that the disk can no longer read, rename or
 //! write stays where it is, and its shards count as lost.
@@ -119,7 +119,8 @@ impl Scan {
         self.run_through(Some(ScanStage::Heads), store).map(drop)
     }
 
-    /// Like [`Self::finish`], but keeps the cache fresh, so that another attempt need not start over.
+    /// Like [`Self::finish`], but keeps the cache fresh, so that another attempt need not start
+    /// over.
     fn finish_and_save(self, store: &Store) -> io::Result<()> {
         let mut rest = Some(self);
         while let Some(scan) = rest {

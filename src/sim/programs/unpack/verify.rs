@@ -104,7 +104,8 @@ impl Unpack<'_> {
         let is_stable = is_complete || burst.is_settled;
         let fits =
             |state: &Directory| state == found || !is_stable && state.entries == found.entries;
-        // docs/reference/mount-failures.md: a lost chmod still removes the permissions that it would have removed.
+        // docs/reference/mount-failures.md: a lost chmod still removes the permissions that it
+        // would have removed.
         let fits_lost_chmod = |pair: &[Directory]| {
             *found == Directory { mode: pair[0].mode & pair[1].mode, ..pair[0].clone() }
         };

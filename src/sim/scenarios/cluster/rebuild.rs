@@ -79,7 +79,8 @@ fn data_is_rebalanced_to_a_new_server_and_follows_weights() {
     const CAPACITY: u64 = 32 << 20;
     scenario(Shape { servers: 4, spare_servers: 1, ..Shape::SMALL }, async |cluster| {
         let (admin, writer) = (&cluster.admin, Files::on(cluster, 1));
-        // The janitor would merge the files into a few shards, too large to fill such servers evenly.
+        // The janitor would merge the files into a few shards, too large to fill such servers
+        // evenly.
         cluster.host("monitor-1").state.lock().processes.last().expect("the janitor").kill();
         let shrink = async |name: &str| {
             configure(cluster, name, |file| file.capacity_bytes = Some(CAPACITY)).await;

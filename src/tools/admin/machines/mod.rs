@@ -1,8 +1,9 @@
 //! Resolves what a user has typed to machines and their members.
 //!
-//! `id:NAME` and the name of a server or monitor are identities, and select one machine. Anything else
-//! is a label, such as a host name or an address, and can match several. Code that retires members
-//! takes a [`Target`] or a [`Chosen`], which only this module can create, so it never sees a label.
+//! `id:NAME` and the name of a server or monitor are identities, and select one machine. Anything
+//! else is a label, such as a host name or an address, and can match several. Code that retires
+//! members takes a [`Target`] or a [`Chosen`], which only this module can create, so it never sees
+//! a label.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -116,8 +117,8 @@ fn only_one<'a>(fleet: &Fleet, typed: &str, found: &[Machine<'a>]) -> anyhow::Re
     }
 }
 
-/// Chooses the machine for `machine remove`. A stolen machine may well be running, so its label must
-/// match no other.
+/// Chooses the machine for `machine remove`. A stolen machine may well be running, so its label
+/// must match no other.
 pub(crate) fn target<'a>(
     fleet: &'a Fleet,
     typed: &str,
@@ -294,7 +295,8 @@ pub(crate) fn client_to_revoke<'a>(
 }
 
 /// Says why a new monitor on this machine would make the cluster depend on it, if it would.
-/// `listen` may be the address of another host, to which the user will move the monitor's directory.
+/// `listen` may be the address of another host, to which the user will move the monitor's
+/// directory.
 pub(crate) fn crowding(
     fleet: &Fleet,
     listen: Option<&str>,

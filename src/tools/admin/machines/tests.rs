@@ -1,4 +1,5 @@
-//! Resolves each kind of label for each destructive command, with and without the records of level 5.
+//! Resolves each kind of label for each destructive command, with and without the records of
+//! level 5.
 
 use super::*;
 use crate::types::ServerId;

@@ -33,7 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the command waits for a step that makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long it waits once the monitors say that the remaining shards have no other place, or no source.
+/// How long it waits once the monitors say that the remaining shards have no other place, or no
+/// source.
 const PLACELESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Retirement<'a> {

@@ -94,7 +94,8 @@ impl Abilities {
                 && keeps_both([1000, 1002], |user| keeps_xattr(ACL, &sample_acl(user)))?,
             owners: keeps_both([1000, 1002], keeps_owner)?,
             is_privileged: is_privileged(dir)?,
-            // Only FAT lacks both kinds of links. A share may hide hard links that it does not create.
+            // Only FAT lacks both kinds of links. A share may hide hard links that it does not
+            // create.
             link_counts: if hard_links { counts_links(dir)? } else { !symlinks && seeks },
             symlink_attributes: symlinks && time_step_ns(&dir.handle("soft")?)?.is_some(),
             fifos: fifo.is_some_and(|it| it.file_type().is_fifo()),

@@ -1,4 +1,5 @@
-//! Gives a copy the owner, mode, extended attributes and times of its original, and reads them back.
+//! Gives a copy the owner, mode, extended attributes and times of its original, and reads them
+//! back.
 //!
 //! Access is first narrowed to what both the old and the new attributes allow, and is widened last.
 //! So a run can be killed between any two calls without exposing a file.

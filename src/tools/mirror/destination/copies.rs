@@ -145,7 +145,8 @@ impl Destination<'_> {
         is_patched.then(|| self.set_attributes(original, path)).transpose()
     }
 
-    /// Writes the changed blocks into a clone of the old copy. Returns `None` if that is impossible.
+    /// Writes the changed blocks into a clone of the old copy. Returns `None` if that is
+    /// impossible.
     fn patch_clone(
         &self,
         original: Original<'_>,

@@ -2,9 +2,9 @@
 //! interprets its errors.
 //!
 //! That filesystem may be NTFS, a share or a pool of disks, and may accept a call and ignore it. So
-//! each run probes its [`abilities`], but the probe only predicts. Each operation checks its result,
-//! and then falls back to a plainer method, returns a [`Loss`](super::report::Loss), or fails for
-//! that path alone.
+//! each run probes its [`abilities`], but the probe only predicts. Each operation checks its
+//! result, and then falls back to a plainer method, returns a [`Loss`](super::report::Loss), or
+//! fails for that path alone.
 //!
 //! | module | job |
 //! |---|---|
@@ -14,8 +14,9 @@
 //! | [`attributes`], [`rights`] | owners, modes, extended attributes and times |
 //! | [`replaced`], [`room`] | keeps old versions, and deletes them for space |
 //!
-//! Root works here in directories that belong to users, so no path follows a symbolic link or leaves
-//! the filesystem. A disk that is unmounted meanwhile is not mistaken for its bare mountpoint either.
+//! Root works here in directories that belong to users, so no path follows a symbolic link or
+//! leaves the filesystem. A disk that is unmounted meanwhile is not mistaken for its bare
+//! mountpoint either.
 
 mod abilities;
 mod attributes;

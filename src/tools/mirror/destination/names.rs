@@ -16,7 +16,8 @@ use crate::env::system::beneath::{Dir, PathError, hidden_name, if_missing};
 use crate::tools::mirror::doubts::Check;
 use crate::tools::mirror::original::Original;
 
-/// To rename over a file, ntfs-3g adds a suffix to its name, and leaves a stray if that is too long.
+/// To rename over a file, ntfs-3g adds a suffix to its name, and leaves a stray if that is too
+/// long.
 const REPLACED_NAME_MAX: usize = 230;
 
 /// A name leads to a file with another spelling.

@@ -3,8 +3,8 @@
 //!
 //! They keep their paths, below a directory that is named after the time of the run. Such a
 //! directory is deleted after a week. It goes earlier if the space is needed. It does so only once
-//! its run or a later one has completed: until then it holds a part of the last complete copy, and only
-//! the files that were created after that copy may go.
+//! its run or a later one has completed: until then it holds a part of the last complete copy, and
+//! only the files that were created after that copy may go.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};

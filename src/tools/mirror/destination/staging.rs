@@ -1,7 +1,7 @@
 //! Private directories in which files are finished before they enter the mirror.
 //!
-//! A file is staged under its final name, alone in a *slot*. A listing of the slot then shows cheaply
-//! whether the filesystem has altered that name, and such a name never reaches the mirror.
+//! A file is staged under its final name, alone in a *slot*. A listing of the slot then shows
+//! cheaply whether the filesystem has altered that name, and such a name never reaches the mirror.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};

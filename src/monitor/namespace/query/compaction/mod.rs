@@ -14,16 +14,16 @@
 //! The stripe's `S` record shows all of this. The search ([`find_compaction`]) therefore scans
 //! those records, a bounded number at a time, and reads file maps only where there is a reason to.
 //! Stripes are emptied as they are, and small ones only in groups. Fragmented files are
-//! defragmented [window by window](windows), once a window has not been written for a while. Each of
-//! these actions reduces the remaining work, whatever the sizes, so none of them creates more work for
-//! itself.
+//! defragmented [window by window](windows), once a window has not been written for a while. Each
+//! of these actions reduces the remaining work, whatever the sizes, so none of them creates more
+//! work for itself.
 //!
 //! No reason justifies less parity ([`parity_to_keep`]). Servers can fail after the search, so the
 //! leader checks the new stripe again ([`lowers_parity`]).
 //!
 //! Data that only snapshots show is moved together with the rest of its stripe, under the
-//! [marked](Ino::snapshot_view) number of its file. It is not defragmented, because it is read only through
-//! snapshots and eventually expires.
+//! [marked](Ino::snapshot_view) number of its file. It is not defragmented, because it is read only
+//! through snapshots and eventually expires.
 
 mod changed;
 mod windows;
@@ -87,8 +87,8 @@ pub struct Outlook {
     pub is_short: bool,
     /// Whether programs are reading or writing.
     pub is_busy: bool,
-    /// The stripes that this pass has handed out, and the windows that it has opened. Each item gets
-    /// one turn, whatever the result.
+    /// The stripes that this pass has handed out, and the windows that it has opened. Each item
+    /// gets one turn, whatever the result.
     pub handed: BTreeSet<Item>,
 }
 
@@ -282,7 +282,8 @@ fn examine(stripe: &Stripe, outlook: &Outlook, scope: &Scope, key: Option<OpSeq>
 }
 
 /// Returns the parity that rewritten data must keep if it has that much. This is the volume's,
-/// unless too few `lenders` remain for it: a departing lender's shards then have nowhere else to go.
+/// unless too few `lenders` remain for it: a departing lender's shards then have nowhere else to
+/// go.
 fn parity_to_keep(volume: &VolumeEntry, lenders: usize) -> u8 {
     let lent = volume.stripe_width(lenders, BLOCK).filter(|_| volume.class == StorageClass::LENT);
     lent.unwrap_or(volume.width).parity

@@ -1,10 +1,10 @@
 //! Finds the windows of files that are worth defragmenting.
 //!
 //! A *run* is a sequence of extents that are adjacent in both the file and a stripe, so that a
-//! reader fetches them as one range. Gathering a window writes its extents in file order. That joins
-//! its runs, and also merges its extents, except where a snapshot lies between their births. Either
-//! gain can justify the work. Both are predicted from what the janitor will really do, so a window
-//! that has been gathered is not chosen again.
+//! reader fetches them as one range. Gathering a window writes its extents in file order. That
+//! joins its runs, and also merges its extents, except where a snapshot lies between their births.
+//! Either gain can justify the work. Both are predicted from what the janitor will really do, so a
+//! window that has been gathered is not chosen again.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +90,8 @@ impl<'a> Windows<'a> {
         self.records >= knob(RECORDS, RECORDS / 32)
     }
 
-    /// Returns the extents that begin in a window, if all are idle and gathering them is worthwhile.
+    /// Returns the extents that begin in a window, if all are idle and gathering them is
+    /// worthwhile.
     fn fragmented(
         &mut self,
         ino: Ino,
@@ -152,7 +153,8 @@ fn is_worth_gathering(extents: &[Extent], end: u64, ages: &Ages) -> bool {
 }
 
 /// Returns the file offsets of the extents that share data with another of them, because a range
-/// was cloned within the window. The janitor keeps them shared, so it cannot put them in file order.
+/// was cloned within the window. The janitor keeps them shared, so it cannot put them in file
+/// order.
 fn shared(extents: &[Extent]) -> BTreeSet<u64> {
     let mut sorted = Vec::from_iter(extents);
     sorted.sort_unstable_by_key(|extent| (extent.stripe, extent.stripe_offset));

@@ -1,9 +1,9 @@
 //! Finds the differences between two snapshots of a volume, without walking the tree.
 //!
-//! Every change rewrites an inode: the file's, or for a name, the directory's. The first such change
-//! after a snapshot keeps the old inode, and indexes it by the time of the change (`L`). So the index
-//! between two snapshots lists each inode that changed exactly once. New inodes are not in it, and
-//! are found by comparing the entries of the directories that changed.
+//! Every change rewrites an inode: the file's, or for a name, the directory's. The first such
+//! change after a snapshot keeps the old inode, and indexes it by the time of the change (`L`). So
+//! the index between two snapshots lists each inode that changed exactly once. New inodes are not
+//! in it, and are found by comparing the entries of the directories that changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,9 +1,9 @@
 //! Keeps a copy of a machine from taking over the servers and sessions of the original.
 //!
 //! An image that was cloned after joining has the original's keys, so it looks like the original
-//! after a reboot. The difference is that the old process still sends messages. The leader therefore
-//! waits for its next one, but only while that process has a connection and has not missed a message.
-//! An ordinary restart does not wait at all.
+//! after a reboot. The difference is that the old process still sends messages. The leader
+//! therefore waits for its next one, but only while that process has a connection and has not
+//! missed a message. An ordinary restart does not wait at all.
 
 use std::time::Duration;
 

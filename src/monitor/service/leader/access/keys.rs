@@ -115,7 +115,8 @@ impl Leadership {
             || self.member.vault.given_up.lock().contains(&volume))
     }
 
-    /// Returns true if this leader lacks the master key, unless it is certain that no volume needs it.
+    /// Returns true if this leader lacks the master key, unless it is certain that no volume needs
+    /// it.
     pub(crate) fn lacks_master_key(&self) -> bool {
         self.is_locked() && !query::encrypted_volumes(&*self.store).is_ok_and(|all| all.is_empty())
     }

@@ -1,7 +1,7 @@
 //! Gives a new certificate to a member that returns with its old key.
 //!
-//! A token or a node's certificate shows that the member is wanted, and the key shows that it is the
-//! member which the state knows. The member keeps its name, its permissions and its shards.
+//! A token or a node's certificate shows that the member is wanted, and the key shows that it is
+//! the member which the state knows. The member keeps its name, its permissions and its shards.
 
 use super::trust::malformed;
 use crate::crypto::{self, Identity, Role};

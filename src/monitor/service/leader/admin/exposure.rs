@@ -74,7 +74,8 @@ impl Leadership {
         Ok(estimate)
     }
 
-    /// Returns the figures of a new walk, unless it is slow. A slow walk continues for later callers.
+    /// Returns the figures of a new walk, unless it is slow. A slow walk continues for later
+    /// callers.
     async fn walk_briefly(
         &self,
         outage: &Outage,

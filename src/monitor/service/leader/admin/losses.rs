@@ -60,8 +60,8 @@ impl Leadership {
         Ok(servers.filter(|(id, _)| ids.contains(id)).map(|(_, record)| record.name).collect())
     }
 
-    /// Returns the outage that a command must expect if it stops the named servers. Also returns the
-    /// names of the servers in it that have yet to list their shards.
+    /// Returns the outage that a command must expect if it stops the named servers. Also returns
+    /// the names of the servers in it that have yet to list their shards.
     pub(super) fn assumed_outage(
         &self,
         named: &[ServerId],
@@ -141,8 +141,8 @@ impl Leadership {
         })
     }
 
-    /// Changes a server's duty, weight or class, unless the cluster cannot spare it. `origin` is the
-    /// administrator's connection, which a request for maintenance needs.
+    /// Changes a server's duty, weight or class, unless the cluster cannot spare it. `origin` is
+    /// the administrator's connection, which a request for maintenance needs.
     pub(crate) async fn set_server(
         &self,
         origin: Option<OriginId>,

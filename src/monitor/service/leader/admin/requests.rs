@@ -23,8 +23,8 @@ const CHECK_RECORDS: u64 = 5_000;
 const STRIPES_MAX: u32 = 1024;
 
 impl Leadership {
-    /// Answers a request. With an `id`, its change is applied once however often it is sent. The work
-    /// that follows the change is repeated, because the first leader may not have finished it.
+    /// Answers a request. With an `id`, its change is applied once however often it is sent. The
+    /// work that follows the change is repeated, because the first leader may not have finished it.
     pub(crate) async fn administer(
         self: &Arc<Self>,
         caller: &Origin,
@@ -39,7 +39,8 @@ impl Leadership {
             Request::Outlook { without } => without.is_empty(),
             _ => false,
         };
-        // A majority whose disks are full confirms nothing, and that is when people ask for the status.
+        // A majority whose disks are full confirms nothing, and that is when people ask for the
+        // status.
         let is_short = || Ok(self.member.short_of_room.load(Ordering::Relaxed).then_some(()));
         tokio::select! {
             confirmed = self.confirm_leadership() => confirmed?,

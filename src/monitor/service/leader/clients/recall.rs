@@ -239,8 +239,8 @@ impl Leadership {
         self.wait_until(|| Ok((!self.state.lock().sessions.in_grace()).then_some(()))).await
     }
 
-    /// Returns when no other session holds the exclusive grant of any of the inodes that `touched` names
-    /// (names may move while this waits, so it is asked again each time).
+    /// Returns when no other session holds the exclusive grant of any of the inodes that `touched`
+    /// names (names may move while this waits, so it is asked again each time).
     pub(crate) async fn wait_for_holders(
         &self,
         session: SessionId,

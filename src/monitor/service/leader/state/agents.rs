@@ -1,7 +1,7 @@
 //! The status of the nodes, as their agents report it every few seconds.
 //!
-//! If an agent is silent, a process that dies on its node is not restarted. If its reports alternate
-//! between two places, its machine was cloned.
+//! If an agent is silent, a process that dies on its node is not restarted. If its reports
+//! alternate between two places, its machine was cloned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

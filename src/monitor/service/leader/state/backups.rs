@@ -91,7 +91,8 @@ impl Backups {
         self.wanted
     }
 
-    /// Returns true if the backups have that state, or if there are none. Otherwise they get it soon.
+    /// Returns true if the backups have that state, or if there are none. Otherwise they get it
+    /// soon.
     pub(crate) fn have(&mut self, state: OpSeq, now: Duration) -> bool {
         self.wanted = self.wanted.max(state);
         self.covered(now) >= Some(state)

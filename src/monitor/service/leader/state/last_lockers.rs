@@ -1,8 +1,8 @@
 //! The sessions that have last taken a lock on each file.
 //!
 //! A mount that has lost its session asks for this before it replays changes that it made under a
-//! lock. The answer "unknown" is always safe, because the mount then parks its data. So a new leader
-//! starts with nothing, and the table is emptied when it grows too large.
+//! lock. The answer "unknown" is always safe, because the mount then parks its data. So a new
+//! leader starts with nothing, and the table is emptied when it grows too large.
 
 use std::collections::HashMap;
 

@@ -206,7 +206,8 @@ pub(crate) fn serves_grant(
         }
         Query::Key { volume, .. } => {
             let is_meant = |holder: SessionId, ino: Ino| {
-                // The grant of a nameless file is never recalled, so it would bring new keys forever.
+                // The grant of a nameless file is never recalled, so it would bring new keys
+                // forever.
                 Ok(holder == session
                     && query::volume_of(state, ino)? == Some(volume)
                     && !query::lies_in(state, ino, None)?)

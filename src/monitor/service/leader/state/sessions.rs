@@ -1,10 +1,10 @@
 //! Tracks which client sessions are alive.
 //!
-//! Renewals keep a session alive. The client stops using its grants and locks `LEASE` after it *sent*
-//! the last renewal that was answered. The leader evicts the session [`SESSION_TIMEOUT`] after that
-//! renewal *arrived*. The difference allows for clock drift and message delay. Because the client's
-//! timer starts earlier and is shorter, the client always stops before its grants and leases are
-//! given to another session.
+//! Renewals keep a session alive. The client stops using its grants and locks `LEASE` after it
+//! *sent* the last renewal that was answered. The leader evicts the session [`SESSION_TIMEOUT`]
+//! after that renewal *arrived*. The difference allows for clock drift and message delay. Because
+//! the client's timer starts earlier and is shorter, the client always stops before its grants and
+//! leases are given to another session.
 //!
 //! This timeout is the only way in which a session is evicted. If a session renews but does not
 //! release something that others are waiting for, it is no longer extended, until it shows progress
@@ -143,7 +143,8 @@ impl Sessions {
         true
     }
 
-    /// Returns the earliest time at which a session can be detached, if a change is waiting for one.
+    /// Returns the earliest time at which a session can be detached, if a change is waiting for
+    /// one.
     pub(crate) fn next_lapse(&self) -> Option<Duration> {
         self.live.values().filter_map(Live::lapse).min()
     }

@@ -126,8 +126,8 @@ impl Leadership {
         .await
     }
 
-    /// Returns what the plan wants to look for. A new pass needs its own copy of the lost shards. If
-    /// there are many, that copy is made without holding the lock.
+    /// Returns what the plan wants to look for. A new pass needs its own copy of the lost shards.
+    /// If there are many, that copy is made without holding the lock.
     async fn next_look(&self) -> Result<Option<Look>, Refusal> {
         let now = self.clock.monotonic();
         let (hosts, losses, absent, lost) = {

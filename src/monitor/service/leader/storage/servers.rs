@@ -154,7 +154,8 @@ impl Leadership {
     }
 
     /// Stops counting lost shards that a server no longer needs, because their stripes have died or
-    /// have moved them. Otherwise they would inflate the estimates of `status` until its next listing.
+    /// have moved them. Otherwise they would inflate the estimates of `status` until its next
+    /// listing.
     fn forget_unneeded(
         &self,
         (server, epoch): (ServerId, Epoch),

@@ -308,7 +308,8 @@ impl Servers {
         self.lost_by(|server| server.entry.state != ServerState::Down)
     }
 
-    /// Returns the servers that are missing or leaving. A server in maintenance or away is not missed.
+    /// Returns the servers that are missing or leaving. A server in maintenance or away is not
+    /// missed.
     pub(crate) fn absent_servers(&self) -> Absences {
         let mut absences = Absences::default();
         for (&id, server) in &self.servers {
@@ -694,7 +695,8 @@ impl Servers {
         })
     }
 
-    /// Like [`Self::domains_with_room`], but including the servers that are nearly or completely full.
+    /// Like [`Self::domains_with_room`], but including the servers that are nearly or completely
+    /// full.
     pub(crate) fn writable_domains(&self) -> BTreeMap<StorageClass, usize> {
         self.domains(|_, server| server.trouble.is_none())
     }
