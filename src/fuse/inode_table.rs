@@ -424,7 +424,7 @@ mod tests {
         let old = bare(FILE, FileKind::Regular);
         let new = FileAttr { perm: old.perm ^ 0o4, ..old };
         for send in [InodeTable::may_have, |known: &InodeTable, attr: &FileAttr| {
-            known.looked_up(attr, NameKey(0))
+            known.looked_up(attr, NameKey(0));
         }] {
             look_up(&known, 0);
             assert!(known.is_steady(&FileAttr { size: 1, ..old }) && !known.is_steady(&new));
