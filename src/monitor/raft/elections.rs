@@ -225,7 +225,8 @@ impl Elections {
             return false;
         }
         if !self.had_turn.insert(from) {
-            return !stands;
+            // This member's own poll is no reason to refuse a candidate that will refuse it.
+            return !matches!(self.state, State::Standing { .. });
         }
         self.promised = Some((from, now + self.timing.poll));
         self.state = State::Waiting { until: now + self.timing.poll + self.timing.vote };
@@ -400,6 +401,15 @@ mod tests {
         one.poll_answered(2, false);
         assert_eq!(two.step(now, &view), Some(Decision::Stand));
         assert_eq!(one.step(now, &view), None);
+    }
+
+    #[test]
+    fn a_hopeless_poll_does_not_block_the_second_attempt_of_a_better_candidate() {
+        let (view, mut behind) = (view(false, &[1, 2, 3]), member(3));
+        assert!(behind.would_vote(ms(0), 2, at(6), at(5)));
+        let (now, decision) = until_decided(&mut behind, 0, &view);
+        assert_eq!(decision, Decision::Poll);
+        assert!(behind.would_vote(ms(now), 2, at(6), at(5)));
     }
 
     #[test]
