@@ -60,7 +60,7 @@ impl Aging {
     pub(crate) fn of(self, time: i64) -> i64 {
         let by_clock = self.now.seconds.saturating_sub(time);
         if self.is_future(time) {
-            // It was stored before the last step.
+            // A future time was stored before the clock was set back, so it is at least this old.
             self.steady_s
         } else if self.steady_s < SETTLED_S {
             by_clock.min(self.steady_s)

@@ -229,12 +229,12 @@ pub enum Response {
     Containers(containers::Listing),
     /// Level 5.
     Overview(Box<Overview>),
-    /// Seconds since 1970. Level 5.
+    /// When a container volume was created, in seconds since 1970. Level 5.
     Created(i64),
 }
 
-/// The further failures that the cluster can tolerate, counting all members that are down or may go
-/// down at any moment.
+/// The further failures that the cluster can tolerate, if members that are down or may stop at any
+/// moment count as failed already.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 pub struct Outlook {
     /// All data stays readable after the loss of this many failure domains, whichever they are.

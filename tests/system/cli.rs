@@ -547,7 +547,7 @@ fn a_newcomer_needs_no_obvious_paths_and_gets_hints() {
     assert!(shell(&cluster.mnt(), &script).contains("\"file\""));
     let token = text(&cluster.okapifs(&["token", "new", "--role", "node"]));
     assert!(token.contains("only this machine can use the token"), "{token}");
-    shell(&cluster.mnt(), "touch kept");
+    shell(&cluster.mnt(), "echo x > kept; sync kept");
     for command in ["status .", "why kept", "where kept", "snapshot create second ."] {
         let said = text(&shell_as(1000, &[1000], &cluster.mnt(), &format!("okapifs {command}")));
         assert!(said.contains("run this command as root"), "{command}: {said}");

@@ -26,8 +26,8 @@ use crate::types::DiskRoom;
 /// changes that it has already accepted.
 const UNTOUCHED_SHARE: u64 = 8;
 
-/// This many free bytes beyond the reserve last until the next [measurement](Gauge::look), however
-/// fast the disk is being filled.
+/// With this much free beyond the reserve, the disk cannot fill up before the next
+/// [measurement](Gauge::look).
 const PLENTY_BYTES: u64 = 4 << 30;
 
 /// Measures a disk's free space, and caches the result.

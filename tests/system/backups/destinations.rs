@@ -236,10 +236,10 @@ pub(super) fn old_versions_of_any_mirror_give_way_only_if_that_helps() {
 pub(super) fn a_damaged_copy_stays_in_doubt_after_a_kill() {
     need(&["strace"]);
     let cluster = Cluster::new(3, 2, 1);
-    let (source, copy) = prepare(&cluster, "yes | head -c 2M > file; touch -d @9 file");
+    let (source, copy) = prepare(&cluster, "yes | head -c 3M > file; touch -d @9 file");
     mirror(&source, &copy, &[]);
     shell(&copy, "printf x | dd of=file conv=notrunc; touch -d @9 file");
-    let killed = killed_at(&mirror_command(&source, &copy, &["--verify"]), "pwrite64", 2).output();
+    let killed = killed_at(&mirror_command(&source, &copy, &["--verify"]), "pwrite64", 3).output();
     assert_eq!(killed.expect("run").status.code(), None);
     assert!(mirror(&source, &copy, &[]).contains(" 1 copied"));
     assert_mirrored(&source, &copy);

@@ -28,7 +28,7 @@ const KILLS: [(&str, Range<u64>); 7] = [
     ("linkat", 1..4),
     ("mkdirat", 4..16),
     ("fsync", 1..7),
-    ("pwrite64", 2..3),
+    ("pwrite64", 3..4),
     ("utimensat", 4..6),
 ];
 

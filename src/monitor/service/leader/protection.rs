@@ -27,7 +27,7 @@ impl Leadership {
         self.submit_after_writes(&[VolumeId::of(directory)], action).await
     }
 
-    /// Ages the protected volumes, until the leadership is over.
+    /// Advances the timers of protected snapshots while this monitor leads.
     pub(super) async fn age_protections(&self) {
         let mut stopwatches = Stopwatches::default();
         loop {
@@ -40,7 +40,7 @@ impl Leadership {
 
     async fn report_time(&self, stopwatches: &mut Stopwatches) -> Result<(), Refusal> {
         let volumes = query::protected_volumes(&*self.store)?;
-        // The state is read before the clock, so all its timers were running at that time.
+        // Read the state before the clock, so that no timer counts time from before it started.
         let state = query::op_seq(&*self.store)?;
         for action in stopwatches.read(&volumes, state, self.clock.monotonic()) {
             self.submit(action).await?;

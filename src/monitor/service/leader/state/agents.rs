@@ -113,7 +113,7 @@ impl Agents {
 mod tests {
     use super::*;
 
-    /// Each letter is the boot of one report. They come two seconds apart.
+    /// Sends a report every two seconds, with the next letter of `boots` as its boot ID.
     fn is_cloned(boots: &str) -> bool {
         let (mut agents, mut now) = (Agents::new(Duration::ZERO), Duration::ZERO);
         for boot in boots.chars() {

@@ -46,7 +46,8 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(400);
 #[derive(Default, Debug)]
 pub(crate) struct Sessions {
     live: BTreeMap<SessionId, Live>,
-    /// The detached sessions, each with the stamp that its next attachment must name.
+    /// The detached sessions, each with the stamp of its detachment, which the client must send to
+    /// attach again.
     detached: BTreeMap<SessionId, LeaseStamp>,
 }
 
@@ -164,7 +165,8 @@ impl Sessions {
         lapsed
     }
 
-    /// The detached sessions, each with the stamp that its next attachment must name.
+    /// The detached sessions, each with the stamp of its detachment, which the client must send to
+    /// attach again.
     pub(crate) fn detached(&self) -> &BTreeMap<SessionId, LeaseStamp> {
         &self.detached
     }

@@ -153,9 +153,9 @@ impl Leadership {
         Ok(Response::Done)
     }
 
-    /// Stops counting lost shards that a server no longer needs, because their stripes have died or
-    /// have moved them. Otherwise they would inflate the estimates of `status` until its next
-    /// listing.
+    /// Stops counting lost shards that a server no longer needs, because their stripes were deleted
+    /// or the shards have moved. Otherwise they would inflate the estimates of `status` until its
+    /// next listing.
     fn forget_unneeded(
         &self,
         (server, epoch): (ServerId, Epoch),
@@ -198,7 +198,8 @@ impl Leadership {
             log::error!("server {server} is missing {} shards that it should have", missing.len());
             self.note_damage(server, missing.len())?;
         }
-        // If the server in the stripe's record has lost the shard, the shard may have to move here.
+        // Keep a surplus copy if the recorded server has lost the shard, because the shard may have
+        // to move here.
         let undecided = {
             let state = self.state.lock();
             Vec::from_iter(surplus.extract_if(.., |shard| state.servers.is_lost(*shard)))
@@ -206,7 +207,8 @@ impl Leadership {
         if !surplus.is_empty() {
             let copies = Vec::from_iter(surplus.iter().map(|shard| (*shard, ShardHash::default())));
             self.submit(Action::Surplus { server, shards: surplus }).await?;
-            // The command ignores a copy whose stripe has died since the comparison.
+            // `Action::Surplus` skips stripes that were deleted since the comparison, so report
+            // their copies as garbage here.
             garbage
                 .extend(self.on_snapshot(move |read| query::garbage(read, server, &copies)).await?);
         }

@@ -138,7 +138,7 @@ fn a_failing_rebuild_is_retried_with_growing_delays() {
     let mut tries = Vec::new();
     for seconds in 1..1000 {
         while let Some(look) = plan.next(at(seconds), &hosts, 1, || lost.clone()) {
-            // This shard and another are damaged, so its intact parts count as a source.
+            // The shard is damaged but not missing, so a rebuild can still read its intact blocks.
             let found = match look {
                 Look::For(Walk { urgent: false, .. }, _) => {
                     vec![Impaired { missing: Vec::new(), ..stripe(7) }]
