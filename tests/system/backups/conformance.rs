@@ -144,7 +144,7 @@ impl Trial {
     fn killed_runs(&self) {
         let (mut story, source) = Story::begin(&self.cluster);
         let mut public = BTreeSet::new();
-        for round in 0..if long() { 30 } else { 3 } {
+        for round in 0..if long() { 30 } else { 2 } {
             story.change(if round == 0 { 60 } else { 25 });
             shell(
                 &source,

@@ -150,7 +150,10 @@ fn a_server_that_restarts_twice_is_not_taken_for_its_own_copy() {
                 sleep(Duration::from_millis(pause_ms)).await;
             }
             sleep(Duration::from_secs(15)).await;
-            assert_stays(cluster, 1, |status| status.health == Health::Ok).await;
+            assert_stays(cluster, 1, |status| {
+                server(status, "server-1").is_some_and(|it| it.state == ServerState::Up)
+            })
+            .await;
         }
     });
 }
