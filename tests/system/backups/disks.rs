@@ -155,7 +155,8 @@ pub(super) const FILESYSTEMS: [Filesystem; 14] = [
     Filesystem {
         name: "smb",
         needs: "command -v smbd && has cifs",
-        make: r#"back; mkdir smb; {
+        // Samba derives the precision of all times from those of the shared directory.
+        make: r#"back; touch back; mkdir smb; {
             printf '%s\n' '[global]' 'interfaces = 127.0.0.1' 'bind interfaces only = yes' "smb ports = $PORT" 'map to guest = bad user'
             printf "%s = $PWD/smb\n" 'private dir' 'lock directory' 'state directory' 'cache directory' 'pid directory' 'ncalrpc dir'
             printf '%s\n' '[share]' "path = $PWD/back" 'guest ok = yes' 'read only = no' 'force user = root'
