@@ -9,6 +9,8 @@
 //! | `ports`, [`listen`], `domains` | assign addresses and failure domains |
 //! | [`agent`], [`units`], [`systemd`] | run the agent, and tell it which processes the node has |
 //! | `notify` | run a program when the cluster's health changes |
+//! | [`mirrors`] | follow the schedule of mirrors |
+//! | [`mount`] | the mount daemon, its keeper, and its replacement during an upgrade |
 //! | `run_*` | run one process from its configuration file |
 //! | [`readiness`], [`upgrade`], [`stop`] | wait for, restart and stop the node's processes |
 

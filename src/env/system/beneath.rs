@@ -249,7 +249,20 @@ impl Dir {
 
     /// Moves a name to another directory, and replaces any file that is there.
     pub(crate) fn move_to(&self, name: &OsStr, to: &Self, new: &OsStr) -> Result<(), PathError> {
-        fs::renameat(self, name, to, new).map_err(to.error(new))
+        fs::renameat_with(self, name, to, new, RenameFlags::empty()).map_err(to.error(new))
+    }
+
+    /// Like [`Self::move_to`], but fails if the name is taken, where the filesystem can check that.
+    pub(crate) fn move_to_free(
+        &self,
+        name: &OsStr,
+        to: &Self,
+        new: &OsStr,
+    ) -> Result<(), PathError> {
+        match fs::renameat_with(self, name, to, new, RenameFlags::NOREPLACE) {
+            Err(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS) => self.move_to(name, to, new),
+            moved => moved.map_err(to.error(new)),
+        }
     }
 
     /// Removes a name recursively, and calls `removed` for each file below it.

@@ -192,7 +192,15 @@ impl Destination<'_> {
     fn put(&self, (from, staged): Entry<'_>, path: &Path) -> Result<(), PathError> {
         self.change(path, true, |entry @ (parent, name), old| {
             let rename = || from.move_to(staged, parent, name);
-            let Some(old) = old else { return rename() };
+            let Some(old) = old else {
+                // SMB still reports a name as missing just after another spelling was created.
+                return match from.move_to_free(staged, parent, name) {
+                    Err(error) if error.is(Errno::EXIST) => {
+                        Err(parent.error(name)(io::Error::other(Collision)))
+                    }
+                    moved => moved,
+                };
+            };
             let (keeper, kept) = self.room.replaced.place_for(path)?;
             let are_files = !old.is_dir() && !from.metadata(staged)?.is_dir();
             if are_files
@@ -215,7 +223,7 @@ impl Destination<'_> {
 
     /// Moves an entry to a free name as `mv` does, by copying if it is on another disk.
     fn transfer(&self, (from, name): Entry<'_>, (to, new): Entry<'_>) -> Result<(), PathError> {
-        match from.move_to(name, to, new) {
+        match from.move_to_free(name, to, new) {
             Err(error) if error.is(Errno::XDEV) => {}
             moved => return moved,
         }
