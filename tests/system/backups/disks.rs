@@ -135,10 +135,9 @@ pub(super) const FILESYSTEMS: [Filesystem; 14] = [
     Filesystem {
         name: "mergerfs",
         needs: "command -v mergerfs",
-        // A new directory is created on either branch, and no file can be renamed into another
-        // branch.
-        make: "back; mkdir -p back/1/story back/2/story",
-        mount: "mergerfs -o allow_other,use_ino,posix_acl=true,minfreespace=0,category.create=eprand,func.getattr=newest $PWD/back/1:$PWD/back/2 at",
+        // The state directory is on another branch than new directories, so renames into them fail.
+        make: "back; mkdir -p back/1/story back/2/story/.okapifs-mirror",
+        mount: "mergerfs -o allow_other,use_ino,posix_acl=true,minfreespace=0,category.create=epff,func.getattr=newest $PWD/back/1:$PWD/back/2 at",
         rsync: "-aAXO",
         ..WHOLE
     },
