@@ -33,14 +33,14 @@ use crate::monitor::store::{Batch, Incoming, Pairs, Read, Slice, Store, StoreErr
 use crate::types::{ClusterId, OpSeq};
 use crate::wire::backup::{Change, Mark, Part, Progress, Turn};
 
-/// Changes wait for company this long at most ...
+/// Changes are batched for at most this long before they are sent.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// ... and until they are so many bytes.
+/// A batch of this size is sent without waiting for [`PROGRESS_TIMEOUT`].
 const WORTHWHILE_BYTES: u64 = 2 << 20;
-/// About as much goes into one part.
+/// The approximate size limit for the changes in one part, and for its portion of the full copy.
 const PART_BYTES: u64 = 1 << 20;
 
-/// The store of a monitor, which remembers the latest changes that were made to it.
+/// Wraps a monitor's store, and records the latest changes to it.
 pub(crate) struct Recorder {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
@@ -54,7 +54,7 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Remembers what changes from now on.
+    /// Starts recording the changes to `store`.
     pub(super) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
         let started = query::op_seq(&*store)?;
         let level = AtomicU32::new(query::level(&*store)?);
@@ -90,16 +90,17 @@ impl Recorder {
         }
     }
 
-    /// Since when a backup is not up to date any more: now, if it is; `None` if that is not
-    /// remembered, or it is not whole.
+    /// Returns the last time at which a backup was up to date, which is now if it still is. Returns
+    /// `None` if the backup is incomplete, or its position is outside the ring.
     pub(super) fn up_to_date_until(&self, progress: &Progress) -> Option<Duration> {
         let now = self.clock.monotonic();
         let waiting = self.ring.lock().waiting(progress.at)?;
         progress.is_whole().then(|| waiting.since.unwrap_or(now))
     }
 
-    /// The next step of a backup that has come so far. It may read a good deal: not for a thread
-    /// that others wait for. Changes up to `wanted` are sent at once.
+    /// Returns the next step for a backup that has reached `progress`. Changes up to `wanted` are
+    /// sent at once. This may read many records, so do not call it on a thread that other work
+    /// waits for.
     pub(super) fn next(
         &self,
         progress: Option<&Progress>,
@@ -107,12 +108,12 @@ impl Recorder {
     ) -> Result<Turn, StoreError> {
         let Some(progress) = progress else { return self.first() };
         let wanted = wanted.max(self.started);
-        // Read first: whatever has led to this state is remembered by now.
+        // Read the state first, so that the ring already has all changes that led to it.
         let state = Mark::whole(query::op_seq(&*self.store)?);
         let waiting = self.ring.lock().waiting(progress.at);
         match waiting {
-            // One from the future: this state was restored from an older one, and the backup may be
-            // all that is left.
+            // The backup is ahead of the store, which was restored from an older state. Leave the
+            // backup alone, because it may be the only copy of the later changes.
             _ if progress.at > state => Ok(Turn::Later),
             None => self.first(),
             Some(waiting) if progress.is_whole() && waiting.since.is_none() => {
@@ -140,9 +141,10 @@ impl Recorder {
         Ok(self.part(&nothing)?.map_or(Turn::Later, Turn::First))
     }
 
-    /// What has changed, and more of the copy; `None` when the changes were forgotten a moment ago.
+    /// Returns the next changes and the next portion of the full copy, or `None` if the ring has
+    /// just dropped those changes.
     fn part(&self, progress: &Progress) -> Result<Option<Part>, StoreError> {
-        // What the frozen state has was remembered before.
+        // Every change in this snapshot has already been pushed to the ring.
         let frozen = self.store.snapshot();
         let state = query::op_seq(&*frozen)?;
         let changed = self.ring.lock().between(progress.at, state, PART_BYTES);
@@ -156,7 +158,8 @@ impl Recorder {
     }
 }
 
-/// Adds the pairs from that key on, as many as go into a part. Where the rest begins.
+/// Appends one part's worth of records to `into`, starting at the key `from`. Returns the key at
+/// which to continue, or `None` at the end.
 fn copy(
     read: &dyn Read,
     from: &[u8],
@@ -187,7 +190,7 @@ impl Read for Recorder {
 impl Store for Recorder {
     fn write(&self, batch: &Batch) -> Result<(), StoreError> {
         self.changed_stripes.lock().note(batch)?;
-        // Before it is written: what can be read is remembered.
+        // Record the changes before writing them, so that readers are never ahead of the ring.
         if let Some(state) = backup::state_after(batch)? {
             let level = self.level.load(Ordering::Relaxed);
             let raised = backup::level_after(batch)?.unwrap_or(level);

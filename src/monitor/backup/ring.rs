@@ -9,33 +9,31 @@ use crate::types::OpSeq;
 use crate::wire::backup::{Change, Mark};
 use crate::wire::{decode, encode};
 
-/// Most bytes of changes that are kept.
+/// The maximum total size of the changes in the ring.
 const KEPT_BYTES: u64 = 32 << 20;
-/// Changes of one state that are more than this are kept in several parts: each has to fit into a
-/// message.
+/// The changes of one state are split into entries of about this size, because each entry must fit
+/// in a message.
 const ENTRY_BYTES: u64 = 256 << 10;
-/// What a change takes beside its key and its value.
+/// The memory overhead of a change, in addition to its key and value.
 const CHANGE_BYTES: u64 = 64;
 
-/// Changes in the order in which they were made. What is more than [`KEPT_BYTES`] is forgotten, the
-/// oldest first.
+/// The latest changes, in order. The oldest are dropped when the total exceeds [`KEPT_BYTES`].
 pub(super) struct Ring {
-    /// What is up to here is forgotten.
+    /// The changes up to and including this mark are not in the ring.
     forgotten: Mark,
     /// The latest state that changes have led to.
     latest: OpSeq,
     entries: VecDeque<Entry>,
-    /// Bytes of everything that was ever remembered.
+    /// The total size of all changes ever pushed, including the dropped ones.
     bytes: u64,
 }
 
 struct Entry {
     mark: Mark,
     at: Duration,
-    /// Its changes, encoded. By themselves they would take twice the memory, and keep what lies
-    /// between them from being given back.
+    /// The encoded changes. Separate allocations would take twice the memory and fragment the heap.
     changes: Box<[u8]>,
-    /// [`Ring::bytes`] before it.
+    /// The value of [`Ring::bytes`] before this entry was pushed.
     bytes_before: u64,
 }
 
@@ -49,22 +47,22 @@ pub(super) struct Contents {
     bytes: u64,
 }
 
-/// What a backup lacks.
+/// The backlog of changes that a backup has not received yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Waiting {
-    /// How much it is.
+    /// The total size of the changes.
     pub(super) bytes: u64,
-    /// When the oldest of it was made; `None` when nothing waits.
+    /// When the oldest change was made; `None` if the backlog is empty.
     pub(super) since: Option<Duration>,
 }
 
-/// Bytes that a change takes in the memory of whoever is told of it.
+/// Returns the bytes of memory that a change occupies in its receiver.
 pub(super) fn cost(key: &[u8], value: Option<&[u8]>) -> u64 {
     key.len() as u64 + value.map_or(0, <[u8]>::len) as u64 + CHANGE_BYTES
 }
 
 impl Ring {
-    /// Remembers what comes after that state.
+    /// Creates an empty ring for the changes after `state`.
     pub(super) fn new(state: OpSeq) -> Self {
         Self { forgotten: Mark::whole(state), latest: state, entries: VecDeque::new(), bytes: 0 }
     }
@@ -82,8 +80,8 @@ impl Ring {
         Contents { forgotten: self.forgotten, latest: self.latest, entries, bytes: self.bytes }
     }
 
-    /// These changes have led to that state. With a new incarnation everything before it is
-    /// forgotten: a mark from there may be of a past that this state does not have.
+    /// Appends the changes that led to `state`. A new incarnation empties the ring, because a mark
+    /// from an earlier one may belong to a diverged history.
     pub(super) fn push<'a>(
         &mut self,
         now: Duration,
@@ -121,8 +119,8 @@ impl Ring {
         }
     }
 
-    /// What has changed since; `None` when that is not known any more, or that mark was never
-    /// reached.
+    /// Returns the backlog after `since`, or `None` if part of it was dropped or the ring has not
+    /// reached that mark.
     pub(super) fn waiting(&self, since: Mark) -> Option<Waiting> {
         if since.state > self.latest {
             return None;
@@ -134,8 +132,8 @@ impl Ring {
         })
     }
 
-    /// The changes after `since` up to a state, about `budget` bytes of them, and how far they go.
-    /// `None` when some of them are not known any more.
+    /// Returns about `budget` bytes of the changes after `since` and up to `state`, and the mark
+    /// that they reach. Returns `None` if some of them were dropped.
     pub(super) fn between(
         &self,
         since: Mark,
@@ -158,7 +156,7 @@ impl Ring {
         Some((changes, Mark::whole(state)))
     }
 
-    /// Where the entries after a mark begin; `None` when some of them are forgotten.
+    /// Returns the index of the first entry after `since`, or `None` if that entry was dropped.
     fn after(&self, since: Mark) -> Option<usize> {
         let is_known = since >= self.forgotten;
         is_known.then(|| self.entries.partition_point(|entry| entry.mark <= since))
@@ -198,7 +196,7 @@ mod tests {
         let (changes, at) = between(10, 12).unwrap();
         assert_eq!((changes.len(), at), (2, Mark::whole(OpSeq(12))));
         assert_eq!(between(13, 13), Some((vec![], Mark::whole(OpSeq(13)))));
-        // The state went on, and nothing that is remembered has changed.
+        // The state has advanced without changing any backed-up record.
         assert_eq!(between(13, 20), Some((vec![], Mark::whole(OpSeq(20)))));
         assert_eq!(between(9, 13), None, "it was never known");
     }

@@ -28,7 +28,8 @@ pub(super) const NAME: &str = "recent-changes";
 
 const MAGIC: [u8; 8] = *b"OKAPICHG";
 const VERSION: u32 = 1;
-/// With less free space, the file could take what the monitor needs to start and to compact.
+/// The file is not written with less free space than this, because the monitor needs space to start
+/// and to compact.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Writes the file, unless the disk is nearly full. A failed write leaves nothing behind.

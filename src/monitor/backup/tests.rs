@@ -35,7 +35,7 @@ impl World {
         self.random.u64() % end
     }
 
-    /// Writes and removes some of a few hundred pairs.
+    /// Writes or removes `pairs` random records, chosen from a few hundred keys per family.
     fn change(&mut self, pairs: u64, bytes: usize) {
         self.state += 1 + self.below(3);
         let mut batch = backup::batch_of(OpSeq(self.state));
@@ -59,7 +59,7 @@ impl World {
         self.recorder.next(self.progress.as_ref(), OpSeq(u64::MAX)).unwrap()
     }
 
-    /// One question of the server; whether there was something to add.
+    /// Handles one request from the server. Returns true if the backup received a part.
     fn step(&mut self) -> bool {
         let part = match self.recorder.next(self.progress.as_ref(), OpSeq(0)).unwrap() {
             Turn::Later => return false,
@@ -84,7 +84,7 @@ impl World {
         true
     }
 
-    /// Has it up to date; how many steps it took.
+    /// Brings the backup up to date and compares it with the store. Returns the number of steps.
     fn finish(&mut self) -> usize {
         self.clock.advance(PROGRESS_TIMEOUT);
         let mut steps = 0;
@@ -143,7 +143,7 @@ fn a_current_backup_continues_after_the_monitor_restarts() {
     let mut world = World::new(8);
     world.change(300, 100);
     world.finish();
-    // Nothing that is backed up, such as a session.
+    // The state advances without changing any backed-up record, as when a session opens.
     world.change(0, 0);
     assert!(!world.step());
     let (store, clock) = (Arc::clone(&world.recorder.store), Arc::new(world.clock.clone()));
@@ -190,7 +190,7 @@ fn a_backup_from_an_earlier_incarnation_starts_over() {
     let mut world = World::new(12);
     world.change(300, 100);
     world.finish();
-    // What it has heard since from monitors that are gone.
+    // The backup has received later changes from monitors that no longer exist.
     let at = Mark::whole(OpSeq(world.state + 1000));
     let progress = Progress { at, copied: None };
     world.state = Incarnation(2).first_number().unwrap();
