@@ -7,7 +7,7 @@ use crate::wire::mutations::HeldAttrs;
 
 const ROOT: Ino = Ino::ROOT;
 const NOBODY: u32 = u32::MAX;
-/// Rights of the owner, of user 1000, of the owning group, of the mask and of the others.
+/// The permissions of an ACL's entries: owner, user 1000, owning group, mask and others.
 type Rights = [u16; 5];
 
 fn acl([owner, user, group, mask, other]: Rights) -> Vec<u8> {
@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    /// What somebody with that umask makes.
+    /// Creates an inode with this mode and umask, and returns its attributes.
     fn make(&mut self, parent: Ino, name: &str, kind: FileKind, mode: u16, umask: u16) -> Attr {
         let ino = self.inode_number(0);
         let Op::Create(made) = create(parent, name, ino, kind) else { unreachable!() };
@@ -65,7 +65,7 @@ fn a_list_and_its_mode_follow_one_another() {
     world.op(0, set(file, ACCESS_ACL, acl([6, 7, 5, 4, 0]), true)).unwrap();
     assert_eq!(world.stat(file).mode, 0o640, "setgid goes");
 
-    // A list that says no more than a mode is not kept, and takes the old one along.
+    // An ACL that is equivalent to a mode is not stored, and setting it removes the old ACL.
     let plain = [acl([7, 0, 5, 0, 1])[..12].to_vec(), acl([7, 0, 5, 0, 1])[20..28].to_vec()];
     let plain = [plain.concat(), acl([7, 0, 5, 0, 1])[36..].to_vec()].concat();
     world.op(0, set(file, ACCESS_ACL, plain, false)).unwrap();

@@ -18,15 +18,15 @@ pub(super) fn extents_of(world: &World, ino: Ino) -> Vec<(Ino, Extent)> {
     extents.unwrap_or_default().into_iter().map(|extent| (ino, extent)).collect()
 }
 
-/// What only snapshots show, of all files.
+/// Returns all extents that exist only in snapshots.
 pub(super) fn kept(world: &World) -> Vec<(Ino, Extent)> {
     let olds = scan(&world.store, &keys::all::<Old>()).map(Result::unwrap);
     let extents = olds.filter_map(|((key, _), old)| history::extent_of(&key, &old).unwrap());
     extents.map(|(ino, extent)| (ino.past(), extent)).collect()
 }
 
-/// Moves these, as a janitor would; those that follow one another become one piece where `joins`
-/// says so.
+/// Builds a relocation of these extents, as a janitor would. Adjacent extents are merged into one
+/// piece whenever `joins` returns true.
 pub(super) fn relocation(
     world: &mut World,
     client: usize,
@@ -75,12 +75,12 @@ pub(super) fn relocate(
     world.op(client, Op::Relocate(moves))
 }
 
-/// So many of any class.
+/// Returns the domain counts for `up` available failure domains, regardless of storage class.
 pub(super) fn domains(up: usize) -> BTreeMap<StorageClass, usize> {
     [(StorageClass::NONE, up)].into()
 }
 
-/// What is found first, when three servers are up and nobody has written for a while.
+/// Returns the first portion to compact, when three servers are up and all data is idle.
 pub(super) fn look(world: &World) -> Option<Portion> {
     let quiet = query::op_seq(&world.store).unwrap();
     let volumes = query::volume_entries(&world.store).unwrap();
@@ -88,12 +88,12 @@ pub(super) fn look(world: &World) -> Option<Portion> {
     find_compaction(&world.store, &mut outlook).unwrap().portion
 }
 
-/// Does all that there is to do; how often there was something.
+/// Compacts until no work is left. Returns the number of portions.
 pub(super) fn tidy_up(world: &mut World) -> usize {
     for times in 0..200 {
         let Some(portion) = look(world) else { return times };
         assert!(!portion.extents.is_empty());
-        // Stripes are no longer than they may be.
+        // Split the portion so that no stripe exceeds the maximum length.
         let mut batch: Vec<(Ino, Extent)> = Vec::new();
         let mut bytes = 0;
         for (ino, extent) in portion.extents {
@@ -119,7 +119,7 @@ fn moving_changes_where_bytes_lie_and_nothing_else() {
     world.write(0, &[CommitPiece { md5: Some([7; 16]), ..piece(file, 4 * BLOCK, 10, 0) }]);
     let (before, extents) = (world.stat(file), extents_of(&world, file));
     assert_eq!(extents.len(), 4);
-    // Another client holds the file, and need not let go of it.
+    // Another client holds the file's grant, and does not have to release it.
     assert_eq!(relocate(&mut world, 1, &extents), Ok(Reply::Relocated { pieces: 1 }));
     assert_eq!(world.stat(file), before);
     assert_eq!(grants::holder(&world.store, file).unwrap(), Some(world.session(0)));
@@ -141,7 +141,7 @@ fn a_concurrent_write_wins_over_a_relocation() {
     assert_eq!(relocate(&mut world, 1, &read), Ok(Reply::Relocated { pieces: 1 }));
     assert_eq!(world.map(files[0])[1].2, newer);
     world.verify();
-    // Nothing is left to be moved: the stripe is as if it had never been.
+    // No extent is left to move, so the new stripe is discarded.
     assert_eq!(relocate(&mut world, 1, &read), Ok(Reply::Relocated { pieces: 0 }));
     world.verify();
 }
@@ -257,7 +257,7 @@ fn a_fragmented_file_is_compacted_once_writes_to_it_stop() {
     for n in 0..5 {
         world.write(0, &[piece(file, n * 8 * MIB, 8 * MIB, 0)]);
     }
-    // Each block once, 2,000 in a stripe, all over the file.
+    // Overwrite each block once, in scattered order, with 2,000 blocks per stripe.
     for first in (0..blocks).step_by(2_000) {
         let numbers = first..blocks.min(first + 2_000);
         let place = |n: u64| piece(file, n * 7919 % blocks * BLOCK, BLOCK, (n - first) * BLOCK);

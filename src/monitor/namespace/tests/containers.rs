@@ -11,7 +11,7 @@ use crate::wire::trust::{FOREVER_S, TokenRefusal};
 
 const TOKEN: TokenHash = TokenHash([7; 32]);
 
-/// The clients `a` and `b` may manage the volumes in the returned directory.
+/// Returns a world, and a directory whose volumes the clients `a` and `b` may manage.
 fn with_home() -> (World, Ino) {
     let mut world = World::with_history();
     let home = world.directory(Ino::ROOT, "home");

@@ -32,7 +32,7 @@ fn the_extent_after_a_partial_block_begins_on_a_block_boundary() {
     let mut world = World::new(1);
     let file = world.file(0, "f");
     let (far, _) = world.write(0, &[piece(file, BLOCK, BLOCK, 0)]);
-    // Written when the file ended at 100, committed after the block behind it.
+    // This piece was written when the file ended at 100, but is committed after the next block.
     let (near, _) = world.write(0, &[piece(file, 0, 100, 0)]);
     let block = BLOCK as u32;
     assert_eq!(world.map(file), [(0, 100, near, 0), (BLOCK, block, far, 0)]);
@@ -90,7 +90,7 @@ fn truncate_cuts_to_the_byte_and_growing_makes_a_hole() {
     world.verify();
 }
 
-/// A file of many extents: every second block of it, each stripe with up to 1,000 pieces.
+/// Creates a file with an extent in every other block, and up to 1,000 pieces per stripe.
 fn fragmented(world: &mut World, name: &str, extents: u64) -> Ino {
     let file = world.file(0, name);
     let mut done = 0;
@@ -133,7 +133,7 @@ fn a_truncation_that_its_session_leaves_unfinished_fails() {
     assert_eq!(attr(world.op(0, truncate(file, 0))).size, 0, "its own session continues it");
 }
 
-/// A file of so many extents, each in a stripe of 40 shards.
+/// Creates a file with this many extents, each in its own stripe of 40 shards.
 fn in_wide_stripes(world: &mut World, name: &str, extents: u64) -> Ino {
     for n in world.servers.len()..40 {
         let server = world.register(&format!("server {n}"), &format!("domain {n}"));
@@ -168,8 +168,8 @@ fn a_short_file_in_wide_stripes_is_freed_in_steps() {
 fn a_step_touches_no_more_records_when_stripes_are_wide() {
     let mut world = World::new(1);
     let file = in_wide_stripes(&mut world, "f", 300);
-    // Each of them dies with its only extent, and has 40 shards to be reaped. `act` checks the
-    // bound.
+    // Each stripe dies with its only extent, and leaves 40 shards to reap. `act` checks the limit
+    // on records per command.
     assert_eq!(world.propose(0, truncate(file, 0), &[]), Outcome::Partly);
     world.op(0, truncate(file, 0)).unwrap();
     assert_eq!(world.live_stripes(), []);
@@ -238,7 +238,7 @@ fn clone_shares_extents() {
     ];
     assert_eq!(world.map(to), expected);
     world.verify();
-    // The ragged end of a file goes to the end of a file only.
+    // A partial last block can only be cloned to the end of a file.
     let ragged = CloneRange { from_offset: 4 * BLOCK, length: 10, ..range };
     assert_eq!(world.op(0, Op::Clone(ragged)), Err(Errno::Invalid));
     let ragged = CloneRange { to_offset: 6 * BLOCK, ..ragged };
@@ -314,7 +314,7 @@ fn a_map_is_told_in_parts() {
     let part = ask(2 * BLOCK + 1, 3 * BLOCK, None, 10_000).unwrap();
     assert_eq!((part.extents.len(), part.to), (2, 6 * BLOCK));
     assert_eq!(part.stripes.len(), 1);
-    // In a hole, the next extent is told.
+    // A query inside a hole returns the next extent.
     let hole = ask(BLOCK, 1, None, 10_000).unwrap();
     assert_eq!((hole.extents.len(), hole.to), (1, 4 * BLOCK));
     let last = ask(198 * BLOCK, 1, None, 10_000).unwrap();
@@ -323,7 +323,7 @@ fn a_map_is_told_in_parts() {
     assert_eq!((beyond.extents.len(), beyond.to), (0, u64::MAX));
 }
 
-/// What [`query::stripes_status`] says without looking at every stripe.
+/// Computes the expected result of [`query::stripes_status`] by visiting every stripe.
 fn recount(world: &World, not_up: &BTreeSet<ServerId>, lost: &query::Lost) -> StripesStatus {
     let mut status = StripesStatus::default();
     for id in world.live_stripes() {
@@ -346,7 +346,7 @@ fn the_risk_of_stripes_is_told_without_looking_at_all() {
     for n in 0..40 {
         let mut commit = world.commit(0, &[piece(file, n * BLOCK, BLOCK, 0)]);
         if n % 3 == 0 {
-            // As many copies as there are servers: here on one or two of the three.
+            // These stripes have no parity, and use only one or two of the three servers.
             commit.stripe.width = Width { data: 1 + (n % 2) as u8, parity: 0 };
             commit.stripe.shards.rotate_left(n as usize % 3);
             commit.stripe.shards.truncate(commit.stripe.width.total());
@@ -359,7 +359,8 @@ fn the_risk_of_stripes_is_told_without_looking_at_all() {
     let stripes = world.live_stripes();
     assert_eq!(stripes.len(), 33);
     let shard = |at: usize, index| ShardId { stripe: stripes[at], index: ShardIndex(index) };
-    // Of a dead stripe, of a thin one (which has no second shard), of others.
+    // The lost shards belong to a dead stripe, a 1+0 stripe (which has no second shard) and a 2+1
+    // stripe.
     let dead = ShardId { stripe: StripeId(stripes[32].0 + 1), index: ShardIndex(0) };
     let holder = |shard: ShardId| {
         let stripe = get(&world.store, &keys::stripe(shard.stripe)).unwrap();
@@ -369,7 +370,7 @@ fn the_risk_of_stripes_is_told_without_looking_at_all() {
     };
     let lost = [dead, shard(0, 0), shard(0, 1), shard(7, 0), shard(7, 2)];
     let mut lost: query::Lost = lost.map(|shard| (shard, holder(shard))).into();
-    // By a server that need not have it.
+    // This loss is reported for a server that is not supposed to hold the shard.
     let other = world.servers.iter().find(|server| **server != holder(shard(9, 0)));
     lost.insert((shard(9, 0), *other.unwrap()));
     let mut told = BTreeSet::new();

@@ -12,7 +12,7 @@ impl World {
     }
 }
 
-/// Two clients, of which the first holds the directory `d`.
+/// Returns a world with two clients, the first of which holds the directory `d`.
 fn holding() -> (World, Ino) {
     let mut world = World::new(2);
     world.act(Action::RaiseFeatureLevel(3));
@@ -91,7 +91,7 @@ fn below_their_level_a_held_file_is_refused_for_a_directory_as_ever() {
     }
 }
 
-/// The first client holds a directory that the second has made and filled.
+/// Returns a world in which the first client holds a directory that the second created and filled.
 fn holding_old(names: &[&str]) -> (World, Vec<Named>) {
     let mut world = World::new(2);
     world.act(Action::RaiseFeatureLevel(3));
@@ -157,7 +157,7 @@ fn steps_that_free_much_leave_it_to_later_commands() {
         (0..6).for_each(|block| drop(world.write(0, &[piece(file.ino, block * BLOCK, BLOCK, 0)])));
     }
     let ops = files.iter().map(|file| removing(&world, file, None)).collect();
-    // No command of this world may be too large.
+    // `World::act` checks that no command changes too many records.
     assert_eq!(world.op(0, Op::Steps(ops)), Ok(Reply::Done));
     world.verify();
     for file in files {

@@ -128,7 +128,7 @@ impl World {
 fn a_sparse_file_does_not_hide_the_stripes_behind_it() {
     let mut world = World::new(2);
     let sparse = world.file(0, "sparse");
-    // These are more windows than one search opens.
+    // The file spans more windows than one search examines.
     for stripe in 0..34 {
         world.store((0..65).map(|number| (sparse, (65 * stripe + number) * WINDOW, BLOCK)));
     }
@@ -170,7 +170,7 @@ fn a_dense_window_ends_with_at_most_16_runs_a_mib() {
             world.store([(image, offset, length)]);
         }
         world.snapshot(Ino::ROOT, "s");
-        // The overwrites share their stripes with long writes, so no stripe has short parts only.
+        // The overwrites share their stripes with long writes, so no stripe has only short parts.
         let blocks =
             Vec::from_iter((0..overwrites).map(|at| (image, (20 * at + 9) * BLOCK, BLOCK)));
         for (number, blocks) in (0..).zip(blocks.chunks(16)) {

@@ -14,7 +14,8 @@ fn with_key() -> World {
 }
 
 impl World {
-    /// Writes the first block of a file, sealed with the root volume's key of that birth.
+    /// Writes the first block of a file, sealed with the root volume's key that was created at
+    /// `birth`, or as plaintext if that is `None`.
     fn write_sealed(&mut self, ino: Ino, birth: Option<OpSeq>) -> Result<(), Errno> {
         let mut commit = self.commit(0, &[piece(ino, 0, BLOCK, 0)]);
         if let Some(birth) = birth {

@@ -72,7 +72,8 @@ fn check_outage(world: &World, outage: &Outage) -> bool {
 #[test]
 fn the_counts_are_exact_for_one_domain_and_a_walk_for_any_outage() {
     let (world, all) = mixed_world();
-    // Some of these are dead, and each server is named for shards that it does not hold.
+    // Some of these stripes are dead, and each server is also said to have lost shards that it does
+    // not hold.
     let mut damaged = ShardSet::default();
     for n in 0..13 {
         let stripe = StripeId(world.live_stripes()[0].0 + 3 * n + n % 2);
@@ -124,7 +125,7 @@ async fn the_counts_follow_writes_during_a_scan_a_change_of_domain_and_a_receive
     let write = |command: &Command| store.write(&apply(&*store, command).unwrap().batch).unwrap();
     let mut counting = pin!(Arc::clone(&store).keep_counted());
     early.iter().for_each(write);
-    // This takes the snapshot.
+    // The first poll takes the snapshot of the store.
     assert!(poll!(&mut counting).is_pending());
     let mut assert_counted = async |is_crowded: bool| {
         while store.view().unwrap().counts.is_none() {

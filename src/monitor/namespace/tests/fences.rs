@@ -21,7 +21,7 @@ fn an_operation_sent_again_is_answered_again_and_done_once() {
     let before = world.pairs();
     assert_eq!(world.act(mutate(0, 1, create)), first);
     assert_eq!(world.pairs(), before);
-    // An error is an answer too, although the same would succeed now.
+    // An error is replayed too, even if the operation would succeed now.
     let none = mutate(0, 2, unlink(Ino::ROOT, "g"));
     let refused = Outcome::Mutated(Err(Errno::NotFound));
     assert_eq!(world.act(none.clone()), refused);
@@ -58,10 +58,10 @@ fn a_change_refused_for_want_of_room_is_not_done_and_its_slot_moves_on() {
         removes: None,
         moves: Vec::new(),
     };
-    // The answer was lost, and there is room by now: one operation has one answer.
+    // The reply was lost, and space is available again. The retry still gets the first reply.
     assert_eq!(world.act(mutate(1)), full);
     assert!(matches!(world.act(mutate(2)), Outcome::Mutated(Ok(_))));
-    // And what was done is not refused afterwards.
+    // Conversely, an operation that has succeeded is not refused afterwards.
     let late = Action::Refuse { session, slot: Slot(9), seq: SlotSeq(2), errno: Errno::NoSpace };
     assert!(matches!(world.act(late), Outcome::Mutated(Ok(_))));
     world.verify();
@@ -92,7 +92,7 @@ fn a_commit_is_fenced() {
     unknown.stripe.shards[1].server = ServerId(5);
     stale(&mut world, 0, unknown);
 
-    // The server lost its disk in between, perhaps.
+    // The server registers again, and may have lost its disk since the shard was written.
     world.register("two", "two");
     stale(&mut world, 0, good.clone());
     let mut now = good;
@@ -220,8 +220,8 @@ fn garbage_is_decided_and_not_guessed() {
             .map(|shard| (shard, hash(shard.stripe)))
             .to_vec();
     let server = world.servers[0];
-    // Shard 1 of the live stripe belongs on another server, and shard 0 of the dead one is on the
-    // list of what to delete.
+    // Shard 1 of the live stripe belongs on another server, and shard 0 of the dead one is already
+    // queued for deletion.
     assert_eq!(garbage(&world.store, server, &present).unwrap(), []);
     assert_eq!(world.reap_list(server), [shard(dead, 0)]);
     let stray = shard(dead, 1);
@@ -269,7 +269,7 @@ fn a_file_held_by_another_session_cannot_be_changed() {
         assert_eq!(world.propose(1, op, &[]), held);
         assert_eq!(world.pairs(), before);
     }
-    // Without the grant of one's own there is nothing to wait for.
+    // A truncation requires the caller to hold the grant, so it fails instead of waiting.
     assert_eq!(world.op(1, truncate(file, 0)), Err(Errno::Stale));
     let list = |attrs| Query::ReadDir { dir: Ino::ROOT, after: 0, limit: 9, attrs };
     let touched = |query| {
@@ -287,7 +287,7 @@ fn a_file_held_by_another_session_cannot_be_changed() {
     world.op(1, set).unwrap();
     world.op(1, Op::Acquire { ino: file }).unwrap();
     assert_eq!(world.op(0, truncate(file, 0)), Err(Errno::Stale));
-    // Giving back what one does not hold takes it from nobody.
+    // A release by a session that does not hold the grant leaves the holder unaffected.
     world.op(0, Op::Release { ino: file }).unwrap();
     world.op(1, truncate(file, 0)).unwrap();
     world.verify();
@@ -441,7 +441,7 @@ fn a_server_keeps_its_id_and_key_and_rises_in_epoch() {
     let Ok(Answer::Space(space)) = world.ask(&Query::Space { ino: Ino::ROOT }) else { panic!() };
     assert_eq!(space.inodes, 1);
 
-    // The same process, which did not hear the answer.
+    // The same process retries because the reply was lost, so the epoch does not rise.
     let (name, key) = ("two".to_owned(), servers[1].1.key);
     let register = servers[1].1.info.clone();
     let same = Outcome::Server { server: again, epoch: Epoch(2), key };

@@ -10,7 +10,7 @@ use super::*;
 use crate::env::steady::Aging;
 use crate::wire::deferred_ops::{DeferredOp, Named};
 
-/// What the blocks of stripes hold. Whoever relocates copies.
+/// Maps each relocated block to the place where it was first written, which identifies its content.
 #[derive(Default)]
 struct Contents(BTreeMap<(StripeId, u64), (StripeId, u64)>);
 
@@ -19,7 +19,7 @@ impl Contents {
         self.0.get(&place).copied().unwrap_or(place)
     }
 
-    /// Of all that was done.
+    /// Follows all relocations in the world's log.
     fn after(world: &World) -> Self {
         let mut contents = Self::default();
         world.log.iter().for_each(|command| contents.follow(command));
@@ -43,20 +43,20 @@ impl Contents {
     }
 }
 
-/// All that can be seen of an inode.
+/// The state of an inode that is visible to clients.
 #[derive(PartialEq, Debug)]
 struct Seen {
     attr: Attr,
     target: Option<Answer>,
     xattrs: Vec<(Vec<u8>, Answer)>,
-    /// What each block holds, and how many bytes of it count.
+    /// The content of each block, and its number of valid bytes.
     blocks: BTreeMap<u64, ((StripeId, u64), u64)>,
 }
 
 type Tree = BTreeMap<String, Seen>;
 
 impl World {
-    /// What is there, or was when that snapshot was made.
+    /// Reads the whole tree, either live or as of a snapshot.
     fn tree(&self, snapshot: Option<SnapshotId>, contents: &Contents) -> Tree {
         let ask = |query: Query| {
             self.ask(&match snapshot {
@@ -107,7 +107,7 @@ impl World {
         query::snapshots(&self.store, volume).unwrap().last().unwrap().id
     }
 
-    /// Deletes a snapshot, and frees what it has kept.
+    /// Deletes a snapshot, and frees the data that only it kept.
     pub(super) fn delete_snapshot(&mut self, directory: Ino, name: &str) {
         let name = name.to_owned();
         assert_eq!(self.act(Action::DeleteSnapshot { directory, name }), Outcome::Done);
@@ -123,7 +123,7 @@ impl World {
         }
     }
 
-    /// (inodes, bytes) that only snapshots of the root volume show.
+    /// Returns the numbers of inodes and bytes that exist only in snapshots of the root volume.
     pub(super) fn kept(&self) -> (u64, u64) {
         let usage = query::usage(&self.store, VolumeId::ROOT.past()).unwrap();
         (usage.inodes, usage.bytes)
@@ -240,7 +240,7 @@ fn a_volume_below_is_an_empty_directory_in_the_past_of_the_one_around_it() {
     assert_eq!(entries[0].name, b"inside");
     world.verify();
 
-    // Snapshots that somebody has asked for are not removed by the way.
+    // Removing a volume does not implicitly delete its named snapshots.
     let rmdir = || Op::Rmdir { parent: Ino::ROOT, name: b"v".to_vec() };
     assert_eq!(world.op(0, rmdir()), Err(Errno::Busy));
     world.delete_snapshot(dir, "inside");
@@ -300,7 +300,7 @@ fn a_volume_with_a_history_gets_a_snapshot_before_a_change() {
     assert!(last.name.starts_with("1970-01-01_") && last.name.ends_with('Z'), "{}", last.name);
     assert_eq!(world.tree(Some(last.id), &contents), before);
 
-    // Somebody has asked for a snapshot of the state before the change: it stays his.
+    // A named snapshot already has the state before the change, so no automatic one is made.
     let asked_for = world.snapshot(Ino::ROOT, "asked-for");
     world.idle_s += 20;
     let count = snapshots(&world).len();
@@ -380,7 +380,7 @@ fn names_are_refused_that_cannot_be_told_apart() {
     }
 }
 
-/// A volume in the root volume, and a file in it.
+/// Creates a volume inside the root volume, and a file in it.
 pub(super) fn file_in_volume(world: &mut World) -> (Ino, Ino) {
     let dir = world.directory(Ino::ROOT, "v");
     let changes = VolumeChanges::default();
@@ -388,9 +388,8 @@ pub(super) fn file_in_volume(world: &mut World) -> (Ino, Ino) {
     (dir, world.create(0, dir, "f", FileKind::Regular))
 }
 
-/// A file of which one block lies in a stripe of 8 MiB that is overwritten but for that, and then
-/// the file is emptied and removed: a snapshot shows what it was. Gives its volume, and that
-/// stripe.
+/// Writes a file as one 8 MiB stripe, overwrites all but one block, takes a snapshot, and then
+/// truncates and removes the file. Returns the volume's directory and that stripe.
 fn kept_block(world: &mut World) -> (Ino, StripeId) {
     let (dir, file) = file_in_volume(world);
     let (worn, _) = world.write(0, &[piece(file, 0, 8 << 20, 0)]);
@@ -454,7 +453,7 @@ fn a_snapshot_may_be_deleted_while_its_data_is_being_relocated() {
         let moved = u32::from(!is_swept);
         assert_eq!(relocate(&mut world, 1, &read), Ok(Reply::Relocated { pieces: moved }));
         world.verify();
-        // It is not where it was read.
+        // The extent is no longer where the janitor read it.
         assert_eq!(relocate(&mut world, 1, &read), Ok(Reply::Relocated { pieces: 0 }));
         world.sweep();
         world.verify();
@@ -474,7 +473,8 @@ fn all_versions_of_a_block_are_moved_and_stay_apart() {
     }
     let live = extents_of(&world, file);
     world.write(0, &[piece(file, BLOCK, BLOCK, 0)]);
-    // A part of what was read as live is kept by then. All of it stays until it is read anew.
+    // Part of the extent that was read as live now belongs only to a snapshot. None of the extent
+    // is moved until it is read again.
     assert_eq!(relocate(&mut world, 1, &live), Ok(Reply::Relocated { pieces: 0 }));
     let all = [extents_of(&world, file), kept(&world)].concat();
     assert_eq!(all.len(), 5);
@@ -488,8 +488,9 @@ fn all_versions_of_a_block_are_moved_and_stay_apart() {
     }
 }
 
-/// In a cluster of the last release nothing is kept, and a piece that claims to be so changes what
-/// it changed there: the new stripe dies in the root volume, like one of files that are gone.
+/// A cluster of a release without snapshots has no snapshot data. A piece that claims to be such
+/// data must have the same effect as in that release: the new stripe dies in the root volume, like
+/// a stripe whose files were removed.
 #[test]
 fn a_live_extent_is_not_relocated_as_snapshot_data() {
     let mut world = World::new(2);
@@ -505,11 +506,12 @@ fn a_live_extent_is_not_relocated_as_snapshot_data() {
     world.verify();
 }
 
-/// Random operations, snapshots that come and go in any order, a janitor that moves what they show,
-/// and every one that stands shows what there was. Says how much was moved that nothing else shows.
+/// Runs random operations and relocations while snapshots are created and deleted in any order, and
+/// checks that each snapshot keeps its contents. Returns the number of moved pieces that existed
+/// only in snapshots.
 fn run(seed: u64) -> usize {
     let mut run = Run::new(Program::this(), seed);
-    // Counting begins in the middle of some runs, as after an upgrade.
+    // Some runs reach level 4 and start counting snapshot space halfway, as after an upgrade.
     let raised_at = if seed % 5 == 4 { STEPS / 2 } else { 0 };
     let mut contents = Contents::default();
     let mut standing: Vec<(String, SnapshotId, Tree)> = Vec::new();
@@ -576,7 +578,7 @@ fn a_snapshot_keeps_a_file_that_one_batch_renames_and_removes() {
     let mut world = World::new(1);
     world.act(Action::RaiseFeatureLevel(3));
     let ino = world.file(0, "old");
-    // More than are freed at once.
+    // The file gets too many extended attributes to be freed at once.
     for number in 0..70 {
         let (name, value) = (format!("user.{number}").into_bytes(), b"kept".to_vec());
         let set = Op::SetXattr { ino, name, value, mode: XattrMode::Set, takes_setgid: false };

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The state after so many commands, as a copy of that time has it.
+/// Returns the world as restored from a backup that was taken after this many commands.
 fn restored(from: &World, commands: usize) -> World {
     let (store, log) = (MemoryStore::new(), from.log[..commands].to_vec());
     for command in &log {
@@ -56,7 +56,7 @@ fn ids_issued_before_a_restore_are_not_reused_once_it_is_noticed() {
     assert_eq!(past.inode_number(0), Ino(first));
     assert_eq!(past.stripe_id(0), StripeId(first));
 
-    // Whoever comes later and has seen the same changes nothing.
+    // Another server that has seen the same lost history does not start another incarnation.
     past.register_with("two", "two", seen[1]);
     past.register("one", "one");
     assert_eq!(incarnation(&past), Incarnation(2));

@@ -7,7 +7,7 @@ use crate::wire::metadata::ClientInfo;
 use crate::wire::peers::Profile;
 use crate::wire::servers::{Register, Usage, Witnessed};
 
-/// The releases before and after an upgrade.
+/// The levels before and after an upgrade.
 const OLD: u32 = Levels::OURS.oldest;
 const NEW: u32 = Levels::OURS.newest;
 

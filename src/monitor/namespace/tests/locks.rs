@@ -30,7 +30,7 @@ impl World {
     }
 }
 
-/// Who has a byte of one kind in which way: the slow and obvious truth.
+/// A slow but simple reference model: the holders and their modes, for each lock kind and byte.
 #[derive(Default)]
 struct Bytes(BTreeMap<(LockKind, u64), BTreeMap<(SessionId, LockOwner), LockMode>>);
 
@@ -43,7 +43,7 @@ impl Bytes {
         self.0.entry((request.kind, at)).or_default()
     }
 
-    /// The first byte that somebody else has in a way that excludes this.
+    /// Returns the first requested byte on which another owner holds a conflicting lock.
     fn in_the_way(&mut self, session: SessionId, request: &LockRequest) -> Option<u64> {
         let mode = request.mode?;
         let mut at = request.range.start..=request.range.end;
@@ -96,7 +96,7 @@ fn run(seed: u64) {
         let found = world.in_the_way(client, request);
         assert_eq!(found.is_some(), expected.is_some(), "step {step}: {request:?}");
         if let (Some(found), Some(expected)) = (found, expected) {
-            // A lock may begin before what is asked about.
+            // The conflicting lock may begin before the requested range.
             assert_eq!(found.range.start.max(request.range.start), expected, "step {step}");
         }
         let answer = if expected.is_some() { Err(Errno::WouldBlock) } else { Ok(()) };

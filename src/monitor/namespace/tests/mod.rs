@@ -47,11 +47,11 @@ const BLOCK: u64 = limits::BLOCK as u64;
 
 /// A state, the log that led to it, and clients that act on it.
 struct World {
-    /// What everybody runs.
+    /// The program that all members run.
     program: Program,
     store: MemoryStore,
     log: Vec<Command>,
-    /// Seconds in which nothing was done.
+    /// The seconds that have passed between commands.
     idle_s: i64,
     servers: Vec<ServerId>,
     clients: Vec<Client>,
@@ -65,12 +65,12 @@ struct Client {
 }
 
 impl World {
-    /// A cluster of three servers and as many clients as asked for.
+    /// Creates a cluster with three servers and this many clients.
     fn new(clients: usize) -> Self {
         Self::of(Program::this(), clients)
     }
 
-    /// The same, in which everybody runs that program.
+    /// Like [`Self::new`], but all members run `program`.
     fn of(program: Program, clients: usize) -> Self {
         let mut world = Self {
             program,
@@ -101,12 +101,12 @@ impl World {
         applied.outcomes.remove(0)
     }
 
-    /// Each command takes a second.
+    /// Returns the simulated time, in which each command takes a second.
     fn now(&self) -> Timestamp {
         Timestamp { seconds: 1_000 + self.idle_s + self.log.len() as i64, nanos: 0 }
     }
 
-    /// A server that has seen all that there is.
+    /// Registers a server that has witnessed the current state.
     fn register(&mut self, name: &str, domain: &str) -> ServerId {
         let witnessed = self.witnessed(name);
         match self.register_with(name, domain, witnessed) {
@@ -115,7 +115,7 @@ impl World {
         }
     }
 
-    /// What a server of that name has seen if it was there until now.
+    /// Returns the numbers that this server would have witnessed if it had been up until now.
     fn witnessed(&self, name: &str) -> Witnessed {
         let known = query::servers(&self.store).unwrap();
         let member = known.into_iter().find(|(_, server)| server.name == name);
@@ -139,7 +139,7 @@ impl World {
             program: self.program.clone(),
             witnessed,
         };
-        // Another each time, as a leader makes it.
+        // Each registration proposes a new key, as a leader does.
         let (name, key) = (name.to_owned(), TicketKey([self.log.len() as u8; 32]));
         self.act(Action::RegisterServer { name, register, key })
     }
@@ -217,7 +217,7 @@ impl World {
         attr(self.op(client, op)).ino
     }
 
-    /// A file that the client holds exclusively.
+    /// Creates a file in the root directory. The client holds the file exclusively.
     fn file(&mut self, client: usize, name: &str) -> Ino {
         self.create(client, Ino::ROOT, name, FileKind::Regular)
     }
@@ -226,7 +226,7 @@ impl World {
         self.create(0, parent, name, FileKind::Directory)
     }
 
-    /// A commit of 2+1 with these pieces, at current epochs.
+    /// Builds the commit of a 2+1 stripe with these pieces, at the servers' current epochs.
     fn commit(&mut self, client: usize, pieces: &[CommitPiece]) -> Commit {
         let id = self.stripe_id(client);
         let place = |&server| ShardPlace { server, hash: ShardHash([id.0 as u8; 16]) };
@@ -266,7 +266,7 @@ impl World {
         }
     }
 
-    /// All extents as (offset, length, stripe, offset in it).
+    /// Returns a file's extents as (offset, length, stripe, offset in the stripe).
     fn map(&self, ino: Ino) -> Vec<(u64, u32, StripeId, u32)> {
         let slice = query::map_of(&self.store, ino, 0).unwrap().unwrap();
         let extents = slice.extents.unwrap();
@@ -293,14 +293,14 @@ impl World {
         orders.into_iter().map(|(shard, _)| shard).collect()
     }
 
-    /// Every invariant holds.
+    /// Asserts that every invariant holds.
     fn verify(&self) {
         let checked = check(&self.store, &[], u64::MAX).unwrap();
         assert_eq!(checked.problems, Vec::<String>::new());
         assert_eq!(checked.cursor, None);
     }
 
-    /// Everything but the bookkeeping.
+    /// Returns all records except the bookkeeping.
     fn pairs(&self) -> Vec<Pair> {
         let all = self.store.scan(b"A", b"[");
         all.collect::<Result<_, _>>().unwrap()
@@ -393,7 +393,7 @@ fn equal_logs_lead_to_equal_states() {
     world.op(0, unlink(Ino::ROOT, "f")).unwrap();
 
     let twin = MemoryStore::new();
-    // The same actions, packed differently into entries, but at the same times.
+    // Replay the same commands on an empty store.
     for command in &world.log {
         let Applied { batch, .. } = apply(&twin, command).unwrap();
         twin.write(&batch).unwrap();
@@ -495,7 +495,7 @@ fn the_check_notices_every_record_that_is_lost() {
     world.verify();
     assert_eq!(check_in_portions(&world.store, 1), Vec::<String>::new());
 
-    // Losing one of these is no contradiction: a reply, a range, a grant, a member.
+    // Losing a reply, a range, a grant or a member breaks no invariant.
     let loose = [b'A', b'M', b'Q', b'W', b'Y'];
     let keys: Vec<Slice> = world.pairs().into_iter().map(|(key, _)| key).collect();
     let mut tried = 0;
@@ -505,7 +505,7 @@ fn the_check_notices_every_record_that_is_lost() {
         broken.write(&pairs.collect()).unwrap();
         broken.write(&[(key.clone(), None)].into()).unwrap();
         let found = check(&broken, &[], u64::MAX).unwrap().problems;
-        // A session that has nothing may go; both have something here.
+        // The loss of a session that owns nothing would go unnoticed, but both own something here.
         assert!(!found.is_empty(), "lost {} unnoticed", key.escape_ascii());
         assert!(!check_in_portions(&broken, 2).is_empty());
         tried += 1;

@@ -45,16 +45,16 @@ pub(super) struct Run {
     random: Random,
     pub(super) world: World,
     shadow: Shadow,
-    /// The last operation that was done, and what came of it.
+    /// The last operation and its outcome.
     last: Option<(Action, Outcome)>,
-    /// Extents as they were some time ago.
+    /// The extents that the previous call of `relocate` read.
     seen: Vec<(Ino, Extent)>,
-    /// How many pieces were moved that only snapshots show.
+    /// The number of moved pieces that existed only in snapshots.
     pub(super) kept_moved: usize,
 }
 
 impl Run {
-    /// What that seed does to a cluster in which everybody runs that program.
+    /// Starts a seeded run on a cluster whose members all run `program`.
     pub(super) fn new(program: Program, seed: u64) -> Self {
         Self {
             random: Random(seed),
@@ -75,7 +75,7 @@ impl Run {
         self.random.pick(&all)
     }
 
-    /// Some file, or now and then something that is none.
+    /// Picks a random file, or occasionally an inode that does not exist.
     fn file(&mut self) -> Ino {
         let all: Vec<Ino> = self.shadow.files.keys().copied().collect();
         if all.is_empty() || self.random.one_in(30) {
@@ -85,7 +85,7 @@ impl Run {
     }
 
     fn offset(&mut self) -> u64 {
-        // Around the end of a window as well as at the beginning.
+        // Use offsets near the end of the first window as well as near its start.
         let base = self.random.pick(&[0, 0, 0, 4090]);
         (base + self.random.below(12)) * BLOCK
     }
@@ -101,7 +101,7 @@ impl Run {
         some
     }
 
-    /// Proposes an operation; what others hold of it is released first.
+    /// Proposes an operation, after other sessions have released their conflicting grants.
     fn mutate(&mut self, client: usize, op: Op, pins: &[SessionId]) -> Result<Reply, Errno> {
         let session = self.world.session(client);
         let held = match op.clone() {
@@ -135,7 +135,7 @@ impl Run {
         }
     }
 
-    /// Proposes an operation of which the shadow expects that.
+    /// Proposes an operation, and compares its result with the result of `expected` on the model.
     fn expect(
         &mut self,
         client: usize,
@@ -253,7 +253,7 @@ impl Run {
             }
             let offset = self.offset();
             let mut length = (1 + self.random.below(4)) * BLOCK;
-            // Whether it is the last of the file that is known to its writer.
+            // Only a piece at the end of the file may end with a partial block.
             if offset + length >= self.shadow.files[&ino].size && self.random.one_in(2) {
                 length -= self.random.below(BLOCK);
             }
@@ -281,7 +281,8 @@ impl Run {
         assert_eq!(told.collect::<Vec<_>>(), expected);
     }
 
-    /// What was read some time ago may be old by now: then it stays where it is.
+    /// Relocates extents that were read now or in the previous call. An extent that has changed
+    /// since it was read must not be moved.
     pub(super) fn relocate(&mut self, client: usize) {
         let files = BTreeSet::from([self.file(), self.file()]);
         let of_files = files.into_iter().flat_map(|ino| extents_of(&self.world, ino));
@@ -294,7 +295,7 @@ impl Run {
         }
         let Self { random, world, .. } = self;
         let moves = relocation(world, client, &extents, || random.one_in(2));
-        // Also of files that only snapshots show.
+        // Extents that exist only in snapshots are moved too.
         let kept = kept(world);
         let is_there = |ino: Ino, extent: &Extent| {
             if ino.is_past() {
@@ -394,8 +395,8 @@ impl Run {
         self.last = None;
     }
 
-    /// The last operation again: it gets its answer and changes nothing, if its slot has not moved
-    /// on.
+    /// Repeats the last operation, which must change nothing. It gets the same reply, unless its
+    /// slot has been reused.
     fn repeat_last(&mut self) {
         let Some((action, outcome)) = self.last.take() else {
             return;

@@ -165,8 +165,8 @@ fn urgent_rebuilds_are_distinguished_from_routine_moves() {
     assert_eq!(without(&[0, 1]), (0, 4, vec![file]));
 }
 
-/// Whatever is moved, cancelled, written and removed in between: no order to delete ever stands
-/// against a shard that its stripe names, and nothing else contradicts itself.
+/// Under any mix of moves, cancellations, writes and truncations, no shard that a stripe refers to
+/// is queued for deletion, and all other invariants hold.
 #[test]
 fn random_moves_contradict_nothing() {
     for seed in 0..30 {

@@ -12,7 +12,7 @@ const DAY: u64 = 24 * HOUR;
 const ROOT: Ino = Ino::ROOT;
 
 impl World {
-    /// The root volume has a file `f`, and is protected for a week.
+    /// Returns a world whose root volume has a file `f` and is protected for a week.
     fn protected() -> Self {
         let mut world = Self::with_history();
         world.file_of("f", 4);
@@ -20,7 +20,7 @@ impl World {
         world
     }
 
-    /// A leader reports that much time. The date stays as it is.
+    /// Reports that `seconds` have elapsed, as a leader does, without moving the date forward.
     fn pass(&mut self, seconds: u64) {
         let since = query::op_seq(&self.store).unwrap();
         self.done(Action::AgeProtection { volume: VolumeId::ROOT, since, seconds });

@@ -26,14 +26,14 @@ const RELEASES: [Release; 3] = [
     Release { level: 4, of_model: 0xaf0e_4e9f_e667_5a22, of_crowd: 0x1251_8062_82d4_2697 },
 ];
 
-/// The same for the log with snapshots, at levels 3 and 4.
+/// The fingerprints of the log with snapshots, at levels 3 and 4.
 const OF_HISTORY: [u64; 2] = [0x640e_8741_f948_5741, 0x3412_21a7_da55_5292];
 
 fn released(level: u32) -> Program {
     Program { release: "0.1.0".to_owned(), level }
 }
 
-/// Everything that these commands change, in its order.
+/// Hashes all changes that these commands make, in order.
 fn fingerprint<'a>(log: impl IntoIterator<Item = &'a Command>) -> u64 {
     let (store, mut hash) = (MemoryStore::new(), Xxh3::new());
     for command in log {
@@ -95,7 +95,7 @@ fn large_operations_take_the_same_steps_as_in_each_release() {
     assert_eq!(found, RELEASES.map(|release| release.of_crowd), "{found:#x?}");
 }
 
-/// Whatever takes several commands, and whatever looks for one among many.
+/// Returns the fingerprint of operations that take several commands or search many records.
 fn of_crowd(level: u32) -> u64 {
     let mut world = World::of(released(level), 3);
     world.act(Action::RaiseFeatureLevel(level));
@@ -129,7 +129,7 @@ fn of_crowd(level: u32) -> u64 {
     fingerprint(&world.log)
 }
 
-/// Written at random, then cut in all ways that take steps.
+/// Writes fragmented files, and then frees their data in each way that takes several commands.
 fn files_in_pieces(world: &mut World) {
     let files = ["punched", "truncated", "removed", "kept open"].map(|name| world.file(0, name));
     for (number, file) in (0u64..).zip(files) {
@@ -155,7 +155,7 @@ fn files_in_pieces(world: &mut World) {
     world.op(0, unlink(Ino::ROOT, "tagged")).unwrap();
 }
 
-/// A session has a lot of everything when it ends.
+/// Gives one session many unnamed files, grants and locks, which its end has to clean up.
 fn files_of_one_session(world: &mut World) {
     for number in 0..900 {
         let ino = world.inode_number(1);
@@ -176,7 +176,7 @@ fn files_of_one_session(world: &mut World) {
     }
 }
 
-/// Machines that are all called the same.
+/// Joins many machines that all ask for the same name.
 fn names_that_are_taken(world: &mut World) {
     for number in 0..30 {
         let role = if number % 3 == 0 { TokenRole::Node } else { TokenRole::Client };

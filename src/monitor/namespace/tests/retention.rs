@@ -38,7 +38,7 @@ impl World {
         file
     }
 
-    /// Removes a file that has stood long enough to be in the history.
+    /// Waits until a file is old enough to enter the history, and then removes it.
     pub(super) fn remove_later(&mut self, name: &str) {
         self.idle_s += 20;
         self.op(0, unlink(Ino::ROOT, name)).unwrap();
@@ -117,7 +117,7 @@ fn history_from_below_level_4_gives_way_too() {
     );
 }
 
-/// Whatever happens, dropping a run of snapshots frees exactly the bytes that were counted for it.
+/// Under random operations, dropping a run of snapshots frees exactly the bytes counted for it.
 #[test]
 fn the_counted_bytes_are_those_that_dropping_history_frees() {
     let mut freed_in_all = 0;

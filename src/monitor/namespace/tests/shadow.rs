@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 
-/// Where a block is: stripe, block of the stripe, and how many bytes of it count.
+/// The location of a block: its stripe, its index in the stripe, and its number of valid bytes.
 pub(super) type Place = (StripeId, u64, u64);
 
 #[derive(Default)]
@@ -30,12 +30,12 @@ pub(super) struct File {
     pub(super) blocks: BTreeMap<u64, Place>,
     pub(super) pins: BTreeSet<SessionId>,
     pub(super) holder: Option<SessionId>,
-    /// Who may give it its first name.
+    /// The session that may give this unnamed file its first name.
     linkable_by: Option<SessionId>,
 }
 
 impl File {
-    /// Bytes of `from..to` count no more; `to` is a whole block.
+    /// Discards the bytes in `from..to`. `to` is rounded up to a block boundary.
     fn cut(&mut self, from: u64, to: u64) {
         let (first, last) = (from / BLOCK, to.div_ceil(BLOCK));
         let ragged = from % BLOCK;
@@ -71,7 +71,7 @@ impl Shadow {
         self.directories.contains_key(&ino)
     }
 
-    /// Which inodes others hold of what an operation touches.
+    /// Returns the inodes that the operation touches and that other sessions hold.
     pub(super) fn held(&self, session: SessionId, op: &Op) -> BTreeSet<Ino> {
         let name = |dir, name: &[u8]| self.lookup(dir, std::str::from_utf8(name).unwrap());
         let touched = match op {
@@ -278,7 +278,7 @@ impl Shadow {
         outcomes
     }
 
-    /// A file that the session may change the content of.
+    /// Returns the file, if the session may change its content.
     fn held_file(&mut self, session: SessionId, ino: Ino) -> Result<&mut File, Errno> {
         let file = self.files.get_mut(&ino).ok_or(Errno::Stale)?;
         if !file.is_regular {
@@ -348,9 +348,9 @@ impl Shadow {
         Ok(())
     }
 
-    /// The same bytes lie in another stripe.
+    /// Records that the piece's blocks have moved to `stripe`.
     pub(super) fn relocate(&mut self, stripe: StripeId, piece: &StripePiece) {
-        // Others are shown by snapshots alone.
+        // The model does not track data that exists only in snapshots.
         let Some(file) = self.files.get_mut(&piece.ino) else { return };
         for n in 0..u64::from(piece.length).div_ceil(BLOCK) {
             let place = file.blocks.get_mut(&(piece.file_offset / BLOCK + n)).unwrap();

@@ -126,7 +126,8 @@ fn a_file_that_begins_without_a_name_gets_one_or_goes() {
     world.act(Action::Unpin { session, ino: file });
     assert_eq!(world.stat(file).nlink, 2, "its names keep it");
 
-    // Neither O_EXCL, nor a name that is gone, nor another session has it get one.
+    // A file without a name cannot be linked if it was created with `O_EXCL`, has had a name
+    // before, or belongs to another session.
     let exclusive = make(&mut world, false);
     assert_eq!(world.op(0, link(exclusive, "e")), Err(Errno::NotFound));
     world.propose(0, unlink(ROOT, "named"), &[session]);
@@ -197,7 +198,7 @@ fn rename_replaces_only_a_compatible_target() {
     assert_eq!(world.op(0, keep), Err(Errno::Exists));
     world.op(0, replace("full", "d")).unwrap();
     assert_eq!(world.ask(&Query::Attr { ino: dir }), Err(Errno::Stale));
-    // Two names of one file both stay.
+    // A rename between two hard links of the same file keeps both names.
     let (parent, name) = (ROOT, b"g".to_vec());
     world.op(0, Op::Link { ino: file, parent, name }).unwrap();
     world.op(0, replace("f", "g")).unwrap();
@@ -260,7 +261,7 @@ fn extended_attributes_obey_their_modes_and_limits() {
     let remove = Op::RemoveXattr { ino, name };
     assert_eq!(world.op(0, remove), Err(Errno::NoAttribute));
     world.verify();
-    // Too many to go at once.
+    // The file has too many extended attributes for the unlink to free them at once.
     world.op(0, unlink(ROOT, "f")).unwrap();
     assert_eq!(world.act(Action::Free { ino }), Outcome::Done);
     assert_eq!(world.act(Action::Free { ino }), Outcome::Done);

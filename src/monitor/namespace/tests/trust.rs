@@ -105,7 +105,7 @@ fn names_are_given_once() {
     assert_eq!(join(20, "a"), redeemed(TokenRole::Node, "a-2"));
     assert_eq!(join(30, "a"), redeemed(TokenRole::Node, "a-3"));
     assert_eq!(join(40, "b"), redeemed(TokenRole::Node, "b-2"), "a server has that name");
-    // The agent of a node obeys the client that is called like the node.
+    // An agent obeys the client that has its name, so another client must not get that name.
     assert_eq!(renew(&mut world, Role::Agent, "agent", key(1)), TrustOutcome::Done);
     add(&mut world, HASH, TokenRole::Client, HOUR_S);
     let laptop = redeem(&mut world, HASH, "agent", &[key(2)]);
@@ -183,7 +183,7 @@ fn states(world: &World) -> Vec<(String, MonitorState)> {
     monitors.into_iter().map(|(_, monitor)| (monitor.name, monitor.state)).collect()
 }
 
-/// A node that would run a monitor joins; whether it does.
+/// Joins a node that is willing to run a monitor. Returns true if it is given one.
 fn join_with_monitor(world: &mut World, number: u8, monitor: MonitorGrant) -> bool {
     let hash = TokenHash([number; 32]);
     let grant =
@@ -213,7 +213,7 @@ fn the_first_three_nodes_get_monitors() {
     trust(&mut world, TrustAction::Revoke { role: Role::Client, name: "n50".to_owned() });
     assert!(!query::may_monitor(&world.store, "n50").unwrap(), "it may have been stolen");
 
-    // One of them starts, another never does and is given up.
+    // One monitor starts. Another never starts, and is removed.
     let profile = profile();
     let add = |name: &str| Action::AddMonitor { name: name.to_owned(), profile: profile.clone() };
     let Outcome::Monitor(id) = world.act(add("monitor-n10")) else { panic!("it is awaited") };

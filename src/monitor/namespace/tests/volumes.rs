@@ -17,7 +17,7 @@ fn bytes(most: u64) -> VolumeChanges {
 }
 
 impl World {
-    /// A volume below the root.
+    /// Creates a volume in the root directory.
     fn volume(&mut self, name: &str, changes: VolumeChanges) -> (Ino, VolumeId) {
         let directory = self.directory(Ino::ROOT, name);
         let outcome = self.act(Action::CreateVolume { directory, changes });
@@ -36,13 +36,13 @@ impl World {
         }
     }
 
-    /// (inodes, bytes, reserved) of a volume.
+    /// Returns a volume's inode count, used bytes and reserved bytes.
     fn used(&self, volume: VolumeId) -> (u64, u64, u64) {
         let used = query::usage(&self.store, volume).unwrap();
         (used.inodes, used.bytes, used.reserved)
     }
 
-    /// Writes blocks `from..to` of a file; whether the volume took them.
+    /// Writes these blocks of a file. Returns false if the write exceeds the quota.
     fn write_blocks(&mut self, client: usize, ino: Ino, blocks: std::ops::Range<u64>) -> bool {
         let length = (blocks.end - blocks.start) * BLOCK;
         let (_, outcomes) = self.write(client, &[piece(ino, blocks.start * BLOCK, length, 0)]);
@@ -53,7 +53,7 @@ impl World {
         }
     }
 
-    /// Time passes.
+    /// Advances the clock with commands that have no effect.
     fn wait(&mut self, seconds: usize) {
         for _ in 0..seconds {
             self.act(bootstrap());
@@ -104,10 +104,10 @@ fn nothing_crosses_the_border() {
     let (from, to, length, mtime) = (out, inside, BLOCK, Timestamp::default());
     let clone = CloneRange { from, from_offset: 0, to, to_offset: 0, length, mtime };
     assert_eq!(world.op(0, Op::Clone(clone)), Err(Errno::CrossVolume));
-    // Nor does a stripe.
+    // A stripe cannot span two volumes either.
     let commit = world.commit(0, &[piece(out, 0, BLOCK, 0), piece(inside, 0, BLOCK, BLOCK)]);
     assert_eq!(world.op(0, Op::Commit(commit)), Err(Errno::Invalid));
-    // A volume is moved as any directory is, in the volume around it.
+    // A volume can be renamed within its parent volume, like any directory.
     world.op(0, rename(Ino::ROOT, "v", Ino::ROOT, "w", RenameMode::Replace)).unwrap();
     assert_eq!(world.paths(), ["/", "/w"]);
     world.verify();
@@ -179,16 +179,16 @@ fn reservations_enforce_a_byte_quota_exactly() {
     assert_eq!(world.reserve(0, volume, 20 * BLOCK, 1 << 30), 25 * BLOCK, "a 16th of the rest");
     assert_eq!(world.reserve(1, volume, 76 * BLOCK, 0), 0, "that is one too many");
     assert_eq!(world.reserve(1, volume, 75 * BLOCK, 1 << 30), 75 * BLOCK);
-    // Nobody else has any room, those who reserved it have.
+    // The whole quota is reserved, so each client can write only as much as it has reserved.
     assert!(world.write_blocks(0, a, 0..25));
     assert!(!world.write_blocks(0, a, 25..26));
     assert!(world.write_blocks(1, b, 0..75));
     assert_eq!(world.used(volume), (3, 100 * BLOCK, 0));
-    // What overwrites adds nothing.
+    // Overwriting uses no additional quota.
     assert!(world.write_blocks(1, b, 10..20));
     assert!(!world.write_blocks(1, b, 70..76), "the last of these is new");
     assert_eq!(world.used(volume), (3, 100 * BLOCK, 0));
-    // What is cut off is free at once.
+    // Truncating frees quota at once.
     world.op(0, truncate(a, 20 * BLOCK)).unwrap();
     assert_eq!(world.reserve(1, volume, 5 * BLOCK, 0), 5 * BLOCK);
     assert_eq!(world.reserve(0, volume, BLOCK, 0), 0);
@@ -240,7 +240,7 @@ fn data_buffered_or_reserved_before_a_quota_change_is_accepted() {
     assert_eq!(world.reserve(0, volume, BLOCK, 0), 0);
     world.wait(30);
     assert!(!world.write_blocks(0, file, 6..7));
-    // Lowering a quota takes from nobody what he has reserved.
+    // Lowering a quota does not shrink existing reservations.
     assert_eq!(world.set(dir, bytes(10 * BLOCK)), Outcome::Done);
     assert_eq!(world.reserve(0, volume, 3 * BLOCK, 0), 3 * BLOCK);
     assert_eq!(world.set(dir, bytes(BLOCK)), Outcome::Done);
@@ -255,8 +255,8 @@ fn data_buffered_or_reserved_before_a_quota_change_is_accepted() {
     world.verify();
 }
 
-/// What a client may count on, whatever the others do: a write that it has reserved room for is
-/// taken, and a quota is never exceeded.
+/// Regardless of other clients, a write into reserved space is accepted, and the quota is never
+/// exceeded.
 #[test]
 fn random_writers_never_exceed_a_quota_or_lose_a_reservation() {
     const BLOCKS: u64 = 60;
@@ -267,7 +267,7 @@ fn random_writers_never_exceed_a_quota_or_lose_a_reservation() {
         let files: Vec<Ino> = (0..3)
             .map(|client| world.create(client, dir, &client.to_string(), FileKind::Regular))
             .collect();
-        // What each client knows to be reserved for it, in blocks.
+        // Each client's view of its own reservation, in blocks.
         let mut reserved = [0; 3];
         for _ in 0..150 {
             let client = random.below(3) as usize;

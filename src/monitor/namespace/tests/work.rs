@@ -9,7 +9,7 @@ use crate::monitor::namespace::trust::TrustAction;
 use crate::monitor::store::{Pairs, StoreError};
 use crate::types::MonitorGrant;
 
-/// A state that counts the pairs which scans of it find.
+/// Wraps a state, and counts the pairs that its scans return.
 struct Counting<'a> {
     state: &'a dyn Read,
     found: Cell<usize>,
@@ -35,7 +35,7 @@ impl Read for Counting<'_> {
 }
 
 impl World {
-    /// Does something. Also how many pairs that found, and how many it changed.
+    /// Applies an action. Returns its outcome, and the numbers of pairs scanned and changed.
     fn count(&mut self, action: Action) -> (Outcome, usize, usize) {
         let counting = Counting::new(&self.store);
         let command =
@@ -45,8 +45,8 @@ impl World {
         (self.act(action), found, changed)
     }
 
-    /// Does it until it is done. Of each step it is checked that it looked at little besides what
-    /// it changed.
+    /// Repeats an action until it is done, and returns the number of steps. Each step may scan at
+    /// most twice as many pairs as it changes, plus `besides`.
     fn do_in_steps(&mut self, action: &Action, besides: usize) -> usize {
         for step in 1.. {
             let (outcome, found, changed) = self.count(action.clone());
@@ -70,7 +70,7 @@ fn a_session_that_keeps_many_removed_files_ends_as_fast_as_they_go() {
         world.op(0, nameless(Ino::ROOT, ino, true)).unwrap();
     }
     let close = Action::CloseSession { session: world.session(0), evicted: true };
-    // The first step gives back as many grants, which a session has of what it created.
+    // The allowance is for the first step, which releases the grant of each created file.
     let steps = world.do_in_steps(&close, 2_048);
     assert!(steps > 2, "{steps}");
     world.verify();
