@@ -20,7 +20,7 @@ const LAST_DELAY: Duration = Duration::from_secs(30);
 /// The number of remembered failures at which the last delay applies.
 const FAILURES_MAX: usize = 5;
 
-/// Returns the delay before a retry, after that many earlier delays.
+/// Returns the delay before a retry, given the number of earlier delays.
 pub(crate) fn delay(earlier: usize) -> Duration {
     (FIRST_DELAY * (1 << earlier.min(16))).min(LAST_DELAY)
 }

@@ -13,11 +13,11 @@ use std::time::Duration;
 use crate::env::system::files::remove_if_exists;
 use crate::env::task;
 
-/// A longer log is rotated.
+/// A log is rotated when it exceeds this size.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 /// At most this much of a log's end is kept when it is rotated.
 const KEPT_BYTES_MAX: u64 = 2 * LOG_BYTES_MAX;
-/// The last line is looked for in this much of a log's end.
+/// The number of bytes at the end of a log that are searched for its last line.
 const TAIL_BYTES: u64 = 64 << 10;
 const ROTATE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -96,7 +96,8 @@ mod tests {
 
     use super::*;
 
-    /// Opens a private log as a daemon has it, with a hole of that length and then one line.
+    /// Opens a private log for appending, as a daemon does. Extends it to `bytes` with a hole, and
+    /// then writes one line.
     fn log_of(path: &Path, bytes: u64) -> File {
         let mut log = File::options().create(true).append(true).mode(0o600).open(path).unwrap();
         log.set_len(bytes).unwrap();

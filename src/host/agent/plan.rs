@@ -15,8 +15,8 @@
 //!   Due ──────────► Starting ──────────► Up
 //!    ▲                 │ silent           │ silent, or silent for a moment and a peer asks  
 //!    │                 └────────► Killed ◄┘
-//!    └──────── died, from any of the three; an unmounted mount, which was meant to end: Ended;
-//!              one that the cluster has let go for good, a monitor that was replaced: Retired
+//!    └──────── died, in any of these three states. A mount that exits on request becomes Ended.
+//!              A unit removed from the cluster, such as a replaced monitor, becomes Retired.
 //! ```
 //!
 //! # Failure detection
@@ -63,7 +63,7 @@ const MISSES_MIN: u32 = 3;
 /// work, but an ordered start is faster and logs fewer warnings.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the agent does when a process dies.
+/// The agent's response to the death of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Policy {
     /// A dead process is started again, and one that hangs is killed.
@@ -73,7 +73,7 @@ pub(crate) enum Policy {
     Leave,
 }
 
-/// What happened to a unit's process.
+/// An event that concerns a unit's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Event {
     /// The process is ready.
@@ -178,7 +178,7 @@ impl Plan {
         machine.state = if is_ready { State::Up(liveness) } else { State::Starting(liveness) };
     }
 
-    /// Makes a new process due for the unit. The old process keeps running, but no longer
+    /// Schedules a new process for the unit. The old process keeps running, but no longer
     /// represents the unit.
     pub(crate) fn replace(&mut self, unit: &Unit, now: Duration) {
         if let Some(machine) = self.units.get_mut(unit) {

@@ -101,7 +101,7 @@ pub(crate) enum StartError {
     TimedOut {
         /// The unit.
         name: String,
-        /// How long it was given.
+        /// The timeout that expired.
         after: Duration,
         log: PathBuf,
     },
@@ -297,8 +297,8 @@ impl Launch {
     ///
     /// # Errors
     ///
-    /// [`StartError::Died`] with the last line of its log, or [`StartError::TimedOut`]; it is
-    /// killed then.
+    /// [`StartError::Died`] with the last line of its log, or [`StartError::TimedOut`], in which
+    /// case the child is killed.
     pub(crate) async fn ready(
         &self,
         child: &mut Child,

@@ -84,7 +84,7 @@ struct Process {
     launch: Launch,
     running: Running,
     is_ready: bool,
-    /// `None` when it was adopted.
+    /// `None` if the process was adopted rather than started by this agent.
     child: Option<Child>,
     watcher: AbortHandle,
 }
@@ -247,7 +247,7 @@ impl Supervisor {
         self.track(unit, launch, successor, is_ready, None);
     }
 
-    /// Makes a new process due for a mount that was unmounted while its process keeps running. The
+    /// Schedules a new process for a mount that was unmounted while its process keeps running. The
     /// old process may still have data to flush, or be in use in another mount namespace, and must
     /// not prevent mounting again.
     fn replace_unmounted(&mut self, unit: &Unit) {
