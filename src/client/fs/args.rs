@@ -102,7 +102,7 @@ pub struct NewInode {
     pub target: Vec<u8>,
 }
 
-/// What `fallocate` does with a range.
+/// The operation that `fallocate` performs on a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Allocate {
     /// Check that there is enough free space. Holes remain, and the size grows unless `keep_size`
@@ -130,7 +130,7 @@ impl Allocate {
     }
 }
 
-/// What `lseek` looks for.
+/// The kind of region that `lseek` searches for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seek {
     /// `SEEK_DATA`.

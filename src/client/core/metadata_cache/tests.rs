@@ -67,7 +67,7 @@ fn a_lookup_is_answered_from_the_cache_until_it_is_recalled() {
     assert_eq!(cache.get(&lookup("f")), Some(found(1)));
     assert_eq!(cache.get(&Query::Attr { ino: FILE }), Some(found(1)));
     assert_eq!(cache.get(&lookup("g")), Some(Err(Errno::NotFound)));
-    // Under the lease of the directory, that of the file gone.
+    // The file's lease is recalled, but the directory's lease remains.
     cache.recalled(&[FILE], NOW);
     assert_eq!(cache.get(&lookup("f")), None);
     assert_eq!(cache.get(&lookup("g")), Some(Err(Errno::NotFound)));
@@ -144,7 +144,7 @@ fn a_read_of_our_own_costs_no_question() {
     assert_eq!(cache.attr(FILE), Some(&told));
     cache.fill(&token, &[lookup("f")], &[found(1)], (&leased(1), &[]));
     assert_eq!(cache.attr(FILE), Some(&told), "asked before the read was noted");
-    // Of two answers that overtook one another the later state counts.
+    // If two replies arrive out of order, the newer state wins.
     cache.changed(&read, &Ok(Reply::Inode(attr(FILE, 1))), NOW);
     assert_eq!(cache.attr(FILE), Some(&told));
 }
@@ -169,7 +169,7 @@ fn a_recall_lists_the_names_that_the_kernel_may_have_cached() {
     let mut cache = MetadataCache::default();
     fill(&mut cache, &lookup("f"), &found(1));
     cache.entry_timeout((DIR, b"f"), Some(FILE), NOW, LATER);
-    // What is ours is gone from here, but not out of the kernel's mind.
+    // A local unlink removes the name from this cache, but the kernel may still have it.
     let op = Op::Unlink { parent: DIR, name: b"f".to_vec() };
     cache.changed(&op, &Ok(removed(1)), NOW);
     let invalid = cache.recalled(&[DIR], NOW);
@@ -177,7 +177,7 @@ fn a_recall_lists_the_names_that_the_kernel_may_have_cached() {
     assert_eq!((dir.ino, dir.heard), (DIR, LeaseStamp(1)));
     let until = NOW + KERNEL_TIMEOUT + TIMEOUT_ROUNDING;
     assert_eq!((&dir.names, dir.names_until), (&vec![b"f".to_vec()], until));
-    // Others work in that directory: for a while the kernel is told nothing that it may keep.
+    // Other clients are using the directory, so for a while the kernel may not cache its entries.
     fill(&mut cache, &lookup("f"), &found(2));
     assert_eq!(cache.entry_timeout((DIR, b"f"), Some(FILE), NOW, LATER), Duration::ZERO);
     let then = NOW + CONTENTION_TIMEOUT;
@@ -312,8 +312,8 @@ fn in_a_directory_that_was_empty_every_name_is_known() {
     let mut cache = MetadataCache::default();
     learn_directory(&mut cache, 0);
     assert_eq!(cache.get(&lookup("f")), Some(Err(Errno::NotFound)));
-    // What the kernel was told has to be taken from it, although nobody has looked for it among the
-    // monitors.
+    // A recall must invalidate this negative entry in the kernel, although the monitors were never
+    // asked for the name.
     assert_eq!(cache.entry_timeout((DIR, b"f"), None, NOW, LATER), KERNEL_TIMEOUT);
     let token = cache.begin_fill();
     let other = cache.begin_fill();
@@ -321,7 +321,7 @@ fn in_a_directory_that_was_empty_every_name_is_known() {
     change(&mut cache, &token, &[(create("g"), made())], &left);
     assert_eq!(cache.get(&lookup("g")), Some(found(5)));
     assert_eq!(cache.get(&lookup("h")), Some(Err(Errno::NotFound)));
-    // Of two changes at a time the order is not known.
+    // The order of two concurrent changes is unknown.
     change(&mut cache, &other, &[(create("h"), made())], &left);
     assert_eq!(cache.get(&lookup("h")), None);
     assert_eq!(cache.get(&lookup("i")), Some(Err(Errno::NotFound)));
@@ -349,20 +349,20 @@ fn a_listing_to_the_end_tells_of_every_name() {
 #[test]
 fn names_under_a_lease_that_is_younger_than_our_change_are_not_cached() {
     let mut cache = MetadataCache::default();
-    // Made, removed by somebody else, and only then were we given a lease of the directory.
+    // Another client may have removed the new file before this client got the directory's lease.
     let token = cache.begin_fill();
     let left = after(&[directory(3), attr(FILE, 5)]);
     change(&mut cache, &token, &[(create("f"), made())], &left);
     assert_eq!(cache.get(&lookup("f")), None);
     assert_eq!(cache.attr(DIR), Some(&directory(3)));
-    // The lease that we had was wanted back on the way.
+    // The lease is recalled while the change is in flight.
     let token = cache.begin_fill();
     cache.recalled(&[DIR], NOW);
     cache.returned(&[DIR]);
     let unused_leases = change(&mut cache, &token, &[(create("g"), made())], &left);
     assert_eq!(unused_leases, [(DIR, LeaseStamp(7))]);
     assert_eq!((cache.get(&lookup("g")), cache.attr(DIR)), (None, None));
-    // Two changes of one name in a message.
+    // One message changes the same name twice.
     learn_directory(&mut cache, 0);
     let token = cache.begin_fill();
     let both = [(create("f"), made()), (unlink("f"), Ok(removed(0)))];
