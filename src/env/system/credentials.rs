@@ -73,7 +73,9 @@ pub(crate) fn save(dir: &Path, authority_pem: &str, issued: &Issued) -> io::Resu
 ///
 /// # Errors
 ///
-/// The message includes the path. The old certificate stays in place.
+/// If the key file cannot be opened or locked, or [`write_atomic`] fails. The old certificate stays
+/// in place, unless syncing the directory fails after the rename. In that case the new certificate
+/// is in place, but a crash may undo the rename.
 pub(crate) fn save_certificate(dir: &Path, cert_pem: &str) -> io::Result<()> {
     let path = dir.join(CERTIFICATE);
     // Lock the key file, because it is never replaced. The lock lasts until this function returns.

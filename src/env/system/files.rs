@@ -22,7 +22,8 @@ pub(crate) const SECRET: u32 = 0o600;
 ///
 /// # Errors
 ///
-/// The message includes the path. The old file is left unchanged.
+/// The message includes the path. The old file is left unchanged, unless syncing the directory
+/// fails after the rename. In that case the new file is in place, but a crash may undo the rename.
 pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write_atomic_if(path, bytes, mode, || true)
 }
