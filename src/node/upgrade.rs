@@ -38,7 +38,7 @@ const SHORT_SCAN: Duration = Duration::from_secs(10);
 /// each sees the restart of the one before it.
 const TURN: Duration = Duration::from_secs(10);
 
-/// What an upgrade does when it has to wait for a long scan.
+/// The behaviour of an upgrade that has to wait for a long scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnScan {
     Wait,

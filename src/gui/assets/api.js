@@ -1,7 +1,7 @@
 // Asking the process that serves these pages.
 
 const POLL_MS = 2000;
-// What takes long to answer is asked for more rarely.
+// Slow requests are polled less often.
 const REST_FACTOR = 9;
 const REST_MAX_MS = 30_000;
 

@@ -1,4 +1,4 @@
-// What has happened, the latest first.
+// The event log, newest first.
 
 import { get, poll } from './api.js';
 import { el, notice, rows } from './dom.js';

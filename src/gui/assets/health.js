@@ -38,7 +38,7 @@ export function watchHealth(ended, signedOut) {
   }
   return {
     refresh: poll(ended, ask, fail, HIDDEN_MS),
-    /** What changes whenever an answer about losses may. */
+    /** A value that changes whenever the result of a query about losses may change. */
     situation() {
       const [{ servers = [], monitors = [], stripes }, { headline }] = latest;
       return String([headline, stripes?.at_risk > 0, [...servers, ...monitors].map(({ state, duty }) => [state, duty])]);

@@ -29,7 +29,7 @@ function signedOut(error) {
 async function signIn(signal) {
   const code = location.hash.match(/^#(\w+)$/)?.[1];
   if (code) history.replaceState(null, '', '#/');
-  // Who clicks a link a second time is signed in already.
+  // A user who opens a link again is already signed in, so a refused code may be harmless.
   const refusal = code && (await post('session', { code }).then(() => null, (error) => error));
   return get('about', {}, signal).catch((error) => Promise.reject(refusal ?? error));
 }

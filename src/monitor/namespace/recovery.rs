@@ -126,7 +126,7 @@ pub(crate) fn refound(
         own.as_ref().is_none_or(|own| own.id != id && !own.retires.contains(&id))
     };
     for roster in &new.rosters {
-        // Whatever a rival group has decided is news, even if its numbers are lower.
+        // All decisions of a rival group count as new, even if their numbers are lower.
         let fork = recovery(*roster)?.filter(is_rival).map(|rival| rival.origin.state);
         merge_members(txn, *roster, fork.unwrap_or(new.origin.state).min(new.origin.state))?;
     }

@@ -64,7 +64,7 @@ pub(super) fn unexplained<'a, M: Model>(
             open.push(number);
             continue;
         }
-        // Whatever takes effect by now cannot depend on a later loss.
+        // An operation that takes effect by now cannot depend on a later loss.
         let fates: Fates<'_> = &|owner, at| fates(owner, at.min(now));
         let mut seen = States(std::mem::take(&mut states.0));
         let mut left = seen.to_vec();

@@ -21,7 +21,7 @@ const VOLUME_GONE: &str = "it was a volume, which has been moved or removed sinc
 const VOLUME_NEW: &str =
     "it is a volume that was not here then, so it is left alone; move or remove it yourself";
 
-/// What happens to files that were changed or created after the wanted time.
+/// The treatment of files that were changed or created after the requested time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mode {
     /// Changed and new files are kept. Only missing files are restored.

@@ -172,7 +172,7 @@ pub enum ConnectError {
     CertificateOutOfDate {
         /// The address as the caller gave it.
         address: String,
-        /// Whose certificate it is, and the times as far as they are known.
+        /// Names the certificate's owner, and gives the relevant times if they are known.
         reason: String,
     },
 }
