@@ -121,6 +121,16 @@ impl Leadership {
         self.is_locked() && !query::encrypted_volumes(&*self.store).is_ok_and(|all| all.is_empty())
     }
 
+    /// Leaves out the encrypted volumes if their key is missing.
+    pub(crate) async fn unlocked(&self, volumes: Vec<VolumeId>) -> Result<Vec<VolumeId>, Refusal> {
+        let mut plain = Vec::new();
+        for volume in &volumes {
+            plain.extend(query::encryption(&*self.store, *volume)?.is_none().then_some(*volume));
+        }
+        let are_all_usable = plain.len() == volumes.len() || self.master_key().await?.is_some();
+        Ok(if are_all_usable { volumes } else { plain })
+    }
+
     fn is_locked(&self) -> bool {
         let vault = &self.member.vault;
         vault.is_locked.load(Ordering::Relaxed) && vault.key.borrow().is_none()

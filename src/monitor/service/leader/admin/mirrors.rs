@@ -51,6 +51,8 @@ impl Leadership {
                     }
                 }
                 let action = Action::CreateTemporary { directory, name }.once(once);
+                // A write that waits for a key must not hold up the backup of the other volumes.
+                let volumes = self.unlocked(volumes).await?;
                 let absent_mounts = self.submit_after_writes(&volumes, action).await?;
                 return Ok(Response::SnapshotCreated { absent_mounts });
             }
