@@ -40,14 +40,13 @@ spec:
       containers:
         - name: okapifs
           image: localhost/okapifs:0.3.0
-          command: [okapifs, csi, node, --name=$(NODE_NAME), --kubelet-dir=/var/lib/kubelet]
+          command: [okapifs, csi, node, --name=$(NODE_NAME), --ready-port=7079, --kubelet-dir=/var/lib/kubelet]
           env:
             - name: NODE_NAME
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
           readinessProbe:
-            exec: {command: [okapifs, csi, ready]}
-            timeoutSeconds: 10
+            tcpSocket: {host: 127.0.0.1, port: 7079}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
           securityContext:

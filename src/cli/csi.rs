@@ -21,25 +21,26 @@ pub(super) enum Command {
         #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet")]
         kubelet_dir: PathBuf,
 
+        /// Listen on this port of 127.0.0.1 while the kubelet has the driver registered.
+        #[arg(long, value_name = "PORT")]
+        ready_port: Option<u16>,
+
         /// Options for the mount that all pods share; see `okapifs mount --help`.
         #[arg(short, value_name = "OPTIONS")]
         options: Vec<String>,
     },
     /// Provision, expand and delete the volumes of claims.
     Controller,
-    /// Succeed if the kubelet has registered this node's driver.
-    Ready,
 }
 
 #[cfg(feature = "kubernetes")]
 pub(super) fn run(command: &Command) -> anyhow::Result<()> {
     use crate::containers::{csi, kubernetes};
     match command {
-        Command::Node { name, secret, kubelet_dir, options } => {
-            csi::run(name, secret, kubelet_dir, options)
+        Command::Node { name, secret, kubelet_dir, ready_port, options } => {
+            csi::run(name, secret, kubelet_dir, *ready_port, options)
         }
         Command::Controller => kubernetes::run(),
-        Command::Ready => csi::check_ready(),
     }
 }
 

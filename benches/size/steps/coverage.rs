@@ -31,7 +31,7 @@ const EXEMPT: &[(&[&str], &str)] = &[
     (&["monitor replace"], "it combines `monitor add` and `monitor remove`"),
     (&["server remove", "machine remove"], "they need a complete drain, which `drain` samples"),
     (&["volume unprotect"], "it needs a protected volume, whose snapshots cannot be deleted"),
-    (&["plugin", "csi node", "csi controller", "csi ready"], "they serve container volumes"),
+    (&["plugin", "csi node", "csi controller"], "they serve container volumes"),
     (&["notify"], "it passes the result of `status` to a program of the user"),
     (&["suspend"], "it would pause all mounts of the machine"),
     (&["bench"], "it uses only files that it creates"),

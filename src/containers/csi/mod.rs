@@ -15,8 +15,6 @@ mod node;
 mod registration;
 mod routes;
 
-pub(crate) use registration::check_ready;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -44,7 +42,8 @@ struct Driver {
     node_socket: PathBuf,
     volumes: Arc<Volumes>,
     in_progress: InProgress,
-    /// The kubelet has rejected a registration.
+    /// The kubelet's answers to a registration.
+    registered: Notify,
     rejected: Notify,
 }
 
@@ -53,6 +52,7 @@ pub(crate) fn run(
     node_name: &str,
     secret: &Path,
     kubelet_dir: &Path,
+    ready_port: Option<u16>,
     mount_options: &[String],
 ) -> anyhow::Result<()> {
     let secret = membership::Secret::open(secret)?;
@@ -74,6 +74,7 @@ pub(crate) fn run(
         node_socket: kubelet_dir.join("plugins/okapifs/csi.sock"),
         volumes: Volumes::start(cluster, mount)?,
         in_progress: InProgress::default(),
+        registered: Notify::new(),
         rejected: Notify::new(),
     });
     calls::serve(async {
@@ -88,7 +89,7 @@ pub(crate) fn run(
             );
         }
         let servers = futures::future::try_join_all(servers).err_into();
-        tokio::try_join!(servers, registration::serve(&registration, &driver)).map(drop)
+        tokio::try_join!(servers, registration::serve(&registration, ready_port, &driver)).map(drop)
     })?;
     Ok(remove_if_exists(&registration)?)
 }

@@ -4,19 +4,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::Context;
+use tokio::net::TcpListener;
 
 use super::routes::{Router, unary};
 use super::{Driver, NAME};
-use crate::containers::calls::{self, Error};
-use crate::env::system::files::{SECRET, remove_if_exists, write_atomic};
+use crate::containers::calls;
+use crate::env::system::files::remove_if_exists;
 
 /// The kubelet sends this socket's percent-encoded path as the HTTP/2 authority, and `h2` rejects a
 /// host with a percent sign. The `@` turns the directories into user information, which may have
 /// one.
 pub(super) const SOCKET: &str = "plugins_registry/csi@okapifs.sock";
-/// This file exists on the node while the driver is registered.
-const REGISTERED: &str = "/run/okapifs-csi/registered";
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -41,26 +40,31 @@ struct RegistrationStatus {
 
 /// Serves the kubelet. It does not repeat a registration that has failed, for example because the
 /// API server was unreachable, so the socket is then created again.
-pub(super) async fn serve(socket: &Path, driver: &Arc<Driver>) -> anyhow::Result<()> {
+pub(super) async fn serve(
+    socket: &Path,
+    ready_port: Option<u16>,
+    driver: &Arc<Driver>,
+) -> anyhow::Result<()> {
     loop {
-        remove_if_exists(REGISTERED.as_ref())?;
         let routes = routes().with_state(Arc::clone(driver));
         tokio::select! {
             served = axum::serve(calls::listen(socket)?, routes) => return Ok(served?),
+            failed = show_readiness(ready_port, driver) => return failed,
             () = driver.rejected.notified() => remove_if_exists(socket)?,
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Fails unless the driver is registered. This runs in the driver's pod, which sees the node's
-/// init.
-pub(crate) fn check_ready() -> anyhow::Result<()> {
-    ensure!(
-        Path::new(&format!("/proc/1/root{REGISTERED}")).exists(),
-        "the kubelet has not registered the driver: see this pod's log, and check --kubelet-dir"
-    );
-    Ok(())
+/// Accepts the connections of the readiness probe once the driver is registered. The probe cannot
+/// be a command, because the driver has left its container's namespaces.
+async fn show_readiness(port: Option<u16>, driver: &Driver) -> anyhow::Result<()> {
+    let Some(port) = port else { return std::future::pending().await };
+    driver.registered.notified().await;
+    let listener = TcpListener::bind(("127.0.0.1", port)).await.with_context(|| {
+        format!("cannot listen on port {port}: change --ready-port and the probe in the manifest")
+    })?;
+    Ok(axum::serve(listener, axum::Router::new()).await?)
 }
 
 fn routes() -> Router {
@@ -79,8 +83,8 @@ fn routes() -> Router {
             return Ok(());
         }
         log::info!("the kubelet has registered the driver");
-        let marked = write_atomic(REGISTERED.as_ref(), b"", SECRET);
-        Ok(marked.map_err(|error| Error::Unavailable(error.to_string()))?)
+        driver.registered.notify_one();
+        Ok(())
     });
     Router::new()
         .route("/pluginregistration.Registration/GetInfo", info)

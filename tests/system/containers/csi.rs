@@ -56,9 +56,10 @@ fn registration(driver: &Driver) {
     driver.0.eventually(2, &format!("ln {socket} {socket}.first"));
     notify(0);
     driver.0.eventually(2, &format!("test -S {socket} -a ! {socket} -ef {socket}.first"));
-    driver.0.fails(2, "okapifs csi ready", "has not registered");
+    let probe = "bash -c ': < /dev/tcp/127.0.0.1/7079'";
+    driver.0.fails(2, probe, "refused");
     notify(1);
-    driver.0.run(2, "okapifs csi ready");
+    driver.0.eventually(2, probe);
 }
 
 fn descriptions(driver: &Driver) {
@@ -268,7 +269,9 @@ fn deletion(driver: &Driver) {
 
 impl Driver {
     fn start(&self) {
-        self.0.script("host spawn 2 csi okapifs csi node --name host2 --secret secret");
+        self.0.script(
+            "host spawn 2 csi okapifs csi node --name host2 --secret secret --ready-port 7079",
+        );
         wait_until("the node has joined", PATIENCE, || self.delete("missing"));
     }
 
