@@ -21,6 +21,7 @@ use super::core::layers::{Layers, Source};
 use super::core::page_lease::PageLease;
 use super::core::pin::Pin;
 use super::core::{BLOCK64, block_start, shared};
+use super::follower::Follower;
 use super::session::Session;
 use super::write::core::buffer::WriteBuffer;
 use super::write::core::commit_queue::FreezeSeq;
@@ -66,6 +67,8 @@ pub(crate) struct FileState {
     pub(crate) last_write: Duration,
     /// Frozen data that is not yet committed, oldest first.
     pub(crate) frozen: Vec<FrozenPart>,
+    /// A rename that waits for the file's last commit.
+    pub(crate) follower: Option<Box<Follower>>,
     /// The number of commands in flight, other than commits, that change a range of the file.
     pub(crate) changing: u32,
     /// Whether the file is in the flusher's list of dirty files.

@@ -25,12 +25,14 @@ use tokio::sync::{mpsc, oneshot};
 use super::core::extent_map::FileMap;
 use super::core::grant::Grant;
 use super::file::{File, FileState};
-use super::session::{Session, wrong_reply};
+use super::journal::requests;
+use super::session::{Session, unpack, wrong_reply};
 use super::write::core::replay::Replay;
 use super::write::flusher::Flusher;
 use crate::env::task;
 use crate::env::wait;
-use crate::types::{Attr, Errno, Ino, SessionId};
+use crate::types::level::CHAINS_LEVEL;
+use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
 use crate::wire::mutations::{Op, Reply};
 use crate::wire::queries::Query;
 
@@ -110,6 +112,51 @@ impl Grants {
         }
     }
 
+    /// Takes the grant of a file and truncates the file in one request. Returns `None` if the
+    /// truncation was not tried. The caller holds the file's `order` lock.
+    pub(crate) async fn acquire_and_truncate(
+        self: &Arc<Self>,
+        session: SessionId,
+        file: &Arc<File>,
+        size: u64,
+        mtime: Option<Timestamp>,
+    ) -> Option<Result<Attr, Errno>> {
+        let may_chain = self.session.has_level(CHAINS_LEVEL) && self.session.is_working();
+        let asks = |state: &mut FileState| {
+            self.session.id() == session && state.is_clean() && state.grant.ask()
+        };
+        if !may_chain || !asks(&mut file.state.lock()) {
+            return None;
+        }
+        let (grants, file, ino) = (Arc::clone(self), Arc::clone(file), file.ino);
+        // A separate task, so that it completes even if the caller is cancelled.
+        let work = task::spawn(requests::for_current(async move {
+            let ops = vec![Op::Acquire { ino }, Op::Truncate { ino, size, mtime }];
+            let mut replies = grants.session.mutate_chain(session, ops).await;
+            let acquired = unpack!(Reply::Inode, replies.remove(0));
+            let truncated = unpack!(Reply::Inode, replies.remove(0));
+            let mut state = file.state.lock();
+            match (acquired.ok().filter(|_| grants.session.id() == session), &truncated) {
+                (None, _) => state.grant.refused(),
+                (Some(attr), Err(_)) => grants.granted(&file, &mut state, attr, session),
+                (Some(before), Ok(attr)) => {
+                    grants.granted(&file, &mut state, attr.clone(), session);
+                    state.truncate(size);
+                    state.emptied |= size == 0 && before.size > 0;
+                    grants.session.journal.record_file(ino, &state);
+                }
+            }
+            if state.handles == 0 && state.may_release() {
+                grants.flusher.release_later(&file);
+            }
+            drop(state);
+            file.changed.notify_waiters();
+            // An applied truncation must not be repeated, even if the session has ended since.
+            truncated
+        }));
+        Some(work.await.unwrap_or(Err(Errno::Io))).filter(|reply| *reply != Err(Errno::NotTried))
+    }
+
     /// Records the grant that came with a newly created file.
     pub(crate) fn created(self: &Arc<Self>, file: &Arc<File>, attr: Attr, creator: SessionId) {
         let mut state = file.state.lock();
@@ -151,6 +198,7 @@ impl Grants {
         mut clean: mpsc::UnboundedReceiver<Arc<File>>,
     ) {
         while let Some(files) = wait::batch(&mut clean, RELEASE_BATCH_DELAY).await {
+            self.session.deferred.wait_for_batch().await;
             self.release(files).await;
         }
     }

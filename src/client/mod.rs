@@ -12,6 +12,7 @@
 //! | acquiring and releasing exclusive grants | `grants` |
 //! | the metadata cache | `core::metadata_cache` (diagram), `leases`, `recalls` |
 //! | deferred metadata operations | `deferred_ops` |
+//! | changes that share another task's request | `follower` |
 //! | predictors of access | `prefetch` |
 //! | the loss of a session | `core::contact` (diagram), `session`, `recovery` |
 //! | the state that survives a crash or an upgrade | `journal`, `recovery::restart` |
@@ -48,6 +49,7 @@ mod core;
 mod deferred_ops;
 mod file;
 mod files;
+mod follower;
 pub mod fs;
 mod grants;
 pub mod janitor;

@@ -28,10 +28,8 @@ use super::thread::Thread;
 use crate::client::fs::{Fs, Prepare, SetAttr};
 use crate::client::journal::requests::without_receipts;
 use crate::types::acl::ACCESS_ACL;
+use crate::types::limits::CAPABILITY;
 use crate::types::{Attr, Errno, FileKind, Ino};
-
-/// The extended attribute that holds file capabilities.
-const CAPABILITY: &[u8] = b"security.capability";
 
 const SETUID: u16 = 0o4000;
 const SETGID: u16 = 0o2000;

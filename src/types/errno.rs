@@ -55,6 +55,7 @@ errno_table! {
     NoLocks = ENOLCK, "too many locks on that file";
     Busy = EBUSY, "that is a volume with snapshots: delete them first";
     Away = EHOSTDOWN, "too many of the computers that lend their disks are away";
+    NotTried = ECANCELED, "the change was not tried, and must be sent on its own";
 }
 
 #[cfg(test)]

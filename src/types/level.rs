@@ -74,6 +74,8 @@ pub(crate) const REDO_ATTRS_LEVEL: u32 = 5;
 pub(crate) const PARTIAL_CUT_LEVEL: u32 = 5;
 /// A move replaces a deletion order that has been withheld since a recovery.
 pub(crate) const WITHHELD_ORDERS_LEVEL: u32 = 5;
+/// Mutations that depend on each other can share one request and one log entry.
+pub(crate) const CHAINS_LEVEL: u32 = 5;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -52,6 +52,9 @@ pub const FRAME_PAYLOAD_MAX: u32 = STRIPE_BYTES_MAX + (1 << 20);
 /// The name of the directory that lists snapshots, unless a mount option changes it.
 pub(crate) const SNAPDIR: &str = ".snapshot";
 
+/// The extended attribute that holds file capabilities.
+pub(crate) const CAPABILITY: &[u8] = b"security.capability";
+
 /// An extended attribute that is `1` if the mount's client was revoked, and otherwise `0`. For a
 /// name in `user.`, the kernel would first check permissions, which a revoked mount cannot fetch.
 pub(crate) const REVOKED_ATTRIBUTE: &str = "system.okapifs.revoked";

@@ -191,6 +191,10 @@ pub enum Request {
         /// A request for its certificate (PKCS#10, DER), which proves that the caller has its key.
         request: Vec<u8>,
     },
+    /// [`Request::Mutate`] for at most [`CHAIN_MAX`] mutations, called links, that share one log
+    /// entry. Only the first may wait for other sessions. A later link gets [`Errno::NotTried`] if
+    /// it would have to wait, or if the previous link has not succeeded in full. Level 5.
+    Chain { session: SessionId, mutations: Vec<Mutation> },
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session
@@ -211,6 +215,9 @@ pub struct TakeOver {
 
 /// The maximum number of mutations or queries in one request.
 pub const MUTATIONS_MAX: usize = 512;
+
+/// The maximum number of mutations in a [`Request::Chain`].
+pub const CHAIN_MAX: usize = 3;
 
 /// The maximum number of pins in one [`Attach`]. A client with more open inodes sends several
 /// parts.

@@ -601,6 +601,14 @@ pub enum Reply {
     },
 }
 
+impl Reply {
+    /// Returns false for a commit of which a piece was refused.
+    pub(crate) fn is_complete(&self) -> bool {
+        let Self::Committed(outcomes) = self else { return true };
+        outcomes.iter().all(|outcome| matches!(outcome, PieceOutcome::Accepted { .. }))
+    }
+}
+
 /// An inode has lost a name.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Removed {

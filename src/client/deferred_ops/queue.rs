@@ -3,6 +3,7 @@
 //! It synchronizes the calls that add operations, the calls that wait for them to be saved, and the
 //! task that sends them.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use super::delegations::{DeferredOps, DeferredSeq};
+use crate::client::follower::Follower;
 use crate::wire::deferred_ops::DEFERRED_OPS_MAX;
 
 /// How long deferred operations are batched when no caller is waiting for them.
@@ -23,6 +25,8 @@ pub(crate) struct DeferredQueue {
     /// The latest operation that a caller is waiting for.
     awaited: AtomicU64,
     kick: Notify,
+    /// A change that waits for the operations up to this number.
+    follower: Mutex<Option<(DeferredSeq, Follower)>>,
 }
 
 impl DeferredQueue {
@@ -43,9 +47,36 @@ impl DeferredQueue {
         if last > *self.saved.borrow() {
             self.awaited.fetch_max(last, Ordering::SeqCst);
             self.kick.notify_one();
-            // This cannot fail, because `self` owns the sender.
-            drop(self.saved.subscribe().wait_for(|saved| *saved >= last).await);
+            self.when_saved(last).await;
         }
+    }
+
+    /// Like [`Self::save`] for all operations so far, but does not send them any earlier.
+    pub(crate) async fn wait_for_batch(&self) {
+        let last = self.lock().last();
+        self.when_saved(last).await;
+    }
+
+    async fn when_saved(&self, last: DeferredSeq) {
+        // This cannot fail, because `self` owns the sender.
+        drop(self.saved.subscribe().wait_for(|saved| *saved >= last).await);
+    }
+
+    /// Offers a change to the request that will contain the operation `last`. Only one can follow.
+    pub(crate) fn follow(&self, last: DeferredSeq, follower: Follower) {
+        self.follower.lock().get_or_insert((last, follower));
+    }
+
+    /// Takes the change that waits for one of these operations and for no later one.
+    pub(crate) fn take_follower(&self, batch: RangeInclusive<DeferredSeq>) -> Option<Follower> {
+        let taken = self.follower.lock().take_if(|(last, _)| batch.contains(last));
+        taken.map(|(_, follower)| follower)
+    }
+
+    /// Returns the numbers of the oldest `count` unsaved operations.
+    pub(crate) fn oldest(&self, count: usize) -> RangeInclusive<DeferredSeq> {
+        let saved = *self.saved.borrow();
+        saved + 1..=saved + count as u64
     }
 
     /// Waits until a batch of operations is due to be sent.

@@ -9,8 +9,9 @@ use super::delegations::{IDLE, Unsaved};
 use crate::client::core::contact::Contact;
 use crate::client::files::Files;
 use crate::client::journal::mutations::OpsInDoubt;
+use crate::client::journal::requests;
 use crate::client::recovery::Recovery;
-use crate::client::session::Session;
+use crate::client::session::{Coupling, Session};
 use crate::env::sometimes;
 use crate::env::task;
 use crate::types::{Errno, Ino};
@@ -67,9 +68,21 @@ async fn send_batch(Recovery { session, files, .. }: &Recovery) -> Result<(), Re
         files.pin_if_used(op);
     }
     sometimes!("deferred operations are sent");
-    let op = Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect());
-    let (_, replies) =
-        session.send(batch[0].session, vec![op], None, Some(session.leases.ask())).await;
+    let (holder, losses) = (batch[0].session, session.losses().count());
+    let follower = session.deferred.take_follower(session.deferred.oldest(batch.len()));
+    let follower = follower.filter(|follower| follower.is_current(holder, losses));
+    let mut ops = vec![Op::Steps(batch.iter().map(|unsaved| unsaved.step.clone()).collect())];
+    ops.extend(follower.iter().flat_map(|follower| follower.ops.clone()));
+    let (coupling, request) = match &follower {
+        Some(follower) => (Coupling::Chain, follower.request),
+        None => (Coupling::Independent, None),
+    };
+    let asking = session.leases.ask_to_change(&ops);
+    let sent = session.send(holder, ops, coupling, asking);
+    let (_, mut replies) = requests::on_behalf_of(request, sent).await;
+    if let Some(follower) = follower {
+        follower.answer(&mut replies);
+    }
     if let [Err(errno)] = replies[..] {
         return Err(Refused { batch, are_in_doubt: errno == Errno::Io });
     }

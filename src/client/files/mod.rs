@@ -15,7 +15,6 @@ use tokio::sync::mpsc;
 use self::rows::FileRow;
 use super::core::failures::Failures;
 use super::core::grant::Grant;
-use super::deferred_ops::delegations::DeferredOps;
 use super::file::{File, FileState};
 use super::fs::args::{Handle, OpenMode};
 use super::journal::{Journal, requests};
@@ -428,7 +427,7 @@ impl Files {
     ) {
         while let Some(pins) = wait::batch(&mut unpinned, UNPIN_BATCH_DELAY).await {
             // A pin in a deferred operation would never be dropped if it arrived after the unpin.
-            session.deferred.save(DeferredOps::last).await;
+            session.deferred.wait_for_batch().await;
             for pins in pins.chunks(MUTATIONS_MAX) {
                 session.tell(&Request::Unpin { session: session.id(), pins: pins.to_vec() }).await;
             }

@@ -6,9 +6,11 @@ use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::core::losses::{Effect, Name};
 use crate::client::file::File;
 use crate::client::files::{CREATION, Unlinking};
+use crate::client::follower::Follower;
 use crate::client::journal::requests::{self, Step};
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::sometimes;
+use crate::types::level::CHAINS_LEVEL;
 use crate::types::limits::NAME_MAX;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::metadata::MUTATIONS_MAX;
@@ -276,11 +278,12 @@ impl Fs {
             true => self.keep_what_is_open(rename.new_parent, &rename.new_name).await?,
             false => None,
         };
-        let Reply::Renamed { moved, replaced } =
-            self.session.mutate_after(after, session, Op::Rename(rename)).await?
-        else {
-            return Err(wrong_reply());
-        };
+        self.renamed(session, self.session.mutate_after(after, session, Op::Rename(rename)).await?)
+    }
+
+    /// Applies the reply to a rename, and returns the inodes that it has moved.
+    fn renamed(&self, session: SessionId, reply: Reply) -> Result<Vec<Ino>, Errno> {
+        let Reply::Renamed { moved, replaced } = reply else { return Err(wrong_reply()) };
         moved.iter().for_each(|attr| self.told(session, attr, Changed::Names));
         if let Some(removed) = replaced {
             self.unlinked(session, removed);
@@ -444,7 +447,7 @@ impl Fs {
     }
 
     /// Commits a file, and renames it only if all of its data was accepted. A small file's rename
-    /// is sent right behind its commit, which saves a round trip.
+    /// shares the request of its commit, or is sent right behind a commit that has already left.
     async fn commit_and_replace(
         &self,
         session: SessionId,
@@ -454,10 +457,27 @@ impl Fs {
     ) -> Result<Vec<Ino>, Errno> {
         let before = file.state.lock().failures.count();
         let may_follow = self.session.may_rename_after();
+        let mut chained = None;
+        if self.session.has_level(CHAINS_LEVEL)
+            && !rename.parent.is_past()
+            && !rename.new_parent.is_past()
+        {
+            let losing = self.keep_what_is_open(rename.new_parent, &rename.new_name).await?;
+            let (ops, losses) = (vec![Op::Rename(rename.clone())], self.session.losses().count());
+            let (follower, following) = Follower::new(ops, session, losses);
+            file.state.lock().follower = Some(Box::new(follower));
+            chained = Some((following, losing));
+        }
         let last = tokio::select! {
             () = self.flusher.flush(file) => None,
             last = file.when(|state| state.last_piece()), if may_follow => Some(last),
         };
+        if let Some((following, _losing)) = chained {
+            file.state.lock().follower = None;
+            if let Some(mut replies) = following.replies().await {
+                return self.renamed(session, replies.remove(0)?);
+            }
+        }
         if last.is_some() {
             sometimes!("a rename follows a commit");
             match self.send_rename(session, rename.clone(), last).await {

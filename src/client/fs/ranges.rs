@@ -281,6 +281,9 @@ impl Fs {
             }
             let _order = file.order.lock().await;
             self.save_dirty_attrs(file).await?;
+            if let Some(attr) = self.grants.acquire_and_truncate(session, file, size, mtime).await {
+                return Ok((attr?, session));
+            }
             let attr = self
                 .while_held(first, session, file, self.set_size(session, file, size, mtime))
                 .await;

@@ -59,9 +59,11 @@ impl InFlight {
     /// Returns the mutation that settles this one after its process has died.
     pub(crate) fn settlement(&self) -> Mutation {
         let Taken { slot, seq, .. } = self.taken;
-        // A cut may have been applied in part, so it has to be completed.
-        let is_cut = matches!(self.op, Op::Truncate { .. } | Op::Punch { .. });
-        Mutation { slot, seq, op: if is_cut { self.op.clone() } else { Op::Cancel } }
+        // A cut may have been applied in part, so it has to be completed. Behind another mutation
+        // it is a link of a chain, and such a link is applied in full or not at all.
+        let (_, place) = self.order;
+        let may_be_partial = self.op.discarded_range().is_some() && place == 0;
+        Mutation { slot, seq, op: if may_be_partial { self.op.clone() } else { Op::Cancel } }
     }
 }
 

@@ -283,6 +283,14 @@ pub(crate) fn for_current<F: Future>(work: F) -> impl Future<Output = F::Output>
     CURRENT.scope(CURRENT.try_get().ok().flatten(), work)
 }
 
+/// Runs work whose receipts belong to a request that another task serves.
+pub(crate) fn on_behalf_of<F: Future>(
+    request: Option<u64>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    CURRENT.scope(request, work)
+}
+
 /// Runs a preparation that may be repeated, so that it is not mistaken for the request's effect.
 pub(crate) async fn without_receipts<T>(work: impl Future<Output = T>) -> T {
     CURRENT.scope(None, work).await

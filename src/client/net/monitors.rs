@@ -225,9 +225,10 @@ impl MonitorLink {
         let header = wire::encode(request);
         let timeout = match request {
             Request::Renew(_) => PROMPT_TIMEOUT,
-            Request::Mutate { .. } | Request::RenameAfter { .. } | Request::Query { .. } => {
-                OPERATION_TIMEOUT
-            }
+            Request::Mutate { .. }
+            | Request::RenameAfter { .. }
+            | Request::Chain { .. }
+            | Request::Query { .. } => OPERATION_TIMEOUT,
             _ => CALL_TIMEOUT,
         };
         let mut changes = self.served.subscribe();

@@ -16,19 +16,29 @@ use std::time::Duration;
 use super::{Session, unexpected};
 use crate::client::core::losses::{Effect, Losses};
 use crate::client::core::slots::{self, Taken};
+use crate::client::deferred_ops::delegations::DeferredSeq;
+use crate::client::follower::{Follower, Replies};
 use crate::client::journal::requests::{self, Receipt, Step};
 use crate::client::leases::Asking;
 use crate::client::snapshot_dir;
 use crate::env::sometimes;
 use crate::env::task;
 use crate::env::wait;
-use crate::types::level::{FORGOTTEN_REPLIES_LEVEL, RENAME_AFTER_LEVEL};
+use crate::types::level::{CHAINS_LEVEL, FORGOTTEN_REPLIES_LEVEL, RENAME_AFTER_LEVEL};
 use crate::types::timing::OLD_REPLIES_TRUSTED;
 use crate::types::{Attr, Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
 use crate::wire::mutations::{LastPiece, Mutation, Op, Reply};
 
-type Replies = Vec<Result<Reply, Errno>>;
+/// How the mutations of one request depend on each other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Coupling {
+    Independent,
+    /// See [`Request::Chain`].
+    Chain,
+    /// See [`Request::RenameAfter`].
+    After(LastPiece),
+}
 
 impl Session {
     /// Runs a program's call that changes something. `attempt` prepares and makes the change in the
@@ -117,14 +127,24 @@ impl Session {
         session: SessionId,
         op: Op,
     ) -> Result<Reply, Errno> {
-        let mut replies = self.mutate_in_portions(session, vec![op], piece).await;
+        let coupling = piece.map_or(Coupling::Independent, Coupling::After);
+        let mut replies = self.mutate_in_portions(session, vec![op], coupling).await;
         replies.pop().unwrap_or(Err(Errno::Io))
     }
 
     /// Applies several independent mutations in order, after the unsaved deferred operations. Once
     /// started, they complete even if the caller is cancelled.
     pub(crate) async fn mutate_all(self: &Arc<Self>, session: SessionId, ops: Vec<Op>) -> Replies {
-        self.mutate_in_portions(session, ops, None).await
+        self.mutate_in_portions(session, ops, Coupling::Independent).await
+    }
+
+    /// Like [`Self::mutate_all`], as a [`Request::Chain`].
+    pub(crate) async fn mutate_chain(
+        self: &Arc<Self>,
+        session: SessionId,
+        ops: Vec<Op>,
+    ) -> Replies {
+        self.mutate_in_portions(session, ops, Coupling::Chain).await
     }
 
     /// Like [`Self::mutate_all`], for a replay. The replay empties the queue of deferred
@@ -134,7 +154,8 @@ impl Session {
         let mut replies = Vec::with_capacity(ops.len());
         for portion in ops.chunks(slots::BATCH_MAX) {
             let asking = self.leases.ask_to_change(portion);
-            replies.extend(self.send(session, portion.to_vec(), None, Some(asking)).await.1);
+            let sent = self.send(session, portion.to_vec(), Coupling::Independent, asking);
+            replies.extend(sent.await.1);
         }
         self.id_map().replies(replies)
     }
@@ -143,7 +164,7 @@ impl Session {
         self: &Arc<Self>,
         session: SessionId,
         mut ops: Vec<Op>,
-        after: Option<LastPiece>,
+        coupling: Coupling,
     ) -> Replies {
         let count = ops.len();
         if ops.iter().any(snapshot_dir::is_changed_by) {
@@ -156,7 +177,7 @@ impl Session {
             let mut ops = ops.into_iter().peekable();
             while ops.peek().is_some() {
                 let portion: Vec<Op> = ops.by_ref().take(slots::BATCH_MAX).collect();
-                replies.extend(this.mutate_portion(session, portion, after).await);
+                replies.extend(this.mutate_portion(session, portion, coupling).await);
             }
             this.id_map().replies(replies)
         };
@@ -169,7 +190,7 @@ impl Session {
         &self,
         session: SessionId,
         ops: Vec<Op>,
-        after: Option<LastPiece>,
+        coupling: Coupling,
     ) -> Replies {
         let (now, losses_before) = (self.monotonic(), self.losses().count());
         let last =
@@ -177,23 +198,48 @@ impl Session {
         // During a recovery only replayed data is committed, and the replay waits for that.
         let is_commit = |op: &Op| matches!(op, Op::Commit(_));
         let last = if self.is_recovering() && ops.iter().any(is_commit) { 0 } else { last };
+        let may_follow = last > 0 && follows_deferred_ops(&ops, coupling);
+        let following = (may_follow && self.has_level(CHAINS_LEVEL)).then(|| {
+            let (follower, following) = Follower::new(ops.clone(), session, losses_before);
+            self.deferred.follow(last, follower);
+            following
+        });
+        let follows_loss = self.wait_for_deferred(session, last, losses_before).await;
+        let carried = match following {
+            Some(following) => {
+                drop(self.deferred.take_follower(last..=last));
+                following.replies().await
+            }
+            None => None,
+        };
+        let (ops, replies) = if let Some(replies) = carried {
+            (ops, replies)
+        } else if follows_loss && !ops.iter().all(Op::gives_back) {
+            let replies = vec![Err(refused_after_loss()); ops.len()];
+            (ops, replies)
+        } else {
+            let asking = self.leases.ask_to_change(&ops);
+            self.send(session, ops, coupling, asking).await
+        };
+        let (mut deferred, now) = (self.deferred.lock(), self.monotonic());
+        ops.iter().zip(&replies).for_each(|(op, reply)| deferred.end(op, reply, now));
+        replies
+    }
+
+    /// Waits until the deferred operations up to `last` are saved, or the session has ended.
+    /// Returns true if the mount has lost a change although the session lasts.
+    async fn wait_for_deferred(
+        &self,
+        session: SessionId,
+        last: DeferredSeq,
+        losses_before: u64,
+    ) -> bool {
         tokio::select! {
             biased;
             () = self.deferred.save(|_| last) => {}
             _ = self.when(|contact| contact.session() != session) => {}
         }
-        // The monitors can also refuse deferred operations without ending the session.
-        let follows_loss = self.losses().count() > losses_before && self.id() == session;
-        let (ops, replies) = if follows_loss && !ops.iter().all(Op::gives_back) {
-            let replies = vec![Err(refused_after_loss()); ops.len()];
-            (ops, replies)
-        } else {
-            let asking = self.leases.ask_to_change(&ops);
-            self.send(session, ops, after, Some(asking)).await
-        };
-        let (mut deferred, now) = (self.deferred.lock(), self.monotonic());
-        ops.iter().zip(&replies).for_each(|(op, reply)| deferred.end(op, reply, now));
-        replies
+        self.losses().count() > losses_before && self.id() == session
     }
 
     /// Sends mutations without waiting for deferred operations, and returns them with their
@@ -202,8 +248,8 @@ impl Session {
         &self,
         session: SessionId,
         ops: Vec<Op>,
-        after: Option<LastPiece>,
-        asking: Option<Asking<'_>>,
+        coupling: Coupling,
+        asking: Asking<'_>,
     ) -> (Vec<Op>, Replies) {
         let count = ops.len();
         let encrypted = match self.encrypt_names(&ops).await {
@@ -224,14 +270,20 @@ impl Session {
         let mutation =
             |(op, taken): (Op, &Taken)| Mutation { slot: taken.slot, seq: taken.seq, op };
         let mutations = ops.into_iter().zip(&taken).map(mutation).collect();
-        let request = match after {
-            Some(piece) => Request::RenameAfter { session, mutations, piece },
-            None => Request::Mutate { session, mutations },
+        let request = match coupling {
+            Coupling::Independent => Request::Mutate { session, mutations },
+            Coupling::Chain => {
+                sometimes!("a chain is sent");
+                Request::Chain { session, mutations }
+            }
+            Coupling::After(piece) => Request::RenameAfter { session, mutations, piece },
         };
         let sent = self.monotonic();
         sometimes!("a change is sent");
         let response = self.monitors.call(&request).await.in_full();
-        let (Request::Mutate { mutations, .. } | Request::RenameAfter { mutations, .. }) = request
+        let (Request::Mutate { mutations, .. }
+        | Request::Chain { mutations, .. }
+        | Request::RenameAfter { mutations, .. }) = request
         else {
             unreachable!("made above")
         };
@@ -240,10 +292,7 @@ impl Session {
         let replies = match response {
             Response::CommonMutated(replies, mut after, common) if replies.len() == count => {
                 after.attrs = self.id_map().attrs(after.attrs);
-                if let Some(asking) = asking {
-                    let now = self.clock.monotonic();
-                    asking.changed(&ops, &replies, (&after, &common), now);
-                }
+                asking.changed(&ops, &replies, (&after, &common), self.clock.monotonic());
                 self.journal.answered(&taken, &replies, true);
                 self.slots.lock().give_back(&taken);
                 self.slots_freed.notify_waiters();
@@ -327,6 +376,13 @@ impl Session {
         };
         wait::until(&self.slots_freed, take).await
     }
+}
+
+/// Returns true if a request may be chained behind deferred operations. It must be small, and must
+/// contain no name, because waiting for a key would hold up the whole queue.
+fn follows_deferred_ops(ops: &[Op], coupling: Coupling) -> bool {
+    (ops.len() == 1 || coupling == Coupling::Chain)
+        && matches!(ops[0], Op::SetAttr { .. } | Op::Clone(_) | Op::CloneAsOf { .. })
 }
 
 fn refused_after_loss() -> Errno {

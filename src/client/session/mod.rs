@@ -25,6 +25,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 
+pub(crate) use self::changes::Coupling;
 pub(crate) use self::handover::{Frozen, SessionRow};
 use self::ids::Ids;
 use super::core::contact::{Contact, Lease};
@@ -227,6 +228,11 @@ impl Session {
     pub(crate) fn allows_deferring(&self) -> bool {
         let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
         is_known && self.id_map().is_plain() && self.subtree().is_empty() && self.is_working()
+    }
+
+    /// Returns true if the cluster's compatibility level is at least `level`.
+    pub(crate) fn has_level(&self, level: u32) -> bool {
+        self.monitors.level() >= level
     }
 
     pub(crate) fn knows_redo_attrs(&self) -> bool {

@@ -15,8 +15,11 @@ use super::flusher::Flusher;
 use super::freeze::Frozen;
 use super::placer::Placed;
 use crate::client::file::{File, FileState};
+use crate::client::follower::{Follower, Replies};
+use crate::client::journal::requests;
 use crate::client::session::{Session, wrong_reply};
 use crate::env::sometimes;
+use crate::types::level::CHAINS_LEVEL;
 use crate::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
 use crate::wire::mutations::{Commit, CommitPiece, HeldAttrs, LastPiece, Op, PieceOutcome, Reply};
 
@@ -46,11 +49,18 @@ pub(crate) async fn send(
     if batch.is_empty() {
         return Vec::new();
     }
-    let commits: Vec<Commit> = batch.iter().map(announce).collect();
+    let may_chain = batch.len() == 1 && session.has_level(CHAINS_LEVEL);
+    let mut followers: Vec<Follower> = Vec::new();
+    let commits = Vec::from_iter(batch.iter().map(|ready| announce(ready, &mut followers)));
+    let losses = session.losses().count();
+    let follower = followers.into_iter().find(|it| may_chain && it.is_current(asker, losses));
     let attrs: Vec<_> = batch.iter().filter_map(dirty_attrs).collect();
     let ops = attrs.iter().map(|(_, files)| Op::SetHeld(files.clone()));
     let ops = ops.chain(commits.iter().cloned().map(Op::Commit)).collect();
-    let mut replies = session.mutate_all(asker, ops).await;
+    let mut replies = match may_chain && (follower.is_some() || !attrs.is_empty()) {
+        true => send_chain(session, asker, ops, follower).await,
+        false => session.mutate_all(asker, ops).await,
+    };
     let session_lost = session.id() != asker;
     for ((frozen, files), reply) in attrs.iter().zip(replies.drain(..attrs.len())) {
         // Otherwise the attributes are sent again with the content, which was refused for the same
@@ -120,6 +130,26 @@ pub(crate) async fn send(
     refused
 }
 
+/// Sends the attributes and the commit of one stripe, and a rename that waits for them, as a chain.
+async fn send_chain(
+    session: &Arc<Session>,
+    asker: SessionId,
+    mut ops: Vec<Op>,
+    follower: Option<Follower>,
+) -> Replies {
+    ops.extend(follower.iter().flat_map(|follower| follower.ops.clone()));
+    let request = follower.as_ref().and_then(|follower| follower.request);
+    let mut replies = requests::on_behalf_of(request, session.mutate_chain(asker, ops)).await;
+    if let Some(follower) = follower {
+        follower.answer(&mut replies);
+    }
+    if let [Err(errno), Err(Errno::NotTried)] = replies[..] {
+        // The commit would have been refused for the same reason as the attributes.
+        replies[1] = Err(errno);
+    }
+    replies
+}
+
 /// Removes the pieces that were lost with an earlier session. Under this session's grants, they
 /// could overwrite data that other clients have written since. The state of their files may not
 /// reflect the loss yet. Returns true if any piece is left.
@@ -136,8 +166,8 @@ fn keep_unless_lost(flusher: &Flusher, asker: SessionId, ready: &mut Ready) -> b
 }
 
 /// Builds the commit message and marks the data as sent. From now on, the files may have changed at
-/// the monitors.
-fn announce(ready: &Ready) -> Commit {
+/// the monitors. Collects the renames that wait for nothing but this commit.
+fn announce(ready: &Ready, followers: &mut Vec<Follower>) -> Commit {
     let last: BTreeMap<Ino, usize> = ready.pieces.iter().map(|piece| piece.ino).zip(0..).collect();
     let mut files: BTreeMap<Ino, (Option<Timestamp>, bool)> = BTreeMap::new();
     for (ino, file) in &ready.frozen.files {
@@ -155,6 +185,9 @@ fn announce(ready: &Ready) -> Commit {
         }
         state.frozen[at].last =
             last.get(ino).filter(|_| release).and_then(|at| only_piece(ready, *at));
+        if state.last_piece().is_some() {
+            followers.extend(state.follower.take().map(|follower| *follower));
+        }
         file.changed.notify_waiters();
         files.insert(*ino, (state.frozen[at].mtime, release));
     }

@@ -19,8 +19,14 @@ pub(crate) const PLACED: &str = "a stripe is placed";
 pub(crate) const SENT: &str = "a change is sent";
 
 /// The marks at which a mount has changes that the monitors have not stored yet.
-pub(crate) const UNSAVED: &[&str] =
-    &["a write is buffered", PLACED, "a rename is deferred", "deferred operations are sent", SENT];
+pub(crate) const UNSAVED: &[&str] = &[
+    "a write is buffered",
+    PLACED,
+    "a rename is deferred",
+    "deferred operations are sent",
+    "a chain is sent",
+    SENT,
+];
 
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
@@ -46,6 +52,7 @@ pub(crate) const MARKS: &[&str] = &[
     "a change is refused after a loss",
     "a commit is refused",
     "a rename follows a commit",
+    "a link is not tried",
     "a commit overtakes an earlier stripe",
     "a large put waits for small ones",
     "a snapshot is opened",

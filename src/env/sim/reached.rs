@@ -23,7 +23,9 @@ impl Reached {
     pub(super) fn add(&mut self, request: &Request, response: Response) {
         match (request, response) {
             (
-                Request::Mutate { mutations, .. } | Request::RenameAfter { mutations, .. },
+                Request::Mutate { mutations, .. }
+                | Request::RenameAfter { mutations, .. }
+                | Request::Chain { mutations, .. },
                 Response::CommonMutated(replies, ..),
             ) => {
                 let applied = mutations.iter().zip(replies).filter(|(_, reply)| reply.is_ok());

@@ -1,6 +1,6 @@
 //! The state machine's entry point: applies a command and returns the resulting changes.
 
-use super::command::{Action, Applied, Command, Outcome, Removal};
+use super::command::{Action, Applied, Command, Outcome, Proposal, Removal};
 use super::content::{self, Step};
 use super::fail::{Fail, answered};
 use super::inodes::At;
@@ -48,6 +48,9 @@ pub fn apply(read: &dyn Read, command: &Command) -> Result<Applied, StoreError> 
             incarnations::begin(&mut batch, at)?;
         }
         outcomes.push(perform(&mut batch, at, action)?);
+        if let Action::Chain { links, .. } = action {
+            op.0 += links.len().saturating_sub(1) as u64;
+        }
     }
     batch.put(&keys::op_seq(), &Counter { value: op.0 });
     Ok(Applied { outcomes, batch: batch.into_changes() })
@@ -80,6 +83,7 @@ fn perform(txn: &mut Txn<'_>, at: At, action: &Action) -> Result<Outcome, StoreE
         Action::MutateMany { session, mutation, removes } => {
             return mutate(txn, at, *session, mutation, (removes, &[]));
         }
+        Action::Chain { session, links } => return chain(txn, at, *session, links),
         Action::OpenSession { owner, client, nonce } => {
             return sessions::open(txn, at, owner, client, *nonce);
         }
@@ -264,6 +268,48 @@ fn mutate(
     let record = SlotReply { seq: mutation.seq, reply: reply.clone(), birth: at.op };
     batch.put(&keys::slot(session, mutation.slot), &record);
     Ok(Outcome::Mutated(reply))
+}
+
+/// Applies the links of a chain. Every link after the first gets its final reply at once, so a
+/// repeated request cannot apply a link that was not tried.
+fn chain(
+    batch: &mut Txn<'_>,
+    mut at: At,
+    session: SessionId,
+    links: &[Proposal],
+) -> Result<Outcome, StoreError> {
+    let mut replies: Vec<Result<Reply, Errno>> = Vec::with_capacity(links.len());
+    for link in links {
+        let may_follow =
+            replies.last().is_none_or(|last| last.as_ref().is_ok_and(Reply::is_complete));
+        let outcome = match link {
+            Proposal::Refuse { slot, seq, errno } => {
+                let errno = if may_follow { *errno } else { Errno::NotTried };
+                refuse(batch, at, session, (*slot, *seq), errno)?
+            }
+            Proposal::Mutate { mutation, removes, moves } if replies.is_empty() => {
+                mutate(batch, at, session, mutation, (removes, moves))?
+            }
+            Proposal::Mutate { mutation, removes, moves } => {
+                let mut txn = Txn::new(batch);
+                if may_follow
+                    && !content::cuts_privileged_file(&txn, &mutation.op)?
+                    && let done @ Outcome::Mutated(_) =
+                        mutate(&mut txn, at, session, mutation, (removes, moves))?
+                {
+                    let changes = txn.into_changes();
+                    batch.absorb(changes);
+                    done
+                } else {
+                    refuse(batch, at, session, (mutation.slot, mutation.seq), Errno::NotTried)?
+                }
+            }
+        };
+        let Outcome::Mutated(reply) = outcome else { return Ok(outcome) };
+        replies.push(reply);
+        at.op = at.op.next();
+    }
+    Ok(Outcome::Chained(replies))
 }
 
 /// Records an error for a mutation without attempting it. A retry gets the same reply, as if the

@@ -8,8 +8,8 @@ use bincode::{Decode, Encode};
 use super::trust::action::{TrustAction, TrustOutcome};
 use crate::monitor::store::Batch;
 use crate::types::level::{
-    CONTAINERS_LEVEL, DESCRIPTION_LEVEL, MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL, SURVEY_LEVEL,
-    TAKE_OVER_LEVEL,
+    CHAINS_LEVEL, CONTAINERS_LEVEL, DESCRIPTION_LEVEL, MACHINES_LEVEL, ONCE_LEVEL, RETENTION_LEVEL,
+    SURVEY_LEVEL, TAKE_OVER_LEVEL,
 };
 use crate::types::{
     ClusterId, Epoch, Errno, Incarnation, Ino, MonitorId, OpSeq, Sealing, ServerChanges, ServerId,
@@ -374,6 +374,39 @@ pub enum Action {
         /// The change.
         change: containers::Change,
     },
+    /// Applies each link if the previous one has succeeded. The outcome is [`Outcome::Chained`],
+    /// unless the first link gets no reply. Each link takes a position of its own in the log.
+    Chain {
+        /// The session that has sent the mutations.
+        session: SessionId,
+        /// At least one.
+        links: Vec<Proposal>,
+    },
+}
+
+/// A client's mutation, as the leader has decided to log it.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub enum Proposal {
+    /// See [`Action::Mutate`].
+    Mutate { mutation: Box<Mutation>, removes: Vec<Removal>, moves: Vec<Ino> },
+    /// See [`Action::Refuse`].
+    Refuse { slot: Slot, seq: SlotSeq, errno: Errno },
+}
+
+impl Proposal {
+    pub(crate) fn refusal(mutation: &Mutation, errno: Errno) -> Self {
+        Self::Refuse { slot: mutation.slot, seq: mutation.seq, errno }
+    }
+
+    /// Returns the action that logs this proposal on its own.
+    pub(crate) fn into_action(self, session: SessionId) -> Action {
+        match self {
+            Self::Mutate { mutation, removes, moves } => {
+                Action::mutate(session, *mutation, removes, moves)
+            }
+            Self::Refuse { slot, seq, errno } => Action::Refuse { session, slot, seq, errno },
+        }
+    }
 }
 
 impl Action {
@@ -460,6 +493,7 @@ impl Action {
             | Self::LiftProtection { .. }
             | Self::DropHistory { .. } => RETENTION_LEVEL,
             Self::Once { .. } => ONCE_LEVEL,
+            Self::Chain { .. } => CHAINS_LEVEL,
             Self::DescribeServer { .. } => DESCRIPTION_LEVEL,
             Self::TakeOver(_) => TAKE_OVER_LEVEL,
             Self::CreateTemporary { .. }
@@ -533,4 +567,6 @@ pub enum Outcome {
     Trust(TrustOutcome),
     /// Nothing was applied, because another leader may have served since the action was built.
     Superseded,
+    /// The reply to each link of a chain.
+    Chained(Vec<Result<Reply, Errno>>),
 }

@@ -13,11 +13,11 @@ use super::quota;
 use super::records::{Grant, Inode};
 use super::snapshot_view::Past;
 use super::snapshots;
-use super::txn::{Txn, get};
-use crate::monitor::store::Read;
+use super::txn::{Txn, exists, get};
+use crate::monitor::store::{Read, StoreError};
 use crate::types::level::TAKE_OVER_LEVEL;
 use crate::types::{DataVersion, Errno, Extent, Ino, SessionId, Timestamp, limits};
-use crate::wire::mutations::{CloneRange, Reply};
+use crate::wire::mutations::{CloneRange, Op, Reply};
 use crate::wire::queries::SnapshotId;
 
 /// Maximum number of extents that one clone may copy. Each needs its own record and one or two `F`
@@ -82,6 +82,16 @@ pub(super) fn truncate(
         Some(_) => Step::Partly,
         None => Step::Done(Reply::Inode(inode.attr(ino))),
     })
+}
+
+/// Returns true if the operation truncates a file with setuid, setgid or capabilities. The mount
+/// must first clear them under the grant.
+pub(super) fn cuts_privileged_file(read: &dyn Read, op: &Op) -> Result<bool, StoreError> {
+    const SET_IDS: u16 = 0o6000;
+    let Op::Truncate { ino, .. } = *op else { return Ok(false) };
+    let Some(inode) = get(read, &keys::inode(ino))? else { return Ok(false) };
+    Ok(inode.mode & SET_IDS != 0
+        || inode.xattr_names > 0 && exists(read, &keys::xattr(ino, limits::CAPABILITY))?)
 }
 
 /// Punches a hole of whole blocks.

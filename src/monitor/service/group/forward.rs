@@ -290,6 +290,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::AwaitLocks { .. }
         | Call::LastLockers { .. }
         | Call::RenameAfter { .. }
+        | Call::Chain { .. }
         | Call::SessionsOfNode { .. }
         | Call::Compaction
         | Call::Inventory(_)

@@ -68,6 +68,10 @@ impl Leadership {
                 check_batch(mutations.len())?;
                 while_connected(caller, self.mutate(session, mutations, Some(piece))).await
             }
+            Request::Chain { session, mutations } => {
+                self.check_attached(caller, session).await?;
+                while_connected(caller, self.chain(session, mutations.into())).await
+            }
             Request::OldReplies { session, evicted, operations } => {
                 self.check_attached(caller, session).await?;
                 check_batch(operations.len())?;

@@ -113,7 +113,7 @@ impl Monitors for Tap {
 /// Returns the mutations in a request.
 pub(super) fn ops(request: &Request) -> impl Iterator<Item = &Op> {
     let mutations = match request {
-        Request::Mutate { mutations, .. } => &mutations[..],
+        Request::Mutate { mutations, .. } | Request::Chain { mutations, .. } => &mutations[..],
         _ => &[],
     };
     mutations.iter().map(|mutation| &mutation.op)

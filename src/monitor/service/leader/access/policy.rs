@@ -11,6 +11,7 @@ use crate::monitor::service::leader::state::policy::{
     Restriction, changes, finishes_with_grant, serves_grant,
 };
 use crate::monitor::service::leader::{Leadership, State};
+use crate::monitor::store::StoreError;
 use crate::types::{ClientPolicy, Errno, Ino, SessionId};
 use crate::wire::metadata::Refusal;
 use crate::wire::mutations::Op;
@@ -101,12 +102,19 @@ impl Leadership {
         Ok(stopped)
     }
 
+    /// Returns true if the session is restricted to a subtree that lacks one of these inodes.
+    pub(crate) fn is_outside_subtree(
+        &self,
+        session: SessionId,
+        inos: &[Ino],
+    ) -> Result<bool, StoreError> {
+        let restriction = self.state.lock().restricted.get(&session).cloned();
+        restriction.map_or(Ok(false), |it| Ok(it.keeps_out(inos, &*self.store)?.is_some()))
+    }
+
     /// Recalls the grants of inodes that have left their holder's subtree. Never returns.
     pub(crate) async fn recall_outside_subtrees(&self) {
-        let is_outside = |holder: SessionId, ino: Ino| {
-            let restriction = self.state.lock().restricted.get(&holder).cloned();
-            restriction.map_or(Ok(false), |it| Ok(it.keeps_out(&[ino], &*self.store)?.is_some()))
-        };
+        let is_outside = |holder: SessionId, ino: Ino| self.is_outside_subtree(holder, &[ino]);
         loop {
             tokio::time::sleep(GRANT_SCAN_INTERVAL).await;
             let is_any = self.state.lock().restricted.values().any(|it| it.has_subtree());

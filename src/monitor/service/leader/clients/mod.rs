@@ -1,5 +1,6 @@
 //! The leader's handling of client requests.
 
+mod chain;
 mod hold;
 mod locks;
 mod mutate;

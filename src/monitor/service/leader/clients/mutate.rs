@@ -16,12 +16,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::maybe_done;
+use tokio::sync::RwLockReadGuard;
 
 use super::order;
 use super::recall::Fence;
 use super::turn::Turn;
 use crate::env::task;
-use crate::monitor::namespace::command::{Action, Outcome, Removal};
+use crate::monitor::namespace::command::{Outcome, Proposal, Removal};
 use crate::monitor::namespace::{grants, query};
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, room};
@@ -40,6 +41,9 @@ const EXCUSE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a rename waits for its file's last commit. A commit that was refused never arrives.
 const LAST_PIECE_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// The reply to a change, and the inodes whose attributes accompany it.
+pub(super) type Settled = (Result<Reply, Errno>, Vec<Ino>);
+
 impl Leadership {
     /// Applies the changes of one request. With `after`, they must be renames of a file that
     /// contains this piece.
@@ -49,30 +53,20 @@ impl Leadership {
         mutations: Vec<Mutation>,
         after: Option<LastPiece>,
     ) -> Result<Response, Refusal> {
-        if mutations.iter().any(|mutation| mutation.op.gives_back()) {
-            self.state.lock().sessions.progressed(session, self.clock.monotonic());
-        }
+        self.note_progress(session, &mutations);
         let mut answers = Vec::with_capacity(mutations.len());
-        let mut left = Vec::new();
         for (place, mutation) in order::of_work(mutations) {
             let refused = match after {
                 Some(piece) => self.lacks_piece(&mutation.op, piece).await?.then_some(Errno::Busy),
                 None => None,
             };
             let turn = Turn::of(self, session, &mutation.op);
-            let fence = tokio::select! {
-                biased;
-                fence = self.fence(session, &mutation.op, turn.as_ref()) => fence?,
-                never = self.excuse(session), if matches!(mutation.op, Op::Steps(_)) => match never {},
-            };
-            let volumes_stay = self.new_volume.read().await;
-            if !self.state.lock().callers.contains_key(&session) {
-                return Err(Refusal::NotAttached);
-            }
+            let (fence, volumes_stay) = self.admit(session, &mutation.op, turn.as_ref()).await?;
             // Propose this change before handling the next, because spawned tasks run in any order.
             // Only the wait is spawned, so that it finishes and lifts the fence even if the client
             // disconnects.
-            let proposed = self.propose(session, &mutation, fence, refused)?;
+            let proposal = self.proposal(session, &mutation, &fence, refused)?;
+            let proposed = (self.submit(proposal.into_action(session)), fence);
             drop(volumes_stay);
             let in_parts = goes_in_parts(&mutation.op);
             let settling = task::spawn(Arc::clone(self).settle(session, mutation, turn, proposed));
@@ -87,11 +81,44 @@ impl Leadership {
         for (_, mut settled) in answers {
             settled.as_mut().await;
             let answer = settled.as_mut().take_output().and_then(Result::ok);
-            let (reply, inos) = answer.unwrap_or(Err(Refusal::NoLeader))?;
-            replies.push(reply);
-            left.extend(inos);
+            replies.push(answer.unwrap_or(Err(Refusal::NoLeader))?);
         }
-        let (after, common) = self.tell_after(session, left)?;
+        self.respond(session, replies)
+    }
+
+    /// Keeps a session that gives something back from counting as stuck.
+    pub(super) fn note_progress(&self, session: SessionId, mutations: &[Mutation]) {
+        if mutations.iter().any(|mutation| mutation.op.gives_back()) {
+            self.state.lock().sessions.progressed(session, self.clock.monotonic());
+        }
+    }
+
+    /// Waits until a change may be proposed. No volume is created while the guard lives.
+    pub(super) async fn admit(
+        self: &Arc<Self>,
+        session: SessionId,
+        op: &Op,
+        turn: Option<&Turn>,
+    ) -> Result<(Fence, RwLockReadGuard<'_, ()>), Refusal> {
+        let fence = tokio::select! {
+            biased;
+            fence = self.fence(session, op, turn) => fence?,
+            never = self.excuse(session), if matches!(op, Op::Steps(_)) => match never {},
+        };
+        let volumes_stay = self.new_volume.read().await;
+        if !self.state.lock().callers.contains_key(&session) {
+            return Err(Refusal::NotAttached);
+        }
+        Ok((fence, volumes_stay))
+    }
+
+    pub(super) fn respond(
+        &self,
+        session: SessionId,
+        settled: Vec<Settled>,
+    ) -> Result<Response, Refusal> {
+        let (replies, left): (Vec<_>, Vec<_>) = settled.into_iter().unzip();
+        let (after, common) = self.tell_after(session, left.concat())?;
         Ok(Response::mutated(replies, after, common))
     }
 
@@ -117,15 +144,15 @@ impl Leadership {
         }
     }
 
-    /// Appends a change to the log, after all earlier proposals. The returned future waits until
-    /// the change is applied, and then lifts the fences.
-    fn propose(
-        self: &Arc<Self>,
+    /// Decides whether to log a change or its refusal. The caller must submit the result at once,
+    /// and later call [`Self::lift`].
+    pub(super) fn proposal(
+        &self,
         session: SessionId,
         mutation: &Mutation,
-        fence: Fence,
+        fence: &Fence,
         refused: Option<Errno>,
-    ) -> Result<impl Future<Output = Result<Outcome, Refusal>> + Send + use<>, Refusal> {
+    ) -> Result<Proposal, Refusal> {
         let (removes, moves) = (fence.removes(), fence.moves());
         let refused = match self.member.short_of_room.load(Ordering::Relaxed) {
             true => room::refusal(&*self.store, &mutation.op)?.or(refused),
@@ -137,10 +164,9 @@ impl Leadership {
         // Applying it would fail too, but the name would be in the log by then.
         let refused = refused
             .or(query::has_plaintext_name(&*self.store, &mutation.op)?.then_some(Errno::Stale));
-        let Mutation { slot, seq, .. } = *mutation;
-        let action = match self.forbidden(session, &mutation.op)?.or(refused) {
-            Some(errno) => Action::Refuse { session, slot, seq, errno },
-            None => Action::mutate(session, mutation.clone(), removes, moves),
+        let proposal = match self.forbidden(session, &mutation.op)?.or(refused) {
+            Some(errno) => Proposal::refusal(mutation, errno),
+            None => Proposal::Mutate { mutation: Box::new(mutation.clone()), removes, moves },
         };
         // Pin a new file before another session can see and remove it.
         let created = opened_by(&mutation.op);
@@ -153,23 +179,27 @@ impl Leadership {
         if let Op::Steps(deferred) = &mutation.op {
             self.lease_to_maker(session, deferred);
         }
-        let submitted = self.submit(action);
-        let leader = Arc::clone(self);
-        Ok(async move {
-            let outcome = submitted.await;
-            if matches!(outcome, Ok(Outcome::Mutated(Ok(_)))) {
-                let kept = fence.removes().into_iter().flat_map(|Removal { ino, pinned_by }| {
-                    pinned_by.into_iter().map(move |keeper| (keeper, ino))
-                });
-                leader.let_go(kept.collect()).await?;
-            } else {
-                for ino in created {
-                    leader.state.lock().pins.unpin(session, ino, CREATION);
-                }
-            }
-            drop(fence);
-            outcome
-        })
+        Ok(proposal)
+    }
+
+    /// Lifts the fence of a change that has left the log, and drops the pins that it does not need.
+    pub(super) async fn lift(
+        &self,
+        session: SessionId,
+        op: &Op,
+        fence: Fence,
+        is_done: bool,
+    ) -> Result<(), Refusal> {
+        if is_done {
+            let kept = fence.removes().into_iter().flat_map(|Removal { ino, pinned_by }| {
+                pinned_by.into_iter().map(move |keeper| (keeper, ino))
+            });
+            return self.let_go(kept.collect()).await;
+        }
+        for ino in opened_by(op) {
+            self.state.lock().pins.unpin(session, ino, CREATION);
+        }
+        Ok(())
     }
 
     fn lease_to_maker(&self, session: SessionId, deferred: &[DeferredOp]) {
@@ -181,34 +211,46 @@ impl Leadership {
         }
     }
 
-    /// Waits for a proposed change, and proposes it again until it is done or refused. Also returns
-    /// the inodes that it [leaves](left_by).
+    /// Waits for a proposed change, and proposes it again until it is done or refused.
     async fn settle(
         self: Arc<Self>,
         session: SessionId,
         mutation: Mutation,
         turn: Option<Turn>,
-        proposed: impl Future<Output = Result<Outcome, Refusal>> + Send,
-    ) -> Result<(Result<Reply, Errno>, Vec<Ino>), Refusal> {
-        let mut outcome = proposed.await?;
+        (submitted, mut fence): (impl Future<Output = Result<Outcome, Refusal>> + Send, Fence),
+    ) -> Result<Settled, Refusal> {
+        let mut outcome = submitted.await;
         loop {
-            match outcome {
-                Outcome::Mutated(mut answer) => {
-                    if let (Op::Hold { dir }, Ok(_)) = (&mutation.op, &answer)
-                        && !self.is_alone_in(session, *dir).await?
-                    {
-                        answer = Err(Errno::Busy);
-                    }
-                    self.after(session, &mutation.op, &answer);
-                    let left = left_by(&mutation.op, &answer);
-                    return Ok((answer, left));
+            let is_done = matches!(outcome, Ok(Outcome::Mutated(Ok(_))));
+            self.lift(session, &mutation.op, fence, is_done).await?;
+            match outcome? {
+                Outcome::Mutated(reply) => {
+                    return self.conclude(session, &mutation.op, reply).await;
                 }
                 Outcome::Partly | Outcome::Held(_) => {}
                 _ => return Err(Refusal::SessionClosed),
             }
-            let fence = self.fence(session, &mutation.op, turn.as_ref()).await?;
-            outcome = self.propose(session, &mutation, fence, None)?.await?;
+            fence = self.fence(session, &mutation.op, turn.as_ref()).await?;
+            let proposal = self.proposal(session, &mutation, &fence, None)?;
+            outcome = self.submit(proposal.into_action(session)).await;
         }
+    }
+
+    /// Updates the leader's own state after a change has got its reply.
+    pub(super) async fn conclude(
+        &self,
+        session: SessionId,
+        op: &Op,
+        mut reply: Result<Reply, Errno>,
+    ) -> Result<Settled, Refusal> {
+        if let (Op::Hold { dir }, Ok(_)) = (op, &reply)
+            && !self.is_alone_in(session, *dir).await?
+        {
+            reply = Err(Errno::Busy);
+        }
+        self.after(session, op, &reply);
+        let left = left_by(op, &reply);
+        Ok((reply, left))
     }
 
     /// Wakes the tasks and waiters that an applied change may have unblocked.
