@@ -260,17 +260,18 @@ impl Fs {
         shards.update(&session.placement());
         let avoided = Avoided::new(Arc::clone(&shards));
         let placer = Placer::new(Arc::clone(&session), Arc::clone(&shards), Arc::clone(&avoided));
+        let cache_bytes = memory.block_cache_bytes();
+        let blocks = Blocks::new(Arc::clone(&session), Arc::clone(&shards), avoided, cache_bytes);
+        task::spawn(Arc::clone(&blocks).give_back_idle());
         let (flusher, lanes, clean) = Flusher::new(
             Arc::clone(&session),
             placer,
+            Arc::clone(&blocks),
             LostFound::new(&config.run_dir, &config.mountpoint),
             memory.unsaved_bytes(),
         );
         task::spawn(pipeline::run_all(Arc::clone(&flusher), lanes));
         let grants = Grants::new(Arc::clone(&session), Arc::clone(&flusher));
-        let cache_bytes = memory.block_cache_bytes();
-        let blocks = Blocks::new(Arc::clone(&session), Arc::clone(&shards), avoided, cache_bytes);
-        task::spawn(Arc::clone(&blocks).give_back_idle());
         let (files, unpinned) = Files::new(&session.journal, memory.extents());
         let reader = Reader::new(Arc::clone(&session), blocks, Arc::clone(&files));
         task::spawn(session.journal.clone().trim());

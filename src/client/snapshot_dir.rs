@@ -335,7 +335,9 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         Op::TmpFile(file) => file.parent,
         Op::Rename(rename) => return rename.parent.is_past() || rename.new_parent.is_past(),
         Op::Link { ino, parent, .. } => return ino.is_past() || parent.is_past(),
-        Op::Clone(range) => return range.from.is_past() || range.to.is_past(),
+        Op::Clone(range) | Op::CloneVersion { range, .. } => {
+            return range.from.is_past() || range.to.is_past();
+        }
         Op::CloneAsOf { range, .. } => range.to,
         Op::Unlink { parent, .. } | Op::Rmdir { parent, .. } => *parent,
         Op::SetAttr { ino, .. }

@@ -362,9 +362,20 @@ impl Filesystem for Adapter {
         });
     }
 
-    fn fsync(&self, by: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
+    fn fsync(
+        &self,
+        by: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        data_only: bool,
+        reply: ReplyEmpty,
+    ) {
         self.begin(Kind::Sync, by, reply, move |my, reply| async move {
-            answer!(reply, my.fs.fsync(Handle(handle.0)).await, |()| reply.ok());
+            let synced = match data_only {
+                true => my.fs.fdatasync(Handle(handle.0)).await,
+                false => my.fs.fsync(Handle(handle.0)).await,
+            };
+            answer!(reply, synced, |()| reply.ok());
         });
     }
 

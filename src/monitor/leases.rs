@@ -122,6 +122,10 @@ impl Leases {
         inos.iter().flat_map(|ino| self.others(author, *ino)).collect()
     }
 
+    pub(crate) fn is_held_by(&self, session: SessionId, ino: Ino) -> bool {
+        self.holders.contains(&(ino, session))
+    }
+
     /// Returns true if a session other than `session` holds a lease on `ino`.
     pub fn is_common(&self, session: SessionId, ino: Ino) -> bool {
         self.others(session, ino).next().is_some()

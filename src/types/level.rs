@@ -76,6 +76,8 @@ pub(crate) const PARTIAL_CUT_LEVEL: u32 = 5;
 pub(crate) const WITHHELD_ORDERS_LEVEL: u32 = 5;
 /// Mutations that depend on each other can share one request and one log entry.
 pub(crate) const CHAINS_LEVEL: u32 = 5;
+/// A clone can name its source's version, and the replies to clones and commits have attributes.
+pub(crate) const CLONE_VERSION_LEVEL: u32 = 5;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -13,7 +13,7 @@ use super::deferred_ops::DeferredOp;
 use super::locks::SetLock;
 use super::lost_attrs::LostAttrs;
 use super::queries::SnapshotId;
-use crate::types::level::{CANCEL_LEVEL, REDO_ATTRS_LEVEL, WHITEOUT_LEVEL};
+use crate::types::level::{CANCEL_LEVEL, CLONE_VERSION_LEVEL, REDO_ATTRS_LEVEL, WHITEOUT_LEVEL};
 use crate::types::{
     Attr, DataVersion, Epoch, Errno, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
     StripeRecord, Timestamp, VolumeId, limits, sealed,
@@ -188,6 +188,9 @@ pub enum Op {
     /// Replays a deferred change of attributes, except for attributes that another client has set
     /// since. Answered by [`Reply::Inode`]. Level 5.
     RedoAttrs(Box<LostAttrs>),
+    /// Like [`Clone`](Self::Clone), without the grant of `from`. Fails with [`Errno::Busy`] if that
+    /// file has another version, or if another session holds it. Level 5.
+    CloneVersion { dv: DataVersion, range: CloneRange },
 }
 
 impl Op {
@@ -203,6 +206,7 @@ impl Op {
             Self::Rename(Rename { mode: RenameMode::Whiteout(_), .. }) => WHITEOUT_LEVEL,
             Self::Cancel => CANCEL_LEVEL,
             Self::RedoAttrs(_) => REDO_ATTRS_LEVEL,
+            Self::CloneVersion { .. } => CLONE_VERSION_LEVEL,
             _ => 1,
         }
     }
@@ -228,6 +232,17 @@ impl Op {
             Self::Truncate { size, .. } => Some(size..u64::MAX),
             Self::Punch { offset, length, .. } => Some(offset..offset.saturating_add(length)),
             _ => None,
+        }
+    }
+
+    /// Returns the files to which a commit or a clone gives new content.
+    pub(crate) fn written(&self) -> Vec<Ino> {
+        match self {
+            Self::Commit(commit) => commit.pieces.iter().map(|piece| piece.piece.ino).collect(),
+            Self::Clone(range)
+            | Self::CloneAsOf { range, .. }
+            | Self::CloneVersion { range, .. } => vec![range.to],
+            _ => Vec::new(),
         }
     }
 

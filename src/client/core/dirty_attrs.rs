@@ -9,8 +9,9 @@
 //! * the attributes are sent directly before the commit, so a crash never leaves a secret without
 //!   its `chmod`.
 //!
-//! rsync also gives each new file the mode that it already has, before it writes. That changes only
-//! the ctime, so it is treated in the same way although no commit may follow.
+//! Before they write, rsync gives each new file the mode that it already has, and SQLite does the
+//! same with its journal's owner. That changes only the ctime, so it is treated in the same way
+//! although no commit may follow.
 //!
 //! Any other operation that changes attributes, or could discard the written data, sends the dirty
 //! attributes first (`fs::dirty_attrs`). If the data is lost, they are sent with the next fsync or

@@ -36,7 +36,9 @@ impl Fs {
         let mut state = file.state.lock();
         let lease = self.session.lease()?;
         let base = &state.base_as_set()?;
-        let only_ctime = changes == AttrChanges { mode: Some(base.mode), ..AttrChanges::default() };
+        let mut after = base.clone();
+        changes.apply_to(&mut after);
+        let only_ctime = after == *base && changes.atime.or(changes.mtime).is_none();
         let changes = if only_ctime { AttrChanges::default() } else { changes };
         let may_wait = only_ctime || !state.is_clean();
         let is_due = state.may_use() && base.size == 0 && may_wait && is_quiet(&state);

@@ -157,8 +157,15 @@ impl Fs {
 
     /// Waits until all writes to the file, by any mount, are durable.
     pub async fn fsync(&self, handle: Handle) -> Result<(), Errno> {
+        if self.file_of(handle)?.0.state.lock().accessed.is_some() {
+            self.accesses.hurry();
+        }
+        self.fdatasync(handle).await
+    }
+
+    /// Like [`Self::fsync`], but does not send the file's access time early.
+    pub(crate) async fn fdatasync(&self, handle: Handle) -> Result<(), Errno> {
         let open = self.files.handle(handle)?;
-        self.accesses.hurry();
         self.flusher.flush(&open.file).await;
         self.save_deferred_of(open.file.ino).await;
         let mut asked = self.save_dirty_attrs(&open.file).await;
@@ -245,7 +252,6 @@ impl Fs {
     /// Waits until everything that this mount has buffered is durable.
     pub async fn sync_all(&self) -> Result<(), Errno> {
         drop(self.session.requests.wait_for_turn().await);
-        self.accesses.hurry();
         let failures = |file: &Arc<File>| file.state.lock().failures.count();
         let files = self.files.all();
         let before: Vec<u64> = files.iter().map(failures).collect();

@@ -31,7 +31,7 @@ impl Fs {
         let lookup = Query::Lookup { parent, name: name.to_vec() };
         self.session.wait_out_lapse(&lookup).await;
         if self.session.cached(&lookup).is_none() {
-            // A commit removes a file's attributes from the cache, but its holder knows them.
+            // A change may remove a file's attributes from the cache, but its holder knows them.
             if let Some(file) = self.cached_ino(parent, name).and_then(|ino| self.files.find(ino))
                 && let Some(attr) = self.granted_attr(&file).await
             {

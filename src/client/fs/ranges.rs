@@ -14,8 +14,9 @@ use crate::client::core::{BLOCK64, block_start};
 use crate::client::file::{File, FileState};
 use crate::client::journal::requests::{Receipt, Step, without_receipts};
 use crate::client::session::unpack;
+use crate::types::level::CLONE_VERSION_LEVEL;
 use crate::types::limits::FILE_BYTES_MAX;
-use crate::types::{Attr, Errno, Ino, SessionId, Timestamp};
+use crate::types::{Attr, Errno, Ino, SessionId, Timestamp, VolumeId};
 use crate::wire::mutations::{CloneRange, Op, Reply};
 
 /// The number of file bytes in which `lseek` first searches the map for data or a hole. The window
@@ -184,6 +185,15 @@ impl Fs {
         let _first_order = first.order.lock().await;
         let is_one = range.from == range.to;
         let _second_order = if is_one { None } else { Some(second.order.lock().await) };
+        let is_unheld = from.state.lock().grant.is_unheld();
+        if is_unheld && !is_one && self.session.has_level(CLONE_VERSION_LEVEL) {
+            let Attr { dv, size, volume, .. } = self.attr(range.from).await?;
+            let op = |range| Op::CloneVersion { dv, range };
+            match self.copy_unheld(step, session, (volume, size), to, range, op).await {
+                Err(Errno::Busy) => {}
+                copied => return copied,
+            }
+        }
         // Acquire each grant on its own first. A holder may be slow to release one, and other
         // mounts must not wait for the other file meanwhile.
         drop(self.grants.hold(session, first).await?);
@@ -220,13 +230,27 @@ impl Fs {
         let (from_size, (snapshot, from)) =
             attr.map(|attr| attr.size).zip(origin).ok_or(Errno::Stale)?;
         let _order = to.order.lock().await;
+        let op = |range| Op::CloneAsOf { snapshot, range };
+        let source = (snapshot.volume, from_size);
+        self.copy_unheld(step, session, source, to, CloneRange { from, ..range }, op).await
+    }
+
+    /// Clones from a source whose grant is not needed. The caller holds the target's `order` lock.
+    async fn copy_unheld(
+        &self,
+        step: Preparation<'_>,
+        session: SessionId,
+        (from_volume, from_size): (VolumeId, u64),
+        to: &Arc<File>,
+        range: CloneRange,
+        op: impl Fn(CloneRange) -> Op,
+    ) -> Result<u64, Errno> {
         let _held = self.grants.hold(session, to).await?;
-        if to.state.lock().volume() != snapshot.volume {
+        if to.state.lock().volume() != from_volume {
             return Err(Errno::CrossVolume);
         }
         let to_size = to.state.lock().granted_size()?;
-        let range = CloneRange { from, ..clonable(range, from_size, to_size)? };
-        self.share(step, session, to, range, |range| Op::CloneAsOf { snapshot, range }).await
+        self.share(step, session, to, clonable(range, from_size, to_size)?, op).await
     }
 
     /// Makes the monitors share the extents of a range, and returns the number of bytes shared. The

@@ -8,6 +8,7 @@ use md5::{Digest, Md5};
 
 use super::Fs;
 use crate::client::file::File;
+use crate::client::journal::requests;
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::task;
 use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
@@ -103,6 +104,10 @@ impl Fs {
     /// Removes an extended attribute.
     pub async fn removexattr(&self, ino: Ino, name: &[u8]) -> Result<(), Errno> {
         self.may_change(name)?;
+        // `cp -a` removes the default ACL of every directory. A resent request may have removed it.
+        if !ino.is_past() && !requests::is_resent() && self.has_no_xattrs(ino).await {
+            return Err(Errno::NoAttribute);
+        }
         self.change_inode(ino, &[], &Op::RemoveXattr { ino, name: name.to_vec() }).await.map(drop)
     }
 

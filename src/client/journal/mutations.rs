@@ -151,9 +151,10 @@ impl Rows {
     fn applied(&mut self, sent: &InFlight, reply: &Reply) {
         if let Some((request, step)) = sent.request.zip(step_of(&sent.op)) {
             let receipt = match (&sent.op, reply) {
-                (Op::Clone(range) | Op::CloneAsOf { range, .. }, _) => {
-                    Receipt::Number(range.length)
-                }
+                (
+                    Op::Clone(range) | Op::CloneAsOf { range, .. } | Op::CloneVersion { range, .. },
+                    _,
+                ) => Receipt::Number(range.length),
                 (_, Reply::Inode(attr) | Reply::HeldDirectory(attr)) => {
                     Receipt::Inode(attr.clone())
                 }
@@ -257,7 +258,9 @@ fn step_of(op: &Op) -> Option<Step> {
             Some(Step::Inode)
         }
         Op::Truncate { mtime: Some(_), .. } => Some(Step::Size),
-        Op::Punch { .. } | Op::Clone(_) | Op::CloneAsOf { .. } => Some(Step::Content),
+        Op::Punch { .. } | Op::Clone(_) | Op::CloneAsOf { .. } | Op::CloneVersion { .. } => {
+            Some(Step::Content)
+        }
         _ => None,
     }
 }

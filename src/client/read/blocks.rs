@@ -111,6 +111,19 @@ impl Blocks {
         Some(all)
     }
 
+    /// Caches the unencrypted payload of a stripe that this mount has just committed.
+    pub(crate) fn insert(&self, stripe: &StripeRecord, mut payload: &[u8]) {
+        let length = u32::try_from(payload.len()).expect("a stripe is short");
+        for range in shard_ranges(stripe, 0, length) {
+            // Copy the blocks, because the payload may be part of a much larger buffer.
+            let mut blocks = vec![0; (range.count * BLOCK) as usize];
+            let (part, rest) = payload.split_at(range.length as usize);
+            blocks[..part.len()].copy_from_slice(part);
+            self.cache.lock().arrived((stripe.id, range.index), range.first, blocks.into());
+            payload = rest;
+        }
+    }
+
     pub(crate) fn capacity(&self) -> Capacity {
         self.cache.lock().capacity()
     }

@@ -382,7 +382,10 @@ impl Session {
 /// contain no name, because waiting for a key would hold up the whole queue.
 fn follows_deferred_ops(ops: &[Op], coupling: Coupling) -> bool {
     (ops.len() == 1 || coupling == Coupling::Chain)
-        && matches!(ops[0], Op::SetAttr { .. } | Op::Clone(_) | Op::CloneAsOf { .. })
+        && matches!(
+            ops[0],
+            Op::SetAttr { .. } | Op::Clone(_) | Op::CloneAsOf { .. } | Op::CloneVersion { .. }
+        )
 }
 
 fn refused_after_loss() -> Errno {

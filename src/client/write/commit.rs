@@ -18,6 +18,7 @@ use crate::client::file::{File, FileState};
 use crate::client::follower::{Follower, Replies};
 use crate::client::journal::requests;
 use crate::client::session::{Session, wrong_reply};
+use crate::env::is_small;
 use crate::env::sometimes;
 use crate::types::level::CHAINS_LEVEL;
 use crate::types::{Errno, Ino, SessionId, StripePiece, StripeRecord, Timestamp};
@@ -97,6 +98,9 @@ pub(crate) async fn send(
         match result {
             CommitOutcome::Accepted(outcomes) => {
                 park_refused(flusher, &ready.frozen, commit, &outcomes).await;
+                if is_worth_caching(&ready.frozen) {
+                    flusher.blocks.insert(&ready.placed.record, &ready.frozen.payload);
+                }
                 accept(flusher, ready, commit, &outcomes);
                 let record = &ready.placed.record;
                 let raw = u64::from(record.width.shard_bytes(record.length));
@@ -220,6 +224,17 @@ fn dirty_attrs(ready: &Ready) -> Option<(&Frozen, Vec<HeldAttrs>)> {
     let files = ready.frozen.files.values().map(|file| file.state.lock());
     let files = files.filter(|state| state.is_committing()).filter_map(|state| state.dirty_attrs());
     Some((&*ready.frozen, files.collect::<Vec<_>>())).filter(|(_, files)| !files.is_empty())
+}
+
+/// Returns true if a stripe is small and likely to be read soon. Databases and logs keep their
+/// files open, and their next write needs the rest of a block that they have just committed.
+fn is_worth_caching(frozen: &Frozen) -> bool {
+    is_small(frozen.payload.len() as u64)
+        && frozen.files.values().any(|file| {
+            let state = file.state.lock();
+            let is_update = state.base.as_ref().is_some_and(|base| base.size > 0);
+            state.readers > 0 || state.handles > 0 && is_update
+        })
 }
 
 /// Applies the outcome of each piece of a successful commit.

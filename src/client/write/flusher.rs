@@ -31,6 +31,7 @@ use super::freeze::{Frozen, Which};
 use super::lost_found::LostFound;
 use super::placer::Placer;
 use crate::client::file::{File, FileState};
+use crate::client::read::blocks::Blocks;
 use crate::client::session::Session;
 use crate::types::VolumeId;
 use crate::types::limits::STRIPE_BYTES_MAX;
@@ -43,6 +44,7 @@ const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(crate) struct Flusher {
     pub(crate) session: Arc<Session>,
     pub(crate) placer: Placer,
+    pub(super) blocks: Arc<Blocks>,
     pub(crate) lost_found: LostFound,
     /// The limit on bytes that are dirty or in flight. A volume may use as much as it leaves free
     /// for the others. A single active volume thus gets half, and a stuck volume leaves as much as
@@ -96,6 +98,7 @@ impl Flusher {
     pub(crate) fn new(
         session: Arc<Session>,
         placer: Placer,
+        blocks: Arc<Blocks>,
         lost_found: LostFound,
         unsaved_bytes_max: u64,
     ) -> (Arc<Self>, UnboundedReceiver<Arc<Lane>>, UnboundedReceiver<Arc<File>>) {
@@ -104,6 +107,7 @@ impl Flusher {
         let flusher = Arc::new(Self {
             session,
             placer,
+            blocks,
             lost_found,
             unsaved_bytes_max,
             lanes: Mutex::default(),

@@ -1,7 +1,7 @@
 //! The state machine's entry point: applies a command and returns the resulting changes.
 
 use super::command::{Action, Applied, Command, Outcome, Proposal, Removal};
-use super::content::{self, Step};
+use super::content::{self, Source, Step};
 use super::fail::{Fail, answered};
 use super::inodes::At;
 use super::keys::{self, IdKind};
@@ -391,9 +391,12 @@ fn operate(
         Op::Punch { ino, offset, length, mtime } => {
             return content::punch(txn, at, session, *ino, (*offset, *length, *mtime));
         }
-        Op::Clone(range) => content::clone(txn, at, session, (None, range))?,
+        Op::Clone(range) => content::clone(txn, at, session, (Source::Held, range))?,
         Op::CloneAsOf { snapshot, range } => {
-            content::clone(txn, at, session, (Some(*snapshot), range))?
+            content::clone(txn, at, session, (Source::Snapshot(*snapshot), range))?
+        }
+        Op::CloneVersion { dv, range } => {
+            content::clone(txn, at, session, (Source::Version(*dv), range))?
         }
         Op::Accessed { ino, time } => attrs::accessed(txn, at, *ino, *time)?,
         Op::SetXattr { ino, name, value, mode, takes_setgid } => {

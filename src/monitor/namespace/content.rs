@@ -35,6 +35,16 @@ pub(super) enum Step {
     Partly,
 }
 
+/// The reason why the monitors have the content that a clone's caller means.
+#[derive(Clone, Copy)]
+pub(super) enum Source {
+    /// The caller holds the file's grant.
+    Held,
+    /// The file has this version, and no other session holds it.
+    Version(DataVersion),
+    Snapshot(SnapshotId),
+}
+
 /// Fails with [`Errno::Stale`] unless the session currently holds the file's exclusive grant.
 pub(super) fn check_grant(read: &dyn Read, session: SessionId, ino: Ino) -> Result<(), Fail> {
     match get(read, &keys::grant(ino))? {
@@ -128,19 +138,27 @@ pub(super) fn clone(
     txn: &mut Txn<'_>,
     at: At,
     session: SessionId,
-    (snapshot, range): (Option<SnapshotId>, &CloneRange),
+    (source, range): (Source, &CloneRange),
 ) -> Result<Reply, Fail> {
-    if let Some(snapshot) = snapshot
-        && !snapshots::stands(txn, snapshot)?
-    {
-        return Err(Errno::Stale.into());
-    }
-    let past = snapshot.map(|snapshot| Past::new(txn, snapshot));
+    let past = match source {
+        Source::Snapshot(snapshot) if snapshots::stands(txn, snapshot)? => {
+            Some(Past::new(txn, snapshot))
+        }
+        Source::Snapshot(_) => return Err(Errno::Stale.into()),
+        Source::Held | Source::Version(_) => None,
+    };
     let read: &dyn Read = past.as_ref().map_or(txn, |past| past);
     let from = regular(read, range.from)?;
     let mut to = regular(txn, range.to)?;
-    if past.is_none() {
-        check_grant(txn, session, range.from)?;
+    match source {
+        Source::Held => check_grant(txn, session, range.from)?,
+        Source::Version(dv) => {
+            let grant = get(txn, &keys::grant(range.from))?;
+            if from.dv != dv || grant.is_some_and(|grant| grant.session != session) {
+                return Err(Errno::Busy.into());
+            }
+        }
+        Source::Snapshot(_) => {}
     }
     check_grant(txn, session, range.to)?;
     // A range from a snapshot may be cloned onto its own position in the same file.

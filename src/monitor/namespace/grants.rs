@@ -122,7 +122,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         | Op::SetMd5 { ino, .. } => vec![*ino],
         Op::RedoAttrs(lost) => vec![lost.set.ino],
         Op::Lock(lock) => vec![lock.request.ino],
-        Op::Clone(range) => vec![range.from, range.to],
+        Op::Clone(range) | Op::CloneVersion { range, .. } => vec![range.from, range.to],
         Op::CloneAsOf { range, .. } => vec![range.to],
         Op::Commit(commit) => commit.pieces.iter().map(|piece| piece.piece.ino).collect(),
         Op::SetHeld(files) => files.iter().map(|file| file.ino).collect(),
@@ -204,6 +204,7 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::Punch { .. }
         | Op::Clone(_)
         | Op::CloneAsOf { .. }
+        | Op::CloneVersion { .. }
         | Op::Commit(_)
         | Op::SetHeld(_)
         | Op::Relocate(_)
@@ -309,6 +310,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::Punch { .. }
         | Op::Clone(_)
         | Op::CloneAsOf { .. }
+        | Op::CloneVersion { .. }
         | Op::Commit(_)
         | Op::SetHeld(_)
         | Op::Relocate(_)

@@ -154,6 +154,7 @@ fn changes_what_is_shown(op: &Op) -> bool {
             | Op::Punch { .. }
             | Op::Clone(_)
             | Op::CloneAsOf { .. }
+            | Op::CloneVersion { .. }
             | Op::Commit(_)
     )
 }

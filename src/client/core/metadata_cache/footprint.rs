@@ -66,7 +66,6 @@ pub(crate) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
             let replaced = replaced.iter().map(|removed| &removed.attr);
             moved.iter().chain(replaced).map(|attr| attr.ino).collect()
         }
-        (Op::Commit(commit), _) => commit.pieces.iter().map(|piece| piece.piece.ino).collect(),
         (
             Op::Link { ino, .. }
             | Op::SetAttr { ino, .. }
@@ -79,7 +78,6 @@ pub(crate) fn inodes_of(op: &Op, reply: &Reply) -> Vec<Ino> {
         ) => vec![*ino],
         (Op::SetHeld(files), _) => files.iter().map(|file| file.ino).collect(),
         (Op::Clone(range), _) => vec![range.from, range.to],
-        (Op::CloneAsOf { range, .. }, _) => vec![range.to],
-        _ => Vec::new(),
+        _ => op.written(),
     }
 }

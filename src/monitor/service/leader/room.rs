@@ -54,6 +54,7 @@ fn grows(op: &Op) -> bool {
         | Op::Link { .. }
         | Op::Clone(_)
         | Op::CloneAsOf { .. }
+        | Op::CloneVersion { .. }
         | Op::SetXattr { .. }
         | Op::Commit(_)
         | Op::Relocate(_) => true,
