@@ -187,6 +187,7 @@ impl Fs {
     /// not wait for this one. File locks are kept.
     pub async fn suspend(&self) {
         let releasing = async {
+            self.locks.return_delegations().await;
             let directories = self.session.deferred.lock().take_idle(Duration::MAX);
             let releases = directories.into_iter().map(|ino| Op::Release { ino }).collect();
             // If a release is refused, the delegation has already ended with its session.
@@ -442,6 +443,7 @@ async fn handle_notices(mut notices: mpsc::UnboundedReceiver<Notice>, parts: Arc
             Notice::Invalidate { stamp, inos } => {
                 session.leases.recalled(inos, stamp, files, session.monotonic());
             }
+            Notice::RecallLocks(ino) => drop(locks.recall(ino)),
             Notice::LocksFree(tickets) => locks.waits.free(&tickets),
             Notice::LocksDoubted { ino, doubt } => locks.doubted(ino, doubt),
             // The monitor link has already handled these.

@@ -357,6 +357,8 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         | Op::RedoAttrs(_)
         | Op::Relocate(_)
         | Op::Reserve(_)
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel

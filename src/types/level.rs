@@ -78,6 +78,8 @@ pub(crate) const WITHHELD_ORDERS_LEVEL: u32 = 5;
 pub(crate) const CHAINS_LEVEL: u32 = 5;
 /// A clone can name its source's version, and the replies to clones and commits have attributes.
 pub(crate) const CLONE_VERSION_LEVEL: u32 = 5;
+/// The locks of a file can be delegated to a mount.
+pub(crate) const LOCK_DELEGATIONS_LEVEL: u32 = 5;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

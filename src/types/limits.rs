@@ -31,6 +31,8 @@ pub const LINKS_MAX: u32 = 1 << 20;
 
 /// The maximum number of locks on one file, across all owners.
 pub const LOCKS_MAX: usize = 4096;
+/// The most locks on a file whose locks are delegated. The holder records all of them in each call.
+pub(crate) const DELEGATED_LOCKS_MAX: usize = 128;
 
 /// Reply slots of a session: how many mutations it may have in flight.
 pub const SESSION_SLOTS: u16 = 256;

@@ -16,6 +16,7 @@ mod ids;
 pub(crate) mod level;
 pub mod limits;
 mod lock;
+mod lock_table;
 mod recovery;
 pub mod sealed;
 mod stripe;
@@ -38,6 +39,7 @@ pub use ids::{
 };
 pub use level::{Levels, Program};
 pub use lock::{Conflict, HeldRanges, LockKind, LockMode, LockRange, LockRequest};
+pub use lock_table::LockTable;
 pub(crate) use recovery::{RecoveryNotice, SignedNotice};
 pub use sealed::{KeyId, Seal, Sealing, Secret};
 pub use stripe::{Codec, Extent, ShardHash, ShardPlace, StripePiece, StripeRecord, Width};

@@ -540,4 +540,6 @@ pub enum Notice {
         /// Identifies this notice in the client's confirmation.
         doubt: u64,
     },
+    /// To a client: return this file's lock delegation. Level 5.
+    RecallLocks(Ino),
 }

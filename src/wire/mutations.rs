@@ -13,10 +13,12 @@ use super::deferred_ops::DeferredOp;
 use super::locks::SetLock;
 use super::lost_attrs::LostAttrs;
 use super::queries::SnapshotId;
-use crate::types::level::{CANCEL_LEVEL, CLONE_VERSION_LEVEL, REDO_ATTRS_LEVEL, WHITEOUT_LEVEL};
+use crate::types::level::{
+    CANCEL_LEVEL, CLONE_VERSION_LEVEL, LOCK_DELEGATIONS_LEVEL, REDO_ATTRS_LEVEL, WHITEOUT_LEVEL,
+};
 use crate::types::{
-    Attr, DataVersion, Epoch, Errno, FileKind, Ino, OpSeq, Slot, SlotSeq, StripeId, StripePiece,
-    StripeRecord, Timestamp, VolumeId, limits, sealed,
+    Attr, DataVersion, Epoch, Errno, FileKind, Ino, LockRequest, LockTable, OpSeq, Slot, SlotSeq,
+    StripeId, StripePiece, StripeRecord, Timestamp, VolumeId, limits, sealed,
 };
 
 /// One change, in a slot.
@@ -191,6 +193,12 @@ pub enum Op {
     /// Like [`Clone`](Self::Clone), without the grant of `from`. Fails with [`Errno::Busy`] if that
     /// file has another version, or if another session holds it. Level 5.
     CloneVersion { dv: DataVersion, range: CloneRange },
+    /// Request a file's lock delegation, under which the mount decides all its locks. Answered by
+    /// [`Reply::Locks`], or by [`Errno::Busy`] if other sessions lock the file too. Level 5.
+    HoldLocks { ino: Ino },
+    /// Return a lock delegation with the locks that are held now, which replace the stored ones.
+    /// It has no effect without the delegation. Answered by [`Reply::Done`]. Level 5.
+    ReturnLocks { ino: Ino, locks: Vec<LockRequest> },
 }
 
 impl Op {
@@ -207,6 +215,7 @@ impl Op {
             Self::Cancel => CANCEL_LEVEL,
             Self::RedoAttrs(_) => REDO_ATTRS_LEVEL,
             Self::CloneVersion { .. } => CLONE_VERSION_LEVEL,
+            Self::HoldLocks { .. } | Self::ReturnLocks { .. } => LOCK_DELEGATIONS_LEVEL,
             _ => 1,
         }
     }
@@ -233,6 +242,12 @@ impl Op {
             Self::Punch { offset, length, .. } => Some(offset..offset.saturating_add(length)),
             _ => None,
         }
+    }
+
+    /// Returns the request if this operation takes a lock, as opposed to releasing one.
+    pub(crate) fn new_lock(&self) -> Option<&LockRequest> {
+        let Self::Lock(SetLock { request, .. }) = self else { return None };
+        request.mode.map(|_| request)
     }
 
     /// Returns the files to which a commit or a clone gives new content.
@@ -269,6 +284,7 @@ impl Op {
             | Self::Commit(_)
             | Self::SetHeld(_)
             | Self::Steps(_)
+            | Self::ReturnLocks { .. }
             | Self::Cancel => true,
             Self::Lock(lock) => lock.request.mode.is_none(),
             _ => false,
@@ -614,6 +630,8 @@ pub enum Reply {
         /// The directory's parent.
         parent: Ino,
     },
+    /// A file's locks, which are delegated to the caller until [`Op::ReturnLocks`].
+    Locks(LockTable),
 }
 
 impl Reply {

@@ -74,6 +74,7 @@ impl IdMap {
                 }
                 Reply::Done
                 | Reply::Held { .. }
+                | Reply::Locks(_)
                 | Reply::Committed(_)
                 | Reply::Relocated { .. }
                 | Reply::Range { .. }

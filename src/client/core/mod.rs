@@ -28,6 +28,7 @@ pub(crate) mod id_map;
 pub(crate) mod ids;
 pub(crate) mod latency;
 pub(crate) mod layers;
+pub(crate) mod lock_demand;
 pub(crate) mod lock_history;
 pub(crate) mod locks;
 pub(crate) mod losses;

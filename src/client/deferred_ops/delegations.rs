@@ -238,8 +238,12 @@ impl DeferredOps {
             }
             _ => {}
         }
-        // Operations from an earlier session belong to the replay, whose commits must not wait
-        // for them.
+        self.last_in(session)
+    }
+
+    /// Returns the last unsaved operation of a session. Operations from an earlier session belong
+    /// to the replay, whose commits must not wait for them.
+    pub(crate) fn last_in(&self, session: SessionId) -> DeferredSeq {
         self.last_that(|unsaved| unsaved.session == session)
     }
 

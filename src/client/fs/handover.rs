@@ -101,6 +101,7 @@ impl Fs {
             let files = fs.files.all();
             let saved = join_all(files.iter().map(|file| fs.save_dirty_attrs(file))).await;
             fs.accesses.tell().await;
+            fs.locks.return_delegations().await;
             if let Err(errno) = saved.into_iter().fold(synced, Result::and) {
                 log::warn!("not everything that was written could be saved: {errno}");
             }

@@ -40,8 +40,15 @@ impl Fs {
         self.locks.settle(ino).await;
         let is_guarded = self.guards_wal() && self.locks.wal.covers(&request);
         let mode = if is_guarded { Some(LockMode::Exclusive) } else { request.mode };
-        let query = Query::Lock { session, request: LockRequest { mode, ..request } };
-        let found = match unpack!(Answer::Lock, self.session.query(query).await)? {
+        let asked = LockRequest { mode, ..request };
+        let found = match self.locks.test_delegated(session, &asked).await {
+            Some(found) => found,
+            None => {
+                let query = Query::Lock { session, request: asked };
+                unpack!(Answer::Lock, self.session.query(query).await)?
+            }
+        };
+        let found = match found {
             Some(found) if is_guarded => self.locks.wal.report((session, handle), &request, found),
             found => found,
         };

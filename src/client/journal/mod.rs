@@ -93,6 +93,7 @@ pub(crate) enum Table {
     LastWrites,
     WalFiles,
     WalHandles,
+    DelegatedLocks,
 }
 
 /// The numbers beside the rows. The next release reads `Duty` and `Successor` during an upgrade.

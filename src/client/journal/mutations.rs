@@ -13,7 +13,7 @@ use crate::client::core::slots::Taken;
 use crate::client::deferred_ops::delegations::{DeferredOps, DeferredSeq, Unsaved};
 use crate::client::fs::args::Handle;
 use crate::types::limits::SESSION_SLOTS;
-use crate::types::{Attr, Errno, Ino, SessionId, Slot, SlotSeq, VolumeId};
+use crate::types::{Attr, Errno, Ino, LockTable, SessionId, Slot, SlotSeq, VolumeId};
 use crate::wire::locks::SetLock;
 use crate::wire::mutations::{Commit, Mutation, Op, PieceOutcome, Reply};
 
@@ -39,6 +39,13 @@ pub(crate) struct InFlight {
 #[derive(Debug, Encode, Decode)]
 pub(crate) struct LockRow(pub(crate) OwnLocks, pub(crate) Handle);
 
+/// A file's lock delegation, with the locks that the monitors must get back.
+#[derive(Debug, Encode, Decode)]
+pub(crate) struct DelegatedLocks {
+    pub(crate) session: SessionId,
+    pub(crate) table: LockTable,
+}
+
 /// A volume in which space may be reserved.
 #[derive(Debug, Encode, Decode)]
 pub(crate) struct Reservation(pub(crate) VolumeId);
@@ -50,6 +57,7 @@ pub(crate) struct OpsInDoubt;
 tables! {
     Slots: (u64, u64) => SlotRow,
     Locks: Ino => LockRow,
+    DelegatedLocks: Ino => DelegatedLocks,
     Reservations: u64 => Reservation,
     OpsInDoubt: () => OpsInDoubt,
     DeferredOps: DeferredSeq => Unsaved,
@@ -176,6 +184,12 @@ impl Rows {
                 self.change(request.ino, |LockRow(own, handle)| {
                     own.done(request, *handle, sent.taken.session);
                 });
+            }
+            (Op::HoldLocks { ino }, Reply::Locks(table)) => {
+                self.put(
+                    *ino,
+                    &DelegatedLocks { session: sent.taken.session, table: table.clone() },
+                );
             }
             (Op::Reserve(wanted), Reply::Reserved { bytes: 0 }) => {
                 self.remove::<Reservation>(wanted.volume.0);

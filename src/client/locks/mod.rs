@@ -23,8 +23,10 @@
 //! **Lost locks.** Locks end with their session, without the programs knowing. As on NFS, every
 //! handle through which a lock was taken then fails with EIO until it is closed.
 //!
-//! [`wal`] has the special rules for SQLite databases in WAL mode.
+//! Under a [`delegation`], this mount decides a file's locks itself. [`wal`] has the special rules
+//! for SQLite databases in WAL mode.
 
+mod delegation;
 mod rows;
 mod waits;
 pub(crate) mod wal;
@@ -44,9 +46,10 @@ use self::wal::{Verdict, WalGuard};
 use super::files::Files;
 use super::fs::args::Handle;
 use super::session::Session;
+use crate::client::core::lock_demand::LockDemand;
 use crate::client::core::lock_history::{LockHistory, WasHeld};
 use crate::client::core::locks::OwnLocks;
-use crate::client::journal::mutations::LockRow;
+use crate::client::journal::mutations::{DelegatedLocks, LockRow};
 use crate::env::task;
 use crate::types::{Errno, Ino, LockKind, LockMode, LockOwner, LockRange, LockRequest, SessionId};
 use crate::wire::locks::SetLock;
@@ -65,6 +68,7 @@ pub(crate) struct Locks {
     table: Mutex<HashMap<Ino, Arc<FileLocks>>>,
     /// Lock this after `FileLocks::own`, and before the table in `Files`.
     history: Mutex<LockHistory>,
+    demand: Mutex<LockDemand>,
     runtime: runtime::Handle,
 }
 
@@ -75,6 +79,8 @@ struct FileLocks {
     order: Arc<tokio::sync::Mutex<()>>,
     /// The number of running releases that were caused by closing the file.
     closing: watch::Sender<usize>,
+    /// Take this after `order`.
+    delegation: tokio::sync::Mutex<Option<DelegatedLocks>>,
 }
 
 /// The maximum number of rounds of read-ahead to wait for on a closed file. A limit is needed
@@ -103,6 +109,7 @@ impl Locks {
             files,
             table: Mutex::default(),
             history: Mutex::default(),
+            demand: Mutex::default(),
             runtime: runtime::Handle::current(),
         })
     }
@@ -254,12 +261,13 @@ impl Locks {
         self.waits.all_try();
     }
 
-    /// Returns true unless a lock is changing.
+    /// Returns true unless a lock is changing or delegated.
     pub(crate) fn are_at_rest(&self) -> bool {
-        self.table
-            .lock()
-            .values()
-            .all(|file| file.order.try_lock().is_ok() && *file.closing.borrow() == 0)
+        self.table.lock().values().all(|file| {
+            file.order.try_lock().is_ok()
+                && *file.closing.borrow() == 0
+                && file.delegation.try_lock().is_ok_and(|delegation| delegation.is_none())
+        })
     }
 
     /// Returns the files on which this mount held a lock at or after `time`, and no longer does.
@@ -309,19 +317,23 @@ impl Locks {
             return Ok(Attempt::Granted(granted));
         }
         let verdict = self.wal.judge(&granted.file.own.lock(), handle, &request, guards_wal);
-        let (tell, told) = oneshot::channel();
         let locks = Arc::clone(self);
+        let mut work =
+            Box::pin(async move { locks.carry_out(granted, request, ticket, verdict).await });
+        // Under a delegation the answer is usually ready at once.
+        if let std::task::Poll::Ready(outcome) = futures::poll!(&mut work) {
+            return outcome;
+        }
+        let (tell, told) = oneshot::channel();
         // A separate task, so that it completes even if the caller is cancelled. The `Granted` is
         // then dropped unused, either here or in the channel.
-        task::spawn(async move {
-            drop(tell.send(locks.carry_out(granted, request, ticket, verdict).await));
-        });
+        task::spawn(async move { drop(tell.send(work.await)) });
         told.await.unwrap_or(Err(Errno::Io))
     }
 
-    /// Sends a request to the monitors. `granted` holds the turn, and has nothing to undo yet.
+    /// Takes or releases a lock. `granted` holds the turn, and has nothing to undo yet.
     async fn carry_out(
-        &self,
+        self: &Arc<Self>,
         mut granted: Granted,
         request: LockRequest,
         ticket: Option<u64>,
@@ -358,21 +370,30 @@ impl Locks {
         Ok(Attempt::Granted(granted))
     }
 
-    /// Asks the monitors for these changes and remembers those that they made. Returns the outcome
-    /// of the last one, or [`Errno::Stale`] if the session has ended, and all its locks with it.
+    /// Makes these changes, and remembers those that succeed. Returns the outcome of the last one,
+    /// or [`Errno::Stale`] if the session has ended, and all its locks with it.
     async fn change(
-        &self,
-        file: &FileLocks,
+        self: &Arc<Self>,
+        file: &Arc<FileLocks>,
         (session, handle): (SessionId, Handle),
         steps: &[LockRequest],
         ticket: Option<u64>,
     ) -> Result<(), Errno> {
+        let (ino, wants_delegation) = (steps[0].ino, self.wants_delegation(steps));
+        let decided = self.change_delegated(file, (session, handle), steps, ticket.is_some());
+        if let Some(outcome) = decided.await {
+            return outcome;
+        }
         let set = |request: &LockRequest| {
             let ticket = ticket.filter(|_| request.mode.is_some());
             Op::Lock(SetLock { request: *request, ticket })
         };
-        self.record(file, steps[0].ino, (session, handle));
-        let replies = self.session.mutate_all(session, steps.iter().map(set).collect()).await;
+        self.record(file, ino, (session, handle));
+        let ops = steps.iter().map(set).collect();
+        let replies = match wants_delegation {
+            true => self.lock_and_hold((ino, file), session, ops).await,
+            false => self.session.mutate_all(session, ops).await,
+        };
         // Under this lock, so that `lost` either sees the change or has replaced the session
         // already.
         let mut own = file.own.lock();

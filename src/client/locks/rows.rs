@@ -52,6 +52,7 @@ impl Locks {
 
     /// Restores the locks, and begins to release those of closed files.
     pub(crate) async fn inherit(self: &Arc<Self>) {
+        self.return_inherited().await;
         let journal = &self.session.journal;
         for (ino, WasHeld { session, until }) in journal.all() {
             self.history.lock().ended(ino, session, until);

@@ -226,6 +226,19 @@ impl Session {
         replies
     }
 
+    /// Waits for the earlier deferred operations as a mutation would, before a change that is made
+    /// locally. Unless that change `gives_back`, it fails if one of them is lost.
+    pub(crate) async fn follow_deferred(
+        &self,
+        session: SessionId,
+        gives_back: bool,
+    ) -> Result<(), Errno> {
+        let losses_before = self.losses().count();
+        let last = self.deferred.lock().last_in(session);
+        let follows_loss = self.wait_for_deferred(session, last, losses_before).await;
+        if follows_loss && !gives_back { Err(refused_after_loss()) } else { Ok(()) }
+    }
+
     /// Waits until the deferred operations up to `last` are saved, or the session has ended.
     /// Returns true if the mount has lost a change although the session lasts.
     async fn wait_for_deferred(

@@ -229,7 +229,8 @@ fn mutate(
     if let Turn::Not(reply) = turn(batch, session, (mutation.slot, mutation.seq))? {
         return Ok(Outcome::Mutated(reply));
     }
-    let held = grants::held_from(batch, session, &mutation.op)?;
+    let mut held = grants::held_from(batch, session, &mutation.op)?;
+    held.extend(locks::withheld_from(batch, session, &mutation.op)?);
     let removed = grants::removed_by_op(batch, &mutation.op)?;
     let names_are_as_found = removed.into_iter().eq(removes.iter().map(|removal| removal.ino))
         && grants::moved_by_op(batch, &mutation.op)? == moves;
@@ -410,6 +411,8 @@ fn operate(
         Op::SetMd5 { ino, dv, md5 } => content::set_md5(txn, at, *ino, *dv, *md5)?,
         Op::Reserve(wanted) => quota::reserve(txn, at, session, wanted)?,
         Op::Lock(lock) => locks::set(txn, at, session, &lock.request)?,
+        Op::HoldLocks { ino } => locks::delegate(txn, at, session, *ino)?,
+        Op::ReturnLocks { ino, locks } => locks::take_back(txn, at, session, (*ino, locks))?,
         Op::Cancel => return Err(Errno::Stale.into()),
         Op::LeaseInodes => sessions::lease_inodes(txn, at, session)?,
         Op::LeaseStripes { done_below } => sessions::lease_stripes(txn, at, session, *done_below)?,

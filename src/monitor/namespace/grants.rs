@@ -119,6 +119,8 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         | Op::RemoveXattr { ino, .. }
         | Op::Acquire { ino }
         | Op::Release { ino }
+        | Op::HoldLocks { ino }
+        | Op::ReturnLocks { ino, .. }
         | Op::SetMd5 { ino, .. } => vec![*ino],
         Op::RedoAttrs(lost) => vec![lost.set.ino],
         Op::Lock(lock) => vec![lock.request.ino],
@@ -212,6 +214,8 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
         | Op::Lock(_)
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel
@@ -318,6 +322,8 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
         | Op::Lock(_)
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel

@@ -24,6 +24,7 @@
 //! I/ ino:8                    Inode
 //! J/ session:8                Evicted
 //! K/ ino:8                    Locks      all locks on a file, so that locking takes one read
+//! KD/ ino:8                   LockDelegation
 //! L/ volume:8 died:8 key birth:8  Dead   the records of H in the order they were replaced
 //! LP/ ino:8 parent:8 name     LinkName
 //! M/ monitor:8                Monitor
@@ -70,9 +71,10 @@ use smallvec::SmallVec;
 use super::records::{
     Authority, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard, Described, EarlyDrop,
     Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode,
-    LinkName, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move, Old, Orphan,
-    Piece, Protection, Range, Receipt, Record, Recovery, Reference, Reservation, Server, Session,
-    Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume, VolumeHome, Xattr,
+    LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move,
+    Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery, Reference, Reservation,
+    Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
+    VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -279,6 +281,7 @@ keyed! {
     Inode "I/" -> Ino = |f| f.u64().map(Ino);
     Evicted "J/" -> SessionId = |f| f.u64().map(SessionId);
     Locks "K/" -> Ino = |f| f.u64().map(Ino);
+    LockDelegation "KD/" -> Ino = |f| f.u64().map(Ino);
     Dead "L/" -> (VolumeId, OpSeq, Slice, OpSeq) = |f| {
         let (volume, died) = (VolumeId(f.u64()?), OpSeq(f.u64()?));
         let (key, birth) = f.versioned()?;
@@ -324,6 +327,7 @@ pub const SMALL: &[&str] = &[
     Session::TAG,
     Evicted::TAG,
     Locks::TAG,
+    LockDelegation::TAG,
     Monitor::TAG,
     History::TAG,
     Snapshot::TAG,
@@ -538,6 +542,10 @@ pub(super) fn inodes(first: Ino, last: Ino) -> Span<Inode> {
 }
 
 pub(super) fn locks(ino: Ino) -> Key<Locks> {
+    key(&[&be(ino.0)])
+}
+
+pub(super) fn lock_delegation(ino: Ino) -> Key<LockDelegation> {
     key(&[&be(ino.0)])
 }
 

@@ -11,18 +11,19 @@
 //! one point read, however much it has grown and shrunk.
 //!
 //! As on a local filesystem, fcntl(2) and flock(2) locks do not conflict with each other.
-//! [`HeldRanges`] tracks the ranges of one owner for both kinds.
+//!
+//! A session that has a file's **lock delegation** (`KD`) decides its locks alone, and `K` keeps
+//! the locks from the moment of the delegation. Other sessions' requests wait until it is returned.
+//! A delegation outlives a removed file, because its holder returns it anyway.
 
 use super::fail::Fail;
 use super::inodes::{At, live};
 use super::keys;
-use super::records::{LockHolder, Locks};
-use super::txn::{Txn, get, take};
+use super::records::{LockDelegation, Locks};
+use super::txn::{Txn, exists, get, scan, take};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::{
-    Conflict, Errno, HeldRanges, Ino, LockRange, LockRequest, OpSeq, SessionId, limits,
-};
-use crate::wire::mutations::Reply;
+use crate::types::{Conflict, Errno, Ino, LockRequest, LockTable, SessionId, limits};
+use crate::wire::mutations::{Op, Reply};
 
 /// The number of locked files that one command examines when a session ends. It is small because a
 /// record may be long.
@@ -42,24 +43,84 @@ pub(super) fn set(
         return Err(Errno::Invalid.into());
     }
     live(txn, request.ino)?;
-    let key = keys::locks(request.ino);
-    let known = get(txn, &key)?;
-    let had_any = known.is_some();
-    let mut locks = known.unwrap_or_else(Locks::none);
-    if locks.first_against(session, request).is_some() {
-        return Err(Errno::WouldBlock.into());
-    }
-    locks.set(session, request);
-    if locks.count() > limits::LOCKS_MAX {
+    let mut table = stored(txn, request.ino)?;
+    table.set(session, request)?;
+    if table.count() > limits::LOCKS_MAX {
         return Err(Errno::NoLocks.into());
     }
-    locks.birth = at.op;
-    match (locks.holders.is_empty(), had_any) {
-        (false, _) => txn.put(&key, &locks),
-        (true, true) => txn.delete(&key),
-        (true, false) => {}
+    store(txn, at, request.ino, table)?;
+    Ok(Reply::Done)
+}
+
+/// Delegates a file's locks to a session, unless another session has a lock or the delegation.
+pub(super) fn delegate(
+    txn: &mut Txn<'_>,
+    at: At,
+    session: SessionId,
+    ino: Ino,
+) -> Result<Reply, Fail> {
+    live(txn, ino)?;
+    let table = stored(txn, ino)?;
+    let is_shared = table.sessions().chain(delegate_of(txn, ino)?).any(|other| other != session);
+    if is_shared || table.count() > limits::DELEGATED_LOCKS_MAX / 2 {
+        return Err(Errno::Busy.into());
+    }
+    txn.put(&keys::lock_delegation(ino), &LockDelegation { session, birth: at.op });
+    Ok(Reply::Locks(table))
+}
+
+/// Ends a session's lock delegation, and stores the locks that its programs hold.
+pub(super) fn take_back(
+    txn: &mut Txn<'_>,
+    at: At,
+    session: SessionId,
+    (ino, locks): (Ino, &[LockRequest]),
+) -> Result<Reply, Fail> {
+    if locks.len() > limits::DELEGATED_LOCKS_MAX {
+        return Err(Errno::Invalid.into());
+    }
+    if delegate_of(txn, ino)? == Some(session) {
+        txn.delete(&keys::lock_delegation(ino));
+        if get(txn, &keys::inode(ino))?.is_some_and(|inode| !inode.is_doomed()) {
+            let mut table = LockTable::default();
+            locks.iter().try_for_each(|lock| table.set(session, lock))?;
+            store(txn, at, ino, table)?;
+        }
     }
     Ok(Reply::Done)
+}
+
+/// Returns the session that has a file's lock delegation.
+pub(crate) fn delegate_of(read: &dyn Read, ino: Ino) -> Result<Option<SessionId>, StoreError> {
+    Ok(get(read, &keys::lock_delegation(ino))?.map(|delegation| delegation.session))
+}
+
+/// Returns every file whose locks are delegated, with the holder.
+pub(crate) fn delegations(read: &dyn Read) -> Result<Vec<(Ino, SessionId)>, StoreError> {
+    let all = scan(read, &keys::all::<LockDelegation>());
+    all.map(|found| found.map(|(ino, delegation)| (ino, delegation.session))).collect()
+}
+
+/// Returns the file that an operation locks, if another session has its lock delegation.
+pub(super) fn withheld_from(
+    read: &dyn Read,
+    session: SessionId,
+    op: &Op,
+) -> Result<Option<Ino>, StoreError> {
+    let Some(request) = op.new_lock() else { return Ok(None) };
+    Ok(delegate_of(read, request.ino)?.filter(|holder| *holder != session).map(|_| request.ino))
+}
+
+/// Drops at most `limit` lock delegations of an ending session. Returns true if none are left.
+pub(super) fn drop_delegations(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    limit: usize,
+) -> Result<bool, StoreError> {
+    let mut own = delegations(txn)?;
+    own.retain(|(_, holder)| *holder == session);
+    own.iter().take(limit).for_each(|(ino, _)| txn.delete(&keys::lock_delegation(*ino)));
+    Ok(own.len() <= limit)
 }
 
 /// Returns the lock that conflicts with a request, if any.
@@ -69,12 +130,13 @@ pub(super) fn in_the_way(
     request: &LockRequest,
 ) -> Result<Option<Conflict>, Fail> {
     live(read, request.ino)?;
-    Ok(of(read, request.ino)?.first_against(session, request))
+    Ok(stored(read, request.ino)?.first_against(session, request))
 }
 
-/// Returns the locks on a file.
-pub(crate) fn of(read: &dyn Read, ino: Ino) -> Result<Locks, StoreError> {
-    Ok(get(read, &keys::locks(ino))?.unwrap_or_else(Locks::none))
+/// Returns the locks on a file for which programs may wait. A delegated file has none, so that a
+/// waiter tries again and thereby recalls the delegation.
+pub(crate) fn of(read: &dyn Read, ino: Ino) -> Result<LockTable, StoreError> {
+    if delegate_of(read, ino)?.is_some() { Ok(LockTable::default()) } else { stored(read, ino) }
 }
 
 /// Drops an ending session's locks on the next few files, starting at `from`. Returns where to
@@ -89,90 +151,23 @@ pub(super) fn drop_of(
     let next = found.last().map(|(ino, _)| Ino(ino.0 + 1));
     let is_last = found.len() < FILES_PER_STEP;
     for (ino, mut locks) in found {
-        let before = locks.holders.len();
-        locks.holders.retain(|holder| holder.session != session);
-        if locks.holders.is_empty() {
-            txn.delete(&keys::locks(ino));
-        } else if locks.holders.len() < before {
-            locks.birth = at.op;
-            txn.put(&keys::locks(ino), &locks);
+        if locks.holders.drop_session(session) {
+            store(txn, at, ino, locks.holders)?;
         }
     }
     Ok(next.filter(|_| !is_last))
 }
 
-impl Locks {
-    fn none() -> Self {
-        Self { holders: Vec::new(), birth: OpSeq(0) }
-    }
+fn stored(read: &dyn Read, ino: Ino) -> Result<LockTable, StoreError> {
+    Ok(get(read, &keys::locks(ino))?.map(|locks| locks.holders).unwrap_or_default())
+}
 
-    /// Returns the first lock of another owner that conflicts with the request.
-    pub(crate) fn first_against(
-        &self,
-        session: SessionId,
-        request: &LockRequest,
-    ) -> Option<Conflict> {
-        let mut conflicts: Vec<Conflict> = self.all_against(session, request).collect();
-        conflicts.sort_unstable_by_key(|conflict| conflict.range.start);
-        conflicts.first().copied()
+fn store(txn: &mut Txn<'_>, at: At, ino: Ino, holders: LockTable) -> Result<(), StoreError> {
+    let key = keys::locks(ino);
+    if holders.count() > 0 {
+        txn.put(&key, &Locks { holders, birth: at.op });
+    } else if exists(txn, &key)? {
+        txn.delete(&key);
     }
-
-    /// Returns the first conflicting lock of each other owner.
-    pub(crate) fn all_against(
-        &self,
-        session: SessionId,
-        request: &LockRequest,
-    ) -> impl Iterator<Item = Conflict> {
-        let (kind, owner, range) = (request.kind, request.owner, request.range);
-        request.mode.into_iter().flat_map(move |mode| {
-            let others = self.holders.iter().filter(move |holder| {
-                holder.kind == kind && (holder.session, holder.owner) != (session, owner)
-            });
-            others.filter_map(move |holder| {
-                let (range, mode) = holder.ranges.against(range, mode)?;
-                let LockHolder { session, owner, pid, .. } = *holder;
-                Some(Conflict { session, owner, pid, range, mode })
-            })
-        })
-    }
-
-    /// Returns the number of locks.
-    fn count(&self) -> usize {
-        self.holders.iter().map(|holder| holder.ranges.count()).sum()
-    }
-
-    fn set(&mut self, session: SessionId, request: &LockRequest) {
-        let LockRequest { kind, owner, pid, range, mode, .. } = *request;
-        let is_theirs = |holder: &LockHolder| {
-            (holder.session, holder.owner, holder.kind) == (session, owner, kind)
-        };
-        let place = self.holders.iter().position(is_theirs);
-        let place = place.unwrap_or_else(|| {
-            let ranges = HeldRanges::default();
-            self.holders.push(LockHolder { session, owner, kind, pid, ranges });
-            self.holders.len() - 1
-        });
-        let holder = &mut self.holders[place];
-        holder.ranges.set(range, mode);
-        if mode.is_some() {
-            holder.pid = pid;
-        }
-        if holder.ranges.is_empty() {
-            self.holders.remove(place);
-        }
-    }
-
-    /// Returns true if no two locks conflict and every listed holder has a lock.
-    pub(super) fn is_sound(&self) -> bool {
-        self.holders.iter().all(|holder| {
-            let LockHolder { session, owner, kind, pid, .. } = *holder;
-            let mut ranges = holder.ranges.within(LockRange::WHOLE).peekable();
-            ranges.peek().is_some()
-                && ranges.all(|(range, mode)| {
-                    let ino = Ino(0);
-                    let own = LockRequest { ino, kind, owner, pid, range, mode: Some(mode) };
-                    self.first_against(session, &own).is_none()
-                })
-        })
-    }
+    Ok(())
 }

@@ -14,10 +14,10 @@ use smallvec::SmallVec;
 use super::command::Outcome;
 use crate::monitor::store::{Slice, StoreError};
 use crate::types::{
-    Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, Gate, HeldRanges,
-    Incarnation, Ino, KeyHash, LockKind, LockOwner, MonitorId, OpSeq, Position, Sealing,
-    ServerDuty, ServerId, SessionId, ShardIndex, SignedNotice, SlotSeq, StorageClass, StripeId,
-    StripeRecord, TicketKey, Timestamp, TokenGrant, TokenUse, VolumeId, VolumePolicy, Weight,
+    Attr, ClientPolicy, ClusterId, DataVersion, Epoch, Errno, Extent, FileKind, Gate, Incarnation,
+    Ino, KeyHash, LockTable, MonitorId, OpSeq, Position, Sealing, ServerDuty, ServerId, SessionId,
+    ShardIndex, SignedNotice, SlotSeq, StorageClass, StripeId, StripeRecord, TicketKey, Timestamp,
+    TokenGrant, TokenUse, VolumeId, VolumePolicy, Weight,
 };
 use crate::wire::containers::Settings;
 use crate::wire::events::EventKind;
@@ -401,9 +401,17 @@ records! {
 
     /// `K`: the locks that programs hold on a file.
     Locks {
-        /// One entry for each owner and kind of lock.
-        holders: Vec<LockHolder>,
+        /// Out of date while the file has a [`LockDelegation`].
+        holders: LockTable,
         /// When it was last written.
+        birth: OpSeq,
+    }
+
+    /// `KD`: one session decides all locks on a file.
+    LockDelegation {
+        /// The holder.
+        session: SessionId,
+        /// When it was written.
         birth: OpSeq,
     }
 
@@ -689,20 +697,6 @@ pub(crate) struct Closing {
     /// Exclusive grants.
     pub grants: Ino,
     pub locks: Ino,
-}
-
-/// One owner's locks on a file.
-#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
-pub(crate) struct LockHolder {
-    pub session: SessionId,
-    /// The owner within that session.
-    pub owner: LockOwner,
-    /// The kind of its locks.
-    pub kind: LockKind,
-    /// The process that took the latest of them.
-    pub pid: u32,
-    /// The locks, at least one.
-    pub ranges: HeldRanges,
 }
 
 /// Whether a stripe is alive.

@@ -93,6 +93,7 @@ pub(super) fn close(
     txn.put(&keys::session(id), &session);
     let gone = closing.grants == NO_MORE
         && closing.locks == NO_MORE
+        && locks::drop_delegations(txn, id, RECORDS_PER_STEP)?
         && close_ranges(txn, at, id, evicted)?
         && drop_orphans(txn, at, id)?
         && quota::release(txn, at, id, RECORDS_PER_STEP)?;

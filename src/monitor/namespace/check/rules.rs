@@ -15,6 +15,7 @@ use super::super::txn::{exists, get, parse, scan};
 use super::super::{gates, history, holdings, protection};
 use super::references::{self, Windows};
 use super::sums::Sums;
+use crate::monitor::namespace::records::LockDelegation;
 use crate::monitor::store::{Pair, Read, StoreError};
 use crate::types::{Extent, FileKind, Ino, OpSeq, ServerId, SessionId, VolumeId, limits};
 use crate::wire::shards::ShardId;
@@ -60,6 +61,7 @@ impl<'a> Look<'a> {
             key if is::<Dead>(key) => self.dead(parse(pair)?),
             key if is::<Inode>(key) => self.inode(parse(pair)?),
             key if is::<Locks>(key) => self.locks(parse(pair)?),
+            key if is::<LockDelegation>(key) => self.lock_delegation(parse(pair)?),
             key if is::<LinkName>(key) => self.link_name(parse(pair)?),
             key if is::<Holding>(key) => self.holding(parse(pair)?),
             key if is::<ContainerVolume>(key) => self.container_volume(parse(pair)?),
@@ -129,13 +131,26 @@ impl<'a> Look<'a> {
     fn locks(&mut self, (ino, locks): (Ino, Locks)) -> Checked {
         let has_inode = exists(self.read, &keys::inode(ino))?;
         self.demand(has_inode, || format!("locks on inode {ino}, which does not exist"));
-        for holder in &locks.holders {
-            let has_session = self.has_session(holder.session)?;
+        for session in locks.holders.sessions() {
+            let has_session = self.has_session(session)?;
             self.demand(has_session, || {
-                format!("session {} has locks on inode {ino} and does not exist", holder.session)
+                format!("session {session} has locks on inode {ino} and does not exist")
             });
         }
-        self.demand(locks.is_sound(), || format!("locks on inode {ino} exclude one another"));
+        self.demand(locks.holders.is_sound(), || {
+            format!("locks on inode {ino} exclude one another")
+        });
+        Ok(())
+    }
+
+    fn lock_delegation(
+        &mut self,
+        (ino, LockDelegation { session, .. }): (Ino, LockDelegation),
+    ) -> Checked {
+        let has_session = self.has_session(session)?;
+        self.demand(has_session, || {
+            format!("the locks of inode {ino} are delegated to session {session}, which has ended")
+        });
         Ok(())
     }
 

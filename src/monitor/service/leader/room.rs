@@ -76,6 +76,8 @@ fn grows(op: &Op) -> bool {
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
         | Op::Lock(_)
+        | Op::HoldLocks { .. }
+        | Op::ReturnLocks { .. }
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel

@@ -55,10 +55,8 @@ impl Client<'_> {
 
     /// Returns the owners and the modes of the locks that the monitors have for a file.
     fn holders(&self, ino: Ino) -> Vec<(u64, LockMode)> {
-        let holders = self.cluster.newest(|state| locks::of(state, ino)).unwrap().holders;
-        let modes = holders.iter().flat_map(|holder| {
-            holder.ranges.within(LockRange::WHOLE).map(|(_, mode)| (holder.owner.0, mode))
-        });
+        let holders = self.cluster.newest(|state| locks::of(state, ino)).unwrap();
+        let modes = holders.requests(ino).map(|(_, lock)| (lock.owner.0, lock.mode.unwrap()));
         let mut modes = Vec::from_iter(modes);
         modes.sort_by_key(|(owner, _)| *owner);
         modes

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use crate::monitor::namespace::{locks, query};
 use crate::monitor::service::leader::state::lock_queues::Owner;
+use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::StoreError;
 use crate::types::level::LOCK_CHECK_LEVEL;
@@ -45,6 +46,7 @@ impl Leadership {
         if let Some(errno) = self.forbidden(session, &op)? {
             return Ok(Awaited::Refused(errno));
         }
+        self.state.lock().lock_conflicts.note(request.ino, self.clock.monotonic());
         if !self.state.lock().lock_queues.enlist(session, *wait) {
             return Ok(Awaited::Refused(Errno::NoLocks));
         }
@@ -88,6 +90,24 @@ impl Leadership {
         let Op::Lock(SetLock { request, ticket: Some(_) }) = op else { return None };
         let comes_first = self.state.lock().lock_queues.comes_first(session, request);
         comes_first.then_some(Errno::WouldBlock)
+    }
+
+    /// Returns `Busy` if the operation asks for a lock delegation that would soon be recalled.
+    /// During the grace period, the leader does not know all waiters yet.
+    pub(super) fn must_not_hold_locks(&self, op: &Op) -> Option<Errno> {
+        let Op::HoldLocks { ino } = *op else { return None };
+        let mut state = self.state.lock();
+        let is_wanted = state.sessions.in_grace()
+            || state.lock_queues.is_awaited(ino)
+            || state.lock_conflicts.contains(ino, self.clock.monotonic());
+        is_wanted.then_some(Errno::Busy)
+    }
+
+    /// Wakes the calls and waiters on a file whose lock delegation was given or returned.
+    pub(super) fn lock_delegation_changed(&self, session: SessionId, ino: Ino) {
+        self.state.lock().sessions.gave_back(session, ino, Wanted::Locks);
+        self.changed.wake(ino);
+        self.wake_or_complain(&[ino]);
     }
 
     /// Updates the queues after an attempt to take or release a lock.
@@ -213,6 +233,7 @@ impl Leadership {
         let ino = request.ino;
         let check = {
             let mut state = self.state.lock();
+            state.lock_conflicts.note(ino, self.clock.monotonic());
             let number = state.lock_checks.ask(ino, holders.clone());
             let notice = encode(&Notice::LocksDoubted { ino, doubt: number });
             let callers = holders.iter().filter_map(|holder| state.callers.get(holder));

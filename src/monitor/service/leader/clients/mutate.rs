@@ -161,6 +161,7 @@ impl Leadership {
         };
         let refused = refused.or_else(|| self.must_wait(session, &mutation.op));
         let refused = refused.or_else(|| self.must_not_hold(session, &mutation.op));
+        let refused = refused.or_else(|| self.must_not_hold_locks(&mutation.op));
         let refused = refused.or(self.lowers_parity(&mutation.op)?.then_some(Errno::Busy));
         // Applying it would fail too, but the name would be in the log by then.
         let refused = refused
@@ -273,6 +274,9 @@ impl Leadership {
         }
         match op {
             Op::Lock(lock) => self.lock_tried(session, lock, is_done),
+            Op::HoldLocks { ino } | Op::ReturnLocks { ino, .. } => {
+                self.lock_delegation_changed(session, *ino)
+            }
             Op::Release { ino } => self.released(session, std::iter::once(*ino)),
             // Recall the delegations, so that programs get an error for further changes there.
             Op::Steps(_) if self.member.short_of_room.load(Ordering::Relaxed) => {

@@ -112,6 +112,8 @@ impl Leadership {
                 Ok(told)
             }
             Query::Lock { session: asker, request } => {
+                // If the locks are delegated after this, the stored ones were true during the call.
+                self.recall_locks(session, request.ino).await?;
                 self.check_locks(*asker, request).await?;
                 self.read(session, query, budget)
             }

@@ -33,9 +33,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::env::sometimes;
+use futures::future::{try_join, try_join_all};
+
 use super::turn::Turn;
 use crate::monitor::namespace::command::Removal;
-use crate::monitor::namespace::{grants, query};
+use crate::monitor::namespace::{grants, locks, query};
 use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::store::StoreError;
@@ -137,6 +140,9 @@ impl Leadership {
         if grants::waits_for_grace(op) {
             self.wait_for_grace().await?;
         }
+        if let Some(request) = op.new_lock() {
+            self.recall_locks(session, request.ino).await?;
+        }
         if let Op::Lock(SetLock { request, ticket: None }) = op {
             self.check_locks(session, request).await?;
         }
@@ -189,7 +195,30 @@ impl Leadership {
         Ok(!grants.is_empty())
     }
 
-    /// Recalls grants until none is left for which `is_meant` accepts the holder and the inode.
+    /// Returns when no other session has the lock delegation of a file.
+    pub(super) async fn recall_locks(&self, session: SessionId, ino: Ino) -> Result<(), Refusal> {
+        let mut waiting = Waiting { leader: self, recalled: BTreeSet::new() };
+        self.wait_past(|in_the_way| {
+            *in_the_way = Some(ino);
+            let holder = locks::delegate_of(&*self.store, ino)?.filter(|it| *it != session);
+            let Some(holder) = holder else { return Ok(Some(())) };
+            sometimes!("a lock delegation is recalled");
+            let (now, mut state) = (self.clock.monotonic(), self.state.lock());
+            waiting.wait_for(&mut state, BTreeSet::from([(ino, holder)]), now);
+            state.lock_conflicts.note(ino, now);
+            let State { callers, sessions, .. } = &mut *state;
+            if let Some(caller) = callers.get(&holder)
+                && sessions.wants_notice(holder, ino, Wanted::Locks, now)
+            {
+                caller.notify(encode(&Notice::RecallLocks(ino)));
+            }
+            Ok(None)
+        })
+        .await
+    }
+
+    /// Recalls grants and lock delegations until none is left for which `is_meant` accepts the
+    /// holder and the inode.
     pub(crate) async fn recall_where(
         &self,
         is_meant: impl Fn(SessionId, Ino) -> Result<bool, StoreError>,
@@ -204,7 +233,13 @@ impl Leadership {
             next_scan = now + GRANT_SCAN_INTERVAL;
             Ok(found.iter().map(|(ino, _)| *ino).collect())
         };
-        self.wait_for_holders(NOBODY, held).await
+        let mut recalls = Vec::new();
+        for (ino, holder) in locks::delegations(&*self.store)? {
+            if is_meant(holder, ino)? {
+                recalls.push(self.recall_locks(NOBODY, ino));
+            }
+        }
+        try_join(self.wait_for_holders(NOBODY, held), try_join_all(recalls)).await.map(drop)
     }
 
     /// Makes a removal wait until enough detached sessions have attached or were evicted.
@@ -302,15 +337,20 @@ impl Waiting<'_> {
         let wanted = &held | &leased;
         let now = self.leader.clock.monotonic();
         let mut state = self.leader.state.lock();
+        self.wait_for(&mut state, wanted, now);
+        for of_whom in &self.recalled {
+            state.remind(*of_whom, now, held.contains(of_whom), leased.contains(of_whom));
+        }
+    }
+
+    /// Records that exactly these sessions keep the call waiting for these inodes.
+    fn wait_for(&mut self, state: &mut State, wanted: BTreeSet<(Ino, SessionId)>, now: Duration) {
         for &(ino, session) in self.recalled.difference(&wanted) {
             state.sessions.settled(session, ino);
         }
         for &(ino, session) in wanted.difference(&self.recalled) {
             state.sessions.recalled(session, ino, now);
             state.contended.note(ino, now);
-        }
-        for of_whom in &wanted {
-            state.remind(*of_whom, now, held.contains(of_whom), leased.contains(of_whom));
         }
         self.recalled = wanted;
     }

@@ -2,7 +2,7 @@
 //!
 //! A mount that has lost its session asks for this before it replays changes that it made under a
 //! lock. The answer "unknown" is always safe, because the mount then parks its data. So a new
-//! leader starts with nothing, and the table is emptied when it grows too large.
+//! leader knows only the holders of lock delegations, and a table that grows too large is emptied.
 
 use std::collections::HashMap;
 

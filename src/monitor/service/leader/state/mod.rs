@@ -47,7 +47,7 @@ use self::snapshot_reads::SnapshotReads;
 use self::standby::Replacements;
 use self::walks::Walks;
 use crate::monitor::leases::Leases;
-use crate::monitor::namespace::query;
+use crate::monitor::namespace::{locks, query};
 use crate::monitor::service::origin::{Origin, OriginId};
 use crate::monitor::store::{Store, StoreError};
 use crate::types::{Epoch, ServerId, SessionId, TicketKey};
@@ -60,6 +60,8 @@ pub(crate) struct State {
     pub(crate) reattached: Vec<SessionId>,
     pub(crate) leases: Leases,
     pub(crate) contended: Contended,
+    /// The files on which lock requests have recently met.
+    pub(crate) lock_conflicts: Contended,
     pub(crate) lock_queues: LockQueues,
     pub(crate) lock_checks: LockChecks,
     pub(crate) last_lockers: LastLockers,
@@ -115,6 +117,10 @@ impl State {
         for (id, _) in janitors {
             sessions.opened(id, now);
         }
+        let mut last_lockers = LastLockers::default();
+        for (ino, holder) in locks::delegations(store)? {
+            last_lockers.locked(ino, holder);
+        }
         Ok(Self {
             sessions,
             pins: Pins::default(),
@@ -123,7 +129,8 @@ impl State {
             contended: Contended::default(),
             lock_queues: LockQueues::default(),
             lock_checks: LockChecks::default(),
-            last_lockers: LastLockers::default(),
+            lock_conflicts: Contended::default(),
+            last_lockers,
             grant_queues: GrantQueues::default(),
             servers,
             room: None,

@@ -227,6 +227,7 @@ pub(crate) fn changes(op: &Op) -> bool {
         op,
         Op::Acquire { .. }
             | Op::Release { .. }
+            | Op::ReturnLocks { .. }
             | Op::SetMd5 { .. }
             | Op::Reserve(_)
             | Op::LeaseInodes

@@ -87,6 +87,8 @@ pub(crate) enum Wanted {
     Grant,
     /// The shared lease.
     Lease,
+    /// The lock delegation.
+    Locks,
 }
 
 #[derive(Default, Debug)]
@@ -98,6 +100,7 @@ struct Recall {
     /// holder takes a lease as it releases its grant, and a call that needs both must not wait for
     /// the next notice.
     told_lease: Option<Duration>,
+    told_locks: Option<Duration>,
     /// Whether a change is waiting for the shared lease, and not only for the grant.
     is_for_lease: bool,
     /// The number of calls that wait for this recall.
@@ -138,7 +141,7 @@ impl Sessions {
         live.is_awaited = false;
         live.progressed = now;
         for recall in live.recalled.values_mut() {
-            (recall.told_grant, recall.told_lease) = (None, None);
+            (recall.told_grant, recall.told_lease, recall.told_locks) = (None, None, None);
         }
         (live.renewed, live.heard) = (now, now);
         true
@@ -247,6 +250,7 @@ impl Sessions {
             let told = match wanted {
                 Wanted::Grant => &mut recall.told_grant,
                 Wanted::Lease => &mut recall.told_lease,
+                Wanted::Locks => &mut recall.told_locks,
             };
             let wants = told.is_none_or(|told| now.saturating_sub(told) >= NOTICE_INTERVAL);
             if wants {
@@ -264,6 +268,7 @@ impl Sessions {
         match what {
             Wanted::Grant => recall.told_grant = None,
             Wanted::Lease => recall.told_lease = None,
+            Wanted::Locks => recall.told_locks = None,
         }
         true
     }
