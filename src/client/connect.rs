@@ -192,6 +192,7 @@ impl Fs {
             let releases = directories.into_iter().map(|ino| Op::Release { ino }).collect();
             // If a release is refused, the delegation has already ended with its session.
             self.session.mutate_all(self.session.id(), releases).await;
+            self.session.return_inodes(Duration::ZERO).await;
             let mut held = self.files.all();
             held.retain(|file| !file.state.lock().grant.is_unheld());
             self.grants

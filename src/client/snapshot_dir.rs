@@ -331,7 +331,7 @@ impl SnapshotDirs {
 pub(crate) fn is_changed_by(op: &Op) -> bool {
     let subject = match op {
         Op::Create(create) => create.parent,
-        Op::Hold { dir } => *dir,
+        Op::Hold { dir } | Op::HoldAttrs { dir } | Op::ReserveInodes { dir } => *dir,
         Op::TmpFile(file) => file.parent,
         Op::Rename(rename) => return rename.parent.is_past() || rename.new_parent.is_past(),
         Op::Link { ino, parent, .. } => return ino.is_past() || parent.is_past(),
@@ -357,6 +357,7 @@ pub(crate) fn is_changed_by(op: &Op) -> bool {
         | Op::RedoAttrs(_)
         | Op::Relocate(_)
         | Op::Reserve(_)
+        | Op::ReturnInodes
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
         | Op::LeaseInodes

@@ -11,8 +11,9 @@ use super::answer::begin;
 use super::failed_writes::Writer;
 use super::metrics::{Kind, Wait};
 use super::mount_state::Shared;
-use super::nfs::NfsWarning;
+use super::nfs::NfsServer;
 use super::reply::{Answer, Reply};
+use crate::client::fs::Requester;
 use crate::client::journal::requests::Call;
 use crate::types::Ino;
 
@@ -22,7 +23,7 @@ pub(super) struct Adapter {
     /// Runs the calls that do not complete at once.
     pub(super) runtime: Runtime,
     pub(super) allows_idmap: bool,
-    pub(super) nfs_warning: NfsWarning,
+    pub(super) nfs_server: NfsServer,
 }
 
 impl Adapter {
@@ -93,7 +94,7 @@ impl Adapter {
         reply: R,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
-        self.nfs_warning.check(by.pid());
+        self.nfs_server.check(by.pid());
         let reply = Reply::new(
             by,
             self.arrive(by),
@@ -128,9 +129,11 @@ impl Adapter {
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
         let written = changed.first().filter(|_| matches!(kind, Kind::Write));
+        let is_nfs_server = written.is_none() && self.nfs_server.has_thread(by.pid());
+        let requester = Requester { thread: by.pid(), is_nfs_server };
         self.admit(kind, by, reply, written.map(|(ino, _)| (by.pid(), *ino)), |my, reply| {
             let asked = reply.question();
-            let call = call(Arc::clone(&my), reply);
+            let call = requester.run(call(Arc::clone(&my), reply));
             async move {
                 call.await;
                 if asked.is_abandoned() {

@@ -42,7 +42,7 @@ use super::invalidate;
 use super::mount_state::Shared;
 use super::mountinfo;
 use super::mountpoint::{self, MountError, Place, SUBTYPE, Wanted, c_string, detach, umount2};
-use super::nfs::NfsWarning;
+use super::nfs::NfsServer;
 use super::notify::Notifier;
 use super::translate::Numbers;
 use super::watch::Watch;
@@ -446,7 +446,7 @@ pub(super) fn begin<T>(
         mine: Arc::clone(&shared),
         runtime: runtime.clone(),
         allows_idmap,
-        nfs_warning: NfsWarning::new(),
+        nfs_server: NfsServer::new(),
     };
     let (session, outcome) = handshake(adapter, &fuse_device, threads)?;
     notifier.begin(session.notifier());

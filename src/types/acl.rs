@@ -16,6 +16,7 @@
 //! version (u32) = 2, then for each entry: tag (u16), rights (u16), id (u32); all little-endian
 //! ```
 
+use super::FileKind;
 use super::gates::User;
 
 /// The extended attribute that holds an inode's access ACL.
@@ -48,6 +49,37 @@ struct Entry {
     tag: u16,
     rights: u16,
     id: u32,
+}
+
+/// The mode and the ACLs of a new inode. A mount predicts them for the creations that it defers.
+pub(crate) struct Inherited {
+    pub(crate) mode: u16,
+    /// Names and values of extended attributes, in the order of their names.
+    pub(crate) acls: Vec<(&'static [u8], Vec<u8>)>,
+}
+
+impl Inherited {
+    /// `default` is the default ACL of the inode's directory, which takes the place of the umask.
+    pub(crate) fn new(default: Option<Acl>, kind: FileKind, mode: u16, umask: u16) -> Self {
+        let default = match default {
+            _ if kind == FileKind::Symlink => return Self { mode, acls: Vec::new() },
+            None => return Self { mode: mode & !umask, acls: Vec::new() },
+            Some(default) => default,
+        };
+        let passed_on = (kind == FileKind::Directory).then(|| (DEFAULT_ACL, default.to_bytes()));
+        let mut own = default;
+        let mode = own.restrict(mode);
+        let own = own.is_extended().then(|| (ACCESS_ACL, own.to_bytes()));
+        Self { mode, acls: own.into_iter().chain(passed_on).collect() }
+    }
+}
+
+/// Updates an encoded access ACL as a chmod does.
+pub(crate) fn apply_mode(value: &mut Vec<u8>, mode: u16) {
+    if let Some(mut acl) = Acl::parse(value) {
+        acl.set_mode(mode);
+        *value = acl.to_bytes();
+    }
 }
 
 impl Acl {

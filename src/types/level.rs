@@ -80,6 +80,9 @@ pub(crate) const CHAINS_LEVEL: u32 = 5;
 pub(crate) const CLONE_VERSION_LEVEL: u32 = 5;
 /// The locks of a file can be delegated to a mount.
 pub(crate) const LOCK_DELEGATIONS_LEVEL: u32 = 5;
+/// Mounts also defer operations with a subtree, mapped IDs, ACLs or a file quota, and they defer
+/// changes of attributes in existing directories.
+pub(crate) const ALL_DEFER_LEVEL: u32 = 5;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -69,7 +69,10 @@ pub struct Aftermath {
 /// entries it changed, and the inodes that it created, moved or changed.
 pub fn left_by(op: &Op, reply: &Result<Reply, Errno>) -> Vec<Ino> {
     match (op, reply) {
-        (Op::Create(create), Ok(Reply::Inode(attr) | Reply::HeldDirectory(attr))) => {
+        (
+            Op::Create(create),
+            Ok(Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr)),
+        ) => {
             vec![create.parent, attr.ino]
         }
         (Op::Link { parent, .. }, Ok(Reply::Inode(attr))) => vec![*parent, attr.ino],

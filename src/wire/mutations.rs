@@ -14,7 +14,8 @@ use super::locks::SetLock;
 use super::lost_attrs::LostAttrs;
 use super::queries::SnapshotId;
 use crate::types::level::{
-    CANCEL_LEVEL, CLONE_VERSION_LEVEL, LOCK_DELEGATIONS_LEVEL, REDO_ATTRS_LEVEL, WHITEOUT_LEVEL,
+    ALL_DEFER_LEVEL, CANCEL_LEVEL, CLONE_VERSION_LEVEL, LOCK_DELEGATIONS_LEVEL, REDO_ATTRS_LEVEL,
+    WHITEOUT_LEVEL,
 };
 use crate::types::{
     Attr, DataVersion, Epoch, Errno, FileKind, Ino, LockRequest, LockTable, OpSeq, Slot, SlotSeq,
@@ -199,6 +200,14 @@ pub enum Op {
     /// Return a lock delegation with the locks that are held now, which replace the stored ones.
     /// It has no effect without the delegation. Answered by [`Reply::Done`]. Level 5.
     ReturnLocks { ino: Ino, locks: Vec<LockRequest> },
+    /// Reserve more of the file quota of a directory's volume, for deferred creations. Answered by
+    /// [`Reply::InodesReserved`]. Level 5.
+    ReserveInodes { dir: Ino },
+    /// Give up all inodes that the session has reserved. Answered by [`Reply::Done`]. Level 5.
+    ReturnInodes,
+    /// Like [`Hold`](Self::Hold), in order to set the attributes of the directory and its files. It
+    /// is also allowed with a subtree or a file quota. Level 5.
+    HoldAttrs { dir: Ino },
 }
 
 impl Op {
@@ -216,6 +225,9 @@ impl Op {
             Self::RedoAttrs(_) => REDO_ATTRS_LEVEL,
             Self::CloneVersion { .. } => CLONE_VERSION_LEVEL,
             Self::HoldLocks { .. } | Self::ReturnLocks { .. } => LOCK_DELEGATIONS_LEVEL,
+            Self::ReserveInodes { .. } | Self::ReturnInodes | Self::HoldAttrs { .. } => {
+                ALL_DEFER_LEVEL
+            }
             _ => 1,
         }
     }
@@ -242,6 +254,12 @@ impl Op {
             Self::Punch { offset, length, .. } => Some(offset..offset.saturating_add(length)),
             _ => None,
         }
+    }
+
+    /// Returns the existing directory whose delegation this operation requests.
+    pub(crate) fn wanted_directory(&self) -> Option<Ino> {
+        let (Self::Hold { dir } | Self::HoldAttrs { dir }) = *self else { return None };
+        Some(dir)
     }
 
     /// Returns the request if this operation takes a lock, as opposed to releasing one.
@@ -285,6 +303,7 @@ impl Op {
             | Self::SetHeld(_)
             | Self::Steps(_)
             | Self::ReturnLocks { .. }
+            | Self::ReturnInodes
             | Self::Cancel => true,
             Self::Lock(lock) => lock.request.mode.is_none(),
             _ => false,
@@ -632,6 +651,11 @@ pub enum Reply {
     },
     /// A file's locks, which are delegated to the caller until [`Op::ReturnLocks`].
     Locks(LockTable),
+    /// Like [`Self::HeldDirectory`], in a volume with a file quota. Each deferred creation in or
+    /// below the directory needs an inode from [`Op::ReserveInodes`].
+    HeldUnderQuota(Attr),
+    /// The number of inodes that were added to the reservation. It is zero near the limit.
+    InodesReserved(u64),
 }
 
 impl Reply {

@@ -5,11 +5,17 @@
 //! through this module, so it is the only place that translates. IDs inside the values of POSIX
 //! ACLs are not translated.
 //!
+//! Unsaved changes keep their local IDs until they are sent. The mapping is not reversible, so the
+//! caches get the IDs that the monitors' replies would show ([`IdMap::shown`]).
+//!
 //! The mapping is a convenience for machines that trust each other, not a security boundary: a
 //! malicious client can translate IDs however it likes.
 
 use crate::types::{Attr, ClientPolicy, Errno, Gates};
-use crate::wire::mutations::{Create, Op, Rename, RenameMode, Reply, TmpFile, Whiteout};
+use crate::wire::deferred_ops::DeferredOp;
+use crate::wire::mutations::{
+    AttrChanges, Create, Op, Rename, RenameMode, Reply, TmpFile, Whiteout,
+};
 use crate::wire::queries::Answer;
 use crate::wire::survey::Row;
 
@@ -50,13 +56,60 @@ impl IdMap {
                 }) => {
                     (*uid, *gid) = (self.policy.to_cluster(*uid), self.policy.to_cluster(*gid));
                 }
-                Op::SetAttr { changes, .. } => {
-                    changes.uid = changes.uid.map(|uid| self.policy.to_cluster(uid));
-                    changes.gid = changes.gid.map(|gid| self.policy.to_cluster(gid));
+                Op::SetAttr { changes, .. } => self.outgoing_changes(changes),
+                Op::SetHeld(sets) => {
+                    sets.iter_mut().for_each(|set| self.outgoing_changes(&mut set.changes))
+                }
+                Op::Steps(deferred) => {
+                    deferred.iter_mut().for_each(|op| self.outgoing_deferred(op))
+                }
+                Op::Redo(op) => self.outgoing_deferred(op),
+                Op::RedoAttrs(lost) => {
+                    self.outgoing_changes(&mut lost.set.changes);
+                    lost.base = self.as_stored(lost.base.clone());
                 }
                 _ => {}
             }
         }
+    }
+
+    fn outgoing_deferred(&self, op: &mut DeferredOp) {
+        match op {
+            DeferredOp::Make { create: Create { uid, gid, .. }, .. } => {
+                (*uid, *gid) = (self.policy.to_cluster(*uid), self.policy.to_cluster(*gid));
+            }
+            DeferredOp::Set(set) => self.outgoing_changes(&mut set.changes),
+            DeferredOp::Remove { .. } | DeferredOp::Rename { .. } => {}
+        }
+    }
+
+    fn outgoing_changes(&self, changes: &mut AttrChanges) {
+        changes.uid = changes.uid.map(|uid| self.policy.to_cluster(uid));
+        changes.gid = changes.gid.map(|gid| self.policy.to_cluster(gid));
+    }
+
+    /// Returns the ID that this mount shows for an inode that a local program gives to `id`.
+    pub(crate) fn shown(&self, id: u32) -> u32 {
+        self.policy.to_local(self.policy.to_cluster(id))
+    }
+
+    /// Returns the changes with the IDs that this mount will show, unless sending those IDs would
+    /// give the inode a different owner or group.
+    pub(crate) fn as_shown(&self, changes: AttrChanges) -> Option<AttrChanges> {
+        let is_same =
+            |id: u32| self.policy.to_cluster(self.shown(id)) == self.policy.to_cluster(id);
+        let [uid, gid] = [changes.uid, changes.gid].map(|id| id.map(|id| self.shown(id)));
+        changes.uid.into_iter().chain(changes.gid).all(is_same).then_some(AttrChanges {
+            uid,
+            gid,
+            ..changes
+        })
+    }
+
+    /// Reverses [`Self::attrs`]. Root squash applies only to new owners, so it has no part in this.
+    pub(crate) fn as_stored(&self, attr: Attr) -> Attr {
+        let policy = ClientPolicy { root_squash: false, ..self.policy.clone() };
+        Attr { uid: policy.to_cluster(attr.uid), gid: policy.to_cluster(attr.gid), ..attr }
     }
 
     /// Translates the replies to changes to local IDs.
@@ -66,7 +119,9 @@ impl IdMap {
     ) -> Vec<Result<Reply, Errno>> {
         for reply in replies.iter_mut().flatten() {
             match reply {
-                Reply::Inode(attr) | Reply::HeldDirectory(attr) => self.incoming(attr),
+                Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr) => {
+                    self.incoming(attr)
+                }
                 Reply::Removed(removed) => self.incoming(&mut removed.attr),
                 Reply::Renamed { moved, replaced } => {
                     let replaced = replaced.iter_mut().map(|removed| &mut removed.attr);
@@ -75,6 +130,7 @@ impl IdMap {
                 Reply::Done
                 | Reply::Held { .. }
                 | Reply::Locks(_)
+                | Reply::InodesReserved(_)
                 | Reply::Committed(_)
                 | Reply::Relocated { .. }
                 | Reply::Range { .. }

@@ -14,7 +14,7 @@ use crate::wire::queries::Query;
 
 /// After this long without a change, the next change is synchronous. A single lock file is
 /// therefore visible to all clients before its program continues.
-const PAUSE: Duration = Duration::from_millis(100);
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
 /// A delegation is returned this long after the last change in its directory. Until then, other
 /// clients have to wait if the holder dies.
 pub(crate) const IDLE: Duration = Duration::from_secs(1);
@@ -66,6 +66,8 @@ struct Delegation {
     session: Option<SessionId>,
     reason: Reason,
     changed: Duration,
+    /// Whether a deferred creation needs a reserved inode.
+    is_under_quota: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,11 +78,19 @@ enum Reason {
     Emptied,
     /// A program is expected to remove or rename entries in the directory.
     Ahead,
+    /// A program is setting the attributes of the directory's files. Nothing else is deferred.
+    Attrs,
 }
 
 impl Delegation {
     fn made_in(parent: Ino, session: SessionId, now: Duration) -> Self {
-        Self { parent, session: Some(session), reason: Reason::New, changed: now }
+        Self {
+            parent,
+            session: Some(session),
+            reason: Reason::New,
+            changed: now,
+            is_under_quota: false,
+        }
     }
 }
 
@@ -109,19 +119,38 @@ impl DeferredOps {
     /// Returns true if a deferred operation may change this inode, or create a name in it.
     pub fn may_change(&self, ino: Ino, session: SessionId, now: Duration) -> bool {
         let dir = self.directory_of(ino);
+        self.is_new(dir) && self.may_defer_in(dir, ino, session, now)
+    }
+
+    /// Returns true if the directory has been delegated to this mount since its creation.
+    pub(crate) fn is_new(&self, dir: Ino) -> bool {
         self.dirs.get(&dir).is_some_and(|entry| entry.reason == Reason::New)
-            && self.may_defer_in(dir, ino, session, now)
+    }
+
+    pub(crate) fn is_for_attrs(&self, dir: Ino) -> bool {
+        self.dirs.get(&dir).is_some_and(|entry| entry.reason == Reason::Attrs)
+    }
+
+    pub(crate) fn is_under_quota(&self, dir: Ino) -> bool {
+        self.dirs.get(&dir).is_some_and(|entry| entry.is_under_quota)
     }
 
     /// Returns true if a deferred operation may remove or rename the inode's only name, which is in
     /// `dir`.
     pub fn may_unname(&self, dir: Ino, attr: &Attr, session: SessionId, now: Duration) -> bool {
-        self.may_defer_in(dir, attr.ino, session, now)
-            && (attr.kind != FileKind::Directory
-                || self.may_defer_in(attr.ino, attr.ino, session, now))
+        let allows =
+            |dir: Ino| !self.is_for_attrs(dir) && self.may_defer_in(dir, attr.ino, session, now);
+        allows(dir) && (attr.kind != FileKind::Directory || allows(attr.ino))
     }
 
-    fn may_defer_in(&self, dir: Ino, ino: Ino, session: SessionId, now: Duration) -> bool {
+    /// Returns true if `dir` is delegated, and nothing makes a change of `ino` there synchronous.
+    pub(crate) fn may_defer_in(
+        &self,
+        dir: Ino,
+        ino: Ino,
+        session: SessionId,
+        now: Duration,
+    ) -> bool {
         let Some(entry) = self.dirs.get(&dir) else { return false };
         let in_the_way = [Busy::Inode(ino), Busy::Inode(dir), Busy::SubdirectoriesOf(entry.parent)];
         self.is_delegated(dir, session)
@@ -166,18 +195,22 @@ impl DeferredOps {
         dir.size < ENTRIES_PER_REMOVAL && self.ask(dir.ino, Reason::Ahead, session, now)
     }
 
+    /// Returns true if the caller should send [`Op::HoldAttrs`].
+    pub(crate) fn asks_for_attrs(&mut self, dir: Ino, session: SessionId, now: Duration) -> bool {
+        self.ask(dir, Reason::Attrs, session, now)
+    }
+
     fn ask(&mut self, dir: Ino, reason: Reason, session: SessionId, now: Duration) -> bool {
         if self.dirs.contains_key(&dir) || !self.crossing.insert(dir) {
             return false;
         }
         // The reply will supply the real parent.
-        self.dirs
-            .insert(dir, Delegation { parent: dir, session: Some(session), reason, changed: now });
+        self.dirs.insert(dir, Delegation { reason, ..Delegation::made_in(dir, session, now) });
         true
     }
 
     /// Returns the directory whose delegation covers changes to this inode.
-    fn directory_of(&self, ino: Ino) -> Ino {
+    pub(crate) fn directory_of(&self, ino: Ino) -> Ino {
         self.made.get(&ino).copied().unwrap_or(ino)
     }
 
@@ -190,6 +223,18 @@ impl DeferredOps {
         now: Duration,
     ) {
         let dir = op.parent().unwrap_or_else(|| self.directory_of(op.ino()));
+        self.push_in(dir, op, before, session, now);
+    }
+
+    /// Like [`Self::push`], under the delegation of `dir`.
+    pub(crate) fn push_in(
+        &mut self,
+        dir: Ino,
+        op: DeferredOp,
+        before: Option<Attr>,
+        session: SessionId,
+        now: Duration,
+    ) {
         self.note_change(op.left().is_some(), now);
         let entry = self.dirs.get_mut(&dir).expect("it was allowed");
         entry.changed = now;
@@ -199,7 +244,9 @@ impl DeferredOps {
         let shown_by = [op.ino(), dir, entry.parent];
         match &op {
             DeferredOp::Make { create, .. } if create.holds_directory() => {
-                self.dirs.insert(create.ino, Delegation::made_in(dir, session, now));
+                let is_under_quota = entry.is_under_quota;
+                let new = Delegation { is_under_quota, ..Delegation::made_in(dir, session, now) };
+                self.dirs.insert(create.ino, new);
             }
             DeferredOp::Make { create, .. } => drop(self.made.insert(create.ino, dir)),
             DeferredOp::Remove { entry, .. } => {
@@ -259,17 +306,22 @@ impl DeferredOps {
         for busy in over {
             let at = self.busy.iter().position(|other| *other == busy).expect("it has begun");
             self.busy.swap_remove(at);
-            if let Busy::Inode(ino) = busy {
+            if let Busy::Inode(ino) = busy
+                && !self.is_for_attrs(ino)
+            {
                 self.dirs.entry(ino).and_modify(|entry| entry.changed = now);
             }
         }
         match (op, reply) {
             (Op::Create(_), Ok(Reply::HeldDirectory(_))) => {}
+            (Op::Create(new), Ok(Reply::HeldUnderQuota(_))) => {
+                self.dirs.entry(new.ino).and_modify(|entry| entry.is_under_quota = true);
+            }
             (Op::Create(new), _) => drop(self.dirs.remove(&new.ino)),
             (Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_), Ok(reply)) => {
                 inodes_of(op, reply).into_iter().for_each(|ino| self.leave(ino));
             }
-            (Op::Hold { dir }, reply) => {
+            (Op::Hold { dir } | Op::HoldAttrs { dir }, reply) => {
                 self.crossing.remove(dir);
                 let entry = self.dirs.get_mut(dir).expect("it stays while it is asked for");
                 entry.changed = now;
@@ -277,7 +329,7 @@ impl DeferredOps {
                 self.last_change = now;
                 match reply {
                     Ok(Reply::Held { parent }) => entry.parent = *parent,
-                    _ if entry.reason == Reason::Ahead => entry.session = None,
+                    _ if entry.reason != Reason::Emptied => entry.session = None,
                     _ => (entry.session, self.run) = (None, RUN_AFTER_REFUSAL),
                 }
             }

@@ -1,4 +1,4 @@
-//! The filesystem operations that can be deferred. Each applies its change to the metadata cache
+//! The operations on names that can be deferred. Each applies its change to the metadata cache
 //! and queues it, or returns `None` if the caller must ask the monitors.
 
 use super::delegations::DeferredOps;
@@ -6,33 +6,61 @@ use super::sender;
 use crate::client::core::metadata_cache::MetadataCache;
 use crate::client::file::FileState;
 use crate::client::fs::Fs;
-use crate::client::fs::dirty_attrs::{is_plain, is_quiet};
+use crate::client::fs::dirty_attrs::is_quiet;
 use crate::client::journal::requests::{self, Receipt, Step};
 use crate::env::sometimes;
+use crate::types::acl::DEFAULT_ACL;
+use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp};
 use crate::wire::deferred_ops::{DeferredOp, Named};
-use crate::wire::mutations::{AttrChanges, Create, HeldAttrs, Op};
+use crate::wire::mutations::{Create, Op};
 use crate::wire::queries::Query;
 
 impl Fs {
     /// Creates an inode locally, if its directory is delegated. Its number must be leased by
     /// `session`.
-    pub(crate) fn make_deferred(&self, create: &Create, session: SessionId) -> Option<Attr> {
+    pub(crate) async fn make_deferred(
+        &self,
+        create: &Create,
+        session: SessionId,
+    ) -> Result<Option<Attr>, Errno> {
+        let (queue, dir) = (&self.session.deferred, create.parent);
+        let may_defer = (create.open || create.kind != FileKind::Directory)
+            && queue.lock().may_change(dir, session, self.session.monotonic())
+            && self.may_defer();
+        let parent = self.session.leases.cache.lock().attr(dir).cloned();
+        let Some(parent) = parent.filter(|_| may_defer) else { return Ok(None) };
+        if parent.xattrs > 0 && self.session.has_level(ALL_DEFER_LEVEL) {
+            // This fills the cache. If it fails, the creation cannot be predicted and is sent.
+            let query = Query::GetXattr { ino: dir, name: DEFAULT_ACL.to_vec() };
+            drop(self.session.query_cached(query).await);
+        }
+        if !queue.lock().is_under_quota(dir) {
+            return Ok(self.queue_creation(create, session));
+        }
+        let left = self.session.reserve_inodes(session, &parent).await?;
+        Ok(left.and_then(|mut left| self.queue_creation(create, session).inspect(|_| *left -= 1)))
+    }
+
+    fn queue_creation(&self, create: &Create, session: SessionId) -> Option<Attr> {
         let (queue, now) = (&self.session.deferred, self.session.monotonic());
-        let may_defer = create.open || create.kind != FileKind::Directory;
-        if !may_defer || !self.may_defer() || self.session.id() != session {
+        let id_map = self.session.id_map();
+        let [uid, gid] = [create.uid, create.gid].map(|id| id_map.shown(id));
+        let shown = Create { uid, gid, ..create.clone() };
+        if !self.may_defer() || self.session.id() != session {
             return None;
         }
         let mut ops =
             Some(queue.lock()).filter(|ops| ops.may_change(create.parent, session, now))?;
-        let attr = self.session.leases.cache.lock().make(create, self.session.now(), now)?;
+        let attr = self.session.leases.cache.lock().make(&shown, self.session.now(), now)?;
         ops.push(
             DeferredOp::Make { create: create.clone(), time: attr.crtime },
             None,
             session,
             now,
         );
-        self.session.journal.defer(&ops, Step::Name, &Receipt::Inode(attr.clone()));
+        let receipt = Receipt::Inode(id_map.as_stored(attr.clone()));
+        self.session.journal.defer(&ops, Step::Name, &receipt);
         queue.grown(&ops);
         self.session.leases.forget_space();
         Some(attr)
@@ -119,7 +147,16 @@ impl Fs {
             })
         };
         let (attr, dir) = (fit()?, self.session.cached_attr(parent)?);
-        if !queue.lock().asks_for(&dir, session, self.session.monotonic()) {
+        if queue.lock().is_for_attrs(parent) {
+            // Changes of names must qualify for a delegation of their own.
+            let is_held = queue.lock().recall(parent);
+            sender::release(&self.session, Vec::from_iter(is_held.then_some(parent)));
+            return None;
+        }
+        // On a restricted client, programs may rely on synchronous renames to claim jobs.
+        if !self.session.is_unrestricted()
+            || !queue.lock().asks_for(&dir, session, self.session.monotonic())
+        {
             return queue.lock().is_delegated(parent, session).then_some(attr);
         }
         let mut asked = self.delegations_ahead(session);
@@ -127,10 +164,7 @@ impl Fs {
         // The list of deferred operations records the replies.
         let requests = asked.iter().map(|&dir| Op::Hold { dir }).collect();
         drop(self.session.mutate_all(session, requests).await);
-        let mut ops = queue.lock();
-        asked.retain(|dir| !ops.is_delegated(*dir, session) && ops.recall(*dir));
-        sender::release(&self.session, asked);
-        drop(ops);
+        sender::release_refused(&self.session, session, asked);
         fit()
     }
 
@@ -160,23 +194,6 @@ impl Fs {
     /// file.
     fn is_file_state(&self, ino: Ino, is: impl Fn(&FileState) -> bool) -> bool {
         self.files.find(ino).is_none_or(|file| is(&file.state.lock()))
-    }
-
-    /// Sets attributes locally, if the inode is covered by a delegation.
-    pub(crate) fn set_deferred(&self, ino: Ino, changes: AttrChanges) -> Option<(HeldAttrs, Attr)> {
-        let (queue, session, now) =
-            (&self.session.deferred, self.session.id(), self.session.monotonic());
-        let mut ops = Some(queue.lock()).filter(|ops| ops.may_change(ino, session, now))?;
-        let mut cache = self.session.leases.cache.lock();
-        let before = cache.attr(ino).filter(|attr| is_plain(attr, changes))?.clone();
-        let set = HeldAttrs { ino, changes, ctime: self.session.now().max(before.ctime.next()) };
-        cache.set(&set);
-        let mut after = before.clone();
-        set.apply_to(&mut after);
-        ops.push(DeferredOp::Set(set), Some(before), session, now);
-        self.session.journal.defer(&ops, Step::Inode, &Receipt::Inode(after));
-        queue.grown(&ops);
-        Some((set, cache.attr(ino)?.clone()))
     }
 }
 

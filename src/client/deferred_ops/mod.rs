@@ -13,6 +13,9 @@
 //! file that other clients know about. Once a whole directory has been removed, the same request
 //! also asks for the directories that [come next](crate::client::prefetch).
 //!
+//! `chmod -R` gets delegations of existing directories in a similar way, but may defer only changes
+//! of attributes under them.
+//!
 //! * Every other change by this mount waits until all earlier deferred operations are saved, and a
 //!   query waits for those that affect its result. The cache therefore remains only a cache:
 //!   anything that it evicts can be queried again.
@@ -24,7 +27,10 @@
 //! | file | role |
 //! |---|---|
 //! | [`delegations`] (pure) | decides whether an operation may be deferred, and what waits for it |
-//! | [`local`] | the filesystem operations that try to defer their change |
+//! | [`bursts`] (pure) | finds the threads that set the attributes of many files |
+//! | [`local`] | the operations on names that try to defer their change |
+//! | [`attrs`] | the same for attributes |
+//! | [`quota`] | reserves inodes in volumes with a file quota |
 //! | [`queue`] | shares that state between tasks, and wakes them |
 //! | [`sender`] | sends the operations in batches, and returns idle delegations |
 //!
@@ -32,7 +38,10 @@
 //! [`recovery`](super::recovery) replays refused operations together with unsaved data, and
 //! [`losses`](super::core::losses) remembers the names that were lost.
 
+mod attrs;
+mod bursts;
 pub(super) mod delegations;
 mod local;
 pub(super) mod queue;
+mod quota;
 pub(super) mod sender;

@@ -3,6 +3,7 @@
 //! It synchronizes the calls that add operations, the calls that wait for them to be saved, and the
 //! task that sends them.
 
+use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,8 +11,10 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
+use super::bursts::Bursts;
 use super::delegations::{DeferredOps, DeferredSeq};
 use crate::client::follower::Follower;
+use crate::types::{SessionId, VolumeId};
 use crate::wire::deferred_ops::DEFERRED_OPS_MAX;
 
 /// How long deferred operations are batched when no caller is waiting for them.
@@ -25,8 +28,23 @@ pub(crate) struct DeferredQueue {
     /// The latest operation that a caller is waiting for.
     awaited: AtomicU64,
     kick: Notify,
+    /// Take no other lock while holding this one.
+    pub(super) bursts: Mutex<Bursts>,
+    /// Held while inodes are being reserved, used or returned. Lock this before `ops`.
+    pub(super) reserved: tokio::sync::Mutex<ReservedInodes>,
     /// A change that waits for the operations up to this number.
     follower: Mutex<Option<(DeferredSeq, Follower)>>,
+}
+
+/// The inodes that a session has reserved, and that no deferred operation has used yet.
+#[derive(Default)]
+pub(super) struct ReservedInodes {
+    pub(super) session: SessionId,
+    /// Has an entry for each volume in which the monitors may have a reservation.
+    pub(super) left: HashMap<VolumeId, u64>,
+    pub(super) last_use: Duration,
+    /// After a refusal, no inodes are requested until this time.
+    pub(super) next_request: Duration,
 }
 
 impl DeferredQueue {

@@ -14,7 +14,7 @@ use crate::client::recovery::Recovery;
 use crate::client::session::{Coupling, Session};
 use crate::env::sometimes;
 use crate::env::task;
-use crate::types::{Errno, Ino};
+use crate::types::{Errno, Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::Op;
 
@@ -118,13 +118,23 @@ fn release_if_closed(files: &Files, op: &mut DeferredOp) {
     }
 }
 
-/// Returns the delegations of idle directories. Never returns.
+/// Returns the delegations of idle directories, and idle reserved inodes. Never returns.
 pub(crate) async fn release_idle(session: Arc<Session>) {
     loop {
         tokio::time::sleep(IDLE / 2).await;
         let idle = session.deferred.lock().take_idle(session.monotonic());
         release(&session, idle);
+        if session.deferred.reserved.try_lock().is_ok_and(|it| !it.left.is_empty()) {
+            drop(session.return_inodes(IDLE));
+        }
     }
+}
+
+/// Releases those of the requested directories that were refused, or were recalled meanwhile.
+pub(super) fn release_refused(session: &Arc<Session>, asker: SessionId, mut asked: Vec<Ino>) {
+    let mut ops = session.deferred.lock();
+    asked.retain(|dir| !ops.is_delegated(*dir, asker) && ops.recall(*dir));
+    release(session, asked);
 }
 
 /// Returns the delegations of these directories, after their deferred operations are saved.

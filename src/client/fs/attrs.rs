@@ -109,7 +109,7 @@ impl Fs {
 
     /// Like [`Self::setattr`], but runs `first` under the same grant as a change of a regular
     /// file's size, owner or group. It is skipped if this mount alone can change the file's
-    /// attributes, and the file has neither special mode bits nor extended attributes.
+    /// attributes, and the file has neither special mode bits nor capabilities.
     pub(crate) async fn setattr_after(
         &self,
         first: Preparation<'_>,
@@ -225,7 +225,11 @@ impl Fs {
             self.save_dirty_attrs(&file).await?;
         }
         let sets_mtime = matches!(op, Op::SetAttr { changes, .. } if changes.mtime.is_some());
-        let attr = unpack!(Reply::Inode, self.session.mutate(session, op.clone()).await)?;
+        let reply = match *op {
+            Op::SetAttr { changes, .. } => self.send_attrs(session, ino, changes).await,
+            _ => self.session.mutate(session, op.clone()).await,
+        };
+        let attr = unpack!(Reply::Inode, reply)?;
         if let Some(file) = self.files.find(ino) {
             // A grant that is on its way brings attributes too, which may be older than these.
             file.when(|state| (!matches!(state.grant, Grant::Acquiring)).then_some(())).await;

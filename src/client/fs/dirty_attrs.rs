@@ -9,17 +9,53 @@ use crate::client::core::dirty_attrs::merged;
 use crate::client::core::grant::Grant;
 use crate::client::file::{File, FileState};
 use crate::client::journal::requests;
-use crate::types::{Attr, Errno, Ino};
+use crate::types::level::ALL_DEFER_LEVEL;
+use crate::types::limits::CAPABILITY;
+use crate::types::{Attr, Errno, FileKind, Ino};
 use crate::wire::lost_attrs::SPECIAL_BITS;
 use crate::wire::mutations::{AttrChanges, HeldAttrs, Op};
+use crate::wire::queries::Query;
+
+/// Changes of attributes in the form in which this mount may apply them itself.
+#[derive(Clone, Copy)]
+pub(crate) struct LocalChanges {
+    pub(crate) changes: AttrChanges,
+    /// An ACL depends on the mode, and older monitors let other mounts read it without a recall.
+    allows_xattrs: bool,
+    /// A new owner or group takes a file's capabilities away, which only the monitors can do.
+    may_take_capabilities: bool,
+}
+
+impl LocalChanges {
+    /// Returns true if the changes need nothing but the inode's attributes and its ACL to change,
+    /// and involve no special mode bits.
+    pub(crate) fn suit(&self, attr: &Attr) -> bool {
+        let keeps_xattrs = attr.kind == FileKind::Directory || !self.may_take_capabilities;
+        (attr.xattrs == 0 || self.allows_xattrs && keeps_xattrs)
+            && (attr.mode | self.changes.mode.unwrap_or(0)) & SPECIAL_BITS == 0
+    }
+}
 
 impl Fs {
-    /// Sets attributes locally if the monitors can be told later, and returns the updated
-    /// attributes.
-    pub(super) fn set_locally(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
+    /// Returns `None` if the running request must send these changes to the monitors.
+    pub(crate) fn local_changes(&self, ino: Ino, changes: AttrChanges) -> Option<LocalChanges> {
         if !self.may_defer() || requests::is_resent() {
             return None;
         }
+        let capability =
+            || self.session.cached(&Query::GetXattr { ino, name: CAPABILITY.to_vec() });
+        Some(LocalChanges {
+            changes: self.session.id_map().as_shown(changes)?,
+            allows_xattrs: self.session.has_level(ALL_DEFER_LEVEL),
+            may_take_capabilities: changes.uid.or(changes.gid).is_some()
+                && !matches!(capability(), Some(Err(Errno::NoAttribute))),
+        })
+    }
+
+    /// Sets attributes locally if the monitors can be told later, and returns the updated
+    /// attributes.
+    pub(super) fn set_locally(&self, ino: Ino, changes: AttrChanges) -> Option<Attr> {
+        let changes = self.local_changes(ino, changes)?;
         let Some(file) = self.files.find(ino) else {
             return self.set_deferred(ino, changes).map(|(_, attr)| attr);
         };
@@ -32,19 +68,23 @@ impl Fs {
         self.set_with_commit(&file, changes)
     }
 
-    fn set_with_commit(&self, file: &File, changes: AttrChanges) -> Option<Attr> {
+    fn set_with_commit(&self, file: &File, local: LocalChanges) -> Option<Attr> {
+        let changes = local.changes;
+        // Two owners in the cluster can look the same through a mapping.
+        let is_exact = changes.uid.or(changes.gid).is_none()
+            || self.session.id_map().policy().id_map.is_empty();
         let mut state = file.state.lock();
         let lease = self.session.lease()?;
         let base = &state.base_as_set()?;
         let mut after = base.clone();
         changes.apply_to(&mut after);
-        let only_ctime = after == *base && changes.atime.or(changes.mtime).is_none();
+        let only_ctime = is_exact && after == *base && changes.atime.or(changes.mtime).is_none();
         let changes = if only_ctime { AttrChanges::default() } else { changes };
         let may_wait = only_ctime || !state.is_clean();
         let is_due = state.may_use() && base.size == 0 && may_wait && is_quiet(&state);
         // A pending access time would later overwrite the one that is set here.
         let is_latest = changes.atime.is_none() || state.accessed.is_none();
-        if !(is_due && is_plain(base, changes) && is_latest) {
+        if !(is_due && local.suit(base) && is_latest) {
             return None;
         }
         let newer = HeldAttrs { ino: file.ino, changes, ctime: self.session.now() };
@@ -80,12 +120,6 @@ impl Fs {
             }
         }
     }
-}
-
-/// Returns true if the inode has no extended attributes and no special mode bits are involved. An
-/// ACL depends on the mode, and other mounts read it without a recall from the holder.
-pub(crate) fn is_plain(attr: &Attr, changes: AttrChanges) -> bool {
-    attr.xattrs == 0 && (attr.mode | changes.mode.unwrap_or(0)) & SPECIAL_BITS == 0
 }
 
 /// Returns true if the file's state has nothing that the metadata cache lacks.

@@ -20,6 +20,7 @@ mod prepare;
 mod ranges;
 mod referred;
 mod removed;
+mod requester;
 mod snapshots;
 mod survey;
 mod writing;
@@ -56,6 +57,7 @@ pub(super) use handover::KERNEL_EXPIRY;
 pub(crate) use handover::{Frozen, park};
 pub use locks::Lock;
 pub(crate) use prepare::{Preparation, Prepare};
+pub(crate) use requester::Requester;
 pub(super) use snapshots::keep_snapshots;
 
 pub use super::snapshot_dir::SnapshotHold;
@@ -206,7 +208,7 @@ impl Fs {
 
     /// Returns true if a change of names or attributes may return before the monitors have it.
     pub(super) fn may_defer(&self) -> bool {
-        !self.is_dirsync() && self.session.allows_deferring()
+        !self.is_dirsync() && !Requester::current().is_nfs_server && self.session.allows_deferring()
     }
 
     fn must_be_writable(&self) -> Result<(), Errno> {

@@ -1,6 +1,7 @@
 //! Namespace operations: lookup, creation, removal, renaming and listing.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::core::losses::{Effect, Name};
@@ -255,8 +256,10 @@ impl Fs {
         if self.session.journal.receipt(Step::Name).is_some() {
             return Ok(Vec::new());
         }
-        let is_plain =
-            parent == new_parent && matches!(mode, RenameMode::Replace | RenameMode::NoReplace);
+        // RENAME_NOREPLACE is the safe way to claim a job in a directory that others may know.
+        let is_plain = parent == new_parent
+            && (mode == RenameMode::Replace
+                || mode == RenameMode::NoReplace && self.session.deferred.lock().is_new(parent));
         if is_plain && let Some(ino) = self.rename_deferred(parent, name, new_name).await {
             return Ok(vec![ino]);
         }
@@ -353,12 +356,18 @@ impl Fs {
 
     async fn new_inode(&self, session: SessionId, op: Op) -> Result<Attr, Errno> {
         if let Op::Create(create) = &op
-            && let Some(attr) = self.make_deferred(create, session)
+            && let Some(attr) = self.make_deferred(create, session).await?
         {
             return Ok(attr);
         }
-        match self.session.mutate(session, op).await? {
-            Reply::Inode(attr) | Reply::HeldDirectory(attr) => Ok(attr),
+        let mut reply = self.session.mutate(session, op.clone()).await;
+        if reply == Err(Errno::OverQuota) && self.session.return_inodes(Duration::ZERO).await {
+            reply = self.session.mutate(session, op).await;
+        }
+        match reply? {
+            Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr) => {
+                Ok(attr)
+            }
             _ => Err(wrong_reply()),
         }
     }

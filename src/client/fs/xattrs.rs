@@ -11,7 +11,7 @@ use crate::client::file::File;
 use crate::client::journal::requests;
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::task;
-use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
+use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL, apply_mode};
 use crate::types::limits::REVOKED_ATTRIBUTE;
 use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino, Sealing};
 use crate::wire::mutations::{AttrChanges, Op, XattrMode};
@@ -48,10 +48,15 @@ impl Fs {
         if self.has_no_xattrs(ino).await {
             return Err(if name == LABEL { Errno::NotSupported } else { Errno::NoAttribute });
         }
-        unpack!(
-            Answer::Bytes,
-            self.session.query_cached(Query::GetXattr { ino, name: name.to_vec() }).await
-        )
+        // The holder of the grant may have a newer mode than the stored ACL.
+        let held = match self.files.find(ino).filter(|_| name == ACCESS_ACL) {
+            Some(file) => self.granted_attr(&file).await,
+            None => None,
+        };
+        let query = Query::GetXattr { ino, name: name.to_vec() };
+        let mut value = unpack!(Answer::Bytes, self.session.query_cached(query).await)?;
+        held.into_iter().for_each(|attr| apply_mode(&mut value, attr.mode));
+        Ok(value)
     }
 
     /// Returns the names of all extended attributes. `user.okapifs.*` are omitted, so that programs
@@ -86,10 +91,11 @@ impl Fs {
         takes_setgid: bool,
     ) -> Result<(), Errno> {
         self.may_change(name)?;
-        // `cp -a` sets the mode this way.
+        // `cp -a` sets the mode this way. Unlike a chmod, it also removes an existing ACL.
         if name == ACCESS_ACL
             && mode == XattrMode::Set
             && let Some(acl) = Acl::parse(value).filter(|acl| !acl.is_extended())
+            && self.has_no_xattrs(ino).await
             && self
                 .set_locally(ino, AttrChanges { mode: Some(acl.mode()), ..AttrChanges::default() })
                 .is_some()

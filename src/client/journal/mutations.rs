@@ -163,9 +163,10 @@ impl Rows {
                     Op::Clone(range) | Op::CloneAsOf { range, .. } | Op::CloneVersion { range, .. },
                     _,
                 ) => Receipt::Number(range.length),
-                (_, Reply::Inode(attr) | Reply::HeldDirectory(attr)) => {
-                    Receipt::Inode(attr.clone())
-                }
+                (
+                    _,
+                    Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr),
+                ) => Receipt::Inode(attr.clone()),
                 _ => Receipt::Done,
             };
             self.put(step.key(request), &receipt);

@@ -82,8 +82,6 @@ impl Recovery {
             None => Outcome::Interrupted,
             Some(Ok(is)) if lost.are_in(&is) => Outcome::Applied,
             Some(Ok(_)) => self.lose_attrs(lost, OVERTAKEN),
-            // A removed inode needs no attributes.
-            Some(Err(Errno::Stale)) if !self.session.is_revoked() => Outcome::Applied,
             Some(Err(errno)) => self.lose_attrs(lost, errno),
         }
     }

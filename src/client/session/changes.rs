@@ -163,14 +163,13 @@ impl Session {
     async fn mutate_in_portions(
         self: &Arc<Self>,
         session: SessionId,
-        mut ops: Vec<Op>,
+        ops: Vec<Op>,
         coupling: Coupling,
     ) -> Replies {
         let count = ops.len();
         if ops.iter().any(snapshot_dir::is_changed_by) {
             return vec![Err(Errno::ReadOnly); count];
         }
-        self.id_map().outgoing(&mut ops);
         let this = Arc::clone(self);
         let work = async move {
             let mut replies = Vec::with_capacity(ops.len());
@@ -260,10 +259,11 @@ impl Session {
     pub(crate) async fn send(
         &self,
         session: SessionId,
-        ops: Vec<Op>,
+        mut ops: Vec<Op>,
         coupling: Coupling,
         asking: Asking<'_>,
     ) -> (Vec<Op>, Replies) {
+        self.id_map().outgoing(&mut ops);
         let count = ops.len();
         let encrypted = match self.encrypt_names(&ops).await {
             Ok(encrypted) => encrypted,

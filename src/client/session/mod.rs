@@ -43,7 +43,7 @@ use super::snapshot_dir::SnapshotDirs;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
 use crate::types::level::{
-    GATES_LEVEL, REDO_ATTRS_LEVEL, SNAPSHOTS_LEVEL, SURVEY_LEVEL, WHITEOUT_LEVEL,
+    ALL_DEFER_LEVEL, GATES_LEVEL, REDO_ATTRS_LEVEL, SNAPSHOTS_LEVEL, SURVEY_LEVEL, WHITEOUT_LEVEL,
 };
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{
@@ -223,11 +223,17 @@ impl Session {
         self.contact.send_modify(|contact| contact.replayed(session));
     }
 
-    /// Returns true if changes may be deferred. The monitors must accept them exactly as applied
-    /// here, so no id mapping or subtree restriction may be in effect.
+    /// Returns true if changes may be deferred.
     pub(crate) fn allows_deferring(&self) -> bool {
-        let is_known = self.monitors.level() >= Op::SetHeld(Vec::new()).since();
-        is_known && self.id_map().is_plain() && self.subtree().is_empty() && self.is_working()
+        let level =
+            if self.is_unrestricted() { Op::SetHeld(Vec::new()).since() } else { ALL_DEFER_LEVEL };
+        self.has_level(level) && self.is_working()
+    }
+
+    /// Returns true if this client has neither mapped IDs nor a subtree.
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        let id_map = self.id_map.read();
+        id_map.is_plain() && id_map.policy().subtree.is_empty()
     }
 
     /// Returns true if the cluster's compatibility level is at least `level`.

@@ -33,7 +33,7 @@ impl Session {
         *id_map = Arc::new(IdMap::new(inherited).with_permissions_of(id_map.policy()));
     }
 
-    pub(super) fn id_map(&self) -> Arc<IdMap> {
+    pub(crate) fn id_map(&self) -> Arc<IdMap> {
         Arc::clone(&self.id_map.read())
     }
 

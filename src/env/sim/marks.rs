@@ -25,6 +25,7 @@ pub(crate) const UNSAVED: &[&str] = &[
     "a rename is deferred",
     "deferred operations are sent",
     "a chain is sent",
+    "a burst defers attributes",
     SENT,
 ];
 

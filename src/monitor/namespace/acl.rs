@@ -8,8 +8,8 @@ use super::keys;
 use super::records::Inode;
 use super::txn::{Txn, get};
 use crate::monitor::store::{Read, StoreError};
-use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
-use crate::types::{Errno, FileKind, Ino};
+use crate::types::acl::{ACCESS_ACL, Acl, DEFAULT_ACL, Inherited};
+use crate::types::{Errno, Ino};
 
 const SETGID: u16 = 0o2000;
 
@@ -21,22 +21,10 @@ pub(super) fn inherit(
     (ino, inode): (Ino, &mut Inode),
     umask: u16,
 ) -> Result<(), Fail> {
-    if inode.kind == FileKind::Symlink {
-        return Ok(());
-    }
-    let Some(default) = list(txn, parent_ino, parent, DEFAULT_ACL)? else {
-        inode.mode &= !umask;
-        return Ok(());
-    };
-    if inode.is_directory() {
-        put_xattr(txn, at, (ino, inode), DEFAULT_ACL, &default.to_bytes())?;
-    }
-    let mut own = default;
-    inode.mode = own.restrict(inode.mode);
-    if own.is_extended() {
-        put_xattr(txn, at, (ino, inode), ACCESS_ACL, &own.to_bytes())?;
-    }
-    Ok(())
+    let default = list(txn, parent_ino, parent, DEFAULT_ACL)?;
+    let Inherited { mode, acls } = Inherited::new(default, inode.kind, inode.mode, umask);
+    inode.mode = mode;
+    acls.iter().try_for_each(|(name, value)| put_xattr(txn, at, (ino, inode), name, value))
 }
 
 /// Updates the inode's access ACL after its mode has changed.

@@ -8,9 +8,10 @@ use super::keys::{self, IdKind};
 use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
 use super::txn::{Remembered, Txn, exists, get};
 use super::{
-    attrs, commit, deferred_ops, early_drops, encryption, events, grants, history, holdings,
-    incarnations, level, locks, mirrors, monitors, moves, orphans, protection, quota, receipts,
-    relocate, rename, retention, servers, sessions, stripes, sweep, tree, trust, usage, volumes,
+    attrs, commit, deferred_ops, early_drops, encryption, events, file_quota, grants, history,
+    holdings, incarnations, level, locks, mirrors, monitors, moves, orphans, protection, quota,
+    receipts, relocate, rename, retention, servers, sessions, stripes, sweep, tree, trust, usage,
+    volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::level::PARTIAL_CUT_LEVEL;
@@ -377,7 +378,10 @@ fn operate(
         Op::Create(create) => tree::create(txn, at, session, create)?,
         Op::Steps(list) => deferred_ops::apply(txn, at, session, list, removes)?,
         Op::Redo(redone) => deferred_ops::redo(txn, at, redone, keepers)?,
-        Op::Hold { dir } => deferred_ops::delegate(txn, at, session, *dir)?,
+        Op::Hold { dir } => deferred_ops::delegate(txn, at, session, *dir, true)?,
+        Op::HoldAttrs { dir } => deferred_ops::delegate(txn, at, session, *dir, false)?,
+        Op::ReserveInodes { dir } => file_quota::reserve(txn, at, session, *dir)?,
+        Op::ReturnInodes => file_quota::release(txn, session).map(|()| Reply::Done)?,
         Op::TmpFile(file) => tree::create_nameless(txn, at, session, file)?,
         Op::Link { ino, parent, name } => tree::link(txn, at, session, *ino, (*parent, name))?,
         Op::Unlink { parent, name } => tree::unlink(txn, at, *parent, name, keepers)?,

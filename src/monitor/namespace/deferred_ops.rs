@@ -16,7 +16,7 @@ use super::keys;
 use super::records::{Entry, Grant, Inode};
 use super::tree::Keepers;
 use super::txn::{Txn, get};
-use super::{attrs, grants, history, level, quota, rename, sessions, tree};
+use super::{attrs, file_quota, grants, history, level, rename, sessions, tree};
 use crate::types::level::STRICT_REDO_LEVEL;
 use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
 use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
@@ -26,17 +26,18 @@ use crate::wire::mutations::{Create, Rename, RenameMode, Reply};
 /// later commands to free, because one file may take half of a command.
 const FREED_UP_TO: usize = limits::COMMAND_RECORDS_MAX / 4;
 
-/// Delegates a directory to a session, unless another session holds it. Volumes with an inode quota
-/// have no delegations.
+/// Delegates a directory to a session, unless another session holds it. In a volume with a file
+/// quota, changes of existing names stay synchronous, because programs may claim jobs with them.
 pub(super) fn delegate(
     txn: &mut Txn<'_>,
     at: At,
     session: SessionId,
     dir: Ino,
+    is_for_names: bool,
 ) -> Result<Reply, Fail> {
     let Inode { parent, volume, .. } = directory(txn, dir)?;
     let is_taken = grants::holder(txn, dir)?.is_some_and(|holder| holder != session);
-    if is_taken || quota::files_max(txn, volume)?.is_some() {
+    if is_taken || is_for_names && file_quota::limit(txn, volume)?.is_some() {
         return Err(Errno::Busy.into());
     }
     txn.put(&keys::grant(dir), &Grant { session, birth: at.op });
@@ -67,6 +68,7 @@ pub(super) fn apply(
         match op {
             DeferredOp::Make { create, time } => {
                 let parent = tree::directory_for(txn, create)?;
+                file_quota::use_reserved(txn, at, session, parent.volume)?;
                 sessions::use_inode_number(txn, at, session, create.ino)?;
                 tree::make(txn, at, &parent, create, *time)?;
                 tree::hold(txn, at, session, create);
@@ -198,7 +200,8 @@ fn remake(
         return Ok(());
     }
     let parent = tree::directory_for(txn, create)?;
-    quota::check_inode(txn, parent.volume)?;
+    file_quota::use_reserved(txn, at, session, parent.volume)?;
+    file_quota::check(txn, parent.volume)?;
     let lessee = sessions::former_lessee(txn, session, create.ino)?.unwrap_or(session);
     sessions::use_inode_number(txn, at, lessee, create.ino)?;
     tree::make(txn, at, &parent, create, time)?;

@@ -22,8 +22,10 @@ use super::inodes;
 use super::keys;
 use super::level::level;
 use super::records::Grant;
-use super::txn::{get, scan};
+use super::txn::{get, scan, take};
 use crate::monitor::store::{Read, StoreError};
+use crate::types::acl::ACCESS_ACL;
+use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::{FileKind, Ino, OpSeq, SessionId, VolumeId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::mutations::{Op, RenameMode};
@@ -108,7 +110,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
     match op {
         Op::Create(create) => vec![create.ino],
         Op::Steps(_) | Op::Redo(_) => op.deferred_ops().iter().map(DeferredOp::ino).collect(),
-        Op::Hold { dir } => vec![*dir],
+        Op::Hold { dir } | Op::HoldAttrs { dir } | Op::ReserveInodes { dir } => vec![*dir],
         Op::TmpFile(file) => vec![file.ino],
         Op::Link { ino, .. }
         | Op::SetAttr { ino, .. }
@@ -133,6 +135,7 @@ pub fn subjects(op: &Op) -> Vec<Ino> {
         | Op::Rmdir { .. }
         | Op::Rename(_)
         | Op::Reserve(_)
+        | Op::ReturnInodes
         | Op::LeaseInodes
         | Op::LeaseStripes { .. }
         | Op::Cancel
@@ -164,13 +167,27 @@ pub fn directories(op: &Op) -> Vec<Ino> {
 /// they fail instead of waiting. A relocation changes nothing of which a holder could have a newer
 /// version.
 pub fn touched_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
-    let touched = touched_itself(read, op)?;
-    let is_by_name =
-        matches!(op, Op::Create(_) | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_));
-    if is_by_name { Ok(touched) } else { guarded(read, touched) }
+    let mut touched = touched_itself(read, op)?;
+    if !matches!(op, Op::Create(_) | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename(_)) {
+        return guarded(read, touched);
+    }
+    // The delegation of a directory begins to cover a file when its last name is left there, and
+    // the author of this change keeps its lease on the file.
+    for ino in removed_by_op(read, op)? {
+        if let Some(inode) = get(read, &keys::inode(ino))?
+            && !inode.is_directory()
+            && inode.nlink == 2
+            && level(read)? >= ALL_DEFER_LEVEL
+        {
+            let further = take(read, &keys::link_names(ino), 1)?;
+            touched.extend(further.into_iter().map(|((_, parent, _), _)| parent));
+            touched.push(inode.parent);
+        }
+    }
+    Ok(touched)
 }
 
-/// Returns these inodes, plus the directories whose holders may have removed or renamed them.
+/// Returns these inodes, plus the directories whose holders may have changed or removed them.
 pub fn guarded(read: &dyn Read, mut inos: Vec<Ino>) -> Result<Vec<Ino>, StoreError> {
     for at in 0..inos.len() {
         let inode = get(read, &keys::inode(inos[at]))?;
@@ -200,6 +217,7 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         }
         Op::Steps(_)
         | Op::Hold { .. }
+        | Op::HoldAttrs { .. }
         | Op::TmpFile(_)
         | Op::Accessed { .. }
         | Op::Truncate { .. }
@@ -213,6 +231,8 @@ fn touched_itself(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
         | Op::Release { .. }
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
+        | Op::ReturnInodes
+        | Op::ReserveInodes { .. }
         | Op::Lock(_)
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }
@@ -233,6 +253,15 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
         Query::Gates { dir, ino, .. } => guarded(read, vec![*dir, *ino]),
         // Entries whose inodes are held are listed without attributes.
         Query::ReadDir { dir, .. } => Ok(vec![*dir]),
+        // The access ACL follows the mode, which the holder of a delegation may have changed. The
+        // holder of a grant may have too, but only before the file's first commit.
+        Query::GetXattr { ino, name } if name == ACCESS_ACL => {
+            let inode = get(read, &keys::inode(*ino))?.filter(|inode| inode.xattr_names > 0);
+            let Some(inode) = inode else { return Ok(Vec::new()) };
+            let mut touched = guarded(read, vec![*ino])?;
+            touched.retain(|one| one != ino || inode.is_directory() || inode.size == 0);
+            Ok(touched)
+        }
         Query::ReadLink { .. }
         | Query::GetXattr { .. }
         | Query::ListXattr { .. }
@@ -261,7 +290,7 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
 pub fn changed_by_op(read: &dyn Read, op: &Op) -> Result<Vec<Ino>, StoreError> {
     match op {
         Op::Steps(_) => return Ok(left_by_deferred(op).collect()),
-        Op::Hold { dir } => return Ok(vec![*dir]),
+        Op::Hold { dir } | Op::HoldAttrs { dir } => return Ok(vec![*dir]),
         _ => {}
     }
     let mut changed = directories(op);
@@ -299,6 +328,7 @@ pub fn waits_for_grace(op: &Op) -> bool {
         Op::Create(_)
         | Op::Redo(_)
         | Op::Hold { .. }
+        | Op::HoldAttrs { .. }
         | Op::Link { .. }
         | Op::Unlink { .. }
         | Op::Rmdir { .. }
@@ -321,6 +351,8 @@ pub fn waits_for_grace(op: &Op) -> bool {
         | Op::Release { .. }
         | Op::SetMd5 { .. }
         | Op::Reserve(_)
+        | Op::ReturnInodes
+        | Op::ReserveInodes { .. }
         | Op::Lock(_)
         | Op::HoldLocks { .. }
         | Op::ReturnLocks { .. }

@@ -41,6 +41,7 @@
 //! R/ server:8 stripe:8        Shard      a shard that a server holds
 //! S/ stripe:8                 Stripe
 //! U/ volume:8                 Usage
+//! UI/ volume:8 session:8      InodeReservation
 //! UR/ session:8 volume:8      Reservation
 //! V/ volume:8                 Encryption only for encrypted volumes
 //! W/ ino:8                    Grant
@@ -71,10 +72,10 @@ use smallvec::SmallVec;
 use super::records::{
     Authority, Client, Cluster, ContainerVolume, Counter, Dead, DeadShard, Described, EarlyDrop,
     Encryption, Entry, EventRecord, Evicted, Goodbye, Grant, Guard, History, Holding, Inode,
-    LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord, Monitor, Move,
-    Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery, Reference, Reservation,
-    Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage, Volume,
-    VolumeHome, Xattr,
+    InodeReservation, LinkName, LockDelegation, Locks, MachineRecord, Master, Member, MirrorRecord,
+    Monitor, Move, Old, Orphan, Piece, Protection, Range, Receipt, Record, Recovery, Reference,
+    Reservation, Server, Session, Shard, SlotReply, Snapshot, Stripe, Token, TokenTerms, Usage,
+    Volume, VolumeHome, Xattr,
 };
 use crate::crypto::Role;
 use crate::monitor::store::{Slice, prefix_end};
@@ -306,6 +307,9 @@ keyed! {
     Stripe "S/" -> StripeId = |f| f.u64().map(StripeId);
     Encryption "V/" -> VolumeId = |f| f.u64().map(VolumeId);
     Usage "U/" -> VolumeId = |f| f.u64().map(VolumeId);
+    InodeReservation "UI/" -> (VolumeId, SessionId) = |f| {
+        Some((VolumeId(f.u64()?), SessionId(f.u64()?)))
+    };
     Reservation "UR/" -> (SessionId, VolumeId) = |f| {
         Some((SessionId(f.u64()?), VolumeId(f.u64()?)))
     };
@@ -337,6 +341,7 @@ pub const SMALL: &[&str] = &[
     MirrorRecord::TAG,
     Orphan::TAG,
     Usage::TAG,
+    InodeReservation::TAG,
     Reservation::TAG,
     Encryption::TAG,
     Grant::TAG,
@@ -620,6 +625,15 @@ pub(super) fn stripes_from(from: StripeId) -> Span<Stripe> {
 
 pub(super) fn usage(volume: VolumeId) -> Key<Usage> {
     key(&[&be(volume.0)])
+}
+
+pub(super) fn inode_reservation(volume: VolumeId, session: SessionId) -> Key<InodeReservation> {
+    key(&[&be(volume.0), &be(session.0)])
+}
+
+/// The reserved inodes of all sessions in a volume.
+pub(super) fn inode_reservations(volume: VolumeId) -> Span<InodeReservation> {
+    Span::of_prefix(key(&[&be(volume.0)]))
 }
 
 pub(super) fn reservation(session: SessionId, volume: VolumeId) -> Key<Reservation> {

@@ -83,6 +83,7 @@ mod encryption;
 mod events;
 mod extents;
 mod fail;
+mod file_quota;
 mod gates;
 pub mod grants;
 mod history;

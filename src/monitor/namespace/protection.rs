@@ -358,8 +358,8 @@ pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreE
         | Op::SetAttr { ino, .. }
         | Op::RemoveXattr { ino, .. } => vec![*ino],
         Op::RedoAttrs(lost) => vec![lost.set.ino],
-        // Its holder could remove any file in it without asking.
-        Op::Hold { dir } => vec![*dir],
+        // Its holder could change or remove any file in it without asking.
+        Op::Hold { dir } | Op::HoldAttrs { dir } => vec![*dir],
         _ => return Ok(false),
     };
     for ino in inos {
@@ -367,7 +367,7 @@ pub(crate) fn adds_to_protected(read: &dyn Read, op: &Op) -> Result<bool, StoreE
         let volume = inode.volume.present();
         let Some(protection) = get(read, &keys::protection(volume))? else { continue };
         let is_shown = match protection.snapshots.keys().next_back() {
-            Some(&newest) if !protection.is_snapshot_due() && !matches!(op, Op::Hold { .. }) => {
+            Some(&newest) if !protection.is_snapshot_due() && op.wanted_directory().is_none() => {
                 exists(&Past::new(read, SnapshotId { volume, op: newest }), &keys::inode(ino))?
             }
             _ => true,

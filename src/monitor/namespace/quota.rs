@@ -1,9 +1,8 @@
-//! Enforces the byte and inode quotas of volumes.
+//! Enforces the byte quotas of volumes.
 //!
-//! Inodes are checked when they are created. Bytes need more, because programs write into their
-//! client's buffer, and a full volume must be reported by `write` instead of going unnoticed after
-//! `close`. So a client **reserves** space before it buffers data, and its commits are deducted
-//! from the reservation. `U` stores the sum of the reservations (`UR`), and
+//! Programs write into their client's buffer, and a full volume must be reported by `write` instead
+//! of going unnoticed after `close`. So a client **reserves** space before it buffers data, and its
+//! commits are deducted from the reservation. `U` stores the sum of the reservations (`UR`), and
 //!
 //! ```text
 //!   bytes stored + bytes reserved ≤ quota
@@ -30,27 +29,12 @@ use crate::types::{Errno, SessionId, VolumeId};
 use crate::wire::mutations::{Reply, Reserve};
 
 /// A client gets at most 1/`AHEAD_PART` of the space that remains after its request as an advance.
-const AHEAD_PART: u64 = 16;
+pub(super) const AHEAD_PART: u64 = 16;
 
 /// Clients learn of a new quota at their next renewal. Data that they buffered without a
 /// reservation is accepted for this many seconds, so that writes from before the quota are not
 /// lost.
 const GRACE_S: i64 = 30;
-
-/// Returns a volume's inode quota.
-pub(super) fn files_max(read: &dyn Read, volume: VolumeId) -> Result<Option<u64>, StoreError> {
-    Ok(get(read, &keys::volume(volume))?.and_then(|volume| volume.policy.files_max))
-}
-
-/// Fails with [`Errno::OverQuota`] if the volume has reached its inode quota.
-pub(super) fn check_inode(read: &dyn Read, volume: VolumeId) -> Result<(), Fail> {
-    if let Some(most) = files_max(read, volume)?
-        && usage::of(read, volume)?.inodes >= most
-    {
-        return Err(Errno::OverQuota.into());
-    }
-    Ok(())
-}
 
 /// Sets a session's total reservation. If there is not enough space, the session keeps its previous
 /// reservation.

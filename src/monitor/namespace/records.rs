@@ -448,6 +448,14 @@ records! {
         reserved: u64,
     }
 
+    /// `UI`: inodes that a session may create by deferred operations, despite a file quota.
+    InodeReservation {
+        /// At least 1.
+        inodes: u64,
+        /// When it was written.
+        birth: OpSeq,
+    }
+
     /// `UR`: bytes that a session may still store in a volume with a quota.
     Reservation {
         /// Bytes, at least 1.

@@ -15,6 +15,7 @@
 
 use super::command::Outcome;
 use super::fail::Fail;
+use super::file_quota;
 use super::inodes::At;
 use super::keys::{self, IdKind};
 use super::level;
@@ -100,6 +101,7 @@ pub(super) fn close(
     if !gone {
         return Ok(Outcome::Partly);
     }
+    file_quota::release(txn, id)?;
     if evicted {
         let Session { owner, client, .. } = session;
         txn.put(&keys::evicted(id), &Evicted { owner, client, at: at.time });
@@ -133,6 +135,8 @@ pub(super) fn take_over(
     if !is_released {
         return Ok(Outcome::Partly);
     }
+    // The new process has saved its predecessor's deferred operations by now.
+    file_quota::release(txn, *id)?;
     txn.put(&keys::session(*id), &Session { client: client.clone(), nonce: *nonce, ..session });
     Ok(Outcome::Done)
 }

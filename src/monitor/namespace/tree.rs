@@ -8,16 +8,18 @@ use super::acl;
 use super::containers;
 use super::encryption;
 use super::fail::Fail;
+use super::file_quota;
 use super::gates;
 use super::history;
 use super::inodes::{At, change_directory, directory, entry, live, named, touch};
 use super::keys;
+use super::level::level;
 use super::orphans;
-use super::quota;
 use super::records::{Entry, Grant, Inode, LinkName};
 use super::sessions;
 use super::txn::{Txn, take};
 use super::usage;
+use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId, Timestamp, VolumeId, limits, sealed};
 use crate::wire::mutations::{Create, Removed, Reply, TmpFile, check_name};
 
@@ -29,20 +31,20 @@ pub(super) fn create(
     create: &Create,
 ) -> Result<Reply, Fail> {
     let parent = directory_for(txn, create)?;
-    quota::check_inode(txn, parent.volume)?;
+    file_quota::check(txn, parent.volume)?;
     sessions::use_inode_number(txn, at, session, create.ino)?;
     let attr = make(txn, at, &parent, create, at.time)?;
     if !create.holds_directory() {
         hold(txn, at, session, create);
         return Ok(Reply::Inode(attr));
     }
-    // No delegation here: the holder could not apply a default ACL to a mode, or enforce an inode
-    // quota.
-    if attr.xattrs > 0 || quota::files_max(txn, attr.volume)?.is_some() {
+    let has_quota = file_quota::limit(txn, attr.volume)?.is_some();
+    // An older mount can neither predict inherited ACLs nor reserve inodes.
+    if (attr.xattrs > 0 || has_quota) && level(txn)? < ALL_DEFER_LEVEL {
         return Ok(Reply::Inode(attr));
     }
     hold(txn, at, session, create);
-    Ok(Reply::HeldDirectory(attr))
+    Ok(if has_quota { Reply::HeldUnderQuota(attr) } else { Reply::HeldDirectory(attr) })
 }
 
 /// Checks that the entry can be created, and returns its parent directory.
@@ -90,7 +92,7 @@ pub(super) fn create_nameless(
 ) -> Result<Reply, Fail> {
     let ino = file.ino;
     let parent = directory(txn, file.parent)?;
-    quota::check_inode(txn, parent.volume)?;
+    file_quota::check(txn, parent.volume)?;
     sessions::use_inode_number(txn, at, session, ino)?;
 
     let mut inode = new_inode(

@@ -9,9 +9,15 @@ use std::time::Duration;
 
 use super::MetadataCache;
 use super::inode::CachedInode;
+use crate::types::acl::{Acl, DEFAULT_ACL, Inherited};
 use crate::types::{Attr, FileKind, Ino, LeaseStamp, Timestamp, limits};
 use crate::wire::deferred_ops::{DeferredOp, Named};
 use crate::wire::mutations::{Create, HeldAttrs, Op, check_name};
+use crate::wire::queries::Answer;
+
+/// Creations under a longer default ACL are not deferred, because one command would copy it
+/// hundreds of times.
+const ACL_BYTES_MAX: usize = 1024;
 
 impl MetadataCache {
     /// Creates an inode in the cache and returns its attributes, if the cache knows enough to
@@ -19,23 +25,33 @@ impl MetadataCache {
     pub fn make(&mut self, create: &Create, time: Timestamp, now: Duration) -> Option<Attr> {
         let is_free = self.used(create.parent)?.name(&create.name) == Some(None);
         let mut parent = self.attr(create.parent)?.clone();
-        // One of the parent's extended attributes may be a default ACL.
-        if !is_free || parent.xattrs > 0 || create.check(false).is_err() {
+        if !is_free || create.check(false).is_err() {
             return None;
         }
+        let default = match self.used(create.parent)?.xattr(DEFAULT_ACL) {
+            _ if parent.xattrs == 0 => None,
+            Some(Err(_)) => None,
+            Some(Ok(Answer::Bytes(value))) if value.len() <= ACL_BYTES_MAX => Acl::parse(&value),
+            _ => return None,
+        };
         // Programs detect a change to a directory by its timestamp, so the timestamp must advance
         // even if this client's clock is behind the monitors'.
         let time = time.max(parent.ctime.next());
         let mut attr = create.attr(&parent, time);
-        if create.kind != FileKind::Symlink {
-            attr.mode &= !create.umask;
-        }
+        let Inherited { mode, acls } = Inherited::new(default, attr.kind, attr.mode, create.umask);
+        attr.mode = mode;
+        attr.xattrs = acls.iter().map(|(name, _)| name.len() as u32 + 1).sum();
         parent.size += 1;
         parent.nlink += u32::from(create.kind == FileKind::Directory);
         self.change_names(parent, &[(&create.name, Some(create.ino))], time, now);
         self.entry(create.ino).is_common = false;
         self.changed_here(create.ino, |inode| {
             inode.learn_attr(&attr);
+            inode.found_in(create.parent);
+            if !acls.is_empty() {
+                inode.learn_xattr_names(&Vec::from_iter(acls.iter().map(|acl| acl.0.to_vec())));
+                acls.iter().for_each(|(name, value)| inode.learn_xattr(name, Some(value)));
+            }
             if create.kind == FileKind::Symlink {
                 inode.learn_target(&create.target);
             }
@@ -107,10 +123,22 @@ impl MetadataCache {
         });
     }
 
+    /// Returns the directory whose delegation would cover an inode's attributes: the inode itself,
+    /// or the directory of its only name.
+    pub(crate) fn covering_directory(&mut self, ino: Ino) -> Option<Ino> {
+        let inode = self.used(ino)?;
+        let attr = inode.attr.as_ref()?;
+        match attr.kind {
+            FileKind::Directory => Some(ino),
+            _ => inode.home.filter(|_| attr.nlink == 1),
+        }
+    }
+
     /// Sets attributes of an inode.
     pub fn set(&mut self, set: &HeldAttrs) {
         self.changed_here(set.ino, |inode| {
             inode.attr.iter_mut().for_each(|attr| set.apply_to(attr));
+            set.changes.mode.into_iter().for_each(|mode| inode.mode_changed(mode));
         });
     }
 

@@ -34,7 +34,10 @@ pub(super) fn names_left<'a>(
     reply: &Result<Reply, Errno>,
 ) -> Vec<(Ino, &'a [u8], Option<Ino>)> {
     match (op, reply) {
-        (Op::Create(create), Ok(Reply::Inode(attr) | Reply::HeldDirectory(attr))) => {
+        (
+            Op::Create(create),
+            Ok(Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr)),
+        ) => {
             vec![(create.parent, &create.name, Some(attr.ino))]
         }
         (Op::Link { parent, name, .. }, Ok(Reply::Inode(attr))) => {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use super::Invalidation;
+use crate::types::acl::{self, ACCESS_ACL};
 use crate::types::{Attr, Errno, FileKind, Ino, LeaseStamp};
 use crate::wire::queries::{Answer, DirEntry};
 
@@ -23,6 +24,8 @@ pub(super) struct CachedInode {
     /// True if this may be a directory that other clients also know. It is cleared when a reply
     /// contains names from the directory without marking it as common.
     pub(super) is_common: bool,
+    /// For a non-directory, the directory in which it was found while it had only one name.
+    pub(super) home: Option<Ino>,
     more: Option<Box<Details>>,
 }
 
@@ -94,7 +97,10 @@ impl CachedInode {
 
     /// Returns the reply to a query for an extended attribute, if it is cached.
     pub(super) fn xattr(&self, name: &[u8]) -> Option<Result<Answer, Errno>> {
-        let value = self.more.as_ref()?.xattrs.get(name)?.clone();
+        let more = self.more.as_ref()?;
+        let is_absent =
+            more.xattr_names.as_ref().is_some_and(|all| !all.iter().any(|it| it == name));
+        let value = if is_absent { None } else { more.xattrs.get(name)?.clone() };
         Some(value.map(Answer::Bytes).ok_or(Errno::NoAttribute))
     }
 
@@ -135,6 +141,20 @@ impl CachedInode {
 
     pub(super) fn learn_xattr(&mut self, name: &[u8], value: Option<&Vec<u8>>) {
         self.more().xattrs.insert(name.to_vec(), value.cloned());
+    }
+
+    /// Updates a cached access ACL after a deferred chmod.
+    pub(super) fn mode_changed(&mut self, mode: u16) {
+        if let Some(Some(value)) = self.more.as_mut().and_then(|it| it.xattrs.get_mut(ACCESS_ACL)) {
+            acl::apply_mode(value, mode);
+        }
+    }
+
+    /// Records a directory in which the inode has a name now.
+    pub(super) fn found_in(&mut self, dir: Ino) {
+        if self.attr.as_ref().is_some_and(|attr| attr.nlink == 1) {
+            self.home = Some(dir);
+        }
     }
 
     pub(super) fn learn_xattr_names(&mut self, names: &[Vec<u8>]) {

@@ -181,7 +181,7 @@ impl MetadataCache {
     pub fn get(&mut self, query: &Query) -> Option<Result<Answer, Errno>> {
         match query {
             Query::Lookup { parent, name } => match self.used(*parent)?.name(name)? {
-                Some(ino) => self.attr(ino).cloned().map(|attr| Ok(Answer::Attr(attr))),
+                Some(ino) => self.attr_in(*parent, ino).map(|attr| Ok(Answer::Attr(attr))),
                 None => Some(Err(Errno::NotFound)),
             },
             Query::Attr { ino } => self.attr(*ino).cloned().map(|attr| Ok(Answer::Attr(attr))),
@@ -210,6 +210,13 @@ impl MetadataCache {
         self.used(ino)?.attr.as_ref()
     }
 
+    /// Like [`Self::attr`], for an inode that has a cached name in `dir`.
+    fn attr_in(&mut self, dir: Ino, ino: Ino) -> Option<Attr> {
+        let inode = self.used(ino)?;
+        inode.found_in(dir);
+        inode.attr.clone()
+    }
+
     /// Returns the inode with this name if it is under a lease, even if its attributes are not
     /// cached.
     pub(crate) fn named(&mut self, parent: Ino, name: &[u8]) -> Option<Ino> {
@@ -221,7 +228,7 @@ impl MetadataCache {
         let (parent, mut entries, end) = self.used(dir)?.listing(after)?;
         if attrs {
             for entry in &mut entries {
-                entry.attr = self.attr(entry.ino).cloned();
+                entry.attr = self.attr_in(dir, entry.ino);
             }
         }
         Some(Answer::Entries { parent, entries, end })
@@ -262,6 +269,7 @@ impl MetadataCache {
         }
         for (dir, name, ino) in ours {
             self.with(*dir, |inode| inode.learn_name(name, *ino));
+            ino.iter().for_each(|ino| self.with(*ino, |inode| inode.found_in(*dir)));
         }
         self.invalidations.end(token);
         // Replies that are still in flight may carry the same leases.
@@ -281,7 +289,10 @@ impl MetadataCache {
             self.changed_here(dir, |inode| inode.entry_changed(name, now));
         }
         for ino in inodes_of(op, reply) {
-            self.changed_here(ino, CachedInode::attrs_changed);
+            self.changed_here(ino, |inode| {
+                inode.attrs_changed();
+                inode.home.take_if(|_| !op.names().is_empty());
+            });
         }
         if let (Op::Accessed { ino, .. }, Reply::Inode(attr)) = (op, reply) {
             self.changed_here(*ino, |inode| inode.accessed(attr));
@@ -517,7 +528,10 @@ impl MetadataCache {
         };
         for attr in attrs {
             if is_leased(&self.invalidations, attr.ino) {
-                self.with(attr.ino, |inode| inode.learn_attr(attr));
+                self.with(attr.ino, |inode| {
+                    inode.learn_attr(attr);
+                    subject_of(query).into_iter().for_each(|dir| inode.found_in(dir));
+                });
             }
         }
         let Some(subject) = subject_of(query) else { return };

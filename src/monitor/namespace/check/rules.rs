@@ -6,16 +6,15 @@ use super::super::extents::overlapping;
 use super::super::keys::{self, Fields, IdKind, Keyed};
 use super::super::orphans::NOBODY;
 use super::super::records::{
-    ContainerVolume, Dead, DeadShard, EarlyDrop, Entry, Grant, Guard, Holding, Inode, LinkName,
-    Locks, Move, Old, Orphan, Piece, Protection, Range, Reference, Reservation, Session, Shard,
-    SlotReply, Snapshot, Stripe, StripeState, Xattr,
+    ContainerVolume, Dead, DeadShard, EarlyDrop, Entry, Grant, Guard, Holding, Inode,
+    InodeReservation, LinkName, LockDelegation, Locks, Move, Old, Orphan, Piece, Protection, Range,
+    Reference, Reservation, Session, Shard, SlotReply, Snapshot, Stripe, StripeState, Xattr,
 };
 use super::super::stripes::shards;
 use super::super::txn::{exists, get, parse, scan};
 use super::super::{gates, history, holdings, protection};
 use super::references::{self, Windows};
 use super::sums::Sums;
-use crate::monitor::namespace::records::LockDelegation;
 use crate::monitor::store::{Pair, Read, StoreError};
 use crate::types::{Extent, FileKind, Ino, OpSeq, ServerId, SessionId, VolumeId, limits};
 use crate::wire::shards::ShardId;
@@ -73,6 +72,7 @@ impl<'a> Look<'a> {
             key if is::<Shard>(key) => self.shard(parse(pair)?),
             key if is::<Stripe>(key) => self.stripe(parse(pair)?),
             key if is::<Reservation>(key) => self.reservation(parse(pair)?),
+            key if is::<InodeReservation>(key) => self.inode_reservation(parse(pair)?),
             key if is::<Grant>(key) => self.grant(parse(pair)?),
             key if is::<Xattr>(key) => self.xattr(parse(pair)?),
             _ => Ok(()),
@@ -104,6 +104,17 @@ impl<'a> Look<'a> {
         let has_session = self.has_session(session)?;
         self.demand(has_session && reservation.bytes > 0, || {
             format!("a reservation in volume {volume} of session {session}: one of them is not")
+        });
+        Ok(())
+    }
+
+    fn inode_reservation(
+        &mut self,
+        ((volume, session), _): <InodeReservation as Pairs>::Parsed,
+    ) -> Checked {
+        let has_session = self.has_session(session)?;
+        self.demand(has_session, || {
+            format!("inodes of volume {volume} are reserved for session {session}, which has ended")
         });
         Ok(())
     }

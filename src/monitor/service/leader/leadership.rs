@@ -68,6 +68,8 @@ pub(crate) struct Leadership {
     /// Write-locked while a volume is created, and read-locked while a file is created: see
     /// [`Self::tell_encryption`].
     pub(crate) new_volume: tokio::sync::RwLock<()>,
+    /// Write-locked by [`Self::recall_for_file_quota`].
+    pub(crate) new_file_quota: tokio::sync::RwLock<()>,
     consensus: Arc<Consensus>,
     over: watch::Sender<bool>,
 }
@@ -102,6 +104,7 @@ impl Leadership {
             refusals: LimitedLog::default(),
             duties: tokio::sync::Mutex::default(),
             new_volume: tokio::sync::RwLock::default(),
+            new_file_quota: tokio::sync::RwLock::default(),
             consensus,
             over: watch::Sender::new(false),
         })

@@ -12,7 +12,7 @@ use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
 use crate::monitor::service::origin::Origin;
 use crate::monitor::store::{Read, Store, StoreError};
-use crate::types::{FileKind, Ino, Limit, ServerId, VolumeId};
+use crate::types::{Ino, Limit, ServerId, VolumeId};
 use crate::wire::admin::{Request, Response};
 use crate::wire::metadata::Refusal;
 use crate::wire::{containers, mirrors};
@@ -130,9 +130,7 @@ impl Leadership {
                 let set = self.submit(Action::SetVolume { directory, changes }.once(id)).await?;
                 let answer = self.volume_changed(set)?;
                 if let Some(Limit::AtMost(_)) = changes.files_max {
-                    // The holder of a delegation does not count files against the limit. It also
-                    // holds the subdirectories that it creates, so recall until none is left.
-                    while self.recall_in(VolumeId::of(directory), FileKind::Directory).await? {}
+                    self.recall_for_file_quota(VolumeId::of(directory)).await?;
                 }
                 Ok(answer)
             }

@@ -1,6 +1,6 @@
 //! Decides whether a session may get a delegation of an existing directory.
 //!
-//! The holder removes and renames entries before the monitors hear of it, so no other session may
+//! The holder changes and removes entries before the monitors hear of it, so no other session may
 //! have cached the directory or anything in it. Leases are not recalled to make a delegation
 //! possible: if another session has one, the request is refused.
 //!
@@ -11,7 +11,7 @@
 
 use crate::monitor::namespace::query;
 use crate::monitor::service::leader::Leadership;
-use crate::types::{Errno, Ino, SessionId};
+use crate::types::{Errno, FileKind, Ino, SessionId, VolumeId};
 use crate::wire::metadata::Refusal;
 use crate::wire::mutations::Op;
 use crate::wire::queries::{Answer, Query};
@@ -20,11 +20,23 @@ impl Leadership {
     /// Returns `Busy` if the operation asks for a delegation of a directory that other sessions
     /// use.
     pub(super) fn must_not_hold(&self, session: SessionId, op: &Op) -> Option<Errno> {
-        let Op::Hold { dir } = op else { return None };
-        let mut state = self.state.lock();
-        let is_shared = state.contended.contains(*dir, self.clock.monotonic())
-            || state.leases.is_common(session, *dir);
-        is_shared.then_some(Errno::Busy)
+        let (dir, mut state) = (op.wanted_directory()?, self.state.lock());
+        let is_shared = state.contended.contains(dir, self.clock.monotonic())
+            || state.leases.is_common(session, dir);
+        (is_shared || !self.gives_delegations()).then_some(Errno::Busy)
+    }
+
+    pub(super) fn gives_delegations(&self) -> bool {
+        self.new_file_quota.try_read().is_ok()
+    }
+
+    /// Recalls the delegations in a volume that has got a file quota, because their holders do not
+    /// reserve inodes. A holder also has the subdirectories that it creates, so this repeats until
+    /// none is left. No new delegation is given meanwhile.
+    pub(crate) async fn recall_for_file_quota(&self, volume: VolumeId) -> Result<(), Refusal> {
+        let _paused = self.new_file_quota.write().await;
+        while self.recall_in(volume, FileKind::Directory).await? {}
+        Ok(())
     }
 
     /// Returns true if no other session has a lease on any entry of the directory.

@@ -168,7 +168,15 @@ impl Leadership {
             .or(query::has_plaintext_name(&*self.store, &mutation.op)?.then_some(Errno::Stale));
         let proposal = match self.forbidden(session, &mutation.op)?.or(refused) {
             Some(errno) => Proposal::refusal(mutation, errno),
-            None => Proposal::Mutate { mutation: Box::new(mutation.clone()), removes, moves },
+            None => {
+                let mut mutation = Box::new(mutation.clone());
+                if let Op::Create(create) = &mut mutation.op
+                    && create.holds_directory()
+                {
+                    create.open = self.gives_delegations();
+                }
+                Proposal::Mutate { mutation, removes, moves }
+            }
         };
         // Pin a new file before another session can see and remove it.
         let created = opened_by(&mutation.op);
@@ -245,8 +253,8 @@ impl Leadership {
         op: &Op,
         mut reply: Result<Reply, Errno>,
     ) -> Result<Settled, Refusal> {
-        if let (Op::Hold { dir }, Ok(_)) = (op, &reply)
-            && !self.is_alone_in(session, *dir).await?
+        if let (Some(dir), Ok(_)) = (op.wanted_directory(), &reply)
+            && !self.is_alone_in(session, dir).await?
         {
             reply = Err(Errno::Busy);
         }

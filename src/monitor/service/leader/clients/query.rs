@@ -44,7 +44,10 @@ impl Leadership {
             }
             let touched = || grants::touched_by_query(&*self.store, query);
             match query {
-                Query::Lookup { .. } | Query::Attr { .. } | Query::Open { .. } => {
+                Query::Lookup { .. }
+                | Query::Attr { .. }
+                | Query::GetXattr { .. }
+                | Query::Open { .. } => {
                     self.wait_for_present_holders(session, touched).await?;
                 }
                 // A map must not show a part of a later holder's writes.

@@ -146,7 +146,7 @@ impl Leadership {
         if let Op::Lock(SetLock { request, ticket: None }) = op {
             self.check_locks(session, request).await?;
         }
-        if matches!(op, Op::Hold { .. }) {
+        if op.wanted_directory().is_some() {
             // A delegation recalls nothing from other sessions.
             return Fence::new(self, op);
         }

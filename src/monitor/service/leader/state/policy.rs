@@ -230,6 +230,7 @@ pub(crate) fn changes(op: &Op) -> bool {
             | Op::ReturnLocks { .. }
             | Op::SetMd5 { .. }
             | Op::Reserve(_)
+            | Op::ReturnInodes
             | Op::LeaseInodes
             | Op::LeaseStripes { .. }
             | Op::Cancel

@@ -1,0 +1,25 @@
+//! The thread on whose behalf a change is made, which decides whether the change may be deferred.
+
+tokio::task_local! {
+    static CURRENT: Requester;
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Requester {
+    /// The thread's ID, or 0 if it is unknown.
+    pub(crate) thread: u32,
+    /// The NFS server's clients outlive a crash of this machine, and expect every change of
+    /// metadata to be durable.
+    pub(crate) is_nfs_server: bool,
+}
+
+impl Requester {
+    /// Runs a call on behalf of this thread.
+    pub(crate) fn run<F: Future>(self, call: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, call)
+    }
+
+    pub(crate) fn current() -> Self {
+        CURRENT.try_get().unwrap_or_default()
+    }
+}
