@@ -17,8 +17,8 @@ use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 
 use super::copy::{
-    QUOTA_DELAY, copy_attributes, copy_file, copy_within_quota, is_in_use_or_read_only,
-    overwrite_file,
+    QUOTA_DELAY, copy_attributes, copy_file, copy_to_hidden, copy_within_quota,
+    is_in_use_or_read_only, overwrite_file,
 };
 use super::plan::{Action, Plan, Step};
 use super::report::{Tally, explained};
@@ -171,7 +171,10 @@ impl<'a> Run<'a> {
         }
         let (parent, name) = self.parent_of(path)?;
         let from = step.wanted.side(path);
-        let copy = || replacing(&parent, name, step, |name| copy_file(from, &parent, name));
+        // Only a rollback replaces files, and its next run removes leftovers inside its tree.
+        let is_hidden = step.present.is_some() && from.stat.is_file() && path != self.top;
+        let create = if is_hidden { copy_to_hidden } else { copy_file };
+        let copy = || replacing(&parent, name, step, |name| create(from, &parent, name));
         let restored = match (&step.action, &step.present) {
             (Action::Overwrite, Some(is)) => match overwrite_file(from, (&parent, name), is) {
                 Err(error) if is_in_use_or_read_only(&error) && is.links == 1 => copy(),
