@@ -13,11 +13,13 @@ use crate::common::cluster::{Cluster, send};
 use crate::common::files::{Random, assert_same, make_tree};
 use crate::common::mounts::{count, shell, two_mounts};
 use crate::common::runner::{long, tests};
+use crate::common::tools::need;
 use crate::common::wait_for;
 
 tests![
     random_names_are_as_on_a_local_disk,
     a_tree_is_saved_as_it_was_shown,
+    everyday_programs_need_few_requests,
     others_see_each_name_at_once,
     a_file_moved_into_a_held_directory_stays_open_on_another_mount,
     a_killed_move_is_not_overtaken_by_a_removal,
@@ -28,6 +30,36 @@ tests![
 const HANGS: Duration = Duration::from_secs(60);
 /// What a mount logs when the monitors do not take its steps.
 const REFUSED: &str = "metadata operations were refused";
+
+/// The simulator has the exact counts. These bounds leave space for background requests, and show
+/// that real programs reach the fast paths through the kernel.
+fn everyday_programs_need_few_requests() {
+    need(&["sqlite3", "setfacl"]);
+    let mut cluster = Cluster::new(3, 2, 1);
+    let one = cluster.mnt();
+    let assert_at_most = |most: u64, line: &str| {
+        let before = count(&one, "monitor_calls ");
+        shell(&one, line);
+        let sent = count(&one, "monitor_calls ") - before;
+        assert!(sent <= most, "{sent} requests for `{line}`");
+    };
+    shell(&one, "setfacl -d -m g:100:rwx .");
+    assert_at_most(150, "mkdir new; for n in $(seq 200); do : > new/$n; done");
+    // The root is never a new directory.
+    shell(&one, "touch $(seq 100)");
+    assert_at_most(75, "chmod g-w,o= $(seq 100)");
+    let two = cluster.add_mount();
+    let look = "getfacl * new/*; stat -c '%n %a %z' * new/*";
+    assert_eq!(shell(&one, look), shell(&two, look));
+
+    let inserts = "INSERT INTO t VALUES(1);".repeat(50);
+    assert_at_most(
+        150,
+        &format!("sqlite3 db 'PRAGMA journal_mode=WAL; CREATE TABLE t(x); {inserts}'"),
+    );
+    assert_eq!(shell(&two, "sqlite3 db 'SELECT count(*) FROM t'").trim(), "50");
+    assert!(!cluster.mount_log().contains(REFUSED));
+}
 
 fn a_tree_is_saved_as_it_was_shown() {
     let (cluster, one, two) = two_mounts();

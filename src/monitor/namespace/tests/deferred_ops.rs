@@ -215,3 +215,36 @@ fn a_replay_loses_if_another_session_has_made_the_same_change() {
     }
     world.verify();
 }
+
+#[test]
+fn reserved_inodes_count_against_the_file_quota_until_they_are_used_or_returned() {
+    let (mut world, dir) = holding();
+    world.act(Action::RaiseFeatureLevel(5));
+    let changes = VolumeChanges { files_max: Some(Limit::AtMost(66)), ..VolumeChanges::default() };
+    world.act(Action::SetVolume { directory: Ino::ROOT, changes });
+    assert_eq!(world.op(0, Op::ReserveInodes { dir }), Ok(Reply::InodesReserved(4)));
+    assert_eq!(world.op(0, Op::ReserveInodes { dir }), Ok(Reply::InodesReserved(0)));
+    let fill = |world: &mut World| {
+        let is_created = |_: &u64| {
+            let ino = world.inode_number(1);
+            world.op(1, create(Ino::ROOT, &ino.to_string(), ino, FileKind::Fifo)).is_ok()
+        };
+        (0..100).take_while(is_created).count()
+    };
+    assert_eq!(fill(&mut world), 60);
+    let file = world.new_inode(dir, "f", FileKind::Regular);
+    world.op(0, making(&[&file])).unwrap();
+    assert_eq!(fill(&mut world), 0);
+    world.verify();
+    world.op(0, Op::ReturnInodes).unwrap();
+    assert_eq!(fill(&mut world), 3);
+}
+
+#[test]
+fn leaving_the_last_name_of_a_file_in_a_delegated_directory_recalls_it() {
+    let (mut world, dir) = holding();
+    world.act(Action::RaiseFeatureLevel(5));
+    let ino = world.create(0, Ino::ROOT, "f", FileKind::Fifo);
+    world.op(0, Op::Link { ino, parent: dir, name: b"link".to_vec() }).unwrap();
+    assert_eq!(world.propose(1, unlink(Ino::ROOT, "f"), &[]), Outcome::Held(vec![dir]));
+}

@@ -211,3 +211,28 @@ fn locks_go_with_their_file() {
     assert!(!world.pairs().iter().any(|(key, _)| key.starts_with(b"K/")));
     world.verify();
 }
+
+#[test]
+fn delegated_locks_keep_other_sessions_waiting_until_they_are_returned() {
+    let mut world = World::new(2);
+    world.act(Action::RaiseFeatureLevel(5));
+    let ino = world.file(0, "f");
+    let [first, second] = [1, 2].map(|at| request(ino, 1, (at, at), Some(LockMode::Exclusive)));
+    world.lock(0, first).unwrap();
+    assert_eq!(world.op(1, Op::HoldLocks { ino }), Err(Errno::Busy));
+    assert!(matches!(world.op(0, Op::HoldLocks { ino }), Ok(Reply::Locks(it)) if it.count() == 1));
+    assert_eq!(world.propose(1, lock(second), &[]), Outcome::Held(vec![ino]));
+    world.op(1, Op::ReturnLocks { ino, locks: Vec::new() }).unwrap();
+    world.op(0, Op::ReturnLocks { ino, locks: vec![second] }).unwrap();
+    world.op(0, Op::ReturnLocks { ino, locks: Vec::new() }).unwrap();
+    assert_eq!(world.lock(1, second), Err(Errno::WouldBlock), "only the holder's return counts");
+    assert_eq!(world.in_the_way(1, first), None);
+
+    world.op(0, Op::HoldLocks { ino }).unwrap();
+    world.act(Action::CloseSession { session: world.session(0), evicted: true });
+    assert_eq!(world.lock(1, second), Ok(()));
+    world.op(1, Op::HoldLocks { ino }).unwrap();
+    world.op(1, unlink(Ino::ROOT, "f")).unwrap();
+    world.op(1, Op::ReturnLocks { ino, locks: vec![second] }).unwrap();
+    world.verify();
+}

@@ -2,6 +2,7 @@
 //! reference model.
 
 mod attrs;
+mod chains;
 mod compaction;
 mod containers;
 mod content;
