@@ -24,6 +24,8 @@ pub(super) enum Checker {
     /// A shard that a stripe names would not survive a power cut, a rewrite has lowered parity, or
     /// `status` claims too much or does not explain a stuck rebuild.
     Redundancy,
+    /// A monitor applied a Raft entry that was not durable on a majority of the voters.
+    Durability,
     /// The monitors' states differ, or contradict themselves.
     State,
     /// A monitor's disk has the plaintext of an encrypted name.

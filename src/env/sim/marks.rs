@@ -11,6 +11,11 @@ use tokio::sync::oneshot;
 /// Begins each line of a run's output that names a mark which it has reached.
 pub(crate) const REACHED: &str = "REACHED ";
 pub(crate) const LEADS: &str = "a monitor begins to lead";
+pub(crate) const UNFLUSHED: &str = "an entry is sent before its flush";
+pub(crate) const LEASE_EXPIRED: &str = "a proposal waits for a majority";
+/// The marks before the two log entries that change the voters.
+pub(crate) const VOTERS_CHANGE: [&str; 2] =
+    ["the voters begin to change", "a joint membership is applied"];
 
 pub(crate) const RECOVERS: &str = "a mount begins to recover";
 pub(crate) const DATA_PARKED: &str = "data is parked";
@@ -32,6 +37,10 @@ pub(crate) const UNSAVED: &[&str] = &[
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
     LEADS,
+    UNFLUSHED,
+    LEASE_EXPIRED,
+    VOTERS_CHANGE[0],
+    VOTERS_CHANGE[1],
     "a mount is frozen",
     "a mount restarts",
     "a mutation is cancelled",
