@@ -83,6 +83,8 @@ pub(crate) struct Hardware {
     pub(crate) disk_delay_ms: u64,
     /// The time that each step of a server's scan takes in addition, as it does on a large disk.
     pub(crate) scan_delay: Duration,
+    /// How many faults keep a monitor from writing its Raft log.
+    pub(crate) log_stalls: u32,
     pub(crate) clock_ahead: Duration,
     pub(crate) work: Option<Work>,
 }
@@ -182,7 +184,7 @@ impl Process {
         mut step: impl Step<J>,
     ) -> UnboundedSender<()> {
         let (machine, (bell, mut rung)) = (Arc::clone(&self.machine), unbounded_channel());
-        let is_scanner = name == "scanner";
+        let (is_scanner, is_log) = (name == "scanner", name == "raft-log");
         self.spawn(async move {
             let mut next = first;
             loop {
@@ -209,6 +211,9 @@ impl Process {
                 let scan_delay = machine.hardware.lock().scan_delay;
                 if is_scanner && !scan_delay.is_zero() {
                     tokio::time::sleep(scan_delay).await;
+                }
+                while is_log && machine.hardware.lock().log_stalls > 0 {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 next = worker::dispatch(&mut step, received, &waiting);
             }

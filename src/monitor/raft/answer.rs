@@ -1,6 +1,6 @@
 //! Handles Raft messages from the other members.
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, VoteRequest};
 
 use super::{Raft, types};
 use crate::types::{MonitorId, Position};
@@ -58,11 +58,10 @@ impl Raft {
     ) -> Result<Appended, String> {
         let sent = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         match self.inner.core.append_entries(request).await {
-            Ok(AppendEntriesResponse::Success) => Ok(Appended::Done),
-            Ok(AppendEntriesResponse::PartialSuccess(upto)) if upto == sent => Ok(Appended::Done),
-            Ok(AppendEntriesResponse::PartialSuccess(_)) => Err("only a part was taken".into()),
-            Ok(AppendEntriesResponse::Conflict) => Ok(Appended::Conflict),
-            Ok(AppendEntriesResponse::HigherVote(vote)) => Ok(Appended::Newer(types::vote(&vote))),
+            Ok(Ok(upto)) if upto == sent => Ok(Appended::Done),
+            Ok(Ok(_)) => Err("only a part was taken".into()),
+            Ok(Err(AppendError::Conflict { .. })) => Ok(Appended::Conflict),
+            Ok(Err(AppendError::HigherVote(vote))) => Ok(Appended::Newer(types::vote(&vote))),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -10,10 +10,13 @@
 //! another.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::pin::pin;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::{ProposeError, Raft};
@@ -34,6 +37,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(1);
 const IN_FLIGHT_MAX: usize = 3;
 
 type Answer = Result<Outcome, ProposeError>;
+/// One future for each proposed entry, which answers the entry's submitters.
+type InFlight = FuturesUnordered<BoxFuture<'static, ()>>;
 
 /// Packs actions into commands and proposes them. Cheap to clone; its task ends when the last clone
 /// is dropped.
@@ -55,7 +60,7 @@ impl Batcher {
     /// runtime.
     pub(crate) fn start(raft: Raft, now: impl Fn() -> Timestamp + Send + 'static) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
-        let packer = Packer { raft, now, waiting, in_flight: Arc::new(watch::Sender::new(0)) };
+        let packer = Packer { raft, now, waiting, in_flight: InFlight::new() };
         drop(task::spawn(packer.run()));
         Self { queue }
     }
@@ -117,7 +122,7 @@ struct Packer<N> {
     raft: Raft,
     now: N,
     waiting: mpsc::UnboundedReceiver<Submitted>,
-    in_flight: Arc<watch::Sender<usize>>,
+    in_flight: InFlight,
 }
 
 impl<N: Fn() -> Timestamp + Send> Packer<N> {
@@ -128,16 +133,16 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
             next = self.gather(&mut pack).await;
             self.send(pack).await;
             if next.is_none() {
-                next = self.waiting.recv().await;
+                next = while_answering(&mut self.in_flight, self.waiting.recv()).await;
             }
         }
+        while self.in_flight.next().await.is_some() {}
     }
 
     /// Adds actions to the pack until it is due to be proposed. Returns the action that did not
     /// fit, if any.
     async fn gather(&mut self, pack: &mut Pack) -> Option<Submitted> {
         let deadline = Instant::now() + BATCH_DELAY;
-        let mut in_flight = self.in_flight.subscribe();
         let mut left = None;
         loop {
             while left.is_none()
@@ -147,13 +152,12 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
             }
             let full = left.is_some();
             let late = full || Instant::now() >= deadline;
-            let now_in_flight = *in_flight.borrow_and_update();
+            let now_in_flight = self.in_flight.len();
             if now_in_flight == 0 || (late && now_in_flight < IN_FLIGHT_MAX) {
                 return left;
             }
             tokio::select! {
-                // This cannot fail, because the packer owns the sender.
-                _ = in_flight.changed() => {}
+                _ = self.in_flight.next() => {}
                 submitted = self.waiting.recv(), if !full => match submitted {
                     Some(submitted) => left = pack.add(submitted),
                     None => return None,
@@ -163,21 +167,30 @@ impl<N: Fn() -> Timestamp + Send> Packer<N> {
         }
     }
 
-    /// Proposes the pack after all earlier packs, and spawns a task that waits for the outcomes.
+    /// Proposes the pack after all earlier packs.
     async fn send(&mut self, pack: Pack) {
         let command = Command { term: pack.term, time: (self.now)(), actions: pack.actions };
-        let in_flight = self.in_flight.clone();
-        in_flight.send_modify(|count| *count += 1);
-        let proposed = self.raft.enqueue(&command).await;
+        let proposed = while_answering(&mut self.in_flight, self.raft.enqueue(&command)).await;
         let landing = async move {
             let outcomes = match proposed {
                 Ok(applied) => applied.await,
                 Err(error) => Err(error),
             };
-            in_flight.send_modify(|count| *count -= 1);
             answer(pack.answers, outcomes);
         };
-        drop(task::spawn(landing));
+        self.in_flight.push(Box::pin(landing));
+    }
+}
+
+/// Runs `work`, and meanwhile answers the submitters of entries that finish.
+async fn while_answering<T>(in_flight: &mut InFlight, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            Some(()) = in_flight.next() => {}
+            done = &mut work => return done,
+        }
     }
 }
 

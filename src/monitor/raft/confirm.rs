@@ -8,11 +8,15 @@
 //! that entry may never commit, because another leader's entry replaces it. So a wait ends with the
 //! leadership under which it began. Otherwise all later queries would queue behind it forever.
 
-use openraft::error::{CheckIsLeaderError, RaftError as CoreError};
-use openraft::{LogId, ServerState};
-use tokio::sync::{mpsc, oneshot, watch};
+use std::time::Duration;
 
-use super::{Core, Metrics, ProposeError, not_leader, stopped_proposal, why_stopped};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{LinearizableReadError, RaftError as CoreError};
+use openraft::{LinearizerOption, ReadPolicy, ServerState};
+use tokio::sync::{mpsc, oneshot};
+
+use super::types::{LogId, Watched};
+use super::{ANSWER_MS, Core, Metrics, ProposeError, not_leader, stopped_proposal, why_stopped};
 use crate::env::task;
 
 /// The term in which this member leads.
@@ -60,22 +64,22 @@ impl Confirm {
 }
 
 async fn ask(core: &Core, proof: Proof) -> Answer {
-    match core.get_read_log_id().await {
-        Ok((Some(read), _)) if proof == Proof::Leading => Ok(read.leader_id.term),
-        Ok((Some(read), _)) => applied(core.metrics(), read).await,
-        // `None` means that this member does not lead: a leader has at least its term's first
-        // entry.
-        Ok((None, _)) | Err(CoreError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+    let round = LinearizerOption::from(ReadPolicy::ReadIndex)
+        .with_wait_timeout(Duration::from_millis(ANSWER_MS));
+    match core.get_read_log_id(round).await {
+        Ok((read, _)) if proof == Proof::Leading => Ok(read.log_id().leader_id.term),
+        Ok((read, _)) => applied(core.metrics(), *read.log_id()).await,
+        Err(CoreError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
             Err(ProposeError::NotLeader { leader: None })
         }
-        Err(CoreError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => Err(not_leader(to)),
+        Err(CoreError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(not_leader(to)),
         Err(CoreError::Fatal(error)) => Err(stopped_proposal(error)),
     }
 }
 
 /// Waits until the entry `read` is applied, or the leadership ends. That entry is the first of the
 /// leader's term, or a later one.
-async fn applied(mut metrics: watch::Receiver<Metrics>, read: LogId<u64>) -> Answer {
+async fn applied(mut metrics: Watched<Metrics>, read: LogId) -> Answer {
     let term = read.leader_id.term;
     let is_applied = |now: &Metrics| now.last_applied.is_some_and(|last| last.index >= read.index);
     // The metrics lag slightly, so they may still show a new leader as a candidate.
@@ -84,12 +88,12 @@ async fn applied(mut metrics: watch::Receiver<Metrics>, read: LogId<u64>) -> Ans
         now.current_term > term || (now.current_term == term && !leads)
     };
     let decided = metrics
-        .wait_for(|now| is_over(now) || is_applied(now) || now.running_state.is_err())
+        .wait_until(|now| is_over(now) || is_applied(now) || now.running_state.is_err())
         .await
         .map(|now| (is_over(&now), is_applied(&now)));
     match decided {
         Ok((true, _)) => Err(ProposeError::NotLeader { leader: None }),
         Ok((false, true)) => Ok(term),
-        Ok((false, false)) | Err(_) => Err(why_stopped(&metrics.borrow())),
+        Ok((false, false)) | Err(_) => Err(why_stopped(&metrics.borrow_watched())),
     }
 }

@@ -1,9 +1,8 @@
 //! The pure logic that decides when a member starts an election and when a leader steps down.
 //!
-//! openraft's election timer draws its timeout only once per process, deposes a healthy leader when
-//! a member returns from a partition, and never makes an isolated leader step down. So that timer
-//! is disabled, and this module decides instead. It adds three things to the rules of the Raft
-//! paper:
+//! openraft's election timer never makes an isolated leader step down, and its pre-vote needs a
+//! message that older releases lack. So that timer is disabled, and this module decides instead. It
+//! adds three things to the rules of the Raft paper:
 //!
 //! * **Heartbeats.** The leader sends dedicated heartbeat messages, which wait neither for a disk
 //!   nor behind entries in flight. A follower that receives none within a timeout, drawn at random
@@ -69,6 +68,9 @@ pub(super) struct View {
     pub(super) leads: bool,
     /// The sets of voters: two during a membership change. A quorum needs a majority of each.
     pub(super) voters: Vec<BTreeSet<u64>>,
+    /// This member votes in the last committed membership. It may stand even if a newer entry takes
+    /// its vote, because the remaining voters may lack that entry and be unable to win (§4.2.2).
+    pub(super) was_voter: bool,
     /// The free space on this member's disk. A leader with a full disk remains the leader, because
     /// stepping down requires a write.
     pub(super) room: DiskRoom,
@@ -77,6 +79,10 @@ pub(super) struct View {
 }
 
 impl View {
+    pub(super) fn may_lead(&self, me: u64) -> bool {
+        self.was_voter || self.voters.iter().any(|set| set.contains(&me))
+    }
+
     /// Returns true if `members` includes a majority of every set of voters.
     pub(super) fn is_majority(&self, members: &BTreeSet<u64>) -> bool {
         !self.voters.is_empty()
@@ -163,10 +169,11 @@ impl Elections {
                 heard.entry(*voter).or_insert(now);
             }
             let yields = view.room == DiskRoom::Reserve && view.is_majority(&view.roomy);
-            let leaves = view.room != DiskRoom::Full && (yields || self.is_deaf(now, view));
+            let is_unfit = yields || !view.may_lead(self.me) || self.is_deaf(now, view);
+            let leaves = view.room != DiskRoom::Full && is_unfit;
             return leaves.then(|| self.step_down(now));
         }
-        if !view.voters.iter().any(|set| set.contains(&self.me)) {
+        if !view.may_lead(self.me) {
             self.wait_for_silence(now);
             return None;
         }
@@ -446,6 +453,18 @@ mod tests {
         }
         one.on_heartbeat_reply(ms(950), 2);
         assert_eq!(until_decided(&mut one, 950, &view).1, Decision::StepDown);
+    }
+
+    #[test]
+    fn a_member_may_lead_until_the_loss_of_its_vote_is_committed() {
+        let uncommitted = |leads| View { was_voter: true, ..view(leads, &[2]) };
+        let mut one = member(1);
+        let (now, _) = until_decided(&mut one, 0, &uncommitted(false));
+        assert_eq!(one.step(ms(now), &uncommitted(false)), None, "its own vote does not count");
+        one.poll_answered(2, true);
+        assert_eq!(one.step(ms(now), &uncommitted(false)), Some(Decision::Stand));
+        assert_eq!(one.step(ms(now), &uncommitted(true)), None);
+        assert_eq!(one.step(ms(now), &view(true, &[2])), Some(Decision::StepDown));
     }
 
     #[test]

@@ -9,18 +9,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::elections::{Decision, Elections, Timing, View};
+use super::flushes::Flushes;
 use super::hashes::{self, Comparison, Hashes};
 use super::log::Log;
 use super::room::Gauge;
+use super::storage::LogStorage;
 use super::transport::Transport;
 use super::types;
-use super::{Core, Metrics};
+use super::{Core, Metrics, RaftStatus};
 use crate::env::random::SystemRandom;
 use crate::env::task::{self, JoinSet};
 use crate::types::{DiskRoom, MonitorId, Position};
@@ -57,6 +60,7 @@ pub(super) struct Heartbeats {
     me: u64,
     core: Core,
     log: Arc<Log>,
+    flushes: Flushes,
     transport: Arc<dyn Transport>,
     timing: Timing,
     began: Instant,
@@ -77,8 +81,7 @@ impl Heartbeats {
     /// Nothing is sent before [`Self::run`].
     pub(super) fn new(
         core: Core,
-        me: u64,
-        log: Arc<Log>,
+        LogStorage { log, flushes, me }: LogStorage,
         transport: Arc<dyn Transport>,
         timing: Timing,
         hashes: Arc<Hashes>,
@@ -89,6 +92,7 @@ impl Heartbeats {
             me,
             core,
             log,
+            flushes,
             transport,
             timing,
             began: Instant::now(),
@@ -104,12 +108,11 @@ impl Heartbeats {
     }
 
     /// Sends and counts heartbeats until Raft stops.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(super) async fn run(self: Arc<Self>, mut status: watch::Receiver<RaftStatus>) {
         drop(task::spawn(Arc::clone(&self).watch_core()));
         // The set aborts the task when this function returns.
         let mut watching_room = JoinSet::new();
         watching_room.spawn(watch_room(Arc::clone(&self.gauge)));
-        let mut metrics = self.core.server_metrics();
         let mut ticks = tokio::time::interval(self.timing.heartbeat_interval / 3);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_sent = (0, Duration::ZERO);
@@ -117,13 +120,13 @@ impl Heartbeats {
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = self.wake.notified() => {}
-                changed = metrics.changed() => if changed.is_err() {
+                changed = status.changed() => if changed.is_err() {
                     return;
                 }
             }
             let (view, term) = {
                 let metrics = self.core.metrics();
-                let metrics = metrics.borrow();
+                let metrics = metrics.borrow_watched();
                 if metrics.running_state.is_err() {
                     return;
                 }
@@ -132,12 +135,12 @@ impl Heartbeats {
             let now = self.now();
             let decision = self.elections.lock().step(now, &view);
             if let Some(decision) = decision {
-                self.carry_out(decision, &view).await;
+                self.carry_out(decision, term, &view).await;
             } else if view.leads
                 && (last_sent.0 != term || now >= last_sent.1 + self.timing.heartbeat_interval)
             {
                 last_sent = (term, now);
-                self.send_heartbeats(term, &view);
+                self.send_heartbeats(term, &view).await;
             }
         }
     }
@@ -162,7 +165,7 @@ impl Heartbeats {
     pub(super) fn on_heartbeat(&self, heartbeat: &Heartbeat) -> Answer {
         let (term, applied) = {
             let metrics = self.core.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             (metrics.current_term, metrics.last_applied.map_or(0, |id| id.index))
         };
         if heartbeat.term >= term {
@@ -201,29 +204,38 @@ impl Heartbeats {
         }
     }
 
-    async fn carry_out(self: &Arc<Self>, decision: Decision, view: &View) {
+    async fn carry_out(self: &Arc<Self>, decision: Decision, term: u64, view: &View) {
         match decision {
             Decision::Poll => self.poll(view),
             // When Raft has stopped, the next tick sees it.
-            Decision::Stand => drop(self.core.trigger().elect().await),
+            Decision::Stand => drop(self.core.trigger().elect(false).await),
             Decision::StepDown => {
                 let why = match view.room {
+                    _ if !view.may_lead(self.me) => "it has lost its vote",
+                    _ if self.flushes.has_stalled() => "its disk has stalled",
                     DiskRoom::Enough => "no majority of the monitors answers",
                     _ => "its disk is nearly full, or no majority of the monitors answers",
                 };
                 log::warn!("{why}: this monitor is no longer the leader");
-                self.step_down().await;
+                self.step_down(term).await;
             }
         }
     }
 
-    /// Gives up the leadership by entering the next term without voting for any candidate.
-    async fn step_down(&self) {
-        let term = self.core.metrics().borrow().current_term + 1;
-        let vote = types::openraft_vote(Vote { term, leader: NOBODY, committed: false });
-        let last = self.log.last().map(types::log_id);
+    /// Gives up the leadership of `term` by entering the next term without voting for a candidate.
+    async fn step_down(&self, term: u64) {
+        let own = Vote { term, leader: self.me, committed: true };
+        let next = Vote { term: term + 1, leader: NOBODY, committed: false };
+        let request = VoteRequest {
+            vote: types::openraft_vote(next),
+            // This is ahead of every entry that the leader may still append.
+            last_log_id: Some(types::log_id(Position { term: next.term, index: 0 })),
+            // Without the leader's consent, openraft refuses votes during its lease. No read relies
+            // on that lease, and the request never leaves this process.
+            leadership_transfer_from: Some(types::openraft_vote(own)),
+        };
         // The vote is refused if its term is stale, but then this member no longer leads anyway.
-        if let Err(error) = self.core.vote(VoteRequest::new(vote, last)).await {
+        if let Err(error) = self.core.vote(request).await {
             log::warn!("leadership could not be given up: {error}");
         }
     }
@@ -243,12 +255,15 @@ impl Heartbeats {
         }
     }
 
-    /// Sends a heartbeat to every other member, unless the Raft core is hung.
-    fn send_heartbeats(self: &Arc<Self>, term: u64, view: &View) {
+    /// Sends a heartbeat to every other member, unless the Raft core or the disk is hung.
+    async fn send_heartbeats(self: &Arc<Self>, term: u64, view: &View) {
         let sent = self.now();
-        if sent > *self.core_seen.lock() + CORE_TIMEOUT {
+        if sent > *self.core_seen.lock() + CORE_TIMEOUT || self.flushes.has_stalled() {
             return;
         }
+        // openraft accepts proposals only while a majority answers its own heartbeats, which also
+        // tell idle followers of commits. When Raft has stopped, the next tick sees it.
+        drop(self.core.trigger().heartbeat().await);
         let heartbeat = {
             let mut comparison = self.comparison.lock();
             let check = comparison.question(sent, self.me, self.hashes.last());
@@ -283,8 +298,8 @@ impl Heartbeats {
     ) {
         if theirs > term {
             // Another member has started or won an election in a newer term.
-            if view.leads && self.core.metrics().borrow().current_term == term {
-                self.step_down().await;
+            if view.leads && self.core.metrics().borrow_watched().current_term == term {
+                self.step_down(term).await;
             }
             return;
         }
@@ -304,7 +319,7 @@ impl Heartbeats {
             self.fault.send_replace(Some(why));
             let core = self.core.clone();
             drop(task::spawn(async move {
-                if let Err(panic) = core.shutdown().await {
+                if let Err(panic) = core.try_shutdown().await {
                     log::error!("Raft panicked: {panic}");
                 }
             }));
@@ -314,7 +329,7 @@ impl Heartbeats {
     pub(super) async fn ask(&self, to: u64, ask: Ask, timeout: Duration) -> Option<Answer> {
         let hint = {
             let metrics = self.core.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             let mut nodes = metrics.membership_config.nodes();
             nodes.find(|(id, _)| **id == to).map(|(_, peer)| peer.address.clone())
         };
@@ -333,6 +348,7 @@ impl Heartbeats {
         View {
             leads: metrics.state.is_leader(),
             voters,
+            was_voter: metrics.committed_membership_config.voter_ids().any(|id| id == self.me),
             // A leader that is low on space measures it now, because other programs can fill the
             // disk very quickly.
             room: if metrics.state.is_leader() { self.gauge.glance() } else { self.room() },
@@ -343,7 +359,7 @@ impl Heartbeats {
     /// All members, voters or not.
     fn members(&self) -> BTreeSet<u64> {
         let metrics = self.core.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         metrics.membership_config.nodes().map(|(id, _)| *id).collect()
     }
 

@@ -6,13 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::LogId;
 use tokio::sync::watch;
 
-use super::Raft;
 use super::log::Log;
 use super::snapshot::Transfers;
-use super::types::TypeConfig;
+use super::types::{LogId, TypeConfig};
+use super::{Core, Raft};
 use crate::env::knob;
 
 /// The state is persisted when the log has grown by this many bytes.
@@ -30,9 +29,9 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// The background task that persists the state and purges the log.
 pub(super) struct Keeper {
-    raft: openraft::Raft<TypeConfig>,
+    raft: Core,
     log: Arc<Log>,
-    persisted: watch::Receiver<Option<LogId<u64>>>,
+    persisted: watch::Receiver<Option<LogId>>,
     transfers: Arc<Transfers>,
     persist_bytes: u64,
     keep_bytes: u64,
@@ -44,7 +43,7 @@ pub(super) struct Keeper {
 
 impl Keeper {
     /// Never purges entries beyond `persisted`, and keeps more of the log during a state transfer.
-    pub(super) fn new(raft: &Raft, persisted: watch::Receiver<Option<LogId<u64>>>) -> Self {
+    pub(super) fn new(raft: &Raft, persisted: watch::Receiver<Option<LogId>>) -> Self {
         Self {
             raft: raft.inner.core.clone(),
             log: Arc::clone(&raft.inner.log),
@@ -79,7 +78,7 @@ impl Keeper {
     }
 
     /// Persists the state if that is due, and purges the entries that are no longer needed.
-    pub(super) async fn tick(&mut self) -> Result<(), openraft::error::Fatal<u64>> {
+    pub(super) async fn tick(&mut self) -> Result<(), openraft::errors::Fatal<TypeConfig>> {
         self.ticks += 1;
         let appended = self.log.appended_bytes();
         let grown = appended - self.covered;
@@ -91,7 +90,7 @@ impl Keeper {
         self.purge().await
     }
 
-    async fn purge(&self) -> Result<(), openraft::error::Fatal<u64>> {
+    async fn purge(&self) -> Result<(), openraft::errors::Fatal<TypeConfig>> {
         let is_sending = self.transfers.are_under_way();
         let keep = if is_sending { self.keep_bytes_for_transfer } else { self.keep_bytes };
         let persisted = self.persisted.borrow().map(|id| id.index);

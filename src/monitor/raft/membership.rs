@@ -9,11 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use openraft::ChangeMembers;
-use openraft::error::{ClientWriteError, RaftError as CoreError};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError as CoreError};
 
 use super::Raft;
 use super::heartbeats::Heard;
 use super::types::Peer;
+use crate::env::sometimes;
 use crate::types::{DiskRoom, MonitorId};
 
 /// How long to wait for a membership change before the caller reassesses it.
@@ -47,7 +49,7 @@ pub(crate) struct ChangeError(String);
 impl Raft {
     /// Returns the members. The other members' progress is known only if this member leads.
     pub(crate) fn group(&self) -> Group {
-        let metrics = self.inner.metrics.borrow();
+        let metrics = self.inner.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
         let replicated = metrics.replication.iter().flatten();
@@ -56,7 +58,7 @@ impl Raft {
         let set = |ids: &BTreeSet<u64>| ids.iter().copied().map(MonitorId).collect();
         Group {
             voters: membership.get_joint_config().iter().map(set).collect(),
-            learners: membership.learner_ids().map(MonitorId).collect(),
+            learners: membership.non_write_voter_ids().map(MonitorId).collect(),
             caught_up: caught_up.map(|(id, _)| MonitorId(*id)).collect(),
             heard: self.inner.heartbeats.heard(),
             applied: metrics.last_applied.map_or(0, |id| id.index),
@@ -81,6 +83,7 @@ impl Raft {
     /// [`ChangeError`]; try again later. The group may be left in a joint configuration, and
     /// repeating the call completes the change.
     pub(crate) async fn set_voters(&self, voters: &BTreeSet<MonitorId>) -> Result<(), ChangeError> {
+        sometimes!("the voters begin to change");
         self.change(ChangeMembers::ReplaceAllVoters(voters.iter().map(|id| id.0).collect())).await
     }
 
@@ -94,7 +97,7 @@ impl Raft {
         match tokio::time::timeout(CHANGE_TIMEOUT, changed).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(CoreError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                Err(ChangeError("this monitor is no longer the leader".into()))
+                Err(ChangeError("no majority follows this monitor".into()))
             }
             Ok(Err(error)) => Err(ChangeError(error.to_string())),
             Err(_) => Err(ChangeError(format!("no majority agreed within {CHANGE_TIMEOUT:?}"))),

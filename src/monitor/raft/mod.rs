@@ -2,16 +2,17 @@
 //! command is never lost.
 //!
 //! Concurrent actions are packed into one command ([`Batcher`]). [`Raft::propose`] encodes the
-//! command and appends it to the log (`log`), where one fdatasync makes it durable. It is committed
-//! when a majority has it, which with a single voter is immediately. The apply thread (`state`)
-//! passes it to the state machine (a [`Machine`]: the namespace), and writes the changes and the
-//! applied index to the store in one batch. The outcomes go back to the proposer. Periodically the
-//! store is persisted, and the log entries that it covers are purged (`keeper`).
+//! command and appends it to the log (`log`), where one fdatasync makes it durable. The followers
+//! get it during that flush (`flushes`, `network`), and it is committed when it is durable on a
+//! majority. The apply thread (`state`) passes it to the state machine (a [`Machine`]: the
+//! namespace), and writes the changes and the applied index to the store in one batch. The outcomes
+//! go back to the proposer. Periodically the store is persisted, and the log entries that it covers
+//! are purged (`keeper`).
 //!
 //! The Raft log is therefore the store's write-ahead log. After a crash the store is consistent but
 //! some entries behind. The log has those entries, and the same commands produce the same state.
 //!
-//! The protocol comes from openraft 0.9, the stable release. Elections are decided here
+//! The protocol comes from openraft 0.10 (0.9 in older releases). Elections are decided here
 //! (`elections`, `heartbeats`), with a pre-vote, and with leaders that step down when they cannot
 //! reach a majority. Many readers share each ReadIndex round (`confirm`). A member that lags behind
 //! the start of the log is sent the whole state (`snapshot`). A member with a full disk waits for
@@ -23,9 +24,12 @@
 //! their messages.
 
 mod answer;
+#[cfg(test)]
+pub(crate) mod audit;
 pub(crate) mod batch;
 mod confirm;
 mod elections;
+mod flushes;
 mod hashes;
 pub(crate) mod heartbeats;
 mod keeper;
@@ -50,11 +54,19 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use openraft::error::{
-    ClientWriteError, Fatal, ForwardToLeader, InitializeError, RaftError as CoreError,
+use futures::FutureExt;
+use futures::future::{self, Either};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{
+    ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError,
+    RaftError as CoreError,
 };
-use openraft::{LogId, RaftMetrics, ServerState, SnapshotPolicy};
+use openraft::impls::ProgressResponder;
+use openraft::raft::ClientWriteResult;
+use openraft::storage::RaftLogStorage;
+use openraft::{RaftMetrics, ServerState, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -62,6 +74,7 @@ pub(crate) use batch::Batcher;
 use confirm::Confirm;
 pub(crate) use confirm::Proof;
 use elections::Timing;
+use flushes::Flushes;
 use hashes::Hashes;
 use heartbeats::Heartbeats;
 use keeper::Keeper;
@@ -79,24 +92,24 @@ pub(crate) use status::RaftStatus;
 use storage::LogStorage;
 use support::Support;
 pub(crate) use transport::{Transport, Unreached};
-use types::{Peer, Proposal, TypeConfig};
+use types::{LogId, Peer, Proposal, TypeConfig, Watched};
 
-use crate::env::task;
 use crate::env::worker::Thread;
+use crate::env::{sometimes, task};
 use crate::monitor::namespace::command::{Applied, Command, Outcome};
 use crate::monitor::namespace::query;
 use crate::monitor::store::{Read, Store, StoreError};
 use crate::types::MonitorId;
 
-type Core = openraft::Raft<TypeConfig>;
-type Metrics = RaftMetrics<u64, Peer>;
+type Core = openraft::Raft<TypeConfig, StateMachine>;
+type Metrics = RaftMetrics<TypeConfig>;
 
 /// How long a follower may take to make entries durable, and a voter to answer a `ReadIndex`
-/// request, in milliseconds. (openraft uses its heartbeat interval as the timeout for both.)
+/// request, in milliseconds. (openraft uses its heartbeat interval as the timeout for appends.)
 const ANSWER_MS: u64 = 1000;
 /// How long a candidate waits for votes, and how long openraft makes a voter reject candidates
 /// after it last heard from a leader, in milliseconds. The second value is shorter than any silence
-/// that triggers an election.
+/// that triggers an election. It is also the leader's lease: see [`Raft::append_proposal`].
 const VOTE_MS: (u64, u64) = (500, 600);
 /// The maximum number of entries in one message to a follower.
 const MESSAGE_ENTRIES: u64 = 64;
@@ -205,7 +218,7 @@ struct Inner {
     store: Arc<dyn Store>,
     /// The last entry that was in the log at the start.
     recovered: Option<u64>,
-    metrics: watch::Receiver<Metrics>,
+    metrics: Watched<Metrics>,
     leadership: watch::Receiver<RaftStatus>,
     /// One queue for each [`Proof`], so that renewals never wait behind a slow apply.
     confirm_current: Confirm,
@@ -243,32 +256,49 @@ impl Raft {
         store: Arc<dyn Store>,
         machine: Arc<dyn Machine>,
         transport: Arc<dyn Transport>,
-    ) -> Result<(Self, watch::Receiver<Option<LogId<u64>>>), RaftError> {
+    ) -> Result<(Self, watch::Receiver<Option<LogId>>), RaftError> {
         let gauge = config.gauge;
         let receiver = Receiver::new(&config.dir, Arc::clone(&gauge)).map_err(LogError::from)?;
         let (log, applied) =
             open(config.dir, tuning.log, Arc::clone(&gauge), store.clone()).await?;
+        let (me, flushes) = (config.id.0, Flushes::default());
+        let mut storage = LogStorage { log: log.clone(), flushes: flushes.clone(), me };
+        // This finishes a snapshot's installation. openraft does so too, but it compares terms,
+        // and so overlooks a short log that ends with an uncommitted entry of a later term.
+        if let Some(applied) = applied
+            && log.last().is_none_or(|last| last.index < applied.index)
+        {
+            storage.purge(applied).await.map_err(LogError::from)?;
+        }
         let recovered = log.last().map(|last| last.index);
         let (persisted, watch_persisted) = watch::channel(applied);
         let (ended, apply_ended) = oneshot::channel();
         let hashes = Arc::new(Hashes::default());
-        let (state, thread) =
-            StateMachine::start(store.clone(), machine, Arc::clone(&hashes), persisted, ended)?;
+        let (state, thread) = StateMachine::start(
+            store.clone(),
+            machine,
+            Arc::clone(&hashes),
+            persisted,
+            flushes.clone(),
+            ended,
+        )?;
         let transfers = Arc::new(Transfers::default());
-        let me = config.id.0;
         let core = Core::new(
             me,
             Arc::new(core_config()),
-            Network { transport: Arc::clone(&transport), transfers: Arc::clone(&transfers) },
-            LogStorage(log.clone(), me),
+            Network {
+                transport: Arc::clone(&transport),
+                transfers: Arc::clone(&transfers),
+                flushes,
+            },
+            storage.clone(),
             state,
         )
         .await
         .map_err(|error| RaftError::Core(error.to_string()))?;
         let heartbeats = Heartbeats::new(
             core.clone(),
-            me,
-            log.clone(),
+            storage,
             Arc::clone(&transport),
             tuning.timing,
             hashes,
@@ -292,7 +322,7 @@ impl Raft {
             apply: Mutex::new(Some((apply_ended, thread))),
             core,
         };
-        drop(task::spawn(heartbeats.run()));
+        drop(task::spawn(heartbeats.run(inner.leadership.clone())));
         Ok((Self { inner: Arc::new(inner) }, watch_persisted))
     }
 
@@ -347,9 +377,14 @@ impl Raft {
         let mut leadership = self.status();
         let term = leadership.borrow().term;
         self.record_support(term);
-        let answer = self.inner.core.client_write_ff(Proposal::new(command));
-        let answer = answer.await.map_err(stopped_proposal)?;
-        let mut metrics = self.inner.metrics.clone();
+        let answer = tokio::select! {
+            biased;
+            answer = self.append_proposal(Proposal::new(command)) => answer?,
+            leader = deposed(&mut leadership, term) => {
+                return Err(ProposeError::NotLeader { leader });
+            }
+        };
+        let metrics = self.inner.metrics.clone();
         Ok(async move {
             let answer = tokio::select! {
                 biased;
@@ -361,12 +396,44 @@ impl Raft {
                 }
             };
             match answer {
-                Ok(Ok(written)) => Ok(written.data),
-                Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(not_leader(to)),
-                Ok(Err(error)) => Err(ProposeError::Stopped(error.to_string())),
-                Err(_) => Err(why_stopped(&metrics.borrow_and_update())),
+                Some(Ok(written)) => Ok(written.data),
+                Some(Err(
+                    ClientWriteError::ForwardToLeader(to) | ClientWriteError::LogEntryDiscarded(to),
+                )) => Err(not_leader(to)),
+                Some(Err(error)) => Err(ProposeError::Stopped(error.to_string())),
+                None => Err(why_stopped(&metrics.borrow_watched())),
             }
         })
+    }
+
+    /// Hands a proposal to openraft. Returns a future for its result, or for `None` if Raft stops.
+    ///
+    /// openraft refuses proposals while its lease has expired, that is, while no majority has
+    /// answered recently. This function then tries again. It returns only once the proposal can no
+    /// longer be refused in that way, so that no later proposal overtakes it.
+    async fn append_proposal(
+        &self,
+        proposal: Proposal,
+    ) -> Result<impl Future<Output = Option<ClientWriteResult<TypeConfig>>> + use<>, ProposeError>
+    {
+        let core = &self.inner.core;
+        loop {
+            let (responder, mut answer) = ProgressResponder::complete_only();
+            core.client_write_ff(proposal.clone(), Some(responder))
+                .await
+                .map_err(stopped_proposal)?;
+            // The core handles requests in order, so a refusal arrives before this reply.
+            core.with_raft_state(|_| ()).await.map_err(stopped_proposal)?;
+            match answer.try_recv() {
+                Ok(Err(ClientWriteError::ForwardToLeader(to)))
+                    if to.reason == ForwardReason::LeaseExpired => {}
+                Err(TryRecvError::Empty) => return Ok(Either::Left(answer.map(Result::ok))),
+                result => return Ok(Either::Right(future::ready(result.ok()))),
+            }
+            sometimes!("a proposal waits for a majority");
+            // A confirmation renews the lease. If it fails, the next attempt shows why.
+            drop(self.inner.confirm_leading.confirm().await);
+        }
     }
 
     /// Keeps a command out of the log unless every member can decode it.
@@ -408,7 +475,7 @@ impl Raft {
     /// Returns the term if this member is the only voter, leads, and has applied every entry that
     /// was in its log at start-up. (Later commands are answered only once they are applied.)
     fn leads_alone(&self) -> Option<u64> {
-        let metrics = self.inner.metrics.borrow();
+        let metrics = self.inner.metrics.borrow_watched();
         let mut voters = metrics.membership_config.voter_ids();
         let applied = metrics.last_applied;
         let leads = metrics.running_state.is_ok()
@@ -428,7 +495,7 @@ impl Raft {
     /// When the store could not be made durable. The log still has all the changes.
     pub(crate) async fn shutdown(&self) -> Result<(), RaftError> {
         self.inner.log.stop_waiting();
-        if let Err(panic) = self.inner.core.shutdown().await {
+        if let Err(panic) = self.inner.core.try_shutdown().await {
             ::log::error!("Raft panicked: {panic}");
         }
         let apply = self.inner.apply.lock().take();
@@ -449,7 +516,7 @@ impl Raft {
 
 /// Opens the log and checks that it matches the store. Also returns the last durably applied entry.
 ///
-/// A member that receives a snapshot purges its log before the snapshot has replaced its old state.
+/// A member of an older release purges its log before a received snapshot has replaced its state.
 /// If it crashes in between, its log is empty and starts beyond its state. The member then
 /// continues as if it had received no snapshot. Losing the purged entries is safe: the other
 /// members already have their effects, or they would not have needed to send a snapshot.
@@ -458,7 +525,7 @@ async fn open(
     log_config: LogConfig,
     gauge: Arc<Gauge>,
     store: Arc<dyn Store>,
-) -> Result<(Arc<Log>, Option<LogId<u64>>), RaftError> {
+) -> Result<(Arc<Log>, Option<LogId>), RaftError> {
     let opened = task::blocking(move || {
         let mut log = Log::open(&dir, log_config, Arc::clone(&gauge))?;
         let (applied, _) = state::applied_state(store.as_ref())?;
@@ -492,7 +559,13 @@ fn core_config() -> openraft::Config {
         election_timeout_min: VOTE_MS.0,
         election_timeout_max: VOTE_MS.1,
         max_payload_entries: MESSAGE_ENTRIES,
+        // `Heartbeats` decides when to send heartbeats, stand for election and step down.
         enable_elect: false,
+        enable_heartbeat: false,
+        enable_leader_restore: Some(false),
+        removed_leader_step_down: StepDownPolicy::Never,
+        // See `open` for a follower whose log becomes shorter.
+        allow_log_reversion: Some(true),
         // The `Keeper` decides when to persist the state and which entries to purge.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
@@ -517,13 +590,13 @@ async fn deposed(
     }
 }
 
-fn not_leader(to: ForwardToLeader<u64, Peer>) -> ProposeError {
+fn not_leader(to: ForwardToLeader<TypeConfig>) -> ProposeError {
     ProposeError::NotLeader {
         leader: to.leader_id.zip(to.leader_node).map(|(id, peer)| (MonitorId(id), peer.address)),
     }
 }
 
-fn stopped_proposal(error: Fatal<u64>) -> ProposeError {
+fn stopped_proposal(error: Fatal<TypeConfig>) -> ProposeError {
     ProposeError::Stopped(error.to_string())
 }
 

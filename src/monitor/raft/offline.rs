@@ -1,7 +1,7 @@
 //! Reads the log of a monitor that is not running, and founds a new group on an existing state.
 //! Both serve `okapifs recover`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -79,7 +79,7 @@ pub(crate) fn found(
 ) -> Result<(), RaftError> {
     let at = Position { term: last.term + TERM_STEP, index: 1 };
     let nodes = BTreeMap::from([(id.0, Peer { address: address.to_owned() })]);
-    store.write(&state::begin_at(at, Membership::new(vec![BTreeSet::from([id.0])], nodes)))?;
+    store.write(&state::begin_at(at, Membership::from(nodes)))?;
     store.persist()?;
     Ok(log::make_behind(dir, at, Vote { term: at.term, leader: id.0, committed: false })?)
 }

@@ -2,27 +2,30 @@
 
 use std::time::Duration;
 
-use openraft::{AsyncRuntime, TokioRuntime};
-use tokio::sync::oneshot;
+use openraft::AsyncRuntime;
+use openraft_rt_tokio::{
+    TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch,
+};
 use tokio::task::{JoinError, JoinHandle};
-use tokio::time::{self, Instant, Sleep, Timeout};
+use tokio::time::{self, Sleep, Timeout};
 
 use crate::env::task;
 
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Runtime;
+#[derive(Debug)]
+pub(super) struct Runtime(TokioRuntime);
 
 impl AsyncRuntime for Runtime {
     type JoinError = JoinError;
     type JoinHandle<T: Send + 'static> = JoinHandle<T>;
     type Sleep = Sleep;
-    type Instant = Instant;
+    type Instant = TokioInstant;
     type TimeoutError = time::error::Elapsed;
     type Timeout<R, T: Future<Output = R> + Send> = Timeout<T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
-    type OneshotSender<T: Send> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
-    type OneshotReceiver<T: Send> = oneshot::Receiver<T>;
-    type OneshotReceiverError = oneshot::error::RecvError;
+    type Mpsc = TokioMpsc;
+    type Watch = TokioWatch;
+    type Oneshot = TokioOneshot;
+    type Mutex<T: Send + 'static> = TokioMutex<T>;
 
     fn spawn<T: Future<Output: Send> + Send + 'static>(future: T) -> JoinHandle<T::Output> {
         task::spawn(future)
@@ -32,16 +35,19 @@ impl AsyncRuntime for Runtime {
         time::sleep(duration)
     }
 
-    fn sleep_until(deadline: Instant) -> Sleep {
-        time::sleep_until(deadline)
+    fn sleep_until(deadline: TokioInstant) -> Sleep {
+        TokioRuntime::sleep_until(deadline)
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Timeout<F> {
         time::timeout(duration, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Instant, future: F) -> Timeout<F> {
-        time::timeout_at(deadline, future)
+    fn timeout_at<R, F: Future<Output = R> + Send>(
+        deadline: TokioInstant,
+        future: F,
+    ) -> Timeout<F> {
+        TokioRuntime::timeout_at(deadline, future)
     }
 
     fn is_panic(error: &JoinError) -> bool {
@@ -52,7 +58,11 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::thread_rng()
     }
 
-    fn oneshot<T: Send>() -> (Self::OneshotSender<T>, oneshot::Receiver<T>) {
-        TokioRuntime::oneshot()
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
     }
 }

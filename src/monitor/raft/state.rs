@@ -4,34 +4,35 @@
 //! **Apply** runs on its own thread, because it reads and writes the store. Each entry is written
 //! as one batch that also records the entry as applied, so a crash cannot separate the two. The
 //! store does not wait for the disk, so after a crash it may be some entries behind, and openraft
-//! applies those again from the log.
+//! applies those again from the log. An entry is applied only once it is durable in this member's
+//! own log (`flushes`).
 //!
 //! **A snapshot** is not a file: the store itself is the snapshot. When a persist that began after
 //! entry n was applied has finished, openraft is told of a snapshot up to n, and may then purge the
 //! log up to n. Only a member that lags behind the log ever needs the pairs themselves. A
 //! [`StateImage`] is a frozen view of the store that is read while it is sent. [`Store::replace`]
-//! installs it, and switches to the new state atomically and durably. (openraft purges the log
-//! during the installation, not after it: see `open` in the parent module.)
-
-#![expect(clippy::result_large_err, reason = "the error is openraft's")]
+//! installs it, and switches to the new state atomically and durably. The log is purged
+//! afterwards, so a crash in between leaves the store ahead of the log.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, EntryPayload, LogId, Membership, OptionalSend, RaftSnapshotBuilder, Snapshot,
-    SnapshotMeta, StorageIOError, StoredMembership,
-};
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, Membership, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
 
 use super::Machine;
+use super::flushes::Flushes;
 use super::hashes::{self, Hashes};
 use super::snapshot::StateImage;
-use super::types::{self, Entry, Peer, StorageError, StoredMembers, TypeConfig};
-use crate::env::task;
+use super::types::{
+    self, Entry, LogId, Meta, Peer, Snapshot, StoredMembers, StoredMembership, TypeConfig,
+};
 use crate::env::worker::{self, Event, Next, Queue, Thread};
+use crate::env::{sometimes, task};
 use crate::monitor::namespace::command::{Command, Outcome};
 use crate::monitor::store::{Batch, Read, Slice, Store, StoreError};
 use crate::types::{MonitorId, Position};
@@ -49,8 +50,7 @@ const HASH: &[u8] = b"meta/raft/hash";
 /// The format version, which is the first byte of each record above.
 const RECORD_VERSION: u8 = 1;
 
-type AppliedState = (Option<LogId<u64>>, StoredMembership<u64, Peer>);
-type Meta = SnapshotMeta<u64, Peer>;
+type AppliedState = (Option<LogId>, StoredMembership);
 
 /// Returns a state's last applied entry and its membership.
 pub(super) fn applied_state(read: &dyn Read) -> Result<AppliedState, StoreError> {
@@ -105,21 +105,21 @@ fn encoded(record: &impl Encode) -> Slice {
 
 fn meta(read: &dyn Read) -> Result<Meta, StoreError> {
     let (last_log_id, last_membership) = applied_state(read)?;
-    let snapshot_id = last_log_id.map_or_else(|| "empty".to_owned(), |id| id.to_string());
-    Ok(SnapshotMeta { last_log_id, last_membership, snapshot_id })
+    Ok(Meta { last_log_id, last_membership })
 }
 
 /// openraft's handle to the store and the apply thread.
 pub(super) struct StateMachine {
     store: Arc<dyn Store>,
-    persisted: watch::Sender<Option<LogId<u64>>>,
+    persisted: watch::Sender<Option<LogId>>,
+    flushes: Flushes,
     jobs: Queue<Job>,
 }
 
 /// A request to the apply thread.
 enum Job {
-    Apply(Vec<Entry>, oneshot::Sender<Result<Vec<Vec<Outcome>>, StorageError>>),
-    Install(Box<Meta>, Box<StateImage>, oneshot::Sender<Result<(), StorageError>>),
+    Apply(Vec<EntryResponder<TypeConfig>>, oneshot::Sender<io::Result<()>>),
+    Install(Box<Meta>, Box<StateImage>, oneshot::Sender<io::Result<()>>),
 }
 
 impl StateMachine {
@@ -130,7 +130,8 @@ impl StateMachine {
         store: Arc<dyn Store>,
         machine: Arc<dyn Machine>,
         hashes: Arc<Hashes>,
-        persisted: watch::Sender<Option<LogId<u64>>>,
+        persisted: watch::Sender<Option<LogId>>,
+        flushes: Flushes,
         ended: oneshot::Sender<()>,
     ) -> Result<(Self, Thread), StoreError> {
         let hash = load_hash(store.as_ref(), &hashes)?;
@@ -138,15 +139,15 @@ impl StateMachine {
         let started = worker::start("raft-apply", Next::Job, move |event, _| applier.step(event));
         let (jobs, thread) =
             started.map_err(|error| StoreError(format!("no thread to apply: {error}")))?;
-        let machine = Self { store, persisted, jobs };
+        let machine = Self { store, persisted, flushes, jobs };
         Ok((machine, thread))
     }
 
-    async fn ask<T>(
+    async fn ask(
         &self,
-        job: impl FnOnce(oneshot::Sender<Result<T, StorageError>>) -> Job,
-    ) -> Result<T, StorageError> {
-        let gone = || StorageIOError::write_state_machine(AnyError::error("apply has panicked"));
+        job: impl FnOnce(oneshot::Sender<io::Result<()>>) -> Job,
+    ) -> io::Result<()> {
+        let gone = || io::Error::other("apply has panicked");
         let (answer, waiting) = oneshot::channel();
         self.jobs.send(job(answer)).map_err(|_| gone())?;
         waiting.await.map_err(|_| gone())?
@@ -154,18 +155,20 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = StateImage;
     type SnapshotBuilder = Persister;
 
-    async fn applied_state(&mut self) -> Result<AppliedState, StorageError> {
-        applied_state(self.store.as_ref()).map_err(read_failed)
+    async fn applied_state(&mut self) -> io::Result<AppliedState> {
+        applied_state(self.store.as_ref()).map_err(io::Error::other)
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Vec<Outcome>>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let entries = entries.into_iter().collect();
+        let entries: Vec<_> = entries.try_collect().await?;
+        let Some(last) = entries.last().map(|(entry, _)| entry.log_id.index) else { return Ok(()) };
+        self.flushes.wait_for(last).await?;
         self.ask(|answer| Job::Apply(entries, answer)).await
     }
 
@@ -173,52 +176,42 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Persister { store: self.store.clone(), persisted: self.persisted.clone() }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<StateImage>, StorageError> {
-        let empty = crate::monitor::store::memory::MemoryStore::new();
-        Ok(Box::new(StateImage::Frozen(Box::new(empty))))
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &Meta,
-        image: Box<StateImage>,
-    ) -> Result<(), StorageError> {
-        let meta = Box::new(meta.clone());
+    async fn install_snapshot(&mut self, meta: &Meta, image: StateImage) -> io::Result<()> {
+        let (meta, image) = (Box::new(meta.clone()), Box::new(image));
         self.ask(|answer| Job::Install(meta, image, answer)).await
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let frozen = self.store.snapshot();
-        let meta = meta(frozen.as_ref()).map_err(read_failed)?;
+        let meta = meta(frozen.as_ref()).map_err(io::Error::other)?;
         Ok(meta
             .last_log_id
             .is_some()
-            .then(|| Snapshot { meta, snapshot: Box::new(StateImage::Frozen(frozen)) }))
+            .then(|| Snapshot { meta, snapshot: StateImage::Frozen(frozen) }))
     }
 }
 
 /// openraft's snapshot builder. It only persists the store, so that the log can be purged.
 pub(super) struct Persister {
     store: Arc<dyn Store>,
-    persisted: watch::Sender<Option<LogId<u64>>>,
+    persisted: watch::Sender<Option<LogId>>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Persister {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
+    type SnapshotData = StateImage;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let store = self.store.clone();
         let persisted = task::blocking(move || {
             // Read the position before persisting, so that the persist is certain to cover it.
             let frozen = store.snapshot();
             let meta = meta(frozen.as_ref())?;
-            store.persist()?;
-            Ok((meta, frozen))
+            store.persist().map(|()| (meta, frozen))
         });
-        let panicked = |panic| StorageIOError::write_snapshot(None, AnyError::new(&panic));
-        let (meta, frozen) = persisted.await.map_err(panicked)?.map_err(|error: StoreError| {
-            StorageIOError::write_snapshot(None, AnyError::new(&error))
-        })?;
+        let (meta, frozen) =
+            persisted.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
         self.persisted.send_replace(meta.last_log_id);
-        Ok(Snapshot { meta, snapshot: Box::new(StateImage::Frozen(frozen)) })
+        Ok(Snapshot { meta, snapshot: StateImage::Frozen(frozen) })
     }
 }
 
@@ -245,33 +238,37 @@ impl Applier {
         Next::Job
     }
 
-    fn apply_all(&mut self, entries: Vec<Entry>) -> Result<Vec<Vec<Outcome>>, StorageError> {
-        entries.into_iter().map(|entry| self.apply(entry)).collect()
+    /// Answers each proposer directly from this thread, which saves it the way through the core.
+    fn apply_all(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        for (entry, proposer) in entries {
+            let outcomes = self.apply(entry)?;
+            if let Some(proposer) = proposer {
+                proposer.send(outcomes);
+            }
+        }
+        Ok(())
     }
 
-    fn apply(&mut self, entry: Entry) -> Result<Vec<Outcome>, StorageError> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Vec<Outcome>> {
         let id = entry.log_id;
-        let failed = |error: AnyError| StorageIOError::apply(id, error);
-        let (outcomes, mut batch) = effect(&*self.store, &*self.machine, entry).map_err(failed)?;
+        let (outcomes, mut batch) = effect(&*self.store, &*self.machine, entry)?;
         let hash = hashes::chain(self.hash, &batch);
         batch.insert(HASH.into(), Some(encoded(&hash)));
-        let written = self.store.write(&batch);
-        written.map_err(|error| failed(AnyError::new(&error)))?;
+        self.store.write(&batch).map_err(io::Error::other)?;
         self.hash = hash;
         self.hashes.push(StateHash { index: id.index, hash });
         Ok(outcomes)
     }
 
-    fn install(&mut self, expected: &Meta, image: &StateImage) -> Result<(), StorageError> {
-        let failed = |error: AnyError| StorageIOError::write_snapshot(None, error);
+    fn install(&mut self, expected: &Meta, image: &StateImage) -> io::Result<()> {
         let replaced = image.pairs().and_then(|pairs| self.store.replace(pairs));
-        replaced.map_err(|error| failed(AnyError::new(&error)))?;
-        let found = meta(self.store.as_ref()).map_err(read_failed)?;
+        replaced.map_err(io::Error::other)?;
+        let found = meta(self.store.as_ref()).map_err(io::Error::other)?;
         if found != *expected {
             let error = format!("the received state is {found}, not {expected}");
-            return Err(failed(AnyError::error(error)).into());
+            return Err(io::Error::other(error));
         }
-        self.hash = load_hash(self.store.as_ref(), &self.hashes).map_err(read_failed)?;
+        self.hash = load_hash(self.store.as_ref(), &self.hashes).map_err(io::Error::other)?;
         Ok(())
     }
 }
@@ -281,21 +278,23 @@ pub(super) fn effect(
     read: &dyn Read,
     machine: &dyn Machine,
     entry: Entry,
-) -> Result<(Vec<Outcome>, Batch), AnyError> {
+) -> io::Result<(Vec<Outcome>, Batch)> {
     let id = entry.log_id;
     let (outcomes, mut batch) = match entry.payload {
         EntryPayload::Blank => (Vec::new(), Batch::new()),
         EntryPayload::Normal(proposal) => {
-            let command = proposal.command().map_err(|error| AnyError::new(&error))?;
+            let command = proposal.command().map_err(io::Error::other)?;
             if command.term == id.leader_id.term {
-                let applied =
-                    machine.apply(read, &command).map_err(|error| AnyError::new(&error))?;
+                let applied = machine.apply(read, &command).map_err(io::Error::other)?;
                 (applied.outcomes, applied.batch)
             } else {
                 (superseded(&command), Batch::new())
             }
         }
         EntryPayload::Membership(membership) => {
+            if membership.get_joint_config().len() > 1 {
+                sometimes!("a joint membership is applied");
+            }
             let members = StoredMembers::of(&StoredMembership::new(Some(id), membership));
             (Vec::new(), Batch::from([(MEMBERS.into(), Some(encoded(&members)))]))
         }
@@ -319,17 +318,13 @@ fn load_hash(read: &dyn Read, hashes: &Hashes) -> Result<u64, StoreError> {
 }
 
 /// Encodes a membership in the store's format.
-pub(super) fn encoded_members(members: &StoredMembership<u64, Peer>) -> Slice {
+pub(super) fn encoded_members(members: &StoredMembership) -> Slice {
     encoded(&StoredMembers::of(members))
 }
 
 /// Decodes the output of [`encoded_members`].
-pub(super) fn decoded_members(bytes: &[u8]) -> Result<StoredMembership<u64, Peer>, StoreError> {
+pub(super) fn decoded_members(bytes: &[u8]) -> Result<StoredMembership, StoreError> {
     decoded(MEMBERS, bytes).map(StoredMembers::stored)
-}
-
-fn read_failed(error: StoreError) -> StorageError {
-    StorageIOError::read_state_machine(AnyError::new(&error)).into()
 }
 
 #[cfg(test)]
@@ -346,7 +341,7 @@ mod tests {
         for (sets, certain) in [(vec![vec![1]], vec![1]), (vec![vec![1, 2], vec![2, 3]], vec![2])] {
             let sets: Vec<BTreeSet<u64>> =
                 sets.into_iter().map(|set| set.into_iter().collect()).collect();
-            let members = StoredMembership::new(None, Membership::new(sets, None));
+            let members = StoredMembership::new(None, Membership::new_with_defaults(sets, []));
             let batch = [(MEMBERS.into(), Some(encoded_members(&members)))].into();
             store.write(&batch).unwrap();
             let certain = certain.into_iter().map(MonitorId).collect();

@@ -1,15 +1,24 @@
 //! This member's view of the Raft status, including the current leader.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::ServerState;
-use openraft::error::Fatal;
+use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
 
+use super::Core;
 use super::transport::Transport;
-use super::{Core, Metrics};
+use super::types::TypeConfig;
 use crate::env::task;
 use crate::types::{MonitorId, MonitorRole};
+
+/// How often the leader's address is looked up again, because it can change without an election.
+const ADDRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+type ServerMetrics = RaftServerMetrics<TypeConfig>;
 
 /// This monitor's view of the leadership.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,19 +35,20 @@ pub(crate) struct RaftStatus {
 }
 
 impl RaftStatus {
-    fn of(metrics: &Metrics, fault: Option<&String>, transport: &dyn Transport) -> Self {
+    fn of(metrics: &ServerMetrics, stopped: Option<String>, transport: &dyn Transport) -> Self {
         let role = match metrics.state {
             ServerState::Leader => MonitorRole::Leader,
             ServerState::Follower | ServerState::Candidate => MonitorRole::Follower,
             ServerState::Learner | ServerState::Shutdown => MonitorRole::Learner,
         };
-        let leader = metrics.current_leader.map(MonitorId);
-        let why = metrics.running_state.as_ref().err().map(Fatal::to_string);
+        // The vote lags until it is saved, and a new leader must not appear with the old term.
+        let voted_for = metrics.vote.leader_id.voted_for;
+        let leader = metrics.current_leader.filter(|id| *id == voted_for).map(MonitorId);
         Self {
             role,
             leader: leader.map(|id| (id, address(metrics, transport, id))),
-            term: metrics.current_term,
-            stopped: fault.cloned().or(why),
+            term: metrics.vote.leader_id.term,
+            stopped,
         }
     }
 
@@ -50,7 +60,7 @@ impl RaftStatus {
 }
 
 /// Returns a member's address according to the transport, or else the address with which it joined.
-fn address(metrics: &Metrics, transport: &dyn Transport, id: MonitorId) -> String {
+fn address(metrics: &ServerMetrics, transport: &dyn Transport, id: MonitorId) -> String {
     let known = || {
         let mut nodes = metrics.membership_config.nodes();
         nodes.find(|(node, _)| **node == id.0).map(|(_, peer)| peer.address.clone())
@@ -58,30 +68,36 @@ fn address(metrics: &Metrics, transport: &dyn Transport, id: MonitorId) -> Strin
     transport.address(id).or_else(known).unwrap_or_default()
 }
 
-/// Returns a receiver that is notified only when the status changes, unlike openraft's metrics,
-/// which change with every entry.
+/// Returns a receiver that is notified only when the status changes.
 pub(super) fn follow(
     core: &Core,
     mut fault: watch::Receiver<Option<String>>,
     transport: Arc<dyn Transport>,
 ) -> watch::Receiver<RaftStatus> {
-    let mut metrics = core.metrics();
+    // The full metrics change with every turn of the core, so they are read only after it stops.
+    let (mut metrics, mut full_metrics) = (core.server_metrics(), core.metrics());
     let first = RaftStatus::of(&metrics.borrow_and_update(), None, &*transport);
     let (tell, told) = watch::channel(first);
     let following = async move {
+        let mut ticks = tokio::time::interval(ADDRESS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let changed = tokio::select! {
-                changed = metrics.changed() => changed,
-                changed = fault.changed() => changed,
+            let is_open = tokio::select! {
+                biased;
+                changed = metrics.changed() => changed.is_ok(),
+                changed = fault.changed() => changed.is_ok(),
+                _ = ticks.tick() => true,
             };
-            if changed.is_err() {
+            if !is_open {
                 return;
             }
-            let now = RaftStatus::of(
-                &metrics.borrow_and_update(),
-                fault.borrow_and_update().as_ref(),
-                &*transport,
-            );
+            let latest = metrics.borrow_and_update().clone();
+            let mut stopped = fault.borrow_and_update().clone();
+            if stopped.is_none() && latest.state == ServerState::Shutdown {
+                let last = full_metrics.wait_until(|now| now.running_state.is_err()).await;
+                stopped = last.ok().and_then(|last| Some(last.running_state.err()?.to_string()));
+            }
+            let now = RaftStatus::of(&latest, stopped, &*transport);
             tell.send_if_modified(|known| {
                 let changed = *known != now;
                 *known = now;

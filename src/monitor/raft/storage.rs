@@ -5,55 +5,64 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, LogId, LogState, OptionalSend, RaftLogReader, StorageIOError, Vote};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
-use super::log::{Done, Log, LogError, Record};
-use super::types::{self, Entry, StorageError, TypeConfig};
+use super::flushes::Flushes;
+use super::log::{Done, Log, LogError, Record, Vote};
+use super::types::{self, CoreVote, Entry, LogId, TypeConfig};
 use crate::env::task;
 
 /// The maximum size of the entries in one message to a follower, in bytes. A single entry may
 /// exceed it.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// openraft's handle to the log. The second field is this member's ID.
+/// openraft's handle to the log.
 #[derive(Clone)]
-pub(super) struct LogStorage(pub(super) Arc<Log>, pub(super) u64);
+pub(super) struct LogStorage {
+    pub(super) log: Arc<Log>,
+    pub(super) flushes: Flushes,
+    /// This member's ID.
+    pub(super) me: u64,
+}
 
 impl RaftLogReader<TypeConfig> for LogStorage {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let range = half_open(&range);
-        let records = match self.0.cached(range.clone()) {
+        let records = match self.log.cached(range.clone()) {
             Some(records) => records,
             None => {
-                let log = self.0.clone();
+                let log = self.log.clone();
                 read_with(move || log.read(range)).await?
             }
         };
         records.into_iter().map(types::entry).collect()
     }
 
-    /// Returns the entries for one message to a follower. openraft never purges entries that it is
-    /// sending, but a deposed leader may purge while one of its replication tasks is still reading.
-    /// That task then gets no entries, and never entries that follow a gap.
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    /// Returns the saved vote, but hides that this member had won the election. A new process must
+    /// never lead in the term of the previous one. That process may have sent entries that its own
+    /// log has lost, and the new one would put different entries at the same positions.
+    async fn read_vote(&mut self) -> io::Result<Option<CoreVote>> {
+        let demote =
+            |vote: Vote| Vote { committed: vote.committed && vote.leader != self.me, ..vote };
+        Ok(self.log.vote().map(demote).map(types::openraft_vote))
+    }
+
+    /// Returns the entries for one message to a follower.
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let is_one_message = |records: &Vec<Record>| {
             records.first().is_some_and(|first| first.position.index == start)
                 && records.iter().map(|record| record.body.len()).sum::<usize>() <= MESSAGE_BYTES
         };
         // A follower that keeps up needs only the newest entries, which are in memory.
-        let records = match self.0.cached(start..end).filter(is_one_message) {
+        let records = match self.log.cached(start..end).filter(is_one_message) {
             Some(records) => records,
             None => {
-                let log = self.0.clone();
+                let log = self.log.clone();
                 read_with(move || log.read_some(start..end, MESSAGE_BYTES)).await?
             }
         };
@@ -64,11 +73,8 @@ impl RaftLogReader<TypeConfig> for LogStorage {
 /// Runs a read on a thread that may wait for the disk.
 async fn read_with(
     read: impl FnOnce() -> Result<Vec<Record>, LogError> + Send + 'static,
-) -> Result<Vec<Record>, StorageError> {
-    let failed = |error: AnyError| StorageIOError::read_logs(error);
-    let records = task::blocking(read).await;
-    let records = records.map_err(|panic| failed(AnyError::new(&panic)))?;
-    Ok(records.map_err(|error| failed(AnyError::new(&error)))?)
+) -> io::Result<Vec<Record>> {
+    task::blocking(read).await.map_err(io::Error::other)?.map_err(io::Error::other)
 }
 
 fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
@@ -88,10 +94,10 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
 impl RaftLogStorage<TypeConfig> for LogStorage {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         Ok(LogState {
-            last_purged_log_id: self.0.purged().map(types::log_id),
-            last_log_id: self.0.last().map(types::log_id),
+            last_purged_log_id: self.log.purged().map(types::log_id),
+            last_log_id: self.log.last().map(types::log_id),
         })
     }
 
@@ -99,54 +105,47 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &CoreVote) -> io::Result<()> {
         let vote = types::vote(vote);
-        let saved = durable(|done| self.0.save_vote(vote, done)).await;
-        Ok(saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)))?)
+        durable(|done| self.log.save_vote(vote, done)).await
     }
 
-    /// Returns the saved vote, but hides that this member had won the election. Otherwise openraft
-    /// would resume leading in the term of the previous process, whose last commands may still be
-    /// in flight. Only one process leads in a term, so a new process must be elected again.
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, StorageError> {
-        let vote = self.0.vote().map(types::openraft_vote);
-        let is_mine = |vote: &Vote<u64>| vote.leader_id.voted_for == Some(self.1);
-        Ok(vote.map(|vote| Vote { committed: vote.committed && !is_mine(&vote), ..vote }))
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId<u64>>) -> Result<(), StorageError> {
-        self.0.save_committed(committed.map(types::position));
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        self.log.save_committed(committed.map(types::position));
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<u64>>, StorageError> {
-        Ok(self.0.committed().map(types::log_id))
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.log.committed().map(types::log_id))
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<TypeConfig>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let records = entries.into_iter().map(types::record).collect();
-        let done = Box::new(|result| callback.log_io_completed(result));
-        self.0.append(records, done);
+        let entries = Vec::from_iter(entries);
+        let first = entries.first().map_or(0, |entry| entry.log_id.index);
+        let changes_members =
+            entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_)));
+        let done = self.flushes.begin(first, Box::new(|result| callback.io_completed(result)));
+        self.log.append(entries.into_iter().map(types::record).collect(), done);
+        if changes_members {
+            // A leader must not lose an entry that has taken other members' votes. They would
+            // refuse its shorter log, and members of older releases would not stand themselves.
+            self.flushes.wait_for(first).await?;
+        }
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<u64>) -> Result<(), StorageError> {
-        let truncated = durable(|done| self.0.truncate(from.index, done)).await;
-        Ok(truncated.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?)
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let first = last.map_or(0, |last| last.index + 1);
+        durable(|done| self.log.truncate(first, done)).await
     }
 
-    async fn purge(&mut self, upto: LogId<u64>) -> Result<(), StorageError> {
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let upto = types::position(upto);
-        let purged = durable(|done| self.0.purge(upto, done)).await;
-        Ok(purged.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?)
+        durable(|done| self.log.purge(upto, done)).await
     }
 }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use super::elections::View;
@@ -63,14 +64,14 @@ impl Raft {
     /// Returns the time since this member last supported a term below `term`, or `None` if it could
     /// still do so.
     pub(super) fn since_support_before(&self, term: u64) -> Option<Duration> {
-        let has_entered = self.inner.metrics.borrow().vote.leader_id.term >= term;
+        let has_entered = self.inner.metrics.borrow_watched().vote.leader_id.term >= term;
         has_entered.then(|| self.inner.support.lock().last_before(term).elapsed())
     }
 
     /// Returns the minimum age of all leases from terms below `term`, in which this member leads.
     /// Returns `None` if the cluster's level is too low or no majority answers.
     pub(crate) async fn age_of_earlier_leases(&self, term: u64) -> Option<Duration> {
-        let members = self.inner.metrics.borrow().membership_config.clone();
+        let members = self.inner.metrics.borrow_watched().membership_config.clone();
         // Only the voters that elected this leader are certain to overlap with earlier majorities.
         let has_changed = members.log_id().is_some_and(|id| id.leader_id.term >= term);
         if has_changed || query::level(&*self.inner.store).ok()? < LAST_SUPPORT_LEVEL {

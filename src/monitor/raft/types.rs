@@ -9,22 +9,20 @@
 //! 2  an encoded Members
 //! ```
 
-#![expect(clippy::result_large_err, reason = "the error is openraft's")]
-
 use std::collections::{BTreeMap, BTreeSet};
+use std::{fmt, io};
 
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use openraft::{
-    AnyError, CommittedLeaderId, EntryPayload, LeaderId, LogId, Membership, StorageIOError,
-    StoredMembership,
-};
+use openraft::type_config::alias;
+use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
+use openraft::{EntryPayload, Membership};
 
 use super::log::{Position, Record};
 use super::runtime::Runtime;
 use super::snapshot::StateImage;
 use crate::monitor::namespace::command::{Command, Outcome};
-use crate::wire::peers::{self, NOBODY, Vote};
+use crate::wire::peers::{self, Vote};
 use crate::wire::{self, DecodeError};
 
 openraft::declare_raft_types!(
@@ -34,12 +32,17 @@ openraft::declare_raft_types!(
         R = Vec<Outcome>,
         NodeId = u64,
         Node = Peer,
-        SnapshotData = StateImage,
+        LeaderId = LeaderId<u64, u64>,
         AsyncRuntime = Runtime,
 );
 
-pub(super) type Entry = openraft::Entry<TypeConfig>;
-pub(super) type StorageError = openraft::StorageError<u64>;
+pub(super) type Entry = alias::EntryOf<TypeConfig>;
+pub(super) type LogId = openraft::LogId<CommittedLeaderId<u64>>;
+pub(super) type CoreVote = openraft::Vote<LeaderId<u64, u64>>;
+pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(super) type Meta = alias::SnapshotMetaOf<TypeConfig>;
+pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, StateImage>;
+pub(super) type Watched<T> = alias::WatchReceiverOf<TypeConfig, T>;
 
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
@@ -68,6 +71,12 @@ impl Proposal {
     }
 }
 
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a command of {} bytes", self.0.len())
+    }
+}
+
 /// The serializable form of a membership.
 #[derive(Debug, Encode, Decode)]
 pub(super) struct Members {
@@ -91,9 +100,12 @@ impl Members {
     pub(super) fn membership(self) -> Membership<u64, Peer> {
         let configs: Vec<BTreeSet<u64>> =
             self.configs.into_iter().map(|set| set.into_iter().collect()).collect();
-        let nodes: BTreeMap<u64, Peer> =
+        let mut nodes: BTreeMap<u64, Peer> =
             self.nodes.into_iter().map(|(id, address)| (id, Peer { address })).collect();
-        Membership::new(configs, nodes)
+        for voter in configs.iter().flatten() {
+            nodes.entry(*voter).or_default();
+        }
+        Membership::new(configs, nodes).expect("every voter is a node")
     }
 }
 
@@ -106,12 +118,12 @@ pub(super) struct StoredMembers {
 
 impl StoredMembers {
     /// Converts from openraft's stored membership.
-    pub(super) fn of(stored: &StoredMembership<u64, Peer>) -> Self {
+    pub(super) fn of(stored: &StoredMembership) -> Self {
         Self { at: stored.log_id().map(position), members: Members::of(stored.membership()) }
     }
 
     /// Converts to openraft's stored membership.
-    pub(super) fn stored(self) -> StoredMembership<u64, Peer> {
+    pub(super) fn stored(self) -> StoredMembership {
         let at = self.at.map(log_id);
         StoredMembership::new(at, self.members.membership())
     }
@@ -131,7 +143,7 @@ pub(super) fn record(entry: Entry) -> Record {
 }
 
 /// Decodes a log record into an openraft entry.
-pub(super) fn entry(record: Record) -> Result<Entry, StorageError> {
+pub(super) fn entry(record: Record) -> io::Result<Entry> {
     let payload = match record.body.first() {
         Some(&BLANK) => EntryPayload::Blank,
         Some(&COMMAND) => EntryPayload::Normal(Proposal(record.body)),
@@ -154,33 +166,33 @@ pub(super) fn sent_entry(entry: Entry) -> peers::Entry {
 }
 
 /// Converts an entry from its wire format.
-pub(super) fn received_entry(sent: peers::Entry) -> Result<Entry, StorageError> {
+pub(super) fn received_entry(sent: peers::Entry) -> io::Result<Entry> {
     entry(Record { position: sent.position, body: sent.body.into() })
 }
 
-fn unreadable(index: u64, error: impl ToString) -> StorageError {
-    StorageIOError::read_log_at_index(index, AnyError::error(error)).into()
+fn unreadable(index: u64, error: impl fmt::Display) -> io::Error {
+    io::Error::other(format!("entry {index} cannot be decoded: {error}"))
 }
 
 /// Openraft's log id as a position.
-pub(super) fn position(id: LogId<u64>) -> Position {
+pub(super) fn position(id: LogId) -> Position {
     Position { term: id.leader_id.term, index: id.index }
 }
 
 /// A position as openraft's log id.
-pub(super) fn log_id(at: Position) -> LogId<u64> {
-    LogId::new(CommittedLeaderId::new(at.term, NOBODY), at.index)
+pub(super) fn log_id(at: Position) -> LogId {
+    LogId::new(CommittedLeaderId::new(at.term), at.index)
 }
 
 /// Converts openraft's vote to our serializable form.
-pub(super) fn vote(vote: &openraft::Vote<u64>) -> Vote {
-    let leader = vote.leader_id.voted_for.unwrap_or(NOBODY);
+pub(super) fn vote(vote: &CoreVote) -> Vote {
+    let leader = vote.leader_id.voted_for;
     Vote { term: vote.leader_id.term, leader, committed: vote.committed }
 }
 
-/// Converts our serializable vote to openraft's form.
-pub(super) fn openraft_vote(vote: Vote) -> openraft::Vote<u64> {
-    let voted_for = (vote.leader != NOBODY).then_some(vote.leader);
-    let leader_id = LeaderId { term: vote.term, voted_for };
+/// Converts our serializable vote to openraft's form. openraft treats [`peers::NOBODY`] as a
+/// candidate like any other, so a member with that vote grants no other vote in the same term.
+pub(super) fn openraft_vote(vote: Vote) -> CoreVote {
+    let leader_id = LeaderId { term: vote.term, voted_for: vote.leader };
     openraft::Vote { leader_id, committed: vote.committed }
 }

@@ -285,6 +285,25 @@ impl Log {
     }
 }
 
+/// Returns the offset of an entry in the bytes of a log's file. The search begins with the record
+/// at the offset `from`, or else with the first.
+#[cfg(test)]
+pub(crate) fn find_entry(
+    name: &str,
+    bytes: &[u8],
+    from: Option<usize>,
+    entry: Position,
+) -> Option<usize> {
+    let mut offset = name.ends_with(SEGMENT).then_some(from.unwrap_or(record::SEGMENT_HEAD))?;
+    loop {
+        let found = record::parse(bytes.get(offset..)?)?;
+        if found.position == entry && found.body.is_some() {
+            return Some(offset);
+        }
+        offset += found.bytes;
+    }
+}
+
 /// The file name suffix of segments.
 const SEGMENT: &str = ".log";
 

@@ -182,6 +182,20 @@ fn the_vote_and_the_commit_position_survive_a_power_cut() {
     }
 }
 
+#[test]
+fn a_torn_write_leaves_no_commit_marker_beyond_the_last_entry() {
+    let disk = new_disk();
+    let log = open(&disk).unwrap();
+    append(&log, entries(0..2, 1)).unwrap();
+    log.save_committed(Some(at(7, 1)));
+    disk.fail_after(1);
+    append(&log, entries(2..8, 1)).expect_err("the entries are written, but not synced");
+    for seed in 0..50 {
+        let log = open(&after_power_cut(&disk, seed)).unwrap();
+        assert!(log.committed() <= log.last(), "seed {seed}");
+    }
+}
+
 /// A model of the log's guarantee: all acknowledged entries survive, and a prefix of the others.
 #[derive(Default)]
 struct Promised {

@@ -214,9 +214,12 @@ impl Writer {
         Ok(())
     }
 
+    /// A commit marker precedes the entries of its write, so it may name only a durable entry.
+    /// Otherwise a torn write could leave a marker without its entry, which prevents a restart.
     fn buffer_committed(&mut self) {
         let committed = self.index.lock().committed;
         if let Some(position) = committed
+            && position.index < self.durable
             && committed != self.committed
         {
             record::write_committed(&mut self.buffer, position, self.durable);

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::{Snapshot, SnapshotMeta};
 use tokio::sync::{Mutex, watch};
 
@@ -56,7 +57,7 @@ impl Receiver {
 
     /// Handles one chunk, and returns the reply to the sender.
     pub(in super::super) async fn take(&self, core: &Core, chunk: Chunk) -> Answer {
-        let ours = types::vote(&core.metrics().borrow().vote);
+        let ours = types::vote(&core.metrics().borrow_watched().vote);
         if ours.term > chunk.vote.term {
             return Answer::Spooled(Spooled::Installed(ours));
         }
@@ -147,13 +148,12 @@ fn install(
     let meta = SnapshotMeta {
         last_log_id: Some(last_log_id),
         last_membership: state::decoded_members(&end.members).map_err(|error| error.to_string())?,
-        snapshot_id: last_log_id.to_string(),
     };
     sometimes!("a monitor receives the whole state");
     log::info!("taking over a whole state: entry {}, {} bytes", end.applied.index, spool.written());
     let (tell, outcome) = watch::channel(None);
     drop(task::spawn(async move {
-        let snapshot = Snapshot { meta, snapshot: Box::new(StateImage::Spooled(spool)) };
+        let snapshot = Snapshot { meta, snapshot: StateImage::Spooled(spool) };
         let installed = core.install_full_snapshot(types::openraft_vote(vote), snapshot).await;
         let installed = installed.map(|response| types::vote(&response.vote));
         tell.send_replace(Some(installed.map_err(|error| error.to_string())));

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use openraft::Snapshot;
-
 use super::super::network::Route;
 use super::super::state;
 use super::super::transport::Unreached;
-use super::super::types::{self, TypeConfig};
+use super::super::types::{self, Snapshot};
 use super::spool::{Checksum, write_pair};
 use super::{StateImage, Transfers};
 use crate::env::knob;
@@ -30,7 +28,7 @@ pub(in super::super) async fn send(
     route: Route,
     transfers: &Transfers,
     vote: Vote,
-    snapshot: Snapshot<TypeConfig>,
+    snapshot: Snapshot,
 ) -> Result<Vote, Unreached> {
     let applied = snapshot.meta.last_log_id.ok_or_else(|| failed("it is empty"))?;
     let end = StateEnd {
@@ -39,7 +37,7 @@ pub(in super::super) async fn send(
         crc: 0,
     };
     log::info!("sending the whole state up to entry {}", applied.index);
-    let StateImage::Frozen(state) = *snapshot.snapshot else {
+    let StateImage::Frozen(state) = snapshot.snapshot else {
         return Err(failed("it is not this member's own state"));
     };
     let mut reading = Some(task::blocking(move || read_chunk(state, Vec::new())));

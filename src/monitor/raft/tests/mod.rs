@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use openraft::testing::{StoreBuilder, Suite};
+use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use super::batch::{ACTIONS_MAX, BYTES_MAX};
@@ -107,7 +107,7 @@ struct Node {
     raft: Raft,
     store: Arc<dyn Store>,
     machine: Arc<Ledger>,
-    persisted: watch::Receiver<Option<LogId<u64>>>,
+    persisted: watch::Receiver<Option<LogId>>,
 }
 
 async fn try_start(dir: &Path) -> Result<Node, RaftError> {
@@ -199,6 +199,25 @@ async fn a_store_that_lost_everything_unpersisted_is_brought_up_again() {
     assert_eq!(ledger(again.store.as_ref()), command(0..95).actions);
     again.raft.shutdown().await.unwrap();
     node.raft.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_is_ahead_of_its_log_is_recovered_and_restarts() {
+    let dir = TempDir::new().unwrap();
+    let (live, cut) = (dir.path().join("live"), dir.path().join("cut"));
+    let node = start(&live).await;
+    node.propose(0..5).await;
+    copy_dir(&live.join("raft"), &cut.join("raft"));
+    node.propose(5..9).await;
+    node.raft.shutdown().await.unwrap();
+    let recovered = ledger(&offline::replay(&cut.join("raft"), &*node.store).unwrap());
+    assert_eq!(recovered, command(0..9).actions);
+
+    copy_dir(&live.join("store"), &cut.join("store"));
+    let again = start(&cut).await;
+    again.propose(9..10).await;
+    assert_eq!(ledger(again.store.as_ref()), command(0..10).actions);
+    again.raft.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -358,22 +377,26 @@ async fn proposals_are_pipelined_in_order() {
 struct Builder;
 
 impl StoreBuilder<TypeConfig, LogStorage, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStorage, StateMachine), types::StorageError> {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, LogStorage, StateMachine), openraft::StorageError<TypeConfig>> {
         let dir = TempDir::new().unwrap();
         let log = Log::open(dir.path(), LogConfig::default(), roomy()).unwrap();
         let store = Arc::new(MemoryStore::new());
         let (ended, _) = oneshot::channel();
         let (persisted, _) = watch::channel(None);
         let machine = Arc::new(Ledger::default());
+        let flushes = Flushes::default();
         let (state, _) =
-            StateMachine::start(store, machine, Arc::default(), persisted, ended).unwrap();
-        Ok((dir, LogStorage(Arc::new(log), 1), state))
+            StateMachine::start(store, machine, Arc::default(), persisted, flushes.clone(), ended)
+                .unwrap();
+        Ok((dir, LogStorage { log: Arc::new(log), flushes, me: 1 }, state))
     }
 }
 
-#[test]
-fn openraft_is_content_with_the_storage() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test]
+async fn openraft_is_content_with_the_storage() {
+    Suite::test_all(Builder).await.unwrap();
 }
 
 #[test]

@@ -4,7 +4,9 @@
 
 use super::*;
 use crate::env::disk::{Access, Disk};
+use crate::env::sim::process::Work;
 use crate::env::sim::run::simulate_with_small_sizes;
+use crate::env::sim::{marks, world};
 use crate::monitor::namespace::command::{Action, Command, Outcome};
 use crate::monitor::namespace::{apply, check, query};
 use crate::monitor::raft::{Proof, ProposeError};
@@ -268,5 +270,89 @@ fn a_leader_with_a_nearly_full_disk_yields_only_to_monitors_with_space() {
         monitors.hears(leader, 3 - leader, DiskRoom::Reserve).await;
         monitors.write(1).await;
         assert_eq!(monitors.running[leader].status(), before);
+    });
+}
+
+#[test]
+fn an_entry_costs_one_message_for_each_follower_and_idle_followers_apply_it() {
+    simulate(async || {
+        world::get().is_calm.store(true, std::sync::atomic::Ordering::Relaxed);
+        let monitors = Monitors::start(3).await;
+        let hardware = &monitors.cluster.hosts[0].machine.hardware;
+        hardware.lock().work = Some(Work::default());
+        for number in 0..200 {
+            monitors.write(number).await;
+        }
+        let sends = hardware.lock().work.unwrap().sends;
+        assert!(sends < 500, "the leader sent {sends} messages");
+        sleep(Duration::from_millis(30)).await;
+        let applied = |at: usize| monitors.running[at].monitor.consensus.group().applied;
+        assert_eq!([applied(1), applied(2)], [applied(0); 2]);
+    });
+}
+
+#[test]
+fn writes_after_a_pause_succeed_in_their_order() {
+    simulate(async || {
+        world::get().is_calm.store(true, std::sync::atomic::Ordering::Relaxed);
+        let (monitors, mut numbers) = (Monitors::start(3).await, 0..);
+        for pause_ms in [500, 700, 1000, 2000] {
+            monitors.running.iter().for_each(|it| it.process.pause());
+            sleep(Duration::from_millis(pause_ms)).await;
+            monitors.running.iter().for_each(|it| it.process.resume());
+            let mut writes = Vec::new();
+            for number in numbers.by_ref().take(10) {
+                writes.push(monitors.running[0].submit(event(number)));
+                sleep(Duration::from_millis(1)).await;
+            }
+            for write in writes {
+                write.await.unwrap();
+            }
+            assert_eq!(monitors.written().await, Vec::from_iter(0..numbers.start));
+        }
+        assert!(world::get().marks.count(marks::LEASE_EXPIRED, "m0") > 0);
+    });
+}
+
+#[test]
+fn a_leader_whose_flush_stalls_applies_nothing_and_is_replaced() {
+    simulate(async || {
+        let monitors = Monitors::start(3).await;
+        let (old, host) = (&monitors.running[0], &monitors.cluster.hosts[0]);
+        monitors.wait_until_idle().await;
+        host.machine.hardware.lock().log_stalls = 1;
+        let (since, before) = (Instant::now(), check::state_hash(&*host.store).unwrap());
+        drop(old.submit(event(0)));
+        monitors.write_among(&[1, 2], event(1)).await;
+        assert!(since.elapsed() < Duration::from_secs(6), "{:?}", since.elapsed());
+        assert_eq!(check::state_hash(&*host.store).unwrap(), before);
+        let confirmed =
+            timeout(Duration::from_secs(2), old.monitor.consensus.confirm(Proof::Leading));
+        assert!(!matches!(confirmed.await, Ok(Ok(_))), "a deposed leader answers queries");
+        host.machine.hardware.lock().log_stalls = 0;
+        assert_eq!(monitors.written().await, [0, 1], "the followers had the first entry");
+    });
+}
+
+#[test]
+fn a_leader_whose_flush_fails_stops_and_never_resumes_its_term() {
+    simulate(async || {
+        let mut monitors = Monitors::start(3).await;
+        monitors.wait_until_idle().await;
+        let (term, host) = (monitors.running[0].status().term, &monitors.cluster.hosts[0]);
+        host.machine.hardware.lock().log_stalls = 1;
+        let write = monitors.running[0].submit(event(0));
+        let applied = |at: usize| monitors.running[at].monitor.consensus.group().applied;
+        until("the followers commit the entry", || applied(1) > applied(0)).await;
+        host.log_disk().lose_next_sync();
+        host.machine.hardware.lock().log_stalls = 0;
+        write.await.expect_err("the leader has not stored it");
+        let why = monitors.running[0].exited().await.unwrap_err();
+        assert!(why.contains("Input/output error"), "{why}");
+        host.log_disk().crash(0);
+        monitors.restart(0).await;
+        monitors.write(1).await;
+        assert_eq!(monitors.written().await, [0, 1]);
+        assert!(monitors.running[0].status().term > term);
     });
 }
