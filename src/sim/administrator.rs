@@ -1,10 +1,13 @@
-//! The administrator who changes classes and removes servers during the faults. Each command is
+//! The administrator who changes classes and removes members during the faults. Each command is
 //! repeated until it succeeds.
+
+use anyhow::ensure;
 
 use super::checker::Checker;
 use super::checks::eventually;
 use super::cluster::Cluster;
 use crate::monitor::namespace::query;
+use crate::monitor::namespace::records::MonitorState;
 use crate::tools::admin::duties;
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::machines::{self, Intent};
@@ -46,6 +49,22 @@ pub(super) async fn remove_server(cluster: &Cluster, name: &str) {
         if cluster.newest(query::servers)?.iter().any(|(_, server)| server.name == name) {
             admin.have_done(&Request::RemoveServer { name: name.to_owned() }).await?;
         }
+        Ok(())
+    })
+    .await;
+    cluster.host(name).begin_outage();
+}
+
+/// Removes a monitor, waits until it has left the group, and switches its machine off.
+pub(super) async fn remove_monitor(cluster: &Cluster, name: &str) {
+    cluster.host(name).state.lock().is_leaving = true;
+    let request = Request::RemoveMonitor { name: name.to_owned(), once_replaced: false };
+    eventually(Checker::Liveness, async || cluster.admin.have_done(&request).await).await;
+    eventually(Checker::Liveness, async || {
+        let monitors = cluster.newest(query::monitors)?;
+        let has_left =
+            monitors.iter().any(|(_, it)| it.name == name && it.state == MonitorState::Gone);
+        ensure!(has_left, "{name} is still a member");
         Ok(())
     })
     .await;

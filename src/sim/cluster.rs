@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use super::checker::Checker;
 use super::checks::{self, eventually};
 use super::crash::{Kept, Thread};
+use super::durability;
 use super::handover::Serving;
 use super::kernel::SimKernel;
 use super::mount_setup::MountSetup;
@@ -35,6 +36,7 @@ use crate::host::config::{ClientFile, ConfigFile, MonitorFile, ServerFile, find}
 use crate::monitor::RunError;
 use crate::monitor::counted::CountedStore;
 use crate::monitor::namespace::query;
+use crate::monitor::raft::offline;
 use crate::monitor::store::{Read, Store};
 use crate::node::{create, run_monitor, run_server};
 use crate::tools::admin::{Admin, payload};
@@ -90,7 +92,7 @@ pub(super) struct HostState {
     pub(super) has_rotted: bool,
     pub(super) has_been_full: bool,
     has_been_down: bool,
-    /// An administrator removes the machine's server, so its process may exit.
+    /// An administrator removes the machine's server or monitor, so its process may exit.
     pub(super) is_leaving: bool,
     pub(super) store: Arc<SimStore>,
     /// The same store as the running monitor sees it, with its counts.
@@ -197,6 +199,18 @@ impl Cluster {
             cluster.admin.have_done(&Request::Encrypt { directory: Ino::ROOT }).await?;
         }
         Ok(cluster)
+    }
+
+    /// Turns the [`durability`] check on. From now on no monitor may be added, or get another disk.
+    pub(super) fn watch_durability(&self) {
+        let (mut newest, mut disks) = (0, Vec::new());
+        for (id, monitor) in self.newest(query::monitors).expect("it is in memory") {
+            let host = self.host(&monitor.name);
+            let applied = offline::applied(&*host.state.lock().store).expect("it is in memory");
+            newest = applied.index.max(newest);
+            disks.push((id, host.machine.disk(&self.dir.of(&monitor.name).join("raft"))));
+        }
+        durability::watch(newest, disks);
     }
 
     /// Allows encrypted volumes.
@@ -361,7 +375,7 @@ impl Host {
     }
 
     /// Starts a process, and restarts the machine's processes if it exits. The machine of a monitor
-    /// that a recovery has retired, or of a removed server, is switched off for good.
+    /// that a recovery has retired, or of a removed member, is switched off for good.
     fn supervise<F>(self: &Arc<Self>, main: impl FnOnce(Arc<Self>, Arc<Process>) -> F)
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,

@@ -30,6 +30,8 @@ const SLOW_SCAN_STEP: Duration = Duration::from_millis(700);
 const CLOCK_AHEAD: Duration = Duration::from_secs(20);
 /// How long a disk that fails in a job stays powered.
 const DYING: Duration = Duration::from_millis(300);
+/// Long enough for the followers to flush an entry and reply.
+const REPLICATION: Duration = Duration::from_millis(30);
 const DAYS_AWAY: Duration = Duration::from_secs(3 * 86_400);
 const ROTTEN_BITS: usize = 100;
 const KILL_POINTS: u64 = 16;
@@ -64,6 +66,10 @@ pub(super) enum Kind {
     /// Connections keep breaking while messages are sent, so requests and replies get lost.
     Flaky,
     SlowDisk,
+    /// A monitor cannot write its Raft log.
+    StalledLog,
+    /// A monitor's next flush waits until its followers have the entries, and then meets a fault.
+    BeforeFlush(FlushFault),
     /// A server restarts, and its scan is slow until the fault ends.
     SlowScan,
     /// A server is killed, and its cache of heads is removed or damaged. Other kills leave it
@@ -87,6 +93,8 @@ pub(super) enum Kind {
     Remove,
     /// A server dies for good, and is then removed like with `Remove`.
     Lose,
+    /// An administrator removes a monitor when the fault ends, which changes the voters.
+    RemoveMonitor,
     /// An administrator makes a mount's client read-only, and undoes that when the fault ends.
     ReadOnly,
     /// A monitor is restarted without the setting that holds the cluster's level.
@@ -95,6 +103,27 @@ pub(super) enum Kind {
     Crash,
     /// A mount is asked to hand its session over to a new client.
     Handover,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum FlushFault {
+    PowerCut,
+    Stall,
+    Failure,
+    FullDisk,
+}
+
+impl FlushFault {
+    pub(super) const ALL: [Self; 4] = [Self::PowerCut, Self::Stall, Self::Failure, Self::FullDisk];
+
+    fn kind(self) -> Kind {
+        match self {
+            Self::PowerCut => Kind::PowerCut,
+            Self::Stall => Kind::StalledLog,
+            Self::Failure => Kind::FailedSync,
+            Self::FullDisk => Kind::FullDisk,
+        }
+    }
 }
 
 impl Fault {
@@ -117,6 +146,11 @@ impl Fault {
             hosts.iter().for_each(|host| fail_in_job(host));
             sleep(DYING).await;
         }
+        if let Kind::BeforeFlush(_) = self.kind {
+            hosts.iter().for_each(|host| host.machine.hardware.lock().log_stalls += 1);
+            sleep(REPLICATION).await;
+            hosts.iter().for_each(|host| host.machine.hardware.lock().log_stalls -= 1);
+        }
         links.iter().for_each(|&(from, to)| network.lock().cut(from, to));
         let struck = Vec::from_iter(hosts.iter().map(|host| strike(host, self.kind)));
         if self.kind == Kind::SlowScan {
@@ -131,6 +165,7 @@ impl Fault {
         let done = script.await;
         match self.kind {
             Kind::Class => administrator::set_class(cluster, &[], StorageClass::NONE).await,
+            Kind::RemoveMonitor => administrator::remove_monitor(cluster, &self.machines[0]).await,
             Kind::Remove | Kind::Lose => {
                 administrator::remove_server(cluster, &self.machines[0]).await;
             }
@@ -180,7 +215,8 @@ impl Fault {
         };
         let (hit, mut peers) = (ips(&self.machines), ips(&self.peers));
         let is_dark =
-            matches!(self.kind, Kind::PowerCut | Kind::PowerCutInJob | Kind::Wipe | Kind::Sleep);
+            matches!(self.kind, Kind::PowerCut | Kind::PowerCutInJob | Kind::Wipe | Kind::Sleep)
+                || self.kind == Kind::BeforeFlush(FlushFault::PowerCut);
         if peers.is_empty() {
             peers.extend(cluster.hosts.iter().map(|host| host.machine.ip).chain([HOME]));
         }
@@ -257,6 +293,8 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
         Kind::Reset => network.lock().reset(host.machine.ip),
         Kind::Flaky => network.lock().flaky.push(host.machine.ip),
         Kind::SlowDisk => hardware.lock().disk_delay_ms += SLOW_DISK_MS,
+        Kind::StalledLog => hardware.lock().log_stalls += 1,
+        Kind::BeforeFlush(fault) => return strike(host, fault.kind()),
         Kind::SlowScan => hardware.lock().scan_delay += SLOW_SCAN_STEP,
         Kind::SpoilCache => {
             hardware.lock().disks.values().for_each(spoil_cache);
@@ -285,6 +323,7 @@ fn strike(host: &Host, kind: Kind) -> Vec<Arc<Process>> {
         | Kind::AwayForDays
         | Kind::Drain
         | Kind::Class
+        | Kind::RemoveMonitor
         | Kind::Remove => {}
     }
     processes
@@ -306,6 +345,8 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
             flaky.remove(flaky.iter().position(|ip| *ip == host.machine.ip).expect("it was added"));
         }
         Kind::SlowDisk => hardware.lock().disk_delay_ms -= SLOW_DISK_MS,
+        Kind::StalledLog => hardware.lock().log_stalls -= 1,
+        Kind::BeforeFlush(fault) => Box::pin(heal(host, fault.kind(), struck)).await,
         Kind::SlowScan => hardware.lock().scan_delay -= SLOW_SCAN_STEP,
         Kind::FailedSync => host.restart().await,
         Kind::Crash => host.state.lock().mount.iter().for_each(|it| it.daemon().kill_after(None)),
@@ -320,6 +361,7 @@ async fn heal(host: &Arc<Host>, kind: Kind, struck: Vec<Arc<Process>>) {
         | Kind::Handover
         | Kind::ReadOnly
         | Kind::Class
+        | Kind::RemoveMonitor
         | Kind::Remove
         | Kind::Lose
         | Kind::Drain => {}

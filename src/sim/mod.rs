@@ -21,6 +21,7 @@ mod checks;
 mod cluster;
 mod coverage;
 mod crash;
+mod durability;
 mod faults;
 mod handover;
 mod history;

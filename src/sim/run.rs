@@ -31,6 +31,7 @@ const JANITOR_TIME: Duration = Duration::from_secs(8);
 pub(super) fn run(plan: Plan) -> ! {
     enter(plan.seed, plan.has_small_sizes, async move || {
         let cluster = &start(plan.shape).await;
+        cluster.watch_durability();
         let home = without_faults(setup::apply(cluster, &plan.mounts).await);
         let faults = join_all(plan.faults.iter().map(|fault| inject(cluster, fault)));
         let (bound, least) =

@@ -3,6 +3,7 @@
 use parking_lot::Mutex;
 
 use super::checker::Checker;
+use super::durability;
 use crate::env::random::Random;
 use crate::monitor::namespace::check::rewrites::lost_parity;
 use crate::monitor::store::memory::MemoryStore;
@@ -48,7 +49,8 @@ impl Store for SimStore {
             Checker::Redundancy.fail(loss);
         }
         self.unsaved.lock().push(batch.clone());
-        self.visible.write(batch)
+        self.visible.write(batch)?;
+        durability::check(&self.visible)
     }
 
     fn persist(&self) -> Result<(), StoreError> {

@@ -159,6 +159,20 @@ impl SimDisk {
             .map(|(path, _)| path.clone())
     }
 
+    /// Calls `find` with the path and the synced bytes of each file whose name is synced, in the
+    /// order of their paths, until it returns a value.
+    #[cfg(test)]
+    pub(crate) fn find_durable<T>(
+        &self,
+        mut find: impl FnMut(&str, &[u8]) -> Option<T>,
+    ) -> Option<T> {
+        let state = self.state.lock();
+        state
+            .durable_names
+            .iter()
+            .find_map(|(path, file)| find(path, &state.files[&(*file)?].durable))
+    }
+
     /// Returns an independent disk with the same contents and unsynced changes, which does not
     /// fail.
     #[cfg(test)]

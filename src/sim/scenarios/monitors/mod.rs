@@ -7,9 +7,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::env::random::Random;
+use crate::env::sim::{marks, world};
 use crate::sim::checks;
 use crate::sim::cluster::{Cluster, Shape};
-use crate::sim::faults::{Fault, Kind};
+use crate::sim::faults::{Fault, FlushFault, Kind};
+use crate::sim::plan::pick;
 use crate::sim::run::{scenario, under_load};
 
 const THREE: [&str; 3] = ["monitor-1", "monitor-2", "monitor-3"];
@@ -70,5 +72,53 @@ fn nothing_acknowledged_is_lost_when_the_monitors_disks_fill_up() {
         };
         under_load(cluster, script).await;
         checks::check_at_rest(cluster).await;
+    });
+}
+
+/// Strikes the monitor that next reaches `mark`, for long enough that another one takes over.
+async fn strike_at(cluster: &Cluster, mark: &str, fault: FlushFault) {
+    let monitor = world::get().marks.next(mark).await;
+    let lasting = async { sleep(Duration::from_secs(5)).await };
+    Fault::new(Kind::BeforeFlush(fault), &[&monitor]).during(cluster, lasting).await;
+}
+
+#[test]
+fn nothing_acknowledged_is_lost_when_a_leader_cannot_flush_entries_that_it_has_sent() {
+    scenario(Shape { monitors: 3, ..Shape::SMALL }, async |cluster| {
+        cluster.watch_durability();
+        let script = async {
+            for fault in FlushFault::ALL {
+                strike_at(cluster, marks::UNFLUSHED, fault).await;
+            }
+        };
+        under_load(cluster, script).await;
+        checks::check_at_rest(cluster).await;
+    });
+}
+
+/// The schedule chooses the fault, its moment, and whether the leader itself is removed.
+#[test]
+fn the_voters_change_although_the_leader_cannot_flush_the_change() {
+    scenario(Shape { monitors: 5, mounts: 0, ..Shape::SMALL }, async |cluster| {
+        cluster.watch_durability();
+        let (random, mut names) = (&world::get().scheduler, cluster.shape.machines()[..5].to_vec());
+        while names.len() > 2 {
+            let leaving = names.remove(random.below(names.len() as u64) as usize);
+            let removal = Fault::new(Kind::RemoveMonitor, &[&leaving]);
+            let fault = async {
+                // Of four monitors, the one that leaves may have no vote.
+                if names.len() != 3 {
+                    strike_at(
+                        cluster,
+                        pick(random, &marks::VOTERS_CHANGE),
+                        pick(random, &FlushFault::ALL),
+                    )
+                    .await;
+                }
+            };
+            sleep(Duration::from_secs(5)).await;
+            tokio::join!(fault, removal.during(cluster, async {}));
+            checks::check_at_rest(cluster).await;
+        }
     });
 }
