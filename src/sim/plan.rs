@@ -10,12 +10,12 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Shape;
-use super::faults::{Fault, Kind};
+use super::faults::{Fault, FlushFault, Kind};
 use super::mount_setup::MountSetup;
 use super::programs::Spec;
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
-use crate::env::sim::marks::{MARKS, PLACED, RECOVERS, SENT, UNSAVED};
+use crate::env::sim::marks::{MARKS, PLACED, RECOVERS, SENT, UNFLUSHED, UNSAVED, VOTERS_CHANGE};
 
 /// Faults begin within this time after the cluster is ready.
 pub(super) const FAULTS_MS: u64 = 20_000;
@@ -107,6 +107,9 @@ impl Plan {
         let mounts = (0..mounts).map(|at| MountSetup::new(random, at == 0)).collect();
         if (4..7).contains(&day) {
             faults.extend(weather.reorganization(&faults));
+        }
+        if may_stall && monitors > 1 && random.below(3) == 0 {
+            faults.extend(weather.unflushed_entries((4..7).contains(&day)));
         }
         faults.sort_by_key(|fault| fault.at_ms);
         Self { seed, shape, has_small_sizes, bound_ms, mounts, programs, faults }
@@ -342,6 +345,26 @@ impl Weather<'_> {
             fault: Fault { machines: self.all("monitor"), ..Fault::new(Kind::PowerCutInJob, &[]) },
         };
         (0..4).map(cut).collect()
+    }
+
+    /// The leader's disk fails while its followers have entries that it has not flushed. With
+    /// `may_remove`, it may also fail while the voters change.
+    fn unflushed_entries(&self, may_remove: bool) -> Vec<Timed> {
+        let random = self.random;
+        let at_mark = |mark: &str| Timed {
+            at_ms: random.below(FAULTS_MS),
+            mark: Some(mark.to_owned()),
+            lasts_ms: pick(random, &[100, 1000, 3500, 6000]),
+            fault: Fault::new(Kind::BeforeFlush(pick(random, &FlushFault::ALL)), &[MARKED]),
+        };
+        let mut faults = Vec::from_iter((0..=random.below(3)).map(|_| at_mark(UNFLUSHED)));
+        if may_remove && random.below(3) > 0 {
+            let during = at_mark(pick(random, &VOTERS_CHANGE));
+            let leaving = pick(random, &[LEADER.to_owned(), self.one("monitor")]);
+            let fault = Fault::new(Kind::RemoveMonitor, &[&leaving]);
+            faults.extend([Timed { at_ms: during.at_ms, mark: None, lasts_ms: 0, fault }, during]);
+        }
+        faults
     }
 
     fn any_fault(&self, kind: Kind) -> Timed {
