@@ -6,16 +6,19 @@
 //! certificates in these directories have expired or soon will, so the tests also show that a
 //! cluster renews them when it starts after a long time.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::cluster::{Cluster, OKAPIFS, install, success, text};
+use crate::common::cluster::{
+    Cluster, DETECTION, OKAPIFS, install, is_okapifs, send, status_of, success, text,
+};
 use crate::common::daemons::{Mount, need_resend};
 use crate::common::files::{assert_same, copy, make_tree};
 use crate::common::load;
@@ -42,6 +45,7 @@ tests![
     release_e122bc5_works_beside_this_one,
     release_fd52118_works_beside_this_one,
     release_9dd2eb13_works_beside_this_one,
+    release_9dd2eb13_forms_one_raft_group_with_this_one,
     release_9dd2eb13_loses_no_machine_to_a_label,
     release_9dd2eb13_loses_no_machine_to_a_label_after_an_upgrade,
     release_9dd2eb13_hands_over_open_files_and_bind_mounts,
@@ -60,6 +64,129 @@ fn release_fd52118_works_beside_this_one() {
 
 fn release_9dd2eb13_works_beside_this_one() {
     two_releases_work_in_one_cluster("9dd2eb13", 4);
+}
+
+/// That release has openraft 0.9. Only two monitors run for most of this test, so each write needs
+/// both, and the one with the longer log must lead.
+fn release_9dd2eb13_forms_one_raft_group_with_this_one() {
+    let (old, new) = (&*released_program("9dd2eb13"), Path::new(OKAPIFS));
+    let cluster = &Cluster::of_release(old);
+    let mut group = Group::take_over(cluster);
+    let [first, second, third] = Group::NAMES;
+    let other_than = |name: &str| if name == first { second } else { first };
+    group.start(first, new);
+    group.start(second, new);
+    for (sender, receiver) in [(new, old), (old, new)] {
+        group.stop(third, libc::SIGKILL);
+        group.write();
+        let logs = BTreeMap::from([first, second].map(|name| (name, group.segments(name))));
+        group.write();
+        let follower = other_than(&cluster.leader());
+        let leader = other_than(follower);
+        group.stop(follower, libc::SIGKILL);
+        group.stop(leader, libc::SIGTERM);
+        // With its store ahead of its log, the leader drops the log and must send a snapshot.
+        for (path, bytes) in &logs[leader] {
+            fs::write(path, bytes).expect("written");
+        }
+        group.start(leader, sender);
+        group.start(third, receiver);
+        group.write();
+        let log = fs::read_to_string(group.output(third)).expect("read");
+        assert!(log.contains("taking over a whole state"), "{log}");
+
+        group.stop(leader, libc::SIGKILL);
+        group.start(follower, sender);
+        group.write();
+        assert_eq!(cluster.leader(), third);
+        group.start(leader, sender);
+        group.wait_until_up(3);
+    }
+
+    // A new leader leaves old monitors behind, and then an old leader leaves a new one.
+    group.remove(third);
+    let learner = other_than(&cluster.leader());
+    group.stop(learner, libc::SIGTERM);
+    group.start(learner, new);
+    group.write();
+    group.wait_until_up(2);
+    group.remove(other_than(learner));
+    assert_eq!(fs::read_dir(cluster.mnt()).expect("listed").count(), group.files);
+    cluster.assert_clean();
+}
+
+/// A cluster's monitors, which the test runs in place of the agent to choose each one's program.
+struct Group<'a> {
+    cluster: &'a Cluster,
+    running: BTreeMap<&'static str, Child>,
+    files: usize,
+}
+
+impl<'a> Group<'a> {
+    const NAMES: [&'static str; 3] = ["monitor-1", "monitor-2", "monitor-3"];
+
+    /// Stops the agent and its monitors.
+    fn take_over(cluster: &'a Cluster) -> Self {
+        let pids = Self::NAMES.map(|name| cluster.unit_pid(name));
+        cluster.kill_agent();
+        for pid in pids {
+            send(pid, libc::SIGTERM);
+            wait_for("the monitor exits", DETECTION, || (!is_okapifs(pid)).then_some(()));
+        }
+        Self { cluster, running: BTreeMap::new(), files: 0 }
+    }
+
+    /// Returns the file with the messages of a monitor's latest process.
+    fn output(&self, name: &str) -> PathBuf {
+        self.cluster.root().join(format!("logs/{name}.log"))
+    }
+
+    fn start(&mut self, name: &'static str, program: &Path) {
+        let mut command = Command::new(program);
+        command.args(["monitor", "run"]).arg(self.cluster.root().join(name));
+        command.stderr(File::create(self.output(name)).expect("created"));
+        self.running.insert(name, command.spawn().expect("started"));
+    }
+
+    fn stop(&mut self, name: &str, signal: i32) {
+        if let Some(mut child) = self.running.remove(name) {
+            send(child.id(), signal);
+            wait_for("the monitor exits", DETECTION, || child.try_wait().expect("a child"));
+        }
+    }
+
+    fn remove(&mut self, name: &str) {
+        self.cluster.have_done(&["monitor", "remove", name, "--yes"]);
+        let mut child = self.running.remove(name).expect("it runs");
+        wait_for("the removed monitor exits", DETECTION, || child.try_wait().expect("a child"));
+        self.write();
+    }
+
+    fn wait_until_up(&self, count: usize) {
+        wait_for("the monitors are up", DETECTION, || {
+            let status = status_of(&self.cluster.root())?;
+            let up = status["monitors"].as_array()?.iter().filter(|it| it["state"] == "up");
+            (up.count() == count).then_some(())
+        });
+    }
+
+    /// Returns the paths and contents of the files with a monitor's Raft entries.
+    fn segments(&self, name: &str) -> Vec<(PathBuf, Vec<u8>)> {
+        let files = fs::read_dir(self.cluster.root().join(name).join("raft")).expect("listed");
+        let paths = files.map(|file| file.expect("read").path());
+        let segments = paths.filter(|path| path.extension().is_some_and(|it| it == "log"));
+        segments.map(|path| (path.clone(), fs::read(path).expect("read"))).collect()
+    }
+
+    fn write(&mut self) {
+        // A call on the mount would wait forever.
+        wait_for("a monitor leads", DETECTION, || {
+            status_of(&self.cluster.root())?["monitors"].get(0).map(drop)
+        });
+        self.files += 1;
+        let file = File::create_new(self.cluster.mnt().join(self.files.to_string()));
+        file.expect("created").sync_all().expect("synced");
+    }
 }
 
 fn release_9dd2eb13_loses_no_machine_to_a_label() {
