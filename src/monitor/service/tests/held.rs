@@ -46,6 +46,23 @@ fn a_directory_that_others_cache_or_have_asked_for_is_not_delegated() {
 }
 
 #[test]
+fn a_recall_for_a_snapshot_does_not_prevent_the_next_delegation() {
+    simulate(async || {
+        let (cluster, monitor) = Cluster::new().started().await;
+        let mut one = Client::open_as(&cluster.credentials(Role::Client, "admin"), &monitor).await;
+        assert_eq!(one.mutate(HOLD).await, HELD);
+        let name = "s".to_owned();
+        let snapshot = crate::wire::admin::Request::CreateSnapshot { directory: Ino::ROOT, name };
+        let taken = one.begin(&Request::Admin(snapshot));
+        assert_eq!(one.peer.recalled().await, [Ino::ROOT]);
+        one.mutate(RELEASE).await.unwrap();
+        assert!(matches!(taken.await.unwrap(), Response::Admin(_)));
+        assert_eq!(one.mutate(HOLD).await, HELD);
+        monitor.stop().await;
+    });
+}
+
+#[test]
 fn deferred_removals_wait_for_all_clients_without_penalty_for_their_sender() {
     simulate(async || {
         // At this level, a new leader waits for a silent client until it is evicted.

@@ -197,7 +197,7 @@ impl Leadership {
 
     /// Returns when no other session has the lock delegation of a file.
     pub(super) async fn recall_locks(&self, session: SessionId, ino: Ino) -> Result<(), Refusal> {
-        let mut waiting = Waiting { leader: self, recalled: BTreeSet::new() };
+        let mut waiting = Waiting { leader: self, caller: session, recalled: BTreeSet::new() };
         self.wait_past(|in_the_way| {
             *in_the_way = Some(ino);
             let holder = locks::delegate_of(&*self.store, ino)?.filter(|it| *it != session);
@@ -281,7 +281,7 @@ impl Leadership {
         session: SessionId,
         mut touched: impl FnMut() -> Result<Vec<Ino>, StoreError>,
     ) -> Result<(), Refusal> {
-        let mut waiting = Waiting { leader: self, recalled: BTreeSet::new() };
+        let mut waiting = Waiting { leader: self, caller: session, recalled: BTreeSet::new() };
         self.wait_past(|in_the_way| {
             let inos = touched()?;
             let held = grants::held_by_others(&*self.store, session, &inos)?;
@@ -301,7 +301,7 @@ impl Leadership {
         changed: &[Ino],
         touched: impl Fn() -> Result<Vec<Ino>, StoreError>,
     ) -> Result<bool, Refusal> {
-        let mut waiting = Waiting { leader: self, recalled: BTreeSet::new() };
+        let mut waiting = Waiting { leader: self, caller: session, recalled: BTreeSet::new() };
         self.wait_past(|in_the_way| {
             let inos = touched()?;
             if !grants::held_by_others(&*self.store, session, &inos)?.is_empty() {
@@ -321,6 +321,7 @@ impl Leadership {
 /// no longer count as blocking it.
 struct Waiting<'a> {
     leader: &'a Leadership,
+    caller: SessionId,
     recalled: BTreeSet<(Ino, SessionId)>,
 }
 
@@ -350,7 +351,10 @@ impl Waiting<'_> {
         }
         for &(ino, session) in wanted.difference(&self.recalled) {
             state.sessions.recalled(session, ino, now);
-            state.contended.note(ino, now);
+            // A snapshot or another command of an administrator is no sign of sharing.
+            if self.caller != NOBODY {
+                state.contended.note(ino, now);
+            }
         }
         self.recalled = wanted;
     }
