@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
+
 use crate::env::sometimes;
 use crate::monitor::namespace::command::{Action, Outcome};
 use crate::monitor::namespace::{query, records};
@@ -23,6 +25,8 @@ use crate::wire::metadata::{
 
 /// The maximum length in bytes of a path or name in a client's description of itself.
 const CLIENT_TEXT_MAX: usize = 8 << 10;
+/// How many closed files may share a log entry. Freeing one can change thousands of records.
+const UNPINS_MAX: usize = 16;
 
 impl Leadership {
     pub(crate) async fn open_session(
@@ -409,15 +413,19 @@ impl Leadership {
     /// a close and after a removal: a file may be closed while the command that removes its last
     /// name is in flight, and that command still lists it as open.
     pub(crate) async fn let_go(&self, kept: Vec<(SessionId, Ino)>) -> Result<(), Refusal> {
+        let mut unpins = Vec::new();
         for (session, ino) in kept {
             let is_open = {
                 let state = self.state.lock();
                 state.pins.is_open(session, ino) || state.sessions.detached().contains_key(&session)
             };
             if !is_open && query::is_orphan(&*self.store, session, ino)? {
-                self.submit(Action::Unpin { session, ino }).await?;
-                self.orphaned.notify_one();
+                unpins.push(Action::Unpin { session, ino });
             }
+        }
+        for together in unpins.chunks(UNPINS_MAX) {
+            try_join_all(together.iter().map(|unpin| self.submit(unpin.clone()))).await?;
+            self.orphaned.notify_one();
         }
         Ok(())
     }
