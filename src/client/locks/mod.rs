@@ -45,7 +45,7 @@ use self::waits::{Waiter, Waits};
 use self::wal::{Verdict, WalGuard};
 use super::files::Files;
 use super::fs::args::Handle;
-use super::session::Session;
+use super::session::{Session, refused_after_loss};
 use crate::client::core::lock_demand::LockDemand;
 use crate::client::core::lock_history::{LockHistory, WasHeld};
 use crate::client::core::locks::OwnLocks;
@@ -276,7 +276,7 @@ impl Locks {
     }
 
     /// Makes one attempt to take a lock. An attempt that a lost session interrupts has no effect,
-    /// and is repeated.
+    /// and is repeated, unless a deferred operation that it has waited for may be lost.
     async fn attempt(
         self: &Arc<Self>,
         handle: Handle,
@@ -284,8 +284,14 @@ impl Locks {
         ticket: Option<u64>,
         guards_wal: bool,
     ) -> Result<Attempt, Errno> {
+        // That operation may have claimed a job, and the lock would confirm the claim.
+        let losses_before = self.session.losses().count();
+        let may_confirm = request.mode.is_some() && self.session.deferred.lock().unsaved() > 0;
         loop {
             let session = self.session.when_recovered().await;
+            if may_confirm && self.session.losses().count() > losses_before {
+                return Err(refused_after_loss());
+            }
             let outcome = self.attempt_in(session, handle, request, ticket, guards_wal).await;
             if !self.session.was_not_applied(session, &outcome) {
                 return outcome;

@@ -401,7 +401,7 @@ fn follows_deferred_ops(ops: &[Op], coupling: Coupling) -> bool {
         )
 }
 
-fn refused_after_loss() -> Errno {
+pub(crate) fn refused_after_loss() -> Errno {
     sometimes!("a change is refused after a loss");
     log::error!(
         "a change fails with EIO, because it may depend on a change or a lock that this mount has \

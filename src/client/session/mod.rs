@@ -25,7 +25,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 
-pub(crate) use self::changes::Coupling;
+pub(crate) use self::changes::{Coupling, refused_after_loss};
 pub(crate) use self::handover::{Frozen, SessionRow};
 use self::ids::Ids;
 use super::core::contact::{Contact, Lease};
