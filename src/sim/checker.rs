@@ -11,7 +11,8 @@ pub(super) enum Checker {
     Content,
     /// No order of the calls on a tree explains their answers.
     Names,
-    /// Two mounts had the same lock, or a free lock was refused.
+    /// Two locks conflicted, a free lock was refused, a lock vanished without an error, or a lock
+    /// call overtook a deferred operation.
     Locks,
     /// A snapshot did not show the file as it was, or changed afterwards.
     Snapshots,

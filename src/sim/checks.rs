@@ -17,7 +17,7 @@ use crate::env::sim::world;
 use crate::monitor::counted::View;
 use crate::monitor::namespace::check;
 use crate::monitor::namespace::query::{self, Exposure, Figures, Outage, ShardCounts};
-use crate::monitor::store::Read;
+use crate::monitor::store::{Read, prefix_end};
 use crate::server::store::Store;
 use crate::tools::admin::payload;
 use crate::types::{
@@ -181,6 +181,8 @@ pub(super) fn check_secrets(cluster: &Cluster) {
 /// Removes everything and unmounts, and checks that nothing is left.
 pub(super) async fn check_leaks(cluster: &Cluster) {
     eventually(Checker::Liveness, async || remove_all(cluster).await).await;
+    // Unmounting would hide these leaks, because they end with their sessions.
+    eventually(Checker::Leaks, async || cluster.newest(nothing_is_lent)).await;
     for mount in cluster.mounts() {
         mount.call(|fs| async move { fs.shutdown().await }).await;
         mount.process.kill();
@@ -265,6 +267,13 @@ async fn remove_all(cluster: &Cluster) -> anyhow::Result<()> {
         Ok::<(), Errno>(())
     };
     Ok(cluster.mounts()[0].call(remove).await.context("the mount died")??)
+}
+
+fn nothing_is_lent(state: &dyn Read) -> anyhow::Result<()> {
+    for (tag, what) in [(b"KD/", "a lock delegation"), (b"UI/", "an inode reservation")] {
+        ensure!(state.scan(tag, &prefix_end(tag)).next().is_none(), "an idle mount has {what}");
+    }
+    Ok(())
 }
 
 fn nothing_is_left(cluster: &Cluster) -> anyhow::Result<()> {

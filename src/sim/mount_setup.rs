@@ -29,8 +29,8 @@ pub(super) const MAPPED: IdRange = IdRange { local: 1_000_000, cluster: 2_000_00
 pub(super) struct MountSetup {
     pub(super) options: Vec<String>,
     pub(super) has_subtree: bool,
-    maps_ids: bool,
-    squashes_root: bool,
+    pub(super) maps_ids: bool,
+    pub(super) squashes_root: bool,
 }
 
 impl MountSetup {
@@ -39,8 +39,8 @@ impl MountSetup {
         Self {
             options: options.map(|(option, _)| (*option).to_owned()).collect(),
             has_subtree: !is_first && random.below(4) == 0,
-            maps_ids: random.below(24) == 0,
-            squashes_root: random.below(24) == 0,
+            maps_ids: random.below(10) == 0,
+            squashes_root: random.below(10) == 0,
         }
     }
 
@@ -67,6 +67,11 @@ impl MountSetup {
     /// Returns true if a change of names must be saved when its call returns.
     pub(super) fn syncs_names(&self) -> bool {
         self.has("dirsync") || self.has("sync")
+    }
+
+    /// Returns true if renames and removals in existing directories must be synchronous.
+    pub(super) fn is_restricted(&self) -> bool {
+        self.has_subtree || self.maps_ids || self.squashes_root
     }
 
     pub(super) fn policy(&self) -> ClientPolicy {

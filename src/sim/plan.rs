@@ -88,10 +88,17 @@ impl Plan {
             8 => (weather.silent_reader(&[]), Some(DEAD_READER_BOUND_MS)),
             _ => (weather.upgrade(), None),
         };
-        let programs = (0..2 + random.below(3)).map(|_| Spec::new(random)).collect();
+        let programs = Vec::from_iter((0..2 + random.below(3)).map(|_| Spec::new(random)));
         let has_small_sizes = random.below(2) == 0;
         // A mount has only 10 s to save its changes before it becomes read-only (docs/access.md).
         let may_stall = bound_ms.is_none() && day != 7;
+        for marks in programs.iter().filter_map(Spec::marks) {
+            if may_stall {
+                faults.extend(weather.ambushes(marks));
+            } else if day == 7 {
+                weather.redirect(&mut faults, marks);
+            }
+        }
         if may_stall && random.below(2) == 0 {
             faults.extend(weather.handovers());
         }
@@ -265,6 +272,32 @@ impl Weather<'_> {
         };
         let upgrades = Vec::from_iter(self.all("monitor").iter().map(upgrade));
         [upgrades, self.silent_reader(&[])].concat()
+    }
+
+    /// A mount is killed, upgraded or evicted at one of these marks, or the leader fails.
+    fn ambushes(&self, marks: &[&str]) -> Vec<Timed> {
+        use Kind::*;
+        let random = self.random;
+        let ambush = |_| {
+            let (kind, machine, lasts_ms) = match random.below(6) {
+                0 | 1 => (Crash, MARKED, 2000),
+                2 => (Handover, MARKED, 0),
+                3 => (Kill, pick(random, &[LEADER, LEADER, MARKED]), 1000),
+                4 => (Reset, MARKED, 0),
+                _ => (pick(random, &[Cut, CutIncoming, Sleep]), MARKED, 17_000),
+            };
+            let (at_ms, mark) = (random.below(FAULTS_MS / 2), Some(pick(random, marks).to_owned()));
+            Timed { at_ms, mark, lasts_ms, fault: Fault::new(kind, &[machine]) }
+        };
+        (0..=random.below(3)).map(ambush).collect()
+    }
+
+    /// Makes a group of simultaneous faults strike at one of these marks instead.
+    fn redirect(&self, faults: &mut [Timed], marks: &[&str]) {
+        let (at_ms, mark) = (pick(self.random, faults).at_ms, pick(self.random, marks));
+        for fault in faults.iter_mut().filter(|fault| fault.at_ms == at_ms) {
+            fault.mark = Some(mark.to_owned());
+        }
     }
 
     /// Mounts are upgraded at any time, and some upgrades meet a fault at their worst moment.

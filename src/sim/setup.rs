@@ -29,8 +29,8 @@ use crate::wire::trust::Terms;
 pub(super) struct VolumeSetup {
     pub(super) encryption: Encryption,
     pub(super) quota_bytes: Option<u64>,
-    /// No program reaches this quota, but it makes all changes of names synchronous.
-    has_file_quota: bool,
+    /// Even a quota that no program reaches makes mounts reserve inodes.
+    pub(super) quota_files: Option<u64>,
     /// Its stripes have one data shard.
     is_replicated: bool,
 }
@@ -49,7 +49,7 @@ impl VolumeSetup {
         Self {
             encryption: [Inherited, Contents, Names, Names, Names][random.below(5) as usize],
             quota_bytes: None,
-            has_file_quota: random.below(8) == 0,
+            quota_files: (random.below(4) == 0).then_some(1 << 20),
             is_replicated: random.below(4) == 0,
         }
     }
@@ -59,7 +59,7 @@ impl VolumeSetup {
         let changes = VolumeChanges {
             data: self.is_replicated.then_some(1),
             bytes_max: self.quota_bytes.map(Limit::AtMost),
-            files_max: self.has_file_quota.then_some(Limit::AtMost(1 << 20)),
+            files_max: self.quota_files.map(Limit::AtMost),
             ..VolumeChanges::default()
         };
         let encrypted = |sealing| Request::CreateEncrypted { directory, changes, sealing };

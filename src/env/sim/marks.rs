@@ -22,6 +22,7 @@ pub(crate) const DATA_PARKED: &str = "data is parked";
 pub(crate) const NAME_LOST: &str = "a name is lost";
 pub(crate) const PLACED: &str = "a stripe is placed";
 pub(crate) const SENT: &str = "a change is sent";
+pub(crate) const CHAINED: &str = "a chain is sent";
 
 /// The marks at which a mount has changes that the monitors have not stored yet.
 pub(crate) const UNSAVED: &[&str] = &[
@@ -29,10 +30,19 @@ pub(crate) const UNSAVED: &[&str] = &[
     PLACED,
     "a rename is deferred",
     "deferred operations are sent",
-    "a chain is sent",
-    "a burst defers attributes",
+    CHAINED,
     SENT,
 ];
+
+/// The marks at which a mount requests, uses and returns a lock delegation.
+pub(crate) const LOCK_DELEGATION: &[&str] = &[
+    "a lock delegation is requested",
+    "a lock is decided locally",
+    "a lock delegation is returned",
+];
+
+/// The marks that only a burst of chmod calls reaches.
+pub(crate) const CHMOD_BURST: &[&str] = &["a burst defers attributes"];
 
 /// All other marks.
 pub(crate) const MARKS: &[&str] = &[
@@ -63,10 +73,7 @@ pub(crate) const MARKS: &[&str] = &[
     "a commit is refused",
     "a rename follows a commit",
     "a link is not tried",
-    "a lock delegation is requested",
-    "a lock is decided locally",
     "a lock delegation is recalled",
-    "a lock delegation is returned",
     "a commit overtakes an earlier stripe",
     "a large put waits for small ones",
     "a snapshot is opened",
@@ -97,7 +104,7 @@ struct Mark {
 }
 
 pub(crate) fn all() -> impl Iterator<Item = &'static str> {
-    UNSAVED.iter().chain(MARKS).copied()
+    [UNSAVED, LOCK_DELEGATION, CHMOD_BURST, MARKS].into_iter().flatten().copied()
 }
 
 fn listed(name: &str) -> &'static str {

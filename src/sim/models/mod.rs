@@ -7,6 +7,7 @@
 //! have several outcomes for a call, because unsaved changes may or may not survive their mount.
 
 pub(super) mod directory;
+pub(super) mod locks;
 pub(super) mod names;
 pub(super) mod register;
 

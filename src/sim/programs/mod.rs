@@ -4,7 +4,9 @@
 //! and it goes on with other mounts while one of them blocks.
 
 mod archive;
+mod chmod;
 mod file;
+mod locks;
 mod tree;
 mod unpack;
 
@@ -19,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::checker::Checker;
-use super::cluster::Mount;
+use super::cluster::{Cluster, Mount};
 use super::history::History;
 use super::plan::{about_half, pick};
 use super::setup::VolumeSetup;
@@ -27,7 +29,12 @@ use crate::client::Fs;
 use crate::client::fs::{Caller, NewInode, OpenMode};
 use crate::env::random::Random;
 use crate::env::sim::SeededRandom;
-use crate::types::{Errno, FileKind, Ino};
+use crate::env::sim::marks::{CHMOD_BURST, LOCK_DELEGATION};
+use crate::monitor::namespace::query;
+use crate::types::acl::DEFAULT_ACL;
+use crate::types::{Attr, Errno, FileKind, Ino};
+use crate::wire::mutations::XattrMode;
+use crate::wire::queries::{Answer, Query};
 
 pub(super) const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 pub(super) const READ_WRITE: OpenMode =
@@ -76,6 +83,12 @@ pub(super) enum Work {
     Unpack {
         steps: Vec<unpack::Step>,
     },
+    Locks,
+    /// With `has_acl`, its files inherit an ACL.
+    Chmod {
+        has_acl: bool,
+        steps: Vec<chmod::Step>,
+    },
 }
 
 pub(super) enum Program<'a> {
@@ -83,11 +96,13 @@ pub(super) enum Program<'a> {
     Tree(tree::Tree<'a>),
     Archive(archive::Archive<'a>),
     Unpack(unpack::Unpack<'a>),
+    Locks(locks::Locks<'a>),
+    Chmod(chmod::Chmod<'a>),
 }
 
 impl Spec {
     pub(super) fn new(random: &SeededRandom) -> Self {
-        let work = match random.below(7) {
+        let work = match random.below(9) {
             0 | 1 => Work::File {
                 bytes: pick(random, &[2000, 20_000, 20_000, 20_000, 60_000, 200_000, TRANSFER_MAX]),
                 has_one_writer: random.below(3) == 0,
@@ -99,6 +114,11 @@ impl Spec {
             4 | 5 => Work::Unpack {
                 steps: [&about_half(random, unpack::OPTIONAL), unpack::ALWAYS].concat(),
             },
+            6 => Work::Locks,
+            7 => Work::Chmod {
+                has_acl: random.below(2) == 0,
+                steps: [&about_half(random, chmod::OPTIONAL), chmod::ALWAYS].concat(),
+            },
             _ => Work::Archive {
                 steps: [&about_half(random, archive::OPTIONAL), archive::ALWAYS].concat(),
             },
@@ -108,13 +128,27 @@ impl Spec {
         if has_quota {
             volume.get_or_insert_default().quota_bytes = Some(pick(random, &[1 << 20, 2 << 20]));
         }
+        if matches!(work, Work::Chmod { .. }) && random.below(3) == 0 {
+            volume.get_or_insert_default().quota_files = Some(chmod::TIGHT_QUOTA);
+        }
         let pause_ms = match work {
+            // Each of their steps makes dozens of calls.
+            Work::Locks | Work::Chmod { .. } => 6000,
             Work::File { bytes: ..=20_000, .. } | Work::Tree { .. } => pick(random, &[300, 1000]),
             Work::Archive { .. } if has_quota => 400,
             _ => pick(random, &[1000, 3000]),
         };
         let (threads, moves_one_in) = (pick(random, &[1, 2, 3]), pick(random, &[1, 3, 10, 30]));
         Self { seed: random.u64(), work, volume, threads, pause_ms, moves_one_in }
+    }
+
+    /// Returns the marks that other programs rarely or never reach.
+    pub(super) fn marks(&self) -> Option<&'static [&'static str]> {
+        match self.work {
+            Work::Locks => Some(LOCK_DELEGATION),
+            Work::Chmod { .. } => Some(CHMOD_BURST),
+            _ => None,
+        }
     }
 
     /// Three small programs, each with all its steps.
@@ -204,6 +238,11 @@ impl<'a> Program<'a> {
         if let Some(volume) = spec.volume {
             volume.create(history.cluster, dir).await.expect("nothing has failed yet");
         }
+        if matches!(spec.work, Work::Locks | Work::Chmod { .. }) {
+            // This recalls the delegation, so that the directory counts as an existing one.
+            let stat = move |fs: Arc<Fs>| async move { fs.getattr(dir).await.map(drop) };
+            prepared(history.call(&history.cluster.mount(2), "stat", &[], stat).await.1);
+        }
         match &spec.work {
             Work::File { bytes, has_one_writer, steps } => {
                 let volume = if spec.volume.is_some() { dir } else { Ino::ROOT };
@@ -219,6 +258,11 @@ impl<'a> Program<'a> {
             Work::Unpack { steps } => {
                 Self::Unpack(unpack::Unpack::new(history, random, dir, spec.volume, steps).await)
             }
+            Work::Locks => Self::Locks(locks::Locks::new(history, random, dir)),
+            Work::Chmod { has_acl, steps } => {
+                let chmod = chmod::Chmod::new(history, random, dir, spec.volume, *has_acl, steps);
+                Self::Chmod(chmod.await)
+            }
         }
     }
 
@@ -228,6 +272,8 @@ impl<'a> Program<'a> {
             Self::Tree(tree) => &tree.history,
             Self::Archive(archive) => &archive.history,
             Self::Unpack(unpack) => &unpack.history,
+            Self::Locks(locks) => &locks.history,
+            Self::Chmod(chmod) => &chmod.history,
         }
     }
 
@@ -237,6 +283,9 @@ impl<'a> Program<'a> {
             Self::Tree(tree) => tree.step(mount).await,
             Self::Archive(archive) => archive.step(mount).await,
             Self::Unpack(unpack) => unpack.step(mount).await,
+            Self::Locks(_) | Self::Chmod(_) if self.history().cluster.only_reads(mount) => {}
+            Self::Locks(locks) => _ = locks.round(mount).await,
+            Self::Chmod(chmod) => _ = chmod.round(mount).await,
         }
     }
 
@@ -247,6 +296,8 @@ impl<'a> Program<'a> {
             Self::Tree(tree) => tree.finish(mount).await,
             Self::Archive(archive) => archive.finish(mount).await,
             Self::Unpack(unpack) => unpack.finish(mount).await,
+            Self::Locks(_) => {}
+            Self::Chmod(chmod) => chmod.finish(mount).await,
         }
     }
 
@@ -256,13 +307,28 @@ impl<'a> Program<'a> {
             Self::File(file) => file.judge(),
             Self::Tree(tree) => tree.judge(),
             // They judge each answer at once.
-            Self::Archive(_) | Self::Unpack(_) => {}
+            Self::Archive(_) | Self::Unpack(_) | Self::Locks(_) | Self::Chmod(_) => {}
         }
     }
 }
 
 pub(super) fn new_inode(kind: FileKind) -> NewInode {
     NewInode { kind, mode: 0o755, rdev: 0, target: Vec::new() }
+}
+
+/// Returns the attributes that the monitors have for an inode, without recalling anything.
+pub(super) fn stored(cluster: &Cluster, ino: Ino) -> Option<Attr> {
+    let answer = cluster.newest(|state| query::answer(state, &Query::Attr { ino }));
+    let Ok(Answer::Attr(attr)) = answer.expect("it is in memory") else { return None };
+    Some(attr)
+}
+
+/// Sets a default ACL that names a group and withholds no permission.
+pub(super) async fn set_default_acl(fs: &Fs, dir: Ino) -> Result<(), Errno> {
+    // The tags of the owner, the owning group, a named group, the mask and others.
+    let entries = [0x01, 0x04, 0x08, 0x10, 0x20].map(|tag| [tag, 0, 7, 0, 100, 0, 0, 0]);
+    let value = [&2_u32.to_le_bytes()[..], entries.as_flattened()].concat();
+    fs.setxattr(dir, DEFAULT_ACL, &value, XattrMode::Set, false).await
 }
 
 /// Returns the answer of a call that was made before the first fault.

@@ -27,6 +27,7 @@ use crate::env::sim::{SeededRandom, world};
 use crate::monitor::namespace::{grants, query};
 use crate::sim::cluster::{Cluster, Host};
 use crate::sim::faults::{Fault, Kind};
+use crate::sim::programs::{new_inode, stored};
 use crate::types::limits::BLOCK;
 use crate::types::{
     Attr, Errno, FileKind, Ino, Limit, ServerId, ShardPlace, StripeRecord, VolumeChanges,
@@ -68,8 +69,18 @@ impl<'a> Client<'a> {
         node: &'static str,
         story: impl AsyncFnOnce(&Self),
     ) {
+        Self::with_policy_of(cluster, "monitor-1", node, story).await;
+    }
+
+    /// Like [`Self::with`], with the certificate and the options that `host` uses.
+    pub(super) async fn with_policy_of(
+        cluster: &'a Cluster,
+        host: &str,
+        node: &'static str,
+        story: impl AsyncFnOnce(&Self),
+    ) {
         let (process, tap) = (Process::new(&Machine::new(node, HOME)), Arc::new(Tap::default()));
-        let (config, view) = (cluster.hosts[0].client_config("/mnt").unwrap(), View::default());
+        let (config, view) = (cluster.host(host).client_config("/mnt").unwrap(), View::default());
         let fs = process
             .run(Fs::connect_through(config, &view, MemoryBudget::default(), |link| tap.wrap(link)))
             .await;
@@ -192,6 +203,18 @@ impl Client<'_> {
         self.fs.release(handle).await;
     }
 
+    pub(super) async fn set_mode(&self, ino: Ino, mode: u16) -> Result<(), Errno> {
+        self.fs.setattr(ino, SetAttr { mode: Some(mode), ..SetAttr::default() }).await.map(drop)
+    }
+
+    /// Creates an empty file, and checks that the monitors do not have it yet.
+    pub(super) async fn make_deferred(&self, dir: Ino, name: &str) -> Ino {
+        let made = self.fs.make(ROOT, dir, name.as_bytes(), new_inode(FileKind::Regular));
+        let ino = soon(made).await.unwrap().ino;
+        assert_eq!(self.stored(ino), None, "the creation is not deferred");
+        ino
+    }
+
     pub(super) async fn make_directory(&self) -> Ino {
         let new = NewInode { kind: FileKind::Directory, mode: 0o755, rdev: 0, target: Vec::new() };
         self.fs.make(ROOT, Ino::ROOT, new_name().as_bytes(), new).await.unwrap().ino
@@ -215,6 +238,11 @@ impl Client<'_> {
         self.volume(VolumeChanges { bytes_max, ..VolumeChanges::default() }).await
     }
 
+    pub(super) async fn volume_with_file_quota(&self, files: u64) -> Ino {
+        let files_max = Some(Limit::AtMost(files));
+        self.volume(VolumeChanges { files_max, ..VolumeChanges::default() }).await
+    }
+
     /// Makes the other mount store this many bytes in a directory.
     pub(super) async fn use_up_quota(&self, dir: Ino, bytes: usize) {
         let other = self.other();
@@ -230,6 +258,11 @@ impl Client<'_> {
     /// Returns the attributes that the monitors have.
     pub(super) fn saved(&self, ino: Ino) -> Attr {
         self.map(ino).attr
+    }
+
+    /// Like [`Self::saved`], for an inode of any kind that may not exist.
+    pub(super) fn stored(&self, ino: Ino) -> Option<Attr> {
+        stored(self.cluster, ino)
     }
 
     pub(super) fn extents(&self, ino: Ino) -> Extents {

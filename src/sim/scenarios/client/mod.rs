@@ -19,14 +19,18 @@ macro_rules! stories {
 }
 
 mod attrs;
+mod chains;
 mod commits;
+mod deferral;
 mod handover;
 mod harness;
 mod janitor;
+mod lock_delegations;
 mod locks;
 mod reading;
 mod recovery;
 mod replacing;
+mod round_trips;
 mod servers;
 mod tap;
 mod wal;

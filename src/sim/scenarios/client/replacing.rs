@@ -3,8 +3,8 @@
 use tokio::join;
 
 use super::commits::TOO_OFTEN;
-use super::harness::{Client, soon, waits};
-use super::tap::{Stage, is_commit, ops};
+use super::harness::{Client, soon, until, waits};
+use super::tap::{Stage, is_chain, is_commit, ops};
 use crate::types::{Errno, Ino};
 use crate::wire::metadata::Request;
 use crate::wire::mutations::{Op, RenameMode};
@@ -16,6 +16,8 @@ stories! { a_replacing_rename_follows_its_commit:
     a_rename_fails_if_its_commit_is_lost,
     a_rename_whose_reply_is_lost_is_applied_once,
     a_waiting_rename_delays_no_commit,
+    a_chained_rename_whose_reply_is_lost_is_applied_once,
+    a_chained_rename_survives_an_eviction,
 }
 
 /// A closed file with unsaved data, and the saved file that it is about to replace.
@@ -26,14 +28,27 @@ struct Replacement<'a> {
 
 impl<'a> Replacement<'a> {
     async fn new(client: &'a Client<'a>) -> Self {
+        Self::prepare(client, false).await
+    }
+
+    async fn prepare(client: &'a Client<'a>, is_watched: bool) -> Self {
         let dir = client.other().make_directory().await;
         for name in ["old", "new"] {
-            let (_, handle) = client.create_in(dir, name).await;
+            let (ino, handle) = client.create_in(dir, name).await;
             client.write(handle, 0, name.as_bytes()).await;
             client.fs.flush(handle, name == "old").await.unwrap();
             client.fs.release(handle).await;
+            if is_watched && name == "old" {
+                until(|| !client.is_held(ino)).await;
+                client.other().fs.getattr(ino).await.unwrap();
+            }
         }
         Self { client, dir }
+    }
+
+    /// Another mount has a lease on the old file, so the rename is not tried as a part of a chain.
+    async fn watched(client: &'a Client<'a>) -> Self {
+        Self::prepare(client, true).await
     }
 
     async fn rename(&self) -> Result<(), Errno> {
@@ -54,10 +69,8 @@ fn is_rename(request: &Request) -> bool {
 async fn replacing_a_file_takes_three_round_trips(client: &Client<'_>) {
     let files = Replacement::new(client).await;
     // The first two round trips are the creation and the put.
-    let commit = client.tap.hold(Stage::Reply, is_commit);
-    let (reply, renamed) = soon(async { join!(commit, files.rename()) }).await;
-    assert_eq!(renamed, Ok(()));
-    drop(reply);
+    soon(files.rename()).await.unwrap();
+    assert_eq!([is_chain, is_rename, is_plain_rename].map(|is| client.tap.count(is)), [1, 0, 0]);
     files.check(b"new").await;
 }
 
@@ -86,19 +99,37 @@ async fn a_rename_fails_if_its_commit_is_lost(client: &Client<'_>) {
 }
 
 async fn a_rename_whose_reply_is_lost_is_applied_once(client: &Client<'_>) {
-    let files = Replacement::new(client).await;
-    let lose = async { client.tap.hold(Stage::Reply, is_rename).await.lose() };
+    let files = Replacement::watched(client).await;
+    let lose = async { soon(client.tap.hold(Stage::Reply, is_rename)).await.lose() };
     assert_eq!(join!(lose, files.rename()).1, Ok(()));
     assert_eq!((client.tap.count(is_rename), client.tap.count(is_plain_rename)), (2, 0));
     files.check(b"new").await;
 }
 
+async fn a_chained_rename_whose_reply_is_lost_is_applied_once(client: &Client<'_>) {
+    let files = Replacement::new(client).await;
+    let lose = async { client.tap.hold(Stage::Reply, is_chain).await.lose() };
+    assert_eq!(join!(lose, files.rename()).1, Ok(()));
+    assert_eq!([is_chain, is_rename, is_plain_rename].map(|is| client.tap.count(is)), [2, 0, 0]);
+    files.check(b"new").await;
+}
+
+async fn a_chained_rename_survives_an_eviction(client: &Client<'_>) {
+    for stage in [Stage::Request, Stage::Reply] {
+        let files = Replacement::new(client).await;
+        assert_eq!(join!(client.evict_at(stage, is_chain), files.rename()).1, Ok(()));
+        files.check(b"new").await;
+        assert_eq!(client.fs.lookup(files.dir, b"new").await, Err(Errno::NotFound));
+        assert_eq!(client.fs.tell_losses(), Ok(()));
+    }
+}
+
 fn is_plain_rename(request: &Request) -> bool {
-    ops(request).any(|op| matches!(op, Op::Rename(_)))
+    !is_chain(request) && ops(request).any(|op| matches!(op, Op::Rename(_)))
 }
 
 async fn a_waiting_rename_delays_no_commit(client: &Client<'_>) {
-    let files = Replacement::new(client).await;
+    let files = Replacement::watched(client).await;
     let sync = async {
         let _rename = client.tap.hold(Stage::Reply, is_rename).await;
         soon(client.synced(b"other")).await;

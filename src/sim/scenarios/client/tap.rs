@@ -1,17 +1,24 @@
 //! A wrapper around a client's link to the monitors, with which a test delays, loses and counts
 //! messages. It never changes one or makes one up.
 
+use std::cmp::Reverse;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 use crate::client::net::link::Monitors;
 use crate::types::Incarnation;
 use crate::wire::metadata::{Request, Response};
 use crate::wire::mutations::Op;
+
+/// The shortest round trip on the simulated network.
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(2);
 
 pub(super) type Filter = fn(&Request) -> bool;
 
@@ -22,6 +29,8 @@ pub(super) struct Tap {
     pub(super) is_paused: watch::Sender<bool>,
     traps: Mutex<Vec<(Stage, Filter, oneshot::Sender<Held>)>>,
     sent: Mutex<Vec<Request>>,
+    /// When each request that a program may wait for was sent and answered.
+    answered: Mutex<Vec<Range<Instant>>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,6 +77,22 @@ impl Tap {
         self.sent.lock().iter().filter(|request| filter(request)).count()
     }
 
+    /// Counts the round trips in series that a call has waited for, by going back from its end.
+    /// Local work takes no simulated time, so a wait that no reply explains was one for servers.
+    pub(super) fn round_trips_since(&self, began: Instant) -> usize {
+        let (answered, mut until, mut count) = (self.answered.lock(), Instant::now(), 0);
+        while until >= began + ROUND_TRIP_MIN {
+            let earlier = answered.iter().filter(|trip| trip.end <= until);
+            until = match earlier.max_by_key(|trip| (trip.end, Reverse(trip.start))) {
+                Some(trip) if until < trip.end + ROUND_TRIP_MIN => trip.start,
+                Some(trip) => trip.end,
+                None => began,
+            };
+            count += 1;
+        }
+        count
+    }
+
     /// Waits if a trap catches the call. Returns false if the message is lost.
     async fn passes(&self, stage: Stage, request: &Request) -> bool {
         let (lose, is_lost) = oneshot::channel();
@@ -87,7 +112,10 @@ impl Monitors for Tap {
                 drop(self.is_paused.subscribe().wait_for(|is_paused| !is_paused).await);
                 if self.passes(Stage::Request, request).await {
                     self.sent.lock().push(request.clone());
-                    let response = self.link().call(request).await;
+                    let (sent, response) = (Instant::now(), self.link().call(request).await);
+                    if !is_background(request) {
+                        self.answered.lock().push(sent..Instant::now());
+                    }
                     if self.passes(Stage::Reply, request).await {
                         return response;
                     }
@@ -117,6 +145,15 @@ pub(super) fn ops(request: &Request) -> impl Iterator<Item = &Op> {
         _ => &[],
     };
     mutations.iter().map(|mutation| &mutation.op)
+}
+
+fn is_background(request: &Request) -> bool {
+    matches!(request, Request::Renew(_) | Request::Unpin { .. })
+        || matches!(ops(request).next(), Some(Op::Release { .. }))
+}
+
+pub(super) fn is_chain(request: &Request) -> bool {
+    matches!(request, Request::Chain { .. })
 }
 
 pub(super) fn is_commit(request: &Request) -> bool {

@@ -21,7 +21,7 @@ const REFUSED: Result<(), Errno> = Err(Errno::WouldBlock);
 const WRITER: u64 = 120;
 const USERS: u64 = 128;
 
-fn byte(at: u64, owner: u64, mode: LockMode) -> Lock {
+pub(super) fn byte(at: u64, owner: u64, mode: LockMode) -> Lock {
     Lock { range: LockRange { start: at, end: at }, ..posix(owner, mode) }
 }
 

@@ -5,6 +5,7 @@ mod costs;
 mod crashes;
 mod damage;
 mod files;
+mod in_flight;
 mod janitor;
 mod killed_mounts;
 mod lending;

@@ -1,0 +1,106 @@
+//! Scenarios of dependent mutations that share one request.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::join;
+use tokio::time::timeout;
+
+use super::harness::{Client, soon};
+use super::tap::{Stage, is_chain};
+use crate::client::Fs;
+use crate::client::fs::{Prepare, SetAttr};
+use crate::types::{Errno, Ino};
+use crate::wire::metadata::Response;
+use crate::wire::mutations::{AttrChanges, Op, RenameMode};
+
+stories! { a_chain_applies_each_link_at_most_once:
+    two_mounts_change_each_others_delegated_directories,
+    a_duplicate_applies_no_link_that_was_not_tried,
+    setuid_is_cleared_before_a_truncation,
+    an_eviction_neither_loses_nor_repeats_a_truncation,
+}
+
+async fn two_mounts_change_each_others_delegated_directories(client: &Client<'_>) {
+    let other = &client.other();
+    for renames in [true, false] {
+        let (ours, theirs) = join!(client.make_directory(), other.make_directory());
+        let cross = async |mount: &Client<'_>, own, foreign| {
+            mount.make_deferred(own, "own").await;
+            match renames {
+                true => mount.fs.rename(own, b"own", foreign, b"new", RenameMode::Replace).await,
+                false => mount.set_mode(foreign, 0o700).await,
+            }
+        };
+        let both = async { join!(cross(client, ours, theirs), cross(other, theirs, ours)) };
+        assert_eq!(timeout(Duration::from_millis(200), both).await, Ok((Ok(()), Ok(()))));
+    }
+}
+
+async fn a_duplicate_applies_no_link_that_was_not_tried(client: &Client<'_>) {
+    let (foreign, own) = (client.other().make_directory().await, client.make_directory().await);
+    client.make_deferred(own, "own").await;
+    let held = client.tap.hold(Stage::Reply, is_chain);
+    let duplicate = async {
+        let held = held.await;
+        // This recalls the other mount's delegation and lease, so the link could be applied now.
+        client.set_mode_at_once(foreign, 0o711).await;
+        let response = client.tap.link().call(&held.request).await.in_full();
+        let Response::CommonMutated(replies, ..) = response else { panic!("{response:?}") };
+        assert!(matches!(replies[..], [Ok(_), Err(Errno::NotTried)]), "{replies:?}");
+        assert_eq!(client.stored(foreign).unwrap().mode, 0o711);
+    };
+    soon(async { join!(duplicate, client.set_mode(foreign, 0o700)) }).await.1.unwrap();
+    assert_eq!(client.stored(foreign).unwrap().mode, 0o700);
+}
+
+impl Client<'_> {
+    /// Sends a chmod that does not wait for the deferred operations.
+    async fn set_mode_at_once(&self, ino: Ino, mode: u16) {
+        let changes = AttrChanges { mode: Some(mode), ..AttrChanges::default() };
+        let ops = vec![Op::SetAttr { ino, changes }];
+        self.fs.session.mutate_for_replay(self.fs.session_id(), ops).await.remove(0).unwrap();
+    }
+}
+
+/// Clears setuid as the FUSE adapter does, and checks that the file still has its content.
+struct ClearSetuid<'a>(&'a Fs, Ino);
+
+impl Prepare for ClearSetuid<'_> {
+    fn run(&self) -> BoxFuture<'_, Result<(), Errno>> {
+        let cleared = self.0.setattr(self.1, SetAttr { mode: Some(0o755), ..SetAttr::default() });
+        cleared.map(|cleared| cleared.map(|attr| assert_ne!(attr.size, 0))).boxed()
+    }
+}
+
+async fn setuid_is_cleared_before_a_truncation(client: &Client<'_>) {
+    let ino = client.closed(b"program").await;
+    client.other().set_mode(ino, 0o4755).await.unwrap();
+    let truncation = SetAttr { size: Some(0), ..SetAttr::default() };
+    client.fs.setattr_after(Some(&ClearSetuid(&client.fs, ino)), ino, truncation).await.unwrap();
+    assert_eq!((client.saved(ino).mode, client.saved(ino).size), (0o755, 0));
+    assert_eq!(client.tap.count(is_chain), 1);
+}
+
+async fn an_eviction_neither_loses_nor_repeats_a_truncation(client: &Client<'_>) {
+    for (stage, size) in [(Stage::Request, 0), (Stage::Reply, 3)] {
+        let (ino, other) = (client.closed(b"old content").await, client.other());
+        let held = client.tap.hold(stage, is_chain);
+        let write = async {
+            let handle = other.open(ino).await;
+            other.write(handle, 0, b"new").await;
+            other.close(ino, handle).await;
+        };
+        let evict = async {
+            let held = held.await;
+            client.evict_and(write).await;
+            held.lose();
+        };
+        soon(async { join!(evict, client.truncate(ino, 0)) }).await.1.unwrap();
+        assert_eq!(
+            (client.saved(ino).size, client.fs.getattr(ino).await.unwrap().size),
+            (size, size)
+        );
+    }
+}
