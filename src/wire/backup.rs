@@ -30,7 +30,7 @@ pub struct Ask {
 /// The leader's instruction to a server about its backup.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Turn {
-    /// Do nothing for now.
+    /// The server has nothing to do, and should ask again later.
     Later,
     /// No backed-up data has changed up to this mark. The server reports the mark in later
     /// requests, so that a leader that remembers only recent changes can tell that the backup has

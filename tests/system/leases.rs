@@ -335,8 +335,8 @@ fn a_removed_file_lives_on_where_it_is_open() {
     assert!(since.elapsed() < HANGS, "{:?}", since.elapsed());
 }
 
-/// The same mount removes it, or replaces it: as `exec 3<old; rm old; cat <&3` does, and whoever
-/// installs a new program in the place of one that runs.
+/// The reader's own mount removes or replaces the file, as in `exec 3<old; rm old; cat <&3`, or
+/// when an installer replaces a running program.
 fn an_open_file_stays_readable_after_its_own_mount_removes_it() {
     let (_cluster, one, two) = two_mounts();
     let content = Random::new(4).bytes(3 << 20);
@@ -536,8 +536,8 @@ fn concurrent_readers_never_see_overwritten_data() {
     assert!(counts.iter().all(|count| *count > 10), "somebody was starved");
 }
 
-/// What was appended when a read, a seek or a look began is seen by it, whatever is on its way to
-/// the kernel then.
+/// A read, seek or stat sees all data that was appended before it began, even while older replies
+/// are on their way to the kernel.
 fn readers_of_a_growing_file_see_all_completed_appends() {
     let (_cluster, one, two) = two_mounts();
     fs::write(one.join("f"), b"").expect("written");

@@ -300,8 +300,7 @@ pub(crate) fn close_and_lock(one: &Path, two: &Path) {
     flock(&other, libc::LOCK_UN).expect("its own");
 }
 
-/// Whoever has closed a file, or has ended, may tell others, on whichever mount: they are not
-/// refused.
+/// Once a program has closed a file or exited, programs on any mount can take its locks at once.
 fn closing_a_file_releases_its_locks_at_once() {
     let mut cluster = Cluster::new(3, 2, 1);
     let (one, two) = (cluster.mnt().join("file"), cluster.add_mount().join("file"));

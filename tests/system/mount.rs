@@ -531,8 +531,7 @@ fn unmounting_finishes_while_the_cluster_is_unreachable() {
     cluster.up();
 }
 
-/// The small process that guarded the mount before must leave this one alone: whoever looks into a
-/// mount keeps others from unmounting it.
+/// The old mount's keeper must not access the new mount, because that would make `umount` fail.
 fn the_keeper_of_an_old_mount_does_not_touch_the_next_mount() {
     let mut cluster = Cluster::new(3, 2, 1);
     let before = cluster.mount_root_with("nonempty");

@@ -238,8 +238,7 @@ fn hold_open(mnt: &Path) -> File {
     file
 }
 
-/// What was opened on a mount works until it is closed, beside the one that took over; then its
-/// daemon ends.
+/// A file that was opened on a replaced mount works until it is closed. The old daemon then exits.
 fn serves_to_its_end(mnt: &Path, mut held: File, daemon: u32) {
     let path = mnt.join("held");
     for line in ["a line\n", "and another\n"] {

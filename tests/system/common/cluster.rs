@@ -487,8 +487,8 @@ impl Cluster {
         leader.and_then(|leader| leader["name"].as_str()).expect("who answers leads").to_owned()
     }
 
-    /// Waits until all is well: monitors vote and answer, servers are up but for one that is to be
-    /// dead.
+    /// Waits until all monitors vote and answer, and all servers are up except one that the test
+    /// keeps dead.
     pub(crate) fn wait_healthy(&self) {
         let lost = self.lost.lock().expect("no panic").clone();
         wait_for("all is well", Duration::from_secs(90), || {
@@ -568,7 +568,7 @@ fn print_logs_in(dir: &Path) {
     for log in logs.filter(|log| log.file_name().to_string_lossy().contains(".log")) {
         let text = fs::read_to_string(log.path()).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        // Where nobody reads any more (`| head`), a panic would end the whole program, and leave
+        // If the output is closed, as with `| head`, a panic would end the test program and leave
         // its clusters behind.
         writeln!(out, "--- {}", log.path().display()).ok();
         for line in &lines[lines.len().saturating_sub(20)..] {

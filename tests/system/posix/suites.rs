@@ -13,7 +13,7 @@ use crate::common::cluster::{Cluster, text};
 use crate::common::runner::{long, skip};
 use crate::common::tools::program;
 
-/// What pjdfstest cannot try on FUSE; docs/reference/posix.md explains each.
+/// The tests that pjdfstest cannot run on FUSE; docs/reference/posix.md explains each.
 const SKIPPED: &[&str] = &["link::link_count_max"];
 
 pub(crate) fn pjdfstest_finds_nothing() {
