@@ -58,10 +58,10 @@ impl IdMap {
                 }
                 Op::SetAttr { changes, .. } => self.outgoing_changes(changes),
                 Op::SetHeld(sets) => {
-                    sets.iter_mut().for_each(|set| self.outgoing_changes(&mut set.changes))
+                    sets.iter_mut().for_each(|set| self.outgoing_changes(&mut set.changes));
                 }
                 Op::Steps(deferred) => {
-                    deferred.iter_mut().for_each(|op| self.outgoing_deferred(op))
+                    deferred.iter_mut().for_each(|op| self.outgoing_deferred(op));
                 }
                 Op::Redo(op) => self.outgoing_deferred(op),
                 Op::RedoAttrs(lost) => {
@@ -120,7 +120,7 @@ impl IdMap {
         for reply in replies.iter_mut().flatten() {
             match reply {
                 Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr) => {
-                    self.incoming(attr)
+                    self.incoming(attr);
                 }
                 Reply::Removed(removed) => self.incoming(&mut removed.attr),
                 Reply::Renamed { moved, replaced } => {

@@ -56,6 +56,8 @@ pub struct DeferredOps {
     unsaved: VecDeque<Unsaved>,
     saved: DeferredSeq,
     last_change: Duration,
+    /// When this mount last removed or renamed a name.
+    pub(crate) last_removal: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -264,6 +266,7 @@ impl DeferredOps {
             (self.run, self.is_run_of_tree) = (0, false);
         }
         self.run += i64::from(is_of_run);
+        self.last_removal = is_of_run.then_some(now).or(self.last_removal);
         self.last_change = now;
     }
 

@@ -53,8 +53,15 @@ impl Fs {
         let mut ops =
             Some(queue.lock()).filter(|ops| ops.may_change(create.parent, session, now))?;
         let attr = self.session.leases.cache.lock().make(&shown, self.session.now(), now)?;
+        // A replay may find another default ACL, and must not widen the mode that was shown. The
+        // umask counts only if that ACL is gone, and then keeps out the users that it excluded.
+        let mode = create.mode & (attr.mode | !0o777);
+        let umask = if attr.xattrs > 0 { 0o077 } else { 0 };
         ops.push(
-            DeferredOp::Make { create: create.clone(), time: attr.crtime },
+            DeferredOp::Make {
+                create: Create { mode, umask, ..create.clone() },
+                time: attr.crtime,
+            },
             None,
             session,
             now,

@@ -15,7 +15,36 @@ use crate::env::task;
 use crate::types::{Attr, Errno, SessionId};
 use crate::wire::mutations::{Op, Reply};
 
+/// How long a removed file may still count against the quota, because its close is reported in the
+/// background.
+const FREEING_TIME: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
 impl Session {
+    /// Sends a creation. It is not refused for inodes that this mount has reserved or just freed.
+    pub(crate) async fn create_within_quota(
+        self: &Arc<Self>,
+        session: SessionId,
+        op: Op,
+    ) -> Result<Reply, Errno> {
+        let mut has_returned = false;
+        let freed_at = self.deferred.lock().last_removal.map(|at| at + FREEING_TIME);
+        loop {
+            let is_freeing = Some(self.monotonic()) < freed_at;
+            let reply = self.mutate(session, op.clone()).await;
+            if reply != Err(Errno::OverQuota) {
+                return reply;
+            }
+            if !has_returned && self.return_inodes(Duration::ZERO).await {
+                has_returned = true;
+            } else if is_freeing {
+                tokio::time::sleep(RETRY_DELAY).await;
+            } else {
+                return reply;
+            }
+        }
+    }
+
     /// Returns the number of inodes that are left for a directory's volume, for the caller to
     /// count down, or `None` if there are none.
     pub(super) async fn reserve_inodes(

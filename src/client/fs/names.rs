@@ -1,7 +1,6 @@
 //! Namespace operations: lookup, creation, removal, renaming and listing.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::{Caller, Changed, Fs, Handle, Listing, NewInode, OpenMode};
 use crate::client::core::losses::{Effect, Name};
@@ -360,11 +359,7 @@ impl Fs {
         {
             return Ok(attr);
         }
-        let mut reply = self.session.mutate(session, op.clone()).await;
-        if reply == Err(Errno::OverQuota) && self.session.return_inodes(Duration::ZERO).await {
-            reply = self.session.mutate(session, op).await;
-        }
-        match reply? {
+        match self.session.create_within_quota(session, op).await? {
             Reply::Inode(attr) | Reply::HeldDirectory(attr) | Reply::HeldUnderQuota(attr) => {
                 Ok(attr)
             }

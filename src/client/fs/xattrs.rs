@@ -110,11 +110,17 @@ impl Fs {
     /// Removes an extended attribute.
     pub async fn removexattr(&self, ino: Ino, name: &[u8]) -> Result<(), Errno> {
         self.may_change(name)?;
-        // `cp -a` removes the default ACL of every directory. A resent request may have removed it.
+        // Linux treats the removal of an absent ACL as a success.
+        let is_acl = name == ACCESS_ACL || name == DEFAULT_ACL;
+        let if_absent = if is_acl { Ok(()) } else { Err(Errno::NoAttribute) };
+        // `cp -a` removes the default ACL of every directory. A resent request may have a receipt.
         if !ino.is_past() && !requests::is_resent() && self.has_no_xattrs(ino).await {
-            return Err(Errno::NoAttribute);
+            return if_absent;
         }
-        self.change_inode(ino, &[], &Op::RemoveXattr { ino, name: name.to_vec() }).await.map(drop)
+        match self.change_inode(ino, &[], &Op::RemoveXattr { ino, name: name.to_vec() }).await {
+            Err(Errno::NoAttribute) => if_absent,
+            removed => removed.map(drop),
+        }
     }
 
     fn may_change(&self, name: &[u8]) -> Result<(), Errno> {

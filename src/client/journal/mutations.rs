@@ -64,6 +64,11 @@ tables! {
 }
 
 impl InFlight {
+    /// Returns true for a background mutation whose reply changes no row except its slot.
+    pub(crate) fn affects_no_rows(&self) -> bool {
+        matches!(self.op, Op::ReturnLocks { .. } | Op::ReturnInodes | Op::Accessed { .. })
+    }
+
     /// Returns the mutation that settles this one after its process has died.
     pub(crate) fn settlement(&self) -> Mutation {
         let Taken { slot, seq, .. } = self.taken;

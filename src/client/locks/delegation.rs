@@ -149,11 +149,19 @@ impl Locks {
         join_all(inos.into_iter().map(|ino| self.recall(ino))).await;
     }
 
-    /// Returns the delegations of a dead process. One that it had returned already is ignored by
-    /// the monitors.
-    pub(super) async fn return_inherited(&self) {
-        let inherited = self.session.journal.all::<DelegatedLocks>();
-        join_all(inherited.into_iter().map(|(ino, held)| self.send_return(ino, held))).await;
+    /// Begins to return the delegations of a dead process. Only lock calls on their files wait for
+    /// that. The monitors ignore one that the process had returned already.
+    pub(super) async fn return_inherited(self: &Arc<Self>) {
+        for (ino, held) in self.session.journal.all::<DelegatedLocks>() {
+            let file = Arc::clone(self.table.lock().entry(ino).or_default());
+            let in_flight = Arc::clone(&file.delegation).lock_owned().await;
+            let locks = Arc::clone(self);
+            task::spawn(async move {
+                locks.send_return(ino, held).await;
+                drop((in_flight, file));
+                locks.tidy(ino);
+            });
+        }
     }
 
     /// `file` keeps its entry in the table until the delegation has ended.

@@ -80,7 +80,7 @@ struct FileLocks {
     /// The number of running releases that were caused by closing the file.
     closing: watch::Sender<usize>,
     /// Take this after `order`.
-    delegation: tokio::sync::Mutex<Option<DelegatedLocks>>,
+    delegation: Arc<tokio::sync::Mutex<Option<DelegatedLocks>>>,
 }
 
 /// The maximum number of rounds of read-ahead to wait for on a closed file. A limit is needed

@@ -52,7 +52,6 @@ impl Locks {
 
     /// Restores the locks, and begins to release those of closed files.
     pub(crate) async fn inherit(self: &Arc<Self>) {
-        self.return_inherited().await;
         let journal = &self.session.journal;
         for (ino, WasHeld { session, until }) in journal.all() {
             self.history.lock().ended(ino, session, until);
@@ -64,6 +63,7 @@ impl Locks {
             self.table.lock().insert(ino, Arc::clone(&file));
             files.push((ino, file));
         }
+        self.return_inherited().await;
         sessions.remove(&self.session.id());
         sessions.into_iter().for_each(|ended| self.lost(ended));
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use super::Recovery;
 use super::locks::Borrowed;
 use crate::client::deferred_ops::delegations::Unsaved;
-use crate::client::journal::mutations::Reservation;
+use crate::client::journal::mutations::{InFlight, Reservation};
 use crate::client::journal::requests::Turn;
 use crate::client::session::SessionRow;
 use crate::env::task;
@@ -46,7 +46,21 @@ impl Recovery {
     /// for [`Session::take_over`](crate::client::session::Session::take_over).
     pub(crate) async fn load(&self, inheritance: Inheritance) -> (SessionRow, Vec<Ino>) {
         let Inheritance { session: inherited, turn } = inheritance;
-        self.session.cancel_in_flight(inherited.session).await;
+        let cancelled = self.session.cancel_in_flight(inherited.session);
+        let loaded = self.load_rows(&inherited, turn);
+        // During an outage, a background request must not keep `close` and `df` waiting.
+        let kept_grants = if self.session.journal.in_flight().iter().all(InFlight::affects_no_rows)
+        {
+            futures::future::join(cancelled, loaded).await.1
+        } else {
+            cancelled.await;
+            loaded.await
+        };
+        (inherited, kept_grants)
+    }
+
+    /// Returns the files whose grants the session must keep.
+    async fn load_rows(&self, inherited: &SessionRow, turn: Turn) -> Vec<Ino> {
         if inherited
             .lost
             .is_some_and(|(lost, _)| lost.incarnation() != inherited.session.incarnation())
@@ -54,13 +68,13 @@ impl Recovery {
             self.note_rollback();
         }
         self.load_deferred_ops();
-        let kept_grants = self.load_data(&inherited);
+        let kept_grants = self.load_data(inherited);
         self.is_loading.store(false, SeqCst);
         self.locks.inherit().await;
         drop(turn);
         let borrowed = self.session.journal.all().into_iter().map(|(ino, Borrowed)| ino);
         self.return_locks(inherited.session, borrowed.collect()).await;
-        (inherited, kept_grants)
+        kept_grants
     }
 
     fn load_deferred_ops(&self) {

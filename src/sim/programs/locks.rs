@@ -150,7 +150,7 @@ impl Locker<'_> {
             match random.below(8) {
                 0 => self.claim_and_set(bytes, strength).await?,
                 1 | 2 if self.style != Style::Flock => {
-                    self.test(bytes, strength.max(Shared)).await?
+                    self.test(bytes, strength.max(Shared)).await?;
                 }
                 _ => self.set(bytes, strength).await?,
             }

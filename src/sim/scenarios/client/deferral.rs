@@ -13,14 +13,17 @@ use crate::sim::mount_setup::{MAPPED, MountSetup};
 use crate::sim::programs::{ROOT, new_inode};
 use crate::sim::run::scenario;
 use crate::sim::setup;
+use crate::types::acl::{Acl, DEFAULT_ACL};
 use crate::types::{Errno, FileKind, Limit, NOBODY, VolumeChanges, VolumeId};
 use crate::wire::admin::Request;
-use crate::wire::mutations::RenameMode;
+use crate::wire::mutations::{RenameMode, XattrMode};
 
 stories! { some_operations_are_never_deferred:
     the_nfs_server_defers_nothing,
     noreplace_is_synchronous_in_an_existing_directory,
     a_file_quota_that_is_set_during_an_untar_holds,
+    a_removed_file_frees_its_quota_at_once,
+    a_replay_without_the_default_acl_keeps_a_file_private,
 }
 
 async fn the_nfs_server_defers_nothing(client: &Client<'_>) {
@@ -54,6 +57,28 @@ async fn noreplace_is_synchronous_in_an_existing_directory(client: &Client<'_>) 
     }
     assert!(is_deferred(b'h', RenameMode::Replace).await);
     assert!(!is_deferred(b'i', RenameMode::NoReplace).await);
+}
+
+async fn a_removed_file_frees_its_quota_at_once(client: &Client<'_>) {
+    let dir = client.volume_with_file_quota(2).await;
+    for _ in 0..3 {
+        client.fs.release(client.create_in(dir, "file").await.1).await;
+        client.fs.unlink(dir, b"file").await.unwrap();
+    }
+}
+
+async fn a_replay_without_the_default_acl_keeps_a_file_private(client: &Client<'_>) {
+    let (dir, acl) = (client.make_directory().await, Acl::of_mode(0o700).to_bytes());
+    assert_eq!(client.fs.removexattr(dir, DEFAULT_ACL).await, Ok(()), "as on a local disk");
+    client.fs.setxattr(dir, DEFAULT_ACL, &acl, XattrMode::Set, false).await.unwrap();
+    client.fs.getattr(dir).await.unwrap();
+    client.fs.getxattr(dir, DEFAULT_ACL).await.unwrap();
+    client.tap.is_paused.send_replace(true);
+    let ino = client.make_deferred(dir, "file").await;
+    let other = client.other();
+    client.evict_and(async { other.fs.removexattr(dir, DEFAULT_ACL).await.unwrap() }).await;
+    client.fs.sync_all().await.unwrap();
+    assert_eq!(client.saved(ino).mode & 0o077, 0);
 }
 
 async fn a_file_quota_that_is_set_during_an_untar_holds(client: &Client<'_>) {

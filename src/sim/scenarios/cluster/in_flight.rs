@@ -85,6 +85,31 @@ fn delegated_locks_survive_a_killed_daemon() {
 }
 
 #[test]
+fn a_restart_during_an_outage_serves_calls_before_its_delegations_are_returned() {
+    scenario(Shape::SMALL, async |cluster| {
+        let files = Files::on(cluster, 1);
+        // After a second, the return of the idle delegation is in flight.
+        for (name, idle) in [("held", 0), ("returned", 2)] {
+            let (locked, other) =
+                (files.open(name).await.unwrap(), files.open(name).await.unwrap());
+            sleep(Duration::from_secs(3)).await;
+            for at in 0..3 {
+                set(&files, locked, byte(at, Some(Exclusive))).await.unwrap();
+            }
+            let outage = async {
+                sleep(Duration::from_secs(idle)).await;
+                files.0.daemon().kill();
+                let close = move |fs: Arc<Fs>| async move { fs.flush(other, false).await };
+                let closed = timeout(Duration::from_secs(4), files.0.thread().request(close)).await;
+                assert_eq!(closed, Ok(Ok(())), "{name}");
+            };
+            Fault::new(Kind::Cut, &["mount-1"]).during(cluster, outage).await;
+            set(&files, locked, byte(0, None)).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn delegated_locks_survive_a_failover() {
     scenario(Shape { monitors: 3, ..Shape::SMALL }, async |cluster| {
         wait_until_all_vote(cluster).await;

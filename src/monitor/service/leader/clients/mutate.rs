@@ -283,7 +283,7 @@ impl Leadership {
         match op {
             Op::Lock(lock) => self.lock_tried(session, lock, is_done),
             Op::HoldLocks { ino } | Op::ReturnLocks { ino, .. } => {
-                self.lock_delegation_changed(session, *ino)
+                self.lock_delegation_changed(session, *ino);
             }
             Op::Release { ino } => self.released(session, std::iter::once(*ino)),
             // Recall the delegations, so that programs get an error for further changes there.
