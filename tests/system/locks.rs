@@ -336,7 +336,7 @@ fn a_lock_waiter_can_be_killed_while_the_monitor_hangs() {
     let cluster = Cluster::new(3, 2, 1);
     let path = cluster.mnt().join("file");
     let file = open(&path);
-    let kill = |command: &mut Command| {
+    let kill = |file: &File, command: &mut Command| {
         let monitor = cluster.unit_pid("monitor-1");
         send(monitor, libc::SIGSTOP);
         // It has the file open already: so it waits for the lock, not for the file.
@@ -346,13 +346,14 @@ fn a_lock_waiter_can_be_killed_while_the_monitor_hangs() {
         assert_eq!(ended_within_a_second(child), libc::SIGKILL);
         send(monitor, libc::SIGCONT);
     };
-    kill(&mut Command::new("flock"));
+    kill(&file, &mut Command::new("flock"));
     let other = open(&path);
     wait_for("nobody has it", SOON, || flock(&other, libc::LOCK_EX | libc::LOCK_NB).ok());
+    // The mount may have that file's lock delegation by now, and then no call would wait.
+    let [file, other] = ["second"; 2].map(|name| open(&cluster.mnt().join(name)));
     // The lock belongs to the open file, which we have, too.
-    flock(&other, libc::LOCK_UN).expect("its own");
     flock(&file, libc::LOCK_SH).expect("free");
-    kill(Command::new("flock").arg("--nonblock"));
+    kill(&file, Command::new("flock").arg("--nonblock"));
     wait_for("it is shared again", SOON, || flock(&other, libc::LOCK_SH | libc::LOCK_NB).ok());
     assert_eq!(flock(&other, libc::LOCK_EX | libc::LOCK_NB), BUSY, "we have it still");
 }
