@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::Fs;
 use crate::client::session::unpack;
+use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::types::{Errno, Ino};
 use crate::wire::admin::{Request, Response};
 
@@ -32,7 +33,7 @@ impl Fs {
     /// Returns the days of history of the volume that contains an inode.
     pub(super) async fn history_days(&self, ino: Ino) -> Result<u32, Errno> {
         let volume = self.getattr(ino).await?.volume;
-        if !self.session.knows_snapshots() {
+        if !self.session.has_level(SNAPSHOTS_LEVEL) {
             return Ok(0);
         }
         let question = Request::Outlook { without: Vec::new() };

@@ -10,7 +10,7 @@ use crate::client::follower::Follower;
 use crate::client::journal::requests::{self, Step};
 use crate::client::session::{unpack, wrong_reply};
 use crate::env::sometimes;
-use crate::types::level::CHAINS_LEVEL;
+use crate::types::level::{CHAINS_LEVEL, RENAME_AFTER_LEVEL, WHITEOUT_LEVEL};
 use crate::types::limits::NAME_MAX;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::metadata::MUTATIONS_MAX;
@@ -236,7 +236,7 @@ impl Fs {
         self.may_create(names[1].1)?;
         let attempt = |session| async move {
             let Some(owner) = whiteout else { return self.rename_in(session, names, mode).await };
-            if !self.session.knows_whiteouts() {
+            if !self.session.has_level(WHITEOUT_LEVEL) {
                 return Err(Errno::Invalid);
             }
             let (ino, Caller { uid, gid, .. }) = (self.session.next_inode().await?, owner);
@@ -460,7 +460,7 @@ impl Fs {
         file: &Arc<File>,
     ) -> Result<Vec<Ino>, Errno> {
         let before = file.state.lock().failures.count();
-        let may_follow = self.session.may_rename_after();
+        let may_follow = self.session.has_level(RENAME_AFTER_LEVEL);
         let mut chained = None;
         if self.session.has_level(CHAINS_LEVEL)
             && !rename.parent.is_past()

@@ -5,6 +5,7 @@ use data_encoding::HEXLOWER;
 use super::Fs;
 use crate::client::session::unpack;
 use crate::types::Errno;
+use crate::types::level::SURVEY_LEVEL;
 use crate::wire::queries::{Answer, Query};
 use crate::wire::survey::{Page, Step};
 use crate::wire::{decode, encode};
@@ -12,7 +13,7 @@ use crate::wire::{decode, encode};
 impl Fs {
     /// Returns one page of a survey, with its names decrypted.
     pub(crate) async fn survey(&self, step: Step) -> Result<Page, Errno> {
-        if !self.session.knows_surveys() {
+        if !self.session.has_level(SURVEY_LEVEL) {
             return Err(Errno::NotSupported);
         }
         let mut page = unpack!(Answer::Survey, self.session.query(Query::Survey(step)).await)?;

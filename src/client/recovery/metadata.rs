@@ -12,6 +12,7 @@ use super::{Outcome, Recovery};
 use crate::client::core::replay_plan::Skip;
 use crate::client::session::unpack;
 use crate::env::sometimes;
+use crate::types::level::REDO_ATTRS_LEVEL;
 use crate::types::{Attr, Errno, FileKind, Ino, SessionId};
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::lost_attrs::LostAttrs;
@@ -74,7 +75,7 @@ impl Recovery {
         if let Some(skip) = skip {
             return self.lose_attrs(lost, skip);
         }
-        let reply = match self.session.knows_redo_attrs() {
+        let reply = match self.session.has_level(REDO_ATTRS_LEVEL) {
             true => self.send(session, Op::RedoAttrs(Box::new(lost.clone()))).await,
             false => self.compare_then_set(session, lost.clone(), retimed).await,
         };

@@ -24,7 +24,7 @@ use crate::client::snapshot_dir;
 use crate::env::sometimes;
 use crate::env::task;
 use crate::env::wait;
-use crate::types::level::{CHAINS_LEVEL, FORGOTTEN_REPLIES_LEVEL, RENAME_AFTER_LEVEL};
+use crate::types::level::{CHAINS_LEVEL, FORGOTTEN_REPLIES_LEVEL};
 use crate::types::timing::OLD_REPLIES_TRUSTED;
 use crate::types::{Attr, Errno, SessionId};
 use crate::wire::metadata::{Refusal, Request, Response};
@@ -113,11 +113,6 @@ impl Session {
         op: Op,
     ) -> Result<Reply, Errno> {
         self.mutate_after(None, session, op).await
-    }
-
-    /// Returns true if the monitors understand [`Request::RenameAfter`].
-    pub(crate) fn may_rename_after(&self) -> bool {
-        self.monitors.level() >= RENAME_AFTER_LEVEL
     }
 
     /// Like [`Self::mutate`]. With a piece, `op` is a rename: see [`Request::RenameAfter`].

@@ -42,9 +42,7 @@ use super::net::tickets::Tickets;
 use super::snapshot_dir::SnapshotDirs;
 use crate::env::clock::Clock;
 use crate::env::random::{Random, SystemRandom};
-use crate::types::level::{
-    ALL_DEFER_LEVEL, GATES_LEVEL, REDO_ATTRS_LEVEL, SNAPSHOTS_LEVEL, SURVEY_LEVEL, WHITEOUT_LEVEL,
-};
+use crate::types::level::ALL_DEFER_LEVEL;
 use crate::types::timing::IDLE_RENEWAL_INTERVAL;
 use crate::types::{
     ClusterId, Errno, Incarnation, PlacementMap, RoomKind, ServerId, SessionId, Timestamp, VolumeId,
@@ -241,29 +239,9 @@ impl Session {
         self.monitors.level() >= level
     }
 
-    pub(crate) fn knows_redo_attrs(&self) -> bool {
-        self.monitors.level() >= REDO_ATTRS_LEVEL
-    }
-
-    pub(crate) fn knows_whiteouts(&self) -> bool {
-        self.monitors.level() >= WHITEOUT_LEVEL
-    }
-
     /// Returns true if listing a directory does not recall the grants of its files.
     pub(crate) fn lists_without_recalls(&self) -> bool {
         self.monitors.level() >= Op::Steps(Vec::new()).since()
-    }
-
-    pub(crate) fn knows_snapshots(&self) -> bool {
-        self.monitors.level() >= SNAPSHOTS_LEVEL
-    }
-
-    pub(crate) fn knows_gates(&self) -> bool {
-        self.monitors.level() >= GATES_LEVEL
-    }
-
-    pub(crate) fn knows_surveys(&self) -> bool {
-        self.monitors.level() >= SURVEY_LEVEL
     }
 
     /// Returns the raw bytes that may be buffered and uncommitted for volumes that use this kind of

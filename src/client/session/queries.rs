@@ -10,7 +10,7 @@
 
 use super::{Session, unexpected, unpack};
 use crate::client::leases::Asking;
-use crate::types::level::LAST_LOCKERS_LEVEL;
+use crate::types::level::{LAST_LOCKERS_LEVEL, SNAPSHOTS_LEVEL};
 use crate::types::{Attr, Errno, Ino, SessionId};
 use crate::wire::admin;
 use crate::wire::leases::Leased;
@@ -180,7 +180,7 @@ impl Session {
 
     /// Returns the snapshots of the volume that contains an inode, oldest first.
     pub(crate) async fn snapshots(&self, ino: Ino) -> Result<Vec<SnapshotEntry>, Errno> {
-        if !self.knows_snapshots() {
+        if !self.has_level(SNAPSHOTS_LEVEL) {
             return Ok(Vec::new());
         }
         unpack!(Answer::Snapshots, self.query(Query::Snapshots { ino }).await)

@@ -23,6 +23,7 @@ use crate::codec::buffers::Buffer;
 use crate::codec::shard::{self, ShardImage, StripeIdent};
 use crate::crypto::volume::stripe;
 use crate::env::sometimes;
+use crate::types::level::SNAPSHOTS_LEVEL;
 use crate::types::limits::STRIPE_BYTES_MAX;
 use crate::types::{
     Codec, Epoch, Errno, PlacementMap, ServerId, ServerState, ShardIndex, ShardPlace, StripeId,
@@ -173,7 +174,7 @@ impl Placer {
     /// Returns true if a write that has been `waiting` for space since that time should keep
     /// waiting, because removed data is still being freed. [`Full`] limits the wait.
     pub(super) async fn is_freeing(&self, volume: VolumeId, waiting: Duration) -> bool {
-        if !self.session.knows_snapshots() {
+        if !self.session.has_level(SNAPSHOTS_LEVEL) {
             return false;
         }
         let question = Query::Freeing { ino: volume.directory() };

@@ -254,7 +254,10 @@ impl<'a> Chmod<'a> {
         let (directory, name) = (self.volume.map_or(Ino::ROOT, |_| self.top), format!("of-{dir}"));
         self.history.note(format_args!("create the snapshot {name}"));
         let created = admin.change(Request::CreateSnapshot { directory, name: name.clone() }).await;
-        let is_partial = matches!(created.ok()?, Response::SnapshotCreated { absent_mounts } if !absent_mounts.is_empty());
+        let is_partial = match created.ok()? {
+            Response::SnapshotCreated { absent_mounts } => !absent_mounts.is_empty(),
+            _ => false,
+        };
         let file = before.saturating_sub(1) % FILES;
         let path = vec![mount.setup.snapdir().to_owned(), name.clone(), file.to_string()];
         let what = format!("get the mode of {}", path.join("/"));
