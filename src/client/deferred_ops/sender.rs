@@ -130,7 +130,7 @@ pub(crate) async fn release_idle(session: Arc<Session>) {
     }
 }
 
-/// Releases those of the requested directories that were refused, or were recalled meanwhile.
+/// Releases each requested directory whose delegation was refused or has already been recalled.
 pub(super) fn release_refused(session: &Arc<Session>, asker: SessionId, mut asked: Vec<Ino>) {
     let mut ops = session.deferred.lock();
     asked.retain(|dir| !ops.is_delegated(*dir, asker) && ops.recall(*dir));
