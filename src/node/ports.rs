@@ -8,6 +8,7 @@
 //! A member whose file cannot be read is skipped. It reports the error when it is started, and all
 //! other members start normally.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Range;
 
@@ -34,8 +35,8 @@ const ATTEMPTS_MAX: usize = 100;
 /// The maximum number of servers on a node.
 const SERVERS_MAX: u32 = 1000;
 
-fn free(host: &str) -> anyhow::Result<ReservedPort> {
-    let some = || QUIET_PORTS.start + SystemRandom.u64() % (QUIET_PORTS.end - QUIET_PORTS.start);
+fn free(host: &str, random: &dyn Random) -> anyhow::Result<ReservedPort> {
+    let some = || QUIET_PORTS.start + random.u64() % (QUIET_PORTS.end - QUIET_PORTS.start);
     let quiet =
         (0..ATTEMPTS_MAX).find_map(|_| ReservedPort::new(&format!("{host}:{}", some())).ok());
     let any = || ReservedPort::new(&format!("{host}:0"));
@@ -60,58 +61,69 @@ pub(crate) fn next_in_row(dir: &NodeDir, role: Role) -> anyhow::Result<ReservedP
     let usual = usual.and_then(|usual| ReservedPort::again(&usual).ok());
     let found =
         usual.or_else(|| after.filter(is_untaken).find_map(|at| ReservedPort::new(&at).ok()));
-    found.map_or_else(|| free(address.host()), Ok)
+    found.map_or_else(|| free(address.host(), &SystemRandom), Ok)
 }
 
 /// Assigns a port to every stopped member that has none, and writes the addresses into all
 /// configuration files. The ports stay reserved while the result lives, so keep it until the
 /// members listen.
 pub(crate) fn settle(dir: &NodeDir) -> anyhow::Result<Vec<ReservedPort>> {
-    let mut chosen = Vec::new();
-    settle_one(dir, AGENT, &dir.agent(), |file: &mut AgentFile| &mut file.listen, &mut chosen)?;
-    for name in dir.live_monitors()? {
-        let home = dir.of(&name);
-        settle_one(dir, &name, &home, |file: &mut MonitorFile| &mut file.listen, &mut chosen)?;
-    }
-    for name in dir.servers()? {
-        let home = dir.of(&name);
-        settle_one(dir, &name, &home, |file: &mut ServerFile| &mut file.listen, &mut chosen)?;
-    }
-    tell_all(dir)?;
-    Ok(chosen)
+    settle_with(dir, &SystemRandom)
 }
 
+/// The reserved ports, by the names of their members.
+type Chosen = BTreeMap<String, ReservedPort>;
+
+fn settle_with(dir: &NodeDir, random: &dyn Random) -> anyhow::Result<Vec<ReservedPort>> {
+    let mut chosen = Chosen::new();
+    // The first pass reserves the ports that members keep, so that no new port is one of those.
+    for random in [None, Some(random)] {
+        settle_one::<AgentFile>(dir, AGENT, |file| &mut file.listen, random, &mut chosen)?;
+        for name in dir.live_monitors()? {
+            settle_one::<MonitorFile>(dir, &name, |file| &mut file.listen, random, &mut chosen)?;
+        }
+        for name in dir.servers()? {
+            settle_one::<ServerFile>(dir, &name, |file| &mut file.listen, random, &mut chosen)?;
+        }
+    }
+    tell_all(dir)?;
+    Ok(chosen.into_values().collect())
+}
+
+/// Reserves a member's port. If it needs a new one, it gets that only with `random`.
 fn settle_one<F: ConfigFile>(
     dir: &NodeDir,
     name: &str,
-    home: &std::path::Path,
     listen: impl Fn(&mut F) -> &mut String,
-    chosen: &mut Vec<ReservedPort>,
+    random: Option<&dyn Random>,
+    chosen: &mut Chosen,
 ) -> anyhow::Result<()> {
+    let home = &dir.of(name);
     // The member's disk may not be mounted.
-    if dir.process(name).is_some() || !home.join(F::NAME).exists() {
+    if chosen.contains_key(name) || dir.process(name).is_some() || !home.join(F::NAME).exists() {
         return Ok(());
     }
     let Ok(mut file) = F::load(home) else { return Ok(()) };
     let listen = listen(&mut file);
     let is_fixed = NodeAddress::parse(listen).is_ok_and(|address| !address.is_loopback());
-    if !listen.ends_with(":0") {
+    let has_port = !listen.ends_with(":0");
+    if has_port {
         match ReservedPort::again(listen) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && !is_fixed => {
-                print::note(format_args!(
-                    "{listen} is taken by another program: {name} gets another port"
-                ));
-            }
+            Err(error) if error.kind() == ErrorKind::AddrInUse && !is_fixed => {}
             kept => {
                 // If the port is unusable, the member itself gives the best error message.
-                chosen.extend(kept.ok());
+                chosen.extend(kept.map(|port| (name.to_owned(), port)));
                 return Ok(());
             }
         }
     }
-    let port = free(host(listen)).with_context(|| format!("{name} cannot listen"))?;
+    let Some(random) = random else { return Ok(()) };
+    if has_port {
+        print::note(format_args!("{listen} is taken by another program: {name} gets another port"));
+    }
+    let port = free(host(listen), random).with_context(|| format!("{name} cannot listen"))?;
     *listen = port.address().to_owned();
-    chosen.push(port);
+    chosen.insert(name.to_owned(), port);
     file.save(home)
 }
 
@@ -169,6 +181,16 @@ mod tests {
     use super::*;
     use crate::types::Width;
 
+    /// Always draws the port of this address.
+    struct Unlucky(String);
+
+    impl Random for Unlucky {
+        fn fill(&self, bytes: &mut [u8]) {
+            let port: u64 = self.0.rsplit_once(':').unwrap().1.parse().unwrap();
+            bytes.copy_from_slice(&(port - QUIET_PORTS.start).to_le_bytes());
+        }
+    }
+
     #[test]
     fn each_unit_gets_a_port_keeps_it_and_knows_the_monitors() {
         let temporary = tempfile::tempdir().expect("temporary directory");
@@ -194,7 +216,7 @@ mod tests {
         drop(settle(&dir).expect("settled"));
         assert_eq!(ClientFile::load(&dir.client()).expect("there").monitors, all, "they are kept");
         let taken = TcpListener::bind(&first.listen).expect("it is free");
-        drop(settle(&dir).expect("settled"));
+        drop(settle_with(&dir, &Unlucky(monitor("monitor-3").listen)).expect("settled"));
         let moved = monitor("monitor-1").listen;
         assert_ne!(moved, first.listen);
         assert!(monitor("monitor-3").monitors.contains(&moved), "the others know");
