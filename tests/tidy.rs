@@ -40,12 +40,14 @@ const LAYERS: &[(&str, &str)] = &[
         "node",
         "base monitor server client fuse agent recover text config admin mirror metrics mount",
     ),
+    ("activity", "base fuse text config admin mount"),
+    ("watch", "base text survey"),
     ("containers", "base fuse agent text config admin mount node"),
-    ("sim", "base monitor server client agent recover config admin node mount"),
-    ("gui", "base fuse restore config admin survey metrics"),
+    ("sim", "base monitor server client agent recover config admin node mount activity"),
+    ("gui", "base fuse restore config admin survey metrics activity"),
     (
         "cli",
-        "base server fuse agent recover rescue restore text config admin survey mirror metrics mount node containers gui",
+        "base server fuse agent recover rescue restore text config admin survey mirror metrics mount activity watch node containers gui",
     ),
 ];
 
@@ -65,6 +67,8 @@ const AT_HOME: &[(&str, &[&str])] = &[
             "tools/admin/",
             "tools/survey/",
             "tools/mirror/",
+            "tools/activity/",
+            "tools/watch/",
             "tools/metrics/",
             "node/mount/",
             "node/",

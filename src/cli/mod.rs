@@ -58,7 +58,9 @@ mod up;
 mod upgrade;
 mod volume;
 mod volume_delete;
+mod watch;
 mod r#where;
+mod who;
 mod why;
 
 use std::process::ExitCode;
@@ -97,6 +99,8 @@ enum Command {
     Mirror(mirror::Arguments),
     Events(events::Arguments),
     Top(top::Arguments),
+    Who(who::Arguments),
+    Watch(watch::Arguments),
     Metrics(metrics::Arguments),
     Notify(notify::Arguments),
     Where(r#where::Arguments),
@@ -200,6 +204,8 @@ fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Gui(arguments) => gui::run(&arguments, cluster),
         Command::Events(arguments) => events::run(&arguments, cluster),
         Command::Top(arguments) => top::run(&arguments, cluster),
+        Command::Who(arguments) => who::run(&arguments, cluster),
+        Command::Watch(arguments) => watch::run(&arguments),
         Command::Metrics(arguments) => metrics::run(&arguments, cluster),
         Command::Notify(arguments) => notify::run(&arguments, cluster),
         Command::Where(arguments) => r#where::run(&arguments, cluster),

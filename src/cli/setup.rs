@@ -19,6 +19,7 @@ const UMOUNT: &str = include_str!("../../mount-helpers/umount.okapifs");
 const SLEEP: &str = include_str!("../../mount-helpers/okapifs-sleep.service");
 const PLUGIN: &str = include_str!("../../mount-helpers/okapifs-plugin.service");
 const PLUGIN_SOCKET: &str = include_str!("../../mount-helpers/okapifs-plugin.socket");
+const WATCH: &str = include_str!("../../mount-helpers/okapifs-watch@.service");
 const PRE_DOWN: &str = include_str!("../../mount-helpers/okapifs-pre-down");
 /// The path of the binary in the Debian package.
 const PACKAGED: &str = "usr/bin/okapifs";
@@ -96,6 +97,7 @@ fn parts() -> anyhow::Result<Vec<Part>> {
         local("lib/systemd/system/okapifs-sleep.service", SLEEP.into(), PUBLIC),
         local("lib/systemd/system/okapifs-plugin.service", PLUGIN.into(), PUBLIC),
         local("lib/systemd/system/okapifs-plugin.socket", PLUGIN_SOCKET.into(), PUBLIC),
+        local("lib/systemd/system/okapifs-watch@.service", WATCH.into(), PUBLIC),
         // NetworkManager does not look below /usr/local.
         file(
             "etc/NetworkManager/dispatcher.d/pre-down.d/okapifs".to_owned(),

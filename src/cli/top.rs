@@ -1,4 +1,4 @@
-//! `okapifs top`: shows the live activity of this machine's mounts.
+//! `okapifs top`: shows the live activity of this machine's mounts, or of all machines' programs.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, stdout};
@@ -6,12 +6,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 
+use crate::host::config::find;
 use crate::host::text::print;
-use crate::tools::admin;
+use crate::tools::activity::top::{self, Top};
+use crate::tools::admin::{self, Admin};
 use crate::tools::metrics::collect;
 use crate::tools::metrics::sample::{Sample, samples};
+use crate::types::level::ACTIVITY_LEVEL;
+use crate::wire::activity::Grouping;
 
-/// Show live request rates, latency and throughput of local mounts.
+/// Show the live load of local mounts, or of the programs on all machines.
 ///
 /// Every second, prints the requests that programs made on this machine's mounts, how long they
 /// waited, and the bytes transferred. `99 % WITHIN` is an upper bound: 99% of the requests took at
@@ -21,13 +25,33 @@ pub(super) struct Arguments {
     /// Exit after this many seconds.
     #[arg(short = 'n', long, value_name = "N")]
     seconds: Option<u64>,
+
+    /// Show the busiest programs of all machines instead. This needs an administrator's client.
+    #[arg(long)]
+    all: bool,
+
+    /// Add up the load by program (the default), user, machine or file.
+    #[arg(long, requires = "all", value_name = "WHAT", value_parser = top::grouping)]
+    by: Option<Grouping>,
+
+    /// Print JSON, one object per second (described in docs/reference/json.md).
+    #[arg(long, requires = "all")]
+    json: bool,
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The time for the mounts' first reports to reach the leader.
+const REPORT_DELAY: Duration = Duration::from_millis(300);
 const HEADING: [&str; 8] =
     ["MOUNT", "READ/S", "WRITTEN/S", "UNSAVED", "REQUEST", "A SECOND", "MEAN", "99 % WITHIN"];
 
 pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Result<()> {
+    if arguments.all {
+        let cluster = find::cluster(cluster)?;
+        return admin::run_at(&cluster, ACTIVITY_LEVEL, async |admin| {
+            show_all(arguments, admin).await
+        });
+    }
     admin::block_on(async {
         let (mut before, mut since) = (look(cluster).await, Instant::now());
         if before.is_empty() {
@@ -41,15 +65,35 @@ pub(super) fn run(arguments: &Arguments, cluster: Option<&str>) -> anyhow::Resul
             let now = look(cluster).await;
             let took = since.elapsed();
             since = Instant::now();
-            if stdout().is_terminal() {
-                // Clear the screen, and move the cursor to the top.
-                print::line("\x1b[H\x1b[2J");
-            }
-            print::table(&rows(&before, &now, took));
+            show(&rows(&before, &now, took));
             before = now;
         }
         Ok(())
     })
+}
+
+async fn show_all(arguments: &Arguments, admin: &Admin) -> anyhow::Result<()> {
+    let by = arguments.by.unwrap_or(Grouping::Program);
+    Top::of(admin, by).await?;
+    tokio::time::sleep(REPORT_DELAY).await;
+    for _ in (0..arguments.seconds.unwrap_or(u64::MAX)).take_while(|_| !print::is_closed()) {
+        tokio::time::sleep(INTERVAL).await;
+        let top = Top::of(admin, by).await?;
+        if arguments.json {
+            print::all([format!("{}\n", top.json())])?;
+        } else {
+            show(&top.table());
+        }
+    }
+    Ok(())
+}
+
+fn show(table: &[Vec<String>]) {
+    if stdout().is_terminal() {
+        // Clear the screen, and move the cursor to the top.
+        print::line("\x1b[H\x1b[2J");
+    }
+    print::table(table);
 }
 
 async fn look(cluster: Option<&str>) -> Mounts {

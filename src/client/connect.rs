@@ -9,6 +9,7 @@ use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::activity::Activity;
 use super::config::{Config, ConnectError, Remember, View};
 use super::core::memory::MemoryBudget;
 use super::deferred_ops::sender;
@@ -294,9 +295,9 @@ impl Fs {
         let (inheritance, is_loading) = Default::default();
         let recovery =
             Arc::new(Recovery { session, files, flusher, grants, locks, inheritance, is_loading });
-        task::spawn(handle_notices(notices, Arc::clone(&recovery)));
-        task::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
         let fs = Self::new(config, memory, &recovery, reader, counts);
+        task::spawn(handle_notices(notices, Arc::clone(&recovery), Arc::clone(&fs.activity)));
+        task::spawn(Arc::clone(&recovery).forget_lost_sessions(lost));
         task::spawn(sender::run(recovery));
         Arc::new(fs)
     }
@@ -430,7 +431,11 @@ pub(super) async fn follow_placement(session: Arc<Session>, shards: Arc<dyn Shar
     }
 }
 
-async fn handle_notices(mut notices: mpsc::UnboundedReceiver<Notice>, parts: Arc<Recovery>) {
+async fn handle_notices(
+    mut notices: mpsc::UnboundedReceiver<Notice>,
+    parts: Arc<Recovery>,
+    activity: Arc<Activity>,
+) {
     let Recovery { session, files, grants, locks, .. } = &*parts;
     while let Some(notice) = notices.recv().await {
         match notice {
@@ -445,6 +450,8 @@ async fn handle_notices(mut notices: mpsc::UnboundedReceiver<Notice>, parts: Arc
                 session.leases.recalled(inos, stamp, files, session.monotonic());
             }
             Notice::RecallLocks(ino) => drop(locks.recall(ino)),
+            Notice::Inquiry(inquiry) => drop(task::spawn(Arc::clone(&activity).answer(inquiry))),
+            Notice::Count => activity.keep_counting(),
             Notice::LocksFree(tickets) => locks.waits.free(&tickets),
             Notice::LocksDoubted { ino, doubt } => locks.doubted(ino, doubt),
             // The monitor link has already handled these.

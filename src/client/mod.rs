@@ -17,6 +17,7 @@
 //! | the loss of a session | `core::contact` (diagram), `session`, `recovery` |
 //! | the state that survives a crash or an upgrade | `journal`, `recovery::restart` |
 //! | file locks (flock and fcntl) | `locks` |
+//! | reports for `okapifs who` and `okapifs top` | `activity` |
 //! | connections | `net` |
 //! | compaction and re-encoding | [`janitor`], a client without a mount |
 //!
@@ -43,6 +44,7 @@
 //! The async mutex `File::order` is taken before the file's grant and before `File::state`. An
 //! operation on two files locks the lower inode number first. Recalls never take `File::order`.
 
+pub(crate) mod activity;
 mod config;
 mod connect;
 mod core;

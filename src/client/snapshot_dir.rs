@@ -262,6 +262,7 @@ impl SnapshotDirs {
             | Query::Freeing { .. }
             | Query::Gates { .. }
             | Query::Survey(_)
+            | Query::Changes { .. }
             | Query::Encrypted
             | Query::Key { .. }
             | Query::AsOf { .. } => return None,
@@ -303,6 +304,7 @@ impl SnapshotDirs {
             | Answer::Freeing(_)
             | Answer::Gates(_)
             | Answer::Survey(_)
+            | Answer::Changes(_)
             | Answer::Encrypted(_)
             | Answer::Key(_) => {}
         }

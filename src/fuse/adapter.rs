@@ -9,13 +9,14 @@ use tokio::runtime::Handle as Runtime;
 
 use super::answer::begin;
 use super::failed_writes::Writer;
-use super::metrics::{Kind, Wait};
+use super::metrics::{Kind, Subject, Wait};
 use super::mount_state::Shared;
 use super::nfs::NfsServer;
 use super::reply::{Answer, Reply};
 use crate::client::fs::Requester;
 use crate::client::journal::requests::Call;
 use crate::types::Ino;
+use crate::wire::activity::Load;
 
 /// The object that receives the kernel's FUSE requests.
 pub(super) struct Adapter {
@@ -34,24 +35,24 @@ impl Adapter {
     /// Starts a call that replies to the request `by`.
     pub(super) fn begin<R: Answer, F: Future<Output = ()> + Send + 'static>(
         &self,
-        kind: Kind,
+        subject: Subject,
         by: &Request,
         reply: R,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
-        self.admit(kind, by, reply, None, call);
+        self.admit(subject, by, reply, None, call);
     }
 
     /// Starts a call in its turn, unless it keeps crashing the mount. A write has a `writer`.
     fn admit<R: Answer, F: Future<Output = ()> + Send + 'static>(
         &self,
-        kind: Kind,
+        subject: Subject,
         by: &Request,
         reply: R,
         writer: Option<Writer>,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
-        self.start(kind, by, reply, |my, reply| {
+        self.start(subject, by, reply, |my, reply| {
             let question = reply.question();
             // Dropping the work answers with EIO, so the failure must be recorded first.
             let mut work = Box::pin(call(Arc::clone(&my), reply));
@@ -59,7 +60,7 @@ impl Adapter {
                 let recovered = async { Box::pin(my.fs.session.when_recovered()).await };
                 if question
                     .call
-                    .run(matches!(kind, Kind::Lock), recovered, &mut work)
+                    .run(subject.kind == Kind::Lock, recovered, &mut work)
                     .await
                     .is_err()
                 {
@@ -81,27 +82,34 @@ impl Adapter {
         reply: R,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
+        let subject = Kind::Lookup.on(self.ino(node));
         match node {
-            INodeNo::ROOT => self.start(Kind::Lookup, by, reply, call),
-            _ => self.begin(Kind::Lookup, by, reply, call),
+            INodeNo::ROOT => self.start(subject, by, reply, call),
+            _ => self.begin(subject, by, reply, call),
         }
     }
 
     fn start<R: Answer, F: Future<Output = ()> + Send + 'static>(
         &self,
-        kind: Kind,
+        subject: Subject,
         by: &Request,
         reply: R,
         call: impl FnOnce(Arc<Shared>, Reply<R>) -> F,
     ) {
         self.nfs_server.check(by.pid());
+        // Reads and writes are counted with their bytes, and their fast paths do not come here.
+        if !matches!(subject.kind, Kind::Read | Kind::Write) {
+            let syncs = u64::from(subject.kind == Kind::Sync);
+            let load = Load { syncs, other_calls: 1 - syncs, ..Load::default() };
+            self.mine.fs.activity.count((by.pid(), by.uid()), subject.ino, subject.handle, load);
+        }
         let reply = Reply::new(
             by,
             self.arrive(by),
             reply,
             &self.mine.watch,
             &self.mine.retries,
-            Wait::begin(kind),
+            Wait::begin(subject),
         );
         let question = reply.question();
         let call = Box::pin(call(Arc::clone(&self.mine), reply));
@@ -131,7 +139,8 @@ impl Adapter {
         let written = changed.first().filter(|_| matches!(kind, Kind::Write));
         let is_nfs_server = written.is_none() && self.nfs_server.has_thread(by.pid());
         let requester = Requester { thread: by.pid(), is_nfs_server };
-        self.admit(kind, by, reply, written.map(|(ino, _)| (by.pid(), *ino)), |my, reply| {
+        let subject = kind.on(changed[0].0);
+        self.admit(subject, by, reply, written.map(|(ino, _)| (by.pid(), *ino)), |my, reply| {
             let asked = reply.question();
             let call = requester.run(call(Arc::clone(&my), reply));
             async move {

@@ -16,6 +16,7 @@ use super::reply::{Answer, Reply};
 use super::translate::{self, permissions};
 use crate::client::fs::{Caller, Handle, OpenMode, Place, SetAttr};
 use crate::types::{Attr, Errno, FileKind, Ino};
+use crate::wire::activity::Load;
 
 /// The number of attempts to create or open a file while other mounts keep creating and removing
 /// it.
@@ -103,17 +104,19 @@ pub(super) fn read(
     into_cache: bool,
     reply: ReplyData,
 ) {
-    let handle = Handle(handle);
+    let (ino, handle, caller) = (on.ino(node), Handle(handle), (by.pid(), by.uid()));
     // The kernel treats a short read as the end of the file.
     let send = move |my: &Shared, parts: &[Bytes], reply: ReplyData| {
         let read = parts.iter().map(|part| part.len() as u64).sum::<u64>();
         metrics::READ.add(read);
+        let load = Load { read_bytes: read, transfers: 1, ..Load::default() };
+        my.fs.activity.count(caller, ino, Some(handle), load);
         if read < u64::from(size) {
             my.known.may_be_shorter(node, offset + read);
         }
         reply.data_vectored(&parts.iter().map(|part| IoSlice::new(part)).collect::<Vec<_>>());
     };
-    let wait = Wait::begin(Kind::Read);
+    let wait = Wait::begin(Kind::Read.on(ino));
     let until_it_is_answered = on.mine.fs.begin_read(handle);
     let try_read = || on.may_skip_queue(by).then(|| on.mine.fs.try_read(handle, offset, size))?;
     match at_once(&on.runtime, try_read) {
@@ -127,7 +130,7 @@ pub(super) fn read(
         }
         None => {}
     }
-    on.begin(Kind::Read, by, reply, move |my, reply| async move {
+    on.begin(Kind::Read.on(ino), by, reply, move |my, reply| async move {
         let _reading = until_it_is_answered;
         if into_cache {
             my.fs.begin_caching(handle, offset, size).await;
@@ -166,8 +169,12 @@ pub(super) fn write(
         place,
         sync: flags & libc::O_DSYNC != 0,
     };
+    // The kernel follows a synchronous write through the page cache with an fsync.
+    let (written_bytes, syncs) = (write.length.into(), u64::from(write.sync && is_direct));
+    let load = Load { written_bytes, transfers: 1, syncs, ..Load::default() };
+    on.mine.fs.activity.count((by.pid(), by.uid()), write.ino, Some(write.handle), load);
     if on.may_skip_queue(by) {
-        let (wait, call) = (Wait::begin(Kind::Write), on.arrive(by));
+        let (wait, call) = (Wait::begin(Kind::Write.on(write.ino)), on.arrive(by));
         let written = call.run_at_once(|| on.mine.try_write(&on.runtime, write, data));
         if let Some(result) = written.filter(|result| result.is_ok() || !is_direct) {
             let reply = Reply::new(by, call, reply, &on.mine.watch, &on.mine.retries, wait);

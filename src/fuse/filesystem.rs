@@ -27,15 +27,16 @@ use super::attributes::{is_removed_without_xattrs, send_space, send_xattr};
 use super::capabilities::{self, REQUEST_BYTES_MAX};
 use super::handles::{self, Wanted};
 use super::locks::{self, unlocked};
-use super::metrics::Kind;
+use super::metrics::{Kind, Subject};
 use super::privileges::{self, Author, ContentChange};
 use super::reader::Reader;
 use super::reply::{Answer, Delivery};
 use super::translate::{self, caller, file_type, permissions};
-use super::{content, listings, names};
+use super::{content, feed, listings, names};
 use crate::client::fs::{Handle, NewInode, SetAttr};
 use crate::client::journal::requests::RESENT;
 use crate::types::{self, Errno, FileKind, LockKind, LockRange};
+use crate::wire::feed::{ATTRIBUTE, TOUCH_ATTRIBUTE};
 
 impl Filesystem for Adapter {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
@@ -146,7 +147,7 @@ impl Filesystem for Adapter {
 
     fn readlink(&self, by: &Request, node: INodeNo, reply: ReplyData) {
         let ino = self.ino(node);
-        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+        self.begin(Kind::Lookup.on(ino), by, reply, move |my, reply| async move {
             answer!(reply, my.fs.readlink(ino).await, |target| {
                 reply.send(|reply| reply.data(&target));
             });
@@ -243,12 +244,12 @@ impl Filesystem for Adapter {
 
     fn open(&self, by: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let (ino, mode, reader) = (self.ino(node), translate::open_mode(flags.0), Reader::of(by));
-        self.begin(Kind::Open, by, reply, move |my, reply| async move {
+        self.begin(Kind::Open.on(ino), by, reply, move |my, reply| async move {
             if let Err(errno) = reader.may_open(&my.fs, ino, flags.0).await {
                 return reply.error(errno);
             }
             answer!(reply, my.fs.open(ino, mode).await, |handle| {
-                let opened = my.opened(ino, handle, mode);
+                let opened = my.opened(ino, handle, mode, reply.thread());
                 let delivery = reply.send(|reply| reply.opened(opened.0, opened.1));
                 my.close_unless(delivery, ino, opened).await;
             });
@@ -285,7 +286,7 @@ impl Filesystem for Adapter {
         let (dir, caller) = (self.ino(dir), caller(owner, umask));
         let (mode, open) = (permissions(mode), translate::open_mode(flags));
         let linkable = flags & libc::O_EXCL == 0;
-        self.begin(Kind::Change, by, reply, move |my, reply| async move {
+        self.begin(Kind::Change.on(dir), by, reply, move |my, reply| async move {
             match my.fs.create_nameless(caller, dir, mode, open, linkable).await {
                 Ok((attr, handle)) => my.created(None, &attr, (handle, open), reply).await,
                 Err(errno) => reply.error(errno),
@@ -335,7 +336,7 @@ impl Filesystem for Adapter {
         if !self.may_skip_queue(by) {
             self.mine.fs.locks.record_close(by.request_id().0 & !RESENT, ino, owner);
         }
-        self.begin(Kind::Open, by, reply, move |my, reply| async move {
+        self.begin(Kind::Open.on(ino), by, reply, move |my, reply| async move {
             // Release the locks first, because other programs may be waiting for them.
             my.fs.drop_locks(ino, owner).await;
             let durable = my.fs.syncs_on_close() && reply.question().can_wait();
@@ -356,7 +357,8 @@ impl Filesystem for Adapter {
         let ino = self.ino(node);
         // The kernel does not repeat a release that has failed.
         self.mine.fs.journal().remove_handle(Handle(handle.0));
-        self.begin(Kind::Open, by, reply, move |my, reply| async move {
+        let subject = Subject { handle: Some(Handle(handle.0)), ..Kind::Open.on(ino) };
+        self.begin(subject, by, reply, move |my, reply| async move {
             my.close(ino, Handle(handle.0)).await;
             reply.ok();
         });
@@ -365,12 +367,12 @@ impl Filesystem for Adapter {
     fn fsync(
         &self,
         by: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         data_only: bool,
         reply: ReplyEmpty,
     ) {
-        self.begin(Kind::Sync, by, reply, move |my, reply| async move {
+        self.begin(Kind::Sync.on(self.ino(node)), by, reply, move |my, reply| async move {
             let synced = match data_only {
                 true => my.fs.fdatasync(Handle(handle.0)).await,
                 false => my.fs.fsync(Handle(handle.0)).await,
@@ -418,7 +420,7 @@ impl Filesystem for Adapter {
     ) {
         let (offset, whence) = or_refuse!(reply, translate::seek(offset, whence));
         let ino = self.ino(node);
-        self.begin(Kind::Read, by, reply, move |my, reply| async move {
+        self.begin(Kind::Read.on(ino), by, reply, move |my, reply| async move {
             my.take_from_mappings(node, ino).await;
             answer!(reply, my.fs.lseek(Handle(handle.0), offset, whence).await, |found| {
                 reply.send(|reply| reply.offset(found.cast_signed()));
@@ -457,7 +459,7 @@ impl Filesystem for Adapter {
 
     fn opendir(&self, by: &Request, node: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         let (ino, reader) = (self.ino(node), Reader::of(by));
-        self.begin(Kind::List, by, reply, move |my, reply| async move {
+        self.begin(Kind::List.on(ino), by, reply, move |my, reply| async move {
             if let Err(errno) = reader.may_list(&my.fs, ino).await {
                 return reply.error(errno);
             }
@@ -473,12 +475,12 @@ impl Filesystem for Adapter {
     fn readdir(
         &self,
         by: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        self.begin(Kind::List, by, reply, move |my, reply| async move {
+        self.begin(Kind::List.on(self.ino(node)), by, reply, move |my, reply| async move {
             let read = my.directories.read(&my.fs, handle.0, offset, false, |row| {
                 let (node, name) = (my.nodes.node(row.ino), OsStr::from_bytes(row.name));
                 reply.is_full(|reply| reply.add(node, row.next, file_type(row.kind), name))
@@ -492,12 +494,12 @@ impl Filesystem for Adapter {
     fn readdirplus(
         &self,
         by: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        listings::read_plus(self, by, handle, offset, reply);
+        listings::read_plus(self, by, (node, handle), offset, reply);
     }
 
     fn releasedir(
@@ -525,7 +527,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let dir = self.ino(node);
-        self.begin(Kind::Sync, by, reply, move |my, reply| async move {
+        self.begin(Kind::Sync.on(dir), by, reply, move |my, reply| async move {
             let synced = my.fs.sync_directory(dir).await;
             let told = if data_only { my.fs.tell_losses() } else { Ok(()) };
             answer!(reply, synced.and(told), |()| reply.ok());
@@ -576,9 +578,13 @@ impl Filesystem for Adapter {
 
     fn getxattr(&self, by: &Request, node: INodeNo, name: &OsStr, room: u32, reply: ReplyXattr) {
         let (ino, name, reader) = (self.ino(node), name.as_bytes().to_vec(), Reader::of(by));
-        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+        self.begin(Kind::Lookup.on(ino), by, reply, move |my, reply| async move {
             if let Err(errno) = reader.may_get_xattr(&my.fs, ino, &name).await {
                 return reply.error(errno);
+            }
+            if let Some(cursor) = name.strip_prefix(ATTRIBUTE.as_bytes()) {
+                let page = Box::pin(feed::poll(&my, ino, cursor)).await;
+                return answer!(reply, page, |page| send_xattr(reply, &page, room));
             }
             let value = match my.fs.getxattr(ino, &name).await {
                 Err(Errno::Stale) if is_removed_without_xattrs(&my, ino).await => {
@@ -592,7 +598,7 @@ impl Filesystem for Adapter {
 
     fn listxattr(&self, by: &Request, node: INodeNo, room: u32, reply: ReplyXattr) {
         let ino = self.ino(node);
-        self.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+        self.begin(Kind::Lookup.on(ino), by, reply, move |my, reply| async move {
             let names = match my.fs.listxattr(ino).await {
                 Err(Errno::Stale) if is_removed_without_xattrs(&my, ino).await => Ok(Vec::new()),
                 names => names,
@@ -604,6 +610,10 @@ impl Filesystem for Adapter {
     }
 
     fn removexattr(&self, by: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        if name == TOUCH_ATTRIBUTE {
+            self.mine.fs.journal().note_request(by.request_id().0);
+            return reply.ok();
+        }
         let (ino, name) = (self.ino(node), name.as_bytes().to_vec());
         self.change(Kind::Change, by, reply, vec![(ino, None)], move |my, reply| async move {
             let removed = my.fs.removexattr(ino, &name).await;
@@ -614,7 +624,7 @@ impl Filesystem for Adapter {
     fn getlk(
         &self,
         by: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
         start: u64,
@@ -624,13 +634,13 @@ impl Filesystem for Adapter {
         reply: ReplyLock,
     ) {
         let lock = unlocked(LockKind::Posix, owner, pid, LockRange { start, end });
-        locks::get(self, by, handle, (lock, mode), reply);
+        locks::get(self, by, (node, handle), (lock, mode), reply);
     }
 
     fn setlk(
         &self,
         by: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
         start: u64,
@@ -641,13 +651,13 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let lock = unlocked(LockKind::Posix, owner, pid, LockRange { start, end });
-        locks::set(self, by, handle, (lock, mode), wait, reply);
+        locks::set(self, by, (node, handle), (lock, mode), wait, reply);
     }
 
     fn flock(
         &self,
         by: &Request,
-        _: INodeNo,
+        node: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
         mode: i32,
@@ -656,7 +666,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let lock = unlocked(LockKind::Flock, owner, pid, LockRange::WHOLE);
-        locks::set(self, by, handle, (lock, mode), wait, reply);
+        locks::set(self, by, (node, handle), (lock, mode), wait, reply);
     }
 
     /// Fails with ENOTTY, because ioctls control devices and no file here is a device.

@@ -20,7 +20,7 @@ pub(super) enum Wanted {
 
 pub(super) fn find(on: &Adapter, by: &Request, node: INodeNo, wanted: Wanted, reply: ReplyEntry) {
     let ino = on.ino(node);
-    on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+    on.begin(Kind::Lookup.on(ino), by, reply, move |my, reply| async move {
         let found = attributes(&my.fs, ino, wanted).await;
         answer!(reply, found, |attr| my.send_entry(reply, &my.unnamed(&attr)));
     });

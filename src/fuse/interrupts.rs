@@ -56,6 +56,10 @@ impl<R: Clone> UnderWay<R> {
         self.requests.is_empty()
     }
 
+    pub(super) fn all(&self) -> Vec<R> {
+        self.requests.values().map(|waiting| waiting.request.clone()).collect()
+    }
+
     /// Adds a request that has started to wait.
     pub(super) fn enter(&mut self, unique: u64, request: R, now: Instant) {
         self.requests.insert(unique, Waiting { request, since: now, interrupted: None });

@@ -6,7 +6,7 @@ use std::iter;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use fuser::{FileHandle, ReplyDirectoryPlus, Request};
+use fuser::{FileHandle, INodeNo, ReplyDirectoryPlus, Request};
 
 use super::adapter::Adapter;
 use super::directory::Row;
@@ -20,11 +20,11 @@ use crate::client::fs::Fs;
 pub(super) fn read_plus(
     on: &Adapter,
     by: &Request,
-    FileHandle(handle): FileHandle,
+    (node, FileHandle(handle)): (INodeNo, FileHandle),
     offset: u64,
     reply: ReplyDirectoryPlus,
 ) {
-    on.begin(Kind::List, by, reply, move |my, reply| async move {
+    on.begin(Kind::List.on(on.ino(node)), by, reply, move |my, reply| async move {
         let (mut told, mut is_first) = (Vec::new(), true);
         let (mut position, mut notified) = (offset, None);
         let read = loop {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use fuser::{FileHandle, ReplyEmpty, ReplyLock, Request};
+use fuser::{FileHandle, INodeNo, ReplyEmpty, ReplyLock, Request};
 
 use super::adapter::Adapter;
 use super::answer::{answer, or_refuse};
-use super::metrics::Kind;
+use super::metrics::{Kind, Subject};
 use super::mount_state::Shared;
 use super::reply::{Answer, Delivery, Reply};
 use super::translate::lock_mode;
@@ -28,12 +28,12 @@ pub(super) fn unlocked(
 pub(super) fn get(
     on: &Adapter,
     by: &Request,
-    FileHandle(handle): FileHandle,
+    (node, FileHandle(handle)): (INodeNo, FileHandle),
     (lock, mode): (Lock, i32),
     reply: ReplyLock,
 ) {
     let lock = Lock { mode: or_refuse!(reply, lock_mode(mode)), ..lock };
-    on.begin(Kind::Lock, by, reply, move |my, reply| async move {
+    on.begin(Kind::Lock.on(on.ino(node)), by, reply, move |my, reply| async move {
         answer!(reply, my.fs.get_lock(Handle(handle), lock).await, |found| {
             reply.send(|reply| match found {
                 None => reply.locked(0, 0, libc::F_UNLCK, 0),
@@ -53,7 +53,7 @@ pub(super) fn get(
 pub(super) fn set(
     on: &Adapter,
     by: &Request,
-    FileHandle(handle): FileHandle,
+    (node, FileHandle(handle)): (INodeNo, FileHandle),
     (lock, mode): (Lock, i32),
     wait: bool,
     reply: ReplyEmpty,
@@ -83,7 +83,7 @@ pub(super) fn set(
             }
         });
     };
-    on.begin(Kind::Lock, by, reply, |my, reply| {
+    on.begin(Subject { lock: lock.mode, ..Kind::Lock.on(on.ino(node)) }, by, reply, |my, reply| {
         reply.question().ends_at_signal.store(wait && lock.mode.is_some(), SeqCst);
         set(my, reply)
     });

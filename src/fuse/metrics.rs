@@ -3,8 +3,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
+use crate::client::activity::WaitingCall;
+use crate::client::fs::Handle;
 use crate::env::metrics::{Counter, Durations, Page};
-use crate::types::Errno;
+use crate::types::{Errno, Ino, LockMode};
+use crate::wire::activity::Call;
 
 /// The category of a request in the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,6 +29,21 @@ pub(super) enum Kind {
 
 impl Kind {
     const NAMES: [&str; 8] = ["lookup", "list", "open", "read", "write", "sync", "change", "lock"];
+
+    pub(super) fn on(self, ino: Ino) -> Subject {
+        Subject { kind: self, ino, handle: None, lock: None }
+    }
+}
+
+/// The facts about a request that metrics, `okapifs who` and `okapifs top` need.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Subject {
+    pub(super) kind: Kind,
+    pub(super) ino: Ino,
+    /// This is needed only if the request may name no thread.
+    pub(super) handle: Option<Handle>,
+    /// The lock that the request takes.
+    pub(super) lock: Option<LockMode>,
 }
 
 struct Requests {
@@ -45,23 +63,37 @@ pub(super) static KERNEL_INODES: AtomicUsize = AtomicUsize::new(0);
 /// Measures the latency of one request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wait {
-    kind: Kind,
+    subject: Subject,
     since: Instant,
 }
 
 impl Wait {
-    pub(super) fn begin(kind: Kind) -> Self {
-        Self { kind, since: Instant::now() }
+    pub(super) fn begin(subject: Subject) -> Self {
+        Self { subject, since: Instant::now() }
+    }
+
+    pub(super) fn of_thread(self, thread: u32) -> WaitingCall {
+        let call = match self.subject.kind {
+            Kind::Lookup => Call::Lookup,
+            Kind::List => Call::List,
+            Kind::Open => Call::Open,
+            Kind::Read => Call::Read,
+            Kind::Write => Call::Write,
+            Kind::Sync => Call::Sync,
+            Kind::Change => Call::Change,
+            Kind::Lock => Call::Lock(self.subject.lock),
+        };
+        WaitingCall { thread, ino: self.subject.ino, call, waited: self.since.elapsed() }
     }
 
     pub(super) fn end(self) {
-        REQUESTS[self.kind as usize].took.add(self.since.elapsed());
+        REQUESTS[self.subject.kind as usize].took.add(self.since.elapsed());
     }
 
     /// Counts a failure, but only if the error is caused by the cluster rather than by the request.
     pub(super) fn fails(self, errno: Errno) {
         if matches!(errno, Errno::Io | Errno::Unreachable | Errno::NoSpace) {
-            REQUESTS[self.kind as usize].failed.add(1);
+            REQUESTS[self.subject.kind as usize].failed.add(1);
         }
     }
 }

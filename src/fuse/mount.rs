@@ -453,6 +453,7 @@ pub(super) fn begin<T>(
     invalidate::start(notifier, queue)?;
     task::spawn_on(&runtime, release_unused(Arc::downgrade(&shared)));
     task::spawn_on(&runtime, limit_inodes(Arc::downgrade(&shared)));
+    fs.activity.set_programs(Box::new(Arc::clone(&shared.watch)));
     fs.kernel_is(Arc::new(Caches::new(listening, &shared, runtime)));
     Ok((Parts { session, shared, fuse_device, connection, threads }, outcome))
 }

@@ -335,7 +335,7 @@ impl Shared {
         (handle, mode): (Handle, OpenMode),
         reply: Reply<ReplyCreate>,
     ) {
-        let opened = self.opened(attr.ino, handle, mode);
+        let opened = self.opened(attr.ino, handle, mode, reply.thread());
         let name_for =
             name.map_or(NOT_BELIEVED, |(dir, name)| self.fs.tell_name(dir, name, Some(attr.ino)));
         let (told, attr_for) = (self.nodes.attr(attr), self.fs.tell_attr(attr));
@@ -353,7 +353,8 @@ impl Shared {
     }
 
     /// Records an open file, and returns its handle and caching flags.
-    pub(super) fn opened(&self, ino: Ino, handle: Handle, mode: OpenMode) -> Opened {
+    pub(super) fn opened(&self, ino: Ino, handle: Handle, mode: OpenMode, thread: u32) -> Opened {
+        self.fs.activity.note_opener(handle, thread);
         let caching = self.open_files.lock().open(ino, handle, mode);
         let pages = match caching {
             Caching::Direct => FopenFlags::FOPEN_DIRECT_IO,

@@ -25,7 +25,7 @@ pub(super) fn lookup(on: &Adapter, by: &Request, (dir, name): Name<'_>, reply: R
     let (thread, reader) = (by.pid(), Reader::of(by));
     let drops = on.mine.removals.drops(thread, dir, &name);
     on.mine.lost_renames.forget(thread);
-    on.begin(Kind::Lookup, by, reply, move |my, reply| async move {
+    on.begin(Kind::Lookup.on(dir), by, reply, move |my, reply| async move {
         let named = (dir, name.as_slice());
         my.follow_moved_dir(thread, Some(named)).await;
         // If the kernel has no such entry left to drop, the program would get the error. Another

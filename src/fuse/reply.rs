@@ -23,6 +23,7 @@ use super::metrics::Wait;
 use super::process::{self, Fate};
 use super::retries::Retries;
 use super::watch::{Waiting, Watch};
+use crate::client::activity::WaitingCall;
 use crate::client::journal::requests::Call;
 use crate::types::Errno;
 
@@ -108,6 +109,10 @@ impl<R: Answer> Waiting for Question<R> {
         self.thread
     }
 
+    fn describe(&self) -> Option<WaitingCall> {
+        self.answer.lock().is_some().then(|| self.wait.of_thread(self.thread))
+    }
+
     fn interrupt(&self) {
         self.interrupted.notify_one();
         if self.ends_at_signal.swap(false, Ordering::SeqCst) {
@@ -165,6 +170,11 @@ impl<R: Answer> Reply<R> {
             interrupted: Notify::new(),
             ends_at_signal: AtomicBool::new(false),
         }))
+    }
+
+    /// Returns the ID of the calling thread.
+    pub(super) fn thread(&self) -> u32 {
+        self.0.thread
     }
 
     /// Returns the request.
@@ -254,7 +264,7 @@ pub(super) mod tests {
             thread: 0,
             watch: Arc::new(Watch::new()),
             retries: Arc::default(),
-            wait: Wait::begin(Kind::Open),
+            wait: Wait::begin(Kind::Open.on(crate::types::Ino::ROOT)),
             answer: Mutex::new(Some(Asked(Some(sender)))),
             abandoned: AtomicBool::new(false),
             is_watched: AtomicBool::new(false),

@@ -35,6 +35,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::interrupts::{Suspect, UnderWay};
 use super::process::{self, Fate};
+use crate::client::activity::WaitingCall;
 
 /// The interval between checks. It allows several within the second that SIGKILL may take to work.
 const TICK: Duration = Duration::from_millis(150);
@@ -43,6 +44,9 @@ const TICK: Duration = Duration::from_millis(150);
 pub(super) trait Waiting: Send + Sync {
     /// Returns the ID of the waiting thread, or 0 if it is not visible to this process.
     fn thread(&self) -> u32;
+
+    /// Returns `None` if the request has been answered.
+    fn describe(&self) -> Option<WaitingCall>;
 
     /// Wakes an operation that ends when its program gets a signal.
     fn interrupt(&self);
@@ -80,6 +84,10 @@ impl Watch {
             self.changed.notify_one();
         }
         state.under_way.enter(unique, request, Instant::now());
+    }
+
+    pub(super) fn requests(&self) -> Vec<Arc<dyn Waiting>> {
+        self.state.lock().under_way.all()
     }
 
     /// Stops watching a request that has been answered.

@@ -19,6 +19,7 @@ const ASSETS: &[(&str, &str)] = embedded![
     "health.js",
     "overview.js",
     "machines.js",
+    "activity.js",
     "events.js",
     "files.js",
     "listing.js",

@@ -9,6 +9,7 @@ use super::failure::{Answer, Failure};
 use super::machine::Question;
 use super::params::Params;
 use super::traffic::STEP;
+use crate::tools::activity::top::grouping;
 use crate::types::ServerDuty;
 
 pub(super) async fn status(app: Shared) -> Json<Value> {
@@ -26,6 +27,16 @@ pub(super) async fn traffic(app: Shared) -> Json<Value> {
 pub(super) async fn events(app: Shared, params: Params) -> Answer {
     let question = Question::Events { after: params.number("after")? };
     app.host.ask(question).await.map(Json).map_err(Failure::unavailable)
+}
+
+pub(super) async fn who(app: Shared) -> Answer {
+    app.host.ask(Question::Who).await.map(Json).map_err(Failure::unavailable)
+}
+
+pub(super) async fn top(app: Shared, params: Params) -> Answer {
+    let by = grouping(params.text("by").as_deref().unwrap_or("program"));
+    let by = by.map_err(|why| Failure::malformed(format!("after ?by=, {why}")))?;
+    app.host.ask(Question::Top(by)).await.map(Json).map_err(Failure::unavailable)
 }
 
 pub(super) async fn losses(app: Shared, params: Params) -> Answer {

@@ -15,13 +15,17 @@ use crate::env::task;
 use crate::fuse;
 use crate::host::config::node_dir::NodeDir;
 use crate::host::config::{find, xattr};
+use crate::tools::activity::top::Top;
+use crate::tools::activity::who::Who;
 use crate::tools::admin::fleet::Fleet;
 use crate::tools::admin::losses::LossReport;
 use crate::tools::admin::volumes::Volume;
 use crate::tools::admin::{Admin, duties, machines, mirrors, summary, tables};
 use crate::tools::metrics::collect;
 use crate::tools::metrics::sample::samples;
+use crate::types::level::ACTIVITY_LEVEL;
 use crate::types::{Ino, ServerDuty, VolumeId};
+use crate::wire::activity::Grouping;
 use crate::wire::admin::Request;
 
 /// How long a connection to the monitors is reused. With this limit an idle UI holds no
@@ -35,6 +39,8 @@ pub(crate) enum Question {
     Events {
         after: u64,
     },
+    Who,
+    Top(Grouping),
     /// Checks whether these servers can be stopped safely.
     Losses {
         servers: Vec<String>,
@@ -100,6 +106,20 @@ impl ThisMachine {
             Question::Status => status(&admin).await?,
             Question::Volumes => volumes(&Volume::all(&admin).await?),
             Question::Events { after } => json!({ "events": admin.events(after).await? }),
+            Question::Who => {
+                admin.require_level(ACTIVITY_LEVEL).await?;
+                let who = Who::of(&admin, None).await?;
+                let mut answer = who.json();
+                answer["says"] = json!({ "table": who.table(), "notes": who.notes() });
+                answer
+            }
+            Question::Top(by) => {
+                admin.require_level(ACTIVITY_LEVEL).await?;
+                let top = Top::of(&admin, by).await?;
+                let mut answer = top.json();
+                answer["says"] = json!({ "table": top.table(), "notes": [] });
+                answer
+            }
             Question::Losses { servers } => {
                 let (safe, sentence) = LossReport::of(&admin, &servers).await?.verdict(&servers);
                 json!({ "safe": safe, "sentence": sentence })

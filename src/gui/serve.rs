@@ -108,6 +108,8 @@ fn routes(app: &Arc<App>) -> Router {
         .route("/status", get(cluster::status))
         .route("/volumes", get(cluster::volumes))
         .route("/events", get(cluster::events))
+        .route("/who", get(cluster::who))
+        .route("/top", get(cluster::top))
         .route("/traffic", get(cluster::traffic))
         .route("/losses", get(cluster::losses))
         .route("/server", post(cluster::set_duty))

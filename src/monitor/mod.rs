@@ -2,6 +2,7 @@
 
 mod backup;
 pub(crate) mod counted;
+mod feed;
 pub(crate) mod founding;
 pub mod leases;
 pub(crate) mod metrics;

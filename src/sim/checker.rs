@@ -16,6 +16,8 @@ pub(super) enum Checker {
     Locks,
     /// A snapshot did not show the file as it was, or changed afterwards.
     Snapshots,
+    /// The change feed lost, repeated or reordered a change without a gap, or revealed too much.
+    Feed,
     /// A call failed, and no documented exception explains it.
     Errors,
     /// A single fault delayed a call for longer than the manual says.

@@ -28,6 +28,7 @@ mod history;
 mod kernel;
 mod models;
 mod mount_setup;
+mod observer;
 mod overdue;
 mod plan;
 mod programs;

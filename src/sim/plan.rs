@@ -46,6 +46,8 @@ pub(super) struct Plan {
     pub(super) mounts: Vec<MountSetup>,
     pub(super) programs: Vec<Spec>,
     pub(super) faults: Vec<Timed>,
+    /// The machine that follows the change feed, while an administrator runs `who` and `top`.
+    pub(super) observer: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -119,7 +121,8 @@ impl Plan {
             faults.extend(weather.unflushed_entries((4..7).contains(&day)));
         }
         faults.sort_by_key(|fault| fault.at_ms);
-        Self { seed, shape, has_small_sizes, bound_ms, mounts, programs, faults }
+        let observer = (random.below(3) == 0).then(|| weather.one("mount"));
+        Self { seed, shape, has_small_sizes, bound_ms, mounts, programs, faults, observer }
     }
 }
 

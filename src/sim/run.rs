@@ -13,7 +13,7 @@ use super::faults::Fault;
 use super::history::History;
 use super::plan::{FAULTS_MS, LEADER, MARKED, Plan, Timed};
 use super::programs::{Program, Spec};
-use super::setup;
+use super::{observer, setup};
 use crate::env::sim::run::{enter, simulate_as};
 use crate::env::sim::{marks, world};
 use crate::types::Ino;
@@ -36,9 +36,13 @@ pub(super) fn run(plan: Plan) -> ! {
         let faults = join_all(plan.faults.iter().map(|fault| inject(cluster, fault)));
         let (bound, least) =
             (plan.bound_ms.map(Duration::from_millis), Duration::from_millis(FAULTS_MS));
-        let (programs, _) =
-            work(cluster, home, &plan.programs, bound, join(faults, async { sleep(least).await }))
-                .await;
+        let script = async {
+            tokio::select! {
+                _ = join(faults, sleep(least)) => {}
+                () = observer::run(cluster, home, plan.observer.as_deref()) => {}
+            }
+        };
+        let (programs, ()) = work(cluster, home, &plan.programs, bound, script).await;
         checks::check_secrets(cluster);
         sleep(JANITOR_TIME).await;
         let reached = std::mem::take(&mut *world::get().reached.lock());

@@ -6,10 +6,13 @@
 //! | [`restore`] | file history, based on the contents of `.snapshot` |
 //! | [`survey`] | the differences between two snapshots of a tree, and the sizes of its directories |
 //! | [`mirror`] | a plain copy of a tree in another filesystem |
+//! | [`activity`] | the locks, waits and load of the programs on all machines |
+//! | [`watch`] | following the changes below a directory, and raising inotify events for them |
 //! | [`metrics`] | collection and export of this machine's metrics |
 //! | [`recover`] | finding the newest state after the monitors are lost, and founding a new group on it |
 //! | [`rescue`] | offline recovery of files from the servers' disks alone |
 
+pub(crate) mod activity;
 pub(crate) mod admin;
 pub(crate) mod metrics;
 pub(crate) mod mirror;
@@ -17,3 +20,4 @@ pub(crate) mod recover;
 pub(crate) mod rescue;
 pub(crate) mod restore;
 pub(crate) mod survey;
+pub(crate) mod watch;

@@ -83,6 +83,8 @@ pub(crate) const LOCK_DELEGATIONS_LEVEL: u32 = 5;
 /// Mounts also defer operations with a subtree, mapped IDs, ACLs or a file quota, and they defer
 /// changes of attributes in existing directories.
 pub(crate) const ALL_DEFER_LEVEL: u32 = 5;
+/// Mounts report their programs' locks, waits and load, and the leader has a change feed.
+pub(crate) const ACTIVITY_LEVEL: u32 = 5;
 
 /// The inclusive range of levels that a program supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::activity;
 use super::containers;
 use super::events::Event;
 use super::lending::Away;
@@ -161,6 +162,8 @@ pub enum Request {
     Containers(containers::Request),
     /// Like [`Self::Status`], but answered by [`Response::Overview`]. Level 5.
     Overview { node: String },
+    /// Ask what the programs on all mounts are doing. Answered by [`Response::Activity`]. Level 5.
+    Activity(activity::Request),
 }
 
 /// An entry in the list of snapshots.
@@ -231,6 +234,8 @@ pub enum Response {
     Overview(Box<Overview>),
     /// When a container volume was created, in seconds since 1970. Level 5.
     Created(i64),
+    /// Level 5.
+    Activity(activity::Response),
 }
 
 /// The further failures that the cluster can tolerate, if members that are down or may stop at any

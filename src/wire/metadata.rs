@@ -9,6 +9,7 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 
+use super::activity::{Inquiry, Report};
 use super::compaction::Portion;
 use super::leases::{Aftermath, GiveBack, Leased};
 use super::lending::Lending;
@@ -195,6 +196,9 @@ pub enum Request {
     /// entry. Only the first may wait for other sessions. A later link gets [`Errno::NotTried`] if
     /// it would have to wait, or if the previous link has not succeeded in full. Level 5.
     Chain { session: SessionId, mutations: Vec<Mutation> },
+    /// A mount describes its programs. It never sends a report twice. Answered by
+    /// [`Response::Done`]. Level 5.
+    Report { session: SessionId, report: Report },
 }
 
 /// A mount's new process continues the session of the process that it has replaced. The session
@@ -542,4 +546,8 @@ pub enum Notice {
     },
     /// To a client: return this file's lock delegation. Level 5.
     RecallLocks(Ino),
+    /// To a mount: report the locks, open files and waiting calls of its programs. Level 5.
+    Inquiry(Inquiry),
+    /// To a mount: report the load of its programs for the next few seconds. Level 5.
+    Count,
 }

@@ -8,9 +8,9 @@
 //! * Clients and servers to monitors: [`metadata`]. Within it, [`mutations`], [`deferred_ops`] and
 //!   [`queries`] cover the namespace, [`leases`] the caching of replies, [`locks`] waiting for
 //!   locks, [`servers`] the servers' reports, [`backup`] metadata backups, [`compaction`] the
-//!   janitor, and [`trust`] joining and client permissions.
-//! * Administrative commands to monitors: [`admin`], [`events`] for the event log, and
-//!   [`retention`] for protected volumes.
+//!   janitor, [`feed`] the change feed, and [`trust`] joining and client permissions.
+//! * Administrative commands to monitors: [`admin`], [`events`] for the event log, [`activity`] for
+//!   `who` and `top`, and [`retention`] for protected volumes.
 //! * Monitors to monitors: [`peers`].
 //! * To servers: [`shards`].
 //! * To agents: [`agent`].
@@ -20,6 +20,7 @@
 
 #![allow(missing_docs, reason = "a field that its name and type explain needs no sentence")]
 
+pub(crate) mod activity;
 pub mod admin;
 pub(crate) mod agent;
 pub(crate) mod backup;
@@ -28,6 +29,7 @@ pub(crate) mod compaction;
 pub(crate) mod containers;
 pub mod deferred_ops;
 pub(crate) mod events;
+pub(crate) mod feed;
 #[cfg(test)]
 pub(crate) mod formats;
 pub(crate) mod frame;
@@ -41,6 +43,7 @@ pub(crate) mod machines;
 pub mod metadata;
 pub(crate) mod mirrors;
 pub mod mutations;
+pub(crate) mod path;
 pub(crate) mod peers;
 pub mod queries;
 pub(crate) mod recovery;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bincode::{Decode, Encode};
 
+use super::feed;
 use super::keys::Lent;
 use super::survey::{Page, Step};
 use crate::types::{
@@ -104,6 +105,9 @@ pub enum Query {
     },
     /// One page of a survey. Answered by [`Answer::Survey`]. Level 4.
     Survey(Step),
+    /// The changes below a directory since the cursor, or a first cursor. It never waits for
+    /// changes. Answered by [`Answer::Changes`]. Level 5.
+    Changes { dir: Ino, cursor: Option<feed::Cursor> },
 }
 
 /// Identifies a snapshot.
@@ -156,6 +160,7 @@ pub enum Answer {
     Key(Lent),
     Gates(Gates),
     Survey(Page),
+    Changes(feed::Page),
 }
 
 /// A part of a file's map.

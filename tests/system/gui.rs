@@ -16,6 +16,7 @@ tests![
     no_other_user_gets_in_and_no_path_leads_out,
     a_mount_that_hangs_holds_up_nothing_else,
     a_node_may_do_without,
+    the_activity_page_shows_names_as_text,
     entries_are_sorted_selected_moved_and_downloaded,
     archives_are_exact_and_moves_replace_nothing,
     root_sees_folder_sizes_and_mirrors,
@@ -57,6 +58,10 @@ fn archives_are_exact_and_moves_replace_nothing() {
 
 fn root_sees_folder_sizes_and_mirrors() {
     play("surveys.js");
+}
+
+fn the_activity_page_shows_names_as_text() {
+    play("activity.js");
 }
 
 fn play(scenario: &str) {

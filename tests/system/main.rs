@@ -7,6 +7,7 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests talk to people")]
 
+mod activity;
 mod agent;
 mod alerts;
 mod backups;
@@ -104,6 +105,7 @@ const TESTS: &[(&str, &[Test])] = &[
     ("damage", damage::TESTS),
     ("identity", identity::TESTS),
     ("interrupts", interrupts::TESTS),
+    ("activity", activity::TESTS),
     ("agent", agent::TESTS),
     ("alerts", alerts::TESTS),
     ("removal", removal::TESTS),

@@ -18,6 +18,8 @@ const QUERIES: &[(Growth, &str)] = &[
     (Constant, "status"),
     (Constant, "volumes"),
     (Constant, "events"),
+    (Constant, "who"),
+    (Constant, "top"),
     (Constant, "traffic"),
     (Constant, "losses?server=server-3"),
     (Constant, "dir?path=MNT/small"),

@@ -174,6 +174,7 @@ impl IdMap {
                 | Answer::Space(_)
                 | Answer::Snapshots(_)
                 | Answer::Freeing(_)
+                | Answer::Changes(_)
                 | Answer::Encrypted(_)
                 | Answer::Key(_) => {}
             }

@@ -116,6 +116,10 @@ impl OwnLocks {
         self.holders.values().filter(writes).flat_map(|held| &held.handles).copied()
     }
 
+    pub(crate) fn by_owner(&self) -> impl Iterator<Item = ((LockKind, LockOwner), &HeldRanges)> {
+        self.holders.iter().map(|(key, held)| (*key, &held.ranges))
+    }
+
     pub(crate) fn handles(&self) -> BTreeSet<Handle> {
         self.holders.values().flat_map(|held| &held.handles).copied().collect()
     }

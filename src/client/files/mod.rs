@@ -5,8 +5,8 @@ mod rows;
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -45,6 +45,8 @@ pub(crate) struct OpenFile {
     pub(crate) handle: Handle,
     pub(crate) file: Arc<File>,
     pub(crate) mode: OpenMode,
+    /// The thread that opened it, and when. An upgrade or a crash loses this.
+    pub(crate) opener: OnceLock<(u32, Duration)>,
     pub(crate) ahead: Mutex<ReadAhead>,
     /// How many of the file's failures an fsync through this handle has reported.
     pub(crate) seen: AtomicU64,
@@ -269,6 +271,7 @@ impl Files {
             handle,
             file: Arc::clone(file),
             mode,
+            opener: OnceLock::new(),
             ahead: Mutex::default(),
             seen: AtomicU64::new(seen),
             replay_losses_seen: AtomicU64::new(replay_losses),

@@ -34,6 +34,7 @@ use parking_lot::Mutex;
 
 use self::accessed::Accesses;
 use self::removed::Removed;
+use super::activity::Activity;
 use super::config::{Config, ConnectError, Snapdir, View};
 use super::core::memory::MemoryBudget;
 use super::files::Files;
@@ -74,6 +75,7 @@ pub struct Fs {
     pub(crate) counts: Arc<Counts>,
     pub(crate) locks: Arc<Locks>,
     pub(crate) accesses: Arc<Accesses>,
+    pub(crate) activity: Arc<Activity>,
     pub(super) ahead: Ahead,
     pub(super) removed: Removed,
     root_seen: RootSeen,
@@ -152,6 +154,7 @@ impl Fs {
             counts,
             locks: Arc::clone(&parts.locks),
             accesses: Accesses::new(Arc::clone(&parts.session), is_atime_off),
+            activity: Activity::new(Arc::clone(parts)),
             ahead: Ahead::default(),
             removed: Removed::new(journal),
             root_seen: RootSeen {

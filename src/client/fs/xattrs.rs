@@ -16,7 +16,7 @@ use crate::types::limits::REVOKED_ATTRIBUTE;
 use crate::types::{Attr, DataVersion, Errno, Extent, FileKind, Ino, Sealing};
 use crate::wire::mutations::{AttrChanges, Op, XattrMode};
 use crate::wire::queries::{Answer, MapSlice, Query};
-use crate::wire::survey;
+use crate::wire::{feed, survey};
 
 /// The prefix of the virtual attributes.
 const OURS: &[u8] = b"user.okapifs.";
@@ -125,7 +125,7 @@ impl Fs {
 
     fn may_change(&self, name: &[u8]) -> Result<(), Errno> {
         self.must_be_writable()?;
-        if name.starts_with(OURS) {
+        if name.starts_with(OURS) || name == feed::TOUCH_ATTRIBUTE.as_bytes() {
             return Err(Errno::NotPermitted);
         }
         let known = NAMESPACES.iter().any(|namespace| name.starts_with(namespace));

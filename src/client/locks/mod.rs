@@ -27,6 +27,7 @@
 //! for SQLite databases in WAL mode.
 
 mod delegation;
+mod holders;
 mod rows;
 mod waits;
 pub(crate) mod wal;
@@ -75,6 +76,8 @@ pub(crate) struct Locks {
 #[derive(Default)]
 struct FileLocks {
     own: Mutex<OwnLocks>,
+    /// Each owner's latest process, and the time of its request. Lock this after `own`.
+    takers: Mutex<HashMap<(LockKind, LockOwner), (u32, Duration)>>,
     /// Held while a change is in flight to the monitors.
     order: Arc<tokio::sync::Mutex<()>>,
     /// The number of running releases that were caused by closing the file.
@@ -322,6 +325,7 @@ impl Locks {
         if granted.file.own.lock().is_met(&request) {
             return Ok(Attempt::Granted(granted));
         }
+        granted.file.note_taker(&request, self.session.monotonic());
         let verdict = self.wal.judge(&granted.file.own.lock(), handle, &request, guards_wal);
         let locks = Arc::clone(self);
         let mut work =

@@ -11,7 +11,7 @@ use crate::wire::shards::{Refusal, ShardId};
 pub(crate) trait Monitors: Send + Sync + 'static {
     /// Retries a request until it is answered. Waits while no monitor is reachable or there is no
     /// leader, and resends after a broken connection, so a request may arrive twice. Never returns
-    /// `Refused(NoLeader)`.
+    /// `Refused(NoLeader)`. Only a [`Request::Report`] is sent at most once, and never waits.
     fn call<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Response>;
 
     /// Returns the cluster's compatibility level as of the last reply. Requests of a higher level

@@ -221,6 +221,18 @@ impl MonitorLink {
         }
     }
 
+    /// Sends a report if the session is attached. A lost report says nothing about the monitor.
+    async fn offer(&self, report: &Request) -> Response {
+        let served = self.served.borrow().clone().filter(|_| !*self.is_muted.borrow());
+        if let Some(Served { target, .. }) = served {
+            let outcome = call_once(&target, wire::encode(report), PROMPT_TIMEOUT).await;
+            if outcome != Ok(Response::Done) {
+                log::debug!("a report was dropped: {outcome:?}");
+            }
+        }
+        Response::Done
+    }
+
     async fn call_until_answered(&self, request: &Request) -> Response {
         let header = wire::encode(request);
         let timeout = match request {
@@ -283,7 +295,10 @@ impl MonitorLink {
 
 impl Monitors for MonitorLink {
     fn call<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Response> {
-        self.call_until_answered(request).boxed()
+        match request {
+            Request::Report { .. } => self.offer(request).boxed(),
+            _ => self.call_until_answered(request).boxed(),
+        }
     }
 
     fn level(&self) -> u32 {

@@ -100,7 +100,7 @@ impl Session {
         known().ok_or(Errno::Io)
     }
 
-    pub(super) async fn name_key(&self, volume: VolumeId) -> Result<Arc<NameKey>, Errno> {
+    pub(crate) async fn name_key(&self, volume: VolumeId) -> Result<Arc<NameKey>, Errno> {
         let known = || self.keys.lock().names.get(&volume).cloned();
         if known().is_none() {
             self.borrow(volume, None).await?;

@@ -11,6 +11,7 @@
 
 mod changes;
 mod encrypted_names;
+mod feed;
 mod handover;
 mod ids;
 mod keys;

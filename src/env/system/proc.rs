@@ -57,7 +57,8 @@ impl Stat {
 
 /// Reads the file `status` of a process or thread.
 pub(crate) fn status(id: impl Display) -> Option<String> {
-    fs::read_to_string(dir(id).join("status")).ok()
+    // The name in it may have any bytes.
+    Some(String::from_utf8_lossy(&fs::read(dir(id).join("status")).ok()?).into_owned())
 }
 
 /// Returns a value from a file with lines of the form `Name: value`, such as `status` or `io`.

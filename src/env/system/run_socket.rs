@@ -24,6 +24,8 @@ pub(crate) enum Question {
     Metrics,
     /// A link for a browser.
     Link,
+    /// A mount's root, and the translation of encrypted names.
+    Names,
 }
 
 /// A caller that does not read the answer within this time is assumed to have given up.
@@ -145,7 +147,7 @@ pub(crate) fn answering(run_dir: &Path, question: Question) -> Vec<u32> {
 
 /// Removes the sockets of a dead process.
 pub(crate) fn forget(run_dir: &Path, pid: u32) {
-    for question in [Question::Alive, Question::Metrics, Question::Link] {
+    for question in [Question::Alive, Question::Metrics, Question::Link, Question::Names] {
         forget_path(&run_dir.join(name(pid, question)));
     }
 }
@@ -167,6 +169,7 @@ fn name(pid: u32, question: Question) -> String {
         Question::Alive => format!("{pid}.sock"),
         Question::Metrics => format!("{pid}.metrics"),
         Question::Link => format!("{pid}.link"),
+        Question::Names => format!("{pid}.names"),
     }
 }
 

@@ -1,5 +1,6 @@
 // Signs in by the code of a link, and shows the page that the fragment names: #/files?path=…
 
+import { activityPage } from './activity.js';
 import { get, post } from './api.js';
 import { el, say, setText } from './dom.js';
 import { eventsPage } from './events.js';
@@ -12,6 +13,7 @@ const PAGES = [
   { route: '#/', title: 'Overview', make: overviewPage },
   { route: '#/files', title: 'Files', make: filesPage },
   { route: '#/machines', title: 'Machines', make: machinesPage, needsKeys: true },
+  { route: '#/activity', title: 'Activity', make: activityPage, needsKeys: true },
   { route: '#/events', title: 'Events', make: eventsPage, needsKeys: true },
 ];
 const [main, nav, who] = ['main', 'header nav', '#who'].map((selector) => document.querySelector(selector));

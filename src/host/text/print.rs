@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::wire::admin::counted;
 
@@ -30,6 +31,13 @@ pub(crate) fn all(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> anyhow::
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         written => written.context("the output cannot be written"),
     }
+}
+
+/// Returns true if standard output has lost its reader, so that an endless command should end.
+pub(crate) fn is_closed() -> bool {
+    let out = std::io::stdout();
+    let errors = &mut [PollFd::new(&out, PollFlags::empty())];
+    poll(errors, Some(&Timespec::default())).is_ok_and(|count| count > 0)
 }
 
 /// Prints a progress message, which is not part of the result, to standard error.

@@ -6,12 +6,12 @@ use super::fail::{Fail, answered};
 use super::inodes::At;
 use super::keys::{self, IdKind};
 use super::records::{Cluster, Counter, Inode, SlotReply, Volume};
-use super::txn::{Remembered, Txn, exists, get};
+use super::txn::{Described, Remembered, Txn, exists, get};
 use super::{
-    attrs, commit, deferred_ops, early_drops, encryption, events, file_quota, grants, history,
-    holdings, incarnations, level, locks, mirrors, monitors, moves, orphans, protection, quota,
-    receipts, relocate, rename, retention, servers, sessions, stripes, sweep, tree, trust, usage,
-    volumes,
+    attrs, commit, deferred_ops, early_drops, encryption, events, feed, file_quota, grants,
+    history, holdings, incarnations, level, locks, mirrors, monitors, moves, orphans, protection,
+    quota, receipts, relocate, rename, retention, servers, sessions, stripes, sweep, tree, trust,
+    usage, volumes,
 };
 use crate::monitor::store::{Read, StoreError};
 use crate::types::level::PARTIAL_CUT_LEVEL;
@@ -36,8 +36,18 @@ const UNFINISHED: Result<Reply, Errno> = Err(Errno::Io);
 /// Fails if the store fails, contains something that is not a record of this version, or is at a
 /// newer level than this program supports. The monitor cannot continue after that.
 pub fn apply(read: &dyn Read, command: &Command) -> Result<Applied, StoreError> {
+    apply_with_feed(read, command, &mut None)
+}
+
+/// Like [`apply`], and describes the command's changes in `feed` unless that is `None`.
+pub(crate) fn apply_with_feed(
+    read: &dyn Read,
+    command: &Command,
+    feed: &mut Described,
+) -> Result<Applied, StoreError> {
     let read = Remembered::new(read);
     let mut batch = Txn::new(&read);
+    batch.feed = feed.take();
     level::check_known(&batch)?;
     let mut op = get(&batch, &keys::op_seq())?.map_or(OpSeq(0), |counter| OpSeq(counter.value));
     let mut outcomes = Vec::with_capacity(command.actions.len());
@@ -54,6 +64,7 @@ pub fn apply(read: &dyn Read, command: &Command) -> Result<Applied, StoreError> 
         }
     }
     batch.put(&keys::op_seq(), &Counter { value: op.0 });
+    *feed = batch.feed.take();
     Ok(Applied { outcomes, batch: batch.into_changes() })
 }
 
@@ -243,15 +254,19 @@ fn mutate(
         retention::mark(batch, at, dirs.into_iter().chain(subjects))?;
     }
 
-    let mut txn = Txn::new(batch);
+    let mut txn = batch.nested();
     let step = operate(&mut txn, at, session, &mutation.op, removes);
-    let changes = txn.into_changes();
+    if let Ok(step) = &step {
+        feed::record(&mut txn, at, session, |describer| describer.op(&mutation.op, step))?;
+    }
+    let (described, changes) = (txn.feed.take(), txn.into_changes());
     let reply = match answered(step)? {
         Ok(step) => {
             let kept = history::keep(batch, at, &changes)?;
             let held = holdings::kept_by([&changes, &kept])?;
             batch.absorb(changes);
             batch.absorb(kept);
+            batch.add_to_feed(described);
             holdings::add(batch, &held)?;
             match step {
                 Step::Done(reply) => Ok(reply),
@@ -293,14 +308,15 @@ fn chain(
                 mutate(batch, at, session, mutation, (removes, moves))?
             }
             Proposal::Mutate { mutation, removes, moves } => {
-                let mut txn = Txn::new(batch);
+                let mut txn = batch.nested();
                 if may_follow
                     && !content::cuts_privileged_file(&txn, &mutation.op)?
                     && let done @ Outcome::Mutated(_) =
                         mutate(&mut txn, at, session, mutation, (removes, moves))?
                 {
-                    let changes = txn.into_changes();
+                    let (described, changes) = (txn.feed.take(), txn.into_changes());
                     batch.absorb(changes);
+                    batch.add_to_feed(described);
                     done
                 } else {
                     refuse(batch, at, session, (mutation.slot, mutation.seq), Errno::NotTried)?

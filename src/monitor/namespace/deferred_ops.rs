@@ -16,7 +16,7 @@ use super::keys;
 use super::records::{Entry, Grant, Inode};
 use super::tree::Keepers;
 use super::txn::{Txn, get};
-use super::{attrs, file_quota, grants, history, level, rename, sessions, tree};
+use super::{attrs, feed, file_quota, grants, history, level, rename, sessions, tree};
 use crate::types::level::STRICT_REDO_LEVEL;
 use crate::types::{Errno, FileKind, Ino, SessionId, Timestamp, limits};
 use crate::wire::deferred_ops::{DEFERRED_OPS_MAX, DeferredOp, Named};
@@ -59,7 +59,7 @@ pub(super) fn apply(
     // Preserve the inodes for snapshots first, because one operation may change an inode before
     // another removes it.
     history::keep_inodes(txn, at, removes.iter().map(|removal| removal.ino))?;
-    let mut removes = removes.iter();
+    let (mut removes, applied) = (removes.iter(), at);
     for op in ops {
         let at = At { time: op.time(), ..at };
         if let Some(parent) = op.parent() {
@@ -93,6 +93,7 @@ pub(super) fn apply(
                 give_name(txn, at, session, entry, new_name)?;
             }
         }
+        feed::record(txn, applied, session, |describer| describer.deferred(op))?;
     }
     Ok(Reply::Done)
 }

@@ -272,6 +272,7 @@ pub fn touched_by_query(read: &dyn Read, query: &Query) -> Result<Vec<Ino>, Stor
         | Query::Encrypted
         | Query::Key { .. }
         | Query::Survey(_)
+        | Query::Changes { .. }
         | Query::AsOf { .. } => Ok(Vec::new()),
     }
 }

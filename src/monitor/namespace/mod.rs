@@ -83,6 +83,7 @@ mod encryption;
 mod events;
 mod extents;
 mod fail;
+mod feed;
 mod file_quota;
 mod gates;
 pub mod grants;
@@ -99,6 +100,7 @@ mod mirrors;
 mod monitors;
 mod moves;
 mod orphans;
+mod paths;
 mod protection;
 pub mod query;
 mod quota;
@@ -126,6 +128,7 @@ mod volumes;
 
 pub use crate::types::timing::REPLIES_KEPT;
 pub use apply::apply;
+pub(crate) use apply::apply_with_feed;
 /// The name under which this module was released.
 #[doc(hidden)]
 pub use grants as caps;

@@ -19,6 +19,8 @@ use super::keys::{Fields, Key, Keyed, Span};
 use super::merge::Merged;
 use super::records::Record;
 use crate::monitor::store::{Batch, Pair, Pairs, Read, Slice, StoreError};
+use crate::types::OpSeq;
+use crate::wire::feed::Change;
 
 /// A state with a cache of the reads from it.
 pub(super) struct Remembered<'a> {
@@ -61,16 +63,31 @@ impl Read for Remembered<'_> {
     }
 }
 
+/// Descriptions for the change feed, each with its action. `None` while no client watches.
+pub(crate) type Described = Option<Vec<(OpSeq, Change)>>;
+
 /// A state with uncommitted changes.
 pub(crate) struct Txn<'a> {
     base: &'a dyn Read,
     changes: Batch,
+    pub(super) feed: Described,
 }
 
 impl<'a> Txn<'a> {
     /// Creates a transaction with no changes.
     pub(crate) fn new(base: &'a dyn Read) -> Self {
-        Self { base, changes: Batch::new() }
+        Self { base, changes: Batch::new(), feed: None }
+    }
+
+    /// Creates a transaction on top of this one, which has a feed if this one does.
+    pub(super) fn nested(&self) -> Txn<'_> {
+        Txn { feed: self.feed.as_ref().map(|_| Vec::new()), ..Txn::new(self) }
+    }
+
+    pub(super) fn add_to_feed(&mut self, more: Described) {
+        if let Some((feed, more)) = self.feed.as_mut().zip(more) {
+            feed.extend(more);
+        }
     }
 
     /// Writes a record.

@@ -123,6 +123,7 @@ fn serve(request: &Request<'_>) -> anyhow::Result<()> {
     let serving = Serving {
         request,
         at: &at,
+        run_dir: &run_dir,
         fs: &fs,
         this: &this,
         runtime: runtime.handle(),

@@ -256,7 +256,7 @@ fn address(name: &str) -> io::Result<SocketAddr> {
 
 /// Requires the peer to run as our user, because any user can bind an abstract socket or connect to
 /// it.
-fn must_be_ours(peer: u32) -> io::Result<()> {
+pub(super) fn must_be_ours(peer: u32) -> io::Result<()> {
     match peer == rustix::process::geteuid().as_raw() {
         true => Ok(()),
         false => Err(io::Error::from(io::ErrorKind::PermissionDenied)),

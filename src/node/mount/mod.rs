@@ -21,6 +21,7 @@ mod handover;
 pub(crate) mod keeper;
 pub(crate) mod lender;
 mod lifeline;
+pub(crate) mod names;
 pub(crate) mod options;
 pub(crate) mod request;
 mod serving;

@@ -18,7 +18,7 @@ use super::lender::Lender;
 use super::lifeline::{Descriptors, Lifeline, Partner};
 use super::request::{Launch, Request};
 use super::successor::{self, Predecessor};
-use super::{background, handover};
+use super::{background, handover, names};
 use crate::client::Fs;
 use crate::client::journal::Duty;
 use crate::env::task;
@@ -35,6 +35,7 @@ const RUN_FILE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Serving<'a> {
     pub(super) request: &'a Request<'a>,
     pub(super) at: &'a Path,
+    pub(super) run_dir: &'a Path,
     pub(super) fs: &'a Arc<Fs>,
     pub(super) this: &'a Predecessor,
     pub(super) runtime: &'a Handle,
@@ -72,6 +73,7 @@ impl Serving<'_> {
             mounted => mounted?,
         };
         *reporter = FlushReporter::listen(mounted.device(), self.fs, lender.clone());
+        let _names = names::serve(self.run_dir, mounted.device(), self.fs);
         let ((ended, mut end), serving) = (oneshot::channel(), Arc::clone(&mounted));
         std::thread::Builder::new()
             .name("fuse".to_owned())

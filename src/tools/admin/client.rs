@@ -91,6 +91,11 @@ impl Admin {
         Self::connect(&find::configured(&dir.client())?).await
     }
 
+    pub(crate) fn cluster(&self) -> Cluster {
+        let (credentials, config_dir) = (self.credentials.clone(), self.config_dir.clone());
+        Cluster { monitors: self.addresses.clone(), credentials, config_dir }
+    }
+
     pub(crate) fn client_name(&self) -> &str {
         &self.credentials.identity().name
     }
@@ -109,13 +114,18 @@ impl Admin {
     /// upgrade.
     pub(crate) async fn connect_at(cluster: &Cluster, level: u32) -> anyhow::Result<Self> {
         let admin = Self::connect(cluster).await?;
-        if admin.level() < level {
-            let behind = admin.status().await?.rise.map(|rise| rise.waits_for.join(", "));
+        admin.require_level(level).await?;
+        Ok(admin)
+    }
+
+    pub(crate) async fn require_level(&self, level: u32) -> anyhow::Result<()> {
+        if self.level() < level {
+            let behind = self.status().await?.rise.map(|rise| rise.waits_for.join(", "));
             let behind =
                 behind.filter(|who| !who.is_empty()).unwrap_or_else(|| "all machines".to_owned());
             anyhow::bail!("this feature needs a newer okapifs; upgrade {behind} first");
         }
-        Ok(admin)
+        Ok(())
     }
 
     /// Sends an administrative query.

@@ -21,6 +21,7 @@ pub(super) fn subject_of(query: &Query) -> Option<Ino> {
         | Query::Freeing { .. }
         | Query::Gates { .. }
         | Query::Survey(_)
+        | Query::Changes { .. }
         | Query::Encrypted
         | Query::Key { .. }
         | Query::AsOf { .. } => None,

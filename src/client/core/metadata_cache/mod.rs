@@ -199,6 +199,7 @@ impl MetadataCache {
             | Query::Freeing { .. }
             | Query::Gates { .. }
             | Query::Survey(_)
+            | Query::Changes { .. }
             | Query::Encrypted
             | Query::Key { .. }
             | Query::AsOf { .. } => None,

@@ -5,8 +5,9 @@
 //! `cluster` reads the member tables and counters, `exposure` reports the redundancy of stripes,
 //! `rebuild` finds shards to rebuild, `compaction` finds stripes to rewrite, and `shards` compares
 //! a server's shards with those that it should have. `survey` serves `okapifs diff`, `mirror` and
-//! `du`.
+//! `du`, and `activity` serves `okapifs who` and `top`.
 
+pub(crate) mod activity;
 mod cluster;
 mod compaction;
 mod counts;
@@ -130,8 +131,8 @@ fn tell(read: &dyn Read, query: &Query, budget: usize) -> Result<Answer, Fail> {
             let all = super::encryption::all(read)?.into_iter();
             Answer::Encrypted(all.map(|(volume, is)| (volume, is.sealing)).collect())
         }
-        // The state contains no keys.
-        Query::Key { .. } => return Err(Errno::Invalid.into()),
+        // The state contains neither keys nor the change feed.
+        Query::Key { .. } | Query::Changes { .. } => return Err(Errno::Invalid.into()),
         Query::Gates { snapshot, entered, dir, ino } => {
             if !stands(read, *snapshot)? {
                 return Err(Errno::Stale.into());

@@ -291,6 +291,7 @@ fn gives_back(request: &Call) -> bool {
         | Call::LastLockers { .. }
         | Call::RenameAfter { .. }
         | Call::Chain { .. }
+        | Call::Report { .. }
         | Call::SessionsOfNode { .. }
         | Call::Compaction
         | Call::Inventory(_)

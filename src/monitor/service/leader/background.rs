@@ -85,6 +85,7 @@ async fn keep_time(leader: &Leadership) {
         look_at_room(leader);
         look_at_volumes(leader);
         leader.expire_lock_waiters();
+        leader.member.machine.recording.lock().take_if(|it| it.is_idle(leader.clock.monotonic()));
         let expired = {
             let now = leader.clock.monotonic();
             let mut state = leader.state.lock();
@@ -98,6 +99,7 @@ async fn keep_time(leader: &Leadership) {
             }
             last = now;
             state.servers.tick(now);
+            state.loads.expire(now);
             state.sessions.condemn_expired(now)
         };
         match leader.detach_lapsed() {

@@ -12,13 +12,14 @@
 //! Recovery reads only the tables of sessions, servers and volumes, and nothing that grows with the
 //! number of files. It takes as long with a billion files as with none.
 
+use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use super::state::State;
 use super::wait_queues::WaitQueues;
@@ -34,7 +35,8 @@ use crate::monitor::service::consensus::Consensus;
 use crate::monitor::service::member::Member;
 use crate::monitor::service::origin::OriginId;
 use crate::monitor::store::{Store, StoreError};
-use crate::types::{Ino, MonitorId};
+use crate::types::{Ino, MonitorId, SessionId};
+use crate::wire::activity::Usage;
 use crate::wire::metadata::Refusal;
 
 pub(crate) struct Leadership {
@@ -70,6 +72,8 @@ pub(crate) struct Leadership {
     pub(crate) new_volume: tokio::sync::RwLock<()>,
     /// Write-locked by [`Self::recall_for_file_quota`].
     pub(crate) new_file_quota: tokio::sync::RwLock<()>,
+    /// The calls of `okapifs who` that wait for mounts, by the ID of their inquiry.
+    pub(crate) inquiries: Mutex<HashMap<u64, mpsc::Sender<(SessionId, Usage)>>>,
     consensus: Arc<Consensus>,
     over: watch::Sender<bool>,
 }
@@ -105,6 +109,7 @@ impl Leadership {
             duties: tokio::sync::Mutex::default(),
             new_volume: tokio::sync::RwLock::default(),
             new_file_quota: tokio::sync::RwLock::default(),
+            inquiries: Mutex::default(),
             consensus,
             over: watch::Sender::new(false),
         })
@@ -130,6 +135,11 @@ impl Leadership {
                 }
             }
         }
+    }
+
+    /// Waits until all actions that have been proposed are applied, by proposing an empty one.
+    pub(crate) async fn wait_for_proposed(&self) -> Result<(), Refusal> {
+        self.submit(Action::CancelMoves(Vec::new())).await.map(drop)
     }
 
     /// Confirms that this leadership lasts and that the store is current, as of a moment after the

@@ -108,6 +108,9 @@ impl Leadership {
                 check_batch(inos.len())?;
                 self.last_lockers(session, &inos).await
             }
+            Request::Report { session, report } => {
+                self.take_report(caller, session, report).map(|()| Response::Done)
+            }
             Request::SessionsOfNode { node } => self.sessions_of_node(caller, &node).await,
             Request::EvictDead { session, node } => self.evict_dead(caller, session, &node).await,
             Request::Compaction => self.find_compaction(caller).await,

@@ -8,14 +8,17 @@ use super::tap::{Held, Stage, ops};
 use super::wal::byte;
 use crate::client::fs::{Handle, Lock};
 use crate::monitor::namespace::locks;
+use crate::tools::activity::who::Who;
 use crate::types::LockMode::{Exclusive, Shared};
 use crate::types::{Errno, Ino, LockOwner};
+use crate::wire::activity::Scope;
 use crate::wire::metadata::Request;
 use crate::wire::mutations::Op;
 
 stories! { delegated_locks_behave_like_ordinary_ones:
     a_lock_call_waits_for_the_deferred_operations,
     getlk_finds_the_locks_of_a_delegation,
+    who_shows_delegated_locks_once_and_recalls_nothing,
     a_recall_may_overtake_the_delegation,
     a_deadlock_across_delegated_files_is_detected,
     an_upgrade_waits_for_a_requested_delegation,
@@ -45,6 +48,23 @@ impl Client<'_> {
         let found = other.fs.get_lock(other.open(ino).await, byte(0, 9, Shared));
         soon(found).await.unwrap().map(|found| found.range.end)
     }
+}
+
+async fn who_shows_delegated_locks_once_and_recalls_nothing(client: &Client<'_>) {
+    let (ino, _handle) = client.delegated().await;
+    let who = async || {
+        let who = Who::ask(&client.cluster.admin, Scope::File { ino, dir: ino }).await.unwrap();
+        let rows = who.table().into_iter().map(|mut row| row.remove(2));
+        Vec::from_iter(rows.filter(|activity| activity.contains("lock")))
+    };
+    assert_eq!(who().await, ["holds a write lock on bytes 0 to 2"]);
+    assert!(client.are_locks_delegated(ino) && client.is_held(ino));
+
+    client.tap.link().set_muted(true);
+    assert_eq!(who().await, ["holds a write lock on bytes 0 to 1", "may hold locks"]);
+    client.tap.link().set_muted(false);
+    client.fs.locks.return_delegations().await;
+    assert_eq!(who().await, ["holds a write lock on bytes 0 to 2"]);
 }
 
 fn is_request(request: &Request) -> bool {

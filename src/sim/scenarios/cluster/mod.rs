@@ -1,5 +1,6 @@
 //! Scenarios in which machines fail, join and leave.
 
+mod activity;
 mod containers;
 mod costs;
 mod crashes;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::monitor::namespace::command::Action;
 use crate::monitor::namespace::{query, records};
 use crate::monitor::service::leader::clients::recall::GRANT_SCAN_INTERVAL;
 use crate::monitor::service::leader::state::policy::{
@@ -88,8 +87,7 @@ impl Leadership {
         self.state.lock().becoming_read_only.push(client.to_owned());
         let mut stopped =
             StoppedWriters { leader: self, client: client.to_owned(), have_saved: false };
-        // This action does nothing, but the grants that were proposed before it exist afterwards.
-        self.submit(Action::CancelMoves(Vec::new())).await?;
+        self.wait_for_proposed().await?;
         let sessions =
             Vec::from_iter(self.sessions_of_client(client)?.into_iter().map(|(id, _)| id));
         let recall = self.recall_where(|holder, _| Ok(sessions.contains(&holder)));

@@ -256,6 +256,7 @@ impl Leadership {
             | admin::Request::CreateEncrypted { .. }
             | admin::Request::Encrypt { .. }
             | admin::Request::NewKey { .. }
+            | admin::Request::Activity(_)
             | admin::Request::Trust(_) => policy.admin,
             admin::Request::Status { .. }
             | admin::Request::Overview { .. }

@@ -1,5 +1,6 @@
 //! The leader's handling of administrative commands, status and health.
 
+mod activity;
 mod containers;
 mod exposure;
 pub(crate) mod health;

@@ -152,6 +152,9 @@ impl Leadership {
             Request::Protections => Ok(Response::Protections(query::protections(&*self.store)?)),
             Request::Descriptions => Ok(Response::Descriptions(query::descriptions(&*self.store)?)),
             Request::ReplaceMonitor { name } => self.replace_monitor(&name).await,
+            Request::Activity(request) => {
+                self.serve_activity(request).await.map(Response::Activity)
+            }
             Request::Mirror(request) => self.serve_mirror(by, id, request).await,
             Request::Containers(request) => {
                 self.serve_containers(by.name.clone(), id, request).await

@@ -1,6 +1,7 @@
 //! The leader's handling of client requests.
 
 mod chain;
+mod feed;
 mod hold;
 mod locks;
 mod mutate;

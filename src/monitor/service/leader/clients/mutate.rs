@@ -28,6 +28,7 @@ use crate::monitor::service::leader::state::sessions::Wanted;
 use crate::monitor::service::leader::{Leadership, room};
 use crate::types::level::CLONE_VERSION_LEVEL;
 use crate::types::{Errno, FileKind, Ino, SessionId};
+use crate::wire::activity::Source;
 use crate::wire::deferred_ops::DeferredOp;
 use crate::wire::encode;
 use crate::wire::leases::left_by;
@@ -282,6 +283,10 @@ impl Leadership {
         }
         match op {
             Op::Lock(lock) => self.lock_tried(session, lock, is_done),
+            Op::Relocate(moves) if is_done => {
+                let (bytes, now) = (moves.stripe.length.into(), self.clock.monotonic());
+                self.state.lock().loads.note_copy(Source::Janitor, bytes, now);
+            }
             Op::HoldLocks { ino } | Op::ReturnLocks { ino, .. } => {
                 self.lock_delegation_changed(session, *ino);
             }

@@ -91,6 +91,10 @@ impl Leadership {
             Query::Key { volume, birth } => {
                 Ok((self.lend_key(*volume, *birth).await?.map(Answer::Key), Vec::new(), Vec::new()))
             }
+            Query::Changes { dir, cursor } => {
+                let page = self.changes(session, *dir, *cursor).await?;
+                Ok((page.map(Answer::Changes), Vec::new(), Vec::new()))
+            }
             Query::Survey(step) => {
                 let subtree = self.state.lock().restricted.get(&session).and_then(|it| it.root());
                 let step = step.clone();

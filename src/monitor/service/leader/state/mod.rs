@@ -11,6 +11,7 @@ pub(crate) mod evicted;
 pub(crate) mod giving_way;
 pub(crate) mod grant_queues;
 pub(crate) mod last_lockers;
+pub(crate) mod loads;
 pub(crate) mod lock_checks;
 pub(crate) mod lock_queues;
 pub(crate) mod pins;
@@ -36,6 +37,7 @@ use self::deletions::Deletions;
 use self::events::EventLog;
 use self::grant_queues::GrantQueues;
 use self::last_lockers::LastLockers;
+use self::loads::Loads;
 use self::lock_checks::LockChecks;
 use self::lock_queues::LockQueues;
 use self::pins::Pins;
@@ -78,6 +80,7 @@ pub(crate) struct State {
     pub(crate) compaction: Compaction,
     pub(crate) snapshot_reads: SnapshotReads,
     pub(crate) event_log: EventLog,
+    pub(crate) loads: Loads,
     /// The connection of each attached session.
     pub(crate) callers: HashMap<SessionId, Origin>,
     /// The connection on which each session made its last call. A client empties its cache before
@@ -143,6 +146,7 @@ impl State {
             compaction: Compaction::default(),
             snapshot_reads: SnapshotReads::new(now),
             event_log: EventLog::recover(&query::events(store, 0)?),
+            loads: Loads::default(),
             callers: HashMap::new(),
             last_called: HashMap::new(),
             restricted: HashMap::new(),

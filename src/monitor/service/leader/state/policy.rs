@@ -252,7 +252,7 @@ fn named_by_op(op: &Op) -> Vec<Ino> {
 fn named_by_query(query: &Query) -> Ino {
     match query {
         Query::Lookup { parent, .. } => *parent,
-        Query::ReadDir { dir, .. } => *dir,
+        Query::ReadDir { dir, .. } | Query::Changes { dir, .. } => *dir,
         Query::Attr { ino }
         | Query::Open { ino, .. }
         | Query::Map { ino, .. }

@@ -302,6 +302,12 @@ impl Sessions {
         expired
     }
 
+    /// Returns the time until a session ends unless it is renewed.
+    pub(crate) fn time_left(&self, id: SessionId, now: Duration) -> Duration {
+        let end = self.live.get(&id).map_or(now, |live| live.renewed + SESSION_TIMEOUT);
+        end.saturating_sub(now)
+    }
+
     /// Marks a session as being closed.
     pub(crate) fn condemn(&mut self, id: SessionId) {
         if let Some(live) = self.live.get_mut(&id) {

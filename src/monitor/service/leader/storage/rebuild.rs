@@ -25,6 +25,7 @@ use crate::monitor::service::leader::state::rebuild::Look;
 use crate::monitor::service::leader::{Leadership, State};
 use crate::monitor::service::origin::Origin;
 use crate::types::{Epoch, ServerId, StripeId};
+use crate::wire::activity::Source;
 use crate::wire::admin::RebuildStatus;
 use crate::wire::events::EventKind;
 use crate::wire::metadata::Refusal;
@@ -183,6 +184,8 @@ impl Leadership {
         let (finished, ended) = {
             let mut state = self.state.lock();
             state.servers.restored(server, epoch, &restored);
+            let bytes = state.rebuild.bytes_ordered(&restored);
+            state.loads.note_copy(Source::ShardMoves, bytes, now);
             let finished = state.rebuild.made(server, &restored, now);
             (finished, state.rebuild.failed(server, unrestored, now))
         };

@@ -587,6 +587,11 @@ impl Plan {
         moves
     }
 
+    /// Returns the total size of those of the shards that have an order.
+    pub(crate) fn bytes_ordered(&self, shards: &[ShardId]) -> u64 {
+        shards.iter().filter_map(|shard| self.orders.get(shard)).map(|order| order.bytes).sum()
+    }
+
     /// Records that a server failed to rebuild these shards. Returns the ones whose moves must be
     /// cancelled.
     pub(crate) fn failed(

@@ -1,0 +1,47 @@
+//! Reads the [change feed](crate::wire::feed), and decrypts its paths.
+
+use super::{Session, unpack};
+use crate::types::level::ACTIVITY_LEVEL;
+use crate::types::{Errno, Ino};
+use crate::wire::feed::{Change, Cursor, Kind, Page};
+use crate::wire::path::Component;
+use crate::wire::queries::{Answer, Query};
+
+impl Session {
+    /// Returns a page with the stored names. This does not wait for deferred operations.
+    pub(crate) async fn changes(&self, dir: Ino, cursor: Option<Cursor>) -> Result<Page, Errno> {
+        if !self.has_level(ACTIVITY_LEVEL) {
+            return Err(Errno::NotSupported);
+        }
+        unpack!(Answer::Changes, self.ask_aside(Query::Changes { dir, cursor }).await)
+    }
+
+    /// The changes in a volume whose key is gone become a gap.
+    pub(crate) async fn decrypt_changes(&self, mut page: Page) -> Page {
+        for mut change in std::mem::take(&mut page.changes) {
+            match self.decrypt_change(&mut change).await {
+                Ok(()) => page.changes.push(change),
+                Err(_) => return Page { has_gap: true, ..page },
+            }
+        }
+        page
+    }
+
+    async fn decrypt_change(&self, change: &mut Change) -> Result<(), Errno> {
+        if let Kind::Renamed { from } = &mut change.kind {
+            self.decrypt_path(from).await?;
+        }
+        self.decrypt_path(&mut change.path).await
+    }
+
+    /// This needs only keys, so it recalls nothing, and works in directories that are gone.
+    pub(crate) async fn decrypt_path(&self, path: &mut [Component]) -> Result<(), Errno> {
+        for Component { dir, name, key, .. } in path {
+            if let Some(volume) = *key {
+                *name = self.name_key(volume).await?.decrypt_name(*dir, name).ok_or(Errno::Io)?;
+                *key = None;
+            }
+        }
+        Ok(())
+    }
+}

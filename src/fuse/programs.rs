@@ -1,0 +1,49 @@
+//! Describes this machine's programs for `okapifs who` and `okapifs top`.
+//!
+//! It never reads `/proc/PID/cmdline`, which can contain passwords and can block on this mount.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+
+use super::watch::Watch;
+use crate::client::activity::{Programs, WaitingCall};
+use crate::env::system::proc::{self, Stat};
+use crate::wire::activity::{Process, ProcessState};
+
+/// `USER_HZ`, the unit of the times in `/proc`.
+const TICKS_PER_SECOND: u64 = 100;
+
+impl Programs for Arc<Watch> {
+    fn waiting_calls(&self) -> Vec<WaitingCall> {
+        self.requests().iter().filter_map(|request| request.describe()).collect()
+    }
+
+    fn process(&self, thread: u32, age: Duration) -> Process {
+        running(thread, age).unwrap_or(Process { pid: thread, state: ProcessState::Ended })
+    }
+}
+
+fn running(thread: u32, age: Duration) -> Option<Process> {
+    let status = proc::status(thread)?;
+    let number = |name: &str| proc::field(&status, name)?.split_whitespace().last()?.parse().ok();
+    let (pid, uid): (u32, u32) = (number("Tgid")?, number("Uid")?);
+    let stat = Stat::read(&proc::dir(pid))?;
+    let uptime = clock_gettime(ClockId::Boottime).tv_sec.cast_unsigned();
+    let has_reused_id = stat.started / TICKS_PER_SECOND + age.as_secs() > uptime + 1;
+    let has_ended = has_reused_id || stat.is_dead() && number("Threads")? == 1;
+    (!has_ended).then_some(Process { pid, state: ProcessState::Running { name: stat.name, uid } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_leads_to_its_process_unless_that_is_younger_than_the_lock() {
+        let thread = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
+        assert_eq!(running(thread, Duration::ZERO).unwrap().pid, std::process::id());
+        assert_eq!(running(thread, Duration::from_secs(1 << 30)), None);
+    }
+}

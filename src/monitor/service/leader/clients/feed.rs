@@ -1,0 +1,42 @@
+//! Serves the [change feed](crate::wire::feed).
+
+use crate::env::random::{Random, SystemRandom};
+use crate::monitor::feed::{Recording, Watched};
+use crate::monitor::namespace::query;
+use crate::monitor::service::leader::Leadership;
+use crate::types::{Errno, Ino, SessionId};
+use crate::wire::feed::{Cursor, Page};
+use crate::wire::metadata::Refusal;
+
+impl Leadership {
+    pub(super) async fn changes(
+        &self,
+        session: SessionId,
+        dir: Ino,
+        cursor: Option<Cursor>,
+    ) -> Result<Result<Page, Errno>, Refusal> {
+        let restriction = self.state.lock().restricted.get(&session).cloned();
+        let subtree = restriction.filter(|it| it.has_subtree()).map(|it| it.root());
+        if subtree == Some(None) {
+            return Ok(Err(Errno::AccessDenied));
+        }
+        if !self.keep_recording(cursor) {
+            // A command that was being applied when the recording began is not in it.
+            self.wait_for_proposed().await?;
+        }
+        let (recording, watched) =
+            (self.member.machine.recording.lock(), Watched { dir, subtree: subtree.flatten() });
+        let recording = recording.as_ref().ok_or(Refusal::NoLeader)?;
+        Ok(Ok(recording.page(watched, cursor, query::op_seq(&*self.store)?)))
+    }
+
+    /// Begins or prolongs this term's recording. Returns true if the cursor belongs to it.
+    fn keep_recording(&self, cursor: Option<Cursor>) -> bool {
+        let (mut recording, now) = (self.member.machine.recording.lock(), self.clock.monotonic());
+        recording.take_if(|recording| recording.term < self.term);
+        let recording =
+            recording.get_or_insert_with(|| Recording::new(SystemRandom.u128(), self.term, now));
+        recording.asked = now;
+        cursor.is_some_and(|cursor| recording.has_issued(cursor))
+    }
+}

@@ -1,0 +1,100 @@
+//! Follows the [change feed](crate::wire::feed) of a directory through its mount.
+//!
+//! [`inotify`] turns the changes into events for this machine's programs, in the [`batch`]es and the
+//! order that those programs need.
+
+mod batch;
+pub(crate) mod inotify;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use data_encoding::HEXLOWER;
+use rustix::io::Errno;
+
+use crate::env::system::beneath::Dir;
+use crate::host::text::path::quoted;
+use crate::host::text::print;
+use crate::tools::survey::Tree;
+use crate::types::level::ACTIVITY_LEVEL;
+use crate::types::{ClusterId, Ino};
+use crate::wire::feed::{ATTRIBUTE, Cursor, Polled};
+use crate::wire::survey::PAGE_BYTES_MAX;
+use crate::wire::{decode, encode};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// It holds no descriptor between polls, so that the directory can be unmounted.
+pub(crate) struct Watcher {
+    dir: PathBuf,
+    /// The directory that the first poll has found, and the cursor.
+    position: Option<((ClusterId, Ino), Cursor)>,
+    due: Instant,
+    is_failing: bool,
+}
+
+impl Watcher {
+    pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
+        Tree::new(&Dir::open(dir).context("name a directory on an OkapiFS mount")?)?;
+        Ok(Self {
+            dir: dir.canonicalize()?,
+            position: None,
+            due: Instant::now(),
+            is_failing: false,
+        })
+    }
+
+    fn is_due(&self) -> bool {
+        Instant::now() >= self.due
+    }
+
+    /// Waits until a poll is due, and returns its page. Returns `None` during an outage.
+    pub(crate) fn poll(&mut self) -> anyhow::Result<Option<Polled>> {
+        std::thread::sleep(self.due.saturating_duration_since(Instant::now()));
+        let (shown, answer) = (quoted(&self.dir), self.ask());
+        self.due = Instant::now() + POLL_INTERVAL;
+        let gone = || {
+            format!(
+                "{shown} was moved, removed or unmounted: run the command again when it is back"
+            )
+        };
+        let polled: Polled = match answer {
+            Ok(value) => {
+                decode(&value).context("the mount runs another release: run `okapifs upgrade`")?
+            }
+            Err(Errno::NODATA | Errno::NOTSUP) if self.position.is_none() => bail!(
+                "this needs level {ACTIVITY_LEVEL}, an upgraded mount, and root outside a container: see `okapifs status` and `okapifs upgrade`"
+            ),
+            Err(Errno::NODATA | Errno::NOTSUP | Errno::NOENT | Errno::NOTDIR) => bail!(gone()),
+            Err(Errno::ACCESS) => {
+                bail!("{shown} is outside this client's subtree: name a directory inside it")
+            }
+            Err(errno) => {
+                if !std::mem::replace(&mut self.is_failing, true) {
+                    print::note(format_args!(
+                        "waiting for {shown} ({errno}): see `okapifs status`"
+                    ));
+                }
+                return Ok(None);
+            }
+        };
+        let before = self.position.replace((polled.dir, polled.page.next));
+        ensure!(before.is_none_or(|(dir, _)| dir == polled.dir), gone());
+        if std::mem::take(&mut self.is_failing) || before.is_none() {
+            print::note(format_args!("watching {shown}"));
+        }
+        if polled.page.is_full {
+            self.due = Instant::now();
+        }
+        Ok(Some(polled))
+    }
+
+    fn ask(&self) -> Result<Vec<u8>, Errno> {
+        let cursor = self.position.map(|(_, cursor)| cursor);
+        let name = format!("{ATTRIBUTE}{}", HEXLOWER.encode(&encode(&cursor)));
+        let mut value = Vec::with_capacity(PAGE_BYTES_MAX);
+        rustix::fs::getxattr(&self.dir, name, rustix::buffer::spare_capacity(&mut value))?;
+        Ok(value)
+    }
+}
